@@ -10,6 +10,7 @@
 //! - `pipe` moves the bytes of a connection.
 //! - `tls` encrypts them.
 //! - `socket` sets what every connection needs.
+//! - [`plan`] has what an agent tells a proxy.
 //!
 //! Nothing here knows where the certificates, rules and instances come from. Whoever does stores
 //! the latest ones, and existing connections go on with the old certificates.
@@ -18,6 +19,7 @@ mod identity;
 mod incoming;
 mod outgoing;
 mod pipe;
+pub mod plan;
 mod rules;
 mod socket;
 mod targets;

@@ -1,0 +1,203 @@
+//! What an agent tells a proxy, and what a proxy reports.
+//!
+//! A proxy can be weeks older than its agent, because it runs as long as its connections do. So
+//! these formats only get new fields.
+
+use std::{collections::BTreeMap, net::Ipv4Addr};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The service under which the proxy of a whole host is in the catalog.
+pub const HOST_PROXY: &str = "quorate-proxy";
+
+/// An IP address or a host name, and a port.
+pub type Address = (String, u16);
+
+/// All that a proxy needs, except the instances of other services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Setup {
+    /// The name of the agent's datacenter.
+    pub datacenter: String,
+    /// The host in the names of all certificates.
+    pub trust_domain: String,
+    /// The certificates of the authorities, in PEM.
+    pub authorities: String,
+    /// The address at which other hosts reach this one.
+    pub address: String,
+    /// The name in `services` for programs that belong to no service. Empty: this proxy is not for
+    /// the whole host.
+    pub host: String,
+    /// The services whose virtual address does not follow from their name.
+    pub moved: BTreeMap<String, Ipv4Addr>,
+    /// The services whose certificates this proxy shows, by their names in lower case.
+    pub services: BTreeMap<String, Service>,
+    /// The registered proxies whose work this one does, by ID.
+    pub sidecars: BTreeMap<String, Sidecar>,
+    /// Why other services of the host are left out, by name.
+    pub problems: BTreeMap<String, String>,
+}
+
+/// A service on this host.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Service {
+    /// Its private key, in PEM.
+    pub key: String,
+    /// Its certificate, in PEM.
+    pub certificate: String,
+    /// Who may connect to it.
+    pub rules: Rules,
+    /// Most connections to it at a time. 0: no limit.
+    pub most: u32,
+    /// Longest time in milliseconds until it accepts a connection.
+    pub patience_ms: u32,
+    /// Its instances on this host, by ID. Only the proxy of a whole host gets them.
+    pub instances: BTreeMap<String, Instance>,
+}
+
+/// Without the key.
+impl std::fmt::Debug for Service {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Service").field("rules", &self.rules).finish_non_exhaustive()
+    }
+}
+
+/// An instance on this host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Instance {
+    /// Its own address. Empty: it has those of the host.
+    pub address: String,
+    /// Its port, or 0.
+    pub port: u16,
+    /// Whether it gets connections from the port of the host's proxy: it is healthy, and has no
+    /// other way to accept them.
+    pub is_offered: bool,
+    /// The systemd unit whose connections are those of this service, or empty.
+    pub unit: String,
+    /// The same for a user, by name or number.
+    pub user: String,
+}
+
+/// The registration of a proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sidecar {
+    /// The name in [`Setup::services`].
+    pub service: String,
+    /// Where other services connect. `None`: nowhere, because the service has no port.
+    pub listen: Option<Address>,
+    /// Where the service itself listens. A path with port 0 is a Unix socket.
+    pub local: Address,
+    /// What its programs want to reach.
+    pub upstreams: Vec<Upstream>,
+    /// The field `Proxy` of the registration, with the defaults of config entries.
+    pub settings: Value,
+}
+
+/// A port for connections to another service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Upstream {
+    /// Where programs connect. A path with port 0 is a Unix socket.
+    pub listen: Address,
+    /// What they reach.
+    pub destination: Destination,
+    /// Longest time in milliseconds until an instance accepts a connection.
+    pub patience_ms: u32,
+}
+
+/// What programs want to reach.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Destination {
+    /// The name of a service or of a prepared query, or a virtual address.
+    pub name: String,
+    /// Whether it is a prepared query.
+    pub is_query: bool,
+    /// Empty: the agent's own.
+    pub datacenter: String,
+}
+
+/// How a [`Destination`] is reached now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Reach {
+    /// The service in the certificates of the instances, in lower case. Empty: there is none.
+    pub service: String,
+    /// Their datacenter.
+    pub datacenter: String,
+    /// Who may connect. `None`: only the other side knows.
+    pub rules: Option<Rules>,
+    /// The healthy instances, by `host:port`. An IPv6 address is in brackets.
+    pub targets: BTreeMap<String, Way>,
+}
+
+/// What listens at the address of an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Way {
+    /// A proxy. If it is for a whole host, the client has to send [`server_name`].
+    Proxy,
+    /// The service itself, with TLS.
+    Native,
+    /// The service itself, without TLS. Its host has no proxy.
+    Plain,
+}
+
+/// The rules for connections to a service. By default, nobody may connect.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rules {
+    /// The services that a rule names, in lower case, and whether they may connect.
+    pub sources: BTreeMap<String, bool>,
+    /// Whether all others may connect.
+    pub default: bool,
+}
+
+impl Rules {
+    /// Whether a service may connect. Its name is in lower case.
+    pub fn allow(&self, source: &str) -> bool {
+        self.sources.get(source).copied().unwrap_or(self.default)
+    }
+}
+
+/// What has happened between two services since the last report of a proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Count {
+    /// The service that connects, in lower case.
+    pub source: String,
+    /// The service that it connects to, in lower case.
+    pub destination: String,
+    /// Whether the proxy is that of the destination. The proxies of both ends report a connection.
+    pub is_incoming: bool,
+    /// Number of new connections.
+    pub connections: u64,
+    /// Number of connections that a rule has refused or ended.
+    pub refused: u64,
+    /// Number of connections that no instance has taken.
+    pub failed: u64,
+    /// Bytes from the source to the destination, before encryption.
+    pub sent: u64,
+    /// Bytes in the other direction.
+    pub received: u64,
+}
+
+/// The name that a client sends in its handshake (SNI), as in Consul.
+pub fn server_name(service: &str, datacenter: &str, trust_domain: &str) -> String {
+    format!("{service}.default.{datacenter}.internal.{trust_domain}")
+}
+
+/// Splits a key of [`Reach::targets`].
+pub fn split(target: &str) -> Option<Address> {
+    let (host, port) = target.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+}
+
+/// The opposite of [`split`].
+pub fn join(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
