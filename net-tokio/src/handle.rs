@@ -1,10 +1,18 @@
 //! The handle of a running agent, for the DNS and HTTP servers and for the program: its node, its
 //! services and checks, and the store.
 
-use std::{ops::Deref, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::Deref,
+    path::PathBuf,
+    sync::{Arc, Mutex, Weak},
+};
 
-use quorate_core::wire::Keyring;
-use tokio::{sync::mpsc, time::Instant};
+use quorate_core::{NodeId, wire::Keyring};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 
 use crate::{
     catalog::{
@@ -16,6 +24,7 @@ use crate::{
         near::{Distances, Unknown},
         node::{Coordinates, NodeHandle, Request, RequestError},
     },
+    proxy::plan::{Reach, Way},
     servers::{
         self, Datacenters, LocalRequest, Store,
         access::{AccessConfig, Gate},
@@ -31,6 +40,25 @@ pub struct AgentHandle {
     store: Arc<Store>,
     access: Arc<Gate>,
     distances: Arc<Distances>,
+    proxies: Arc<Proxies>,
+}
+
+/// What the proxies of an agent share.
+#[derive(Debug, Default)]
+pub(crate) struct Proxies {
+    /// How many processes do the work of a registered proxy, by its ID.
+    pub(crate) claims: watch::Sender<BTreeMap<String, usize>>,
+    /// The instances of the services that they connect to.
+    pub(crate) found: Mutex<BTreeMap<String, Weak<Found>>>,
+}
+
+/// The instances of a service at an index.
+#[derive(Debug)]
+pub(crate) struct Found {
+    pub(crate) index: u64,
+    pub(crate) reach: Arc<Reach>,
+    /// Its targets with their nodes.
+    pub(crate) nodes: BTreeMap<String, (Way, NodeId)>,
 }
 
 impl Deref for AgentHandle {
@@ -99,7 +127,8 @@ impl AgentHandle {
         let store = Arc::new(store);
         let gate = Gate::new(access, data_dir, place, published, Arc::clone(&store));
         let access = Arc::new(gate);
-        (Self { node, local, store, access, distances: Arc::default() }, parts, requests)
+        let (distances, proxies) = Default::default();
+        (Self { node, local, store, access, distances, proxies }, parts, requests)
     }
 
     /// The node alone.
@@ -125,6 +154,11 @@ impl AgentHandle {
     /// Who may do what.
     pub(crate) const fn access(&self) -> &Arc<Gate> {
         &self.access
+    }
+
+    /// What the proxies of this agent share.
+    pub(crate) fn proxies(&self) -> &Proxies {
+        &self.proxies
     }
 
     /// The network coordinates.

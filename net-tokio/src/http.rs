@@ -7,7 +7,7 @@
 //! - `local` has the services and checks of this agent, and `definition` reads new ones.
 //! - `api`, `event` and `keyring` add blocking queries and commands, `monitor` the log.
 //! - `acme` gives certificates to programs such as Caddy and certbot.
-//! - `intentions` says who may connect to whom.
+//! - `intentions` says who may connect to whom, and `proxy` tells proxies what they need.
 //! - `kv`, `session`, `txn`, `raft` and `autopilot` pass requests to the store, and `manage` all
 //!   that only the leader understands.
 //! - `snapshot` has copies of the store, which are too large for the memory.
@@ -58,12 +58,12 @@ mod place;
 mod prepared;
 mod problems;
 mod prometheus;
+mod proxy;
 mod query;
 mod raft;
 mod register;
 mod reply;
 mod router;
-mod rules;
 mod server;
 #[cfg(test)]
 mod server_tests;

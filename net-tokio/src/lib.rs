@@ -6,6 +6,7 @@
 //! - [`start`] binds all sockets and starts everything.
 //! - [`http`] and [`dns`] are the servers. Both compute replies with pure functions.
 //! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
+//! - `feed` tells proxies what they need.
 //! - [`handle`] is what the servers and the program have of a running agent.
 //! - [`services`] has the definitions of this node's services and checks, and runs the checks.
 //! - [`servers`] has keys and values, sessions and locks, and decides who may do what.
@@ -20,6 +21,7 @@ pub mod base;
 pub mod catalog;
 pub mod certificates;
 pub mod dns;
+mod feed;
 pub mod handle;
 pub mod http;
 mod line;

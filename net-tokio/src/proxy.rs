@@ -10,11 +10,12 @@
 //! - `pipe` moves the bytes of a connection.
 //! - `tls` encrypts them.
 //! - `socket` sets what every connection needs.
-//! - [`plan`] has what an agent tells a proxy.
+//! - [`plan`] has what an agent tells a proxy, and [`changes`] how.
 //!
 //! Nothing here knows where the certificates, rules and instances come from. Whoever does stores
 //! the latest ones, and existing connections go on with the old certificates.
 
+pub mod changes;
 mod identity;
 mod incoming;
 mod outgoing;

@@ -229,6 +229,13 @@ impl Intentions {
         to(destination).or_else(|| to(ALL))
     }
 
+    /// The rules with exactly this destination.
+    pub fn to<'a>(&'a self, destination: &'a str) -> impl Iterator<Item = &'a Intention> {
+        let first = Intention { destination: destination.to_owned(), ..Intention::default() };
+        let later = self.by_names.range(ByNames(Arc::new(first))..).map(|rule| &*rule.0);
+        later.take_while(move |rule| rule.destination.eq_ignore_ascii_case(destination))
+    }
+
     /// All rules as they are now.
     pub(crate) fn shared(&self) -> impl Iterator<Item = Arc<Intention>> + use<> {
         let all: Vec<Arc<Intention>> = self.by_id.iter().map(|rule| Arc::clone(&rule.0)).collect();

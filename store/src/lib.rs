@@ -18,6 +18,7 @@
 //! - [`prepared`] has stored questions for the instances of services.
 //! - [`authority`] signs certificates for services.
 //! - [`intentions`] say which service may connect to which.
+//! - [`addresses`] has the virtual addresses of services.
 //! - [`login`] gives tokens to those who have one of another system.
 //! - [`text`] reads what people and programs write: HCL, JSON, durations and filters.
 //! - `encoding` encodes what is stored or sent.
@@ -29,6 +30,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod addresses;
 pub mod archive;
 pub mod authority;
 mod debug;

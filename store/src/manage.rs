@@ -21,10 +21,12 @@
 //! - `config` has documents about services, such as all rules for one.
 //! - `intention` has the rules for who may connect to whom.
 //! - `authority` signs certificates for services.
+//! - `address` gives them virtual addresses.
 //! - `names` keeps names unique.
 //! - `autopilot` has how servers replace each other.
 //! - `request` has what operators ask for, and what can follow from it.
 
+mod address;
 mod authority;
 mod autopilot;
 mod binding;

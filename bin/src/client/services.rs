@@ -134,6 +134,7 @@ fn body(mut service: ServiceFields) -> Value {
     let sidecar = service.sidecar.take().map(|sidecar| body(*sidecar));
     let proxy = service.proxy.take().and_then(|text| serde_json::from_str::<Value>(&text).ok());
     let native = service.native.then_some(true);
+    let (unit, user) = (service.unit.take(), service.user.take());
     let checks = service.checks.iter_mut().map(|check| {
         let mut check = object(check);
         let id = check.remove("Id").map(|id| ("CheckId".to_owned(), id));
@@ -144,8 +145,12 @@ fn body(mut service: ServiceFields) -> Value {
     let mut body = object(&mut service);
     body.insert("Checks".into(), json!(checks));
     body.extend(proxy.map(|proxy| ("Proxy".to_owned(), proxy)));
-    if native.is_some() || sidecar.is_some() {
-        let connect = json!({ "Native": native, "SidecarService": sidecar });
+    if native.is_some() || sidecar.is_some() || unit.is_some() || user.is_some() {
+        let mut connect = json!({ "Native": native, "SidecarService": sidecar });
+        // Consul refuses fields that it does not know.
+        for (name, value) in [("Unit", unit), ("User", user)] {
+            value.into_iter().for_each(|value| connect[name] = value.into());
+        }
         body.insert("Connect".into(), connect);
     }
     body.into()

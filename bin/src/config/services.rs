@@ -57,6 +57,8 @@ const SERVICE: Keys<Service> = (&[
 #[derive(Default)]
 struct Connect {
     native: Option<bool>,
+    unit: Option<String>,
+    user: Option<String>,
     sidecar: Option<Service>,
     /// Whether it asks for a proxy that the agent starts, as in older versions of Consul.
     has_managed: bool,
@@ -67,6 +69,8 @@ const CONNECT: Keys<Connect> = (
         key("native", One(|c| &mut c.native)),
         key("proxy", Objects(add_managed)),
         key("sidecar_service", Objects(add_sidecar)),
+        key("unit", One(|c| &mut c.unit)),
+        key("user", One(|c| &mut c.user)),
     ],
     |_| None,
 );
@@ -222,6 +226,7 @@ fn add_connect(service: &mut Service, found: Found<'_>) -> Result<(), ConfigErro
     let mut connect = Connect::default();
     Found { name: "service.connect", ..found }.read(CONNECT, &mut connect)?;
     service.fields.native = connect.native.unwrap_or_default();
+    (service.fields.unit, service.fields.user) = (connect.unit, connect.user);
     if connect.has_managed {
         service.idle.push((&idle::CONNECT, "service.connect.proxy".into(), Tree::Bool(true)));
     }

@@ -4,6 +4,8 @@
 //! `more`, and writes it back. A newer reader takes defaults for fields that are not there.
 //! So a new field goes behind the last one, into a struct of its own that is read from `more`.
 
+use std::collections::BTreeSet;
+
 use quorate_core::{Pairs, TooLong, catalog::Body};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -43,6 +45,9 @@ impl CheckStatus {
 
 /// The kind of a service that is a proxy of another one.
 pub const PROXY: &str = "connect-proxy";
+
+/// The service under which the proxy of a whole host is in the catalog.
+pub const HOST_PROXY: &str = "quorate-proxy";
 
 /// A host and port under a name such as `lan`, `wan` or `wan_ipv6`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +106,24 @@ impl ServiceRecord {
     pub(crate) fn extra(&self, name: &str) -> Option<Value> {
         let found = self.extra.iter().find(|(known, _)| known == name);
         found.and_then(|(_, json)| serde_json::from_str(json).ok())
+    }
+
+    /// Whether it is neither a proxy nor a gateway.
+    pub(crate) fn is_ordinary(&self) -> bool {
+        self.name != HOST_PROXY && self.extra("Kind").is_none_or(|kind| kind == "typical")
+    }
+
+    /// Whether only the proxy of its host can accept encrypted connections for the instance with
+    /// this ID. `covered`: what the other proxies of its node are for: the name of a service in
+    /// lower case, and an ID, or none for all of its instances.
+    pub(crate) fn needs_host_proxy(
+        &self,
+        id: &str,
+        covered: &BTreeSet<(String, Option<String>)>,
+    ) -> bool {
+        let has = |id| covered.contains(&(self.name.to_ascii_lowercase(), id));
+        let has_own = self.offers().is_some() || has(None) || has(Some(id.to_owned()));
+        self.port > 0 && self.is_ordinary() && !has_own
     }
 
     /// The service to which clients with certificates connect here: that behind a proxy, or this

@@ -87,6 +87,8 @@ pub enum Outcome {
     Datacenter(String, Answer),
     /// Call [`answer`] with the prepared query of this name. If there is none, send this reply.
     Prepared(String, Answer),
+    /// Answer with the virtual address of this service. If it has none, send this reply.
+    Virtual(String, Answer),
 }
 
 impl Answer {
@@ -256,6 +258,9 @@ impl<'a> Lookup<'a> {
     fn inside(&self, target: Target, prepared: Option<&Prepared>) -> Outcome {
         let Self { zone, cx, .. } = self;
         let other = match &target {
+            Target::Virtual(name) if self.who.may(Kind::Service, name, Access::Read) => {
+                Some(target.clone())
+            }
             // Another datacenter wants to know what its query finds here.
             _ if prepared.is_some() || !cx.is_complete => None,
             Target::Elsewhere(_) | Target::Datacenter(_) | Target::Prepared(_) => {
@@ -278,6 +283,7 @@ impl<'a> Lookup<'a> {
             Target::Elsewhere(_)
             | Target::Datacenter(_)
             | Target::Prepared(_)
+            | Target::Virtual(_)
             | Target::Nothing => None,
         };
         let found = found.or_else(|| self.has_below(&target).then(Answer::found));
@@ -294,6 +300,7 @@ impl<'a> Lookup<'a> {
             }
             // As in Consul, the domain is the same everywhere.
             Some(Target::Elsewhere(name)) if reply.answers.is_empty() => Outcome::Pass(name, reply),
+            Some(Target::Virtual(name)) => Outcome::Virtual(name, reply),
             Some(Target::Datacenter(name)) => Outcome::Datacenter(name, reply),
             Some(Target::Prepared(name)) if reply.answers.is_empty() => {
                 Outcome::Prepared(name, reply)

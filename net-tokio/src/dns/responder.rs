@@ -2,7 +2,7 @@
 //! the reply. It waits only for recursors.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,10 +22,11 @@ use store::{
     access::{Caller, NOBODY, Who},
     prepared::{NotPrepared, Prepared},
 };
+use tokio::time::timeout;
 use tracing::debug;
 
 use super::{
-    answer::{Answer, Context, Outcome, Question, answer},
+    answer::{Answer, Context, Outcome, Question, address, answer, wants},
     elsewhere::Elsewhere,
     encode::encode,
     fit::{fit, limit_bytes},
@@ -42,6 +43,8 @@ use crate::{
 const EXTENDED_ERROR: EdnsCode = EdnsCode::Unknown(15);
 /// Number of host names that are followed, one after the other.
 const ALIASES: usize = 4;
+/// Time for the leader to give a service its virtual address.
+const LEADER_TIME: Duration = Duration::from_secs(2);
 
 /// A datacenter that has passed a query on.
 #[derive(Debug)]
@@ -146,6 +149,7 @@ impl Responder {
                 let asked = (request, question, cx);
                 self.prepared(asked, who, &name).await.unwrap_or(unknown)
             }
+            Outcome::Virtual(name, unknown) => self.virtual_address(question, &name, unknown).await,
             Outcome::FallBack(reply) => self.fall_back(request).await.unwrap_or(reply),
         }
     }
@@ -212,6 +216,22 @@ impl Responder {
         }
         let others = self.handle.store().datacenters_for(&query.service.failover).await;
         self.first_of(request, others, Some(&query)).await
+    }
+
+    /// The virtual address of a service. It stays when the service has no instance any more.
+    async fn virtual_address(&self, q: Question<'_>, service: &str, unknown: Answer) -> Answer {
+        let view = self.handle.view();
+        let exists = view.services.get(service).or(view.services.secure(service)).is_some();
+        let found = timeout(LEADER_TIME, self.handle.access().address(service, exists)).await;
+        match found.map(|found| found.map(|ip| ip.map(IpAddr::from))) {
+            Ok(Ok(Some(ip))) if wants(q.kind, ip) => {
+                let ttl_s = self.zone.config.service_ttl.of(service);
+                Answer { answers: vec![address(q.name.clone(), ttl_s, ip)], ..Answer::found() }
+            }
+            Ok(Ok(Some(_))) => Answer { code: ResponseCode::NoError, ..unknown },
+            Ok(Ok(None)) if !exists => unknown,
+            _ => Answer::bare(ResponseCode::ServFail),
+        }
     }
 
     /// The answer of the nearest datacenter that has a healthy instance.

@@ -67,6 +67,8 @@ pub(super) enum Target {
     Addr(IpAddr),
     /// A prepared query. The name is in lower case.
     Prepared(String),
+    /// The virtual address of a service. The name is in lower case.
+    Virtual(String),
     /// Something in this datacenter.
     Elsewhere(String),
     /// This datacenter, if there is one.
@@ -153,11 +155,13 @@ impl Zone {
             .collect();
         let Some(texts) = texts else { return nothing };
         let kind = texts.iter().rposition(|t| matches!(*t, "node" | "service" | "addr" | "query"));
-        let kind = kind.or_else(|| self.connect_kind(&texts));
+        let kind = kind.or_else(|| self.connect_kind(&texts)).or_else(|| self.virtual_kind(&texts));
         let Some(at) = kind else { return self.without_kind(&texts) };
         let parts = &texts[..at];
         let target = match (self.place(&texts[at + 1..]), texts[at], parts) {
             (Place::Nowhere, ..) => return nothing,
+            // The proxy would take it for a service of this datacenter.
+            (Place::There(_), "virtual", _) => return nothing,
             // An address is the same everywhere.
             (Place::There(datacenter), kind, _) if kind != "addr" => Target::Elsewhere(datacenter),
             (.., []) => Target::Apex,
@@ -165,6 +169,7 @@ impl Zone {
             (_, "addr", [hex]) => encoded_address(hex).map_or(Target::Nothing, Target::Addr),
             (_, "service", _) => service(parts),
             (_, "connect", _) => Target::Service(ServiceName::Secure(parts.join("."))),
+            (_, "virtual", _) => Target::Virtual(parts.join(".")),
             (_, "query", _) => Target::Prepared(query(parts)),
             _ => Target::Nothing,
         };
@@ -176,6 +181,13 @@ impl Zone {
         let at = labels.iter().rposition(|label| *label == "connect")?;
         let is_kind = at > 0 && !labels[at - 1].starts_with('_') && self.datacenter != "connect";
         is_kind.then_some(at)
+    }
+
+    /// The same for `NAME.virtual`.
+    fn virtual_kind(&self, labels: &[&str]) -> Option<usize> {
+        let at = labels.iter().rposition(|label| *label == "virtual")?;
+        let is_service = at > 0 && labels[at - 1].starts_with('_');
+        (!is_service && self.datacenter != "virtual").then_some(at)
     }
 
     /// Whether a name in a domain ends with this datacenter.

@@ -3,9 +3,8 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 use store::{
-    access::{Access, Caller, Kind},
+    access::{Access, Kind},
     authority::Root,
-    manage::Manage,
 };
 use tokio::time::{Instant, sleep};
 
@@ -23,10 +22,7 @@ use crate::{
         error::ApiError,
         reply::{Content, ReadMeta, Reply},
     },
-    servers::{
-        StoreError,
-        leaves::{LOOK, random},
-    },
+    servers::leaves::LOOK,
 };
 
 /// The reply.
@@ -88,29 +84,6 @@ fn date(seconds: u64) -> String {
     format!("{date}T{time}Z")
 }
 
-/// The authorities that sign for services, the latest one last. The first request makes one.
-async fn known(api: &Api) -> Result<Vec<Root>, ApiError> {
-    let gate = api.access();
-    let read = || gate.with_book(|book| book.roots().into_iter().cloned().collect::<Vec<Root>>());
-    gate.catch_up().await;
-    let known = read();
-    if !known.is_empty() {
-        return Ok(known);
-    }
-    let request = Manage {
-        method: "POST".into(),
-        path: "/v1/connect/ca/sign".into(),
-        random: random()?,
-        ..Manage::default()
-    };
-    let (_, managed) = api.store().manage(&Caller::Anybody, request).await?;
-    if managed.status != 200 {
-        return Err(StoreError::NoLeader(managed.body).into());
-    }
-    gate.catch_up().await;
-    Ok(read())
-}
-
 /// `GET /v1/connect/ca/roots`. The authorities of agents follow, for programs that ask agents over
 /// HTTPS.
 pub(super) async fn roots(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
@@ -121,7 +94,8 @@ pub(super) async fn roots(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError>
     let dir = api.config().data_dir.as_deref();
     let text = dir.and_then(|dir| std::fs::read_to_string(dir.join(ISSUED)).ok());
     let issued = issued_authorities(&text.unwrap_or_default());
-    let signing = match known(api).await {
+    api.access().catch_up().await;
+    let signing = match api.access().roots().await {
         // Without a leader, programs can still reach agents over HTTPS.
         Err(_) if !issued.is_empty() => Vec::new(),
         known => known?,
@@ -154,10 +128,7 @@ pub(super) async fn leaf(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> 
     let waiting = call.query.blocking()?;
     let start = Instant::now();
     let leaf = loop {
-        let root = match api.access().with_book(|book| book.roots().pop().cloned()) {
-            Some(root) => root,
-            None => known(api).await?.pop().ok_or(ApiError::NoAuthority)?,
-        };
+        let root = api.access().roots().await?.pop().ok_or(ApiError::NoAuthority)?;
         let wanted = (service, root.id.as_str());
         let leaf = api.store().leaves.get(api.store(), wanted, call.caller).await?;
         match &waiting {

@@ -73,6 +73,8 @@ fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), Fault> {
     registered("service", field.object()?, |name, field| {
         match name {
             "native" => fields.native = field.flag()?.unwrap_or_default(),
+            "unit" => fields.unit = field.text()?.filter(|text| !text.is_empty()),
+            "user" => fields.user = field.text()?.filter(|text| !text.is_empty()),
             // An empty object means a proxy with all defaults.
             "sidecarservice" if !field.value.is_null() => {
                 let mut sidecar = ServiceFields::default();

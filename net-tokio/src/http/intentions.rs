@@ -22,7 +22,7 @@ use crate::{
 
 /// Waits until a rule changes, if the request wants that, and until the copy is as new as the
 /// request. Returns the index of the last change.
-pub(super) async fn settle(api: &Api, call: &Call<'_>) -> Result<u64, ApiError> {
+async fn settle(api: &Api, call: &Call<'_>) -> Result<u64, ApiError> {
     let gate = api.access();
     if !call.query.has("stale") {
         gate.catch_up().await;

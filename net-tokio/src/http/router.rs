@@ -34,9 +34,9 @@ use crate::{
         keyring::{self, Verb},
         kv, leave, local, metrics, monitor,
         permit::{self, Right},
-        prepared, problems, prometheus, raft, register,
+        prepared, problems, prometheus, proxy, raft, register,
         reply::Reply,
-        rules, service, session, snapshot, txn,
+        service, session, snapshot, txn,
     },
 };
 
@@ -313,8 +313,12 @@ routes! {
         Handler::Blocking(prometheus::targets, |_| Topic::AllInstances),
         filter by_handler(fields::INSTANCE),
         "the instances of all services as targets for Prometheus; `?service=`, `?tag=`";
-    GET "/v1/quorate/sources/{*service}" Item(Service, Write) => run!(rules::sources),
-        "who may connect to a service, for its proxy; blocking";
+    GET "/v1/quorate/proxy/setup" Public => run!(proxy::setup),
+        "for a proxy: its certificates, rules and ports, and each change";
+    GET "/v1/quorate/proxy/reach/{*service}" Shown => run!(proxy::reach),
+        "for a proxy: where a service accepts connections, and each change";
+    GET "/v1/quorate/instances/{*service}" Shown => run!(proxy::instances),
+        "the same once, for other datacenters; blocking";
     GET "/v1/quorate/history" Shown => run!(history::list),
         "what has changed; `?since=`, `?until=`, `?service=`, `?node=`, `?limit=`";
     GET "/v1/quorate/problems" Shown =>
@@ -372,8 +376,16 @@ pub(crate) enum Trait {
 
 /// The beginnings of the paths with each trait.
 const TRAITS: [(Trait, &[&str]); 5] = [
-    (Trait::Private, &["/v1/agent/"]),
-    (Trait::Own, &["/v1/agent/", "/v1/catalog/datacenters", "/v1/coordinate/datacenters"]),
+    (Trait::Private, &["/v1/agent/", "/v1/quorate/proxy/"]),
+    (
+        Trait::Own,
+        &[
+            "/v1/agent/",
+            "/v1/quorate/proxy/",
+            "/v1/catalog/datacenters",
+            "/v1/coordinate/datacenters",
+        ],
+    ),
     (
         Trait::NoNamespaces,
         &[

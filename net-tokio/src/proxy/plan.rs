@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The service under which the proxy of a whole host is in the catalog.
-pub const HOST_PROXY: &str = "quorate-proxy";
+/// Time in milliseconds until an instance has to accept a connection, unless a setting says more.
+pub const PATIENCE_MS: u32 = 5000;
 
 /// An IP address or a host name, and a port.
 pub type Address = (String, u16);
@@ -87,9 +87,10 @@ pub struct Instance {
 pub struct Sidecar {
     /// The name in [`Setup::services`].
     pub service: String,
-    /// Where other services connect. `None`: nowhere, because the service has no port.
+    /// Where other services connect. `None`: nowhere.
     pub listen: Option<Address>,
-    /// Where the service itself listens. A path with port 0 is a Unix socket.
+    /// Where the service itself listens. A path with port 0 is a Unix socket, and a host with port 0
+    /// is nowhere.
     pub local: Address,
     /// What its programs want to reach.
     pub upstreams: Vec<Upstream>,

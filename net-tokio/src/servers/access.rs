@@ -5,6 +5,7 @@
 //! could lack the end of a token. The leader checks requests for keys and sessions again.
 
 mod config;
+mod connections;
 mod file;
 mod primary;
 

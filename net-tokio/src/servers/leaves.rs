@@ -127,6 +127,11 @@ impl Leaves {
         (known, is_fresh)
     }
 
+    /// Whether a service has a certificate, however old.
+    pub(crate) fn has(&self, service: &str) -> bool {
+        self.known().leaves.contains_key(service)
+    }
+
     fn keep(&self, service: &str, leaf: &Arc<Leaf>) {
         let mut known = self.known();
         known.has_news = true;

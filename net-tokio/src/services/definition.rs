@@ -264,11 +264,22 @@ impl ServiceDefinition {
         });
         let tagged = tagged.collect::<Result<_, _>>()?;
         let text = |text: String| serde_json::Value::from(text).to_string();
+        let native = fields.native.then_some(true.into());
+        let connect = [
+            ("Native", native),
+            ("Unit", fields.unit.map(Into::into)),
+            ("User", fields.user.map(Into::into)),
+        ];
+        let connect = connect.into_iter().filter_map(|(name, value)| Some((name.into(), value?)));
+        let connect: serde_json::Map<_, _> = connect.collect();
         let extra = [
             ("Kind", fields.kind.map(text)),
             ("SocketPath", fields.socket_path.map(text)),
             ("Proxy", fields.proxy),
-            ("Connect", fields.native.then(|| r#"{"Native":true}"#.to_owned())),
+            (
+                "Connect",
+                (!connect.is_empty()).then(|| serde_json::Value::from(connect).to_string()),
+            ),
         ];
         let extra = extra.into_iter().filter_map(|(name, json)| Some((name.to_owned(), json?)));
         let extra = extra.collect();

@@ -89,6 +89,10 @@ fields! {
         proxy: Option<String>,
         /// Whether it uses certificates of services itself (`connect.native`).
         native: bool,
+        /// The systemd unit whose connections are those of this service (`connect.unit`).
+        unit: Option<String>,
+        /// The same for a user (`connect.user`).
+        user: Option<String>,
         /// The proxy that is registered with it (`connect.sidecar_service`).
         sidecar: Option<Box<ServiceFields>>,
         checks: Vec<CheckFields>,

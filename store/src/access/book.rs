@@ -18,6 +18,7 @@ use super::{
     translate::translate,
 };
 use crate::{
+    addresses::Addresses,
     authority::{Account, Root},
     debug::shows,
     intentions::Intentions,
@@ -42,6 +43,9 @@ pub struct Book {
     roots: BTreeMap<String, Root>,
     /// The accounts of ACME clients, by the thumbprint of their keys.
     accounts: BTreeMap<String, Account>,
+    addresses: Addresses,
+    /// Config entries other than intentions, by `KIND/NAME`.
+    configs: BTreeMap<String, serde_json::Value>,
     /// What was computed since the last change of policies and roles. Many tokens may do the same.
     rights: Mutex<BTreeMap<Vec<String>, Arc<Rights>>>,
     /// Number of changes of policies and roles.
@@ -132,6 +136,8 @@ impl Book {
             "query" => return self.queries.set(id, serde_json::from_slice(value).ok()),
             "acme" => return replace(&mut self.accounts, id, serde_json::from_slice(value).ok()),
             "authority" => return replace(&mut self.roots, id, serde_json::from_slice(value).ok()),
+            "address" => return self.addresses.set(id, serde_json::from_slice(value).ok()),
+            "config" => return replace(&mut self.configs, id, serde_json::from_slice(value).ok()),
             "intention" => {
                 return self.intentions.set(id, serde_json::from_slice(value).ok());
             }
@@ -225,7 +231,12 @@ impl Book {
             self.roots.iter().map(move |(id, r)| entry("authority", id, serde_json::to_vec(r)));
         let accounts = self.accounts.iter();
         let accounts = accounts.map(move |(id, a)| entry("acme", id, serde_json::to_vec(a)));
+        let addresses = self.addresses.all().iter();
+        let addresses = addresses.map(move |(id, a)| entry("address", id, serde_json::to_vec(a)));
+        let configs =
+            self.configs.iter().map(move |(id, c)| entry("config", id, serde_json::to_vec(c)));
         let own = std::iter::once(switch).chain(tokens).chain(policies).chain(roles);
+        let own = own.chain(addresses).chain(configs);
         let own: Vec<_> = own.chain(queries).chain(roots).chain(accounts).collect();
         own.into_iter().chain(rules)
     }

@@ -152,7 +152,7 @@ pub(super) fn sign(around: &Around<'_>, request: &Manage) -> Planned {
     let leaf = match request.item.as_str() {
         "" => None,
         service => {
-            let allowed = around.who.check(Kind::Service, service, Access::Write);
+            let allowed = around.who.check_identity(service);
             allowed.map_err(|e| Managed::denied(e.to_string()))?;
             let key = STANDARD.decode(&request.body).map_err(|e| wrong(&e.to_string()))?;
             Some(Leaf { service: service.to_owned(), key, names: Vec::new() })

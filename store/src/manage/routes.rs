@@ -5,8 +5,8 @@ use quorate_core::NodeId;
 use serde_json::json;
 
 use super::{
-    authority, autopilot, binding, config, intention, login, method, names, old, policy, primary,
-    query,
+    address, authority, autopilot, binding, config, intention, login, method, names, old, policy,
+    primary, query,
     request::{Around, Manage, Managed, Plan, Planned, Then, delete, done},
     role, suggest, token,
 };
@@ -116,6 +116,7 @@ routes! {
     PUT "/v1/connect/ca/configuration" Operator(Write) => authority::write, "change it";
     POST "/v1/connect/ca/sign/{*service}" Token => authority::sign, "";
     POST "/v1/connect/ca/sign" Token => authority::sign, "";
+    POST "/v1/connect/address/{*service}" Public => address::give, "";
     POST "/v1/connect/replicate" Acl(Write) => primary::compare_connections,
         "what the copy of another datacenter lacks: rules and authorities for connections";
     POST "/v1/connect/follow" Token => primary::follow_connections, "";

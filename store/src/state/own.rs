@@ -15,8 +15,8 @@ pub(crate) const COPIED: &str = "acl-copied/";
 pub(crate) const FIRST: &str = "acl-first";
 
 /// Rules and authorities for connections between services begin with one of these.
-const CONNECTIONS: [&str; 5] =
-    ["acl/intention/", "acl/authority/", "acl/ca/", "acl/config/", "acl/acme/"];
+const CONNECTIONS: [&str; 6] =
+    ["acl/intention/", "acl/authority/", "acl/ca/", "acl/config/", "acl/acme/", "acl/address/"];
 
 /// The first protocol version whose servers tell agents about an entry.
 pub(super) fn since(key: &str) -> u8 {

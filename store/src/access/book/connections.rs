@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::Book;
+use super::{Book, Denied, Who};
 use crate::{
+    access::{Access, Kind},
+    addresses::Addresses,
     authority::{Account, Root},
     intentions::Intentions,
     state::own::PLACE,
@@ -28,6 +30,16 @@ impl Book {
         all
     }
 
+    /// The virtual addresses of services.
+    pub const fn addresses(&self) -> &Addresses {
+        &self.addresses
+    }
+
+    /// A config entry, such as `service-defaults` for `web`, as it was written.
+    pub fn config(&self, kind: &str, name: &str) -> Option<&serde_json::Value> {
+        self.configs.get(&format!("{kind}/{name}"))
+    }
+
     /// The accounts of ACME clients, by the thumbprint of their keys.
     pub const fn accounts(&self) -> &BTreeMap<String, Account> {
         &self.accounts
@@ -36,7 +48,9 @@ impl Book {
     /// Whether an entry with this name says something about connections between services.
     pub fn is_about_connections(key: &str) -> bool {
         let rest = key.strip_prefix(PLACE).unwrap_or_default();
-        ["intention/", "authority/"].iter().any(|kind| rest.starts_with(kind))
+        ["intention/", "authority/", "address/", "config/"]
+            .iter()
+            .any(|kind| rest.starts_with(kind))
     }
 
     /// Whether a service may connect to another one.
@@ -44,5 +58,20 @@ impl Book {
         let rule = self.intentions.deciding(source, destination);
         let default = self.connects.unwrap_or(!self.switch.is_on || !self.switch.denies);
         rule.map_or(default, |rule| rule.allows)
+    }
+}
+
+impl Who {
+    /// Whether this one may connect under a name: that of a service, or `NODE.node` for the programs
+    /// of a host that belong to no service.
+    ///
+    /// # Errors
+    /// The rule that is missing.
+    pub fn check_identity(&self, name: &str) -> Result<(), Denied> {
+        let of_service = || self.check(Kind::Service, name, Access::Write);
+        match name.strip_suffix(".node").map(|node| self.check(Kind::Node, node, Access::Write)) {
+            Some(of_node) => of_node.or_else(|denied| of_service().map_err(|_| denied)),
+            None => of_service(),
+        }
     }
 }

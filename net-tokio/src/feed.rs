@@ -1,0 +1,21 @@
+//! Tells proxies what they need, and each change of it: quorate's own, and Envoy.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `setup` has the services of a proxy, with their certificates, rules and ports.
+//! - `reach` has the instances of a service that a proxy connects to.
+//! - `sidecar` reads the registration of a proxy.
+//! - `news` sends what has changed.
+//!
+//! A proxy gets nothing until everything is known, and keeps the last state while something is
+//! missing. So a restart of the agent, or a token that is not here yet, ends no connection. All
+//! rights are those of the proxy's own token. The one that has registered a service does not count.
+
+mod news;
+mod reach;
+mod setup;
+mod sidecar;
+
+pub(crate) use news::News;
+pub(crate) use reach::{local, reach, wait_for_instances};
+pub(crate) use setup::{Wanted, setup};

@@ -1,0 +1,319 @@
+//! The instances of a service that a proxy connects to, here or in another datacenter.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, PoisonError, Weak},
+    time::Duration,
+};
+
+use hyper::body::Bytes;
+use quorate_core::NodeId;
+use store::{
+    access::{Access, Caller, Kind, NOBODY, Who},
+    prepared::Wanted,
+};
+use tokio::time::{sleep, timeout};
+
+use super::news::{News, Source, follow, rules};
+use crate::{
+    base::text::escape,
+    catalog::{
+        changes::Topic,
+        prepared::instances,
+        record::{CheckStatus, HOST_PROXY},
+        view::{Instance, Member, View},
+    },
+    handle::{AgentHandle, Found},
+    line::message::{Asked, Replied},
+    proxy::plan::{Destination, Reach, Way, join},
+    servers::leaves::LOOK,
+};
+
+/// Follows the instances of a destination.
+pub(crate) fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Reach> {
+    let (handle, caller) = (handle.clone(), caller.clone());
+    follow(Feed { handle, caller, to, next: Next::Later, found: None })
+}
+
+struct Feed {
+    handle: AgentHandle,
+    caller: Caller,
+    to: Destination,
+    next: Next,
+    /// Keeps what all proxies share alive.
+    found: Option<Arc<Found>>,
+}
+
+/// When the next look is due.
+enum Next {
+    /// When this service has changed after this index.
+    Change(String, u64),
+    /// At once: another datacenter waits for a change after this index.
+    Ask(String),
+    Later,
+}
+
+impl Source for Feed {
+    type State = Reach;
+
+    async fn look(&mut self) -> Result<Arc<Reach>, String> {
+        let before = std::mem::replace(&mut self.next, Next::Later);
+        let who = self.handle.access().who(&self.caller).await.map_err(|e| e.to_string())?;
+        let (name, there) = (&self.to.name, &self.to.datacenter);
+        if self.to.is_query {
+            return self.prepared(who).await.map(Arc::new);
+        }
+        if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
+            let index = if let Next::Ask(index) = &before { index } else { "0" };
+            let (index, reach) = self.ask(there, name, &format!("index={index}&wait=60s")).await?;
+            self.next = Next::Ask(index);
+            return Ok(Arc::new(reach));
+        }
+        let service = self.service().await?;
+        let index = index(&self.handle, &service);
+        self.next = Next::Change(service.clone(), index);
+        let found = shared(&self.handle, &who, &service, index)?;
+        let reach = Arc::clone(&self.found.insert(found).reach);
+        Ok(match who.may(Kind::Intention, &service, Access::Read) {
+            true => reach,
+            false => Arc::new(Reach { rules: None, ..Reach::clone(&reach) }),
+        })
+    }
+
+    async fn wait(&mut self) {
+        match &self.next {
+            Next::Change(service, index) => {
+                wait_for_instances(&self.handle, service, *index, LOOK).await;
+            }
+            Next::Ask(_) => {}
+            Next::Later => sleep(LOOK).await,
+        }
+    }
+}
+
+impl Feed {
+    /// The name of the service, in lower case.
+    async fn service(&self) -> Result<String, String> {
+        let Ok(address) = self.to.name.parse() else {
+            return Ok(self.to.name.to_ascii_lowercase());
+        };
+        let gate = self.handle.access();
+        let read = || gate.with_book(|book| book.addresses().name(address).map(str::to_owned));
+        if read().is_none() {
+            gate.catch_up().await;
+        }
+        read().ok_or_else(|| format!("no service has the virtual address {address}"))
+    }
+
+    /// What a prepared query finds here, or in the first datacenter that has an instance.
+    async fn prepared(&self, client: Who) -> Result<Reach, String> {
+        let (gate, there) = (self.handle.access(), &self.to.datacenter);
+        if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
+            return Ok(self.ask(there, &self.to.name, "prepared").await?.1);
+        }
+        let query = gate.prepared(&self.to.name).await.map_err(|e| e.to_string())?;
+        let who = gate.asker(&query, client).map_err(|e| e.to_string())?;
+        let wanted = &query.service;
+        let here = local(&self.handle, &who, wanted, false)?;
+        if here.targets.values().all(|way| *way == Way::Plain) {
+            let given = escape(&serde_json::to_string(wanted).unwrap_or_default());
+            for datacenter in self.handle.store().datacenters_for(&wanted.failover).await {
+                let asked = self.ask(&datacenter, &wanted.service, &format!("query={given}")).await;
+                if let Some((_, there)) = asked.ok().filter(|(_, r)| !r.targets.is_empty()) {
+                    return Ok(there);
+                }
+            }
+        }
+        Ok(here)
+    }
+
+    /// Asks another datacenter. Also returns the index of its answer.
+    async fn ask(&self, there: &str, name: &str, more: &str) -> Result<(String, Reach), String> {
+        let gate = self.handle.access();
+        let caller = gate.elsewhere(&gate.caller(&self.caller)).await;
+        let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
+        let outside = if self.handle.info.translates { "&outside" } else { "" };
+        let asked = Asked::Http {
+            method: "GET".into(),
+            target: format!("/v1/quorate/instances/{}?{more}{outside}", escape(name)),
+            headers: vec![("x-consul-token".into(), token.into())],
+            body: Bytes::new(),
+        };
+        let replied = self.handle.store().pass(&caller, there, asked).await;
+        match replied.map_err(|e| e.to_string())? {
+            Replied::Http { status: 200, headers, body } => {
+                let index = headers.into_iter().find(|(name, _)| name == "x-consul-index");
+                let mut reach: Reach = serde_json::from_slice(&body).map_err(|e| e.to_string())?;
+                reach.targets.retain(|_, way| *way != Way::Plain);
+                Ok((index.map_or("0".into(), |(_, index)| index), reach))
+            }
+            Replied::Http { body, .. } => {
+                Err(format!("{there} answers: {}", String::from_utf8_lossy(&body)))
+            }
+            _ => Err(format!("{there} has answered something else")),
+        }
+    }
+}
+
+/// What the instances of a service depend on.
+fn topics(service: &str) -> [Topic; 4] {
+    let hosts = Topic::instances(HOST_PROXY);
+    [Topic::connect(service), Topic::service(service), hosts, Topic::Intentions]
+}
+
+/// A number that changes with them.
+fn index(handle: &AgentHandle, service: &str) -> u64 {
+    topics(service).iter().map(|topic| handle.changes().index(topic)).fold(0, u64::wrapping_add)
+}
+
+/// Waits until the instances of a service have another index than `known`, but no longer than
+/// `limit`. Returns the one that they have then.
+pub(crate) async fn wait_for_instances(
+    handle: &AgentHandle,
+    service: &str,
+    known: u64,
+    limit: Duration,
+) -> u64 {
+    let [a, b, c, d] = &topics(service);
+    let is_new = || index(handle, service) != known;
+    let wait = |topic| handle.changes().wait_until(topic, limit, is_new);
+    let any = async {
+        tokio::select! { () = wait(a) => {}, () = wait(b) => {}, () = wait(c) => {}, () = wait(d) => {} }
+    };
+    let _ = timeout(limit, any).await;
+    index(handle, service)
+}
+
+/// The view, if somebody may look for a service in it.
+fn view_for(handle: &AgentHandle, who: &Who, service: &str) -> Result<Arc<View>, String> {
+    who.check(Kind::Service, service, Access::Read).map_err(|e| e.to_string())?;
+    let view = handle.view();
+    match handle.is_complete(&view) {
+        true => Ok(view),
+        false => Err("the agent does not know the services of its cluster yet".into()),
+    }
+}
+
+/// The instances of a service in this datacenter. They are computed once for all proxies.
+fn shared(handle: &AgentHandle, who: &Who, name: &str, index: u64) -> Result<Arc<Found>, String> {
+    let view = view_for(handle, who, name)?;
+    let mut all = handle.proxies().found.lock().unwrap_or_else(PoisonError::into_inner);
+    let before = all.get(name).and_then(Weak::upgrade);
+    if let Some(same) = before.as_ref().filter(|before| before.index == index) {
+        return Ok(Arc::clone(same));
+    }
+    let wanted = Wanted { service: name.to_owned(), ..Wanted::default() };
+    let mut nodes = targets(&view, &wanted, false);
+    if nodes.is_empty() {
+        // A proxy goes on while its agent is stopped, and the catalog lacks its services then.
+        let is_silent = |node| view.services.of_node(node).is_none() || !is_alive(&view, node);
+        let known = before.iter().flat_map(|before| &before.nodes);
+        let silent = known.filter(|(_, (way, node))| *way != Way::Plain && is_silent(*node));
+        nodes = silent.map(|(target, place)| (target.clone(), *place)).collect();
+    }
+    let reach = Arc::new(Reach {
+        rules: Some(handle.access().with_book(|book| rules(book, name))),
+        ..describe(&view, name, &nodes)
+    });
+    let found = Arc::new(Found { index, reach, nodes });
+    all.retain(|_, found| found.strong_count() > 0);
+    all.insert(name.to_owned(), Arc::downgrade(&found));
+    Ok(found)
+}
+
+/// The instances in this datacenter that a prepared query wants. `is_outside`: with the addresses
+/// for other datacenters.
+///
+/// # Errors
+/// The caller may not read the service, or the agent does not know the cluster yet.
+pub(crate) fn local(
+    handle: &AgentHandle,
+    who: &Who,
+    wanted: &Wanted,
+    is_outside: bool,
+) -> Result<Reach, String> {
+    let view = view_for(handle, who, &wanted.service)?;
+    Ok(describe(&view, &wanted.service, &targets(&view, wanted, is_outside)))
+}
+
+type Targets = BTreeMap<String, (Way, NodeId)>;
+
+fn describe(view: &View, service: &str, all: &Targets) -> Reach {
+    Reach {
+        service: service.to_ascii_lowercase(),
+        datacenter: view.label.as_str().to_owned(),
+        rules: None,
+        targets: all.iter().map(|(target, (way, _))| (target.clone(), *way)).collect(),
+    }
+}
+
+fn is_alive(view: &View, node: NodeId) -> bool {
+    view.by_id(node).is_some_and(Member::is_passing)
+}
+
+/// Where the healthy instances accept connections. If there are none, those count whose checks
+/// passed when their agent failed: their proxies may still work.
+fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> Targets {
+    let mut wanted = wanted.clone();
+    wanted.ignore_check_ids.get_or_insert_default().push("serfHealth".into());
+    let proxies =
+        view.services.secure(&wanted.service).into_iter().flat_map(|s| s.instances().iter());
+    let mut covered = BTreeMap::<NodeId, BTreeSet<_>>::new();
+    for proxy in proxies {
+        let Some(settings) = proxy.record().extra("Proxy") else { continue };
+        let behind = settings["DestinationServiceID"].as_str().map(str::to_owned);
+        covered
+            .entry(proxy.node)
+            .or_default()
+            .insert((wanted.service.to_ascii_lowercase(), behind));
+    }
+    let (mut alive, mut silent, none) = (Targets::new(), Targets::new(), BTreeSet::new());
+    for connect in [true, false] {
+        wanted.connect = connect;
+        for (member, instance) in instances(view, &Who::default(), &wanted) {
+            let covered = covered.get(&instance.node).unwrap_or(&none);
+            let found = match connect {
+                true => Some(secure(member, &instance, is_outside)),
+                false => ordinary(view, (member, &instance), covered, is_outside),
+            };
+            let Some((target, way)) = found else { continue };
+            if view.node_health(instance.node) != CheckStatus::Critical {
+                alive.insert(target, (way, instance.node));
+            } else if way != Way::Plain {
+                silent.insert(target, (way, instance.node));
+            }
+        }
+    }
+    if alive.is_empty() { silent } else { alive }
+}
+
+/// The address of an instance itself.
+fn address(member: &Member, instance: &Instance, is_outside: bool) -> String {
+    let record = instance.record();
+    let outside = record.tagged_addresses.iter().find(|a| is_outside && a.name == "wan");
+    match (outside, member.outside().filter(|_| is_outside)) {
+        (Some(wan), _) => join(&wan.address, if wan.port > 0 { wan.port } else { record.port }),
+        _ if !record.address.is_empty() => join(&record.address, record.port),
+        (_, Some(host)) => join(host, record.port),
+        _ => join(&member.address(), record.port),
+    }
+}
+
+fn secure(member: &Member, instance: &Instance, is_outside: bool) -> (String, Way) {
+    let way = if instance.record().is_ordinary() { Way::Native } else { Way::Proxy };
+    (address(member, instance, is_outside), way)
+}
+
+/// An instance without a proxy of its own is behind that of its host.
+fn ordinary(
+    view: &View,
+    (member, instance): (&Member, &Instance),
+    covered: &BTreeSet<(String, Option<String>)>,
+    is_outside: bool,
+) -> Option<(String, Way)> {
+    instance.record().needs_host_proxy(instance.id(), covered).then_some(())?;
+    Some(match view.services.of_node(instance.node).and_then(|node| node.instance(HOST_PROXY)) {
+        Some(proxy) => (address(member, proxy, is_outside), Way::Proxy),
+        None => (address(member, instance, is_outside), Way::Plain),
+    })
+}

@@ -1,0 +1,248 @@
+//! The services of a proxy, with their certificates, rules and ports.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use serde_json::Value;
+use store::access::{Book, Caller, Who};
+use tokio::sync::watch;
+
+use super::{
+    news::{News, Source, follow, rules},
+    sidecar::{self, Defaults},
+};
+use crate::{
+    catalog::{
+        changes::Topic,
+        record::{CheckStatus, HOST_PROXY},
+    },
+    handle::AgentHandle,
+    proxy::plan::{Instance, PATIENCE_MS, Service, Setup},
+    servers::{StoreError, leaves::LOOK},
+    services::{self, CheckFields, Registry, ServiceDefinition, ServiceFields},
+};
+
+/// Time after which the proxy of a host leaves the catalog if it does not listen.
+const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
+
+/// What a proxy is for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    /// All services of this host. Other hosts reach it on this port.
+    Host(u16),
+    /// The registered proxy with this ID.
+    Sidecar(String),
+    /// The service with this name. The proxy has its ports from flags.
+    Service(String),
+}
+
+/// Follows what a proxy needs.
+pub(crate) fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setup> {
+    follow(Feed {
+        local: handle.local().changes(),
+        claims: handle.proxies().claims.subscribe(),
+        handle: handle.clone(),
+        caller: caller.clone(),
+        wanted,
+        index: 0,
+        has_begun: false,
+    })
+}
+
+struct Feed {
+    handle: AgentHandle,
+    caller: Caller,
+    wanted: Wanted,
+    local: watch::Receiver<u64>,
+    claims: watch::Receiver<BTreeMap<String, usize>>,
+    /// That of the rules at the last look.
+    index: u64,
+    /// Whether the agent knows that this proxy runs.
+    has_begun: bool,
+}
+
+impl Source for Feed {
+    type State = Setup;
+
+    async fn look(&mut self) -> Result<Arc<Setup>, String> {
+        self.local.mark_unchanged();
+        self.claims.mark_unchanged();
+        self.index = self.handle.changes().index(&Topic::Intentions);
+        let gate = self.handle.access();
+        let who = gate.who(&self.caller).await.map_err(|e| e.to_string())?;
+        let roots = gate.roots().await.map_err(|e| e.to_string())?;
+        let root = roots.last().ok_or("the servers have no authority for services yet")?;
+        let mut setup = gate.with_book(|book| self.services(book))?;
+        setup.trust_domain.clone_from(&root.domain);
+        setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
+        self.certify(&mut setup, &who, &root.id).await;
+        // A proxy cannot work without these, so it keeps the certificates that it has.
+        let needs = |name: &str| setup.host.is_empty() || name == setup.host;
+        if let Some((_, why)) = setup.problems.iter().find(|(name, _)| needs(name)) {
+            return Err(why.clone());
+        }
+        setup.sidecars.retain(|_, sidecar| setup.services.contains_key(&sidecar.service));
+        if !self.has_begun {
+            self.begin().await?;
+            self.has_begun = true;
+        }
+        Ok(Arc::new(setup))
+    }
+
+    /// Tokens and certificates change without a signal, so it waits no longer than [`LOOK`].
+    async fn wait(&mut self) {
+        tokio::select! {
+            Ok(()) = self.local.changed() => {}
+            Ok(()) = self.claims.changed() => {}
+            () = self.handle.changes().wait(&Topic::Intentions, self.index, LOOK) => {}
+        }
+    }
+}
+
+impl Feed {
+    /// Everything except the certificates.
+    fn services(&self, book: &Book) -> Result<Setup, String> {
+        let (info, registry) = (&self.handle.info, self.handle.local().registry());
+        let mut setup = Setup {
+            datacenter: info.label.as_str().to_owned(),
+            address: info.advertise.ip().to_string(),
+            ..Setup::default()
+        };
+        match &self.wanted {
+            Wanted::Service(name) => drop(add(&mut setup, book, name, &Value::Null)),
+            Wanted::Sidecar(id) => {
+                let found = registry.services().get(id);
+                let found = found.ok_or_else(|| format!("no service has the ID {id:?} here"))?;
+                let sidecar = sidecar::read(book, &found.record);
+                let sidecar =
+                    sidecar.ok_or_else(|| format!("the service {id:?} is not a proxy"))?;
+                add(&mut setup, book, &sidecar.service, &sidecar.settings);
+                setup.sidecars.insert(id.clone(), sidecar);
+            }
+            Wanted::Host(_) => {
+                let name = format!("{}.node", info.name.as_str().to_ascii_lowercase());
+                add(&mut setup, book, &name, &Value::Null);
+                (setup.host, setup.moved) = (name, book.addresses().moved().clone());
+                add_host(&mut setup, book, &registry, &self.claims.borrow());
+            }
+        }
+        Ok(setup)
+    }
+
+    /// Adds the certificates. Services that get none move to the problems.
+    async fn certify(&self, setup: &mut Setup, who: &Who, root: &str) {
+        let (store, gate) = (self.handle.store(), self.handle.access());
+        // Each question can take seconds to fail, so one failure counts for all services.
+        let mut trouble: Option<StoreError> = None;
+        let mut gives_addresses = store.trouble().is_none();
+        for (name, service) in &mut setup.services {
+            let leaf = match (who.check_identity(name), &trouble) {
+                (Err(denied), _) => Err(StoreError::Denied(denied.to_string())),
+                (_, Some(why)) if !store.leaves.has(name) => Err(why.clone()),
+                _ => store.leaves.get(store, (name, root), &self.caller).await,
+            };
+            match leaf {
+                Ok(leaf) => {
+                    (service.key, service.certificate) =
+                        (leaf.key.clone(), leaf.certificate.clone());
+                    // It needs its address before the servers are gone.
+                    gives_addresses = gives_addresses && gate.address(name, true).await.is_ok();
+                }
+                Err(why) => {
+                    setup.problems.insert(name.clone(), why.to_string());
+                    trouble = Some(why).filter(|e| !matches!(e, StoreError::Denied(_))).or(trouble);
+                }
+            }
+        }
+        setup.services.retain(|name, _| !setup.problems.contains_key(name));
+    }
+
+    /// Notes that this proxy runs.
+    async fn begin(&self) -> Result<(), String> {
+        match &self.wanted {
+            Wanted::Service(_) => Ok(()),
+            Wanted::Sidecar(id) => {
+                let count = |all: &mut BTreeMap<_, _>| *all.entry(id.clone()).or_default() += 1;
+                self.handle.proxies().claims.send_modify(count);
+                Ok(())
+            }
+            Wanted::Host(port) => register(&self.handle, *port).await,
+        }
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        let (Wanted::Sidecar(id), true) = (&self.wanted, self.has_begun) else { return };
+        self.handle.proxies().claims.send_modify(|all| {
+            all.entry(id.clone()).and_modify(|count| *count -= 1);
+            all.retain(|_, count| *count > 0);
+        });
+    }
+}
+
+/// Adds a service, unless it is there. `settings`: those of its proxy.
+fn add<'a>(setup: &'a mut Setup, book: &Book, name: &str, settings: &Value) -> &'a mut Service {
+    setup.services.entry(name.to_ascii_lowercase()).or_insert_with(|| {
+        let defaults = Defaults::of(book, name);
+        Service {
+            rules: rules(book, name),
+            most: defaults.number(settings, "maxinboundconnections").unwrap_or(0),
+            patience_ms: defaults.number(settings, "localconnecttimeoutms").unwrap_or(PATIENCE_MS),
+            ..Service::default()
+        }
+    })
+}
+
+/// Adds the services of the whole host. A proxy that was registered over HTTP belongs to whoever
+/// has done that, and one in a file to the process that asks for it by its ID (`claims`).
+fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeMap<String, usize>) {
+    let (mut covered, mut foreign) = (BTreeSet::new(), BTreeSet::new());
+    for (id, known) in registry.services() {
+        let Some(sidecar) = sidecar::read(book, &known.record) else { continue };
+        let behind = sidecar.settings["DestinationServiceID"].as_str().map(str::to_owned);
+        covered.insert((sidecar.service.clone(), behind.clone()));
+        if known.source != services::Source::File {
+            foreign.extend(behind);
+        } else if !claims.contains_key(id) {
+            add(setup, book, &sidecar.service, &sidecar.settings);
+            setup.sidecars.insert(id.clone(), sidecar);
+        }
+    }
+    for (id, services::Service { record, .. }) in registry.services() {
+        if !record.is_ordinary() || foreign.contains(id) {
+            continue;
+        }
+        let connect = record.extra("Connect").unwrap_or_default();
+        let text = |name: &str| connect[name].as_str().unwrap_or_default().to_owned();
+        let is_healthy = registry.checks_for(id).all(|c| c.shown.status != CheckStatus::Critical);
+        let instance = Instance {
+            address: record.address.clone(),
+            port: record.port,
+            is_offered: is_healthy && record.needs_host_proxy(id, &covered),
+            unit: text("Unit"),
+            user: text("User"),
+        };
+        add(setup, book, &record.name, &Value::Null).instances.insert(id.clone(), instance);
+    }
+}
+
+/// Tells other hosts where the proxy of this one listens. That stays while the proxy is restarted:
+/// without it, others could take this for a host that has none, and send plain text.
+async fn register(handle: &AgentHandle, port: u16) -> Result<(), String> {
+    let check = CheckFields {
+        name: Some("The proxy of this host listens".into()),
+        tcp: Some(crate::proxy::plan::join(&handle.info.advertise.ip().to_string(), port)),
+        interval: Some(Duration::from_secs(10)),
+        status: Some("passing".into()),
+        deregister_critical_service_after: Some(GIVEN_UP),
+        ..CheckFields::default()
+    };
+    let (name, port) = (Some(HOST_PROXY.to_owned()), Some(port.into()));
+    let fields = ServiceFields { name, port, checks: vec![check], ..ServiceFields::default() };
+    let service = ServiceDefinition::new(fields).map_err(|e| e.to_string())?;
+    handle.local().register(service, true).await.map_err(|e| e.to_string())
+}
