@@ -46,7 +46,17 @@ fn the_suggested_commands_work_and_ctrl_c_stops_the_demo() {
     let text: Vec<String> = demo.lines().into_iter().map(|l| l.text).collect();
     // Two instances of the web service, and one after its agent was killed.
     let answers = |name: &str| text.iter().filter(|l| l.ends_with(&format!("{name}\""))).count();
-    assert_eq!((answers("Hello from demo-2"), answers("Hello from demo-3")), (2, 1));
+    assert_eq!(
+        (answers("Hello from demo-2"), answers("Hello from demo-3")),
+        (3, 2),
+        "{}",
+        demo.tail()
+    );
+    // Through proxies: both instances, none while a rule forbids it, and the one that is left.
+    let answered = text.iter().filter_map(|l| l.trim().split_once(" requests are answered"));
+    let answered: Vec<_> =
+        answered.map(|(count, by)| (count, by.matches("Hello").count())).collect();
+    assert_eq!(answered, [("6 of 6", 2), ("0 of 6", 0), ("6 of 6", 1)]);
     for i in 1..=3 {
         let row = text.iter().any(|l| l.starts_with(&format!("demo-{i} ")) && l.contains("alive"));
         assert!(row, "demo-{i} is not in the table:\n{}", demo.tail());

@@ -7,9 +7,11 @@ use std::{
     time::Duration,
 };
 
+use hickory_proto::{op::ResponseCode, rr::RecordType};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::support::{Agent, binary, eventually, http, lab, process::Process};
+use crate::support::{Agent, binary, eventually, http, lab, process::Process, skip};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -77,4 +79,122 @@ fn services_connect_through_proxies_without_an_agent() {
     eventually("web reaches db again", SOON, || answers("hello"));
     agent.kill();
     assert!(answers("nobody is there"), "{}", agent.tail());
+}
+
+fn register(agent: &Agent, service: &serde_json::Value) {
+    let (path, body) = ("/v1/agent/service/register", service.to_string());
+    assert_eq!(http::request_with(agent.http(), "PUT", path, body.as_bytes()).unwrap().status, 200);
+}
+
+fn is_open(stream: &mut TcpStream) -> bool {
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.write_all(b"a").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+}
+
+/// A process that another one has started.
+struct Heir(Pid);
+
+impl Drop for Heir {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::TERM);
+    }
+}
+
+#[test]
+fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
+    let Some(lab) = lab!() else { return };
+    let shop = lab.write(
+        "shop.hcl",
+        r#"service { name = "shop" connect { sidecar_service { proxy { upstreams = [
+            { destination_name = "db", local_bind_port = 5000 },
+            { destination_name = "any-db", destination_type = "prepared_query", local_bind_port = 5001 },
+        ] } } } }"#,
+    );
+    let app =
+        lab.agent("app", "127.0.0.11").server().arg(format!("-config-file={}", shop.display()));
+    let (app, other) =
+        (app.start(), lab.agent("other", "127.0.0.12").arg("-retry-join=127.0.0.11"));
+    let mut far = other.start();
+    echo("127.0.0.1:7000");
+    register(&far, &json!({ "Name": "db", "Port": 7000 }));
+    let query = br#"{"Name": "any-db", "Service": {"Service": "db"}}"#;
+    eventually("the query is stored", SOON, || {
+        http::request_with(app.http(), "POST", "/v1/query", query).unwrap().status == 200
+    });
+    let mut near = proxy(&app, &["-virtual=false"]);
+    let answers = |at: &str| ask(at, "hello").is_ok_and(|answer| answer == "hello");
+    eventually("the log names the host without a proxy", SOON, || {
+        !answers("127.0.0.1:5000") && !near.lines_with("127.0.0.12 has no proxy").is_empty()
+    });
+    let _far = proxy(&far, &["-virtual=false"]);
+    eventually("shop reaches db", SOON, || answers("127.0.0.1:5000") && answers("127.0.0.1:5001"));
+
+    let mut open = TcpStream::connect("127.0.0.1:5000").unwrap();
+    assert!(is_open(&mut open));
+    near.signal(Signal::HUP);
+    let line = near.line("replaced: pid=", SOON).text;
+    let id = line.split("pid=").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
+    let _heir = Heir(Pid::from_raw(id.unwrap()).unwrap());
+    assert!(is_open(&mut open) && answers("127.0.0.1:5000"), "{}", near.tail());
+    drop(open);
+    eventually("the old process exits with its last connection", SOON, || near.ended().is_some());
+
+    far.terminate();
+    app.sees(&[("app", "alive"), ("other", "left")], SOON);
+    assert!(answers("127.0.0.1:5000"), "a proxy goes on while its agent is stopped");
+}
+
+#[test]
+fn a_virtual_name_leads_to_a_service_on_any_port() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", "127.0.0.11").server().start();
+    echo("127.0.0.1:7000");
+    register(&agent, &json!({ "Name": "db", "Port": 7000 }));
+    let found = |name: &str, kind| agent.dig(name, kind);
+    eventually("db has an address", SOON, || {
+        found("DB.virtual.consul", RecordType::A).answers().concat().ends_with("240.149.0.124")
+    });
+    for (name, kind, code) in [
+        ("db.virtual.consul", RecordType::AAAA, ResponseCode::NoError),
+        ("virtual.consul", RecordType::A, ResponseCode::NoError),
+        ("mail.virtual.consul", RecordType::A, ResponseCode::NXDomain),
+        ("db.virtual.dc2.consul", RecordType::A, ResponseCode::NXDomain),
+    ] {
+        let answer = found(name, kind);
+        assert_eq!((answer.code(), answer.answers().len()), (code, 0), "{name}");
+    }
+    if !lab.place.can_mount() {
+        return skip("virtual addresses need a network of their own");
+    }
+    let mut host = proxy(&agent, &[]);
+    if host.line("on virtual addresses", SOON).text.contains("cannot") {
+        return skip("virtual addresses need root, and Linux 5.9");
+    }
+    for port in [1, 7000] {
+        assert_eq!(ask(&format!("240.149.0.124:{port}"), "hello").as_deref(), Ok("hello"));
+    }
+    assert_eq!(agent.run(&["intention", "create", "-deny", "one.node", "db"]).code, Some(0));
+    eventually("the rule counts", SOON, || ask("240.149.0.124:1", "hello").is_err());
+    host.kill();
+    assert!(ask("240.149.0.124:7000", "hello").is_err(), "nothing listens without a proxy");
+}
+
+#[test]
+fn a_proxy_waits_for_its_token_and_gets_only_what_that_allows() {
+    let Some(lab) = lab!() else { return };
+    let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }"#;
+    let agent = lab.agent("one", "127.0.0.11").server().arg(acl).start();
+    let root = |words: &[&str]| agent.run(&[words, &["-token=root"]].concat()).code == Some(0);
+    eventually("there is a leader", SOON, || root(&["services", "register", "-name=web"]));
+    assert!(root(&["services", "register", "-name=db"]));
+    let secret = "5b1f8c0e-7a52-4c1d-9e33-2f6a8d4b7c90";
+    let host = proxy(&agent, &["-virtual=false", &format!("-token={secret}")]);
+    host.line("ACL not found", SOON);
+    let rights = ["-service-identity=web", "-node-identity=one:dc1", &format!("-secret={secret}")];
+    assert!(root(&[&["acl", "token", "create"], &rights[..]].concat()));
+    host.line("listening on 127.0.0.11:20999", SOON);
+    let left_out = host.lines_with("service left out");
+    assert!(matches!(&left_out[..], [one] if one.text.contains(r#"'service:write' on "db""#)));
+    let other = proxy(&agent, &["-service=db", &format!("-token={secret}")]);
+    other.line("lacks permission 'service:write'", SOON);
 }

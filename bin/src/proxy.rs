@@ -1,35 +1,30 @@
-//! `quorate connect proxy`: connects the programs of a service with other services, encrypted.
+//! `quorate connect proxy`: connects the programs of a host or of one service with other services,
+//! encrypted.
 //!
-//! It is a process of its own, so connections go on while the agent is restarted or upgraded.
+//! It is a process of its own, so connections go on while the agent is restarted or upgraded. One
+//! thread talks to the agent and accepts connections. The others carry them.
 //!
+//! - `run` starts a proxy, and replaces it by a new program.
+//! - `listeners` has the ports.
+//! - `handover` passes them to a new process.
 //! - `feed` brings certificates, rules and instances from the agent.
-//! - `settings` says what to listen for.
+//! - `envoy` reads the arguments and the file of Envoy.
+//! - `purpose` says what a proxy is for.
 
+mod envoy;
 mod feed;
-mod settings;
+mod handover;
+mod listeners;
+mod purpose;
+mod run;
 
-use std::{collections::BTreeMap, io, process::ExitCode, sync::Arc, time::Duration};
+use std::process::ExitCode;
 
-use net_tokio::proxy::{Incoming, Outgoing};
-use tokio::{
-    net::{TcpListener, lookup_host},
-    signal::unix::{SignalKind, signal},
-    sync::watch,
-    task::{AbortHandle, JoinSet},
-    time::sleep,
-};
+use net_tokio::proxy::kernel;
+use nix::unistd::User;
 
-use crate::{
-    agent,
-    cli::parse::Parsed,
-    client::{http::Client, options},
-    output,
-};
-use feed::Feed;
-use settings::{Settings, Upstream};
-
-/// Time until another attempt to use an address that is taken.
-const RETRY: Duration = Duration::from_secs(1);
+use crate::{agent, cli::parse::Parsed, client::options, output};
+use purpose::Options;
 
 /// Runs a proxy until it gets a signal.
 pub(crate) fn command(p: &Parsed) -> ExitCode {
@@ -38,150 +33,39 @@ pub(crate) fn command(p: &Parsed) -> ExitCode {
         Err(e) => return output::fail(&format!("Error connecting to the agent: {e}")),
     };
     let level = p.one("log-level").unwrap_or("info");
-    if let Err(e) = agent::log_for(level, p.switch("log-json") == Some(true)) {
-        return output::fail(&format!("Error: {e}"));
-    }
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    match runtime {
-        Ok(runtime) => runtime.block_on(run(p, client)),
-        Err(e) => output::fail(&format!("Error: cannot start the event loop: {e}")),
-    }
+    start(level, p.switch("log-json") == Some(true), Options::of(p, client))
 }
 
-async fn run(p: &Parsed, client: Client) -> ExitCode {
-    let (client, mut settings) = (Arc::new(client), watch::Sender::new(None));
-    let registered = match settings::first(p, &client).await {
-        Ok((first, source)) => {
-            settings.send_replace(first);
-            source
+/// Runs a proxy in the place of Envoy, if these are its arguments.
+pub(crate) fn as_envoy(words: &[String]) -> Option<ExitCode> {
+    let arguments = envoy::Arguments::of(words)?;
+    Some(start(arguments.level(), false, arguments.options()))
+}
+
+fn start(level: &str, is_json: bool, options: Result<Options, String>) -> ExitCode {
+    let done = agent::log_for(level, is_json).and(options).and_then(run::run);
+    done.map_or_else(|e| output::fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
+}
+
+/// `connect prepare`: does for virtual addresses what needs root.
+pub(crate) fn prepare(p: &Parsed) -> ExitCode {
+    let find =
+        |name: &str| name.parse().ok().or_else(|| Some(User::from_name(name).ok()??.uid.as_raw()));
+    let (done, what) = match (p.switch("remove"), p.given("user").map(|name| (name, find(name)))) {
+        (Some(true), _) => (kernel::remove(), "Virtual addresses are removed from this host.\n"),
+        (_, Some((name, None))) => {
+            return output::fail(&format!("Error: there is no user '{name}'"));
         }
-        Err(e) => return output::fail(&format!("Error preparing configuration: {e}")),
+        (_, user) => {
+            let done = kernel::prepare(user.and_then(|(_, id)| id));
+            (done.map(drop), "This host is prepared for virtual addresses.\n")
+        }
     };
-    let mut tasks = JoinSet::new();
-    if let Some(id) = registered {
-        let (client, settings) = (Arc::clone(&client), settings.clone());
-        tasks.spawn(async move { settings::follow(&client, &id, &settings).await });
-    }
-    let both =
-        signal(SignalKind::terminate()).and_then(|t| Ok((t, signal(SignalKind::interrupt())?)));
-    let (mut terminate, mut interrupt) = match both {
-        Ok(both) => both,
-        Err(e) => return output::fail(&format!("Error: no signals: {e}")),
-    };
-    tokio::select! {
-        () = serve(&client, &mut settings) => {}
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
-    settings::deregister(p, &client).await;
-    ExitCode::SUCCESS
-}
-
-/// The listeners, each with what it is for.
-#[derive(Default)]
-struct Open {
-    incoming: Option<((String, u16), Arc<Incoming>, AbortHandle)>,
-    outgoing: BTreeMap<Upstream, AbortHandle>,
-}
-
-/// Opens and closes listeners as the settings change. Never returns.
-async fn serve(client: &Arc<Client>, settings: &mut watch::Sender<Option<Settings>>) {
-    let mut changes = settings.subscribe();
-    let (mut open, mut tasks, mut feed) = (Open::default(), JoinSet::new(), None::<Feed>);
-    loop {
-        let now = changes.borrow_and_update().clone();
-        if let Some(now) = now {
-            let same = feed.take().filter(|feed| feed.service == now.service);
-            let current = same.unwrap_or_else(|| {
-                // Another service has other certificates and rules.
-                open = Open::default();
-                tasks.abort_all();
-                Feed::start(Arc::clone(client), &now.service)
-            });
-            apply(&now, &mut open, &mut tasks, &current);
-            feed = Some(current);
-        }
-        tokio::select! {
-            changed = changes.changed() => if changed.is_err() { return },
-            // Ended tasks were replaced.
-            Some(_) = tasks.join_next(), if !tasks.is_empty() => {}
-        }
-    }
-}
-
-fn apply(now: &Settings, open: &mut Open, tasks: &mut JoinSet<()>, feed: &Feed) {
-    let is_same = |old: &(String, u16)| now.listen.as_ref() == Some(old);
-    if let Some((_, _, task)) = open.incoming.take_if(|(old, ..)| !is_same(old)) {
-        task.abort();
-    }
-    match (&open.incoming, &now.listen) {
-        (Some((_, incoming, _)), _) => incoming.address.store(Arc::new(now.local.clone())),
-        (None, Some(listen)) => {
-            let service = now.service.clone();
-            let incoming = Incoming::new(service, feed.identity(), now.local.clone());
-            feed.follow_rules(&incoming);
-            let (same, at) = (Arc::clone(&incoming), listen.clone());
-            let task = tasks.spawn(async move { same.run(listener(&at).await).await });
-            open.incoming = Some((listen.clone(), incoming, task));
-        }
-        (None, None) => {}
-    }
-    open.outgoing.retain(|upstream, task| {
-        let stays = now.upstreams.contains(upstream);
-        if !stays {
-            task.abort();
-        }
-        stays
-    });
-    for upstream in &now.upstreams {
-        if open.outgoing.contains_key(upstream) {
-            continue;
-        }
-        let (identity, client) = (feed.identity(), feed.client());
-        let (own, targets) = (upstream.clone(), Arc::default());
-        let task = tasks.spawn(async move {
-            let outgoing = Outgoing {
-                name: own.name.clone(),
-                identity,
-                targets: Arc::clone(&targets),
-                patience: own.patience,
-            };
-            let listener = listener(&own.listen).await;
-            tokio::join!(Arc::new(outgoing).run(listener), feed::follow(&client, &own, &targets));
-        });
-        open.outgoing.insert(upstream.clone(), task);
-    }
-}
-
-/// Listens on an address. While it is taken, this waits.
-async fn listener((host, port): &(String, u16)) -> TcpListener {
-    let mut told = None;
-    loop {
-        match bind(host, *port).await {
-            Ok(listener) => {
-                tracing::info!("listening on {host}:{port}");
-                return listener;
-            }
-            Err(e) => {
-                let why = e.to_string();
-                if told.as_ref() != Some(&why) {
-                    tracing::error!("cannot listen on {host}:{port}: {why} (trying again)");
-                    told = Some(why);
-                }
-                sleep(RETRY).await;
-            }
-        }
-    }
-}
-
-async fn bind(host: &str, port: u16) -> io::Result<TcpListener> {
-    let host = if host.is_empty() { "0.0.0.0" } else { host };
-    let addrs: Vec<_> = lookup_host((host, port)).await?.collect();
-    match TcpListener::bind(&addrs[..]).await {
-        // Others reach this host at an address that it does not have itself.
-        Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => {
-            TcpListener::bind(("0.0.0.0", port)).await
-        }
-        bound => bound,
+    match done {
+        Ok(()) => output::print(what),
+        Err(e) => output::fail(&format!(
+            "Error: cannot change the virtual addresses of this host: {e} (this needs root, and Linux \
+             5.9 or later; without them, use upstreams)"
+        )),
     }
 }

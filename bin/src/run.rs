@@ -29,6 +29,9 @@ const EXIT_NO_COMMAND: u8 = 127;
 /// Runs the command that the arguments name.
 pub(crate) fn run(words: &[String]) -> ExitCode {
     let words = image::arguments(words);
+    if let Some(code) = proxy::as_envoy(words) {
+        return code;
+    }
     let Some((first, rest)) = words.split_first() else {
         eprint!("{}", usage(COMMANDS));
         return ExitCode::from(EXIT_NO_COMMAND);
@@ -125,6 +128,7 @@ fn dispatch(p: &Parsed) -> ExitCode {
         Action::Keygen => keygen(),
         Action::Man => print(&man::page()),
         Action::Validate => validate(p),
+        Action::Prepare => proxy::prepare(p),
         Action::Proxy => proxy::command(p),
         Action::Version => version_command(p),
         Action::SnapshotInspect => client::snapshot::inspect(p),

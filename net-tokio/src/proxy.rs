@@ -4,32 +4,38 @@
 //! A module uses only those below it in this list:
 //!
 //! - `incoming` accepts connections of other services, and `outgoing` those of the own programs.
+//! - `state` has the latest certificates and rules.
+//! - `callers` finds out to which service a program belongs.
+//! - [`kernel`] gives one socket all connections to virtual addresses.
+//! - `ledger` has the open connections, and counts them.
 //! - `targets` chooses an instance.
-//! - `rules` says who may connect.
-//! - `identity` has the certificate of the service, and checks those of others.
+//! - `identity` has the certificate of a service, and checks those of others.
 //! - `pipe` moves the bytes of a connection.
+//! - `handshake` begins it.
 //! - `tls` encrypts them.
-//! - `socket` sets what every connection needs.
+//! - `socket` connects, and sets what every connection needs.
 //! - [`plan`] has what an agent tells a proxy, and [`changes`] how.
 //!
-//! Nothing here knows where the certificates, rules and instances come from. Whoever does stores
-//! the latest ones, and existing connections go on with the old certificates.
+//! Nothing here listens, or talks to an agent. The program `quorate` does both.
 
+mod callers;
 pub mod changes;
+mod handshake;
 mod identity;
 mod incoming;
+pub mod kernel;
+mod ledger;
 mod outgoing;
 mod pipe;
 pub mod plan;
-mod rules;
 mod socket;
+mod state;
 mod targets;
 #[cfg(test)]
 mod tests;
 mod tls;
 
-pub use identity::{Identity, Latest};
-pub use incoming::Incoming;
-pub use outgoing::Outgoing;
-pub use rules::Rules;
-pub use targets::{Target, Targets};
+pub use callers::{Callers, Holders};
+pub use socket::{Network, Socket, Stream, System, prepare, watch};
+pub use state::Proxy;
+pub use targets::Targets;

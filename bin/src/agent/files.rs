@@ -10,7 +10,7 @@ const ENOUGH: usize = 10_000;
 
 /// Raises the limit of open files as far as the system permits, as Go programs do. Returns the
 /// number of HTTP connections that fit, and a warning if there are few.
-pub(super) fn raise_limit() -> (usize, Option<String>) {
+pub(crate) fn raise_limit() -> (usize, Option<String>) {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // This fails only if the system has lowered the limit meanwhile. The old one stays then.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });

@@ -13,7 +13,7 @@
 //! - `log_line` has the form of its lines.
 //! - `files`, `image`, `pid_file` and `systemd` are about the system around the agent.
 
-mod files;
+pub(crate) mod files;
 mod follow;
 pub(crate) mod image;
 mod log;
@@ -25,7 +25,7 @@ mod pid_file;
 mod reload;
 pub(crate) mod run;
 mod syslog;
-mod systemd;
+pub(crate) mod systemd;
 mod watches;
 
 use std::{env, path::Path, process::ExitCode, sync::Arc};

@@ -162,7 +162,7 @@ impl Requests {
 }
 
 /// Resolves when standard input is closed. It uses a thread, as not every system can poll a pipe.
-fn watch_stdin() -> oneshot::Receiver<()> {
+pub(crate) fn watch_stdin() -> oneshot::Receiver<()> {
     let (tx, rx) = oneshot::channel();
     thread::spawn(move || {
         let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());

@@ -36,7 +36,7 @@ pub(super) async fn starting<T>(start: impl Future<Output = T>) -> T {
 }
 
 /// Sends a change of state. Failures are logged.
-pub(super) fn notify(state: &[NotifyState<'_>]) {
+pub(crate) fn notify(state: &[NotifyState<'_>]) {
     let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return };
     let text: String = state.iter().map(|state| format!("{state}\n")).collect();
     let sent = address(&socket).and_then(|address| {

@@ -49,6 +49,8 @@ pub(crate) enum Action {
     Validate,
     /// Run a proxy for a service.
     Proxy,
+    /// Prepare the host for it.
+    Prepare,
     /// Print the version.
     Version,
     /// Make the certificate of an authority.
@@ -270,6 +272,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
     connect::CONFIG_WRITE,
     connect::AUTHORITY_SHOW,
     connect::AUTHORITY_CHANGE,
+    connect::PREPARE,
     connect::PROXY,
     Spec {
         name: "demo",

@@ -283,6 +283,17 @@ impl Client {
         answer.map_err(|cause| self.transport_error(method, path, cause))
     }
 
+    /// Begins TLS, if this client uses it.
+    async fn secure(
+        &self,
+        stream: impl Duplex + 'static,
+        host: &str,
+    ) -> Result<Box<dyn Duplex>, String> {
+        let Some((certificates, name)) = &self.tls else { return Ok(Box::new(stream)) };
+        let name = name.as_deref().unwrap_or(host);
+        certificates.connect(stream, name).await.map_err(|e| tls_reason(&e))
+    }
+
     /// Sends a request and waits for the head of the answer.
     async fn open(
         &self,
@@ -293,19 +304,13 @@ impl Client {
         let mut authority = self.way.authority();
         let stream: Box<dyn Duplex> = match &self.way {
             Way::Endpoint(Endpoint::Tcp { host, port }) => {
-                let stream = connect(host, *port).await?;
-                match &self.tls {
-                    Some((certificates, name)) => {
-                        let name = name.as_deref().unwrap_or(host);
-                        certificates.connect(stream, name).await.map_err(|e| tls_reason(&e))?
-                    }
-                    None => Box::new(stream),
-                }
+                self.secure(connect(host, *port).await?, host).await?
             }
             Way::Endpoint(Endpoint::Unix(file)) => {
                 let failed = |e| format!("dial unix {}: connect: {}", file.display(), reason(&e));
                 authority = "localhost".into();
-                Box::new(UnixStream::connect(file).await.map_err(failed)?)
+                let stream = UnixStream::connect(file).await.map_err(failed)?;
+                self.secure(stream, &authority).await?
             }
             Way::Own(server) => {
                 let (stream, other) = duplex(PIPE_BYTES);

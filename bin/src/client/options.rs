@@ -57,6 +57,7 @@ pub(crate) fn client(
     let is_tls = flag("SSL") == Some(true) || addr.as_ref().is_some_and(is_https);
     let (addr, login) = without_login(addr.as_deref().unwrap_or("127.0.0.1:8500"));
     let endpoint = Endpoint::parse(&addr)?;
+    let is_socket = matches!(endpoint, Endpoint::Unix(_));
     let mut token = option("token", "TOKEN");
     if let Some(path) = filled("token-file", "TOKEN_FILE") {
         let text = fs::read(&path).and_then(|bytes| match decode(&bytes) {
@@ -77,7 +78,8 @@ pub(crate) fn client(
     ];
     let headers = headers.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let client = Client::new(endpoint, headers.collect());
-    if !is_tls {
+    // The socket of an agent never has TLS.
+    if !is_tls || is_socket {
         return Ok(client);
     }
     let file = |flag, name| p.one(flag).map(String::from).or_else(|| any(name)).map(PathBuf::from);

@@ -48,7 +48,6 @@ impl Agents {
     }
 
     fn spawn(&self, addrs: &AgentAddrs, is_first: bool) -> std::io::Result<Child> {
-        let log = File::create(self.log_path(&addrs.name))?;
         let mut command = Command::new(&self.program);
         command
             .args(["agent", "-ui"])
@@ -63,6 +62,30 @@ impl Agents {
         if is_first {
             command.args(["-server", "-bootstrap-expect=1"]);
         }
+        self.run(&addrs.name, command)
+    }
+
+    /// Starts a proxy for an agent. It is stopped with the agents.
+    ///
+    /// # Errors
+    /// [`DemoError::System`]
+    pub(super) fn start_proxy(
+        &mut self,
+        name: &str,
+        agent: &AgentAddrs,
+        flags: &[String],
+    ) -> Result<(), DemoError> {
+        let mut command = Command::new(&self.program);
+        command.args(["connect", "proxy"]).arg(format!("-http-addr={}", agent.http));
+        command.arg(format!("-{UNTIL_STDIN_ENDS}")).args(flags);
+        let system = |cause| DemoError::System { what: "cannot start a proxy", cause };
+        let child = self.run(name, command).map_err(system)?;
+        self.children.push(child);
+        Ok(())
+    }
+
+    fn run(&self, name: &str, mut command: Command) -> std::io::Result<Child> {
+        let log = File::create(self.log_path(name))?;
         command
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
@@ -92,7 +115,8 @@ impl Agents {
         Ok(())
     }
 
-    fn log_path(&self, name: &str) -> PathBuf {
+    /// The log of an agent or a proxy.
+    pub(super) fn log_path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}.log"))
     }
 

@@ -1,11 +1,12 @@
-//! `demo`: starts three agents on this machine, joins them, finds a service on two of them and
-//! shows the member list.
+//! `demo`: starts three agents on this machine, joins them, finds a service on two of them,
+//! connects to it through proxies, and shows the member list.
 //!
 //! Invariant: no agent outlives the demo, even if the demo is killed. Each agent exits when its
 //! standard input is closed, and this process holds the other end of that pipe.
 
 mod addrs;
 mod agents;
+mod connections;
 mod screen;
 mod web;
 
@@ -115,24 +116,31 @@ async fn run(limit: Option<Duration>) -> Result<(), DemoError> {
             web::tour(&mut agents, &all, &mut screen).await
         } => formed,
     };
-    if let Err(e) = formed {
-        // Keep the logs that the message names.
-        agents.stop(!matches!(e, DemoError::Interrupted)).await;
-        return Err(e);
+    let shown = async {
+        if let Some(mut last) = formed? {
+            tokio::select! {
+                biased;
+                _ = &mut exit => return Ok(()),
+                () = &mut over => return Ok(()),
+                done = connections::tour(&mut agents, &all, (&mut screen, &mut last)) => done?,
+            }
+        }
+        screen.print(&instructions(&agents, &all));
+        tokio::select! {
+            biased;
+            _ = &mut exit => {}
+            () = &mut over => {}
+            () = show(&mut agents, &all, &mut screen, started) => {}
+        }
+        Ok(())
+    };
+    let shown = shown.await;
+    if shown.is_ok() {
+        screen.print("\nStopping all agents ...\n");
     }
-    screen.print(&instructions(&agents, &all));
-    let mut all_alive = None;
-    tokio::select! {
-        biased;
-        _ = &mut exit => {}
-        () = &mut over => {}
-        () = show(&mut agents, &all, &mut screen, &mut all_alive, started) => {}
-    }
-    let formed = all_alive.is_some() || limit.is_none();
-    screen.print("\nStopping all agents ...\n");
-    let dir = agents.dir();
-    agents.stop(!formed).await;
-    if formed { Ok(()) } else { Err(DemoError::NotFormed(dir)) }
+    // Keep the logs that the message names.
+    agents.stop(!matches!(shown, Ok(()) | Err(DemoError::Interrupted))).await;
+    shown
 }
 
 /// Waits until all agents answer, then joins the others to the first.
@@ -174,15 +182,9 @@ async fn members(all: &[AgentAddrs]) -> Result<(String, Vec<Member>), MembersErr
     Err(last.unwrap_or_else(none))
 }
 
-/// Updates the table forever. Sets `all_alive` to the time after which all members were alive.
-async fn show(
-    agents: &mut Agents,
-    all: &[AgentAddrs],
-    screen: &mut Screen,
-    all_alive: &mut Option<Duration>,
-    started: Instant,
-) {
-    let mut ticks = interval(REFRESH);
+/// Updates the table forever.
+async fn show(agents: &mut Agents, all: &[AgentAddrs], screen: &mut Screen, started: Instant) {
+    let (mut ticks, mut all_alive) = (interval(REFRESH), None);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;

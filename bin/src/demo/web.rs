@@ -19,11 +19,15 @@ use hyper_util::rt::TokioIo;
 use serde_json::json;
 use tokio::{
     net::{TcpListener, UdpSocket},
+    task::JoinHandle,
     time::{sleep, timeout},
 };
 
 use super::{AgentAddrs, Agents, DemoError, READY_TIMEOUT, Screen};
-use crate::client::{addr::Endpoint, http::Client};
+use crate::client::{
+    addr::Endpoint,
+    http::{Client, HttpError},
+};
 
 /// The name in DNS.
 const NAME: &str = "web.service.consul";
@@ -31,18 +35,47 @@ const NAME: &str = "web.service.consul";
 const WATCHED: Duration = Duration::from_secs(1);
 /// Timeout of a DNS query.
 const ANSWER: Duration = Duration::from_secs(1);
+/// Time between two looks at something that is about to happen.
+pub(super) const PAUSE: Duration = Duration::from_millis(10);
+
+/// An instance of the service.
+pub(super) struct Web {
+    at: SocketAddr,
+    text: String,
+    task: Option<JoinHandle<()>>,
+}
+
+impl Web {
+    /// Listens, on the same port as before.
+    pub(super) async fn start(&mut self) -> Result<(), DemoError> {
+        let system = |cause| DemoError::System { what: "cannot start a web service", cause };
+        let listener = TcpListener::bind(self.at).await.map_err(system)?;
+        self.at = listener.local_addr().map_err(system)?;
+        self.task = Some(tokio::spawn(serve(listener, self.text.clone())));
+        Ok(())
+    }
+
+    /// Closes its port.
+    pub(super) async fn stop(&mut self) {
+        if let Some(task) = self.task.take() {
+            task.abort();
+            let _ = task.await;
+        }
+    }
+}
 
 /// Shows how the service is found, before and after the last agent was killed. That one is started
-/// again at the end.
+/// again at the end. Returns the instance there.
 pub(super) async fn tour(
     agents: &mut Agents,
     all: &[AgentAddrs],
     screen: &mut Screen,
-) -> Result<(), DemoError> {
-    let [first, others @ ..] = all else { return Ok(()) };
-    let [.., last] = others else { return Ok(()) };
+) -> Result<Option<Web>, DemoError> {
+    let [first, others @ ..] = all else { return Ok(None) };
+    let [.., last] = others else { return Ok(None) };
+    let mut web = None;
     for agent in others {
-        offer(agent).await?;
+        web = Some(offer(agent).await?);
     }
     let found = until(first, others.len()).await?;
     screen.print(&format!(
@@ -61,20 +94,19 @@ pub(super) async fn tour(
         killed.elapsed().as_millis(),
         describe(&found).await
     ));
-    agents.restart(all.len() - 1, last)
+    agents.restart(all.len() - 1, last).map(|()| web)
 }
 
 /// Starts an instance and registers it with an agent.
-async fn offer(agent: &AgentAddrs) -> Result<(), DemoError> {
-    let system = |cause| DemoError::System { what: "cannot start a web service", cause };
-    let listener = TcpListener::bind((agent.http.ip(), 0)).await.map_err(system)?;
-    let at = listener.local_addr().map_err(system)?;
-    tokio::spawn(serve(listener, format!("Hello from {}", agent.name)));
-    let service = json!({"Name": "web", "Port": at.port()});
+async fn offer(agent: &AgentAddrs) -> Result<Web, DemoError> {
+    let (at, text) = ((agent.http.ip(), 0).into(), format!("Hello from {}", agent.name));
+    let mut web = Web { at, text, task: None };
+    web.start().await?;
+    let service = json!({"Name": "web", "Port": web.at.port()});
     let body = Bytes::from(service.to_string());
     let (client, path) = (agent.client(), "/v1/agent/service/register");
     let sent = client.send_body(Method::PUT, path, body, READY_TIMEOUT);
-    sent.await.map(drop).map_err(|cause| DemoError::Service(cause.to_string()))
+    sent.await.map(|_| web).map_err(|cause| DemoError::Service(cause.to_string()))
 }
 
 /// Answers each request with the same text.
@@ -102,21 +134,26 @@ async fn until(agent: &AgentAddrs, count: usize) -> Result<Vec<(String, SocketAd
             let what = format!("{} has {} instances of {NAME}", agent.name, found.len());
             return Err(DemoError::Service(what));
         }
-        sleep(Duration::from_millis(10)).await;
+        sleep(PAUSE).await;
     }
 }
 
-/// The nodes and addresses of all instances in DNS.
-async fn lookup(dns: SocketAddr) -> io::Result<Vec<(String, SocketAddr)>> {
+/// Asks a question over DNS.
+pub(super) async fn ask(dns: SocketAddr, name: &str, kind: RecordType) -> io::Result<Message> {
     let mut question = Message::new(1, MessageType::Query, OpCode::Query);
-    let name = Name::from_ascii(NAME).map_err(io::Error::other)?;
-    question.add_query(Query::query(name, RecordType::SRV));
+    let name = Name::from_ascii(name).map_err(io::Error::other)?;
+    question.add_query(Query::query(name, kind));
     let socket = UdpSocket::bind((dns.ip(), 0)).await?;
     socket.connect(dns).await?;
     socket.send(&question.to_vec().map_err(io::Error::other)?).await?;
     let mut answer = vec![0; 4096];
     let size = timeout(ANSWER, socket.recv(&mut answer)).await??;
-    let answer = Message::from_vec(&answer[..size]).map_err(io::Error::other)?;
+    Message::from_vec(&answer[..size]).map_err(io::Error::other)
+}
+
+/// The nodes and addresses of all instances in DNS.
+async fn lookup(dns: SocketAddr) -> io::Result<Vec<(String, SocketAddr)>> {
+    let answer = ask(dns, NAME, RecordType::SRV).await?;
     let address = |target: &Name| {
         let mut records = answer.additionals.iter().filter(|r| r.name == *target);
         records.find_map(|r| match &r.data {
@@ -134,13 +171,18 @@ async fn lookup(dns: SocketAddr) -> io::Result<Vec<(String, SocketAddr)>> {
     Ok(found.collect())
 }
 
+/// The answer at an address over HTTP.
+pub(super) async fn get(at: SocketAddr) -> Result<String, HttpError> {
+    let endpoint = Endpoint::Tcp { host: at.ip().to_string(), port: at.port() };
+    let answer = Client::new(endpoint, Vec::new()).send(Method::GET, "/", ANSWER).await?;
+    Ok(String::from_utf8_lossy(&answer).into())
+}
+
 /// One line for each instance, with its answer over HTTP.
 async fn describe(found: &[(String, SocketAddr)]) -> String {
     let mut out = String::new();
     for (node, at) in found {
-        let endpoint = Endpoint::Tcp { host: at.ip().to_string(), port: at.port() };
-        let answer = Client::new(endpoint, Vec::new()).send(Method::GET, "/", ANSWER).await;
-        let answer = answer.map_or_else(|e| e.to_string(), |b| String::from_utf8_lossy(&b).into());
+        let answer = get(*at).await.unwrap_or_else(|e| e.to_string());
         // Writing to a string cannot fail.
         let _ = writeln!(out, "  {NAME}  {node}  {at}  \"{answer}\"");
     }

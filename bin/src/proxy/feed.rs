@@ -1,167 +1,173 @@
 //! What a proxy knows from its agent. While the agent does not answer, the last state counts.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    collections::BTreeMap,
+    ops::ControlFlow,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use net_tokio::proxy::{Identity, Incoming, Latest, Rules, Target, Targets};
+use hyper::Method;
+use net_tokio::proxy::{
+    Proxy, Targets,
+    changes::{HEARTBEAT, Line, apply},
+    plan::{Count, Destination},
+};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::{task::JoinSet, time::sleep};
-
-use super::settings::Upstream;
-use crate::{
-    client::{
-        http::{Client, HttpError},
-        watch::States,
-    },
-    text::escape,
+use tokio::{
+    task::AbortHandle,
+    time::{Instant, sleep},
 };
 
-/// Longest time until an answer. The agent waits for changes for five minutes.
-const WAIT: Duration = Duration::from_secs(400);
-/// Shortest time between two requests for the same thing.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Time between two looks at a prepared query, which does not wait for changes.
-const LOOK: Duration = Duration::from_secs(5);
+use super::purpose::SOON;
+use crate::{client::http::Client, text::escape};
 
-/// The certificates of a service, as they arrive.
-#[derive(Default)]
-struct Parts {
-    leaf: Option<Value>,
-    roots: Option<Value>,
-}
+/// Time until an agent that has not answered is asked again.
+const AGAIN: Duration = Duration::from_millis(200);
+/// Time for which the instances of a service are followed after its last connection. While the
+/// agent is down, only these services can be reached.
+const KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Most destinations at a time. A scan of the virtual addresses must not use up the memory.
+const MOST: usize = 2000;
 
-/// What belongs to the service of this proxy. It is followed as long as this exists.
-pub(super) struct Feed {
-    pub(super) service: String,
-    client: Arc<Client>,
-    identity: Latest,
-    tasks: Mutex<JoinSet<()>>,
-}
-
-/// Calls `each` with the state at a path, and with every change.
-async fn states(client: &Client, path: &str, what: &str, mut each: impl FnMut(Value)) {
-    let mut states = States::new(client, path, WAIT);
+/// Calls `each` with the state at a path, and again after each change, or with the reason why it is
+/// not known. Never returns.
+pub(super) async fn follow<T: DeserializeOwned>(
+    client: &Client,
+    (path, what): (&str, &str),
+    mut each: impl FnMut(Result<T, &str>),
+) {
     let mut told = None;
-    let mut failed = |e: &HttpError| {
-        let why = e.to_string();
-        if told.as_ref() != Some(&why) {
-            tracing::warn!("{what} not known: {why} (trying again)");
-            told = Some(why);
+    let mut take = |state: Result<T, String>| match state {
+        Ok(state) => {
+            if told.take().is_some() {
+                tracing::info!("known now: {what}");
+            }
+            each(Ok(state));
         }
-        true
+        Err(why) if told.as_ref() == Some(&why) => {}
+        Err(why) => {
+            tracing::warn!("not known: {what}: {why} (trying again)");
+            each(Err(told.insert(why)));
+        }
     };
-    while let Some((_, state)) = states.changed(&mut failed).await {
-        match serde_json::from_slice(&state) {
-            Ok(state) => each(state),
-            Err(e) => tracing::warn!("{what} not known: {e}"),
+    loop {
+        let (mut state, mut line) = (Value::Null, Vec::new());
+        let read = |part: &[u8]| {
+            for piece in part.split_inclusive(|byte| *byte == b'\n') {
+                line.extend_from_slice(piece);
+                if !line.ends_with(b"\n") {
+                    continue;
+                }
+                // Other lines are empty, or from a newer agent.
+                match serde_json::from_slice(&std::mem::take(&mut line)) {
+                    Ok(Line::Changes(changes)) => {
+                        apply(&mut state, changes);
+                        take(T::deserialize(&state).map_err(|e| e.to_string()));
+                    }
+                    Ok(Line::Problem(why)) => take(Err(why)),
+                    Err(_) => {}
+                }
+            }
+            ControlFlow::Continue(())
+        };
+        if let Err(e) = client.follow(path, 3 * HEARTBEAT, read).await {
+            take(Err(e.to_string()));
         }
-        sleep(PAUSE).await;
+        sleep(AGAIN).await;
     }
 }
 
-impl Feed {
-    pub(super) fn start(client: Arc<Client>, service: &str) -> Self {
-        let (identity, parts) = (Latest::default(), Arc::new(Mutex::<Parts>::default()));
-        let leaf = format!("/v1/agent/connect/ca/leaf/{}?", escape(service));
-        let mut tasks = JoinSet::new();
-        for (path, what, is_leaf) in [
-            (leaf, "the certificate", true),
-            ("/v1/agent/connect/ca/roots?".to_owned(), "the authorities", false),
-        ] {
-            let (client, identity) = (Arc::clone(&client), Arc::clone(&identity));
-            let parts = Arc::clone(&parts);
-            tasks.spawn(async move {
-                let each = |state: Value| {
-                    let mut parts = parts.lock().unwrap_or_else(PoisonError::into_inner);
-                    let part = if is_leaf { &mut parts.leaf } else { &mut parts.roots };
-                    *part = Some(state);
-                    parts.identify(&identity);
-                };
-                states(&client, &path, what, each).await;
-            });
+/// Tells the agent what has happened. What it does not take stays in `waiting`.
+pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Count>) {
+    // Until then, the proxy goes on counting.
+    if waiting.is_empty() {
+        *waiting = proxy.counts();
+    }
+    while !waiting.is_empty() {
+        let rest = waiting.len().saturating_sub(500);
+        let body = serde_json::to_vec(&waiting[rest..]).unwrap_or_default().into();
+        if client.send_body(Method::POST, "/v1/quorate/proxy/counts", body, SOON).await.is_err() {
+            return;
         }
-        Self { service: service.to_owned(), client, identity, tasks: tasks.into() }
+        waiting.truncate(rest);
+    }
+}
+
+struct Followed {
+    targets: Arc<Targets>,
+    task: AbortHandle,
+    used: Instant,
+}
+
+/// The instances of all that programs want to reach.
+pub(super) struct Destinations {
+    client: Arc<Client>,
+    proxy: Arc<Proxy>,
+    all: Mutex<BTreeMap<Destination, Followed>>,
+}
+
+impl Destinations {
+    pub(super) fn new(client: Arc<Client>, proxy: Arc<Proxy>) -> Self {
+        Self { client, proxy, all: Mutex::default() }
     }
 
-    pub(super) fn identity(&self) -> Latest {
-        Arc::clone(&self.identity)
+    fn all(&self) -> MutexGuard<'_, BTreeMap<Destination, Followed>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn client(&self) -> Arc<Client> {
-        Arc::clone(&self.client)
+    /// The instances of a destination. They are followed from now on.
+    pub(super) fn get(&self, to: &Destination) -> Arc<Targets> {
+        let mut all = self.all();
+        if let Some(known) = all.get_mut(to) {
+            known.used = Instant::now();
+            return Arc::clone(&known.targets);
+        }
+        let targets = Arc::new(Targets::new(to.name.clone()));
+        if all.len() >= MOST {
+            targets.set_problem("programs connect to too many addresses");
+            return targets;
+        }
+        let kind = if to.is_query { "&prepared" } else { "" };
+        let (name, datacenter) = (escape(&to.name), escape(&to.datacenter));
+        let path = format!("/v1/quorate/proxy/reach/{name}?in={datacenter}{kind}");
+        let what = format!("the instances of {}", to.name);
+        let (client, proxy, own) =
+            (Arc::clone(&self.client), Arc::clone(&self.proxy), Arc::downgrade(&targets));
+        let task = tokio::spawn(async move {
+            let each = |reach: Result<_, &str>| match (own.upgrade(), reach) {
+                (Some(targets), Ok(reach)) => proxy.set_reach(&targets, reach),
+                (Some(targets), Err(why)) => targets.set_problem(why),
+                (None, _) => {}
+            };
+            follow(&client, (&path, &what), each).await;
+        });
+        let (task, used) = (task.abort_handle(), Instant::now());
+        all.insert(to.clone(), Followed { targets: Arc::clone(&targets), task, used });
+        targets
     }
 
-    /// Tells a listener who may connect.
-    pub(super) fn follow_rules(&self, incoming: &Arc<Incoming>) {
-        let (client, incoming) = (Arc::clone(&self.client), Arc::clone(incoming));
-        let service = self.service.clone();
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        tasks.spawn(async move {
-            let name = escape(&service);
-            let path = format!("/v1/quorate/sources/{name}?");
-            states(&client, &path, "the rules", |state| incoming.set_rules(rules(&state))).await;
+    /// Those that are known.
+    pub(super) fn known(&self) -> Vec<Destination> {
+        self.all()
+            .iter()
+            .filter(|(_, one)| one.targets.is_known())
+            .map(|(to, _)| to.clone())
+            .collect()
+    }
+
+    /// Forgets those that nobody uses.
+    pub(super) fn tidy(&self) {
+        self.all().retain(|_, one| {
+            if Arc::strong_count(&one.targets) > 1 {
+                one.used = Instant::now();
+            }
+            let stays = one.used.elapsed() < if one.targets.is_known() { KEPT } else { SOON };
+            if !stays {
+                one.task.abort();
+            }
+            stays
         });
     }
-}
-
-impl Parts {
-    /// Uses both, once they are there.
-    fn identify(&self, latest: &Latest) {
-        let (Some(leaf), Some(roots)) = (&self.leaf, &self.roots) else { return };
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let roots = roots["Roots"].as_array().into_iter().flatten();
-        let authorities: String = roots.map(|root| text(&root["RootCert"]) + "\n").collect();
-        let before = latest.load_full();
-        let (key, chain) = (text(&leaf["PrivateKeyPEM"]), text(&leaf["CertPEM"]));
-        match Identity::new(&key, &chain, &authorities, before.as_deref()) {
-            Ok(identity) => latest.store(Some(Arc::new(identity))),
-            Err(e) => tracing::error!("new certificate not used: {e}"),
-        }
-    }
-}
-
-fn rules(state: &Value) -> Rules {
-    let each = state["Sources"].as_array().into_iter().flatten();
-    let source = |rule: &Value| Some((rule["Name"].as_str()?.to_owned(), rule["Allowed"] == true));
-    Rules { sources: each.filter_map(source).collect(), default: state["Default"] == true }
-}
-
-/// Keeps the instances of a service that the own programs want to reach.
-pub(super) async fn follow(client: &Client, upstream: &Upstream, targets: &Targets) {
-    let mut parameters = vec![("dc", upstream.datacenter.as_str())];
-    parameters.retain(|(_, value)| !value.is_empty());
-    let more: String = parameters.iter().map(|(k, v)| format!("&{k}={}", escape(v))).collect();
-    let (name, what) = (escape(&upstream.name), format!("the instances of {}", upstream.name));
-    if !upstream.is_query {
-        let path = format!("/v1/health/connect/{name}?passing=1{more}");
-        return states(client, &path, &what, |state| targets.set(instances(&state))).await;
-    }
-    let path = format!("/v1/query/{name}/execute?connect=true{more}");
-    loop {
-        match client.read(&path, WAIT).await {
-            Ok((_, body)) => {
-                let state: Value = serde_json::from_slice(&body).unwrap_or_default();
-                targets.set(instances(&state["Nodes"]));
-            }
-            Err(e) => tracing::warn!("{what} not known: {e} (trying again)"),
-        }
-        sleep(LOOK).await;
-    }
-}
-
-fn instances(state: &Value) -> Vec<Target> {
-    let each = state.as_array().into_iter().flatten().filter_map(|entry| {
-        let (service, proxy) = (&entry["Service"], &entry["Service"]["Proxy"]);
-        let text =
-            |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-        Some(Target {
-            service: text(&proxy["DestinationServiceName"])
-                .or_else(|| text(&service["Service"]))?,
-            host: text(&service["Address"]).or_else(|| text(&entry["Node"]["Address"]))?,
-            port: u16::try_from(service["Port"].as_u64()?).ok()?,
-        })
-    });
-    each.collect()
 }

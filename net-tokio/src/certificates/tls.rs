@@ -69,6 +69,8 @@ pub struct TlsSettings {
     pub ca_file: Option<PathBuf>,
     /// A directory with such files (`ca_path`).
     pub ca_path: Option<PathBuf>,
+    /// Such certificates themselves.
+    pub ca_text: Option<String>,
     /// The certificate of this agent, and those between it and its authority (`cert_file`).
     pub cert_file: Option<PathBuf>,
     /// Its private key (`key_file`).
@@ -330,7 +332,11 @@ impl Certificates {
     ///
     /// # Errors
     /// The handshake failed, or took too long.
-    pub async fn connect(&self, stream: TcpStream, name: &str) -> std::io::Result<Box<dyn Duplex>> {
+    pub async fn connect(
+        &self,
+        stream: impl Duplex + 'static,
+        name: &str,
+    ) -> std::io::Result<Box<dyn Duplex>> {
         self.begin(self.loaded.load().client.clone(), stream, name).await
     }
 
@@ -347,7 +353,7 @@ impl Certificates {
     async fn begin(
         &self,
         client: Option<Arc<ClientConfig>>,
-        stream: TcpStream,
+        stream: impl Duplex + 'static,
         name: &str,
     ) -> std::io::Result<Box<dyn Duplex>> {
         let missing = || {

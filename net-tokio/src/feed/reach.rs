@@ -186,8 +186,11 @@ pub(crate) async fn wait_for_instances(
 
 /// The view, if somebody may look for a service in it.
 fn view_for(handle: &AgentHandle, who: &Who, service: &str) -> Result<Arc<View>, String> {
-    who.check(Kind::Service, service, Access::Read).map_err(|e| e.to_string())?;
     let view = handle.view();
+    // Rights are for the name as it was registered.
+    let first = view.services.get(service).and_then(|found| found.instances().iter().next());
+    let name = first.map_or_else(|| service.to_owned(), |instance| instance.record().name);
+    who.check(Kind::Service, &name, Access::Read).map_err(|e| e.to_string())?;
     match handle.is_complete(&view) {
         true => Ok(view),
         false => Err("the agent does not know the services of its cluster yet".into()),

@@ -20,7 +20,7 @@ use crate::{
         record::{CheckStatus, HOST_PROXY},
     },
     handle::AgentHandle,
-    proxy::plan::{Instance, PATIENCE_MS, Service, Setup},
+    proxy::plan::{Instance, PATIENCE_MS, Service, Setup, Sidecar},
     servers::{StoreError, leaves::LOOK},
     services::{self, CheckFields, Registry, ServiceDefinition, ServiceFields},
 };
@@ -119,13 +119,14 @@ impl Feed {
                 let sidecar = sidecar::read(book, &found.record);
                 let sidecar =
                     sidecar.ok_or_else(|| format!("the service {id:?} is not a proxy"))?;
-                add(&mut setup, book, &sidecar.service, &sidecar.settings);
+                add(&mut setup, book, given_name(&sidecar), &sidecar.settings);
                 setup.sidecars.insert(id.clone(), sidecar);
             }
             Wanted::Host(_) => {
-                let name = format!("{}.node", info.name.as_str().to_ascii_lowercase());
+                let name = format!("{}.node", info.name);
                 add(&mut setup, book, &name, &Value::Null);
-                (setup.host, setup.moved) = (name, book.addresses().moved().clone());
+                (setup.host, setup.moved) =
+                    (name.to_ascii_lowercase(), book.addresses().moved().clone());
                 add_host(&mut setup, book, &registry, &self.claims.borrow());
             }
         }
@@ -139,10 +140,10 @@ impl Feed {
         let mut trouble: Option<StoreError> = None;
         let mut gives_addresses = store.trouble().is_none();
         for (name, service) in &mut setup.services {
-            let leaf = match (who.check_identity(name), &trouble) {
+            let leaf = match (who.check_identity(&service.name), &trouble) {
                 (Err(denied), _) => Err(StoreError::Denied(denied.to_string())),
-                (_, Some(why)) if !store.leaves.has(name) => Err(why.clone()),
-                _ => store.leaves.get(store, (name, root), &self.caller).await,
+                (_, Some(why)) if !store.leaves.has(&service.name) => Err(why.clone()),
+                _ => store.leaves.get(store, (&service.name, root), &self.caller).await,
             };
             match leaf {
                 Ok(leaf) => {
@@ -184,11 +185,16 @@ impl Drop for Feed {
     }
 }
 
+fn given_name(sidecar: &Sidecar) -> &str {
+    sidecar.settings["DestinationServiceName"].as_str().unwrap_or(&sidecar.service)
+}
+
 /// Adds a service, unless it is there. `settings`: those of its proxy.
 fn add<'a>(setup: &'a mut Setup, book: &Book, name: &str, settings: &Value) -> &'a mut Service {
     setup.services.entry(name.to_ascii_lowercase()).or_insert_with(|| {
         let defaults = Defaults::of(book, name);
         Service {
+            name: name.to_owned(),
             rules: rules(book, name),
             most: defaults.number(settings, "maxinboundconnections").unwrap_or(0),
             patience_ms: defaults.number(settings, "localconnecttimeoutms").unwrap_or(PATIENCE_MS),
@@ -208,7 +214,7 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
         if known.source != services::Source::File {
             foreign.extend(behind);
         } else if !claims.contains_key(id) {
-            add(setup, book, &sidecar.service, &sidecar.settings);
+            add(setup, book, given_name(&sidecar), &sidecar.settings);
             setup.sidecars.insert(id.clone(), sidecar);
         }
     }

@@ -6,41 +6,50 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use arc_swap::ArcSwapOption;
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, NamedGroup, RootCertStore,
+    ServerConfig, SignatureScheme,
     client::{
-        Resumption, WebPkiServerVerifier,
+        ClientSessionStore, Resumption, Tls12ClientSessionValue, Tls13ClientSessionValue,
+        UnbufferedClientConnection,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor,
     },
-    crypto::{CryptoProvider, ring::Ticketer},
+    crypto::{CryptoProvider, ring::Ticketer, verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
-    server::{ParsedCertificate, ProducesTickets, WebPkiClientVerifier},
+    server::{
+        NoServerSessionStorage, ParsedCertificate, UnbufferedServerConnection, WebPkiClientVerifier,
+    },
+    sign::{CertifiedKey, SingleCertAndKey},
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+use super::{
+    handshake::PROTOCOL,
+    plan::{Address, Way},
+    tls::Tls,
+};
 use crate::certificates::tls::provider;
 
-/// Most sessions with servers that are remembered for each service, to connect faster.
-const SESSIONS: usize = 256;
-
-/// The certificate of the service now. `None`: there is none yet.
-pub type Latest = Arc<ArcSwapOption<Identity>>;
+/// Most instances with which a service remembers sessions, to connect faster.
+const INSTANCES: usize = 256;
+/// Most sessions with one of them. Each serves one connection, which brings the next one.
+const SESSIONS: usize = 32;
 
 /// A certificate with its key, and the authorities of services.
-pub struct Identity {
-    pub(super) server: Arc<ServerConfig>,
-    own: (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>),
+pub(super) struct Identity {
+    /// Key, certificate and authorities in PEM.
+    texts: [String; 3],
+    /// For other clients, and for quorate's proxies.
+    servers: [Arc<ServerConfig>; 2],
+    own: Arc<SingleCertAndKey>,
     authorities: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
-    /// What connections to each service need.
-    clients: Mutex<BTreeMap<String, Arc<ClientConfig>>>,
-    tickets: Arc<dyn ProducesTickets>,
+    /// What connections to each service at each address need.
+    clients: Mutex<BTreeMap<(String, Address, Way), Arc<ClientConfig>>>,
 }
 
 impl fmt::Debug for Identity {
@@ -58,30 +67,30 @@ fn algorithms() -> Arc<CryptoProvider> {
 }
 
 impl Identity {
-    /// Reads a certificate, its key, and the authorities of services, all in PEM. `before`: the
-    /// identity that this one replaces. Clients can go on with its sessions.
+    /// Reads a key, its certificate, and the authorities of services, all in PEM. `before`: the
+    /// identity that this one replaces, or stays if nothing has changed.
     ///
     /// # Errors
     /// What is wrong with them.
-    pub fn new(
-        key: &str,
-        certificate: &str,
-        authorities: &str,
-        before: Option<&Self>,
-    ) -> Result<Self, String> {
+    pub(super) fn renew(
+        before: Option<&Arc<Self>>,
+        texts: [&String; 3],
+    ) -> Result<Arc<Self>, String> {
+        if let Some(same) = before.filter(|before| before.texts.each_ref() == texts) {
+            return Ok(Arc::clone(same));
+        }
         let wrong = |e: Error| e.to_string();
         let read = |pem: &str| -> Result<Vec<_>, String> {
             let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>();
             all.map_err(|e| format!("a certificate cannot be read: {e}"))
         };
-        let chain = read(certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
+        let key = PrivateKeyDer::from_pem_slice(texts[0].as_bytes());
         let key = key.map_err(|e| format!("the key cannot be read: {e}"))?;
         let mut roots = RootCertStore::empty();
-        for authority in read(authorities)? {
-            roots.add(authority).map_err(wrong)?;
-        }
+        read(texts[2])?.into_iter().try_for_each(|one| roots.add(one)).map_err(wrong)?;
         let (authorities, provider) = (Arc::new(roots), algorithms());
+        let own = CertifiedKey::from_der(read(texts[1])?, key, &provider).map_err(wrong)?;
+        let own = Arc::new(SingleCertAndKey::from(own));
         let verifier = WebPkiClientVerifier::builder_with_provider(
             Arc::clone(&authorities),
             Arc::clone(&provider),
@@ -89,53 +98,101 @@ impl Identity {
         let verifier = verifier.build().map_err(|e| e.to_string())?;
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let server = server.with_safe_default_protocol_versions().map_err(wrong)?;
-        let server = server.with_client_cert_verifier(verifier);
-        let mut server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(wrong)?;
-        let tickets = match before {
-            Some(before) => Arc::clone(&before.tickets),
-            None => Ticketer::new().map_err(wrong)?,
-        };
-        server.ticketer = Arc::clone(&tickets);
+        let mut server = server.with_client_cert_verifier(verifier).with_cert_resolver(own.clone());
+        // With new keys for tickets, each client has to show a certificate that is good now.
+        server.ticketer = Ticketer::new().map_err(wrong)?;
+        server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 1;
-        Ok(Self {
-            server: Arc::new(server),
-            own: (chain, key),
-            authorities,
-            provider,
-            clients: Mutex::default(),
-            tickets,
-        })
+        let mut with_verdict = server.clone();
+        with_verdict.alpn_protocols = vec![PROTOCOL.to_vec()];
+        let (servers, texts) = ([server, with_verdict].map(Arc::new), texts.map(String::clone));
+        Ok(Arc::new(Self { texts, servers, own, authorities, provider, clients: Mutex::default() }))
     }
 
-    /// What a connection to a service needs.
-    ///
-    /// # Errors
-    /// The certificate does not fit its key.
-    pub(super) fn client(&self, service: &str) -> Result<Arc<ClientConfig>, Error> {
+    /// Begins a connection as a server. `is_quorate`: whether the client waits for a verdict.
+    pub(super) fn server(&self, is_quorate: bool) -> Result<Tls, Error> {
+        let config = Arc::clone(&self.servers[usize::from(is_quorate)]);
+        Ok(Tls::Server(Box::new(UnbufferedServerConnection::new(config)?)))
+    }
+
+    /// Begins a connection to an instance of a service. `name`: what to ask for (SNI).
+    pub(super) fn client(
+        &self,
+        service: &str,
+        (address, way): (&Address, Way),
+        name: String,
+    ) -> Result<Tls, Error> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = clients.get(service) {
-            return Ok(Arc::clone(known));
+        let key = (service.to_owned(), address.clone(), way);
+        let config = match clients.get(&key) {
+            Some(known) => Arc::clone(known),
+            None => self.client_config(service, way)?,
+        };
+        if clients.insert(key, Arc::clone(&config)).is_none() && clients.len() > INSTANCES {
+            clients.clear();
         }
-        let library = WebPkiServerVerifier::builder_with_provider(
-            Arc::clone(&self.authorities),
-            Arc::clone(&self.provider),
-        );
-        let library = library.build().map_err(|e| Error::General(e.to_string()))?;
-        let authorities = Arc::clone(&self.authorities);
-        let verifier = Verifier { service: service.to_owned(), authorities, library };
+        drop(clients);
+        // A service can have a name that is none in DNS. An address sends no name.
+        let name = ServerName::try_from(name).unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into());
+        Ok(Tls::Client(Box::new(UnbufferedClientConnection::new(config, name)?)))
+    }
+
+    fn client_config(&self, service: &str, way: Way) -> Result<Arc<ClientConfig>, Error> {
+        let (authorities, provider) = (Arc::clone(&self.authorities), Arc::clone(&self.provider));
+        let verifier = Verifier { service: service.to_owned(), authorities, provider };
         let client = ClientConfig::builder_with_provider(Arc::clone(&self.provider));
         let client = client.with_safe_default_protocol_versions()?;
         let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let mut client =
-            client.with_client_auth_cert(self.own.0.clone(), self.own.1.clone_key())?;
-        client.resumption = Resumption::in_memory_sessions(SESSIONS);
-        let client = Arc::new(client);
-        clients.insert(service.to_owned(), Arc::clone(&client));
-        Ok(client)
+        let mut client = client.with_client_cert_resolver(self.own.clone());
+        client.resumption = Resumption::store(Arc::new(Sessions::default()));
+        if way == Way::Proxy {
+            // Proxies in Go refuse a client that offers only protocols which they do not know.
+            client.alpn_protocols = vec![PROTOCOL.to_vec(), b"http/1.1".to_vec()];
+        }
+        Ok(Arc::new(client))
     }
 }
 
-/// The service to which a certificate belongs, if it is valid now. A connection that goes on with
+/// The sessions with one instance. The store of the library keeps them by the server's name, which
+/// all instances of a service share.
+#[derive(Debug, Default)]
+struct Sessions(Mutex<Vec<Tls13ClientSessionValue>>);
+
+impl Sessions {
+    fn all(&self) -> MutexGuard<'_, Vec<Tls13ClientSessionValue>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ClientSessionStore for Sessions {
+    fn insert_tls13_ticket(&self, _: ServerName<'static>, ticket: Tls13ClientSessionValue) {
+        let mut all = self.all();
+        if all.len() == SESSIONS {
+            all.remove(0);
+        }
+        all.push(ticket);
+    }
+
+    fn take_tls13_ticket(&self, _: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
+        self.all().pop()
+    }
+
+    fn set_kx_hint(&self, _: ServerName<'static>, _: NamedGroup) {}
+
+    fn kx_hint(&self, _: &ServerName<'_>) -> Option<NamedGroup> {
+        None
+    }
+
+    fn set_tls12_session(&self, _: ServerName<'static>, _: Tls12ClientSessionValue) {}
+
+    fn tls12_session(&self, _: &ServerName<'_>) -> Option<Tls12ClientSessionValue> {
+        None
+    }
+
+    fn remove_tls12_session(&self, _: &ServerName<'static>) {}
+}
+
+/// The service to which a certificate belongs, in lower case, if it is valid now. A connection that goes on with
 /// an earlier session shows the certificate of that time.
 pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
@@ -148,7 +205,9 @@ pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     // As the standard says, a certificate has one such name.
     let (Some(uri), None) = (uris.next(), uris.next()) else { return None };
     match uri.split('/').collect::<Vec<_>>()[..] {
-        [_, "ns", _, "dc", _, "svc", service] if !service.is_empty() => Some(service.to_owned()),
+        [_, "ns", _, "dc", _, "svc", service] if !service.is_empty() => {
+            Some(service.to_ascii_lowercase())
+        }
         _ => None,
     }
 }
@@ -158,7 +217,7 @@ pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
 struct Verifier {
     service: String,
     authorities: Arc<RootCertStore>,
-    library: Arc<WebPkiServerVerifier>,
+    provider: Arc<CryptoProvider>,
 }
 
 impl ServerCertVerifier for Verifier {
@@ -171,7 +230,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(certificate)?;
-        let algorithms = provider().signature_verification_algorithms.all;
+        let algorithms = self.provider.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(
             &parsed,
             &self.authorities,
@@ -193,7 +252,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.library.verify_tls12_signature(message, certificate, signature)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signature, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -202,10 +262,11 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.library.verify_tls13_signature(message, certificate, signature)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.library.supported_verify_schemes()
+        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }

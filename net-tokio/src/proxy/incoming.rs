@@ -1,145 +1,159 @@
 //! Accepts connections of other services.
 
 use std::{
-    collections::BTreeMap,
-    io,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    net::{IpAddr, Ipv4Addr},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
-use tokio::{
-    net::{TcpListener, TcpStream},
-    task::AbortHandle,
-    time::{Instant, sleep, timeout},
-};
-use tokio_rustls::rustls::server::UnbufferedServerConnection;
+use tokio::time::timeout;
 
 use super::{
-    identity::{Latest, owner},
-    pipe::{Pipe, handshake},
-    rules::Rules,
-    socket::{HANDSHAKE, prepare},
-    tls::Tls,
+    handshake::{Opening, Verdict, hello},
+    identity::owner,
+    ledger::{Side, forbidden},
+    pipe::Pipe,
+    plan::{Address, Service, Setup, join},
+    socket::{Network, Socket},
+    state::{Own, Proxy, State},
 };
-use crate::base::connect;
 
-/// Time after an error of the system, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Time for a handshake.
+const HANDSHAKE: Duration = Duration::from_secs(10);
+const LOOPBACK: &str = "127.0.0.1";
 
-/// What is behind a listener. [`Incoming::run`] uses the latest values for each connection.
-#[derive(Debug)]
-pub struct Incoming {
-    /// The name of the service, for the log.
-    pub service: String,
-    /// The certificate that it shows.
-    pub identity: Latest,
-    /// Host and port where the service itself listens, without TLS.
-    pub address: ArcSwap<(String, u16)>,
-    /// Longest time until the service accepts a connection.
-    pub patience: Duration,
-    rules: ArcSwap<Rules>,
-    /// The open connections: who has connected, and how to end them.
-    open: Mutex<BTreeMap<u64, (String, AbortHandle)>>,
-    count: AtomicU64,
-}
-
-impl Incoming {
-    /// Nobody may connect until there are rules.
-    pub fn new(service: String, identity: Latest, address: (String, u16)) -> Arc<Self> {
-        Arc::new(Self {
-            service,
-            identity,
-            address: ArcSwap::from_pointee(address),
-            patience: Duration::from_secs(5),
-            rules: ArcSwap::default(),
-            open: Mutex::default(),
-            count: AtomicU64::new(0),
-        })
-    }
-
-    /// Replaces the rules. Connections that they forbid end at once.
-    pub fn set_rules(&self, rules: Rules) {
-        self.rules.store(Arc::new(rules));
-        self.end_forbidden();
-    }
-
-    fn end_forbidden(&self) {
-        let rules = self.rules.load();
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.retain(|_, (source, connection)| {
-            let stays = rules.allow(source);
-            if !stays {
-                tracing::warn!("connection ended: {source} may not connect to {}", self.service);
-                connection.abort();
-            }
-            stays
-        });
-    }
-
-    /// Accepts connections until the listener is closed. Never returns otherwise.
-    pub async fn run(self: Arc<Self>, listener: TcpListener) {
-        loop {
-            let (stream, from) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(e) => {
-                    tracing::warn!("connection to {} not accepted: {e}", self.service);
-                    sleep(PAUSE).await;
-                    continue;
-                }
-            };
-            let same = Arc::clone(&self);
-            tokio::spawn(async move {
-                if let Err(why) = same.serve(stream).await {
-                    tracing::warn!("connection from {from} to {} refused: {why}", same.service);
-                }
-            });
-        }
-    }
-
-    /// Lets one connection in. What happens to it afterwards is its own business.
-    async fn serve(self: &Arc<Self>, mut stream: TcpStream) -> Result<(), String> {
-        let text = |e: io::Error| e.to_string();
-        prepare(&stream).map_err(text)?;
-        let identity = self.identity.load_full().ok_or("there is no certificate yet")?;
-        let tls = UnbufferedServerConnection::new(Arc::clone(&identity.server));
-        let mut tls = Tls::Server(Box::new(tls.map_err(|e| e.to_string())?));
-        let first = timeout(HANDSHAKE, handshake(&mut stream, &mut tls)).await;
-        let first = match first.map_err(|_| "no handshake in time")? {
-            // This was a check of whether somebody listens.
-            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
-            first => first.map_err(text)?,
+impl Proxy {
+    /// Lets another service in, or writes to the log why not. `sidecar`: the ID of the registration
+    /// on whose port it connects. `None`: it is the port of the whole host. `from`: its address, for
+    /// the log. Returns when the connection is open, which then goes on in a task of its own.
+    pub async fn let_in<N: Network>(
+        self: Arc<Self>,
+        socket: impl Socket,
+        sidecar: Option<&str>,
+        from: IpAddr,
+    ) {
+        let greeted = timeout(HANDSHAKE, self.greet(socket, sidecar)).await;
+        let done = match greeted.unwrap_or_else(|_| Err("no handshake in time".into())) {
+            Ok(Some((opening, service))) => self.admit::<N>(opening, &service, sidecar).await,
+            other => other.map(drop),
         };
-        let certificate = tls.state().peer_certificates().and_then(|all| all.first());
-        let source =
-            certificate.and_then(owner).ok_or("its certificate is not one of a service")?;
-        if !self.rules.load().allow(&source) {
-            return Err(format!("{source} may not connect to {}", self.service));
+        if let Err(why) = done {
+            self.warn(format!("connection refused: from={from} {why}"));
         }
-        let address = self.address.load_full();
-        let end = Instant::now() + self.patience;
-        let local = connect::connect(&address.0, address.1, end).await;
-        let local = local.map_err(|e| format!("the service does not answer: {e}"))?;
-        prepare(&local).map_err(text)?;
-        self.carry(source, Pipe::new(local, stream, tls, first));
+    }
+
+    /// Shows the certificate of the service that a client wants, and returns its name, too.
+    async fn greet<S: Socket>(
+        &self,
+        mut socket: S,
+        sidecar: Option<&str>,
+    ) -> Result<Option<(Opening<S>, String)>, String> {
+        let Some(hello) = hello(&mut socket).await.map_err(|e| e.to_string())? else {
+            return Ok(None);
+        };
+        let state = self.state.load_full();
+        let service = match sidecar {
+            Some(id) => state.setup.sidecars.get(id).map_or("", |sidecar| &sidecar.service),
+            None => hello.name.rsplit_once(".default.").map_or("", |(service, _)| service),
+        };
+        let own = state.own.get(service);
+        let own = own.ok_or_else(|| format!("this proxy has no service {service:?}"))?;
+        let tls = own.identity.server(hello.is_quorate).map_err(|e| e.to_string())?;
+        let opening = Opening::new(socket, tls, hello.bytes).await.map_err(|e| e.to_string())?;
+        Ok(Some((opening, service.to_owned())))
+    }
+
+    /// Connects a client with the service, if it may.
+    async fn admit<N: Network>(
+        &self,
+        mut opening: Opening<impl Socket>,
+        name: &str,
+        sidecar: Option<&str>,
+    ) -> Result<(), String> {
+        let shown = opening.tls.state().and_then(|state| state.peer_certificates()?.first());
+        let source = shown.and_then(owner).ok_or("its certificate is not that of a service")?;
+        let state = self.state.load_full();
+        let known = state.setup.services.get(name).zip(state.own.get(name));
+        let (service, own) = known.ok_or_else(|| format!("{name} is gone"))?;
+        let pair = self.ledger.pair(Side::Here, &source, name);
+        if !service.rules.allow(&source) {
+            pair.refused.fetch_add(1, Relaxed);
+            // A client that is gone needs no reason.
+            let _ = opening.tell(Verdict::Forbidden).await;
+            return Err(forbidden(&source, name));
+        }
+        let place = Arc::clone(&own.turn);
+        let local = match connect::<N>(&state, (service, own), sidecar, &source).await {
+            Ok(local) => local,
+            Err(why) => {
+                pair.failed.fetch_add(1, Relaxed);
+                let _ = opening.tell(Verdict::Unavailable).await;
+                return Err(format!("{name} does not accept the connection of {source}: {why}"));
+            }
+        };
+        opening.tell(Verdict::Accepted).await.map_err(|e| e.to_string())?;
+        pair.carry(Pipe::new(local, opening), place);
+        // The rules may have changed in the meantime.
+        if self.setup().services.get(name).is_some_and(|now| !now.rules.allow(&source)) {
+            pair.end();
+        }
         Ok(())
     }
+}
 
-    /// Carries a connection in a task of its own, which needs less memory than this one.
-    fn carry(self: &Arc<Self>, source: String, mut pipe: Pipe<TcpStream, TcpStream>) {
-        let (same, id) = (Arc::clone(self), self.count.fetch_add(1, Ordering::Relaxed));
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let task = tokio::spawn(async move {
-            // Both ends learn how the connection has ended.
-            let _ = pipe.run().await.inspect_err(|_| pipe.reset());
-            same.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
-        });
-        open.insert(id, (source, task.abort_handle()));
-        drop(open);
-        // The rules may have changed since they were asked.
-        self.end_forbidden();
+/// Connects to the service itself: to the first instance on this host that answers.
+async fn connect<N: Network>(
+    state: &State,
+    (service, own): (&Service, &Own),
+    sidecar: Option<&str>,
+    source: &str,
+) -> Result<N::Socket, String> {
+    let setup = &state.setup;
+    // The state has one clone, and this connection another.
+    if service.most > 0 && Arc::strong_count(&own.turn) - 1 > service.most as usize {
+        return Err(format!("it has {} connections (max_inbound_connections)", service.most));
     }
+    let addresses = match sidecar {
+        Some(id) => setup.sidecars.get(id).map(|one| one.local.clone()).into_iter().collect(),
+        None => instances(state, service, own.turn.fetch_add(1, Relaxed)),
+    };
+    let mut why = "it has no healthy instance here".to_owned();
+    for address in &addresses {
+        let patience = Duration::from_millis(service.patience_ms.into());
+        let e = match timeout(patience, N::connect(address, origin(setup, address, source))).await {
+            Ok(Ok(socket)) => return Ok(socket),
+            Ok(Err(e)) => e.to_string(),
+            Err(_) => "no answer in time".to_owned(),
+        };
+        why = format!("{}: {e}", join(&address.0, address.1));
+    }
+    Err(why)
+}
+
+/// Where the instances on this host may listen, beginning with the one whose turn it is.
+fn instances(state: &State, service: &Service, turn: usize) -> Vec<Address> {
+    let State { setup, has_address, .. } = state;
+    let mut all: Vec<_> = service.instances.values().filter(|one| one.is_offered).collect();
+    let first = turn % all.len().max(1);
+    all.rotate_left(first);
+    let each = all.into_iter().flat_map(|one| {
+        // A program that only proxies may reach listens on the loopback address.
+        let hosts = match one.address.as_str() {
+            "localhost" => vec![LOOPBACK],
+            own if !own.is_empty() && own != setup.address => vec![own],
+            _ if *has_address => vec![&setup.address, LOOPBACK],
+            _ => vec![LOOPBACK],
+        };
+        hosts.into_iter().map(|host| (host.to_owned(), one.port))
+    });
+    each.collect()
+}
+
+/// The address from which the proxy of a host connects to a program there: that of the client's
+/// service. Many programs trust 127.0.0.1, and would give every client all rights.
+fn origin(setup: &Setup, (host, _): &Address, source: &str) -> Option<Ipv4Addr> {
+    let is_here = *host == setup.address || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let address =
+        || setup.moved.get(source).copied().unwrap_or_else(|| store::addresses::usual(source));
+    (is_here && !setup.host.is_empty()).then(address)
 }

@@ -1,101 +1,153 @@
-//! Accepts connections of the own programs to another service.
+//! Connects the own programs to other services.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
-
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::{Instant, sleep, timeout_at},
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
-use tokio_rustls::rustls::{client::UnbufferedClientConnection, pki_types::ServerName};
+
+use tokio::time::{Instant, timeout};
 
 use super::{
-    identity::Latest,
-    pipe::{First, Pipe, handshake},
-    socket::prepare,
-    targets::{Target, Targets},
+    handshake::{Opening, Verdict},
+    ledger::{Side, forbidden},
+    pipe::Pipe,
+    plan::{Address, Reach, Way, join, server_name},
+    socket::{Network, Socket},
+    state::Proxy,
+    targets::{Known, Targets},
     tls::Tls,
 };
-use crate::base::connect;
 
-/// Time after an error of the system, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
+/// No other instance is tried after so many have not answered in time.
+const SILENT: u32 = 4;
 
-/// What is behind a listener.
-#[derive(Debug)]
-pub struct Outgoing {
-    /// What the programs want to reach, for the log.
-    pub name: String,
-    /// The certificate that they show.
-    pub identity: Latest,
-    /// The instances.
-    pub targets: Arc<Targets>,
-    /// Longest time until an instance accepts a connection. Then the next one is tried.
-    pub patience: Duration,
+/// Why there is no connection.
+enum Failure {
+    Forbidden,
+    Other(String),
 }
 
-impl Outgoing {
-    /// Accepts connections until the listener is closed. Never returns otherwise.
-    pub async fn run(self: Arc<Self>, listener: TcpListener) {
-        loop {
-            let (stream, from) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(e) => {
-                    tracing::warn!("connection to {} not accepted: {e}", self.name);
-                    sleep(PAUSE).await;
-                    continue;
-                }
-            };
-            tokio::spawn(Arc::clone(&self).serve(stream, from));
-        }
-    }
-
-    async fn serve(self: Arc<Self>, stream: TcpStream, from: SocketAddr) {
-        let found = match prepare(&stream) {
-            Ok(()) => self.find().await,
-            Err(e) => Err(e.to_string()),
+impl Proxy {
+    /// Connects a program of the service `source` to the first instance that accepts it, or writes
+    /// to the log why none does. `patience`: the time for each of them. Returns when the connection
+    /// is open, which then goes on in a task of its own.
+    pub async fn let_out<N: Network>(
+        self: Arc<Self>,
+        socket: impl Socket,
+        (source, targets): (&str, Arc<Targets>),
+        patience: Duration,
+    ) {
+        targets.wait(patience).await;
+        let known = match targets.latest() {
+            Ok(known) => known,
+            Err(why) => {
+                socket.reset();
+                return self
+                    .warn(format!("connection failed: {source} to {}: {why}", targets.name));
+            }
         };
-        match found {
-            Ok((secure, tls, first)) => {
-                let mut pipe = Pipe::new(stream, secure, tls, first);
-                tokio::spawn(async move {
-                    let _ = pipe.run().await.inspect_err(|_| pipe.reset());
-                });
+        let Reach { service, rules, .. } = &known.reach;
+        let side = if rules.is_some() { Side::Near } else { Side::Far };
+        let pair = self.ledger.pair(side, source, service);
+        let line = match self.find::<N>(source, (&targets, &known), patience).await {
+            Ok(opening) if allows(&targets, source) => {
+                // Its rules are followed as long as somebody has it.
+                pair.carry(Pipe::new(socket, opening), Arc::clone(&targets));
+                // The rules may have changed in the meantime.
+                if !allows(&targets, source) {
+                    pair.end();
+                }
+                return;
             }
-            Err(why) => tracing::warn!("connection from {from} to {} failed: {why}", self.name),
-        }
+            Ok(_) | Err(Failure::Forbidden) => {
+                pair.refused.fetch_add(1, Relaxed);
+                format!("connection refused: {}", forbidden(source, service))
+            }
+            Err(Failure::Other(why)) => {
+                pair.failed.fetch_add(1, Relaxed);
+                format!("connection failed: {source} to {service}: {why}")
+            }
+        };
+        socket.reset();
+        self.warn(line);
     }
 
-    /// Connects to the first instance that answers.
-    async fn find(&self) -> Result<(TcpStream, Tls, First), String> {
-        let mut why = "it has no healthy instance".to_owned();
-        for target in self.targets.in_turn() {
-            match self.connect(&target).await {
-                Ok(connected) => {
-                    self.targets.note(&target, true);
-                    return Ok(connected);
+    /// Connects to the first instance that accepts it.
+    async fn find<N: Network>(
+        &self,
+        source: &str,
+        (targets, known): (&Targets, &Known),
+        patience: Duration,
+    ) -> Result<Opening<N::Socket>, Failure> {
+        // Without a proxy at the other end, no rule could keep anybody out.
+        let rules = known.reach.rules.as_ref();
+        let is_open = rules.is_some_and(|rules| rules.default && rules.allow(source));
+        let mut why = match (known.plain.first(), self.allows_plain_text) {
+            (None, _) => "it has no healthy instance".to_owned(),
+            (Some(((host, _), _)), false) => format!(
+                "the host {host} has no proxy (start 'quorate connect proxy' there, or this one \
+                 with -plain-text)"
+            ),
+            (Some(((host, _), _)), true) => format!(
+                "the host {host} has no proxy, and rules restrict the service (start 'quorate \
+                 connect proxy' there)"
+            ),
+        };
+        let end = Instant::now() + patience * SILENT;
+        for (address, way) in targets.in_turn(known, self.allows_plain_text && is_open) {
+            let opened =
+                timeout(patience, self.open::<N>(source, &known.reach, address, *way)).await;
+            let e = match opened {
+                Ok(Ok((opening, Verdict::Accepted))) => {
+                    targets.note(address, true);
+                    return Ok(opening);
                 }
-                Err(e) => {
-                    self.targets.note(&target, false);
-                    why = format!("{}:{}: {e}", target.host, target.port);
+                Ok(Ok((_, Verdict::Forbidden))) => return Err(Failure::Forbidden),
+                Ok(Ok((_, Verdict::Unavailable))) => {
+                    "the service behind that proxy does not accept it".into()
                 }
+                Ok(Err(e)) => e.to_string(),
+                Err(_) => "no answer in time".to_owned(),
+            };
+            targets.note(address, false);
+            why = format!("{}: {e}", join(&address.0, address.1));
+            if Instant::now() >= end {
+                break;
             }
         }
-        Err(why)
+        Err(Failure::Other(why))
     }
 
-    async fn connect(&self, target: &Target) -> Result<(TcpStream, Tls, First), String> {
-        let text = |e: io::Error| e.to_string();
-        let identity = self.identity.load_full().ok_or("there is no certificate yet")?;
-        let end = Instant::now() + self.patience;
-        let stream = connect::connect(&target.host, target.port, end).await;
-        let mut stream = stream.map_err(|e| e.to_string())?;
-        prepare(&stream).map_err(text)?;
-        let name = ServerName::try_from(target.host.clone()).map_err(|e| e.to_string())?;
-        let config = identity.client(&target.service).map_err(|e| e.to_string())?;
-        let tls = UnbufferedClientConnection::new(config, name).map_err(|e| e.to_string())?;
-        let mut tls = Tls::Client(Box::new(tls));
-        let first = timeout_at(end, handshake(&mut stream, &mut tls)).await;
-        let first = first.map_err(|_| "no handshake in time")?.map_err(text)?;
-        Ok((stream, tls, first))
+    async fn open<N: Network>(
+        &self,
+        source: &str,
+        reach: &Reach,
+        address: &Address,
+        way: Way,
+    ) -> io::Result<(Opening<N::Socket>, Verdict)> {
+        let socket = N::connect(address, None).await?;
+        let tls = match way {
+            Way::Plain => Tls::None,
+            _ => {
+                let state = self.state.load();
+                let own =
+                    state.own.get(source).ok_or_else(|| io::Error::other("no certificate"))?;
+                let name =
+                    server_name(&reach.service, &reach.datacenter, &state.setup.trust_domain);
+                let tls = own.identity.client(&reach.service, (address, way), name);
+                tls.map_err(io::Error::other)?
+            }
+        };
+        let mut opening = Opening::new(socket, tls, Vec::new()).await?;
+        let verdict = opening.hear().await?;
+        Ok((opening, verdict))
     }
+}
+
+/// Whether the latest rules allow a connection, as far as this side knows them.
+fn allows(targets: &Targets, source: &str) -> bool {
+    let rules =
+        |known: Arc<Known>| known.reach.rules.as_ref().is_none_or(|rules| rules.allow(source));
+    targets.latest().map_or(true, rules)
 }

@@ -11,17 +11,17 @@ use std::{
     cell::RefCell,
     io,
     pin::Pin,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
-use socket2::SockRef;
-use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::ReadBuf;
 
-use super::tls::{Buffer, Next, Say, Tls};
+use super::{
+    handshake::Opening,
+    socket::Socket,
+    tls::{Buffer, Next, Say, Tls},
+};
 
 /// Most bytes that are read at once.
 const CHUNK: usize = 128 << 10;
@@ -43,9 +43,8 @@ thread_local! {
     });
 }
 
-/// A connection on which both directions can be used by one task.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
+/// Number of bytes of the programs: from the side with plain text, and to it.
+pub(super) type Bytes = [AtomicU64; 2];
 
 /// Bytes that could not be written yet.
 #[derive(Debug, Default)]
@@ -56,7 +55,7 @@ struct Rest {
 
 impl Rest {
     /// Writes as much as possible now, and keeps the other bytes.
-    fn send(&mut self, cx: &mut Context<'_>, to: &mut impl Stream, bytes: &[u8]) -> io::Result<()> {
+    fn send(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, bytes: &[u8]) -> io::Result<()> {
         let mut written = 0;
         while self.bytes.is_empty() && written < bytes.len() {
             match write(cx, to, &bytes[written..]) {
@@ -69,34 +68,22 @@ impl Rest {
     }
 
     /// Writes everything.
-    fn poll(&mut self, cx: &mut Context<'_>, to: &mut impl Stream) -> Poll<io::Result<()>> {
+    fn poll(&mut self, cx: &mut Context<'_>, to: &mut impl Socket) -> Poll<io::Result<()>> {
         while self.written < self.bytes.len() {
             self.written += ready!(write(cx, to, &self.bytes[self.written..]))?;
         }
-        if self.written > 0 {
+        if self.bytes.capacity() > 0 {
             *self = Self::default();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-fn write(cx: &mut Context<'_>, to: &mut impl Stream, bytes: &[u8]) -> Poll<io::Result<usize>> {
+fn write(cx: &mut Context<'_>, to: &mut impl Socket, bytes: &[u8]) -> Poll<io::Result<usize>> {
     match ready!(Pin::new(to).poll_write(cx, bytes))? {
         0 => Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
         written => Poll::Ready(Ok(written)),
     }
-}
-
-/// What remains to be done after a handshake.
-#[derive(Debug, Default)]
-pub(super) struct First {
-    /// The last answer to the other side.
-    answer: Vec<u8>,
-    /// The beginning of a record.
-    begun: Vec<u8>,
-    /// The content of complete ones.
-    data: Vec<u8>,
-    is_ended: bool,
 }
 
 /// How far a direction is.
@@ -109,7 +96,7 @@ enum Way {
 }
 
 /// See the module documentation.
-pub(super) struct Pipe<P, S> {
+pub(super) struct Pipe<P: Socket, S: Socket> {
     plain: P,
     secure: S,
     tls: Tls,
@@ -121,9 +108,10 @@ pub(super) struct Pipe<P, S> {
     ways: [Way; 2],
 }
 
-impl<P: Stream, S: Stream> Pipe<P, S> {
-    pub(super) fn new(plain: P, secure: S, tls: Tls, first: First) -> Self {
-        let First { answer, begun, data, is_ended } = first;
+impl<P: Socket, S: Socket> Pipe<P, S> {
+    pub(super) fn new(plain: P, opening: Opening<S>) -> Self {
+        let Opening { socket: secure, tls, answer, mut begun, data, is_ended } = opening;
+        begun.shrink_to_fit();
         let ways = [Way::Open, if is_ended { Way::Ending } else { Way::Open }];
         let [to_secure, to_plain] = [answer, data].map(|bytes| Rest { bytes, written: 0 });
         Self { plain, secure, tls, to_plain, to_secure, begun, ways }
@@ -133,11 +121,16 @@ impl<P: Stream, S: Stream> Pipe<P, S> {
     ///
     /// # Errors
     /// One side is gone without an end, or has broken the protocol.
-    pub(super) async fn run(&mut self) -> io::Result<()> {
+    pub(super) async fn run(&mut self, bytes: &Bytes) -> io::Result<()> {
+        bytes[1].fetch_add(self.to_plain.bytes.len() as u64, Relaxed);
         std::future::poll_fn(|cx| {
             SHARED.with_borrow_mut(|shared| {
                 loop {
-                    let moved = [self.outward(cx, shared)?, self.inward(cx, shared)?];
+                    // An error of another connection may have left something.
+                    shared.plain.clear();
+                    shared.out.take();
+                    let moved =
+                        [self.outward(cx, shared, &bytes[0])?, self.inward(cx, shared, &bytes[1])?];
                     if self.ways == [Way::Ended; 2] {
                         return Poll::Ready(Ok(()));
                     }
@@ -151,7 +144,12 @@ impl<P: Stream, S: Stream> Pipe<P, S> {
     }
 
     /// From plain text to TLS. Returns whether there may be more to do.
-    fn outward(&mut self, cx: &mut Context<'_>, shared: &mut Shared) -> io::Result<bool> {
+    fn outward(
+        &mut self,
+        cx: &mut Context<'_>,
+        shared: &mut Shared,
+        count: &AtomicU64,
+    ) -> io::Result<bool> {
         let Poll::Ready(done) = self.to_secure.poll(cx, &mut self.secure) else { return Ok(false) };
         done?;
         match self.ways[0] {
@@ -161,6 +159,7 @@ impl<P: Stream, S: Stream> Pipe<P, S> {
                     return Ok(false);
                 };
                 let read = read?;
+                count.fetch_add(read as u64, Relaxed);
                 let data = match read {
                     0 => Say::End,
                     _ => Say::Data(&shared.input[..read]),
@@ -181,19 +180,29 @@ impl<P: Stream, S: Stream> Pipe<P, S> {
     }
 
     /// From TLS to plain text.
-    fn inward(&mut self, cx: &mut Context<'_>, shared: &mut Shared) -> io::Result<bool> {
+    fn inward(
+        &mut self,
+        cx: &mut Context<'_>,
+        shared: &mut Shared,
+        count: &AtomicU64,
+    ) -> io::Result<bool> {
         let Poll::Ready(done) = self.to_plain.poll(cx, &mut self.plain) else { return Ok(false) };
         done?;
         match self.ways[1] {
             Way::Open => {
                 let begun = self.begun.len();
-                let free = &mut shared.input[begun..begun + CHUNK];
+                let Some(free) = shared.input.get_mut(begun..begun + CHUNK) else {
+                    return Err(io::ErrorKind::InvalidData.into());
+                };
                 let Poll::Ready(read) = read(cx, &mut self.secure, free) else { return Ok(false) };
                 let read = read?;
-                if read == 0 {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
+                match (read, &self.tls) {
+                    (0, Tls::None) => self.ways[1] = Way::Ending,
+                    (0, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                    _ => {
+                        drop(count.fetch_add(self.take_records(cx, shared, read)? as u64, Relaxed))
+                    }
                 }
-                self.take_records(cx, shared, read)?;
                 Ok(true)
             }
             Way::Ending => end(cx, &mut self.plain, &mut self.ways[1]),
@@ -201,13 +210,14 @@ impl<P: Stream, S: Stream> Pipe<P, S> {
         }
     }
 
-    /// Takes what was begun, and `read` bytes that follow it in the buffer.
+    /// Takes what was begun, and `read` bytes that follow it in the buffer. Returns the number of
+    /// bytes in the complete records.
     fn take_records(
         &mut self,
         cx: &mut Context<'_>,
         shared: &mut Shared,
         read: usize,
-    ) -> io::Result<()> {
+    ) -> io::Result<usize> {
         let Shared { input, plain, out } = shared;
         let total = self.begun.len() + read;
         input[..self.begun.len()].copy_from_slice(&self.begun);
@@ -216,69 +226,37 @@ impl<P: Stream, S: Stream> Pipe<P, S> {
         self.to_secure.send(cx, &mut self.secure, out.take())?;
         let (used, next) = step.map_err(io::Error::other)?;
         self.begun = input[used..total].to_vec();
-        let sent = self.to_plain.send(cx, &mut self.plain, plain);
-        plain.clear();
+        self.to_plain.send(cx, &mut self.plain, plain)?;
         if next == Next::Ended {
             self.ways[1] = Way::Ending;
         }
-        sent
+        Ok(plain.len())
     }
 }
 
-impl Pipe<TcpStream, TcpStream> {
-    /// Lets both sides see that the connection is gone, not ended.
-    pub(super) fn reset(&self) {
-        for stream in [&self.plain, &self.secure] {
-            // Without this option, they see an end.
-            let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+impl<P: Socket, S: Socket> Drop for Pipe<P, S> {
+    /// Lets both sides see whether the connection is complete or broken.
+    fn drop(&mut self) {
+        if self.ways != [Way::Ended; 2] {
+            self.plain.reset();
+            self.secure.reset();
         }
     }
 }
 
-fn read(cx: &mut Context<'_>, from: &mut impl Stream, to: &mut [u8]) -> Poll<io::Result<usize>> {
+fn read(cx: &mut Context<'_>, from: &mut impl Socket, to: &mut [u8]) -> Poll<io::Result<usize>> {
     let mut to = ReadBuf::new(to);
     ready!(Pin::new(from).poll_read(cx, &mut to))?;
     Poll::Ready(Ok(to.filled().len()))
 }
 
 /// Tells a side that nothing more follows.
-fn end(cx: &mut Context<'_>, to: &mut impl Stream, way: &mut Way) -> io::Result<bool> {
+fn end(cx: &mut Context<'_>, to: &mut impl Socket, way: &mut Way) -> io::Result<bool> {
     let Poll::Ready(done) = Pin::new(to).poll_shutdown(cx) else { return Ok(false) };
     *way = Way::Ended;
     match done {
         // The other side has closed everything already.
         Err(e) if e.kind() == io::ErrorKind::NotConnected => Ok(true),
         done => done.map(|()| true),
-    }
-}
-
-/// Agrees with the other side on keys.
-///
-/// # Errors
-/// The other side does not speak TLS, or one of the certificates is not good.
-pub(super) async fn handshake(stream: &mut impl Stream, tls: &mut Tls) -> io::Result<First> {
-    let (mut input, mut plain, mut out) = (Vec::new(), Vec::new(), Buffer::new(2 << 10));
-    loop {
-        let step = tls.step(&mut input, &mut plain, &mut out, None);
-        let is_over = step.as_ref().is_ok_and(|(_, next)| *next != Next::Handshake);
-        // The client waits for nothing more, and may not read yet.
-        let answer = match (is_over, &tls) {
-            (true, Tls::Server(_)) => out.take().to_vec(),
-            _ => Vec::new(),
-        };
-        let written = stream.write_all(out.take()).await;
-        let (used, next) = step.map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        written?;
-        input.drain(..used);
-        if is_over {
-            let is_ended = next == Next::Ended;
-            return Ok(First { answer, begun: input, data: plain, is_ended });
-        }
-        if input.len() > 64 << 10 {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        if stream.read_buf(&mut input).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
     }
 }

@@ -43,6 +43,8 @@ pub struct Setup {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
+    /// Its name as it was registered.
+    pub name: String,
     /// Its private key, in PEM.
     pub key: String,
     /// Its certificate, in PEM.

@@ -1,20 +1,35 @@
-//! Tests with two proxies, and of the bytes that they move.
+//! Tests with two proxies, and of the bytes that they move. `network` has those with faults.
 
-use std::{io, sync::Arc, time::Duration};
+mod network;
 
+use std::{
+    io,
+    net::Ipv4Addr,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use proptest::prelude::*;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split},
+    io::{
+        AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf,
+        duplex, split,
+    },
     net::{TcpListener, TcpStream},
     time::timeout,
 };
-use tokio_rustls::rustls::{
-    client::UnbufferedClientConnection, server::UnbufferedServerConnection,
-};
 
 use super::{
-    pipe::{Pipe, handshake},
-    tls::Tls,
+    handshake::Opening,
+    identity::Identity,
+    pipe::Pipe,
+    plan::{Instance, Reach, Rules, Service, Setup, Way},
     *,
 };
 
@@ -35,56 +50,113 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), certificate }
     }
 
-    fn identity(&self, service: &str) -> Latest {
+    /// A host with one service, whose instances have these ports. Everybody may connect.
+    fn setup(&self, name: &str, ports: &[u16]) -> Setup {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
-        let uri = format!("spiffe://test/ns/default/dc/dc1/svc/{service}");
+        let uri = format!("spiffe://test/ns/default/dc/dc1/svc/{name}");
         params.subject_alt_names = vec![SanType::URI(uri.try_into().unwrap())];
-        let certificate = params.signed_by(&key, &self.issuer).unwrap().pem();
-        let key = key.serialize_pem();
-        let identity = Identity::new(&key, &certificate, &self.certificate, None).unwrap();
-        Arc::new(Some(Arc::new(identity)).into())
+        let instance = |port: &u16| {
+            (port.to_string(), Instance { port: *port, is_offered: true, ..Instance::default() })
+        };
+        let service = Service {
+            certificate: params.signed_by(&key, &self.issuer).unwrap().pem(),
+            key: key.serialize_pem(),
+            rules: Rules { default: true, ..Rules::default() },
+            patience_ms: 5000,
+            instances: ports.iter().map(instance).collect(),
+            ..Service::default()
+        };
+        let (authorities, services) = (self.certificate.clone(), [(name.into(), service)].into());
+        Setup { trust_domain: "test".into(), authorities, services, ..Setup::default() }
     }
 }
 
-/// Both sides after the handshake, with buffers of `size` bytes between them, and their programs.
-async fn sides_of(
-    size: usize,
-) -> ([Pipe<tokio::io::DuplexStream, tokio::io::DuplexStream>; 2], [tokio::io::DuplexStream; 2]) {
-    let authority = Authority::new();
-    let [web, db] = ["web", "db"].map(|name| authority.identity(name).load_full().unwrap());
-    // Sockets have room for a handshake.
-    let (mut a, mut b) = duplex(size.max(4000));
-    let client = UnbufferedClientConnection::new(
-        web.client("db").unwrap(),
-        "db.example".try_into().unwrap(),
-    );
-    let mut client = Tls::Client(Box::new(client.unwrap()));
-    let server = UnbufferedServerConnection::new(Arc::clone(&db.server));
-    let mut server = Tls::Server(Box::new(server.unwrap()));
-    let (one, two) = tokio::join!(handshake(&mut a, &mut client), handshake(&mut b, &mut server));
-    let (program, near) = duplex(size);
-    let (service, far) = duplex(size);
-    let pipes = [Pipe::new(near, a, client, one.unwrap()), Pipe::new(far, b, server, two.unwrap())];
-    (pipes, [program, service])
+fn proxy(setup: Setup) -> Arc<Proxy> {
+    let proxy = Proxy::default();
+    proxy.set(setup);
+    Arc::new(proxy)
 }
 
-/// Sends everything, and returns what comes back until the other side ends.
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    sent: Vec<u8>,
-    chunk: usize,
-) -> Vec<u8> {
+fn reach(service: &str, targets: &[String]) -> Reach {
+    let targets = targets.iter().map(|target| (target.clone(), Way::Proxy)).collect();
+    Reach { service: service.into(), datacenter: "dc1".into(), rules: None, targets }
+}
+
+/// A stream that notes whether it was reset.
+struct Noted<S>(S, Arc<AtomicBool>);
+
+impl<S> From<S> for Noted<S> {
+    fn from(stream: S) -> Self {
+        Self(stream, Arc::default())
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for Noted<S> {
+    fn reset(&self) {
+        self.1.store(true, Relaxed);
+    }
+}
+
+type Polled<T> = Poll<io::Result<T>>;
+
+impl<S: AsyncRead + Unpin> AsyncRead for Noted<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Polled<()> {
+        Pin::new(&mut self.0).poll_read(cx, to)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Noted<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+type Side = Pipe<Noted<DuplexStream>, Noted<DuplexStream>>;
+
+/// Both sides after the handshake, with buffers of these sizes, and their programs.
+async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream; 2]) {
+    let authority = Authority::new();
+    let [web, db] = ["web", "db"].map(|name| {
+        let setup = authority.setup(name, &[]);
+        let service = &setup.services[name];
+        Identity::renew(None, [&service.key, &service.certificate, &setup.authorities]).unwrap()
+    });
+    let client = web.client("db", (&Default::default(), Way::Native), "db.test".into()).unwrap();
+    // Sockets have room for a handshake.
+    let (a, b) = duplex(between.max(4000));
+    let ((program, near), (service, far)) = (duplex(near), duplex(far));
+
+    let server = tokio::spawn(Opening::new(b.into(), db.server(false).unwrap(), Vec::new()));
+    let mut client = Opening::new(Noted::from(a), client, Vec::new()).await.unwrap();
+    client.socket.write_all(&std::mem::take(&mut client.answer)).await.unwrap();
+    let server = server.await.unwrap().unwrap();
+    ([Pipe::new(near.into(), client), Pipe::new(far.into(), server)], [program, service])
+}
+
+/// Sends everything, and returns what arrives until the other side ends, or until an error.
+async fn exchange(stream: impl AsyncRead + AsyncWrite, sent: &[u8], part: usize) -> Vec<u8> {
     let (mut reader, mut writer) = split(stream);
     let write = async {
-        for part in sent.chunks(chunk.max(1)) {
-            writer.write_all(part).await.unwrap();
+        for part in sent.chunks(part) {
+            writer.write_all(part).await?;
         }
-        writer.shutdown().await.unwrap();
+        writer.shutdown().await
     };
     let mut got = Vec::new();
-    let (_, read) = tokio::join!(write, reader.read_to_end(&mut got));
-    read.unwrap();
+    let _ = tokio::join!(write, reader.read_to_end(&mut got));
     got
 }
 
@@ -93,42 +165,37 @@ fn bytes(seed: u64, length: usize) -> Vec<u8> {
     (0..length as u64).map(|n| next(n + seed * 7919)).collect()
 }
 
-#[test]
-fn both_directions_arrive_whole_and_end_alone() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let lengths = [0, 1, 100, 16_384, 16_385, 70_000, 400_000];
-    for (seed, length) in (0..).zip(lengths) {
-        for (size, chunk) in [(1, 7), (100, 100_000), (20_000, 9), (1 << 20, 1 << 20)] {
-            // Single bytes take long.
-            let length = if size == 1 { length.min(3000) } else { length };
-            let back = lengths[(seed as usize * 3) % lengths.len()].min(length * 5);
-            let (to, from) = (bytes(seed, length), bytes(seed + 100, back));
-            runtime.block_on(async {
-                let ([mut near, mut far], [program, service]) = sides_of(size).await;
-                let moved = async { tokio::join!(near.run(), far.run()) };
-                let ends = async {
-                    tokio::join!(
-                        exchange(program, to.clone(), chunk),
-                        exchange(service, from.clone(), chunk)
-                    )
-                };
-                let (moved, ends) =
-                    timeout(SOON, async { tokio::join!(moved, ends) }).await.unwrap();
-                assert!(ends == (from, to), "{length} bytes, buffers of {size}");
-                assert!(moved.0.is_ok() && moved.1.is_ok(), "{moved:?}");
-            });
-        }
-    }
+/// Small and large numbers, and those around the size of a record.
+fn size() -> impl Strategy<Value = usize> {
+    prop_oneof![20..200_usize, 16_380..16_390_usize, 200..300_000_usize]
 }
 
-#[tokio::test]
-async fn half_of_a_stream_is_not_taken_for_the_whole() {
-    let ([mut near, far], [mut program, _service]) = sides_of(1000).await;
-    drop(far);
-    let e = timeout(SOON, near.run()).await.unwrap().unwrap_err();
-    assert!(matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe), "{e}");
-    drop(near);
-    assert_eq!(program.read(&mut [0; 9]).await.unwrap(), 0);
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 40,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn both_directions_arrive_whole_and_end_alone(
+        buffers in [size(), size(), size()],
+        lengths in [prop_oneof![0..2_usize, size()], prop_oneof![0..2_usize, size()]],
+        parts in [size(), size()],
+    ) {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (to, back) = (bytes(1, lengths[0]), bytes(2, lengths[1]));
+        let counts: [pipe::Bytes; 2] = Default::default();
+        let (a, b, at_program, at_service) = runtime.block_on(async {
+            let ([mut near, mut far], [program, service]) = sides_of(buffers).await;
+            let ends = (exchange(program, &to, parts[0]), exchange(service, &back, parts[1]));
+            tokio::join!(near.run(&counts[0]), far.run(&counts[1]), ends.0, ends.1)
+        });
+        prop_assert!(a.is_ok() && b.is_ok(), "{a:?} {b:?}");
+        prop_assert!(at_program == back && at_service == to);
+        let counted = counts.map(|side| side.map(|count| count.into_inner() as usize));
+        prop_assert_eq!(counted, [lengths, [lengths[1], lengths[0]]]);
+    }
 }
 
 /// A service that sends everything back, and its port.
@@ -146,55 +213,117 @@ async fn echo() -> u16 {
     port
 }
 
-async fn ask(port: u16) -> io::Result<(TcpStream, [u8; 4])> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+/// Lets a proxy accept connections of others. Returns its address.
+async fn listen(proxy: &Arc<Proxy>) -> String {
+    let (listener, proxy) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(proxy));
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, from)) = listener.accept().await {
+            tokio::spawn(Arc::clone(&proxy).let_in::<System>(Stream::Tcp(stream), None, from.ip()));
+        }
+    });
+    address.to_string()
+}
+
+/// Connects a program of `web`, and waits for the answer to its first bytes.
+async fn ask(proxy: &Arc<Proxy>, targets: &Arc<Targets>) -> io::Result<TcpStream> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let mut stream = TcpStream::connect(listener.local_addr()?).await?;
     stream.write_all(b"ping").await?;
+    let accepted = Stream::Tcp(listener.accept().await?.0);
+    Arc::clone(proxy).let_out::<System>(accepted, ("web", Arc::clone(targets)), SOON).await;
     let mut got = [0; 4];
     timeout(SOON, stream.read_exact(&mut got)).await??;
-    Ok((stream, got))
+    assert_eq!(&got, b"ping");
+    Ok(stream)
+}
+
+fn targets(proxy: &Proxy, reach: Reach) -> Arc<Targets> {
+    let targets = Targets::new(reach.service.clone());
+    proxy.set_reach(&targets, reach);
+    Arc::new(targets)
+}
+
+async fn assert_reset(mut stream: TcpStream) {
+    let end = timeout(SOON, stream.read(&mut [0; 9])).await.unwrap();
+    assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn a_rule_decides_and_ends_what_it_forbids() {
+async fn a_rule_ends_what_it_forbids_on_either_side() {
     let authority = Authority::new();
-    let db =
-        Incoming::new("db".into(), authority.identity("db"), ("127.0.0.1".into(), echo().await));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(Arc::clone(&db).run(listener));
+    let open = authority.setup("db", &[echo().await]);
+    let (web, db) = (proxy(authority.setup("web", &[])), proxy(open.clone()));
+    let found = reach("db", &[listen(&db).await]);
+    let to_db = targets(&web, found.clone());
+    let (first, mut closed) = (ask(&web, &to_db).await.unwrap(), open.clone());
+    closed.services.get_mut("db").unwrap().rules.sources.insert("web".into(), false);
+    db.set(closed);
+    assert_reset(first).await;
+    assert!(ask(&web, &to_db).await.is_err());
+    let counts = db.counts();
+    let [count] = &counts[..] else { panic!("{counts:?}") };
+    assert_eq!((&*count.source, count.connections, count.refused, count.sent), ("web", 1, 2, 4));
 
-    let start = async |from: &Authority, service: &str| {
-        let targets = Arc::new(Targets::default());
-        let of = |port| Target { service: service.to_owned(), host: "127.0.0.1".into(), port };
-        // Nobody listens on the first port.
-        targets.set(vec![of(1), of(port)]);
-        let outgoing = Outgoing {
-            name: service.to_owned(),
-            identity: from.identity("web"),
-            targets,
-            patience: SOON,
-        };
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        tokio::spawn(Arc::new(outgoing).run(listener));
-        port
-    };
-    let web = start(&authority, "db").await;
-    assert!(ask(web).await.is_err(), "there are no rules yet");
-    let rules = |all: &[(&str, bool)]| Rules {
-        sources: all.iter().map(|(name, allows)| ((*name).to_owned(), *allows)).collect(),
-        default: true,
-    };
-    db.set_rules(rules(&[("Web", true), ("*", false)]));
-    let (mut open, got) = ask(web).await.unwrap();
-    assert_eq!(&got, b"ping");
-    // An instance must be what it says, and its clients, too.
-    assert!(ask(start(&authority, "mail").await).await.is_err());
-    assert!(ask(start(&Authority::new(), "db").await).await.is_err());
-    db.set_rules(rules(&[("*", false)]));
-    let end = timeout(SOON, open.read(&mut [0; 9])).await.unwrap();
-    assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
-    assert!(ask(web).await.is_err());
-    db.set_rules(rules(&[]));
-    ask(web).await.unwrap();
+    // Envoy would keep the connection.
+    db.set(open);
+    let with =
+        |default| Reach { rules: Some(Rules { default, ..Rules::default() }), ..found.clone() };
+    web.set_reach(&to_db, with(true));
+    let second = ask(&web, &to_db).await.unwrap();
+    web.set_reach(&to_db, with(false));
+    assert_reset(second).await;
+}
+
+#[tokio::test]
+async fn both_sides_must_be_who_they_say() {
+    let (authority, port) = (Authority::new(), echo().await);
+    let web = proxy(authority.setup("web", &[]));
+    let (db, mail) = (authority.setup("db", &[port]), authority.setup("mail", &[port]));
+    let disguised =
+        Setup { services: [("db".into(), mail.services["mail"].clone())].into(), ..mail };
+    let disguised = targets(&web, reach("db", &[listen(&proxy(disguised)).await]));
+    assert!(ask(&web, &disguised).await.is_err());
+    let to_db = targets(&web, reach("db", &[listen(&proxy(db.clone())).await]));
+    let stranger = Setup { authorities: db.authorities, ..Authority::new().setup("web", &[]) };
+    assert!(ask(&proxy(stranger), &to_db).await.is_err());
+    ask(&web, &to_db).await.unwrap();
+}
+
+#[tokio::test]
+async fn nobody_notices_a_dead_instance_or_proxy() {
+    let authority = Authority::new();
+    let web = proxy(authority.setup("web", &[]));
+    // Nobody listens on the ports 1 and 2.
+    let dead = listen(&proxy(authority.setup("db", &[1]))).await;
+    let half = listen(&proxy(authority.setup("db", &[1, echo().await]))).await;
+    for _ in 0..9 {
+        let all = reach("db", &[dead.clone(), half.clone(), "127.0.0.1:2".into()]);
+        ask(&web, &targets(&web, all)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_service_has_a_limit_of_connections() {
+    let authority = Authority::new();
+    let (web, mut db) =
+        (proxy(authority.setup("web", &[])), authority.setup("db", &[echo().await]));
+    db.services.get_mut("db").unwrap().most = 2;
+    let to_db = targets(&web, reach("db", &[listen(&proxy(db)).await]));
+    let _both = [ask(&web, &to_db).await.unwrap(), ask(&web, &to_db).await.unwrap()];
+    assert!(ask(&web, &to_db).await.is_err());
+}
+
+#[tokio::test]
+async fn plain_text_needs_the_flag_and_a_service_without_rules() {
+    let (setup, target) =
+        (Authority::new().setup("web", &[]), format!("127.0.0.1:{}", echo().await));
+    for (flag, default, works) in [(true, true, true), (false, true, false), (true, false, false)] {
+        let web = Arc::new(Proxy::new(flag));
+        web.set(setup.clone());
+        let rules = Some(Rules { sources: [("web".into(), true)].into(), default });
+        let old =
+            Reach { rules, targets: [(target.clone(), Way::Plain)].into(), ..reach("old", &[]) };
+        assert_eq!(ask(&web, &targets(&web, old)).await.is_ok(), works, "{flag} {default}");
+    }
 }

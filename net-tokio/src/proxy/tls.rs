@@ -48,6 +48,8 @@ impl Buffer {
 pub(super) enum Tls {
     Client(Box<UnbufferedClientConnection>),
     Server(Box<UnbufferedServerConnection>),
+    /// The other host has no proxy, so the bytes stay as they are.
+    None,
 }
 
 /// What a side does next.
@@ -154,14 +156,24 @@ impl Tls {
         match self {
             Self::Client(connection) => steps!(connection, input, plain, out, say),
             Self::Server(connection) => steps!(connection, input, plain, out, say),
+            Self::None => {
+                plain.extend_from_slice(input);
+                if let Some(Say::Data(data)) = say {
+                    out.bytes.truncate(out.used);
+                    out.bytes.extend_from_slice(data);
+                    out.used = out.bytes.len();
+                }
+                Ok((input.len(), Next::Ready))
+            }
         }
     }
 
     /// What both sides have agreed on.
-    pub(super) fn state(&self) -> &CommonState {
+    pub(super) fn state(&self) -> Option<&CommonState> {
         match self {
-            Self::Client(connection) => connection,
-            Self::Server(connection) => connection,
+            Self::Client(connection) => Some(connection),
+            Self::Server(connection) => Some(connection),
+            Self::None => None,
         }
     }
 }

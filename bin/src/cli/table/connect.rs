@@ -152,7 +152,11 @@ const PROXY_FLAGS: &[Flag] = &[
         "The service whose certificate this proxy shows, without a registration.",
     ),
     one("service-addr", "address:port", "With -listen: where the service itself listens."),
-    one("listen", "address:port", "With -service: where other services connect."),
+    one(
+        "listen",
+        "address:port",
+        "Where other services connect. For the whole host, the default is the address of the agent and port 20999.",
+    ),
     many(
         "upstream",
         "name:[address:]port",
@@ -160,6 +164,20 @@ const PROXY_FLAGS: &[Flag] = &[
     ),
     switch("register", "With -listen: register this proxy as long as it runs."),
     one("register-id", "suffix", "With -register: the end of its ID."),
+    switch(
+        "virtual",
+        "For the whole host: take the connections to NAME.virtual.consul. Default true.",
+    ),
+    many(
+        "containers",
+        "network",
+        "For the whole host: a network of containers, beside those of Docker, Podman and Nomad. May be repeated.",
+    ),
+    switch(
+        "plain-text",
+        "Connect without encryption to hosts that have no proxy, if everybody may connect to the service.",
+    ),
+    switch(super::UNTIL_STDIN_ENDS, ""),
     one("log-level", "level", "trace, debug, info, warn or err. Default info."),
     switch("log-json", "Write each log line as a JSON object."),
 ];
@@ -168,8 +186,18 @@ pub(super) const PROXY: Spec = Spec {
     name: "connect proxy",
     action: Action::Proxy,
     operands: Operands::None,
-    about: "Connect a service with others, encrypted",
+    about: "Connect the services of this host with others, encrypted, or only one of them",
     flags: &[PROXY_FLAGS, CLIENT],
+};
+pub(super) const PREPARE: Spec = Spec {
+    name: "connect prepare",
+    action: Action::Prepare,
+    operands: Operands::None,
+    about: "As root, prepare this host for a proxy that answers NAME.virtual.consul",
+    flags: &[&[
+        one("user", "name", "Who runs the proxy."),
+        switch("remove", "Take it back. A restart of the host does that, too."),
+    ]],
 };
 pub(super) const CHECK: Spec = spec(
     "intention check",

@@ -185,7 +185,7 @@ impl Files {
             files.authorities.extend(certificates(path, &bytes)?);
             files.bytes.push(bytes);
         }
-        for authorities in others.values() {
+        for authorities in others.values().chain(&settings.ca_text) {
             // What cannot be read is no reason to lose the rest.
             let read = CertificateDer::pem_slice_iter(authorities.as_bytes());
             files.authorities.extend(read.filter_map(Result::ok));

@@ -1,0 +1,137 @@
+//! Reads the arguments and the bootstrap file of Envoy, so that quorate can take its place in a job
+//! of Nomad. From there, only the gRPC port of the agent can be reached, which answers proxies, too.
+
+use std::{env, fs, path::PathBuf};
+
+use net_tokio::{
+    base::text::decode,
+    certificates::tls::{Certificates, TlsSettings},
+};
+use serde_json::Value;
+
+use super::purpose::{Options, Purpose};
+use crate::client::{addr::Endpoint, http::Client};
+
+/// What counts of Envoy's arguments.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Arguments<'a> {
+    file: &'a str,
+    level: Option<&'a str>,
+    threads: Option<usize>,
+}
+
+impl<'a> Arguments<'a> {
+    /// `None`: they name no bootstrap file, so they are not Envoy's.
+    pub(super) fn of(words: &'a [String]) -> Option<Self> {
+        words.first().filter(|first| first.starts_with('-') || *first == "envoy")?;
+        let value = |names: &[&str]| {
+            words.iter().enumerate().find_map(|(at, word)| match word.split_once('=') {
+                Some((name, value)) => names.contains(&name).then_some(value),
+                None => words.get(at + 1).filter(|_| names.contains(&&**word)).map(String::as_str),
+            })
+        };
+        let threads = value(&["--concurrency"]).and_then(|number| number.parse().ok());
+        Some(Self {
+            file: value(&["-c", "--config-path"])?,
+            level: value(&["-l", "--log-level"]),
+            threads,
+        })
+    }
+
+    /// The level of the log.
+    pub(super) fn level(&self) -> &'a str {
+        match self.level {
+            Some(level @ ("trace" | "debug" | "warn")) => level,
+            Some("warning") => "warn",
+            Some("error" | "critical" | "off") => "err",
+            _ => "info",
+        }
+    }
+
+    /// Reads the file.
+    ///
+    /// # Errors
+    /// It cannot be read, or lacks something.
+    pub(super) fn options(&self) -> Result<Options, String> {
+        let wrong = |e: String| {
+            format!("cannot use {}: {e} (it must come from 'connect envoy -bootstrap')", self.file)
+        };
+        let bytes = fs::read(self.file).map_err(|e| wrong(e.to_string()))?;
+        let text = decode(&bytes).map_err(|e| wrong(e.to_string()))?;
+        let file: Value = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
+        let id = file["node"]["id"].as_str().ok_or_else(|| wrong("node.id is missing".into()))?;
+        let client = client(&file).map_err(wrong)?;
+        Ok(Options {
+            threads: self.threads,
+            ..Options::new(client, Purpose::Registered(id.into()))
+        })
+    }
+}
+
+/// The first field with this name, at any depth.
+fn find<'a>(within: &'a Value, name: &str) -> Option<&'a Value> {
+    match within {
+        Value::Object(all) => {
+            all.get(name).or_else(|| all.values().find_map(|one| find(one, name)))
+        }
+        Value::Array(all) => all.iter().find_map(|one| find(one, name)),
+        _ => None,
+    }
+}
+
+fn client(file: &Value) -> Result<Client, String> {
+    let text = |within, name, field| find(within, name)?.get(field)?.as_str().map(str::to_owned);
+    let agent = &file["static_resources"]["clusters"][0];
+    let port = find(agent, "port_value").and_then(|port| u16::try_from(port.as_u64()?).ok());
+    let endpoint =
+        match (text(agent, "pipe", "path"), text(agent, "socket_address", "address").zip(port)) {
+            (Some(path), _) => Endpoint::Unix(socket(path.into())),
+            (None, Some((host, port))) => Endpoint::Tcp { host, port },
+            _ => return Err("the first cluster has no address".into()),
+        };
+    let metadata = find(&file["dynamic_resources"], "initial_metadata").unwrap_or(&Value::Null);
+    let mut all = metadata.as_array().into_iter().flatten().chain([metadata]);
+    let token =
+        all.find(|one| one["key"] == "x-consul-token").and_then(|one| one["value"].as_str());
+    let headers = token.map(|token| ("x-consul-token", token.to_owned()));
+    let client = Client::new(endpoint, headers.into_iter().collect());
+    if agent["transport_socket"].is_null() {
+        return Ok(client);
+    }
+    // Like Envoy with this file, it checks the authority, and no name.
+    let settings = TlsSettings {
+        ca_text: text(agent, "trusted_ca", "inline_string"),
+        ca_file: text(agent, "trusted_ca", "filename").map(PathBuf::from),
+        ..TlsSettings::default()
+    };
+    if settings.ca_text.is_none() && settings.ca_file.is_none() {
+        return Err("it names no authority for TLS with the agent".into());
+    }
+    Ok(client.with_tls(Certificates::new(settings).map_err(|e| e.to_string())?, None))
+}
+
+/// Nomad writes a path that begins with `alloc`, which is right only for some of its drivers.
+fn socket(path: PathBuf) -> PathBuf {
+    match (path.strip_prefix("alloc"), env::var_os("NOMAD_ALLOC_DIR")) {
+        // The whole path can be too long for a socket.
+        (Ok(rest), Some(dir)) if env::set_current_dir(&dir).is_ok() => rest.to_owned(),
+        _ => path,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_arguments_of_nomad() {
+        let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let given = words("-c a.json -l warning --concurrency 1 --disable-hot-restart");
+        let read = Arguments::of(&given).unwrap();
+        assert_eq!((read.file, read.level(), read.threads), ("a.json", "warn", Some(1)));
+        assert_eq!(Arguments::of(&words("envoy --config-path=b")).unwrap().file, "b");
+        for other in ["lock a sh -c true", "-version", "-c"] {
+            assert_eq!(Arguments::of(&words(other)), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! The sockets on which a proxy listens, and what becomes of their connections.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs},
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::fs::{FileTypeExt as _, PermissionsExt as _},
+    },
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use net_tokio::proxy::{
+    Callers, Proxy, Stream, System, Targets, kernel,
+    plan::{Address, Destination, PATIENCE_MS, Setup, Upstream, join},
+    prepare, watch,
+};
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::{
+    io::{Interest, unix::AsyncFd},
+    runtime::{Builder, Handle},
+    task::AbortHandle,
+    time::sleep,
+};
+
+use super::feed::Destinations;
+
+/// Time after an error of the system, such as too many open files.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The system may allow fewer connections to wait.
+const BACKLOG: i32 = 4096;
+/// Stands for the address of the socket that gets the connections to all virtual addresses.
+const VIRTUAL: &str = "virtual";
+
+/// What the connections to a socket are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// From other services, to the registration with this ID, or to any service of the host.
+    Incoming(Option<Arc<str>>),
+    /// From the programs of a service.
+    Outgoing(String, Upstream),
+    /// From any program, to a virtual address.
+    Virtual,
+}
+
+/// What all listeners share.
+pub(super) struct Shared {
+    pub(super) proxy: Arc<Proxy>,
+    pub(super) destinations: Destinations,
+    pub(super) callers: Mutex<Callers>,
+    /// The threads for connections. Each has an event loop of its own, so they never wait for each
+    /// other.
+    threads: Vec<Handle>,
+    next: AtomicUsize,
+}
+
+impl Shared {
+    /// Starts so many threads.
+    pub(super) fn new(
+        proxy: Arc<Proxy>,
+        destinations: Destinations,
+        callers: Callers,
+        threads: usize,
+    ) -> io::Result<Self> {
+        let start = |_| {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let handle = runtime.handle().clone();
+            let run = move || runtime.block_on(std::future::pending::<()>());
+            thread::Builder::new().name("connections".into()).spawn(run).map(|_| handle)
+        };
+        let threads = (0..threads.max(1)).map(start).collect::<io::Result<_>>()?;
+        Ok(Self {
+            proxy,
+            destinations,
+            callers: callers.into(),
+            threads,
+            next: AtomicUsize::new(0),
+        })
+    }
+
+    /// Number of connections. Each has a task.
+    pub(super) fn busy(&self) -> usize {
+        self.threads.iter().map(|thread| thread.metrics().num_alive_tasks()).sum()
+    }
+
+    /// Lets the next thread do something with a connection.
+    fn pass<F>(
+        &self,
+        socket: Socket,
+        is_tcp: bool,
+        work: impl FnOnce(Arc<Proxy>, Stream) -> F + Send + 'static,
+    ) where
+        F: Future<Output = ()> + Send,
+    {
+        let thread = &self.threads[self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len()];
+        let proxy = Arc::clone(&self.proxy);
+        thread.spawn(async move {
+            match socket.set_nonblocking(true).and_then(|()| Stream::new(socket.into(), is_tcp)) {
+                Ok(stream) => work(proxy, stream).await,
+                Err(e) => proxy.warn(format!("connection not accepted: {e}")),
+            }
+        });
+    }
+
+    fn let_out(
+        &self,
+        (socket, is_tcp): (Socket, bool),
+        source: String,
+        targets: Arc<Targets>,
+        ms: u32,
+    ) {
+        self.pass(socket, is_tcp, move |proxy, stream| async move {
+            let patience = Duration::from_millis(ms.into());
+            proxy.let_out::<System>(stream, (&source, targets), patience).await;
+        });
+    }
+
+    /// A connection to a virtual address.
+    fn take_virtual(&self, socket: Socket, from: &SockAddr) -> Result<(), String> {
+        let to = socket.local_addr().ok().and_then(|to| to.as_socket_ipv4());
+        let ends = from.as_socket_ipv4().zip(to).filter(|(_, to)| !to.ip().is_loopback());
+        let Some((from, to)) = ends else { return Ok(()) };
+        let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let source = callers.name(&self.proxy.setup(), from, to);
+        let source =
+            source.map_err(|why| format!("connection refused: from={} {why}", from.ip()))?;
+        let destination = Destination { name: to.ip().to_string(), ..Destination::default() };
+        self.let_out((socket, true), source, self.destinations.get(&destination), PATIENCE_MS);
+        Ok(())
+    }
+
+    /// Accepts connections. Never returns.
+    async fn accept(self: Arc<Self>, listener: Arc<AsyncFd<Socket>>, role: Role) {
+        // It is followed as long as somebody can connect.
+        let targets = match &role {
+            Role::Outgoing(_, upstream) => Some(self.destinations.get(&upstream.destination)),
+            _ => None,
+        };
+        loop {
+            let (socket, from) = match listener.async_io(Interest::READABLE, Socket::accept).await {
+                Ok(accepted) => accepted,
+                Err(e) => {
+                    self.proxy.warn(format!("connection not accepted: {e}"));
+                    sleep(PAUSE).await;
+                    continue;
+                }
+            };
+            let ip = from.as_socket().map(|from| from.ip().to_canonical());
+            match (&role, &targets) {
+                (Role::Incoming(id), _) => {
+                    let (id, from) = (id.clone(), ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
+                    self.pass(socket, ip.is_some(), move |proxy, stream| async move {
+                        proxy.let_in::<System>(stream, id.as_deref(), from).await;
+                    });
+                }
+                (Role::Outgoing(source, upstream), Some(targets)) => {
+                    let accepted = (socket, ip.is_some());
+                    self.let_out(
+                        accepted,
+                        source.clone(),
+                        Arc::clone(targets),
+                        upstream.patience_ms,
+                    );
+                }
+                _ => self.take_virtual(socket, &from).unwrap_or_else(|line| self.proxy.warn(line)),
+            }
+            // A flood of connections must not keep the news of the agent out.
+            tokio::task::consume_budget().await;
+        }
+    }
+}
+
+/// The listeners that a setup needs. `host`: where the proxy of a host listens.
+pub(super) fn wanted(
+    setup: &Setup,
+    host: Option<&Address>,
+    is_virtual: bool,
+) -> BTreeMap<Address, Role> {
+    let mut all = BTreeMap::new();
+    for (id, sidecar) in &setup.sidecars {
+        let incoming = Role::Incoming(Some(id.as_str().into()));
+        all.extend(sidecar.listen.clone().map(|address| (address, incoming)));
+        for upstream in &sidecar.upstreams {
+            let role = Role::Outgoing(sidecar.service.clone(), upstream.clone());
+            // Programs of both services would get the rights of one of them.
+            if let Some(Role::Outgoing(first, _)) = all.get(&upstream.listen) {
+                let at = join(&upstream.listen.0, upstream.listen.1);
+                tracing::error!(
+                    "upstream left out: {at} of {} ({first} has that port)",
+                    sidecar.service
+                );
+            }
+            all.entry(upstream.listen.clone()).or_insert(role);
+        }
+    }
+    if let Some((given, port)) = host {
+        let name = if given.is_empty() { &setup.address } else { given };
+        all.insert((name.clone(), *port), Role::Incoming(None));
+    }
+    all.extend(is_virtual.then(|| ((VIRTUAL.to_owned(), 0), Role::Virtual)));
+    all
+}
+
+/// A socket, and the task that accepts its connections.
+struct Open {
+    socket: Arc<AsyncFd<Socket>>,
+    task: Option<(Role, AbortHandle)>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.task.iter().for_each(|(_, task)| task.abort());
+    }
+}
+
+/// See the module documentation.
+#[derive(Default)]
+pub(super) struct Listeners {
+    open: BTreeMap<Address, Open>,
+    /// Why an address cannot be used, as the log has it.
+    problems: BTreeMap<Address, String>,
+    /// Whether a proxy has prepared the host for virtual addresses.
+    pub(super) has_prepared: bool,
+}
+
+impl Listeners {
+    /// Adds a socket that listens.
+    pub(super) fn add(&mut self, address: Address, socket: OwnedFd) -> io::Result<()> {
+        let socket = Arc::new(watch(socket)?);
+        self.open.insert(address, Open { socket, task: None });
+        Ok(())
+    }
+
+    /// The sockets with their addresses, for another process.
+    pub(super) fn copies(&self) -> io::Result<(Vec<Address>, Vec<OwnedFd>)> {
+        let copy = |(address, open): (&Address, &Open)| {
+            Ok((address.clone(), open.socket.as_fd().try_clone_to_owned()?))
+        };
+        self.open.iter().map(copy).collect()
+    }
+
+    /// Opens and closes sockets. Call it again and again: an address may be taken for a while.
+    pub(super) fn set(&mut self, wanted: &BTreeMap<Address, Role>, shared: &Arc<Shared>) {
+        self.open.retain(|address, _| wanted.contains_key(address));
+        self.problems.retain(|address, _| wanted.contains_key(address));
+        for (address, role) in wanted {
+            if !self.open.contains_key(address) {
+                self.listen(address, role, &shared.proxy.setup());
+            }
+            let Some(Open { socket, task }) = self.open.get_mut(address) else { continue };
+            if task.as_ref().is_none_or(|(old, _)| old != role) {
+                let new = tokio::spawn(Arc::clone(shared).accept(Arc::clone(socket), role.clone()));
+                task.replace((role.clone(), new.abort_handle())).inspect(|(_, old)| old.abort());
+            }
+        }
+    }
+
+    fn listen(&mut self, address: &Address, role: &Role, setup: &Setup) {
+        let (name, socket) = match (role, address) {
+            (Role::Virtual, _) => ("virtual addresses".to_owned(), self.listen_virtual()),
+            (_, (path, 0)) => (path.clone(), listen_unix(path, mode(setup, path))),
+            (_, (host, port)) => {
+                (join(host, *port), listen_tcp(host, *port, matches!(role, Role::Incoming(_))))
+            }
+        };
+        match socket.and_then(|socket| self.add(address.clone(), socket.into())) {
+            Ok(()) => {
+                self.problems.remove(address);
+                tracing::info!("listening on {name}");
+            }
+            Err(e) => {
+                if self.problems.insert(address.clone(), e.to_string()) != Some(e.to_string()) {
+                    tracing::error!("cannot listen on {name}: {e}");
+                }
+            }
+        }
+    }
+
+    fn listen_virtual(&mut self) -> io::Result<Socket> {
+        let socket = listen_tcp("127.0.0.1", 0, false)?;
+        let prepared = match rustix::process::geteuid().is_root() {
+            true => kernel::prepare(None).map(|is_new| self.has_prepared |= is_new),
+            false => Ok(()),
+        };
+        let Err(e) = prepared.and_then(|()| kernel::attach(socket.as_fd())) else {
+            return Ok(socket);
+        };
+        let why = match e.kind() {
+            io::ErrorKind::AlreadyExists => "another proxy on this host has them".to_owned(),
+            io::ErrorKind::NotFound => {
+                "run 'quorate connect prepare -user=NAME' as root first".into()
+            }
+            _ => format!("the kernel does not allow it: {e}"),
+        };
+        Err(io::Error::other(format!(
+            "{why} (until then, programs reach services through upstreams)"
+        )))
+    }
+}
+
+/// The permissions that an upstream wants for its socket.
+fn mode(setup: &Setup, path: &str) -> Option<u32> {
+    let mut all =
+        setup.sidecars.values().filter_map(|s| s.settings["Upstreams"].as_array()).flatten();
+    let own = all.find(|upstream| upstream["LocalBindSocketPath"] == path)?;
+    u32::from_str_radix(own["LocalBindSocketMode"].as_str()?, 8).ok()
+}
+
+fn listen_unix(path: &str, mode: Option<u32>) -> io::Result<Socket> {
+    let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+        fs::remove_file(path)?;
+    }
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(path)?)?;
+    if let Some(mode) = mode {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    socket.set_nonblocking(true)?;
+    socket.listen(BACKLOG).map(|()| socket)
+}
+
+/// `is_public`: whether other hosts connect. They may reach this one at an address that it does not
+/// have itself.
+fn listen_tcp(host: &str, port: u16, is_public: bool) -> io::Result<Socket> {
+    let mut all: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
+    all.sort_by_key(SocketAddr::is_ipv6);
+    let address = *all.first().ok_or(io::ErrorKind::NotFound)?;
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    prepare(&socket)?;
+    match socket.bind(&address.into()) {
+        Err(e) if is_public && e.kind() == io::ErrorKind::AddrNotAvailable => {
+            let any = if address.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
+            socket.bind(&SocketAddr::new(any, port).into())?;
+        }
+        bound => bound?,
+    }
+    socket.listen(BACKLOG).map(|()| socket)
+}

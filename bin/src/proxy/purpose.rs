@@ -1,0 +1,216 @@
+//! What a proxy is for: the whole host, a registration, or what its flags say.
+
+use std::time::Duration;
+
+use hyper::Method;
+use net_tokio::{
+    http::IpNet,
+    proxy::plan::{Address, Destination, PATIENCE_MS, Sidecar, Upstream, split},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    cli::{parse::Parsed, table::UNTIL_STDIN_ENDS},
+    client::http::Client,
+    text::escape,
+};
+
+/// Longest time for a request that does not wait.
+pub(super) const SOON: Duration = Duration::from_secs(10);
+/// Where other hosts reach the proxy of a host. Those of single services follow.
+const PORT: u16 = 20_999;
+
+/// See the module documentation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// All services of the host. An empty host in the address means that of the agent.
+    Host(Address),
+    /// The registered proxy with this ID.
+    Registered(String),
+    /// The registered proxy of the service with this ID.
+    SidecarFor(String),
+    /// A service with these ports. With an ID, the proxy registers itself.
+    Given(Box<Sidecar>, Option<String>),
+}
+
+/// How a proxy runs.
+#[derive(Debug)]
+pub(super) struct Options {
+    pub(super) client: Client,
+    pub(super) purpose: Purpose,
+    /// Whether the proxy of a host takes the connections to virtual addresses.
+    pub(super) is_virtual: bool,
+    pub(super) allows_plain_text: bool,
+    /// Networks of containers.
+    pub(super) containers: Vec<IpNet>,
+    /// Number of threads for connections. `None`: one for each processor.
+    pub(super) threads: Option<usize>,
+    /// Whether it exits when its input is closed, as in the demo.
+    pub(super) follows_input: bool,
+}
+
+impl Options {
+    /// The defaults for a purpose.
+    pub(super) const fn new(client: Client, purpose: Purpose) -> Self {
+        let containers = Vec::new();
+        Self {
+            client,
+            purpose,
+            is_virtual: false,
+            allows_plain_text: false,
+            containers,
+            threads: None,
+            follows_input: false,
+        }
+    }
+
+    /// Reads the flags.
+    ///
+    /// # Errors
+    /// What is wrong with them.
+    pub(super) fn of(p: &Parsed, client: Client) -> Result<Self, String> {
+        let from_env = |flag, name| {
+            let variable = std::env::var(name).ok().filter(|value| !value.is_empty());
+            p.given(flag).map(str::to_owned).or(variable)
+        };
+        let id = from_env("proxy-id", "CONNECT_PROXY_ID");
+        let purpose = match (id, from_env("sidecar-for", "CONNECT_SIDECAR_FOR"), p.given("service"))
+        {
+            (Some(id), ..) => Purpose::Registered(id),
+            (None, Some(service), _) => Purpose::SidecarFor(service),
+            (None, None, Some(service)) => given(p, service)?,
+            _ if p.given("service-addr").is_some() || !p.many("upstream").is_empty() => {
+                return Err("-service or -proxy-id must be specified so that proxy can configure \
+                            itself."
+                    .into());
+            }
+            _ => {
+                let listen = p.given("listen").map(|at| address("listen", at)).transpose()?;
+                Purpose::Host(listen.unwrap_or((String::new(), PORT)))
+            }
+        };
+        let network = |text: &&str| {
+            text.parse()
+                .map_err(|_| format!("-containers: '{text}' is not a network such as 10.88.0.0/16"))
+        };
+        Ok(Self {
+            is_virtual: matches!(purpose, Purpose::Host(_)) && p.switch("virtual") != Some(false),
+            allows_plain_text: p.switch("plain-text") == Some(true),
+            containers: p.many("containers").iter().map(network).collect::<Result<_, _>>()?,
+            follows_input: p.switch(UNTIL_STDIN_ENDS) == Some(true),
+            ..Self::new(client, purpose)
+        })
+    }
+}
+
+/// Reads the value of a flag.
+fn address(flag: &str, text: &str) -> Result<Address, String> {
+    let found = split(text).filter(|(_, port)| *port > 0);
+    found.ok_or_else(|| format!("-{flag}: '{text}' is not of the form address:port"))
+}
+
+/// The same with a default for the host.
+fn address_or(flag: &str, text: &str, default: &str) -> Result<Address, String> {
+    let (host, port) = address(flag, text)?;
+    Ok((if host.is_empty() { default.to_owned() } else { host }, port))
+}
+
+/// Reads the flags of a proxy without a registration.
+fn given(p: &Parsed, service: &str) -> Result<Purpose, String> {
+    let local = match (p.given("listen"), p.given("service-addr")) {
+        (Some(_), None) => {
+            return Err("-service-addr must be specified with -listen so the proxy knows the \
+                        backend service address."
+                .into());
+        }
+        (_, Some(local)) => address_or("service-addr", local, "127.0.0.1")?,
+        _ => Address::default(),
+    };
+    let upstreams = p.many("upstream").into_iter().map(|given| {
+        let wrong = || format!("-upstream: '{given}' is not of the form name:[address:]port");
+        let (name, at) = given.split_once(':').ok_or_else(wrong)?;
+        let at = if at.contains(':') { at.to_owned() } else { format!(":{at}") };
+        // As in Consul, the name may say what it is.
+        let (name, is_query) = match name.rsplit_once('.') {
+            Some((name, kind @ ("service" | "query"))) => (name.to_owned(), kind == "query"),
+            _ => (name.to_owned(), false),
+        };
+        let destination = Destination { name, is_query, ..Destination::default() };
+        let listen = address_or("upstream", &at, "127.0.0.1")?;
+        Ok(Upstream { listen, destination, patience_ms: PATIENCE_MS })
+    });
+    let sidecar = Sidecar {
+        service: service.to_owned(),
+        listen: p.given("listen").map(|at| address_or("listen", at, "0.0.0.0")).transpose()?,
+        local,
+        upstreams: upstreams.collect::<Result<_, String>>()?,
+        settings: Value::Null,
+    };
+    let more = p.given("register-id").map(|more| format!("-{more}")).unwrap_or_default();
+    let id = (p.switch("register") == Some(true)).then(|| format!("{service}-proxy{more}"));
+    if id.is_some() && sidecar.listen.is_none() {
+        return Err("-register needs -listen".into());
+    }
+    Ok(Purpose::Given(Box::new(sidecar), id))
+}
+
+impl Purpose {
+    /// Does what has to come first. Returns the path at which the agent tells the setup.
+    ///
+    /// # Errors
+    /// The agent does not know the service, or refuses the registration.
+    pub(super) async fn begin(&self, client: &Client) -> Result<String, String> {
+        let asked = match self {
+            Self::Host((_, port)) => format!("port={port}"),
+            // As in Consul, somebody may register it later.
+            Self::Registered(id) => format!("id={}", escape(id)),
+            Self::SidecarFor(service) => format!("id={}", escape(&sidecar(client, service).await?)),
+            Self::Given(sidecar, id) => {
+                if let (Some(id), Some((host, port))) = (id, &sidecar.listen) {
+                    let service = json!({
+                        "ID": id, "Name": format!("{}-proxy", sidecar.service), "Kind": "connect-proxy",
+                        "Address": if host == "0.0.0.0" { "" } else { host }, "Port": port,
+                        "Proxy": { "DestinationServiceName": sidecar.service },
+                    });
+                    let (path, body) = ("/v1/agent/service/register", service.to_string().into());
+                    client
+                        .send_body(Method::PUT, path, body, SOON)
+                        .await
+                        .map_err(|e| e.to_string())?;
+                }
+                format!("service={}", escape(&sidecar.service))
+            }
+        };
+        Ok(format!("/v1/quorate/proxy/setup?{asked}"))
+    }
+
+    /// Removes what `-register` has made.
+    pub(super) async fn end(&self, client: &Client) {
+        let Self::Given(_, Some(id)) = self else { return };
+        let path = format!("/v1/agent/service/deregister/{}", escape(id));
+        if let Err(e) = client.send(Method::PUT, &path, SOON).await {
+            tracing::warn!("{id} still registered: {e}");
+        }
+    }
+}
+
+/// The proxy that is registered for a service with this ID.
+async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
+    let body = client.send(Method::GET, "/v1/agent/services", SOON).await;
+    let all: Value = serde_json::from_slice(&body.map_err(|e| e.to_string())?)
+        .map_err(|e| format!("unexpected answer: {e}"))?;
+    let all = all.as_object().into_iter().flatten();
+    let is_its = |service_of: &Value| {
+        service_of["Kind"] == "connect-proxy"
+            && service_of["Proxy"]["DestinationServiceID"] == service
+    };
+    let found: Vec<&String> = all.filter(|(_, s)| is_its(s)).map(|(id, _)| id).collect();
+    match found[..] {
+        [id] => Ok(id.clone()),
+        [] => Err(format!("No sidecar proxy registered for {service}")),
+        _ => Err(format!(
+            "More than one sidecar proxy registered for {service}. Start proxy with -proxy-id and \
+             one of the following IDs: {found:?}"
+        )),
+    }
+}

@@ -1,0 +1,240 @@
+//! Runs a proxy: until a signal stops it, or until a new one has taken over and the last connection
+//! has ended.
+
+use std::{
+    collections::BTreeMap,
+    future::pending,
+    io,
+    num::NonZero,
+    path::Path,
+    pin::Pin,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use net_tokio::proxy::{
+    Callers, Proxy, kernel,
+    plan::{Address, Destination, Setup},
+};
+use sd_notify::NotifyState;
+use tokio::{
+    io::AsyncReadExt as _,
+    net::UnixStream,
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    time::{interval, sleep, timeout},
+};
+
+use super::{
+    feed::{self, Destinations},
+    handover::{self, Legacy, Start},
+    listeners::{Listeners, Role, Shared, wanted},
+    purpose::{Options, Purpose, SOON},
+};
+use crate::agent::{files::raise_limit, run::watch_stdin, systemd::notify};
+
+/// Time between two reports to the agent, and two attempts to use an address that is taken.
+const TICK: Duration = Duration::from_secs(1);
+/// Most threads for connections, unless an operator wants more.
+const THREADS: usize = 8;
+
+/// Runs a proxy.
+///
+/// # Errors
+/// Why it cannot start.
+pub(super) fn run(options: Options) -> Result<(), String> {
+    // After an upgrade, the system names the old file, which is deleted.
+    let program = std::env::current_exe().map_err(|e| e.to_string())?;
+    let start = handover::start(&program).map_err(|e| format!("cannot replace the proxy: {e}"))?;
+    if matches!(start, Start::Done) {
+        return Ok(());
+    }
+    raise_limit();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|e| format!("cannot start the event loop: {e}"))?;
+    let done = runtime.block_on(async {
+        let path = options.purpose.begin(&options.client).await;
+        let path = path.map_err(|e| format!("cannot prepare the proxy: {e}"))?;
+        serve(options, &path, (&program, start)).await.map_err(|e| e.to_string())
+    });
+    runtime.shutdown_background();
+    done
+}
+
+async fn serve(options: Options, path: &str, (program, start): (&Path, Start)) -> io::Result<()> {
+    let (mut terminate, mut interrupt) =
+        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (client, proxy) =
+        (Arc::new(options.client.clone()), Arc::new(Proxy::new(options.allows_plain_text)));
+    let (mut listeners, mut callers) = (Listeners::default(), Callers::default());
+    callers.containers.clone_from(&options.containers);
+    let destinations = Destinations::new(Arc::clone(&client), Arc::clone(&proxy));
+    let mut old = None;
+    if let Start::Heir(legacy, sockets, line) = start {
+        legacy
+            .addresses
+            .into_iter()
+            .zip(sockets)
+            .try_for_each(|(at, one)| listeners.add(at, one))?;
+        legacy.destinations.iter().for_each(|to| drop(destinations.get(to)));
+        (callers.holders, listeners.has_prepared) = (legacy.holders, legacy.has_prepared);
+        old = Some((handover::drive(line)?, legacy.destinations));
+    }
+    let processors = || std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS);
+    let threads = options.threads.unwrap_or_else(processors);
+    let shared = Arc::new(Shared::new(Arc::clone(&proxy), destinations, callers, threads)?);
+    let (ports, changes) = watch::channel(None);
+    let each = |setup: Result<Setup, &str>| {
+        if let Ok(setup) = setup {
+            ports.send_replace(Some(take(setup, &options, &proxy)));
+        }
+    };
+    let reports = async {
+        let mut waiting = Vec::new();
+        loop {
+            sleep(TICK).await;
+            feed::report(&client, &proxy, &mut waiting).await;
+        }
+    };
+    let mut running = Running { shared, listeners, changes, program, is_in_charge: false };
+    tokio::select! {
+        () = feed::follow(&client, (path, "what this proxy has to do"), each) => {}
+        () = reports => {}
+        done = running.run(old) => done?,
+        _ = async { watch_stdin().await }, if options.follows_input => {}
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    let _ = timeout(TICK, feed::report(&client, &proxy, &mut Vec::new())).await;
+    if running.is_in_charge {
+        options.purpose.end(&client).await;
+        if running.listeners.has_prepared {
+            kernel::remove()?;
+        }
+    }
+    Ok(())
+}
+
+/// Uses a new setup. Returns the listeners that it needs.
+fn take(mut setup: Setup, options: &Options, proxy: &Proxy) -> BTreeMap<Address, Role> {
+    let old = proxy.setup();
+    for (name, why) in
+        setup.problems.iter().filter(|(name, why)| old.problems.get(*name) != Some(why))
+    {
+        tracing::warn!("service left out: {name}: {why}");
+    }
+    for (id, _) in setup
+        .sidecars
+        .iter()
+        .filter(|(id, one)| exposes(&one.settings) && !old.sidecars.contains_key(*id))
+    {
+        tracing::warn!("expose has no effect: {id} (only Envoy exposes single paths)");
+    }
+    let mut host = None;
+    match &options.purpose {
+        Purpose::Host(address) => host = Some(address),
+        Purpose::Given(given, _) => {
+            let mut sidecar = (**given).clone();
+            sidecar.service.make_ascii_lowercase();
+            setup.sidecars.insert(String::new(), sidecar);
+        }
+        _ => {}
+    }
+    let all = wanted(&setup, host, options.is_virtual);
+    proxy.set(setup);
+    all
+}
+
+fn exposes(settings: &serde_json::Value) -> bool {
+    settings["Expose"].as_object().is_some_and(|fields| !fields.is_empty())
+}
+
+struct Running<'a> {
+    shared: Arc<Shared>,
+    listeners: Listeners,
+    /// The listeners that are needed. `None`: the agent has not answered yet.
+    changes: watch::Receiver<Option<BTreeMap<Address, Role>>>,
+    program: &'a Path,
+    /// Whether new connections come to this process, not to an older or a newer one.
+    is_in_charge: bool,
+}
+
+type Handover = Pin<Box<dyn Future<Output = io::Result<u32>>>>;
+
+impl Running<'_> {
+    /// Returns when another process has taken over, and all connections have ended. `old`: the
+    /// line to the process that this one replaces, and what its programs have connected to.
+    async fn run(&mut self, old: Option<(UnixStream, Vec<Destination>)>) -> io::Result<()> {
+        let mut hangup = signal(SignalKind::hangup())?;
+        if let Some((mut line, destinations)) = old {
+            let ready = async {
+                let _ = self.changes.wait_for(Option::is_some).await;
+                for to in &destinations {
+                    self.shared.destinations.get(to).wait(SOON).await;
+                }
+            };
+            let given_up = |_| io::Error::other("the old proxy has stopped, or was reloaded again");
+            tokio::select! {
+                _ = ready => {}
+                _ = line.read_u8() => return Err(given_up(io::ErrorKind::UnexpectedEof.into())),
+            }
+            handover::take_over(&mut line).await.map_err(given_up)?;
+        }
+        self.is_in_charge = true;
+        notify(&[NotifyState::Ready]);
+        let (mut ticks, mut heir): (_, Handover) = (interval(TICK), Box::pin(pending()));
+        let id = loop {
+            tokio::select! {
+                Ok(()) = self.changes.changed() => self.update(),
+                _ = ticks.tick() => self.update(),
+                _ = hangup.recv() => heir = self.start_heir(),
+                done = &mut heir => match done {
+                    Ok(id) => break id,
+                    Err(e) => {
+                        tracing::error!("reload failed: {e} (this process goes on)");
+                        heir = Box::pin(pending());
+                    }
+                },
+            }
+        };
+        notify(&[NotifyState::MainPid(id)]);
+        tracing::info!("replaced: pid={id} (this process exits with its last connection)");
+        (self.listeners, self.is_in_charge) = Default::default();
+        self.drain().await;
+        Ok(())
+    }
+
+    fn update(&mut self) {
+        self.shared.destinations.tidy();
+        let mut callers = self.shared.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(wanted) = &*self.changes.borrow_and_update() else { return };
+        for line in callers.learn(&self.shared.proxy.setup()) {
+            self.shared.proxy.warn(line);
+        }
+        self.listeners.set(wanted, &self.shared);
+    }
+
+    fn start_heir(&self) -> Handover {
+        tracing::info!("reload: starting {}", self.program.display());
+        let (addresses, sockets) = match self.listeners.copies() {
+            Ok(copies) => copies,
+            Err(e) => return Box::pin(async { Err(e) }),
+        };
+        let holders =
+            self.shared.callers.lock().unwrap_or_else(PoisonError::into_inner).holders.clone();
+        let (destinations, has_prepared) =
+            (self.shared.destinations.known(), self.listeners.has_prepared);
+        let legacy = Legacy { addresses, destinations, holders, has_prepared };
+        Box::pin(handover::pass_on(self.program.into(), legacy, sockets))
+    }
+
+    /// Waits for the end of the last connection.
+    async fn drain(&self) {
+        loop {
+            sleep(TICK / 5).await;
+            if self.shared.busy() == 0 {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The open connections, and what has happened between each pair of services.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{task::AbortHandle, time::Instant};
+
+use super::{
+    pipe::{Bytes, Pipe},
+    plan::Count,
+    socket::Socket,
+};
+
+/// Longest time between two reports of a pair that has open connections.
+const REMINDER: Duration = Duration::from_secs(3000);
+/// Shortest time between two lines in the log with the same text.
+const REPETITION: Duration = Duration::from_secs(10);
+/// Most different lines in that time.
+const LINES: usize = 100;
+
+/// Where the destination of a connection is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Side {
+    /// Behind this proxy.
+    Here,
+    /// Behind another one, and this proxy knows its rules.
+    Near,
+    /// The same without its rules.
+    Far,
+}
+
+/// The connections from one service to another.
+#[derive(Debug, Default)]
+pub(super) struct Pair {
+    pub(super) refused: AtomicU64,
+    pub(super) failed: AtomicU64,
+    bytes: Bytes,
+    open: Mutex<Open>,
+}
+
+#[derive(Debug, Default)]
+struct Open {
+    tasks: BTreeMap<u64, AbortHandle>,
+    /// Number of connections so far, and how many of them were reported.
+    count: (u64, u64),
+    reported: Option<Instant>,
+}
+
+impl Pair {
+    fn open(&self) -> MutexGuard<'_, Open> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Carries a connection in a task of its own, which needs less memory than the one that has
+    /// opened it. `kept` lives as long as the connection.
+    pub(super) fn carry(
+        self: &Arc<Self>,
+        mut pipe: Pipe<impl Socket, impl Socket>,
+        kept: impl Send + 'static,
+    ) {
+        let (pair, mut open) = (Arc::clone(self), self.open());
+        open.count.0 += 1;
+        let id = open.count.0;
+        let task = tokio::spawn(async move {
+            // Both ends see how it has ended.
+            let _ = pipe.run(&pair.bytes).await;
+            pair.open().tasks.remove(&id);
+            drop(kept);
+        });
+        open.tasks.insert(id, task.abort_handle());
+    }
+
+    /// Ends all connections. Returns their number.
+    pub(super) fn end(&self) -> usize {
+        let all = std::mem::take(&mut self.open().tasks);
+        all.values().for_each(AbortHandle::abort);
+        self.refused.fetch_add(all.len() as u64, Relaxed);
+        all.len()
+    }
+}
+
+/// The side, the destination and the source.
+type Key = (Side, String, String);
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pairs: Mutex<BTreeMap<Key, Arc<Pair>>>,
+    /// The latest lines in the log.
+    told: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Ledger {
+    fn pairs(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Pair>>> {
+        self.pairs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn pair(&self, side: Side, source: &str, destination: &str) -> Arc<Pair> {
+        Arc::clone(self.pairs().entry((side, destination.into(), source.into())).or_default())
+    }
+
+    /// Ends the connections to a service that a rule forbids.
+    pub(super) fn enforce(&self, side: Side, destination: &str, allow: impl Fn(&str) -> bool) {
+        let pairs = self.pairs();
+        let later = pairs.range((side, destination.to_owned(), String::new())..);
+        for ((_, _, source), pair) in
+            later.take_while(|((s, d, _), _)| *s == side && d == destination)
+        {
+            if !allow(source)
+                && let count @ 1.. = pair.end()
+            {
+                tracing::warn!(
+                    "connections ended: {} count={count}",
+                    forbidden(source, destination)
+                );
+            }
+        }
+    }
+
+    /// What has happened since the last call. Forgets the pairs without connections.
+    pub(super) fn take(&self) -> Vec<Count> {
+        let mut all = Vec::new();
+        self.pairs().retain(|(side, destination, source), pair| {
+            let is_used = Arc::strong_count(pair) > 1;
+            let mut open = pair.open();
+            let [plain, secure] = pair.bytes.each_ref().map(|bytes| bytes.swap(0, Relaxed));
+            let is_incoming = *side == Side::Here;
+            let (sent, received) = if is_incoming { (secure, plain) } else { (plain, secure) };
+            let (refused, failed) = (pair.refused.swap(0, Relaxed), pair.failed.swap(0, Relaxed));
+            let connections = open.count.0 - open.count.1;
+            let is_due =
+                !open.tasks.is_empty() && open.reported.is_none_or(|at| at.elapsed() > REMINDER);
+            if is_due || [connections, refused, failed, sent, received] != [0; 5] {
+                (open.count.1, open.reported) = (open.count.0, Some(Instant::now()));
+                let (source, destination) = (source.clone(), destination.clone());
+                all.push(Count {
+                    source,
+                    destination,
+                    is_incoming,
+                    connections,
+                    refused,
+                    failed,
+                    sent,
+                    received,
+                });
+            }
+            is_used
+        });
+        all
+    }
+
+    /// Writes a warning, unless the log has just got the same. Programs try again and again.
+    pub(super) fn warn(&self, line: String) {
+        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        told.retain(|_, at| at.elapsed() < REPETITION);
+        if told.len() < LINES && !told.contains_key(&line) {
+            tracing::warn!("{line}");
+            told.insert(line, Instant::now());
+        }
+    }
+}
+
+/// Says that a rule forbids a connection.
+pub(super) fn forbidden(source: &str, destination: &str) -> String {
+    format!("{source} may not connect to {destination} (see 'quorate why {destination}')")
+}
