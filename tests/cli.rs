@@ -50,11 +50,8 @@ fn missing_and_unknown_commands_print_the_usage_and_exit_with_127() {
         assert!(err.contains("Usage: quorate") && err.contains("force-leave"), "{err}");
     }
     assert!(run(&["membrs"]).2.contains("did you mean members?"));
-    let missing = "'connect envoy' exists in Consul, but not in this version of quorate\n";
-    assert_eq!(
-        run(&["connect", "envoy", "-sidecar-for=web"]),
-        (Some(127), String::new(), missing.to_owned())
-    );
+    let missing = "'exec' exists in Consul, but not in this version of quorate\n";
+    assert_eq!(run(&["exec", "-node=web"]), (Some(127), String::new(), missing.to_owned()));
 }
 
 #[test]

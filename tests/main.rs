@@ -19,6 +19,7 @@ mod demo;
 mod discover;
 mod dns;
 mod encryption;
+mod envoy;
 mod errors;
 mod events;
 mod history;

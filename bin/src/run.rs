@@ -84,7 +84,12 @@ fn unknown(words: &[String]) -> ExitCode {
     let first = words[0].as_str();
     let given = words.join(" ") + " ";
     if let Some(name) = MISSING.iter().find(|name| given.starts_with(&format!("{name} "))) {
-        fail(&format!("'{name}' exists in Consul, but not in this version of quorate"));
+        let why = match *name {
+            "connect expose" => net_tokio::services::missing_feature("ingress-gateway", &().into()),
+            _ => None,
+        };
+        let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+        fail(&format!("'{name}' exists in Consul, but not in this version of quorate{why}"));
         return ExitCode::from(EXIT_NO_COMMAND);
     }
     let hint = |given: &str, names: &mut dyn Iterator<Item = &'static str>| {

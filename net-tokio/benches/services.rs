@@ -139,6 +139,7 @@ fn responder(view: View) -> Result<Arc<Responder>, AnyError> {
         dns_addrs: Vec::new(),
         http_addrs: Vec::new(),
         https_addrs: Vec::new(),
+        grpc: Default::default(),
         http_sockets: Vec::new(),
     };
     let zone = Zone::new(&info, DnsConfig::default())?;

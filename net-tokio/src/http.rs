@@ -91,6 +91,7 @@ pub use monitor::{LogRequest, LogSource};
 pub use router::routes_as_markdown;
 pub use server::{HttpServer, HttpStreams};
 pub use session::{LONGEST_TTL, SHORTEST_TTL};
+pub(crate) use socket::Accepted;
 pub use socket::{Listener, SocketFile, UnixSocket};
 
 /// Default maximum number of open connections: 10,000 blocking queries, and enough for all others.
@@ -98,6 +99,10 @@ pub const MAX_CONNECTIONS: usize = 16_384;
 
 /// The header in the answer of `agent/reload` that names changed settings which need a restart.
 pub const RESTART_REQUIRED: &str = "x-quorate-restart-required";
+
+/// The header in the answer of `agent/service/ID` that has the URLs of the gRPC ports, if the
+/// service is a proxy. Its token often may not read `agent/self`.
+pub const GRPC_ADDRESSES: &str = "x-quorate-grpc";
 
 /// Requests a reload of the configuration. The reply has the names of changed settings that need a
 /// restart, or the error.

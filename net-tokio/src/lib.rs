@@ -4,6 +4,7 @@
 //! A room uses only those below it in this list:
 //!
 //! - [`start`] binds all sockets and starts everything.
+//! - [`envoy`] tells Envoy what to do, over gRPC.
 //! - [`http`] and [`dns`] are the servers. Both compute replies with pure functions.
 //! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
 //! - `feed` tells proxies what they need.
@@ -21,6 +22,7 @@ pub mod base;
 pub mod catalog;
 pub mod certificates;
 pub mod dns;
+pub mod envoy;
 mod feed;
 pub mod handle;
 pub mod http;

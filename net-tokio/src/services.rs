@@ -12,6 +12,7 @@
 mod definition;
 mod error;
 mod fields;
+mod missing;
 mod obey;
 mod output;
 mod probe;
@@ -44,6 +45,7 @@ pub use error::LocalError;
 pub use fields::{
     AddressFields, CheckFields, Fields, PortFields, ServiceFields, Slot, WeightFields,
 };
+pub use missing::missing_feature;
 pub use proxy::proxy_settings;
 pub use registry::{Check, CheckSettings, Outcome, Registry, Scripts, Service, Source};
 

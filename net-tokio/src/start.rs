@@ -40,6 +40,7 @@ pub use crate::certificates::renewal::AutoEncrypt;
 use crate::{
     base::{sockets::DatagramSocket, task::Task},
     dns::DnsServer,
+    envoy,
     handle::{AgentHandle, HandleConfig},
     http::{HttpConfig, HttpServer},
     line::keys::Keys,
@@ -117,8 +118,9 @@ impl Agent {
         let stored = Stored::open(dir.clone(), config.node_id, config.forgets_keys).await?;
         wan::forget_keys(stored.dir.as_ref());
         config.keys = stored.keys(config.keys);
-        let tls = Tls::new(config.tls.clone(), !config.http.https_addrs.is_empty())?;
-        let sockets = Sockets::bind(&config, tls.https.as_ref())?;
+        let has_https = !config.http.https_addrs.is_empty();
+        let tls = Tls::new(config.tls.clone(), has_https, !config.grpc.tls_addrs.is_empty())?;
+        let sockets = Sockets::bind(&config, &tls)?;
 
         let info = sockets.info(&config, stored.durable.id);
         let own = own_node(&config, &sockets, stored.durable.clone())?;
@@ -173,8 +175,10 @@ impl Agent {
         let telemetry = Some(config.telemetry).filter(Telemetry::is_on);
         let report = |to| Task::start(statsd::report(handle.clone(), metrics.clone(), to));
         tasks.extend(telemetry.map(report));
-        let http = HttpConfig { data_dir: dir, metrics, ..config.http };
-        ends.add(sockets.http.start(&handle, http), HttpServer::shutdown);
+        let http =
+            sockets.http.start(&handle, HttpConfig { data_dir: dir, metrics, ..config.http });
+        tasks.extend(envoy::start(&handle, sockets.grpc.listeners, http.streams()));
+        ends.add(Some(http), HttpServer::shutdown);
         Ok(Self { handle, stopped, tasks, store, ends })
     }
 

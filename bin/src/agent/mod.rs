@@ -239,10 +239,9 @@ mod tests {
 
     #[test]
     fn flags_without_effect_give_a_warning() {
-        let line = "-data-dir=/d -segment a -grpc-port 1 -ui-dir=/x -https-port=-1 \
+        let line = "-data-dir=/d -segment a -ui-dir=/x -https-port=-1 \
                     -disable-host-node-id";
         let want = [
-            "settings without effect: -grpc-port (Consul would connect services through proxies)",
             "settings without effect: -segment (Consul would divide the cluster into segments)",
             "settings without effect: -ui-dir (Consul would change its web interface)",
         ];

@@ -389,7 +389,9 @@ fn banner(info: &AgentInfo) -> String {
         ("Encrypted", if info.encrypted { "yes" } else { "no" }.to_owned()),
     ];
     let mut out = String::from("==> Quorate agent running!\n");
-    for (key, value) in rows {
+    let all = [&info.grpc.addrs[..], &info.grpc.tls_addrs].concat();
+    let grpc = Some(("gRPC", list(&all, &info.grpc.sockets))).filter(|(_, list)| list != "off");
+    for (key, value) in rows.into_iter().chain(grpc) {
         out.push_str(&format!("{key:>13}: {value}\n"));
     }
     out.push_str("\n==> Log lines follow:\n\n");
@@ -418,6 +420,7 @@ mod tests {
             dns_addrs: vec!["127.0.0.1:8600".parse().unwrap(), "[::1]:8600".parse().unwrap()],
             http_addrs: Vec::new(),
             https_addrs: Vec::new(),
+            grpc: Default::default(),
             http_sockets: Vec::new(),
         };
         insta::assert_snapshot!(banner(&info), @r"

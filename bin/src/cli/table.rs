@@ -3,6 +3,7 @@
 pub(crate) mod access;
 mod client;
 mod connect;
+mod envoy;
 
 pub(crate) use connect::{Document, Rule};
 
@@ -80,6 +81,8 @@ pub(crate) enum Ask {
     CatalogServices,
     /// Remove services from the agent.
     Deregister,
+    /// Start Envoy.
+    Envoy,
     /// Send an event to all members.
     Event,
     /// Mark a failed member as left.
@@ -272,6 +275,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
     connect::CONFIG_WRITE,
     connect::AUTHORITY_SHOW,
     connect::AUTHORITY_CHANGE,
+    envoy::ENVOY,
     connect::PREPARE,
     connect::PROXY,
     Spec {
@@ -558,7 +562,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
 ];
 
 /// Consul's commands that quorate does not have.
-pub(crate) const MISSING: &[&str] = &["connect envoy", "connect expose", "debug", "exec"];
+pub(crate) const MISSING: &[&str] = &["connect expose", "debug", "exec"];
 
 /// Finds a command by its name.
 #[cfg(test)]

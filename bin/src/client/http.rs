@@ -113,6 +113,12 @@ impl Client {
         Self { tls: Some((certificates, name)), ..self }
     }
 
+    /// The token that it sends, or an empty text.
+    pub(crate) fn token(&self) -> &str {
+        let found = self.headers.iter().find(|(name, _)| *name == "x-consul-token");
+        found.map_or("", |(_, token)| token)
+    }
+
     /// Creates a client for the agent of this process.
     pub(crate) fn own(server: Arc<HttpStreams>, headers: Vec<(&'static str, String)>) -> Self {
         Self { way: Way::Own(server), headers, tls: None }

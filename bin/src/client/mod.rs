@@ -4,7 +4,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `acl`, `import`, `raft`, `why`
-//! - `authority`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `event`,
+//! - `authority`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`, `rtt`,
 //!   `services` and `snapshot` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
@@ -22,6 +22,7 @@ mod bootstrap;
 mod catalog;
 pub(crate) mod certificate;
 mod entries;
+mod envoy;
 mod event;
 mod history;
 pub(crate) mod http;
@@ -83,6 +84,7 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> ExitCode {
         Ask::Watch => watch::command(p, client).await,
         Ask::Why => why::command(p, client).await,
         Ask::History => history::command(p, client).await,
+        Ask::Envoy => envoy::command(p, client).await,
         Ask::Event => event::command(p, client).await,
         Ask::Config(what) => entries::command(what, p, client).await,
         Ask::Certificate => certificate::command(p, client).await,

@@ -42,12 +42,7 @@ pub(crate) fn client(
     p: &Parsed,
     env: impl Fn(&str) -> Option<String>,
 ) -> Result<Client, OptionsError> {
-    let any = |name: &str| {
-        let all = ["QUORATE", "CONSUL"].into_iter();
-        // Files of variables with line ends of Windows leave one at the end of each value.
-        all.filter_map(|prefix| Some(env(&format!("{prefix}_{name}"))?.trim().to_owned()))
-            .find(|v| !v.is_empty())
-    };
+    let any = |name: &str| variable(&env, name);
     let var = |name: &str| any(&format!("HTTP_{name}"));
     let option = |flag, name| p.one(flag).map(String::from).or_else(|| var(name));
     let flag = |name| var(name).as_deref().and_then(parse_bool);
@@ -100,6 +95,14 @@ pub(crate) fn client(
     })?;
     let name = p.one("tls-server-name").map(String::from).or_else(|| any("TLS_SERVER_NAME"));
     Ok(client.with_tls(certificates, name))
+}
+
+/// The value of `QUORATE_NAME` or `CONSUL_NAME`, unless it is empty.
+pub(super) fn variable(env: &impl Fn(&str) -> Option<String>, name: &str) -> Option<String> {
+    let all = ["QUORATE", "CONSUL"].into_iter();
+    // Files of variables with line ends of Windows leave one at the end of each value.
+    all.filter_map(|prefix| Some(env(&format!("{prefix}_{name}"))?.trim().to_owned()))
+        .find(|v| !v.is_empty())
 }
 
 /// An address without the user and password in it, as in `http://user:password@host`, and these.

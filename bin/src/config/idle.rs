@@ -25,13 +25,13 @@ const fn unless(would: &'static str, keys: &'static [&'static str]) -> Idle {
 
 /// Settings of the service mesh.
 #[rustfmt::skip]
-pub(crate) const CONNECT: Idle = on("connect services through proxies", &[
+pub(crate) const CONNECT: Idle = on("use a feature of its service mesh that quorate lacks", &[
     "connect.ca_provider",
     "connect.enable_mesh_gateway_wan_federation", "connect.enable_serverless_plugin",
-    "connect.enabled", "connect.proxy", "connect.proxy_defaults",
+    "connect.proxy", "connect.proxy_defaults",
     "connect.test_ca_leaf_root_change_spread",
-    "enable_central_service_config", "locality",
-    "ports.expose_max_port", "ports.expose_min_port", "ports.grpc", "ports.grpc_tls",
+    "locality",
+    "ports.expose_max_port", "ports.expose_min_port",
     "ports.proxy_max_port", "ports.proxy_min_port", "xds",
 ]);
 
@@ -41,6 +41,8 @@ pub(crate) const PORTS: Idle = on("find the other ports of a service by their na
 #[rustfmt::skip]
 pub(crate) const IDLE: &[Idle] = &[
     CONNECT,
+    unless("turn off certificates and rules for services", &["connect.enabled"]),
+    unless("keep config entries from proxies", &["enable_central_service_config"]),
     on("wait before it reports new outputs of checks, or removes critical services", &[
         "check_deregister_interval_min", "check_reap_interval", "check_update_interval",
     ]),
@@ -59,7 +61,7 @@ pub(crate) const IDLE: &[Idle] = &[
             "acl.disabled_ttl", "acl.enable_token_replication", "acl.policy_ttl", "acl.role_ttl",
             "acl.token_ttl", "acl.tokens.agent", "acl.tokens.config_file_service_registration",
             "acl_agent_token", "acl_disabled_ttl", "acl_enforce_version_8", "acl_ttl",
-            "addresses.grpc", "addresses.grpc_tls", "disable_anonymous_signature",
+            "disable_anonymous_signature",
             "disable_update_check", "enable_acl_replication", "performance", "raft_boltdb",
             "raft_logstore", "raft_prevote_disabled", "raft_protocol", "raft_snapshot_interval",
             "raft_snapshot_threshold", "raft_trailing_logs", "telemetry.disable_compat_1.9",
@@ -80,17 +82,6 @@ pub(crate) const IDLE: &[Idle] = &[
         "tls.defaults.use_auto_cert",
         "tls.https.use_auto_cert", "tls.internal_rpc.use_auto_cert",
     ]),
-    // There is no such port.
-    Idle {
-        would: "protect the port for proxies",
-        is_same: |_| true,
-        keys: &[
-            "tls.grpc.ca_file", "tls.grpc.ca_path", "tls.grpc.cert_file", "tls.grpc.key_file",
-            "tls.grpc.tls_cipher_suites", "tls.grpc.tls_min_version", "tls.grpc.use_auto_cert",
-            "tls.grpc.verify_incoming", "tls.grpc.verify_outgoing",
-            "tls.grpc.verify_server_hostname",
-        ],
-    },
     // The order of the server counts.
     Idle {
         would: "choose ciphers in another way",

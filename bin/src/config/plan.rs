@@ -3,10 +3,12 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `grpc`
 //! - `dns`, `http`, `log`, `meeting`, `pool`, `server`, `tls`
 //! - `values` checks what several of them have.
 
 mod dns;
+mod grpc;
 mod http;
 pub(crate) mod log;
 mod meeting;
@@ -111,7 +113,8 @@ impl Plan {
         pool::plan(&mut s, &mut cx, &mut agent)?;
         client_addrs(&s, host, &mut agent)?;
         tls::plan(&s, &mut cx, &mut agent)?;
-        check_ports(&agent)?;
+        let used = check_ports(&agent)?;
+        grpc::plan(&s, &mut cx, &mut agent, used);
         cx.warnings.extend(ignored(&s));
         meeting::plan(&s, &mut cx, &mut agent)?;
         let is_server = agent.role.is_server();
@@ -244,8 +247,8 @@ fn client_addrs(s: &Settings, host: &Host, agent: &mut AgentConfig) -> Result {
     Ok(())
 }
 
-/// Two parts of the agent cannot listen on the same port of an address.
-fn check_ports(agent: &AgentConfig) -> Result {
+/// Two parts of the agent cannot listen on the same port of an address. Returns the ports in use.
+fn check_ports(agent: &AgentConfig) -> Result<Vec<(&'static str, SocketAddr)>> {
     let mut used = vec![("ports.serf_lan", agent.pool.bind)];
     if let Role::Server { port, .. } = agent.role {
         used.push(("ports.server", SocketAddr::new(agent.pool.bind.ip(), port)));
@@ -260,7 +263,7 @@ fn check_ports(agent: &AgentConfig) -> Result {
             return Err(ConfigError::SamePort { first, second, port: a.port() });
         }
     }
-    Ok(())
+    Ok(used)
 }
 
 #[cfg(test)]

@@ -114,6 +114,10 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
             }
             return Err(ConfigError::SameId { place, what: "service", id, first: first.clone() });
         }
+        // Older versions have started with it.
+        if let Some(why) = definition.missing_feature() {
+            settings.warnings.push(format!("{place}: Envoy cannot work for '{id}': {why}"));
+        }
         settings.services.push(definition);
         settings.given_services.push(fields);
         settings.defined.services.insert(id, (place, number));

@@ -59,8 +59,16 @@ pub(crate) struct Settings {
     pub(crate) sidecar_max_port: Option<i64>,
     pub(crate) https_addr: Option<String>,
     pub(crate) https_port: Option<i64>,
-    /// Certificates, and what they protect: for both, for HTTPS, and for the server port.
+    pub(crate) grpc_addr: Option<String>,
+    pub(crate) grpc_port: Option<i64>,
+    pub(crate) grpc_tls_addr: Option<String>,
+    pub(crate) grpc_tls_port: Option<i64>,
+    /// `tls.grpc.use_auto_cert`.
+    pub(crate) grpc_has_issued: Option<bool>,
+    /// Certificates, and what they protect: for all, for proxies, for HTTPS, and for the server
+    /// port.
     pub(crate) tls: TlsLayer,
+    pub(crate) tls_grpc: TlsLayer,
     pub(crate) tls_https: TlsLayer,
     pub(crate) tls_servers: TlsLayer,
     /// `acl`: whether access control is on, and what nobody in particular may do.
@@ -131,7 +139,7 @@ pub(crate) struct Settings {
     pub(crate) warnings: Vec<String>,
 }
 
-/// The settings in `tls.defaults`, `tls.https` or `tls.internal_rpc`.
+/// The settings in `tls.defaults`, `tls.grpc`, `tls.https` or `tls.internal_rpc`.
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs, reason = "the table in `table` names and explains them")]
 pub(crate) struct TlsLayer {

@@ -105,6 +105,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         "Addresses to listen on for HTTP and DNS, separated by spaces. Default 127.0.0.1.",
     )),
     setting("addresses.dns", One(|s| &mut s.dns_addr)),
+    setting("addresses.grpc", One(|s| &mut s.grpc_addr)),
+    setting("addresses.grpc_tls", One(|s| &mut s.grpc_tls_addr)),
     setting("addresses.http", One(|s| &mut s.http_addr)),
     setting("addresses.https", One(|s| &mut s.https_addr)),
     setting("acl.enabled", One(|s| &mut s.acl_enabled)),
@@ -155,6 +157,17 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         "port",
         "HTTPS port, or -1 to disable it. It needs cert_file and key_file. Default -1.",
     )),
+    setting("ports.grpc", One(|s| &mut s.grpc_port)).flag(one(
+        "grpc-port",
+        "port",
+        "Port for Envoy, usually 8502, or -1 to disable it. Default -1, with -dev 8502.",
+    )),
+    setting("ports.grpc_tls", One(|s| &mut s.grpc_tls_port)).flag(one(
+        "grpc-tls-port",
+        "port",
+        "The same with TLS, usually 8503. It needs cert_file and key_file. Default -1.",
+    )),
+    setting("tls.grpc.use_auto_cert", One(|s| &mut s.grpc_has_issued)),
     setting("ports.dns", One(|s| &mut s.dns_port)).flag(one(
         "dns-port",
         "port",
@@ -401,7 +414,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("disable_watches", One(|s| &mut s.disable_watches)).at_once(),
 ];
 
-/// The rows of `tls.defaults`, `tls.https` and `tls.internal_rpc`.
+/// The rows of `tls.defaults`, `tls.grpc`, `tls.https` and `tls.internal_rpc`.
 macro_rules! tls {
     ($section:literal, $layer:ident) => {
         [
@@ -422,8 +435,9 @@ macro_rules! tls {
 }
 
 /// Certificates.
-pub(super) const TLS: [[Key<Settings>; 9]; 3] = [
+pub(super) const TLS: [[Key<Settings>; 9]; 4] = [
     tls!("tls.defaults", tls),
+    tls!("tls.grpc", tls_grpc),
     tls!("tls.https", tls_https),
     tls!("tls.internal_rpc", tls_servers),
 ];
@@ -493,8 +507,6 @@ pub(super) const PROTECTION: &[&str] = &["auto_config.enabled", "partition"];
 pub(super) const OTHER_FLAGS: &[(&str, Flag)] = &[
     ("default_query_time", one("default-query-time", "duration", "")),
     ("disable_host_node_id", switch("disable-host-node-id", "")),
-    ("ports.grpc", one("grpc-port", "port", "")),
-    ("ports.grpc_tls", one("grpc-tls-port", "port", "")),
     ("max_query_time", one("max-query-time", "duration", "")),
     ("non_voting_server", switch("non-voting-server", "")),
     ("primary_gateways", many("primary-gateway", "address", "")),

@@ -79,10 +79,11 @@ pub(crate) fn check_certificates(
 ) -> Result<Vec<String>, ConfigError> {
     let agent = &plan.agent;
     let of_https = Some(&agent.tls.https).filter(|_| !agent.http.https_addrs.is_empty());
+    let of_grpc = Some(&agent.tls.grpc).filter(|_| !agent.grpc.tls_addrs.is_empty());
     let name = format!("server.{}.{}", agent.label, agent.domain);
     let needs_name = agent.role.is_server() && agent.tls.servers.verify_server_hostname;
     let mut told = Vec::new();
-    for tls in of_https.into_iter().chain([&agent.tls.servers]) {
+    for tls in of_https.into_iter().chain(of_grpc).chain([&agent.tls.servers]) {
         match tls.check(needs_name.then_some(&*name)) {
             Ok(warning) => told.extend(warning),
             Err(e) => told.push(or_else(e)?),

@@ -352,6 +352,19 @@ pub struct AgentInfo {
     pub https_addrs: Vec<SocketAddr>,
     /// The Unix sockets on which HTTP listens.
     pub http_sockets: Vec<PathBuf>,
+    /// Where the agent listens for proxies.
+    pub grpc: GrpcInfo,
+}
+
+/// Where an agent listens for proxies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GrpcInfo {
+    /// The addresses without TLS.
+    pub addrs: Vec<SocketAddr>,
+    /// The addresses with TLS.
+    pub tls_addrs: Vec<SocketAddr>,
+    /// The Unix sockets.
+    pub sockets: Vec<PathBuf>,
 }
 
 #[cfg(test)]

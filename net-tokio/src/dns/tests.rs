@@ -75,6 +75,7 @@ fn info() -> AgentInfo {
         dns_addrs: Vec::new(),
         http_addrs: Vec::new(),
         https_addrs: Vec::new(),
+        grpc: Default::default(),
         http_sockets: Vec::new(),
     }
 }

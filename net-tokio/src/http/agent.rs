@@ -1,11 +1,11 @@
 //! The reads of `/v1/agent` and `/v1/status`: members, this agent and the leader.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use hyper::StatusCode;
 use quorate_core::{Coordinate, NodeId, Role, Stats};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use store::replica::Progress;
 use tokio::sync::oneshot;
 
@@ -80,6 +80,8 @@ struct ConfigJson<'a> {
     version: String,
     build_date: &'static str,
 }
+/// The version of Envoy with which quorate is tested.
+const ENVOY_VERSION: &str = "1.40.0";
 /// What Consul shows if a build does not know its date.
 const BUILD_DATE: &str = "1970-01-01T00:00:01Z";
 
@@ -112,6 +114,8 @@ struct DebugConfigJson<'a> {
     enable_debug: bool,
     #[serde(rename = "GRPCPort")]
     grpc_port: i32,
+    #[serde(rename = "GRPCTLSPort")]
+    grpc_tls_port: i32,
     #[serde(rename = "HTTPAddrs")]
     http_addrs: Vec<String>,
     #[serde(rename = "HTTPSAddrs")]
@@ -147,14 +151,13 @@ impl<'a> DebugConfigJson<'a> {
                 Role::Server { expect, .. } => expect,
                 Role::Client => 0,
             },
-            connect_enabled: false,
+            connect_enabled: true,
             dns_addrs: dns.collect(),
             dns_alt_domain: info.alt_domain.as_deref().unwrap_or_default(),
             dns_domain: format!("{}.", info.domain.trim_end_matches('.')),
-            // -1: the server is off.
-            dns_port: info.dns_addrs.first().map_or(-1, |a| a.port().into()),
+            dns_port: port(&info.dns_addrs),
             https_addrs: info.https_addrs.iter().map(|a| format!("tcp://{a}")).collect(),
-            https_port: info.https_addrs.first().map_or(-1, |a| a.port().into()),
+            https_port: port(&info.https_addrs),
             http_addrs: info
                 .http_addrs
                 .iter()
@@ -162,7 +165,8 @@ impl<'a> DebugConfigJson<'a> {
                 .chain(info.http_sockets.iter().map(|s| format!("unix://{}", s.display())))
                 .collect(),
             enable_debug: false,
-            grpc_port: -1,
+            grpc_port: grpc_port(info),
+            grpc_tls_port: port(&info.grpc.tls_addrs),
             serf_advertise_addr_lan: format!("tcp://{}", info.advertise),
             serf_port_lan: info.advertise.port(),
             server_mode: info.role.is_server(),
@@ -179,6 +183,26 @@ impl<'a> DebugConfigJson<'a> {
     }
 }
 
+/// The port of a server, or -1 if it is off.
+fn port(addrs: &[SocketAddr]) -> i32 {
+    addrs.first().map_or(-1, |a| a.port().into())
+}
+
+/// The only port for proxies that Consul 1.8 has, with or without TLS. Nomad reads no other one
+/// from that version, and places no proxies without it. A Unix socket counts as the usual port.
+fn grpc_port(info: &AgentInfo) -> i32 {
+    let of_socket = if info.grpc.sockets.is_empty() { -1 } else { 8502 };
+    let ports = [port(&info.grpc.addrs), port(&info.grpc.tls_addrs)];
+    ports.into_iter().find(|port| *port > 0).unwrap_or(of_socket)
+}
+
+/// What the agent offers to Envoy. Nomad takes the first version for its image.
+fn xds(info: &AgentInfo) -> Option<Value> {
+    let ports = json!({ "Plaintext": port(&info.grpc.addrs), "TLS": port(&info.grpc.tls_addrs) });
+    let port = Some(grpc_port(info)).filter(|port| *port > 0)?;
+    Some(json!({ "SupportedProxies": { "envoy": [ENVOY_VERSION] }, "Port": port, "Ports": ports }))
+}
+
 /// Sections with keys and values, as printed by `quorate info`.
 type Sections = BTreeMap<&'static str, BTreeMap<&'static str, String>>;
 
@@ -191,6 +215,8 @@ struct SelfJson<'a> {
     member: Option<MemberJson<'a>>,
     stats: Sections,
     meta: Option<MetaJson<'a>>,
+    #[serde(rename = "xDS", skip_serializing_if = "Option::is_none")]
+    xds: Option<Value>,
 }
 
 /// What an agent knows about itself besides its view.
@@ -240,6 +266,7 @@ pub(super) async fn own(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
         member: member.map(|m| MemberJson::new(&view, m)),
         stats: sections(&view, info, &registry, &facts),
         meta: member.map(MetaJson::new),
+        xds: xds(info),
     };
     Ok(Reply::json(&value, call.layout()))
 }

@@ -1,8 +1,12 @@
 //! `/v1/agent/service`, `check`, `health` and `maintenance`: the services and checks of this agent.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
 
-use hyper::{StatusCode, body::Bytes};
+use hyper::{HeaderMap, StatusCode, body::Bytes};
 use serde::Serialize;
 use serde_json::Value;
 use store::access::{Access, Denied, Kind};
@@ -12,9 +16,13 @@ use tokio::{
 };
 
 use crate::{
-    catalog::record::{CheckStatus, ServiceRecord},
+    catalog::{
+        record::{CheckStatus, ServiceRecord},
+        view::GrpcInfo,
+    },
     handle::AgentHandle,
     http::{
+        GRPC_ADDRESSES,
         call::Call,
         content_hash::{of_bool, of_list, of_map, of_number, of_object, of_text},
         definition,
@@ -30,6 +38,9 @@ use crate::{
     },
 };
 
+/// The beginning of the IDs of services in jobs of Nomad.
+const NOMAD: &str = "_nomad-task-";
+
 /// The answer after a change.
 fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
     Ok(changed.map(|()| Reply::empty(StatusCode::OK))?)
@@ -43,6 +54,14 @@ pub(super) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     if let Some(proxy) = &service.sidecar {
         call.may_change(&proxy.record.name, handle.info.name.as_str())?;
         permit_service(handle, call, &proxy.id, Access::Write)?;
+    }
+    if let Some(why) = service.missing_feature() {
+        // Nomad would not show a refusal to the owner of the job, and would delay the
+        // registrations of all other jobs. It keeps what `connect envoy` says next.
+        if !service.id.starts_with(NOMAD) {
+            return Err(ApiError::Body(why));
+        }
+        tracing::warn!("envoy cannot work for {}: {why}", service.id.escape_debug());
     }
     let is_set =
         |name| call.query.has(name) && !matches!(call.query.get(name), Some("false" | "0"));
@@ -197,7 +216,8 @@ pub(super) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
             let mut json = ServiceJson::new(call.param, service);
             let hash = json.content_hash();
             json.content_hash = Some(&hash);
-            let reply = Reply::json(&json, call.layout());
+            let headers = json.proxy.is_some().then(|| grpc_header(&handle.info.grpc));
+            let reply = Reply { headers, ..Reply::json(&json, call.layout()) };
             (known != Some(&hash))
                 .then(|| reply.clone().with_header("x-consul-contenthash", hash.clone()))
                 .ok_or_else(|| reply.with_header("x-consul-contenthash", hash.clone()))
@@ -211,6 +231,22 @@ pub(super) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
             }
         }
     }
+}
+
+/// Says where a proxy on this host reaches the agent.
+fn grpc_header(grpc: &GrpcInfo) -> Arc<HeaderMap> {
+    let url = |scheme, at: &SocketAddr| match at.ip().is_unspecified() {
+        true => format!("{scheme}://{}:{}", Ipv4Addr::LOCALHOST, at.port()),
+        false => format!("{scheme}://{at}"),
+    };
+    let urls = grpc.addrs.iter().map(|at| url("http", at));
+    let urls = urls.chain(grpc.tls_addrs.iter().map(|at| url("https", at)));
+    let urls = urls.chain(grpc.sockets.iter().map(|path| format!("unix://{}", path.display())));
+    let mut headers = HeaderMap::new();
+    if let Ok(urls) = urls.collect::<Vec<_>>().join(" ").parse() {
+        headers.insert(GRPC_ADDRESSES, urls);
+    }
+    Arc::new(headers)
 }
 
 /// A service of this agent.

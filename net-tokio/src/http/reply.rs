@@ -69,7 +69,7 @@ pub(crate) struct Reply {
     pub(crate) allow: Option<&'static str>,
     /// Another header. Its name is in lower case.
     pub(crate) header: Option<(&'static str, String)>,
-    /// All other headers, if another datacenter has answered.
+    /// More headers, such as those with which another datacenter has answered.
     pub(crate) headers: Option<Arc<HeaderMap>>,
     /// Whether something is left out because of the caller's rights.
     pub(crate) is_filtered: bool,

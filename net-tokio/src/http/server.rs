@@ -63,6 +63,10 @@ pub(super) const SNAPSHOT_BYTES: usize = 1 << 30;
 /// What such an agent hears about a larger one.
 const TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old to pass \
                          it on; upgrade its agents, or ask a server there";
+/// The beginning of the paths that the gRPC ports have, too.
+const PROXY_PATHS: &str = "/v1/quorate/proxy";
+/// Their answer for all others.
+const NOT_FOR_PROXIES: &str = "this port is only for proxies; use the HTTP port of the agent";
 /// Smallest buffer that hyper accepts.
 const MIN_HEAD_BYTES: usize = 8192;
 
@@ -71,7 +75,7 @@ const MIN_HEAD_BYTES: usize = 8192;
 pub struct HttpServer {
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
-    counters: Arc<HttpCounters>,
+    streams: HttpStreams,
 }
 
 impl HttpServer {
@@ -81,16 +85,21 @@ impl HttpServer {
         let limit =
             ConnectionLimit::new(config.max_connections).per_address(config.max_per_address);
         let api = Arc::new(Api::new(handle, config, stopped.clone()));
-        let counters = Arc::clone(&api.counters);
         let listeners = listeners.into_iter().map(|listener| {
             tokio::spawn(listen(listener, Arc::clone(&api), limit.clone(), stopped.clone()))
         });
-        Self { stop, tasks: listeners.collect(), counters }
+        let tasks = listeners.collect();
+        Self { streams: HttpStreams { api, _stop: stop.clone(), stopped }, stop, tasks }
     }
 
     /// The counters since the start.
     pub fn counters(&self) -> &Arc<HttpCounters> {
-        &self.counters
+        &self.streams.api.counters
+    }
+
+    /// The same server, for streams that others accept.
+    pub(crate) fn streams(&self) -> HttpStreams {
+        self.streams.clone()
     }
 
     /// Stops the server. Blocking queries end at once. Other open requests have
@@ -106,6 +115,7 @@ impl HttpServer {
 }
 
 /// Serves HTTP on streams that the caller has accepted, for example simulated ones.
+#[derive(Clone)]
 pub struct HttpStreams {
     api: Arc<Api>,
     /// Keeps the channel open. It is never used to stop the streams.
@@ -165,6 +175,15 @@ impl HttpStreams {
         serve_stream(stream, Sender::Client(None, false), &self.api, self.stopped.clone()).await;
     }
 
+    /// Serves a stream of a gRPC port. `ip`: the address of the client, unless it uses a Unix
+    /// socket.
+    pub(crate) async fn serve_proxy<S>(&self, stream: S, ip: Option<IpAddr>, is_tls: bool)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        serve_stream(stream, Sender::Proxy(ip, is_tls), &self.api, self.stopped.clone()).await;
+    }
+
     /// Answers requests for snapshots that another agent passes on. `is_near`: it is in this
     /// datacenter.
     pub(crate) async fn serve_snapshots(&self, stream: DuplexStream, is_near: bool) {
@@ -180,6 +199,8 @@ type ReplyBody = Either<Full<Bytes>, StreamBody>;
 pub(super) enum Sender {
     /// A client, with its address unless it uses a Unix socket, and whether it uses TLS.
     Client(Option<IpAddr>, bool),
+    /// The same on a gRPC port, which has only the paths for proxies.
+    Proxy(Option<IpAddr>, bool),
     /// Another agent, which passes on a request for a snapshot.
     Agent {
         /// Whether it is in this datacenter.
@@ -343,8 +364,13 @@ async fn respond(
 ) -> Result<Response<ReplyBody>, Infallible> {
     let (start, (head, body)) = (Instant::now(), request.into_parts());
     let reply = match from {
+        Sender::Proxy(..) if !head.uri.path().starts_with(PROXY_PATHS) => {
+            api.refuse(ApiError::Closed(NOT_FOR_PROXIES))
+        }
         _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, &head, body)).await,
-        Sender::Client(ip, is_tls) => answer(api, Origin { ip, is_tls }, &head, body).await,
+        Sender::Client(ip, is_tls) | Sender::Proxy(ip, is_tls) => {
+            answer(api, Origin { ip, is_tls }, &head, body).await
+        }
         Sender::Agent { .. } => api.refuse(ApiError::BodyBroken),
     };
     tracing::debug!(
@@ -352,8 +378,8 @@ async fn respond(
         head.method,
         without_secrets(&head.uri),
         match from {
-            Sender::Client(Some(ip), _) => ip.to_string(),
-            Sender::Client(None, _) => "a socket".to_owned(),
+            Sender::Client(Some(ip), _) | Sender::Proxy(Some(ip), _) => ip.to_string(),
+            Sender::Client(None, _) | Sender::Proxy(None, _) => "a socket".to_owned(),
             Sender::Agent { .. } => "an agent".to_owned(),
         },
         start.elapsed()
@@ -400,7 +426,9 @@ async fn exchange(api: &Api, from: Sender, head: &Parts, body: Incoming) -> Repl
     let config = api.config();
     let upload = Upload::new(body, from, config.body_timeout);
     let admitted = match from {
-        Sender::Client(from, _) => admit(config, from, &head.method, head.uri.path()),
+        Sender::Client(from, _) | Sender::Proxy(from, _) => {
+            admit(config, from, &head.method, head.uri.path())
+        }
         // The agent that passes it on has its own rules.
         Sender::Agent { .. } => Ok(()),
     };

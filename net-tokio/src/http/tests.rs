@@ -86,6 +86,7 @@ pub(crate) fn info() -> AgentInfo {
         dns_addrs: vec!["127.0.0.1:8600".parse().unwrap()],
         http_addrs: vec!["127.0.0.1:8500".parse().unwrap()],
         https_addrs: Vec::new(),
+        grpc: Default::default(),
         http_sockets: Vec::new(),
     }
 }

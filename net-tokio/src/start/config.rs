@@ -12,6 +12,7 @@ use store::replica::Autopilot;
 use super::{pool::PoolConfig, tls::TlsConfig};
 use crate::{
     dns::DnsConfig,
+    envoy::GrpcConfig,
     http::{HttpConfig, SHORTEST_TTL},
     metrics::statsd::Telemetry,
     pool::discover::MeetingPoint,
@@ -64,6 +65,8 @@ pub struct AgentConfig {
     pub dns: DnsConfig,
     /// The HTTP server. The agent sets its data directory and counters.
     pub http: HttpConfig,
+    /// The ports for proxies.
+    pub grpc: GrpcConfig,
     /// Certificates.
     pub tls: TlsConfig,
     /// Who may do what (`acl`).
@@ -122,6 +125,7 @@ impl AgentConfig {
             alt_domain: None,
             dns: DnsConfig::default(),
             http: HttpConfig::default(),
+            grpc: GrpcConfig::default(),
             tls: TlsConfig::default(),
             access: AccessConfig::default(),
             server: ServerConfig {

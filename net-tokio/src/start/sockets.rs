@@ -9,13 +9,15 @@ use super::{
     config::AgentConfig,
     error::{Service, StartError},
     pool::PoolSockets,
+    tls::Tls,
     wan,
 };
 use crate::{
     base::sockets::{DatagramSocket, bind_tcp},
-    catalog::view::{AgentInfo, OUTSIDE_TAG, version_tag},
+    catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag},
     certificates::tls::Certificates,
     dns::{DnsConfig, DnsError, DnsServer},
+    envoy::GrpcConfig,
     handle::AgentHandle,
     http::{HttpConfig, HttpServer, Listener},
 };
@@ -25,6 +27,7 @@ pub(super) struct Sockets {
     pub(super) pool: PoolSockets,
     pub(super) dns: DnsSockets,
     pub(super) http: HttpSockets,
+    pub(super) grpc: GrpcSockets,
     /// The server port.
     pub(super) server: Option<TcpListener>,
     pub(super) rendezvous: Option<DatagramSocket>,
@@ -45,6 +48,12 @@ pub(super) struct HttpSockets {
     listeners: Vec<Listener>,
     addrs: Vec<SocketAddr>,
     https_addrs: Vec<SocketAddr>,
+}
+
+#[derive(Default)]
+pub(super) struct GrpcSockets {
+    pub(super) listeners: Vec<Listener>,
+    info: GrpcInfo,
 }
 
 /// The addresses that another program uses, for example Consul before a move. The agent takes them
@@ -112,10 +121,53 @@ impl HttpSockets {
         Ok(Self { listeners, addrs, https_addrs })
     }
 
-    /// Starts the HTTP server, if there are sockets for it.
-    pub(super) fn start(self, handle: &AgentHandle, config: HttpConfig) -> Option<HttpServer> {
-        let has_any = !self.listeners.is_empty();
-        has_any.then(|| HttpServer::start(handle.clone(), self.listeners, config))
+    /// Starts the HTTP server. The gRPC ports use it, too, so it may have no sockets.
+    pub(super) fn start(self, handle: &AgentHandle, config: HttpConfig) -> HttpServer {
+        HttpServer::start(handle.clone(), self.listeners, config)
+    }
+}
+
+impl GrpcSockets {
+    /// Never fails: version 0.3.0 has started with these settings, and did not listen.
+    fn bind(config: &GrpcConfig, tls: Option<&Arc<Certificates>>) -> Self {
+        let mut all = Self::default();
+        all.info.addrs = config.addrs.iter().filter_map(|at| all.add(*at, None)).collect();
+        if tls.is_some() {
+            all.info.tls_addrs =
+                config.tls_addrs.iter().filter_map(|at| all.add(*at, tls)).collect();
+        }
+        for socket in &config.sockets {
+            match socket.bind() {
+                Ok(listener) => {
+                    all.listeners.push(listener);
+                    all.info.sockets.push(socket.path.clone());
+                }
+                Err(e) => tracing::warn!(
+                    "cannot listen for proxies: {} ({e}; check addresses.grpc)",
+                    socket.path.display()
+                ),
+            }
+        }
+        all
+    }
+
+    /// Returns the address with the port that was chosen.
+    fn add(&mut self, addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> Option<SocketAddr> {
+        match bind_tcp(addr).and_then(|listener| Ok((listener.local_addr()?.port(), listener))) {
+            Ok((port, listener)) => {
+                self.listeners.push(Listener::Tcp(listener, tls.cloned()));
+                Some(SocketAddr::new(addr.ip(), port))
+            }
+            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
+                tracing::warn!("port in use: gRPC {addr} (waiting until it is free)");
+                self.listeners.push(Listener::Busy(addr, OnceCell::new(), tls.cloned()));
+                Some(addr)
+            }
+            Err(e) => {
+                tracing::warn!("cannot listen for proxies: {addr} ({e}; check addresses.grpc)");
+                None
+            }
+        }
     }
 }
 
@@ -150,13 +202,11 @@ impl Sockets {
             http_addrs: self.http.addrs.clone(),
             https_addrs: self.http.https_addrs.clone(),
             http_sockets: config.http.sockets.iter().map(|s| s.path.clone()).collect(),
+            grpc: self.grpc.info.clone(),
         }
     }
 
-    pub(super) fn bind(
-        config: &AgentConfig,
-        https: Option<&Arc<Certificates>>,
-    ) -> Result<Self, StartError> {
+    pub(super) fn bind(config: &AgentConfig, tls: &Tls) -> Result<Self, StartError> {
         let pool = PoolSockets::bind(&config.pool, "serf_lan_allowed_cidrs");
         let pool = pool.map_err(|(is_udp, e)| {
             let service = if is_udp { Service::GossipUdp } else { Service::GossipTcp };
@@ -165,7 +215,7 @@ impl Sockets {
         let addrs = pool.addrs;
         tracing::debug!("gossip socket bound: {} advertise={}", addrs.bind, addrs.advertise);
         let dns = DnsSockets::bind(&config.dns.addrs)?;
-        let http = HttpSockets::bind(&config.http, https)?;
+        let http = HttpSockets::bind(&config.http, tls.https.as_ref())?;
         let server = match config.role {
             Role::Client => None,
             Role::Server { port, .. } => {
@@ -175,7 +225,9 @@ impl Sockets {
         };
         let listen = |addr| DatagramSocket::bind(addr).map_err(failed(Service::Rendezvous, addr));
         let rendezvous = config.rendezvous.map(listen).transpose()?;
-        Ok(Self { pool, dns, http, server, rendezvous, wan: wan::bind(config) })
+        let wan = wan::bind(config);
+        let grpc = GrpcSockets::bind(&config.grpc, tls.grpc.as_ref());
+        Ok(Self { pool, dns, http, grpc, server, rendezvous, wan })
     }
 }
 

@@ -22,6 +22,8 @@ use crate::{
 pub struct TlsConfig {
     /// Those for HTTPS (`tls.https`).
     pub https: TlsSettings,
+    /// Those for proxies (`tls.grpc`).
+    pub grpc: TlsSettings,
     /// Those for the server port (`tls.internal_rpc`).
     pub servers: TlsSettings,
     /// Whether checks use those of `servers`, and a name that servers may have in theirs instead of
@@ -36,12 +38,17 @@ pub struct TlsConfig {
 pub(super) struct Tls {
     config: TlsConfig,
     pub(super) https: Option<Arc<Certificates>>,
+    pub(super) grpc: Option<Arc<Certificates>>,
     servers: Option<Arc<Certificates>>,
 }
 
 impl Tls {
-    /// `has_https`: whether the agent listens for HTTPS.
-    pub(super) fn new(config: TlsConfig, has_https: bool) -> Result<Self, StartError> {
+    /// `has_https`, `has_grpc`: whether the agent listens for these with TLS.
+    pub(super) fn new(
+        config: TlsConfig,
+        has_https: bool,
+        has_grpc: bool,
+    ) -> Result<Self, StartError> {
         let read = |settings: &TlsSettings, is_needed| {
             let wanted = is_needed && *settings != TlsSettings::default();
             wanted.then(|| Certificates::new(settings.clone())).transpose().map_err(StartError::Tls)
@@ -51,13 +58,23 @@ impl Tls {
             Some(same) if config.https == config.servers => Some(Arc::clone(same)),
             _ => read(&config.servers, true)?,
         };
-        Ok(Self { config, https, servers })
+        let mut known = https.iter().chain(&servers);
+        let grpc = match known.find(|same| has_grpc && *same.settings() == config.grpc) {
+            Some(same) => Some(Arc::clone(same)),
+            None => read(&config.grpc, has_grpc)?,
+        };
+        Ok(Self { config, https, grpc, servers })
     }
 
     /// All certificates, each once.
     pub(super) fn all(&self) -> Vec<Arc<Certificates>> {
-        let is_other = |tls: &&_| self.https.as_ref().is_none_or(|https| !Arc::ptr_eq(https, tls));
-        self.https.iter().chain(self.servers.iter().filter(is_other)).cloned().collect()
+        let mut all = Vec::new();
+        for tls in [&self.https, &self.servers, &self.grpc].into_iter().flatten() {
+            if !all.iter().any(|known| Arc::ptr_eq(known, tls)) {
+                all.push(Arc::clone(tls));
+            }
+        }
+        all
     }
 
     /// For checks, if they may use any.
@@ -114,7 +131,7 @@ fn names(handle: &AgentHandle, more: &[String], host: Option<&dyn ChooseAddrs>) 
         }
         names.push(ip.to_string());
     }
-    for at in &handle.info.https_addrs {
+    for at in handle.info.https_addrs.iter().chain(&handle.info.grpc.tls_addrs) {
         match host {
             Some(host) if at.ip().is_unspecified() => {
                 names.extend(host.all().iter().map(IpAddr::to_string));

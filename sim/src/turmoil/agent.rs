@@ -148,6 +148,7 @@ fn info(own: &Record, label: Label) -> AgentInfo {
         dns_addrs: at(DNS_PORT),
         http_addrs: at(HTTP_PORT),
         https_addrs: Vec::new(),
+        grpc: Default::default(),
         http_sockets: Vec::new(),
     }
 }

@@ -53,7 +53,7 @@ fn settings_without_effect_are_listed_once() {
     let mut s = Settings::default();
     file(
         &mut s,
-        r#"{"connect":{"enabled":true},"ports":{"grpc_tls":8503,"grpc":-1},
+        r#"{"connect":{"enabled":false},"ports":{"expose_min_port":8503,"rpc":-1},
             "disable_update_check":true,"service":{"name":"web"},"service":{"name":"db"},
             "performance":null,"ui_dir":"","disable_remote_exec":false}"#,
     )
@@ -61,7 +61,10 @@ fn settings_without_effect_are_listed_once() {
     s.add_flag("ui-dir", "ui_dir", "/x").unwrap();
     s.add_flag("enable-script-checks", "enable_script_checks", "false").unwrap();
     let names: Vec<_> = s.idle.iter().flat_map(|(_, names)| names).collect();
-    assert_eq!(names, ["connect.enabled", "ports.grpc_tls", "disable_remote_exec", "-ui-dir"]);
+    assert_eq!(
+        names,
+        ["connect.enabled", "ports.expose_min_port", "disable_remote_exec", "-ui-dir"]
+    );
 }
 
 #[test]

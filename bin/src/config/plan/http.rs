@@ -11,7 +11,7 @@ use super::values::{Mode, Result, networks};
 use crate::config::{error::ConfigError, settings::Settings};
 
 /// The start of a Unix socket in `addresses.http`.
-const UNIX: &str = "unix://";
+pub(super) const UNIX: &str = "unix://";
 
 /// Largest allowed size of a value. Each of them passes through the log of the servers at once.
 const MAX_VALUE_BYTES: usize = 16 << 20;
@@ -23,19 +23,15 @@ const MAX_VALUE_BYTES: usize = 16 << 20;
 /// The first [`ConfigError`].
 pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Result {
     let all = s.http_addr.take().unwrap_or_default();
-    let (sockets, ips): (Vec<_>, Vec<_>) =
+    let (paths, ips): (Vec<_>, Vec<_>) =
         all.split_whitespace().partition(|word| word.starts_with(UNIX));
     if !ips.is_empty() {
         s.http_addr = Some(ips.join(" "));
-    } else if !sockets.is_empty() {
+    } else if !paths.is_empty() {
         // HTTP listens on the sockets only.
         s.http_port = Some(-1);
     }
-    // The user of a file from elsewhere may not exist here, which matters only to a socket.
-    let owner = sockets.first().map(|_| SocketOwner::new(s)).transpose()?;
-    let sockets =
-        owner.iter().flat_map(|owner| sockets.iter().map(|word| owner.of(&word[UNIX.len()..])));
-    http.sockets = sockets.collect::<Result<_, _>>()?;
+    http.sockets = sockets(s, "addresses.http", &paths)?;
     // The value of a key is the whole body.
     if !(1..=MAX_VALUE_BYTES).contains(&http.body_bytes) {
         return Err(ConfigError::Value {
@@ -53,6 +49,12 @@ pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Resul
         http.max_per_address = max.unwrap_or(usize::MAX);
     }
     Ok(())
+}
+
+/// The Unix sockets for these words of a setting, which begin with [`UNIX`].
+pub(super) fn sockets(s: &Settings, key: &'static str, words: &[&str]) -> Result<Vec<UnixSocket>> {
+    // The user of a file from elsewhere may not exist here, which matters only to a socket.
+    words.iter().map(|word| SocketOwner::new(s)?.of(key, &word[UNIX.len()..])).collect()
 }
 
 /// Owner and permissions of socket files.
@@ -93,9 +95,9 @@ impl SocketOwner {
         })
     }
 
-    fn of(&self, path: &str) -> Result<UnixSocket> {
+    fn of(&self, key: &'static str, path: &str) -> Result<UnixSocket> {
         if path.is_empty() {
-            let (key, value) = ("addresses.http", UNIX.to_owned());
+            let value = UNIX.to_owned();
             return Err(ConfigError::Value { key, value, allowed: "a path after unix://" });
         }
         let Self { user, group, mode } = *self;

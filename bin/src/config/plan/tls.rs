@@ -1,4 +1,4 @@
-//! Certificates for HTTPS and for the server port.
+//! Certificates for HTTPS, for proxies and for the server port.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::{
 /// Shortest lifetime of a certificate. Agents look every second whether they need another one.
 const SHORTEST: Duration = Duration::from_secs(5);
 
-/// Sets what protects HTTPS and the server port.
+/// Sets what protects HTTPS, gRPC and the server port.
 ///
 /// # Errors
 /// An unknown version, or certificates that the cluster cannot issue safely.
@@ -31,6 +31,15 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     agent.tls.https = settings(&s.tls_https, &s.tls)?;
     agent.tls.servers = settings(&s.tls_servers, &s.tls)?;
     auto_encrypt(s, cx, agent)?;
+    agent.tls.grpc = settings(&s.tls_grpc, &s.tls)?;
+    agent.tls.grpc.issued =
+        agent.tls.https.issued.clone().filter(|_| s.grpc_has_issued != Some(false));
+    // As in Consul, the old key `verify_incoming` does not concern proxies.
+    if s.tls_grpc.verify_incoming.is_none()
+        && s.defined.place("tls.defaults.verify_incoming").is_none()
+    {
+        agent.tls.grpc.verify_incoming = false;
+    }
     let name = || s.server_name.clone().unwrap_or_else(|| agent.name.as_str().to_owned());
     agent.tls.for_checks = s.has_tls_for_checks.then(name);
     let has_certificate = agent.tls.https.cert_file.is_some() || agent.tls.https.issued.is_some();

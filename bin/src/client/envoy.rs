@@ -1,0 +1,156 @@
+//! `connect envoy`: writes Envoy's bootstrap file, and starts Envoy with it.
+//!
+//! - `bootstrap` has the content of the file.
+//! - `way` says how Envoy reaches the agent.
+
+mod bootstrap;
+#[cfg(test)]
+mod tests;
+mod way;
+
+use std::{
+    fs::File,
+    io::{self, Write as _},
+    os::{fd::AsRawFd, unix::process::CommandExt},
+    process::{Command, ExitCode},
+};
+
+use net_tokio::{http::GRPC_ADDRESSES, services::missing_feature};
+use serde_json::{Map, Value};
+
+use super::{
+    http::{Client, HttpError},
+    options::variable,
+    request::{READ_TIMEOUT, get_raw},
+};
+use crate::{cli::parse::Parsed, output, text::escape};
+
+/// What the agent knows about a proxy.
+#[derive(Debug, Default)]
+struct Proxy {
+    id: String,
+    /// The service behind it.
+    service: String,
+    /// `Proxy.Config`, with the settings of `proxy-defaults`.
+    config: Map<String, Value>,
+    /// The URLs of the agent's gRPC ports. `None`: they are not known.
+    ports: Option<Vec<String>>,
+}
+
+/// Finds an environment variable by its name without `CONSUL_`.
+type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Runs the command.
+pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+    let env = |name: &str| variable(&|name| std::env::var(name).ok(), name);
+    let file = find(p, client, &env).await.and_then(|proxy| {
+        let way = way::Way::new(p, &env, proxy.ports.as_deref())?;
+        bootstrap::file(p, &proxy, &way, client.token())
+    });
+    match file {
+        Ok(file) if p.switch("bootstrap") == Some(true) => output::print(&format!("{file:#}\n")),
+        Ok(file) => output::fail(&start(p, &file)),
+        Err(e) => output::fail(&format!("Error: {e}")),
+    }
+}
+
+/// Asks the agent for the proxy that the flags name.
+async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> Result<Proxy, String> {
+    let mesh = (p.switch("mesh-gateway") == Some(true)).then_some("mesh");
+    if let Some(kind) = p.given("gateway").or(mesh) {
+        let kind = format!("{}-gateway", kind.trim_end_matches("-gateway"));
+        return Err(missing_feature(&kind, &Value::Null).unwrap_or_default());
+    }
+    let given = |flag, name| p.given(flag).map(String::from).or_else(|| env(name));
+    let id = match (given("proxy-id", "PROXY_ID"), given("sidecar-for", "SIDECAR_FOR")) {
+        (Some(id), _) => id,
+        (None, Some(service)) => sidecar(client, &service).await?,
+        (None, None) => return Err("no proxy is named; set -sidecar-for or -proxy-id".into()),
+    };
+    if p.switch("no-central-config") == Some(true) {
+        return Ok(Proxy { service: id.clone(), id, ..Proxy::default() });
+    }
+    let answer = client.read(&format!("/v1/agent/service/{}", escape(&id)), READ_TIMEOUT).await;
+    let (headers, body) = answer.map_err(|e| format!("cannot read the proxy {id}: {e}"))?;
+    let service: Value =
+        serde_json::from_slice(&body).map_err(|e| HttpError::Body(e.to_string()).to_string())?;
+    let (kind, settings) = (service["Kind"].as_str().unwrap_or_default(), &service["Proxy"]);
+    if let Some(why) = missing_feature(kind, settings) {
+        return Err(why);
+    }
+    if kind != "connect-proxy" {
+        return Err(format!("the service {id} is not a proxy; use -sidecar-for={id}"));
+    }
+    let defaults = match get_raw(client, "/v1/config/proxy-defaults/global?stale").await {
+        Ok(defaults) => defaults,
+        Err(HttpError::Status { code: 404, .. }) => Value::Null,
+        Err(e) => {
+            // They concern only metrics here. The proxy has to start while servers are down.
+            eprintln!("Warning: proxy-defaults not used for the bootstrap file: {e}");
+            Value::Null
+        }
+    };
+    let config = [&defaults["Config"], &settings["Config"]];
+    let config = config.into_iter().filter_map(Value::as_object).flatten();
+    let ports = headers.get(GRPC_ADDRESSES).and_then(|urls| urls.to_str().ok());
+    Ok(Proxy {
+        service: settings["DestinationServiceName"].as_str().unwrap_or(&id).to_owned(),
+        config: config.map(|(name, value)| (name.clone(), value.clone())).collect(),
+        ports: ports.map(|urls| urls.split_whitespace().map(String::from).collect()),
+        id,
+    })
+}
+
+/// The ID of the proxy that is registered for the service with this ID.
+async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
+    let all = get_raw::<Map<String, Value>>(client, "/v1/agent/services").await;
+    let all = all.map_err(|e| format!("cannot read the services of the agent: {e}"))?;
+    let is_its = |one: &Value| {
+        let destination = one["Proxy"]["DestinationServiceID"].as_str().unwrap_or_default();
+        one["Kind"] == "connect-proxy" && destination.eq_ignore_ascii_case(service)
+    };
+    let found: Vec<_> = all.iter().filter(|(_, one)| is_its(one)).map(|(id, _)| &**id).collect();
+    match found[..] {
+        [id] => Ok(id.to_owned()),
+        [] => Err(format!(
+            "No sidecar proxy registered for {service}; add connect {{ sidecar_service {{}} }} to \
+             its definition, and check the token"
+        )),
+        _ => Err(format!(
+            "More than one sidecar proxy registered for {service}; use -proxy-id with one of {}",
+            found.join(", ")
+        )),
+    }
+}
+
+/// Replaces this process by Envoy. Returns why that is not possible.
+fn start(p: &Parsed, bootstrap: &Value) -> String {
+    let file = match in_memory(&bootstrap.to_string()) {
+        Ok(file) => file,
+        Err(e) => return format!("Error: cannot pass the bootstrap file to Envoy: {e}"),
+    };
+    let (program, more) = (p.given("envoy-binary").unwrap_or("envoy"), p.operands());
+    let mut command = Command::new(program);
+    command.arg("--config-path").arg(format!("/dev/fd/{}", file.as_raw_fd()));
+    // Otherwise only one Envoy could run on a host.
+    let own = ["--restart-epoch", "--disable-hot-restart"];
+    if !more.iter().any(|word| own.iter().any(|flag| word.starts_with(flag))) {
+        command.arg("--disable-hot-restart");
+    }
+    let e = command.args(more).exec();
+    format!("Error: cannot start {program}: {e}; install Envoy, or name it with -envoy-binary")
+}
+
+/// A file that the next program inherits. It is never on a disk, because it contains the token.
+#[cfg(target_os = "linux")]
+fn in_memory(text: &str) -> io::Result<File> {
+    let flags = rustix::fs::MemfdFlags::empty();
+    let mut file = File::from(rustix::fs::memfd_create("bootstrap.json", flags)?);
+    file.write_all(text.as_bytes())?;
+    Ok(file)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn in_memory(_: &str) -> io::Result<File> {
+    Err(io::Error::other("that needs Linux; use -bootstrap, and start Envoy yourself"))
+}

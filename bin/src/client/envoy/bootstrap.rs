@@ -1,0 +1,214 @@
+//! Envoy's bootstrap file, in version 3 of its API: the way to the agent, and what cannot come from
+//! there, such as the admin interface and metrics.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+
+use serde_json::{Value, json};
+
+use super::{Proxy, way::Way};
+use crate::{cli::parse::Parsed, client::addr::Endpoint};
+
+const AGENT: &str = "local_agent";
+const ADMIN: &str = "self_admin";
+const HTTP_OPTIONS: &str = "extensions.upstreams.http.v3.HttpProtocolOptions";
+
+/// The whole file. `token`: what Envoy sends to the agent.
+///
+/// # Errors
+/// A flag or a setting of the proxy is wrong.
+pub(super) fn file(p: &Parsed, proxy: &Proxy, way: &Way, token: &str) -> Result<Value, String> {
+    if proxy.text("envoy_bootstrap_json_tpl").is_some() {
+        return Err("quorate has no templates for the bootstrap file; remove \
+                    envoy_bootstrap_json_tpl, or change the output of -bootstrap"
+            .into());
+    }
+    let admin = resolve("-admin-bind", p.given("admin-bind").unwrap_or("localhost:19000"))?;
+    let mut listeners = admin_listeners(p, proxy)?;
+    let mut clusters = vec![agent(way)?];
+    if !listeners.is_empty() {
+        let ip = if admin.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { admin.ip() };
+        clusters.push(cluster(ADMIN, &socket(SocketAddr::new(ip, admin.port()))));
+    }
+    clusters.extend(proxy.objects("envoy_extra_static_clusters_json")?);
+    listeners.extend(proxy.objects("envoy_extra_static_listeners_json")?);
+    let from_agent = json!({ "ads": {}, "resource_api_version": "V3" });
+    // By default, Envoy waits up to 30 seconds before it connects to a restarted agent.
+    let pauses = json!({ "retry_back_off": { "base_interval": "0.2s", "max_interval": "1s" } });
+    let mut file = json!({
+        "admin": { "address": socket(admin) },
+        "node": { "id": proxy.id, "cluster": proxy.service },
+        "static_resources": { "clusters": clusters, "listeners": listeners },
+        "dynamic_resources": {
+            "lds_config": from_agent,
+            "cds_config": from_agent,
+            "ads_config": {
+                "api_type": "DELTA_GRPC",
+                "transport_api_version": "V3",
+                "set_node_on_first_message_only": true,
+                "grpc_services": [{
+                    "envoy_grpc": { "cluster_name": AGENT, "retry_policy": pauses },
+                    "initial_metadata": [{ "key": "x-consul-token", "value": token }],
+                }],
+            },
+        },
+        "stats_sinks": sinks(proxy)?,
+        "stats_config": proxy.objects("envoy_stats_config_json")?.pop().unwrap_or(tags(proxy)),
+    });
+    if let Some(path) = p.given("admin-access-log-path").filter(|path| *path != "/dev/null") {
+        let log = typed("extensions.access_loggers.file.v3.FileAccessLog", json!({ "path": path }));
+        file["admin"]["access_log"] = json!([{ "name": "file", "typed_config": log }]);
+    }
+    if let Some(interval) = proxy.text("envoy_stats_flush_interval") {
+        file["stats_flush_interval"] = interval.into();
+    }
+    if let Some(tracing) = proxy.objects("envoy_tracing_json")?.pop() {
+        file["tracing"] = tracing;
+    }
+    Ok(file)
+}
+
+impl Proxy {
+    fn text(&self, name: &str) -> Option<&str> {
+        self.config.get(name)?.as_str().filter(|text| !text.is_empty())
+    }
+
+    /// The objects in a setting that has JSON as text, separated by commas.
+    fn objects(&self, name: &str) -> Result<Vec<Value>, String> {
+        let text = self.text(name).unwrap_or_default().trim().trim_end_matches(',');
+        serde_json::from_str(&format!("[{text}]")).map_err(|e| format!("{name} is not JSON: {e}"))
+    }
+}
+
+fn typed(name: &str, mut fields: Value) -> Value {
+    fields["@type"] = format!("type.googleapis.com/envoy.{name}").into();
+    fields
+}
+
+/// Looks a host up, because Envoy needs IP addresses here. IPv4 comes first.
+fn resolve(setting: &str, text: &str) -> Result<SocketAddr, String> {
+    let whole = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
+    let found = whole.to_socket_addrs().map(|all| all.min_by_key(SocketAddr::is_ipv6));
+    let why =
+        |cause: String| format!("{setting}: cannot use '{text}' ({cause}); write address:port");
+    found.map_err(|e| why(e.to_string()))?.ok_or_else(|| why("it has no address".into()))
+}
+
+fn socket(at: SocketAddr) -> Value {
+    json!({ "socket_address": { "address": at.ip(), "port_value": at.port() } })
+}
+
+fn cluster(name: &str, address: &Value) -> Value {
+    let endpoints = json!([{ "lb_endpoints": [{ "endpoint": { "address": address } }] }]);
+    json!({
+        "name": name,
+        "connect_timeout": "5s",
+        "load_assignment": { "cluster_name": name, "endpoints": endpoints },
+    })
+}
+
+/// The cluster of the agent. It is the first one: quorate's own proxy reads it, too.
+fn agent(way: &Way) -> Result<Value, String> {
+    let address = match &way.endpoint {
+        Endpoint::Unix(path) => json!({ "pipe": { "path": path.to_string_lossy() } }),
+        Endpoint::Tcp { host, port } => socket(match host.parse::<IpAddr>() {
+            Ok(ip) => SocketAddr::new(ip, *port),
+            Err(_) => resolve("-grpc-addr", &format!("{host}:{port}"))?,
+        }),
+    };
+    let mut cluster = cluster(AGENT, &address);
+    let http2 = json!({ "explicit_http_config": { "http2_protocol_options": {} } });
+    cluster["typed_extension_protocol_options"][format!("envoy.{HTTP_OPTIONS}")] =
+        typed(HTTP_OPTIONS, http2);
+    if let Some(authorities) = &way.authorities {
+        let text = |pem: &String| json!({ "inline_string": pem });
+        let mut common = json!({
+            "tls_params": { "tls_maximum_protocol_version": "TLSv1_3" },
+            "validation_context": { "trusted_ca": text(authorities) },
+        });
+        if let Some((certificate, key)) = &way.own {
+            common["tls_certificates"] =
+                json!([{ "certificate_chain": text(certificate), "private_key": text(key) }]);
+        }
+        let context = json!({ "common_tls_context": common });
+        let context = typed("extensions.transport_sockets.tls.v3.UpstreamTlsContext", context);
+        cluster["transport_socket"] = json!({ "name": "tls", "typed_config": context });
+    }
+    Ok(cluster)
+}
+
+/// The listeners that show single pages of the admin interface.
+fn admin_listeners(p: &Parsed, proxy: &Proxy) -> Result<Vec<Value>, String> {
+    let ready = p.given("envoy-ready-bind-port").map(|port| {
+        let host = p.given("envoy-ready-bind-address").unwrap_or("127.0.0.1");
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    });
+    let metrics = p.given("prometheus-scrape-path").unwrap_or("/metrics");
+    let setting = |name| (name, proxy.text(name));
+    let all = [
+        (("envoy_ready_bind", ready.as_deref()), json!({ "path": "/ready" }), "/ready"),
+        (setting("envoy_prometheus_bind_addr"), json!({ "path": metrics }), "/stats/prometheus"),
+        (setting("envoy_stats_bind_addr"), json!({ "path_separated_prefix": "/stats" }), "/stats"),
+    ];
+    let mut listeners = Vec::new();
+    for ((name, address), mut wanted, page) in all {
+        let Some(address) = address else { continue };
+        // Other methods change the proxy.
+        wanted["headers"] = json!([{ "name": ":method", "string_match": { "exact": "GET" } }]);
+        let route =
+            json!({ "match": wanted, "route": { "cluster": ADMIN, "prefix_rewrite": page } });
+        let router = typed("extensions.filters.http.router.v3.Router", json!({}));
+        let manager = typed(
+            "extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
+            json!({
+                "stat_prefix": name,
+                "normalize_path": true,
+                "route_config": {
+                    "virtual_hosts": [{ "name": name, "domains": ["*"], "routes": [route] }],
+                },
+                "http_filters": [{ "name": "router", "typed_config": router }],
+            }),
+        );
+        listeners.push(json!({
+            "name": name,
+            "address": socket(resolve(name, address)?),
+            "filter_chains": [{ "filters": [{ "name": "http", "typed_config": manager }] }],
+        }));
+    }
+    Ok(listeners)
+}
+
+/// Where Envoy sends its metrics.
+fn sinks(proxy: &Proxy) -> Result<Vec<Value>, String> {
+    let mut sinks = proxy.objects("envoy_extra_stats_sinks_json")?;
+    for (name, kind) in
+        [("envoy_statsd_url", "StatsdSink"), ("envoy_dogstatsd_url", "DogStatsdSink")]
+    {
+        let Some(given) = proxy.text(name) else { continue };
+        // As in Consul, the host can have an address of its own in a variable.
+        let url = match given.strip_prefix('$') {
+            Some(variable) => std::env::var(variable.trim_matches(['{', '}'])).unwrap_or_default(),
+            None => given.replace("${HOST_IP}", &std::env::var("HOST_IP").unwrap_or_default()),
+        };
+        let address = match url.split_once("://") {
+            Some(("udp", address)) => socket(resolve(name, address)?),
+            Some(("unix", path)) => json!({ "pipe": { "path": path } }),
+            _ => return Err(format!("{name} is '{url}'; use udp://address:port or unix:///path")),
+        };
+        let sink = typed(&format!("config.metrics.v3.{kind}"), json!({ "address": address }));
+        sinks.push(json!({ "name": name, "typed_config": sink }));
+    }
+    Ok(sinks)
+}
+
+/// The tags of all metrics. Nomad adds the names of its job to them.
+fn tags(proxy: &Proxy) -> Value {
+    let given = proxy.config.get("envoy_stats_tags").and_then(Value::as_array);
+    let given = given.into_iter().flatten().filter_map(Value::as_str);
+    let given = given.map(|tag| tag.split_once('=').unwrap_or((tag, "1")));
+    let own = ["local_cluster", "consul.source.service"].map(|name| (name, &*proxy.service));
+    // Envoy refuses a name that occurs twice, and an empty value.
+    let all: std::collections::BTreeMap<_, _> = own.into_iter().chain(given).collect();
+    let all = all.into_iter().filter(|(name, value)| !name.is_empty() && !value.is_empty());
+    let all = all.map(|(name, value)| json!({ "tag_name": name, "fixed_value": value }));
+    json!({ "stats_tags": all.collect::<Vec<_>>() })
+}

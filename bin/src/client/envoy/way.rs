@@ -1,0 +1,96 @@
+//! How Envoy reaches the agent: the address of a gRPC port, and certificates.
+
+use std::{fs, io, path::Path};
+
+use super::Variables;
+use crate::{cli::parse::Parsed, client::addr::Endpoint};
+
+/// The address if the agent was not asked.
+const DEFAULT: &str = "127.0.0.1:8502";
+const HTTPS: &str = "https://";
+
+/// See the module documentation.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Way {
+    pub(super) endpoint: Endpoint,
+    /// The certificates of the authorities, in PEM. `None`: the port has no TLS.
+    pub(super) authorities: Option<String>,
+    /// Envoy's certificate and key, in PEM.
+    pub(super) own: Option<(String, String)>,
+}
+
+impl Way {
+    /// Reads flags, variables and files. `ports`: the URLs of the agent's gRPC ports, if known.
+    ///
+    /// # Errors
+    /// What is wrong or missing.
+    pub(super) fn new(
+        p: &Parsed,
+        env: Variables<'_>,
+        ports: Option<&[String]>,
+    ) -> Result<Self, String> {
+        let given = |flag, name| p.given(flag).map(String::from).or_else(|| env(name));
+        let of_grpc = given("grpc-ca-file", "GRPC_CACERT").or(given("grpc-ca-path", "GRPC_CAPATH"));
+        let of_http = given("ca-file", "CACERT").or(given("ca-path", "CAPATH"));
+        let (secure, plain): (Vec<_>, Vec<_>) =
+            ports.unwrap_or_default().iter().partition(|url| url.starts_with(HTTPS));
+        if ports.is_some_and(<[_]>::is_empty) {
+            return Err("the agent has no port for proxies; set ports { grpc = 8502 } in its \
+                        configuration, and restart it"
+                .into());
+        }
+        let address = given("grpc-addr", "GRPC_ADDR").unwrap_or_else(|| {
+            let first = if of_grpc.is_some() { secure.first() } else { plain.first() };
+            first.or(secure.first()).or(plain.first()).map_or(DEFAULT, |url| url).to_owned()
+        });
+        let endpoint = Endpoint::parse(&address).map_err(|e| format!("-grpc-addr: {e}"))?;
+        let has = |urls: &[&String]| {
+            let end = address.rsplit_once(':').map(|(_, port)| format!(":{port}"));
+            urls.iter().any(|url| end.as_ref().is_some_and(|end| url.ends_with(end)))
+        };
+        // Nomad passes a Unix socket, and does not say to which port it leads.
+        let lower = address.to_ascii_lowercase();
+        let is_tls = lower.starts_with(HTTPS)
+            || !lower.starts_with("http://")
+                && (of_grpc.is_some() || has(&secure) || plain.is_empty() && !secure.is_empty());
+        if !is_tls {
+            return Ok(Self { endpoint, authorities: None, own: None });
+        }
+        let path = of_grpc.or(of_http).ok_or(
+            "the agent's gRPC port has TLS, but no authority is named; set -grpc-ca-file (in \
+             Nomad: consul.grpc_ca_file)",
+        )?;
+        // Never that of -client-cert: jobs can read this file, and Nomad passes its own key.
+        let own = match (p.given("grpc-client-cert"), p.given("grpc-client-key")) {
+            (Some(certificate), Some(key)) => Some((pem(certificate)?, pem(key)?)),
+            (None, None) => None,
+            _ => return Err("-grpc-client-cert and -grpc-client-key belong together".into()),
+        };
+        Ok(Self { endpoint, authorities: Some(authorities(&path)?), own })
+    }
+}
+
+fn pem(path: &str) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|e| format!("cannot read {path}: {e}"))
+}
+
+/// The certificates in a file, or in the files of a directory. Keys in them are left out.
+fn authorities(path: &str) -> Result<String, String> {
+    let files = || -> io::Result<Vec<Vec<u8>>> {
+        if !Path::new(path).is_dir() {
+            return Ok(vec![fs::read(path)?]);
+        }
+        let mut paths =
+            fs::read_dir(path)?.map(|e| Ok(e?.path())).collect::<io::Result<Vec<_>>>()?;
+        paths.sort();
+        paths.iter().filter(|path| path.is_file()).map(fs::read).collect()
+    };
+    let files = files().map_err(|e| format!("cannot read {path}: {e}"))?;
+    let all = files.iter().flat_map(|bytes| ::pem::parse_many(bytes).unwrap_or_default());
+    let all: Vec<_> = all.filter(|one| one.tag() == "CERTIFICATE").collect();
+    if all.is_empty() {
+        return Err(format!("{path} contains no certificate in PEM"));
+    }
+    let lines = ::pem::EncodeConfig::new().set_line_ending(::pem::LineEnding::LF);
+    Ok(::pem::encode_many_config(&all, lines))
+}

@@ -1,0 +1,137 @@
+//! The ports for proxies.
+//!
+//! Version 0.3.0 has started with any value of these settings. So an address that cannot be used
+//! leads to a warning, and its port stays closed.
+
+use std::net::SocketAddr;
+
+use net_tokio::{envoy::GrpcConfig, start::AgentConfig};
+
+use super::{
+    http::{UNIX, sockets},
+    values::{Context, Mode, Result, covers, listen},
+};
+use crate::config::settings::Settings;
+
+/// The port with `-dev`.
+const DEV_PORT: i64 = 8502;
+
+/// Sets the addresses, after the certificates. `used`: what other parts of the agent listen on.
+pub(super) fn plan(
+    s: &Settings,
+    cx: &mut Context<'_>,
+    agent: &mut AgentConfig,
+    mut used: Vec<(&'static str, SocketAddr)>,
+) {
+    let default = if cx.mode == Mode::Dev { DEV_PORT } else { -1 };
+    let plain = (("addresses.grpc", &s.grpc_addr), ("ports.grpc", s.grpc_port.unwrap_or(default)));
+    let secure = (
+        ("addresses.grpc_tls", &s.grpc_tls_addr),
+        ("ports.grpc_tls", s.grpc_tls_port.unwrap_or(-1)),
+    );
+    // Consul before 1.14 has one port, which has TLS if HTTPS is on. Later versions refuse such
+    // settings.
+    let is_wanted = s.tls_grpc.cert_file.is_some()
+        || agent.tls.grpc.verify_incoming
+        || s.grpc_has_issued == Some(true)
+        || !agent.http.https_addrs.is_empty();
+    let is_single = is_wanted && s.grpc_port.is_some() && s.grpc_tls_port.is_none();
+    let has_certificate = agent.tls.grpc.cert_file.is_some() || agent.tls.grpc.issued.is_some();
+    for ((addr, port), is_tls) in [(secure, true), (plain, is_single)] {
+        let (key, mut found) = (port.0, GrpcConfig::default());
+        let problem = match addresses(s, cx, addr, port, &mut found) {
+            Err(e) => Some(e.to_string()),
+            Ok(()) if port.1 <= 0 => None,
+            Ok(()) if is_tls && !has_certificate => {
+                Some("there is no certificate; set cert_file and key_file, or auto_encrypt".into())
+            }
+            Ok(()) if is_tls && !found.sockets.is_empty() => {
+                Some(format!("a Unix socket cannot have TLS; use IP addresses in {}", addr.0))
+            }
+            Ok(()) => used
+                .iter()
+                .find(|(_, a)| found.addrs.iter().any(|b| covers(a, b) || covers(b, a)))
+                .map(|(other, _)| format!("{other} is the same port")),
+        };
+        if let Some(problem) = problem {
+            cx.warn(format!("{key} has no effect: {problem}"));
+            continue;
+        }
+        used.extend(found.addrs.iter().map(|at| (key, *at)));
+        agent.grpc.sockets.extend(found.sockets);
+        if is_tls { &mut agent.grpc.tls_addrs } else { &mut agent.grpc.addrs }.extend(found.addrs);
+    }
+}
+
+/// Finds the addresses and the Unix sockets of one port.
+fn addresses(
+    s: &Settings,
+    cx: &Context<'_>,
+    (key, given): (&'static str, &Option<String>),
+    port: (&'static str, i64),
+    found: &mut GrpcConfig,
+) -> Result {
+    if port.1 <= 0 {
+        return Ok(());
+    }
+    let words = given.as_deref().unwrap_or_default().split_whitespace();
+    let (paths, ips): (Vec<_>, Vec<_>) = words.partition(|word| word.starts_with(UNIX));
+    found.sockets = sockets(s, key, &paths)?;
+    if paths.is_empty() || !ips.is_empty() {
+        found.addrs = listen(s, cx.host, (key, &Some(ips.join(" "))), port)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{addr::Host, files::Format, plan::Plan};
+
+    const FILES: &str = r#"cert_file = "/a", key_file = "/k", ca_file = "/c""#;
+
+    fn planned(mode: Mode, text: &str) -> Plan {
+        let mut s = Settings { bind_addr: Some("127.0.0.1".into()), ..Settings::default() };
+        s.node_name = Some("one".into());
+        s.data_dir = (mode == Mode::Normal).then(|| "/d".into());
+        s.add_text("a.hcl".as_ref(), Format::Hcl, &text.replace("FILES", FILES)).unwrap();
+        Plan::new(mode, s, &Host::current()).unwrap()
+    }
+
+    /// The ports without and with TLS, the number of Unix sockets, and the warnings.
+    fn ports(mode: Mode, text: &str) -> String {
+        let Plan { agent: AgentConfig { grpc, .. }, warnings, .. } = planned(mode, text);
+        let [plain, tls] =
+            [grpc.addrs, grpc.tls_addrs].map(|all| all.first().map_or(0, |a| a.port()));
+        format!("{plain} {tls} {} {}", grpc.sockets.len(), warnings.concat())
+    }
+
+    #[test]
+    fn ports_are_open_when_asked_for_and_with_the_promised_protection() {
+        assert_eq!(ports(Mode::Dev, ""), "8502 0 0 ");
+        for (text, want) in [
+            ("server = true", "0 0 0 "),
+            ("ports { grpc = 1 }, FILES", "1 0 0 "),
+            ("ports { grpc = 1, grpc_tls = 2, https = 3 }, FILES", "1 2 0 "),
+            ("ports { grpc = 1, grpc_tls = -1, https = 3 }, FILES", "1 0 0 "),
+            ("ports { grpc = 1, https = 3 }, FILES", "0 1 0 "),
+            ("ports { grpc = 1 }, tls { grpc { FILES } }", "0 1 0 "),
+            (r#"ports { grpc = 1 }, addresses { grpc = "unix:///a" }"#, "0 0 1 "),
+            ("ports { grpc_tls = 2 }", "0 0 0 ports.grpc_tls has no effect: there is no cert"),
+            ("ports { grpc = 1 }, tls { grpc { verify_incoming = true } }", "0 0 0 ports.grpc has"),
+            ("ports { grpc = 8500 }", "0 0 0 ports.grpc has no effect: ports.http is the same"),
+            ("ports { grpc = 70000 }", "0 0 0 ports.grpc has no effect: "),
+        ] {
+            let got = ports(Mode::Normal, text);
+            assert!(got.starts_with(want), "{text}: {got}");
+        }
+    }
+
+    #[test]
+    fn the_old_key_for_client_certificates_does_not_concern_proxies() {
+        let needs = |text| planned(Mode::Normal, text).agent.tls.grpc.verify_incoming;
+        assert!(!needs("FILES, verify_incoming = true"));
+        assert!(needs("tls { defaults { FILES, verify_incoming = true } }"));
+        assert!(needs("FILES, tls { grpc { verify_incoming = true } }"));
+    }
+}

@@ -1,0 +1,38 @@
+//! The gRPC ports, on which Envoy asks for its listeners, certificates, rules and instances.
+//!
+//! The protocol is the incremental one of Envoy's aggregated discovery service, version 3.
+//! Certificates and rules are resources with names of their own. If they were inside a listener,
+//! each change would end its connections.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `server` accepts connections, and passes those with HTTP/1 to the HTTP API.
+//! - `stream` follows what one Envoy needs.
+//! - `grpc` reads and writes the messages of a stream.
+//! - `delta` knows what an Envoy has, and computes the answers.
+//! - `resources` translates what an agent tells a proxy.
+//! - `message` has the messages, in Protocol Buffers.
+
+mod delta;
+mod grpc;
+pub mod message;
+mod resources;
+mod server;
+mod stream;
+
+use std::net::SocketAddr;
+
+use crate::http::UnixSocket;
+
+pub(crate) use server::start;
+
+/// Where the agent listens for proxies.
+#[derive(Clone, Debug, Default)]
+pub struct GrpcConfig {
+    /// Addresses without TLS (`ports.grpc`).
+    pub addrs: Vec<SocketAddr>,
+    /// Addresses with TLS (`ports.grpc_tls`). They need a certificate.
+    pub tls_addrs: Vec<SocketAddr>,
+    /// Unix sockets (`addresses.grpc`).
+    pub sockets: Vec<UnixSocket>,
+}

@@ -1,0 +1,170 @@
+//! The messages of a gRPC stream, on HTTP/2. Each has a flag and its length in front.
+
+use std::future::poll_fn;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use h2::{RecvStream, SendStream, server::SendResponse};
+use hyper::{
+    HeaderMap, Response,
+    header::{CONTENT_TYPE, HeaderValue},
+};
+use prost::Message;
+
+/// Size of the flag and the length.
+const HEAD: usize = 5;
+/// Maximum size of a request. Envoy's first one lists its extensions, in about 30 KiB.
+const REQUEST_BYTES: usize = 1 << 20;
+
+/// Status codes of gRPC.
+const INVALID_ARGUMENT: u16 = 3;
+pub(super) const UNIMPLEMENTED: u16 = 12;
+
+/// Why a stream ends.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum End {
+    /// The client has ended it, or the connection is lost.
+    Closed,
+    /// The client gets this status and text.
+    Refused(u16, &'static str),
+}
+
+impl End {
+    /// A request that cannot be used.
+    pub(super) const fn invalid(why: &'static str) -> Self {
+        Self::Refused(INVALID_ARGUMENT, why)
+    }
+}
+
+impl From<h2::Error> for End {
+    fn from(_: h2::Error) -> Self {
+        Self::Closed
+    }
+}
+
+/// One call of a client.
+pub(super) struct Call {
+    from: RecvStream,
+    to: SendStream<Bytes>,
+    /// The beginning of the next requests.
+    unread: BytesMut,
+}
+
+impl Call {
+    /// Begins the answer.
+    ///
+    /// # Errors
+    /// The client has gone.
+    pub(super) fn accept(from: RecvStream, mut to: SendResponse<Bytes>) -> Result<Self, End> {
+        let mut head = Response::new(());
+        head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        Ok(Self { from, to: to.send_response(head, false)?, unread: BytesMut::new() })
+    }
+
+    /// The next request. Cancel safe.
+    ///
+    /// # Errors
+    /// There will be none.
+    pub(super) async fn read<M: Message + Default>(&mut self) -> Result<M, End> {
+        loop {
+            if let Some(message) = take(&mut self.unread)? {
+                return Ok(message);
+            }
+            let data = self.from.data().await.ok_or(End::Closed)??;
+            self.from.flow_control().release_capacity(data.len())?;
+            self.unread.extend_from_slice(&data);
+        }
+    }
+
+    /// Sends an answer. It waits for a slow client, so that no answers pile up.
+    ///
+    /// # Errors
+    /// The client has gone.
+    pub(super) async fn write(&mut self, message: &impl Message) -> Result<(), End> {
+        let mut rest = framed(message);
+        while !rest.is_empty() {
+            self.to.reserve_capacity(rest.len());
+            let room = match self.to.capacity() {
+                0 => poll_fn(|cx| self.to.poll_capacity(cx)).await.ok_or(End::Closed)??,
+                room => room,
+            };
+            self.to.send_data(rest.split_to(room.min(rest.len())), false)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the answer.
+    pub(super) fn finish(mut self, end: &End) {
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", 0.into());
+        if let End::Refused(status, why) = *end {
+            trailers.insert("grpc-status", status.into());
+            trailers.insert("grpc-message", HeaderValue::from_static(why));
+        }
+        // The client may have gone already.
+        let _ = self.to.send_trailers(trailers);
+    }
+}
+
+fn framed(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut bytes = BytesMut::with_capacity(HEAD + length);
+    bytes.put_u8(0);
+    bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    // The buffer grows as needed, so this cannot fail.
+    let _ = message.encode(&mut bytes);
+    bytes.freeze()
+}
+
+/// Removes the first message, if it is complete.
+fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option<M>, End> {
+    let Some(&[is_compressed, a, b, c, d]) = unread.first_chunk::<HEAD>() else { return Ok(None) };
+    let length = u32::from_be_bytes([a, b, c, d]) as usize;
+    if is_compressed != 0 {
+        return Err(End::Refused(UNIMPLEMENTED, "compressed requests are not supported"));
+    }
+    if length > REQUEST_BYTES {
+        return Err(End::invalid("the request has more than 1 MiB"));
+    }
+    if unread.len() < HEAD + length {
+        return Ok(None);
+    }
+    unread.advance(HEAD);
+    let message = M::decode(unread.split_to(length));
+    if unread.is_empty() {
+        // Frees the memory of a large request.
+        *unread = BytesMut::new();
+    }
+    message.map(Some).map_err(|_| End::invalid("the request is not a DeltaDiscoveryRequest"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::envoy::message::Node;
+
+    #[test]
+    fn messages_may_arrive_in_any_parts() {
+        let sent = ["web", "", "db"].map(|id| Node { id: id.into() });
+        let bytes: Vec<u8> = sent.iter().flat_map(framed).collect();
+        for size in 1..=bytes.len() {
+            let (mut unread, mut got) = (BytesMut::new(), Vec::new());
+            for part in bytes.chunks(size) {
+                unread.extend_from_slice(part);
+                got.extend(std::iter::from_fn(|| take::<Node>(&mut unread).unwrap()));
+            }
+            assert_eq!((&got[..], unread.len()), (&sent[..], 0), "{size}");
+        }
+    }
+
+    #[test]
+    fn unusable_requests_end_the_stream() {
+        for (bytes, want) in [
+            (&[1, 0, 0, 0, 0][..], UNIMPLEMENTED),
+            (&[0, 0, 16, 0, 1], INVALID_ARGUMENT),
+            (&[0, 0, 0, 0, 1, 255], INVALID_ARGUMENT),
+        ] {
+            let end = take::<Node>(&mut bytes.into()).unwrap_err();
+            assert!(matches!(end, End::Refused(status, _) if status == want), "{end:?}");
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Translates what an agent tells a proxy into Envoy's resources.
+//!
+//! Envoy ends the connections of a listener some minutes after its content has changed. So a
+//! listener depends on as little as possible, and must stay the same from one version of quorate
+//! to the next.
+
+mod expose;
+mod parts;
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use ring::digest::{SHA256, digest};
+use serde_json::Value;
+
+use super::message::{
+    Any, Assignment, Cluster, ConnectionOptions, DataSource, DownstreamTls, EdsClusterConfig,
+    Extension, ExtensionSource, Filter, FilterChain, Listener, RbacFilter, Secret, SocketOption,
+    StringMatcher, TcpKeepalive, TlsCertificate, Typed, UpstreamTls, Validation,
+};
+use crate::{
+    certificates::service::uri,
+    proxy::plan::{self, Destination, Reach, Rules, Service, Setup, Sidecar, Upstream, Way},
+    services::missing_feature,
+};
+use parts::{AUTHORITIES, CERTIFICATE, ads, assignment, listener, tcp_proxy, tls, transport};
+
+/// The cluster of the service behind the proxy.
+const LOCAL: &str = "local_app";
+/// The filter with the rules for incoming connections.
+const RULES: &str = "intentions";
+/// Seconds of silence before the first probe of an idle connection, seconds between probes, and
+/// their number.
+const KEEPALIVE: (u32, u32, u32) = (60, 10, 6);
+/// The type of a cluster whose instances are a resource of their own.
+const EDS: i32 = 3;
+
+/// The kinds of resources.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Secret,
+    Cluster,
+    Instances,
+    Filter,
+    Listener,
+}
+
+impl Kind {
+    /// All of them, in the order in which Envoy needs them.
+    pub(super) const ALL: [Self; 5] =
+        [Self::Secret, Self::Cluster, Self::Instances, Self::Filter, Self::Listener];
+
+    /// The URL of its type.
+    pub(super) const fn url(self) -> &'static str {
+        match self {
+            Self::Secret => Secret::URL,
+            Self::Cluster => Cluster::URL,
+            Self::Instances => Assignment::URL,
+            Self::Filter => Extension::URL,
+            Self::Listener => Listener::URL,
+        }
+    }
+
+    /// The kind with this URL.
+    pub(super) fn of(url: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.url() == url)
+    }
+}
+
+/// One resource.
+pub(super) struct Item {
+    /// A hash of the content, so that it is the same after a restart of the agent.
+    pub(super) version: String,
+    pub(super) body: Any,
+    /// Whether the agent does not know the destination yet. What Envoy has is better then.
+    pub(super) is_guess: bool,
+}
+
+/// All resources of one proxy, by kind and name.
+#[derive(Default)]
+pub(super) struct Resources([BTreeMap<String, Item>; 5]);
+
+/// The parts of a [`Setup`] that concern one proxy.
+#[derive(Clone, Copy)]
+pub(super) struct Own<'a> {
+    setup: &'a Setup,
+    pub(super) sidecar: &'a Sidecar,
+    service: &'a Service,
+}
+
+impl<'a> Own<'a> {
+    /// Finds the proxy with this ID.
+    ///
+    /// # Errors
+    /// Why it cannot get resources.
+    pub(super) fn new(setup: &'a Setup, id: &str) -> Result<Self, String> {
+        let sidecar = setup.sidecars.get(id).ok_or("it is not registered")?;
+        let service = setup.services.get(&sidecar.service).ok_or("there is no certificate yet")?;
+        match missing_feature("", &sidecar.settings) {
+            Some(why) => Err(why),
+            None => Ok(Self { setup, sidecar, service }),
+        }
+    }
+}
+
+impl Resources {
+    /// The resources of a proxy, without those that [`Resources::set_destination`] adds.
+    pub(super) fn new(own: Own<'_>) -> Self {
+        let mut all = Self::default();
+        all.add_secrets(own);
+        if let Some(address) = &own.sidecar.listen {
+            all.add_incoming(own, address);
+        }
+        expose::add(&mut all, own.sidecar);
+        all
+    }
+
+    /// Those of one kind.
+    pub(super) fn of(&self, kind: Kind) -> &BTreeMap<String, Item> {
+        &self.0[kind as usize]
+    }
+
+    fn add<T: Typed>(&mut self, name: &str, message: &T, is_guess: bool) {
+        let Some(kind) = Kind::of(T::URL) else { return };
+        let body = message.any();
+        let hash = digest(&SHA256, &body.value);
+        let version = hash.as_ref().iter().take(12).map(|byte| format!("{byte:02x}")).collect();
+        self.0[kind as usize].insert(name.to_owned(), Item { version, body, is_guess });
+    }
+
+    fn add_secrets(&mut self, own: Own<'_>) {
+        let text = |pem: &String| Some(DataSource { inline_string: pem.clone() });
+        let tls_certificate = Some(TlsCertificate {
+            certificate_chain: text(&own.service.certificate),
+            private_key: text(&own.service.key),
+        });
+        let secret = Secret { name: CERTIFICATE.into(), tls_certificate, ..Secret::default() };
+        self.add(CERTIFICATE, &secret, false);
+        let trusted_ca = text(&own.setup.authorities);
+        let validation_context = Some(Validation { trusted_ca, ..Validation::default() });
+        let secret = Secret { name: AUTHORITIES.into(), validation_context, ..Secret::default() };
+        self.add(AUTHORITIES, &secret, false);
+    }
+
+    /// Adds what other services connect to.
+    fn add_incoming(&mut self, own: Own<'_>, address: &plan::Address) {
+        let Service { rules, most, patience_ms, .. } = own.service;
+        self.add(LOCAL, &parts::local(LOCAL, &own.sidecar.local, *patience_ms, *most), false);
+        let typed_config = Some(parts::rules(rules).any());
+        self.add(RULES, &Extension { name: RULES.into(), typed_config }, false);
+
+        let source =
+            ExtensionSource { config_source: ads(), type_urls: vec![RbacFilter::URL.into()] };
+        let rules =
+            Filter { name: RULES.into(), typed_config: None, config_discovery: Some(source) };
+        let context = DownstreamTls {
+            common_tls_context: tls(parts::any_service()),
+            require_client_certificate: Some(true),
+        };
+        let chain = FilterChain {
+            filters: vec![rules, tcp_proxy(LOCAL, "public_listener")],
+            transport_socket: transport(&context),
+        };
+        // The numbers of Linux: SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT.
+        let (idle, interval, probes) = KEEPALIVE;
+        let options = [(1, 9, 1), (6, 4, idle), (6, 5, interval), (6, 6, probes)];
+        let option =
+            |(level, name, value)| SocketOption { level, name, int_value: i64::from(value) };
+        let is_tcp = address.1 != 0 && cfg!(target_os = "linux");
+        let socket_options = if is_tcp { options.map(option).into() } else { Vec::new() };
+        let public = Listener { socket_options, ..listener("public_listener", address, chain) };
+        self.add(&public.name, &public, false);
+    }
+
+    /// Adds or replaces what leads to one destination. `None`: its instances are not known yet.
+    pub(super) fn set_destination(
+        &mut self,
+        own: Own<'_>,
+        to: &Destination,
+        reach: Option<&Reach>,
+    ) {
+        let (name, is_guess) = (cluster_name(to), reach.is_none());
+        let upstreams = own.sidecar.upstreams.iter().filter(|upstream| upstream.destination == *to);
+        let Some(patience_ms) = upstreams.clone().map(|u| u.patience_ms).max() else { return };
+        let found = reach.filter(|reach| !reach.service.is_empty());
+        self.add(&name, &cluster(own.setup, to, found, patience_ms), is_guess);
+
+        let targets = found.into_iter().flat_map(|reach| &reach.targets);
+        let targets = targets.filter(|(_, way)| **way != Way::Plain);
+        let targets = targets.filter_map(|(target, _)| plan::split(target));
+        // One host name would make Envoy refuse all instances.
+        let targets = targets.filter(|(host, port)| *port != 0 && host.parse::<IpAddr>().is_ok());
+        self.add(&name, &assignment(&name, targets), is_guess);
+
+        // Rules by name only keep new connections out. With this change of the listener, Envoy
+        // also ends the open ones, and no others.
+        let rules = found.and_then(|reach| reach.rules.as_ref());
+        let is_forbidden = rules.is_some_and(|rules| !rules.allow(&own.sidecar.service));
+        for upstream in upstreams {
+            let refusal = is_forbidden.then(|| parts::filter(&parts::rules(&Rules::default())));
+            let filters = refusal.into_iter().chain([tcp_proxy(&name, &name)]).collect();
+            let chain = FilterChain { filters, transport_socket: None };
+            let mut listener = listener("upstream", &upstream.listen, chain);
+            if let Some(pipe) = listener.address.as_mut().and_then(|at| at.pipe.as_mut()) {
+                pipe.mode = socket_mode(&own.sidecar.settings, upstream).unwrap_or_default();
+            }
+            self.add(&listener.name, &listener, is_guess);
+        }
+    }
+}
+
+/// The name of a destination in Envoy's statistics and in listeners.
+fn cluster_name(to: &Destination) -> String {
+    let kind = if to.is_query { "query" } else { "service" };
+    let at = if to.datacenter.is_empty() { "" } else { "@" };
+    format!("{kind}_{}{at}{}", to.name, to.datacenter)
+}
+
+/// The cluster of a destination. It accepts only certificates of that service.
+fn cluster(setup: &Setup, to: &Destination, reach: Option<&Reach>, patience_ms: u32) -> Cluster {
+    let (service, datacenter) = match reach {
+        Some(reach) => (reach.service.clone(), &reach.datacenter),
+        None => (to.name.to_ascii_lowercase(), &to.datacenter),
+    };
+    let datacenter = if datacenter.is_empty() { &setup.datacenter } else { datacenter };
+    let exact = uri(&setup.trust_domain, datacenter, &service);
+    let context = UpstreamTls {
+        common_tls_context: tls(StringMatcher { exact, ignore_case: true, ..Default::default() }),
+        sni: plan::server_name(&service, datacenter, &setup.trust_domain),
+    };
+    let (idle, interval, probes) = KEEPALIVE;
+    let tcp_keepalive = Some(TcpKeepalive {
+        keepalive_probes: Some(probes),
+        keepalive_time: Some(idle),
+        keepalive_interval: Some(interval),
+    });
+    Cluster {
+        discovery_type: EDS,
+        eds_cluster_config: Some(EdsClusterConfig { eds_config: ads() }),
+        transport_socket: transport(&context),
+        upstream_connection_options: Some(ConnectionOptions { tcp_keepalive }),
+        ..parts::cluster(&cluster_name(to), patience_ms, 0)
+    }
+}
+
+/// The permissions that the registration gives to the Unix socket of an upstream.
+fn socket_mode(settings: &Value, upstream: &Upstream) -> Option<u32> {
+    let mut all = settings["Upstreams"].as_array()?.iter();
+    let given = all.find(|given| given["LocalBindSocketPath"] == upstream.listen.0.as_str())?;
+    u32::from_str_radix(given["LocalBindSocketMode"].as_str()?, 8).ok()
+}

@@ -1,0 +1,164 @@
+//! What several resources consist of.
+
+use std::net::IpAddr;
+
+use crate::{
+    envoy::message::{
+        Address, Assignment, Authenticated, CircuitBreakers, Cluster, CombinedValidation,
+        CommonTls, ConfigSource, Duration, Empty, Endpoint, Filter, FilterChain, LbEndpoint,
+        Listener, Locality, NameMatcher, Permission, Pipe, Policy, Principal, Principals, Rbac,
+        RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, TcpProxy, Thresholds,
+        TlsParameters, TransportSocket, Typed, Validation,
+    },
+    proxy::plan::{self, Rules},
+};
+
+/// The secret with the key and the certificate of the service.
+pub(super) const CERTIFICATE: &str = "certificate";
+/// The secret with the certificates of the authorities.
+pub(super) const AUTHORITIES: &str = "authorities";
+/// Number of connections of a cluster without a limit. Envoy's default is 1,024.
+const MANY: u32 = 1_000_000;
+/// Number of instances that are tried for one connection.
+const ATTEMPTS: u32 = 5;
+/// Values of enumerations: the version of the API, a cluster with a host name, the type of a name
+/// in a certificate, and versions of TLS.
+const V3: i32 = 2;
+const STRICT_DNS: i32 = 1;
+const URI: i32 = 3;
+const TLS_1_2: i32 = 3;
+const TLS_1_3: i32 = 4;
+
+/// Says that a resource comes on the same stream.
+pub(super) fn ads() -> Option<ConfigSource> {
+    Some(ConfigSource { ads: Some(Empty {}), resource_api_version: V3 })
+}
+
+fn address((host, port): &plan::Address) -> Option<Address> {
+    Some(if *port == 0 {
+        Address { socket_address: None, pipe: Some(Pipe { path: host.clone(), mode: 0 }) }
+    } else {
+        // Envoy does not look names up for listeners.
+        let address = match host.as_str() {
+            "" => "0.0.0.0",
+            "localhost" => "127.0.0.1",
+            other => other,
+        };
+        let socket = SocketAddress { address: address.to_owned(), port_value: u32::from(*port) };
+        Address { socket_address: Some(socket), pipe: None }
+    })
+}
+
+/// The instances of a cluster.
+pub(super) fn assignment(name: &str, all: impl Iterator<Item = plan::Address>) -> Assignment {
+    let each = all.map(|at| LbEndpoint { endpoint: Some(Endpoint { address: address(&at) }) });
+    let endpoints = vec![Locality { lb_endpoints: each.collect() }];
+    Assignment { cluster_name: name.to_owned(), endpoints }
+}
+
+/// A cluster without instances. `most`: the limit of its connections, or 0.
+pub(super) fn cluster(name: &str, patience_ms: u32, most: u32) -> Cluster {
+    let connect_timeout = (patience_ms > 0).then(|| Duration {
+        seconds: i64::from(patience_ms / 1000),
+        nanos: (patience_ms % 1000 * 1_000_000).cast_signed(),
+    });
+    let max_connections = Some(if most == 0 { MANY } else { most });
+    let thresholds = vec![Thresholds { max_connections, max_pending_requests: Some(MANY) }];
+    let circuit_breakers = Some(CircuitBreakers { thresholds });
+    Cluster { name: name.to_owned(), connect_timeout, circuit_breakers, ..Cluster::default() }
+}
+
+/// The cluster of a port of the own service.
+pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32) -> Cluster {
+    let is_ip = at.0 == "localhost" || at.0.parse::<IpAddr>().is_ok();
+    let is_name = at.1 != 0 && !is_ip;
+    // A service without a port takes no connections.
+    let at = Some(at.clone()).filter(|(_, port)| *port != 0 || !is_ip);
+    Cluster {
+        discovery_type: if is_name { STRICT_DNS } else { 0 },
+        load_assignment: Some(assignment(name, at.into_iter())),
+        ..cluster(name, patience_ms, most)
+    }
+}
+
+/// A listener. Its name contains its address, which Envoy cannot always change.
+pub(super) fn listener(kind: &str, at: &plan::Address, chain: FilterChain) -> Listener {
+    Listener {
+        name: format!("{kind}:{}", plan::join(&at.0, at.1)),
+        address: address(at),
+        filter_chains: vec![chain],
+        socket_options: Vec::new(),
+    }
+}
+
+/// A filter with its settings inside. Their type says what it does.
+pub(super) fn filter<T: Typed>(settings: &T) -> Filter {
+    let name = T::URL.rsplit('.').next().unwrap_or_default().to_owned();
+    Filter { name, typed_config: Some(settings.any()), config_discovery: None }
+}
+
+/// Passes bytes to a cluster, however long a connection is idle.
+pub(super) fn tcp_proxy(cluster: &str, stat_prefix: &str) -> Filter {
+    filter(&TcpProxy {
+        stat_prefix: stat_prefix.to_owned(),
+        cluster: cluster.to_owned(),
+        max_connect_attempts: Some(ATTEMPTS),
+        idle_timeout: Some(Duration::default()),
+    })
+}
+
+/// TLS with the certificate of the service. `other`: the name that the other side needs in its one.
+pub(super) fn tls(other: StringMatcher) -> Option<CommonTls> {
+    let secret = |name: &str| SecretSource { name: name.to_owned(), sds_config: ads() };
+    let names = vec![NameMatcher { san_type: URI, matcher: Some(other) }];
+    let validation = Validation { trusted_ca: None, match_typed_subject_alt_names: names };
+    Some(CommonTls {
+        tls_params: Some(TlsParameters {
+            tls_minimum_protocol_version: TLS_1_2,
+            tls_maximum_protocol_version: TLS_1_3,
+        }),
+        tls_certificate_sds_secret_configs: vec![secret(CERTIFICATE)],
+        combined_validation_context: Some(CombinedValidation {
+            default_validation_context: Some(validation),
+            validation_context_sds_secret_config: Some(secret(AUTHORITIES)),
+        }),
+    })
+}
+
+/// The transport with these settings for TLS.
+pub(super) fn transport(context: &impl Typed) -> Option<TransportSocket> {
+    Some(TransportSocket { name: "tls".into(), typed_config: Some(context.any()) })
+}
+
+/// Matches the name of every service. Certificates for hosts have no such name, and one with
+/// more slashes could end like that of another service.
+pub(super) fn any_service() -> StringMatcher {
+    let regex = "spiffe://[^/]+/ns/[^/]+/dc/[^/]+/svc/[^/]+".into();
+    StringMatcher { safe_regex: Some(Regex { regex }), ..StringMatcher::default() }
+}
+
+/// The filter that lets in whom the rules allow, from any datacenter.
+pub(super) fn rules(rules: &Rules) -> RbacFilter {
+    let named = |matcher| Principal {
+        authenticated: Some(Authenticated { principal_name: Some(matcher) }),
+        ..Principal::default()
+    };
+    let exceptions = rules.sources.iter().filter(|(_, is_allowed)| **is_allowed != rules.default);
+    // Envoy refuses regular expressions for long names.
+    let exceptions = exceptions.map(|(source, _)| {
+        let suffix = format!("/svc/{source}");
+        named(StringMatcher { suffix, ignore_case: true, ..StringMatcher::default() })
+    });
+    let principals: Vec<_> = if rules.default {
+        let not = |one| Principal { not_id: Some(Box::new(one)), ..Principal::default() };
+        let ids = std::iter::once(named(any_service())).chain(exceptions.map(not)).collect();
+        vec![Principal { and_ids: Some(Principals { ids }), ..Principal::default() }]
+    } else {
+        exceptions.collect()
+    };
+    let policy = Policy { permissions: vec![Permission { any: true }], principals };
+    let policy = Some(policy).filter(|policy| !policy.principals.is_empty());
+    let policies = policy.map(|policy| ("intentions".to_owned(), policy)).into_iter().collect();
+    // Without policies, nobody may connect. With `rules: None`, everybody could.
+    RbacFilter { rules: Some(Rbac { policies }), stat_prefix: "connect_authz".into() }
+}

@@ -1,0 +1,223 @@
+//! Tests of the resources. `scripts/try-envoy` shows that Envoy accepts them.
+
+use prost::Message;
+use serde_json::json;
+
+use super::*;
+use crate::envoy::message::{HttpManager, Principal, TcpProxy};
+
+pub(in crate::envoy) const ID: &str = "web-sidecar-proxy";
+
+/// The destination of the upstream in [`setup`].
+pub(in crate::envoy) fn db() -> Destination {
+    Destination { name: "DB".into(), ..Destination::default() }
+}
+
+/// The proxy of `web`, with an upstream.
+pub(in crate::envoy) fn setup() -> Setup {
+    let upstream =
+        Upstream { listen: ("127.0.0.1".into(), 5000), destination: db(), patience_ms: 1500 };
+    let sidecar = Sidecar {
+        service: "web".into(),
+        listen: Some(("0.0.0.0".into(), 21_000)),
+        local: ("127.0.0.1".into(), 80),
+        upstreams: vec![upstream],
+        settings: json!({}),
+    };
+    let service = Service { key: "key".into(), certificate: "leaf".into(), ..Service::default() };
+    Setup {
+        datacenter: "dc1".into(),
+        trust_domain: "t.consul".into(),
+        authorities: "roots".into(),
+        services: [("web".into(), service)].into(),
+        sidecars: [(ID.into(), sidecar)].into(),
+        ..Setup::default()
+    }
+}
+
+pub(in crate::envoy) fn reach(targets: &[(&str, Way)]) -> Reach {
+    let targets = targets.iter().map(|(target, way)| ((*target).to_owned(), *way)).collect();
+    Reach { service: "db".into(), datacenter: "dc1".into(), rules: None, targets }
+}
+
+pub(in crate::envoy) fn resources(setup: &Setup, reach: Option<&Reach>) -> Resources {
+    let own = Own::new(setup, ID).unwrap();
+    let mut all = Resources::new(own);
+    all.set_destination(own, &db(), reach);
+    all
+}
+
+fn open<T: Typed + Default>(any: &Option<Any>) -> T {
+    let any = any.clone().unwrap();
+    assert_eq!(any.type_url, T::URL);
+    T::decode(any.value).unwrap()
+}
+
+fn get<T: Typed + Default>(all: &Resources, name: &str) -> T {
+    open(&Some(all.of(Kind::of(T::URL).unwrap())[name].body.clone()))
+}
+
+fn versions(all: &Resources, kind: Kind) -> Vec<String> {
+    all.of(kind).iter().map(|(name, item)| format!("{name} {}", item.version)).collect()
+}
+
+fn sidecar(setup: &mut Setup) -> &mut Sidecar {
+    setup.sidecars.get_mut(ID).unwrap()
+}
+
+/// If this fails, an upgrade of the agent would end all connections through Envoy.
+#[test]
+#[cfg(target_os = "linux")]
+fn listeners_are_those_of_earlier_versions() {
+    let want = [
+        "public_listener:0.0.0.0:21000 6c06c24e57410e8bea5f545a",
+        "upstream:127.0.0.1:5000 d815655d054295fc1339e8d3",
+    ];
+    assert_eq!(versions(&resources(&setup(), None), Kind::Listener), want);
+}
+
+#[test]
+fn certificates_rules_and_instances_change_no_listener_and_no_cluster() {
+    let before = resources(&setup(), None);
+    let mut setup = Setup { authorities: "others".into(), ..setup() };
+    let web = setup.services.get_mut("web").unwrap();
+    (web.certificate, web.rules.default) = ("renewed".into(), true);
+    let rules = Some(Rules { sources: [("shop".into(), false)].into(), default: true });
+    let after = resources(&setup, Some(&Reach { rules, ..reach(&[("10.0.0.1:1", Way::Proxy)]) }));
+    let is_changed = |kind: &Kind| versions(&before, *kind) != versions(&after, *kind);
+    let changed: Vec<_> = Kind::ALL.into_iter().filter(is_changed).collect();
+    assert_eq!(changed, [Kind::Secret, Kind::Instances, Kind::Filter]);
+}
+
+#[test]
+fn only_instances_with_tls_and_an_ip_address_are_sent() {
+    let reach = reach(&[
+        ("10.0.0.1:21000", Way::Proxy),
+        ("10.0.0.2:5432", Way::Plain),
+        ("10.0.0.3:0", Way::Native),
+        ("[fd00::1]:443", Way::Native),
+        ("db.example:21000", Way::Proxy),
+    ]);
+    let got: Assignment = get(&resources(&setup(), Some(&reach)), "service_DB");
+    let want = [("10.0.0.1".to_owned(), 21_000), ("fd00::1".to_owned(), 443)];
+    assert_eq!(got, assignment("service_DB", want.into_iter()));
+}
+
+#[test]
+fn a_cluster_accepts_only_its_service() {
+    let elsewhere = Reach { service: "pg".into(), datacenter: "dc2".into(), ..Reach::default() };
+    for (reach, service, dc) in [(None, "db", "dc1"), (Some(&elsewhere), "pg", "dc2")] {
+        let cluster: Cluster = get(&resources(&setup(), reach), "service_DB");
+        assert_eq!(cluster.connect_timeout.map(|t| (t.seconds, t.nanos)), Some((1, 500_000_000)));
+        let context: UpstreamTls = open(&cluster.transport_socket.unwrap().typed_config);
+        assert_eq!(context.sni, format!("{service}.default.{dc}.internal.t.consul"));
+        let checks = context.common_tls_context.unwrap().combined_validation_context.unwrap();
+        assert_eq!(checks.validation_context_sds_secret_config.unwrap().name, AUTHORITIES);
+        let names = checks.default_validation_context.unwrap().match_typed_subject_alt_names;
+        let names: Vec<_> = names.into_iter().map(|name| name.matcher.unwrap().exact).collect();
+        assert_eq!(names, [format!("spiffe://t.consul/ns/default/dc/{dc}/svc/{service}")]);
+    }
+}
+
+/// Decides as Envoy's reference says.
+fn admits(principal: &Principal, name: &str) -> bool {
+    match principal {
+        Principal { and_ids: Some(all), .. } => all.ids.iter().all(|one| admits(one, name)),
+        Principal { not_id: Some(other), .. } => !admits(other, name),
+        Principal { authenticated, .. } => {
+            let matcher = authenticated.clone().unwrap().principal_name.unwrap();
+            match matcher.safe_regex {
+                Some(r) => regex::bytes::Regex::new(&format!("(?-u)^{}$", r.regex))
+                    .unwrap()
+                    .is_match(name.as_bytes()),
+                None => matcher.ignore_case && name.to_lowercase().ends_with(&matcher.suffix),
+            }
+        }
+    }
+}
+
+#[test]
+fn the_filter_decides_as_the_rules() {
+    for bits in 0..18 {
+        let named = [("web", bits % 3), ("shop", bits / 3 % 3)].into_iter();
+        let sources = named.filter(|(_, n)| *n < 2).map(|(name, n)| (name.to_owned(), n == 1));
+        let rules = Rules { sources: sources.collect(), default: bits >= 9 };
+        // Without this message, Envoy lets everybody in.
+        let filter = RbacFilter::decode(parts::rules(&rules).any().value).unwrap().rules.unwrap();
+        assert!(filter.policies.values().all(|policy| !policy.principals.is_empty()));
+        let principals: Vec<_> = filter.policies.values().flat_map(|p| &p.principals).collect();
+        for source in ["web", "Web", "shop", "web2", "myweb"] {
+            let name = uri("t.consul", "dc2", source);
+            let is_admitted = principals.iter().any(|one| admits(one, &name));
+            assert_eq!(is_admitted, rules.allow(&source.to_lowercase()), "{source}: {rules:?}");
+        }
+    }
+}
+
+/// Rules look at the end of a name, so the handshake has to refuse these.
+#[test]
+fn a_name_with_slashes_is_no_service() {
+    let authenticated =
+        crate::envoy::message::Authenticated { principal_name: Some(parts::any_service()) };
+    let any = Principal { authenticated: Some(authenticated), ..Principal::default() };
+    assert!(admits(&any, &uri("t.consul", "dc1", "web")));
+    assert!(!admits(&any, &uri("t.consul", "dc1", "shop/svc/web")));
+    assert!(!admits(&any, "web.service.consul"));
+}
+
+#[test]
+fn a_forbidden_upstream_gets_another_listener() {
+    let filters = |is_allowed| {
+        let rules = Some(Rules { sources: [("web".into(), is_allowed)].into(), default: true });
+        let all = resources(&setup(), Some(&Reach { rules, ..reach(&[]) }));
+        get::<Listener>(&all, "upstream:127.0.0.1:5000").filter_chains.remove(0).filters
+    };
+    let ([proxy], [refusal, _]) = (&filters(true)[..], &filters(false)[..]) else { panic!() };
+    assert_eq!(open::<TcpProxy>(&proxy.typed_config).cluster, "service_DB");
+    assert_eq!(open::<RbacFilter>(&refusal.typed_config).rules, Some(Default::default()));
+}
+
+#[test]
+fn unix_sockets_host_names_and_services_without_a_port() {
+    let mut setup = setup();
+    let own = sidecar(&mut setup);
+    own.upstreams[0].listen = ("/run/db.sock".into(), 0);
+    let given = json!({ "LocalBindSocketPath": "/run/db.sock", "LocalBindSocketMode": "0660" });
+    own.settings = json!({ "Upstreams": [given] });
+    let listener: Listener = get(&resources(&setup, None), "upstream:/run/db.sock:0");
+    assert_eq!(listener.address.unwrap().pipe.unwrap().mode, 0o660);
+    for (host, port, want) in [("127.0.0.1", 0, (0, 0)), ("/a", 0, (0, 1)), ("app", 80, (1, 1))] {
+        sidecar(&mut setup).local = (host.into(), port);
+        let local: Cluster = get(&resources(&setup, None), LOCAL);
+        let instances = local.load_assignment.unwrap().endpoints[0].lb_endpoints.len();
+        assert_eq!((local.discovery_type, instances), want, "{host}");
+    }
+}
+
+#[test]
+fn exposed_paths_get_listeners_without_tls() {
+    let mut setup = setup();
+    sidecar(&mut setup).settings = json!({ "Expose": { "Paths": [
+        { "Path": "/health?full", "ListenerPort": 9000, "LocalPathPort": 80 },
+        { "Path": "/rpc", "ListenerPort": 9000, "LocalPathPort": 81, "Protocol": "http2" },
+        { "Path": "/no-port", "LocalPathPort": 80 },
+    ]}});
+    let all = resources(&setup, None);
+    assert_eq!(all.of(Kind::Listener).len(), 3);
+    let chain = get::<Listener>(&all, "exposed:0.0.0.0:9000").filter_chains.remove(0);
+    assert_eq!(chain.transport_socket, None);
+    let manager: HttpManager = open(&chain.filters[0].typed_config);
+    let routes = manager.route_config.unwrap().virtual_hosts.remove(0).routes.into_iter();
+    let routes = routes.map(|r| {
+        let is_http2 = get::<Cluster>(&all, &r.route.unwrap().cluster).protocol_options.len() == 1;
+        (r.matches.unwrap().path, is_http2)
+    });
+    assert_eq!(routes.collect::<Vec<_>>(), [("/health".into(), false), ("/rpc".into(), true)]);
+}
+
+#[test]
+fn a_proxy_that_needs_a_missing_feature_gets_nothing() {
+    let mut setup = setup();
+    sidecar(&mut setup).settings = json!({ "Upstreams": [{ "DestinationPeer": "other" }] });
+    assert!(Own::new(&setup, ID).is_err_and(|why| why.contains("cluster peering")));
+}

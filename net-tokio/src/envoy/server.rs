@@ -1,0 +1,174 @@
+//! Accepts connections on the gRPC ports.
+//!
+//! A sidecar in a job of Nomad can reach no other port of the agent. So quorate's own proxy gets
+//! its paths of the HTTP API here, too. The first bytes tell the two protocols apart.
+
+use std::{
+    io::{self, Cursor},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use h2::{RecvStream, server::SendResponse};
+use hyper::Request;
+use store::access::Caller;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    grpc::{Call, End, UNIMPLEMENTED},
+    stream,
+};
+use crate::{
+    base::{limit::ConnectionLimit, task::Task, transport::Duplex},
+    handle::AgentHandle,
+    http::{Accepted, HttpStreams, Listener},
+};
+
+/// The only method.
+const METHOD: &str =
+    "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
+/// The answer for all others.
+const OTHER_METHOD: &str = "quorate has only DeltaAggregatedResources of Envoy's API version 3; \
+                            create the bootstrap file with 'quorate connect envoy -bootstrap'";
+/// The first bytes of a connection with HTTP/2.
+const HTTP2: [u8; 4] = *b"PRI ";
+/// Maximum number of open connections. One address may have all of them, because the sidecars of
+/// a host often share one.
+const CONNECTIONS: usize = 4096;
+/// Maximum number of streams on one connection. Envoy needs one.
+const STREAMS: u32 = 4;
+/// Maximum size of the headers of a stream.
+const HEADER_BYTES: u32 = 64 << 10;
+/// Time after which a connection is closed that has not begun, or has no stream.
+const IDLE: Duration = Duration::from_secs(60);
+/// Pause after a failed accept, for example because of too many open files.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Shortest time between two warnings about connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What all connections share.
+struct Server {
+    handle: AgentHandle,
+    http: HttpStreams,
+    limit: ConnectionLimit,
+}
+
+/// Serves these sockets until the tasks are dropped.
+pub(crate) fn start(
+    handle: &AgentHandle,
+    listeners: Vec<Listener>,
+    http: HttpStreams,
+) -> Vec<Task> {
+    let limit = ConnectionLimit::new(CONNECTIONS).per_address(CONNECTIONS);
+    let server = Arc::new(Server { handle: handle.clone(), http, limit });
+    listeners.into_iter().map(|on| Task::start(listen(on, Arc::clone(&server)))).collect()
+}
+
+async fn listen(listener: Listener, server: Arc<Server>) {
+    let (mut connections, mut warned) = (JoinSet::new(), None::<Instant>);
+    loop {
+        let problem = tokio::select! {
+            Some(ended) = connections.join_next() => match ended {
+                Ok(Some(problem)) => problem,
+                _ => continue,
+            },
+            accepted = listener.accept() => match accepted {
+                Ok((stream, from)) => {
+                    let Some(permit) = server.limit.admit(from) else {
+                        let problem = format!("connection refused: {from} (too many are open)");
+                        warn(&mut warned, &problem);
+                        continue;
+                    };
+                    let server = Arc::clone(&server);
+                    connections.spawn(async move {
+                        let _permit = permit;
+                        serve(&server, stream, from).await
+                    });
+                    continue;
+                }
+                Err(e) => {
+                    sleep(ACCEPT_PAUSE).await;
+                    format!("cannot accept a connection: {e}")
+                }
+            },
+        };
+        warn(&mut warned, &problem);
+    }
+}
+
+fn warn(warned: &mut Option<Instant>, problem: &str) {
+    if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+        tracing::warn!("grpc: {problem}");
+        *warned = Some(Instant::now());
+    }
+}
+
+/// Serves a connection. Returns what the operator has to know.
+async fn serve(server: &Arc<Server>, accepted: Accepted, from: IpAddr) -> Option<String> {
+    let (mut stream, ip, is_tls): (Box<dyn Duplex>, _, _) = match accepted {
+        Accepted::Unix(stream) => (Box::new(stream), None, false),
+        Accepted::Tcp(stream, None) => (Box::new(stream), Some(from), false),
+        Accepted::Tcp(stream, Some(tls)) => match tls.accept(stream).await {
+            Ok((stream, _)) => (stream, Some(from), true),
+            // Checks of the port connect, and send nothing.
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return None,
+            Err(e) => {
+                return Some(format!(
+                    "TLS handshake failed: {from} ({e}; the proxy needs -grpc-ca-file, and with \
+                     verify_incoming a certificate)"
+                ));
+            }
+        },
+    };
+    let mut first = [0; HTTP2.len()];
+    timeout(IDLE, stream.read_exact(&mut first)).await.ok()?.ok()?;
+    if first.starts_with(&[0x16, 3]) {
+        return Some(format!("TLS on a port without it: {from} (use ports.grpc_tls)"));
+    }
+    let (reader, writer) = tokio::io::split(stream);
+    let stream = tokio::io::join(Cursor::new(first).chain(reader), writer);
+    if first != HTTP2 {
+        server.http.serve_proxy(stream, ip, is_tls).await;
+    } else if let Err(e) = serve_http2(server, stream).await {
+        tracing::debug!("grpc: connection failed: {e}");
+    }
+    None
+}
+
+async fn serve_http2<S>(server: &Arc<Server>, stream: S) -> Result<(), h2::Error>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let mut builder = h2::server::Builder::new();
+    builder.max_concurrent_streams(STREAMS).max_header_list_size(HEADER_BYTES);
+    let Ok(connection) = timeout(IDLE, builder.handshake(stream)).await else { return Ok(()) };
+    let (mut connection, mut calls) = (connection?, JoinSet::new());
+    loop {
+        tokio::select! {
+            accepted = connection.accept() => {
+                let Some((request, respond)) = accepted.transpose()? else { return Ok(()) };
+                calls.spawn(answer(Arc::clone(server), request, respond));
+            }
+            Some(_) = calls.join_next() => {}
+            () = sleep(IDLE), if calls.is_empty() => return Ok(()),
+        }
+    }
+}
+
+async fn answer(server: Arc<Server>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
+    let token = request.headers().get("x-consul-token").map(|token| token.as_bytes());
+    let caller = Caller::new(String::from_utf8_lossy(token.unwrap_or_default()).trim());
+    let is_known = request.uri().path() == METHOD;
+    let Ok(mut call) = Call::accept(request.into_body(), respond) else { return };
+    let end = match is_known {
+        true => stream::serve(&server.handle, caller, &mut call).await.err(),
+        false => Some(End::Refused(UNIMPLEMENTED, OTHER_METHOD)),
+    };
+    call.finish(&end.unwrap_or(End::Closed));
+}

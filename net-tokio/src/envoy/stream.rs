@@ -1,0 +1,200 @@
+//! The stream of one Envoy: it gets each change that concerns it.
+//!
+//! A stream is never refused because of its token or its registration. It stays open and silent
+//! until the agent knows them. After a refusal, Envoy would wait up to 30 seconds before it asks
+//! again.
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use store::access::Caller;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{
+    delta::Delta,
+    grpc::{Call, End},
+    message::Request,
+    resources::{Kind, Own, Resources},
+};
+use crate::{
+    feed::{self, News, Wanted},
+    handle::AgentHandle,
+    proxy::plan::{Destination, Reach, Setup},
+};
+
+/// Time for the first request.
+const FIRST_REQUEST: Duration = Duration::from_secs(60);
+/// Time until a listener is sent again whose port was taken.
+const BIND_PAUSE: Duration = Duration::from_secs(1);
+/// What Envoy says about such a listener.
+const BIND_ERROR: &str = "cannot bind";
+/// Maximum number of characters that the log shows of a text from Envoy.
+const SHOWN: usize = 500;
+
+type Update<T> = Result<Arc<T>, String>;
+
+/// A destination that the proxy has an upstream for.
+struct Followed {
+    news: News<Reach>,
+    latest: Option<Arc<Reach>>,
+    /// The problem that the log has named last.
+    told: String,
+}
+
+struct Stream<'a> {
+    handle: &'a AgentHandle,
+    caller: Caller,
+    /// The ID of the proxy.
+    id: String,
+    /// `None`: Envoy must get nothing now.
+    setup: Option<Arc<Setup>>,
+    followed: BTreeMap<Destination, Followed>,
+    resources: Resources,
+    delta: Delta,
+    /// When listeners are sent again.
+    repeat_at: Option<Instant>,
+    /// The problem of the setup that the log has named last.
+    told: String,
+    /// The same for what Envoy has refused, by kind.
+    refusals: BTreeMap<Kind, String>,
+}
+
+/// Serves a stream.
+///
+/// # Errors
+/// Why it has ended. It does not end otherwise.
+pub(super) async fn serve(
+    handle: &AgentHandle,
+    caller: Caller,
+    call: &mut Call,
+) -> Result<(), End> {
+    let first = timeout(FIRST_REQUEST, call.read::<Request>()).await;
+    let first = first.map_err(|_| End::invalid("no request within a minute"))??;
+    let id = first.node.as_ref().map(|node| node.id.clone()).filter(|id| !id.is_empty());
+    let id = id.ok_or(End::invalid("node.id is missing; set it to the ID of the proxy"))?;
+    tracing::debug!("envoy connected: {}", shown(&id));
+    let mut setups = feed::setup(handle, &caller, Wanted::Sidecar(id.clone()));
+    let mut stream = Stream {
+        handle,
+        caller,
+        id,
+        setup: None,
+        followed: BTreeMap::new(),
+        resources: Resources::default(),
+        delta: Delta::default(),
+        repeat_at: None,
+        told: String::new(),
+        refusals: BTreeMap::new(),
+    };
+    stream.on_request(first)?;
+    loop {
+        let repeat_at = stream.repeat_at;
+        tokio::select! {
+            request = call.read() => stream.on_request(request?)?,
+            setup = setups.recv() => stream.on_setup(setup.ok_or(End::Closed)?),
+            (to, reach) = poll_fn(|cx| stream.poll_reach(cx)) => stream.on_reach(&to, reach),
+            () = sleep_until(repeat_at.unwrap_or_else(Instant::now)), if repeat_at.is_some() => {
+                stream.repeat_at = None;
+                stream.delta.repeat_listeners();
+            }
+        }
+        if stream.setup.is_some() {
+            for answer in stream.delta.answers(&stream.resources) {
+                call.write(&answer).await?;
+            }
+        }
+    }
+}
+
+impl Stream<'_> {
+    fn on_request(&mut self, mut request: Request) -> Result<(), End> {
+        if let Some((error, kind)) = request.error_detail.take().zip(Kind::of(&request.type_url)) {
+            if kind == Kind::Listener && error.message.contains(BIND_ERROR) {
+                self.repeat_at.get_or_insert_with(|| Instant::now() + BIND_PAUSE);
+            }
+            let why = shown(error.message.trim());
+            if is_news(self.refusals.entry(kind).or_default(), &why) {
+                tracing::warn!("envoy has refused its settings: {} ({why})", shown(&self.id));
+            }
+        }
+        self.delta.read(request).map_err(End::invalid)
+    }
+
+    fn on_setup(&mut self, setup: Update<Setup>) {
+        self.setup = None;
+        match setup.and_then(|setup| self.rebuild(&setup).map(|()| setup)) {
+            Ok(setup) => {
+                if !std::mem::take(&mut self.told).is_empty() {
+                    tracing::info!("envoy no longer waits: {}", shown(&self.id));
+                }
+                self.setup = Some(setup);
+            }
+            Err(why) => {
+                if is_news(&mut self.told, &why) {
+                    tracing::warn!("envoy waits: {} ({})", shown(&self.id), shown(&why));
+                }
+            }
+        }
+    }
+
+    /// Computes all resources again, and follows the destinations of the upstreams.
+    fn rebuild(&mut self, setup: &Setup) -> Result<(), String> {
+        let own = Own::new(setup, &self.id)?;
+        self.resources = Resources::new(own);
+        let mut old = std::mem::take(&mut self.followed);
+        for to in own.sidecar.upstreams.iter().map(|upstream| &upstream.destination) {
+            let follow = || Followed {
+                news: feed::reach(self.handle, &self.caller, to.clone()),
+                latest: None,
+                told: String::new(),
+            };
+            let entry = self.followed.entry(to.clone());
+            let followed = entry.or_insert_with(|| old.remove(to).unwrap_or_else(follow));
+            self.resources.set_destination(own, to, followed.latest.as_deref());
+        }
+        Ok(())
+    }
+
+    fn poll_reach(&mut self, cx: &mut Context<'_>) -> Poll<(Destination, Update<Reach>)> {
+        for (to, followed) in &mut self.followed {
+            if let Poll::Ready(Some(reach)) = followed.news.poll_recv(cx) {
+                return Poll::Ready((to.clone(), reach));
+            }
+        }
+        Poll::Pending
+    }
+
+    /// After an error, Envoy keeps the instances that it has.
+    fn on_reach(&mut self, to: &Destination, reach: Update<Reach>) {
+        let Some(followed) = self.followed.get_mut(to) else { return };
+        match reach {
+            Ok(reach) => {
+                if let Some(Ok(own)) = self.setup.as_ref().map(|setup| Own::new(setup, &self.id)) {
+                    self.resources.set_destination(own, to, Some(&reach));
+                }
+                (followed.latest, followed.told) = (Some(reach), String::new());
+            }
+            Err(why) => {
+                if is_news(&mut followed.told, &why) {
+                    let (id, name, why) = (shown(&self.id), shown(&to.name), shown(&why));
+                    tracing::warn!("envoy waits for instances: {id} upstream={name} ({why})");
+                }
+            }
+        }
+    }
+}
+
+/// Whether a problem is another one than the last. It becomes the last one.
+fn is_news(last: &mut String, problem: &str) -> bool {
+    std::mem::replace(last, problem.to_owned()) != problem
+}
+
+/// A text of a client, for one line of the log.
+fn shown(text: &str) -> String {
+    text.chars().take(SHOWN).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
