@@ -250,10 +250,13 @@ fn what_is_missing_is_refused_by_name() {
     let reply =
         put(&agent, "/v1/agent/service/register", &json!({ "Name": "a", "Connect": transparent }));
     assert!(reply.status == 400 && reply.body.contains("transparent proxy"), "{}", reply.body);
+    let of_job = json!({ "ID": "_nomad-task-1", "Name": "a", "Connect": transparent });
+    assert_eq!(put(&agent, "/v1/agent/service/register", &of_job).status, 200);
     register_web(&agent, "");
     for (words, want) in [
         (&["connect", "envoy", "-gateway=ingress"][..], "quorate has no ingress gateways"),
         (&["connect", "envoy", "-proxy-id=old"], "quorate has no mesh gateways"),
+        (&["connect", "envoy", "-sidecar-for=_nomad-task-1"], "quorate has no transparent proxy"),
         (&["connect", "expose", "-service=web"], "quorate has no ingress gateways"),
         (&["connect", "envoy", "-sidecar-for=web"], "set ports { grpc = 8502 }"),
         (&["connect", "envoy", "-sidecar-for=db"], "No sidecar proxy registered for db"),

@@ -518,6 +518,7 @@ fn the_documented_keys() {
                     Target::Objects(_) => {
                         (without.services, without.checks) = (Vec::new(), Vec::new());
                         without.watches.clear();
+                        without.agent.server.entries.clear();
                         without.authority = Default::default();
                     }
                     target => target.unset(&mut without),
