@@ -200,7 +200,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                     (0, Tls::None) => self.ways[1] = Way::Ending,
                     (0, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
                     _ => {
-                        drop(count.fetch_add(self.take_records(cx, shared, read)? as u64, Relaxed))
+                        count.fetch_add(self.take_records(cx, shared, read)? as u64, Relaxed);
                     }
                 }
                 Ok(true)
