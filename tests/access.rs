@@ -453,7 +453,7 @@ fn a_restart_confirms_the_copy_of_tokens_at_once() {
 
 /// What clients get who may do nothing, as in Consul 1.8: the beginnings of the answers. The status
 /// of all other requests is 403.
-const OPEN: [(&str, &str); 48] = [
+const OPEN: [(&str, &str); 51] = [
     ("GET /v1/quorate/proxy/setup", "400 set one of"),
     ("GET /", "200 Consul Agent"),
     ("GET /v1/agent/members", "200 []"),
@@ -501,6 +501,9 @@ const OPEN: [(&str, &str); 48] = [
     ("GET /v1/quorate/history", "200 []"),
     ("GET /v1/quorate/problems", r#"200 [{"Kind":"hidden","#),
     ("GET /v1/quorate/rules/{*service}", r#"200 {"Text":""}"#),
+    ("POST /v1/quorate/proxy/counts", "200 "),
+    ("GET /v1/quorate/connections/{*service}", r#"200 {"Rules":"","Sources":[],"#),
+    ("GET /v1/quorate/suggestions", r#"200 {"Pairs":0,"#),
     ("GET /v1/quorate/timeline", r#"200 {"Since":"#),
     ("GET /v1/status/leader", r#"200 "127.0.0.11:8300""#),
     ("GET /v1/status/peers", r#"200 ["127.0.0.11:8300"]"#),
@@ -522,6 +525,7 @@ fn body_for(path: &str) -> &'static str {
         }
         "config" => r#"{"Kind": "service-defaults", "Name": "web"}"#,
         "txn" => r#"[{"KV": {"Verb": "set", "Key": "app", "Value": ""}}]"#,
+        "quorate/proxy/counts" => r#"[{"source": "web", "destination": "db"}]"#,
         "acl/used" => r#"{"secrets": [], "digests": {}}"#,
         _ => "{}",
     }

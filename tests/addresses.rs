@@ -152,7 +152,7 @@ fn an_agent_restarts_with_another_address_after_a_leave() {
     });
 }
 
-fn ip(words: &str) {
+pub(crate) fn ip(words: &str) {
     let done = std::process::Command::new("ip").args(words.split(' ')).status();
     assert!(done.is_ok_and(|s| s.success()), "ip {words}");
 }
@@ -166,7 +166,7 @@ fn interface(name: &str, addr: &str, state: &str) {
 }
 
 /// The environment of a test that changes the network. `None` without namespaces.
-fn private(lab: Option<Lab>) -> Option<Lab> {
+pub(crate) fn private(lab: Option<Lab>) -> Option<Lab> {
     let lab = lab?;
     if !matches!(lab.place, Place::Private) {
         skip("the test needs its own network");

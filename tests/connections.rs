@@ -1,12 +1,17 @@
 //! Certificates for services, and rules for who may connect.
 
-use std::{process::Command, time::Duration};
+use std::{net::TcpListener, process::Command, time::Duration};
 
 use net_tokio::certificates::tls::{for_authority, new_key};
 use rcgen::KeyIdMethod;
 use serde_json::{Value, json};
 
-use crate::support::{Agent, Lab, eventually, http, lab, place::find, process::resident_kib, skip};
+use crate::{
+    addresses::{ip, private},
+    support::{
+        Agent, Lab, binary, eventually, http, lab, place::find, process::resident_kib, skip, until,
+    },
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -291,4 +296,153 @@ fn a_new_cluster_has_the_rules_of_its_configuration() {
     let agent = server().start();
     eventually("the agent answers", SOON, || check(&agent, "shop") == true);
     assert_eq!(check(&agent, "web"), false);
+}
+
+/// Reports as the proxy of the source does: its name, the destination, and what has happened once.
+pub(crate) fn report(agent: &Agent, token: &str, all: &[(&str, &str, &str)]) {
+    let count = |&(from, to, what): &(&str, &str, &str)| -> Value {
+        json!({ "source": from, "destination": to, what: 1 })
+    };
+    let path = format!("/v1/quorate/proxy/counts?token={token}");
+    let answer = ask(agent, "POST", &path, &all.iter().map(count).collect());
+    assert_eq!(answer.0, 200, "{answer:?}");
+}
+
+/// Waits until a command prints this text, and returns all of its output.
+fn prints(agent: &Agent, words: &[&str], wanted: &str) -> String {
+    until(wanted, SOON, || {
+        let out = agent.run(words);
+        let text = out.stdout + &out.stderr;
+        if text.contains(wanted) { Ok(text) } else { Err(text) }
+    })
+    .0
+}
+
+#[test]
+fn suggested_rules_allow_what_was_seen_and_nothing_else() {
+    let Some(lab) = lab!() else { return };
+    let (server, client) = cluster(&lab, "");
+    prints(&client, &["intention", "suggest"], "No proxy has reported a connection");
+    let rules = || http::request(client.http(), "GET", "/v1/connect/intentions").unwrap().index();
+    let before = rules();
+    report(&client, "", &[("Web", "db", "connections"), ("cron", "db", "refused")]);
+    report(&server, "", &[("server.node", "web", "failed"), ("-it's", "db", "connections")]);
+    prints(&client, &["intention", "suggest"], "create server.node web &&\n");
+    let script = prints(&client, &["intention", "suggest"], "create web db &&\n");
+    assert!(script.contains("only seen refused:\n#   cron => db\n"), "{script}");
+    assert_eq!(rules(), before, "those who wait for rules sleep on");
+
+    let program = format!("quorate() {{ '{}' \"$@\"; }}\n{script}", binary::path().display());
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &program]).env("CONSUL_HTTP_ADDR", client.http().to_string());
+    let done = shell.output().unwrap();
+    assert!(done.status.success(), "{done:?}");
+    let may = |source: &str, destination: &str| {
+        let path =
+            format!("/v1/connect/intentions/check?source={source}&destination={destination}");
+        get(&client, &path).1["Allowed"] == true
+    };
+    assert!(may("web", "db") && may("server.node", "web") && may("-it's", "db"));
+    assert!(!may("cron", "db") && !may("db", "web"));
+    prints(&client, &["intention", "suggest"], "No rule has to be added");
+}
+
+#[test]
+fn why_knows_refusals_and_dependents_without_servers() {
+    let Some(lab) = lab!() else { return };
+    let server = lab.agent("server", "127.0.0.11").server().start();
+    let spec = lab.agent("client", "127.0.0.12").arg("-retry-join=127.0.0.11");
+    let mut client = spec.start();
+    prints(&client, &["intention", "create", "-deny", "-replace", "cron", "db"], "Created");
+    let db = json!({ "Name": "db", "Check": { "TTL": "1h", "Status": "passing" } });
+    assert_eq!(ask(&client, "PUT", "/v1/agent/service/register", &db).0, 200);
+    let seen =
+        [("api", "db", "connections"), ("web", "api", "connections"), ("cron", "db", "refused")];
+    report(&server, "", &seen);
+    let refusal = "\ncron may not connect to db: rule cron => db (deny); refused in the last 24";
+    assert!(!prints(&client, &["why", "db"], refusal).contains("depend"));
+
+    let saved = || std::fs::read_to_string(spec.data().join("access.json")).unwrap_or_default();
+    eventually("the copy is on disk", SOON, || saved().contains("acl/pair/"));
+    drop(server);
+    client.kill();
+    let client = spec.start();
+    assert_eq!(ask(&client, "PUT", "/v1/agent/service/register", &db).0, 200);
+    assert_eq!(client.put("/v1/agent/check/fail/service:db").status, 200);
+    let shown = prints(&client, &["why", "db"], "\nThese depend on db: api, web (through api)\n");
+    assert!(shown.contains(refusal), "{shown}");
+    // The same for a service of which no instance is left.
+    prints(&client, &["why", "api"], "\nThese depend on api: web\n");
+}
+
+#[test]
+fn why_says_that_a_port_is_open_beside_the_proxy() {
+    let Some(lab) = private(lab!()) else { return };
+    ip("addr add 10.9.0.7/32 dev lo");
+    let agent = lab.agent("one", "127.0.0.11").server().start();
+    let db = json!({ "Name": "db", "Address": "10.9.0.7", "Port": 5432 });
+    assert_eq!(ask(&agent, "PUT", "/v1/agent/service/register", &db).0, 200);
+    let open = TcpListener::bind("0.0.0.0:5432").unwrap();
+    assert!(!prints(&agent, &["why", "db"], "in DNS").contains("around"), "there are no rules");
+    prints(&agent, &["intention", "create", "-deny", "-replace", "*", "db"], "Created");
+    prints(&agent, &["why", "db"], "Everybody who reaches 10.9.0.7:5432 can go around the proxy");
+    drop(open);
+    let _closed = TcpListener::bind("127.0.0.1:5432").unwrap();
+    assert!(!prints(&agent, &["why", "db"], "Rules: no service").contains("around"));
+}
+
+#[test]
+fn tokens_decide_who_reports_and_who_sees_connections() {
+    let Some(lab) = lab!() else { return };
+    let settings = format!(
+        r#"default_intention_policy = "allow" acl {{ enabled = true default_policy = "deny"
+            tokens {{ initial_management = "{MANAGEMENT}" }} }}"#
+    );
+    let agent = lab.agent("one", "127.0.0.11").server().arg(format!("-hcl={settings}")).start();
+    let with = |path: &str, token: &str| format!("/v1/{path}token={token}");
+    let rules = r#"service "web" { policy = "write" } service "db" { policy = "read" }
+        node "one" { policy = "write" } agent "one" { policy = "read" }"#;
+    eventually("a policy is written", SOON, || {
+        let policy = json!({ "Name": "web", "Rules": rules });
+        ask(&agent, "PUT", &with("acl/policy?", MANAGEMENT), &policy).0 == 200
+    });
+    let token = json!({ "Policies": [{ "Name": "web" }] });
+    let (_, token) = ask(&agent, "PUT", &with("acl/token?", MANAGEMENT), &token);
+    let web = token["SecretID"].as_str().unwrap();
+    // `db` and the other host are not its own end, and `*` is no name.
+    let sources = ["web", "web", "one.node", "two.node", "db", "*"];
+    report(&agent, web, &sources.map(|source| (source, "db", "connections")));
+    report(&agent, "", &[("web", "db", "connections")]);
+    report(&agent, MANAGEMENT, &[("secret", "db", "connections"), ("two.node", "web", "sent")]);
+    let incoming =
+        |to| json!({ "source": "db", "destination": to, "is_incoming": true, "received": 9 });
+    let path = with("quorate/proxy/counts?", web);
+    assert_eq!(ask(&agent, "POST", &path, &json!([incoming("web"), incoming("db")])).0, 200);
+    assert_eq!(ask(&agent, "POST", &path, &json!({})).0, 400);
+
+    let sources = |token: &str| {
+        let (_, found) = get(&agent, &with("quorate/connections/db?", token));
+        found["Sources"].as_array().unwrap().iter().map(|o| o["Name"].clone()).collect::<Vec<_>>()
+    };
+    eventually("the leader knows it", SOON, || {
+        sources(MANAGEMENT) == ["one.node", "secret", "web"]
+    });
+    assert_eq!(sources(web), ["one.node", "web"]);
+    assert!(sources("").is_empty());
+    let text = agent.get(&with("agent/metrics?format=prometheus&", web)).body;
+    for line in [
+        r#"quorate_proxy_connections_total{source="web",destination="db",side="source"} 2"#,
+        r#"quorate_proxy_received_bytes_total{source="db",destination="web",side="destination"} 9"#,
+    ] {
+        assert!(text.lines().any(|found| found == line), "{line}\n{text}");
+    }
+    assert!(!text.contains("\"secret\"") && !text.contains("two.node"), "{text}");
+    let (_, all) = get(&agent, &with("agent/metrics?", MANAGEMENT));
+    let is_meant = |c: &&Value| c["Name"] == "quorate.proxy_sent_bytes" && c["Count"] == 1;
+    let found = all["Counters"].as_array().unwrap().iter().find(is_meant).unwrap();
+    let labels = json!({ "source": "two.node", "destination": "web", "side": "source" });
+    assert_eq!(found["Labels"], labels);
+    let script = prints(&agent, &["intention", "suggest", &format!("-token={web}")], "web db\n");
+    assert!(script.contains("No rule forbids the rest, because this token"), "{script}");
+    assert!(!script.contains("secret") && !script.contains("-deny"), "{script}");
 }

@@ -5,7 +5,10 @@ use std::time::Duration;
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
-use crate::support::{Agent, Browser, http, lab, until};
+use crate::{
+    connections::report,
+    support::{Agent, Browser, http, lab, until},
+};
 
 const SOON: Duration = Duration::from_secs(60);
 /// A text that does something if the page takes it for markup.
@@ -90,6 +93,41 @@ fn the_page_says_why_an_instance_is_not_in_dns() {
     open(&mut browser, &one, "services/web");
     browser.shows(&["1 instance", "web (web-2) was removed from two"]);
     assert_eq!(browser.value("window.isSamePage"), true);
+    is_clean(&browser, &one);
+}
+
+#[test]
+fn the_page_shows_who_talks_to_whom() {
+    let Some(lab) = lab!() else { return };
+    let Some(mut browser) = Browser::start() else { return };
+    let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
+    for name in ["db", "api", "web", "cron", "backup"] {
+        register(&one, name, name);
+    }
+    until("a rule is written", SOON, || {
+        let out = one.run(&["intention", "create", "-deny", "-replace", "cron", "db"]);
+        if out.code == Some(0) { Ok(()) } else { Err(out.stderr) }
+    });
+    open(&mut browser, &one, "services/db");
+    browser.shows(&["1 instance", "Rules: cron may not connect to db"]);
+    assert!(!browser.text().contains("Who connects"));
+    let allowed = [("api", "db"), ("web", "api"), ("one.node", "db"), ("db", "backup")];
+    report(&one, "", &allowed.map(|(source, destination)| (source, destination, "connections")));
+    report(&one, "", &[("cron", "db", "refused")]);
+    browser.shows(&[
+        "Who connects to db",
+        "programs on",
+        "refused in the last 24 hours",
+        "Because of rule cron => db (deny)",
+        "What db connects to",
+        "backup",
+    ]);
+    assert!(!browser.text().contains("depends"));
+    send(&one, "/v1/agent/check/fail/db", "");
+    browser.shows(&["What depends on db (3)", "through api"]);
+    browser.tab_to("web");
+    browser.press(&["Enter"]);
+    browser.shows(&["What web connects to", "No proxy has seen anybody."]);
     is_clean(&browser, &one);
 }
 

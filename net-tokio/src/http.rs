@@ -8,6 +8,7 @@
 //! - `api`, `event` and `keyring` add blocking queries and commands, `monitor` the log.
 //! - `acme` gives certificates to programs such as Caddy and certbot.
 //! - `intentions` says who may connect to whom, and `proxy` tells proxies what they need.
+//! - `connections` says who does connect to whom.
 //! - `kv`, `session`, `txn`, `raft` and `autopilot` pass requests to the store, and `manage` all
 //!   that only the leader understands.
 //! - `snapshot` has copies of the store, which are too large for the memory.
@@ -30,6 +31,7 @@ mod bootstrap;
 mod cache;
 mod call;
 mod catalog;
+mod connections;
 mod content_hash;
 mod coordinate;
 mod datacenters;

@@ -25,7 +25,7 @@ const both = (a, b) => (...where) => {
 const VIEWS = {
   '': { show: views.overview, open: both(time.open, latest), query: () => '/v1/quorate/problems' },
   services: { show: (name, page) => name ? views.service(name, page) : views.services(),
-    query: name => name && `/v1/quorate/rules/${encodeURIComponent(name)}`,
+    query: name => name && `/v1/quorate/connections/${encodeURIComponent(name)}`,
     open: changes.open(of('service')) },
   nodes: { show: name => name ? views.node(name) : views.nodes(), open: changes.open(of('node')) },
   checks: { show: views.checks },

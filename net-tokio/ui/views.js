@@ -2,6 +2,7 @@
 // content.
 
 import { changes } from './changes.js';
+import { connections, dependents } from './connections.js';
 import { h } from './dom.js';
 import {
   badge, bar, checkRow, dot, instanceRow, link, linkTo, list, reasons, tags,
@@ -133,12 +134,12 @@ export const service = (name, page) => {
       h('div', { class: 'line head' }, h('h2', {}, count(s.instances.length, 'instance')),
         tags(s.tags, Infinity), tally(s.counts), bar(s.counts)),
       list(`service ${name}`, s.instances, i => instanceRow(i, false), ''),
-      // Which services may not connect to it, if there are rules.
-      page.data?.Text && h('p', { class: 'quiet' }, `Rules: ${page.data.Text}.`),
     ]
     : h('p', { class: 'quiet' }, 'No node offers this service now. To offer it, run “quorate ' +
       'services register” on its host.');
   return [name, [link('#/services', 'Services', { class: 'back' }), heading(name), content,
+    page.data && [(!s || s.status === 'critical') && dependents(name, page.data),
+      connections(name, page.data)],
     latest(name)]];
 };
 

@@ -19,6 +19,7 @@
 //! - [`authority`] signs certificates for services.
 //! - [`intentions`] say which service may connect to which.
 //! - [`addresses`] has the virtual addresses of services.
+//! - [`pairs`] are the services that were seen to connect to each other.
 //! - [`login`] gives tokens to those who have one of another system.
 //! - [`text`] reads what people and programs write: HCL, JSON, durations and filters.
 //! - `encoding` encodes what is stored or sent.
@@ -41,6 +42,7 @@ mod formats;
 pub mod intentions;
 pub mod login;
 pub mod manage;
+pub mod pairs;
 pub mod prepared;
 pub mod replica;
 pub mod server;

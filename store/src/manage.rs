@@ -12,6 +12,7 @@
 //! - `method` says which systems these are.
 //! - `binding` says what those may do who log in.
 //! - `suggest` makes policies from what programs do.
+//! - `pair` keeps which services connect to each other.
 //! - `old` has tokens as Consul before version 1.4 had them.
 //! - `token` has those of today.
 //! - `role` gives a name to several policies.
@@ -37,6 +38,7 @@ mod login;
 mod method;
 mod names;
 mod old;
+mod pair;
 mod policy;
 mod primary;
 pub(crate) mod query;

@@ -319,6 +319,7 @@ pub(crate) const COMMANDS: &[Spec] = &[
     connect::GET,
     connect::LIST,
     connect::MATCH_SPEC,
+    connect::SUGGEST,
     Spec {
         name: "join",
         action: Action::Ask(Ask::Join),

@@ -1,5 +1,7 @@
 //! `intention`: which service may connect to which.
 
+mod suggest;
+
 use std::{collections::BTreeMap, process::ExitCode};
 
 use hyper::Method;
@@ -51,6 +53,7 @@ pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> ExitCode
         Rule::Get => show(p, client).await,
         Rule::List => list(p, client).await,
         Rule::Match => matching(p, client).await,
+        Rule::Suggest => suggest::command(p, client).await,
     }
 }
 

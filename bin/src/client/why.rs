@@ -1,6 +1,8 @@
 //! `why`: shows which instances of a service are not in DNS, since when and why. Without a service,
 //! it shows all problems, the worst first.
 
+mod connections;
+
 use std::{
     collections::BTreeMap,
     process::ExitCode,
@@ -50,6 +52,10 @@ struct Service {
     id: String,
     address: String,
     port: u16,
+    #[serde(default)]
+    kind: String,
+    #[serde(default)]
+    connect: Value,
 }
 
 #[derive(Debug, Deserialize)]
@@ -118,10 +124,21 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     let shown = match name {
         "" => problems(p, client, &parameters, now).await,
         name => match get_raw::<Vec<Instance>>(client, &path).await {
-            Ok(all) if all.is_empty() => of_node(p, client, name, &parameters, now).await,
             Ok(all) => {
-                let shown: String = all.iter().map(|i| explain(i, now)).collect();
-                Ok(shown + &connections(p, client, name, &parameters, now).await)
+                // Nobody remembers the rules and connections of an earlier time.
+                let more = match at {
+                    None => connections::explain(p, client, name, &all, now).await,
+                    Some(_) => String::new(),
+                };
+                let shown = match all.is_empty() {
+                    true => of_node(p, client, name, &parameters, now).await,
+                    false => Ok(all.iter().map(|i| explain(i, now)).collect::<String>()
+                        + &certificates(p, client, name, &parameters, now).await),
+                };
+                match shown {
+                    Ok(shown) => Ok(shown + &more),
+                    Err(e) => Err(format!("{e}\n{more}").trim_end().to_owned()),
+                }
             }
             Err(e) => Err(format!("Error querying agent: {e}")),
         },
@@ -160,9 +177,8 @@ async fn problems(
     }
 }
 
-/// What stands in the way of connections to a service that is in DNS: certificates that cannot be
-/// renewed, and rules. Older agents do not know that.
-async fn connections(
+/// The certificates of a service that cannot be renewed. Older agents do not know that.
+async fn certificates(
     p: &Parsed,
     client: &Client,
     name: &str,
@@ -172,16 +188,7 @@ async fn connections(
     let path = with_query("/v1/quorate/problems", p, parameters);
     let all: Vec<Problem> = get_raw(client, &path).await.unwrap_or_default();
     let is_meant = |p: &&Problem| p.kind == "certificate" && p.service.eq_ignore_ascii_case(name);
-    let mut shown: String = all.iter().filter(is_meant).map(|p| summary(p, now)).collect();
-    // Nobody remembers the rules of an earlier time.
-    if parameters.iter().all(|(_, value)| value.is_none()) {
-        let path = with_query(&format!("/v1/quorate/rules/{}", escape(name)), p, &[]);
-        let rules: Value = get_raw(client, &path).await.unwrap_or_default();
-        if let Some(text) = rules["Text"].as_str().filter(|text| !text.is_empty()) {
-            shown += &format!("Rules: {}\n", printable(text, &[]));
-        }
-    }
-    shown
+    all.iter().filter(is_meant).map(|p| summary(p, now)).collect()
 }
 
 /// What is wrong with a node. People may look for it in the same way as for a service.

@@ -72,6 +72,8 @@ pub enum Topic {
     Coordinates,
     /// Who may connect to whom.
     Intentions,
+    /// The same, and who was seen to connect to whom.
+    Pairs,
     /// User events. They have indexes of their own, see
     /// [`crate::catalog::events::EventLog::index`].
     Events,

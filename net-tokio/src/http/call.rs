@@ -51,6 +51,14 @@ impl Call<'_> {
         name.is_empty() || self.sees(Kind::Service, name)
     }
 
+    /// Whether the caller may read one end of a connection: a service, or a host as `NODE.node`.
+    pub(crate) fn sees_end(&self, name: &str) -> bool {
+        match name.strip_suffix(".node") {
+            Some(node) => self.sees_node(node),
+            None => self.sees(Kind::Service, name),
+        }
+    }
+
     /// Fails if the caller may not change a service, or a node if there is none.
     pub(crate) fn may_change(&self, service: &str, node: &str) -> Result<(), Denied> {
         match service {

@@ -22,7 +22,7 @@ use crate::{
 
 /// Waits until a rule changes, if the request wants that, and until the copy is as new as the
 /// request. Returns the index of the last change.
-async fn settle(api: &Api, call: &Call<'_>) -> Result<u64, ApiError> {
+pub(super) async fn settle(api: &Api, call: &Call<'_>) -> Result<u64, ApiError> {
     let gate = api.access();
     if !call.query.has("stale") {
         gate.catch_up().await;
@@ -134,7 +134,7 @@ pub(super) async fn check(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError>
 const NAMES: usize = 5;
 
 /// Which services may not connect to this one, and the rule that says so. Empty: all may.
-fn obstacle(book: &Book, service: &str) -> String {
+pub(super) fn obstacle(book: &Book, service: &str) -> String {
     // Nobody seems to use rules. The default of access control says nothing then.
     if book.intentions().iter().next().is_none() {
         return String::new();
@@ -154,11 +154,16 @@ fn obstacle(book: &Book, service: &str) -> String {
         }
     };
     let rules = sources.iter().map(|source| match book.intentions().deciding(source, service) {
-        Some(rule) => format!("{} => {} ({})", rule.source, rule.destination, rule.action()),
+        Some(rule) => line(rule),
         None => "the default policy is deny".to_owned(),
     });
     let rules: Vec<String> = rules.collect();
     format!("{text}, because of {}", listed(&rules))
+}
+
+/// A rule as commands show it.
+pub(super) fn line(rule: &Intention) -> String {
+    format!("{} => {} ({})", rule.source, rule.destination, rule.action())
 }
 
 /// The first of these names, and how many more there are.

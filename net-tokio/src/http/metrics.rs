@@ -13,7 +13,8 @@ use crate::{
 
 /// `GET /v1/agent/metrics`.
 pub(super) async fn show(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let metrics = Snapshot::new(api, &*api.stats().await?, &api.config().metrics);
+    let mut metrics = Snapshot::new(api, &*api.stats().await?, &api.config().metrics);
+    metrics.pairs.retain(|pair| call.sees_end(&pair.source) && call.sees_end(&pair.destination));
     let format = match call.query.get("format") {
         None => {
             let all = metrics.to_json(since_epoch(), api.uptime());

@@ -26,7 +26,7 @@ use crate::{
         api::Api,
         authorities, autopilot, bootstrap,
         call::Call,
-        catalog, coordinate, datacenters,
+        catalog, connections, coordinate, datacenters,
         error::ApiError,
         event,
         fields::{self, Filterable, by_handler, list, within},
@@ -326,6 +326,12 @@ routes! {
         "what is wrong now, the worst first; blocking";
     GET "/v1/quorate/rules/{*service}" Shown => run!(intentions::explain),
         "which services may not connect to this one, in a few words; blocking";
+    POST "/v1/quorate/proxy/counts" Body => run!(connections::count),
+        "what a proxy has counted since its last report";
+    GET "/v1/quorate/connections/{*service}" Shown => run!(connections::of_service),
+        "who was seen to connect to a service, and to whom it connects; blocking";
+    GET "/v1/quorate/suggestions" Shown => run!(connections::suggest),
+        "intentions that allow what was seen, and forbid the rest";
     GET "/v1/quorate/timeline" Shown => run!(history::timeline),
         "how many instances of each service were healthy; `?since=`, `?until=`";
     GET "/v1/operator/bootstrap" Whole(Operator, Read) => Handler::Plain(bootstrap::status),

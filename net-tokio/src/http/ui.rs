@@ -9,8 +9,9 @@ macro_rules! files {
 }
 
 const FILES: &[(&str, &str)] = files!(
-    "index.html" "style.css" "icon.svg" "access.js" "app.js" "api.js" "changes.js" "distances.js"
-    "dom.js" "keys.js" "parts.js" "problems.js" "store.js" "timeline.js" "views.js" "words.js"
+    "index.html" "style.css" "icon.svg" "access.js" "app.js" "api.js" "changes.js"
+    "connections.js" "distances.js" "dom.js" "keys.js" "parts.js" "problems.js" "store.js"
+    "timeline.js" "views.js" "words.js"
 );
 
 /// Answers a request for the web interface. `None`: the path does not belong to it.

@@ -1,10 +1,10 @@
 //! Metrics in Consul's JSON.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 
-use super::snapshot::{PREFIX, Snapshot};
+use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, labels};
 use crate::{
     base::clock::date_and_time,
     servers::{Summary, Value},
@@ -17,24 +17,30 @@ impl Snapshot {
         let mut gauges: Vec<_> = self
             .gauges
             .iter()
-            .map(|(n, v)| GaugeJson { name: name(n), value: *v, labels: Labels { status: None } })
+            .map(|(n, v)| GaugeJson { name: name(n), value: *v, labels: Labels::new() })
             .collect();
         gauges.extend(self.members.iter().map(|(status, n)| GaugeJson {
             name: name("members"),
             value: *n as u64,
-            labels: Labels { status: Some(status.as_str()) },
+            labels: Labels::from([("status", status.as_str().to_owned())]),
         }));
         let uptime_s = uptime.as_secs_f64().max(1.0);
         let counters =
             self.counters.iter().map(|(n, count)| CounterJson::new(name(n), *count, uptime_s));
         let (mut counters, mut samples) = (Vec::from_iter(counters), Vec::new());
         for (name, _, value) in &self.named {
-            let (name, labels) = ((*name).to_owned(), Labels { status: None });
+            let (name, labels) = ((*name).to_owned(), Labels::new());
             match value {
                 Value::Gauge(value) => gauges.push(GaugeJson { name, value: *value, labels }),
                 Value::Counter(n) => counters.push(CounterJson::new(name, *n, uptime_s)),
                 Value::Summary(s) => samples.push(SampleJson::new(name, s, uptime_s)),
             }
+        }
+        for (counter, _, value) in OF_PAIRS {
+            counters.extend(self.pairs.iter().map(|pair| CounterJson {
+                labels: labels(pair).map(|(label, text)| (label, text.to_owned())).into(),
+                ..CounterJson::new(name(counter), value(pair), uptime_s)
+            }));
         }
         MetricsJson { timestamp: utc_text(now), gauges, points: [], counters, samples }
     }
@@ -46,11 +52,7 @@ fn utc_text(since_epoch: Duration) -> String {
     format!("{date} {time} +0000 UTC")
 }
 
-#[derive(Debug, Serialize)]
-struct Labels {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<&'static str>,
-}
+type Labels = BTreeMap<&'static str, String>;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -80,7 +82,7 @@ impl CounterJson {
     fn new(name: String, count: u64, uptime_s: f64) -> Self {
         let one = u8::from(count > 0);
         let rate = count as f64 / uptime_s;
-        let labels = Labels { status: None };
+        let labels = Labels::new();
         Self { name, count, rate, sum: count, min: one, max: one, mean: one, stddev: 0, labels }
     }
 }
@@ -111,7 +113,7 @@ impl SampleJson {
             max: s.max,
             mean: s.mean(),
             stddev: s.deviation(),
-            labels: Labels { status: None },
+            labels: Labels::new(),
         }
     }
 }

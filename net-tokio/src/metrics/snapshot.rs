@@ -9,6 +9,7 @@ use crate::{
     catalog::view::Status,
     certificates::tls::Certificates,
     handle::AgentHandle,
+    proxy::plan::Count,
     servers::{Metric, Value},
 };
 
@@ -36,6 +37,27 @@ pub(crate) struct Snapshot {
     pub(super) counters: Vec<(&'static str, u64)>,
     /// Those with Consul's names, and what a server says about the store. These names are complete.
     pub(super) named: Vec<Metric>,
+    /// What proxies have counted for each pair of services.
+    pub(crate) pairs: Vec<Count>,
+}
+
+/// A counter that each pair of services has: its name, its help, and its value.
+type OfPair = (&'static str, &'static str, fn(&Count) -> u64);
+
+/// All of them.
+pub(super) const OF_PAIRS: [OfPair; 5] = [
+    ("proxy_connections", "connections between two services", |pair| pair.connections),
+    ("proxy_refused", "connections that a rule has refused or ended", |pair| pair.refused),
+    ("proxy_failed", "connections that no instance has taken", |pair| pair.failed),
+    ("proxy_sent_bytes", "bytes from the source to the destination", |pair| pair.sent),
+    ("proxy_received_bytes", "bytes from the destination to the source", |pair| pair.received),
+];
+
+/// The labels of these counters. The proxies of both ends count a connection, and `side` says
+/// which one this is.
+pub(super) fn labels(pair: &Count) -> [(&'static str, &str); 3] {
+    let side = if pair.is_incoming { "destination" } else { "source" };
+    [("source", &pair.source), ("destination", &pair.destination), ("side", side)]
 }
 
 impl Snapshot {
@@ -45,6 +67,8 @@ impl Snapshot {
         let mut counters: Vec<_> =
             stats.iter().chain(sources.http.iter()).chain(sources.io.iter()).collect();
         counters.extend(sources.dns.iter().flat_map(|dns| dns.iter()));
+        let (pairs, dropped) = handle.access().counts();
+        counters.extend((dropped > 0).then_some(("proxy_counts_dropped", dropped)));
         let mut gauges = vec![
             ("awareness", u64::from(stats.awareness)),
             ("degraded", stats.degraded as u64),
@@ -63,10 +87,11 @@ impl Snapshot {
         let gauge = |left| ("consul.agent.tls.cert.expiry", help, Value::Gauge(left));
         named.extend(left.map(gauge));
         let statuses = [Status::Alive, Status::Leaving, Status::Left, Status::Failed];
-        Self { gauges, members: statuses.map(|s| (s, view.count(s))), counters, named }
+        Self { gauges, members: statuses.map(|s| (s, view.count(s))), counters, named, pairs }
     }
 
-    /// All metrics with their complete names. That of a gauge of members ends with their status.
+    /// All metrics except those of pairs, with their complete names. That of a gauge of members
+    /// ends with their status.
     pub(super) fn all(&self) -> Vec<(String, Value)> {
         let name = |name: &str| format!("{PREFIX}.{name}");
         let gauges = self.gauges.iter().map(|(n, value)| (name(n), Value::Gauge(*value)));

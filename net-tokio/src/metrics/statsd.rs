@@ -7,8 +7,8 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::snapshot::{Snapshot, Sources};
-use crate::{handle::AgentHandle, servers::Value};
+use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, Sources, labels};
+use crate::{handle::AgentHandle, proxy::plan::Count, servers::Value};
 
 /// Time between two reports, as in Consul.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -46,15 +46,52 @@ pub(crate) async fn report(handle: AgentHandle, sources: Sources, config: Teleme
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut statsd, mut dogstatsd) = (Receiver::default(), Receiver::default());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let mut pairs = Vec::new();
     loop {
         ticks.tick().await;
         // The agent is busy or stops.
         let Ok(Some(stats)) = timeout(INTERVAL, handle.stats()).await else { continue };
-        let values = changed(Snapshot::new(&handle, &stats, &sources).all(), &mut before);
+        let now = Snapshot::new(&handle, &stats, &sources);
+        let values = changed(now.all(), &mut before);
         let host = (!config.without_host).then_some(host.as_str());
-        statsd.send(config.statsd.as_deref(), &lines(&values, host, &[])).await;
-        dogstatsd.send(config.dogstatsd.as_deref(), &lines(&values, None, &config.tags)).await;
+        let mut plain = lines(&values, host, &[]);
+        plain.extend(lines_of_pairs(&now.pairs, &pairs, None));
+        let mut tagged = lines(&values, None, &config.tags);
+        tagged.extend(lines_of_pairs(&now.pairs, &pairs, Some(&config.tags)));
+        pairs = now.pairs;
+        statsd.send(config.statsd.as_deref(), &plain).await;
+        dogstatsd.send(config.dogstatsd.as_deref(), &tagged).await;
     }
+}
+
+/// The lines for the counters of pairs of services that have grown. `tags`: those of a program that
+/// takes tags. For others, the labels are the end of the name, as in Consul.
+fn lines_of_pairs(now: &[Count], before: &[Count], tags: Option<&[String]>) -> Vec<String> {
+    let before: HashMap<_, _> = before.iter().map(|pair| (labels(pair), pair)).collect();
+    // Other characters have a meaning in a line, and dots have one in a name.
+    let is_kept = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.' && tags.is_some();
+    let plain = |text: &str| text.replace(|c| !is_kept(c), "_");
+    let mut out = Vec::new();
+    for pair in now {
+        let (labels, old) = (labels(pair), before.get(&labels(pair)));
+        for (name, _, value) in OF_PAIRS {
+            let new = value(pair).saturating_sub(old.map_or(0, |old| value(old)));
+            if new == 0 {
+                continue;
+            }
+            out.push(match tags {
+                Some(tags) => {
+                    let own = labels.map(|(label, text)| format!("{label}:{}", plain(text)));
+                    format!("{PREFIX}.{name}:{new}|c|#{}\n", [tags, &own].concat().join(","))
+                }
+                None => {
+                    let end = labels.map(|(_, text)| plain(text)).join(".");
+                    format!("{PREFIX}.{name}.{end}:{new}|c\n")
+                }
+            });
+        }
+    }
+    out
 }
 
 /// The metrics with their values as statsd expects them, such as `5|c`. Counters and times since
@@ -173,6 +210,22 @@ mod tests {
         consul.raft.commitTime:0.500|ms|@0.250000|#env:prod,b
         ");
         insta::assert_snapshot!(report(5, 4.5, None, &[]), @"consul.runtime.alloc_bytes:5|g");
+    }
+
+    #[test]
+    fn pairs_have_tags_or_long_names() {
+        let pair = |connections, sent| {
+            let (source, destination) = ("one.node".to_owned(), "d:b".to_owned());
+            [Count { source, destination, connections, sent, ..Count::default() }]
+        };
+        insta::assert_snapshot!(lines_of_pairs(&pair(2, 50), &[], None).concat(), @r"
+        quorate.proxy_connections.one_node.d_b.source:2|c
+        quorate.proxy_sent_bytes.one_node.d_b.source:50|c
+        ");
+        assert_eq!(
+            lines_of_pairs(&pair(2, 80), &pair(2, 50), Some(&["a:b".to_owned()])),
+            ["quorate.proxy_sent_bytes:30|c|#a:b,source:one.node,destination:d_b,side:source\n"]
+        );
     }
 
     #[tokio::test]

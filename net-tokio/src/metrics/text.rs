@@ -17,8 +17,11 @@ use rustix::{
     process::{Resource, getrlimit},
 };
 
-use super::snapshot::{PREFIX, Snapshot};
-use crate::servers::{Metric, Value};
+use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, labels};
+use crate::{
+    proxy::plan::Count,
+    servers::{Metric, Value},
+};
 
 /// The two formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +59,7 @@ impl Snapshot {
     /// # Errors
     /// The library refuses one of them.
     pub(crate) fn text(self, format: Format) -> Result<String, fmt::Error> {
-        let others = named(&self.named, format) + &process();
+        let others = named(&self.named, format) + &pairs(&self.pairs) + &process();
         let mut registry = Registry::with_prefix(PREFIX);
         registry.register_collector(Box::new(self));
         let mut text = String::new();
@@ -122,6 +125,23 @@ fn named(metrics: &[Metric], format: Format) -> String {
                 writeln!(out, "{name}_sum {}\n{name}_count {}", s.sum, s.count)
             }
         };
+    }
+    out
+}
+
+/// The counters of pairs of services in the OpenMetrics format. The library does not escape labels.
+fn pairs(all: &[Count]) -> String {
+    let mut out = String::new();
+    let label = |(name, text): (&str, &str)| {
+        format!("{name}=\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+    };
+    for (name, help, value) in OF_PAIRS.iter().filter(|_| !all.is_empty()) {
+        // Writing to a string cannot fail.
+        let _ = writeln!(out, "# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} counter");
+        for pair in all {
+            let labels = labels(pair).map(label).join(",");
+            let _ = writeln!(out, "{PREFIX}_{name}_total{{{labels}}} {}", value(pair));
+        }
     }
     out
 }
@@ -226,6 +246,15 @@ mod tests {
         let want = "# HELP a_b_total a counter.\n# TYPE a_b_total counter\na_b_total 5\n\
                     # HELP c a gauge.\n# TYPE c gauge\nc{d=\"e f\"} 5\n";
         assert_eq!(to_prometheus(text), want);
+    }
+
+    #[test]
+    fn names_of_services_are_escaped() {
+        let (source, destination) = (r#"a"b\"#.to_owned(), "db".to_owned());
+        let text = pairs(&[Count { source, destination, sent: 7, ..Count::default() }]);
+        let want = r#"_sent_bytes_total{source="a\"b\\",destination="db",side="source"} 7"#;
+        assert!(text.lines().any(|line| line.ends_with(want)), "{text}");
+        assert_eq!(pairs(&[]), "");
     }
 
     #[test]

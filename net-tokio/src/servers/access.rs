@@ -8,6 +8,7 @@ mod config;
 mod connections;
 mod file;
 mod primary;
+mod traffic;
 
 use std::{
     collections::BTreeMap,
@@ -39,6 +40,7 @@ use crate::{
 
 use config::TOKENS;
 pub use config::{AccessConfig, AgentTokens};
+use traffic::Traffic;
 
 /// Time between two questions to the leader. Changes in between come together.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -75,6 +77,8 @@ pub(crate) struct Gate {
     copy: RwLock<Copy>,
     /// What clients do without a rule.
     seen: Arc<Seen>,
+    /// What the proxies of this host have reported.
+    traffic: Mutex<Traffic>,
     /// Whether somebody needs the copy, even if access control is off.
     is_followed: AtomicBool,
     tokens: RwLock<AgentTokens>,
@@ -115,6 +119,7 @@ impl Gate {
             store,
             copy: RwLock::new(copy),
             seen,
+            traffic: Mutex::default(),
             is_followed: AtomicBool::new(false),
             chosen: Mutex::default(),
         }
@@ -363,6 +368,7 @@ impl Gate {
             self.ask_leader(),
             self.ask_for_dns(),
             self.report(),
+            self.report_pairs(),
             self.keep(dir),
             self.follow_primary()
         );
@@ -455,11 +461,15 @@ impl Gate {
     ) {
         let is_about_connections =
             is_whole || records.iter().any(|(key, _)| Book::is_about_connections(key));
+        let has_pairs = records.iter().any(|(key, _)| Book::is_pair(key));
         let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
         copy.update(&self.datacenter, index, is_whole, records, SystemTime::now());
         drop(copy);
         if is_about_connections {
             self.published.changes.change(Topic::Intentions, since_epoch());
+        }
+        if is_about_connections || has_pairs {
+            self.published.changes.change(Topic::Pairs, since_epoch());
         }
     }
 }

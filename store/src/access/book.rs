@@ -2,6 +2,7 @@
 //! have a copy, which also contains the prepared queries.
 
 mod connections;
+mod pairs;
 
 use std::{
     collections::BTreeMap,
@@ -22,6 +23,7 @@ use crate::{
     authority::{Account, Root},
     debug::shows,
     intentions::Intentions,
+    pairs::Pairs,
     prepared::Queries,
     state::own::{PLACE, key},
 };
@@ -38,6 +40,7 @@ pub struct Book {
     policies: BTreeMap<String, (Policy, Arc<Rules>)>,
     roles: BTreeMap<String, Role>,
     queries: Queries,
+    pairs: Pairs,
     intentions: Intentions,
     /// The authorities that sign certificates for services.
     roots: BTreeMap<String, Root>,
@@ -133,6 +136,7 @@ impl Book {
         match kind {
             "switch" => self.switch = serde_json::from_slice(value).unwrap_or_default(),
             "token" => return self.set_token(id, serde_json::from_slice(value).ok()),
+            "pair" => return self.pairs.set(id, serde_json::from_slice(value).ok()),
             "query" => return self.queries.set(id, serde_json::from_slice(value).ok()),
             "acme" => return replace(&mut self.accounts, id, serde_json::from_slice(value).ok()),
             "authority" => return replace(&mut self.roots, id, serde_json::from_slice(value).ok()),
@@ -238,7 +242,7 @@ impl Book {
         let own = std::iter::once(switch).chain(tokens).chain(policies).chain(roles);
         let own = own.chain(addresses).chain(configs);
         let own: Vec<_> = own.chain(queries).chain(roots).chain(accounts).collect();
-        own.into_iter().chain(rules)
+        own.into_iter().chain(rules).chain(self.stored_pairs())
     }
 
     /// The prepared queries.

@@ -175,7 +175,9 @@ pub(crate) fn for_agents(
             let root = Root { key: String::new(), index: Some(entry.create_index), ..root };
             serde_json::to_vec(&root).unwrap_or_default()
         }
-        Some("switch" | "policy" | "role" | "acme" | "address" | "config") => value.to_vec(),
+        Some("switch" | "policy" | "role" | "acme" | "address" | "config" | "pair") => {
+            value.to_vec()
+        }
         _ => Vec::new(),
     }
 }

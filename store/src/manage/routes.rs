@@ -5,8 +5,8 @@ use quorate_core::NodeId;
 use serde_json::json;
 
 use super::{
-    address, authority, autopilot, binding, config, intention, login, method, names, old, policy,
-    primary, query,
+    address, authority, autopilot, binding, config, intention, login, method, names, old, pair,
+    policy, primary, query,
     request::{Around, Manage, Managed, Plan, Planned, Then, delete, done},
     role, suggest, token,
 };
@@ -203,6 +203,7 @@ routes! {
         "delete a token by its secret";
     GET "/v1/acl/info/{*ACL}" Token => |a, r| old::read(a, &r.item), "such a token, by its secret";
     GET "/v1/acl/list" Acl(Write) => |a, _| old::list(a), "all such tokens, with their secrets";
+    PUT "/v1/quorate/pairs" Token => pair::add, "";
     PUT "/v1/acl/seen" Token => suggest::add, "";
     POST "/v1/acl/follow" Token => primary::follow, "";
 }

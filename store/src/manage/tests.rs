@@ -1,6 +1,7 @@
 //! Tokens, policies and roles, as clients ask for them.
 
 mod connections;
+mod pairs;
 
 use serde_json::Value;
 

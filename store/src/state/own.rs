@@ -11,6 +11,8 @@ pub type Key = Arc<str>;
 pub(crate) const PLACE: &str = "acl/";
 /// The marks of what another datacenter has said about single tokens begin with this.
 pub(crate) const COPIED: &str = "acl-copied/";
+/// The pairs of services that were seen begin with this.
+pub(crate) const PAIRS: &str = "acl/pair/";
 /// Says that the first token was created.
 pub(crate) const FIRST: &str = "acl-first";
 
@@ -20,7 +22,7 @@ const CONNECTIONS: [&str; 6] =
 
 /// The first protocol version whose servers tell agents about an entry.
 pub(super) fn since(key: &str) -> u8 {
-    let is_new = CONNECTIONS.iter().any(|start| key.starts_with(start));
+    let is_new = CONNECTIONS.iter().any(|start| key.starts_with(start)) || key.starts_with(PAIRS);
     if is_new { NAMES } else { OWN }
 }
 
@@ -30,8 +32,9 @@ pub(crate) fn key(kind: &str, id: &str) -> Key {
 }
 
 /// Whether snapshots for clients contain this: everything about access, except whether it is
-/// controlled. Servers have that in their configuration.
+/// controlled. Servers have that in their configuration. What proxies have seen stays true after a
+/// restore, so it is left out, too.
 pub(super) fn is_saved(key: &str) -> bool {
-    let kind = key.strip_prefix(PLACE);
+    let kind = key.strip_prefix(PLACE).filter(|_| !key.starts_with(PAIRS));
     key == FIRST || key.starts_with(COPIED) || kind.is_some_and(|kind| !kind.starts_with("switch/"))
 }

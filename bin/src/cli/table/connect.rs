@@ -21,6 +21,8 @@ pub(crate) enum Rule {
     List,
     /// List those about a service.
     Match,
+    /// Show rules for what proxies have seen.
+    Suggest,
 }
 
 const CREATE: &[Flag] = &[
@@ -235,4 +237,11 @@ pub(super) const MATCH_SPEC: Spec = spec(
     "<service>",
     "List the intentions that decide about a service",
     &[MATCH, READ, CLIENT],
+);
+pub(super) const SUGGEST: Spec = spec(
+    "intention suggest",
+    Rule::Suggest,
+    "",
+    "Show intentions that allow what proxies have seen, and forbid the rest",
+    &[&[one("format", "format", "pretty or json. Default pretty.")], READ, CLIENT],
 );

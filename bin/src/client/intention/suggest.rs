@@ -1,0 +1,178 @@
+//! `intention suggest`: rules that allow what proxies have seen, as a script for a shell.
+
+use std::process::ExitCode;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Intention;
+use crate::{
+    cli::parse::Parsed,
+    client::{
+        http::Client,
+        request::{get_raw, with_query},
+    },
+    output,
+    text::{escape_all, printable},
+};
+
+/// What `/v1/quorate/suggestions` returns.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Suggestion {
+    pairs: usize,
+    days: u64,
+    rules: Vec<Intention>,
+    left_out: Vec<LeftOut>,
+    wider: Vec<String>,
+    incomplete: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct LeftOut {
+    source_name: String,
+    destination_name: String,
+    was_allowed: bool,
+}
+
+pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+    let failed = |e: &dyn std::fmt::Display| {
+        output::fail(&format!("Error reading what proxies have seen: {e}"))
+    };
+    let found: Value = match get_raw(client, &with_query("/v1/quorate/suggestions", p, &[])).await {
+        Ok(found) => found,
+        Err(e) => return failed(&e),
+    };
+    match p.given("format") {
+        Some("json") => return output::print(&format!("{:#}\n", escape_all(found))),
+        None | Some("pretty") => {}
+        Some(other) => {
+            return output::fail(&format!("Unknown format {other:?}; use pretty or json"));
+        }
+    }
+    let datacenters: Vec<String> = match get_raw(client, "/v1/catalog/datacenters").await {
+        Ok(all) => all,
+        Err(e) => return failed(&e),
+    };
+    match Suggestion::deserialize(found) {
+        Ok(found) => output::print(&script(&found, p.given("datacenter"), datacenters.len() > 1)),
+        Err(e) => failed(&e),
+    }
+}
+
+/// A word for a shell.
+fn quoted(word: &str) -> String {
+    match word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.=".contains(c)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+/// The command that writes a rule.
+fn create(rule: &Intention, datacenter: Option<&str>) -> String {
+    let mut words = Vec::from_iter(datacenter.map(|name| format!("-datacenter={name}")));
+    if rule.action == "deny" {
+        // There may be one that allows everything.
+        words.extend(["-deny".to_owned(), "-replace".to_owned()]);
+    }
+    let names = [rule.source_name.clone(), rule.destination_name.clone()];
+    words.extend(names.iter().any(|name| name.starts_with('-')).then(|| "--".to_owned()));
+    let words: Vec<String> = words.iter().chain(&names).map(|word| quoted(word)).collect();
+    format!("quorate intention create {}", words.join(" "))
+}
+
+/// The commands, and all else as comments. `has_others`: whether there are other datacenters.
+fn script(found: &Suggestion, datacenter: Option<&str>, has_others: bool) -> String {
+    let Suggestion { days, incomplete, .. } = found;
+    if found.pairs == 0 && incomplete.is_empty() {
+        return format!(
+            "# No proxy has reported a connection in the last {days} days. Run 'quorate connect \
+             proxy' on\n# your hosts, let programs connect to NAME.virtual.consul or to upstreams, \
+             and ask again.\n"
+        );
+    }
+    let mut lines = vec![
+        format!("# For what quorate's proxies have seen in the last {days} days. Envoy and"),
+        "# programs with certificates of their own report nothing: add rules for them.".to_owned(),
+    ];
+    if found.rules.is_empty() {
+        lines.push("# No rule has to be added.".to_owned());
+    }
+    let (later, now): (Vec<_>, Vec<_>) =
+        found.rules.iter().partition(|rule| rule.action == "deny" && has_others);
+    for (n, rule) in (1..).zip(&now) {
+        // The rest must not be forbidden if an exception is missing.
+        lines.push(create(rule, datacenter) + if n < now.len() { " &&" } else { "" });
+    }
+    for rule in later {
+        lines.extend([
+            "# Other datacenters may use the same rules. Run this command for each of them".into(),
+            "# with -datacenter, and forbid the rest at the end:".into(),
+            format!("#   {}", create(rule, datacenter)),
+        ]);
+    }
+    if !incomplete.is_empty() {
+        lines.push(format!("# No rule forbids the rest, because {incomplete}."));
+    }
+    let pairs = |was_allowed: bool| -> Vec<String> {
+        let all = found.left_out.iter().filter(|pair| pair.was_allowed == was_allowed);
+        all.map(|pair| format!("{} => {}", pair.source_name, pair.destination_name)).collect()
+    };
+    for (title, all) in [
+        ("Left out, because they were only seen refused", &pairs(false)),
+        ("Left out, because the rules forbid them now", &pairs(true)),
+        ("These rules stay, and allow more than was seen", &found.wider),
+    ] {
+        lines.extend((!all.is_empty()).then(|| format!("# {title}:")));
+        lines.extend(all.iter().map(|text| format!("#   {text}")));
+    }
+    // Names come from other members. A new line in one of them would end a comment.
+    lines.iter().map(|line| printable(line, &[]).into_owned() + "\n").collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn found() -> Suggestion {
+        let rule = |from: &str, to: &str, action: &str| {
+            let (source_name, destination_name) = (from.into(), to.into());
+            let action = action.into();
+            Intention { source_name, destination_name, action, ..Intention::default() }
+        };
+        let found = json!({
+            "Pairs": 3, "Days": 40, "Wider": ["a\nb => db (allow)"],
+            "Rules": [
+                rule("web", "db", "allow"), rule("-a'; b", "db", "allow"), rule("*", "*", "deny"),
+            ],
+            "LeftOut": [{ "SourceName": "cron", "DestinationName": "db", "WasAllowed": false }],
+        });
+        Suggestion::deserialize(found).unwrap()
+    }
+
+    #[test]
+    fn names_never_become_commands() {
+        let text = script(&found(), None, false);
+        let commands: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
+        let want = [
+            "quorate intention create web db &&",
+            r"quorate intention create -- '-a'\''; b' db &&",
+            "quorate intention create -deny -replace '*' '*'",
+        ];
+        assert_eq!(commands, want);
+        assert!(text.contains("only seen refused:\n#   cron => db\n"), "{text}");
+    }
+
+    #[test]
+    fn one_datacenter_does_not_forbid_what_others_need() {
+        let text = script(&found(), Some("dc2"), true);
+        assert!(text.contains("\nquorate intention create -datacenter=dc2 web db &&\n"), "{text}");
+        assert!(
+            text.lines().all(|line| line.starts_with('#') || !line.contains("-deny")),
+            "{text}"
+        );
+    }
+}

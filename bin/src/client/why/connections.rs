@@ -1,0 +1,205 @@
+//! What `why` says about the connections of a service: rules, refusals, ways around its proxy, and
+//! what depends on it.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use serde::Deserialize;
+use tokio::{net::TcpStream, task::JoinSet, time::timeout};
+
+use super::{Instance, NAMES};
+use crate::{
+    cli::parse::Parsed,
+    client::{
+        http::Client,
+        request::{get_raw, with_query},
+    },
+    text::{escape, printable},
+};
+
+/// Most instances whose ports are tried.
+const TRIED: usize = 32;
+/// Longest time until a port answers. A firewall may drop the packets.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// Number of refusals that are shown, and of services that depend on one.
+const SHOWN: usize = 20;
+/// The length of a day in seconds.
+const DAY: u64 = 86_400;
+
+/// What `/v1/quorate/connections` returns.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Connections {
+    rules: String,
+    sources: Vec<Other>,
+    destinations: Vec<Other>,
+    dependents: Vec<Dependent>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Other {
+    name: String,
+    refused: u64,
+    is_allowed: bool,
+    reason: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Dependent {
+    name: String,
+    through: String,
+}
+
+/// The lines for a service with these instances. Older agents know nothing of all that.
+pub(super) async fn explain(
+    p: &Parsed,
+    client: &Client,
+    name: &str,
+    instances: &[Instance],
+    now: Duration,
+) -> String {
+    let path = with_query(&format!("/v1/quorate/connections/{}", escape(name)), p, &[]);
+    let found: Connections = get_raw(client, &path).await.unwrap_or_default();
+    let mut lines = Vec::new();
+    let is_down = |i: &Instance| i.checks.iter().any(|check| check.status == "critical");
+    if instances.iter().all(is_down) && !found.dependents.is_empty() {
+        let all = found.dependents.iter().map(|d| match d.through.as_str() {
+            "" => d.name.clone(),
+            through => format!("{} (through {through})", d.name),
+        });
+        lines.push(format!("These depend on {name}: {}", listed(all, SHOWN)));
+    }
+    let is_restricted = !found.rules.is_empty() && !instances.is_empty();
+    lines.extend(is_restricted.then(|| format!("Rules: {}", found.rules)));
+    lines.extend(refusals(&found, name, now.as_secs()));
+    // An address in another datacenter can be that of another host here.
+    if is_restricted && p.given("datacenter").is_none() {
+        let open = answering(instances).await;
+        if !open.is_empty() {
+            lines.push(format!(
+                "Everybody who reaches {} can go around the proxy and the rules; let {name} \
+                 listen on 127.0.0.1 only, or close the port with a firewall",
+                listed(open.iter().map(SocketAddr::to_string), NAMES)
+            ));
+        }
+    }
+    // Names come from other members.
+    lines.iter().map(|line| printable(line, &[]).into_owned() + "\n").collect()
+}
+
+/// The first of these texts, and how many more there are.
+fn listed(all: impl ExactSizeIterator<Item = String>, most: usize) -> String {
+    let more = all.len().saturating_sub(most);
+    let first = all.take(most).collect::<Vec<_>>().join(", ");
+    if more > 0 { format!("{first} and {more} more") } else { first }
+}
+
+/// The connections to and from a service that were refused, and would be again.
+fn refusals(found: &Connections, name: &str, now: u64) -> Vec<String> {
+    let to = found.sources.iter().map(|other| (other.name.as_str(), name, other));
+    let from = found.destinations.iter().filter(|other| !other.name.eq_ignore_ascii_case(name));
+    let all = to.chain(from.map(|other| (name, other.name.as_str(), other)));
+    let refused = all.filter(|(.., other)| other.refused > 0 && !other.is_allowed);
+    let lines = refused.map(|(source, destination, other)| {
+        let reason = if other.reason.is_empty() { "a rule" } else { &other.reason };
+        // The agent knows the day of the last refusal, but not its time.
+        let when = match now.saturating_sub(other.refused) / DAY {
+            0 => "in the last 24 hours".to_owned(),
+            1 => "in the last two days".to_owned(),
+            days => format!("{days} days ago"),
+        };
+        format!("{source} may not connect to {destination}: {reason}; refused {when}")
+    });
+    let mut lines: Vec<String> = lines.collect();
+    if lines.len() > SHOWN {
+        let more = lines.split_off(SHOWN).len();
+        lines.push(format!("and {more} more; the page of {name} in the browser shows all"));
+    }
+    lines
+}
+
+/// Where other hosts would reach an instance without its proxy. `None`: nowhere, or it checks
+/// certificates itself.
+fn outside(i: &Instance) -> Option<SocketAddr> {
+    if i.service.port == 0 || !i.service.kind.is_empty() || i.service.connect["Native"] == true {
+        return None;
+    }
+    let is_local = |ip: &IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
+    // A program that is registered with 127.0.0.1 may listen on all addresses nevertheless.
+    let ip = match i.service.address.parse() {
+        Ok(ip) if !is_local(&ip) => ip,
+        Err(_) if !matches!(i.service.address.as_str(), "" | "localhost") => return None,
+        _ => i.node.address.parse().ok().filter(|ip| !is_local(ip))?,
+    };
+    Some(SocketAddr::new(ip, i.service.port))
+}
+
+/// The ports of instances that accept a connection from this host. Nothing is sent.
+async fn answering(instances: &[Instance]) -> BTreeSet<SocketAddr> {
+    let mut tries = JoinSet::new();
+    for address in instances.iter().filter_map(outside).take(TRIED) {
+        tries.spawn(async move {
+            let answer = timeout(PATIENCE, TcpStream::connect(address)).await;
+            matches!(answer, Ok(Ok(_))).then_some(address)
+        });
+    }
+    tries.join_all().await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_refusals_that_were_seen_and_still_count_are_shown() {
+        let other = |name: &str, day: u64, is_allowed: bool, reason: &str| Other {
+            name: name.into(),
+            refused: day * DAY,
+            is_allowed,
+            reason: reason.into(),
+        };
+        let rule = "rule * => db (deny)";
+        let found = Connections {
+            sources: vec![
+                other("web", 9, false, rule),
+                other("quiet", 0, false, rule),
+                other("fixed", 9, true, ""),
+            ],
+            destinations: vec![other("backup", 4, false, "")],
+            ..Connections::default()
+        };
+        let want = [
+            "web may not connect to db: rule * => db (deny); refused in the last 24 hours",
+            "db may not connect to backup: a rule; refused 5 days ago",
+        ];
+        assert_eq!(refusals(&found, "db", 9 * DAY + 5), want);
+    }
+
+    #[test]
+    fn the_address_at_which_others_go_around_the_proxy() {
+        let found = |node: &str, address: &str, connect: Value| {
+            let instance = json!({
+                "Node": { "Node": "one", "Address": node }, "Checks": [],
+                "Service": { "ID": "db", "Address": address, "Port": 5432, "Connect": connect },
+            });
+            outside(&Instance::deserialize(instance).unwrap()).map(|a| a.to_string())
+        };
+        for (node, address, want) in [
+            ("10.0.0.7", "", Some("10.0.0.7:5432")),
+            ("10.0.0.7", "127.0.0.1", Some("10.0.0.7:5432")),
+            ("10.0.0.7", "fd00::1", Some("[fd00::1]:5432")),
+            ("10.0.0.7", "db.example.com", None),
+            ("127.0.0.11", "", None),
+        ] {
+            assert_eq!(found(node, address, json!({})).as_deref(), want, "{node} {address}");
+        }
+        assert_eq!(found("10.0.0.7", "", json!({ "Native": true })), None);
+    }
+}

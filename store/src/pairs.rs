@@ -1,0 +1,210 @@
+//! Pairs of services between which proxies have seen connections.
+//!
+//! Every agent has a copy, so a pair must change rarely. It keeps the first allowed and the first
+//! refused connection of the last day (in UTC) on which there was one. So it is written twice a
+//! day at most, however many hosts see it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// Most pairs in a datacenter. Further ones are not kept until old ones expire.
+pub const MOST: usize = 10_000;
+/// Number of days for which a pair is kept. A job that runs once a month is not forgotten.
+pub const DAYS: u64 = 40;
+/// The length of a day in seconds.
+const DAY: u64 = 86_400;
+/// Longest name in bytes.
+const NAME_BYTES: usize = 256;
+
+/// What an agent tells the leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sighting {
+    /// The service that connects, in lower case.
+    pub source: String,
+    /// The service that it connects to, in lower case.
+    pub destination: String,
+    /// Whether a rule has refused or ended the connection.
+    pub is_refused: bool,
+}
+
+/// When a pair was last seen, in seconds since 1970. 0: never. Newer versions may add fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Times {
+    /// With a connection that the rules allowed.
+    pub allowed: u64,
+    /// With one that they refused.
+    pub refused: u64,
+}
+
+impl Times {
+    /// The same without what has expired at this second.
+    #[must_use]
+    pub fn at(self, now: u64) -> Self {
+        let kept = |then: u64| if now.saturating_sub(then) > DAYS * DAY { 0 } else { then };
+        Self { allowed: kept(self.allowed), refused: kept(self.refused) }
+    }
+
+    /// The same after a connection at this second.
+    #[must_use]
+    pub(crate) const fn with(mut self, is_refused: bool, now: u64) -> Self {
+        let then = if is_refused { &mut self.refused } else { &mut self.allowed };
+        if *then / DAY < now / DAY {
+            *then = now;
+        }
+        self
+    }
+
+    /// Whether there is nothing to remember.
+    pub(crate) const fn is_empty(self) -> bool {
+        self.allowed == 0 && self.refused == 0
+    }
+}
+
+/// Two services, and when they were seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pair<'a> {
+    /// The service that connects, in lower case.
+    pub source: &'a str,
+    /// The service that it connects to, in lower case.
+    pub destination: &'a str,
+    /// When.
+    pub times: Times,
+}
+
+/// Whether a text can be one end of a pair. A rule with it is about this name only.
+pub fn is_name(text: &str) -> bool {
+    (1..=NAME_BYTES).contains(&text.len()) && !text.contains(|c: char| c == '*' || c.is_control())
+}
+
+/// The name of a pair in the log.
+pub(crate) fn id(source: &str, destination: &str) -> String {
+    json!([source, destination]).to_string()
+}
+
+/// All pairs, by source and destination.
+#[derive(Clone, Debug, Default)]
+pub struct Pairs(BTreeMap<(String, String), Times>);
+
+impl Pairs {
+    /// Adds, replaces or removes the pair with this name in the log.
+    pub(crate) fn set(&mut self, id: &str, times: Option<Times>) {
+        let Ok(names) = serde_json::from_str(id) else { return };
+        match times {
+            Some(times) => self.0.insert(names, times),
+            None => self.0.remove(&names),
+        };
+    }
+
+    /// What the log has, by the names there. It stays as it is now, whatever follows.
+    pub(crate) fn stored(&self) -> impl Iterator<Item = (String, Times)> + use<> {
+        let all = self.0.clone().into_iter();
+        all.map(|((source, destination), times)| (id(&source, &destination), times))
+    }
+
+    fn all(&self, now: u64) -> impl Iterator<Item = Pair<'_>> {
+        self.0.iter().map(move |((source, destination), times)| Pair {
+            source,
+            destination,
+            times: times.at(now),
+        })
+    }
+
+    /// The pairs that count at this second, sorted by source and destination.
+    pub fn iter(&self, now: u64) -> impl Iterator<Item = Pair<'_>> {
+        self.all(now).filter(|pair| !pair.times.is_empty())
+    }
+
+    /// The others.
+    pub(crate) fn expired(&self, now: u64) -> impl Iterator<Item = Pair<'_>> {
+        self.all(now).filter(|pair| pair.times.is_empty())
+    }
+
+    /// Number of further pairs that can be kept.
+    pub fn room(&self, now: u64) -> usize {
+        MOST.saturating_sub(self.iter(now).count())
+    }
+
+    /// The pairs that change if all this was seen at this second, with their new times.
+    pub fn changes<'a>(&self, seen: &'a [Sighting], now: u64) -> Vec<Pair<'a>> {
+        let mut changed = BTreeMap::<(&str, &str), Times>::new();
+        // Counted only if it is needed: most pairs are known.
+        let mut room = None;
+        for one in seen.iter().filter(|one| is_name(&one.source) && is_name(&one.destination)) {
+            let names = (one.source.as_str(), one.destination.as_str());
+            let stored = || self.0.get(&(one.source.clone(), one.destination.clone()));
+            let old = changed.get(&names).or_else(stored).copied().unwrap_or_default().at(now);
+            if old.is_empty() {
+                let room = room.get_or_insert_with(|| self.room(now));
+                let Some(rest) = room.checked_sub(1) else { continue };
+                *room = rest;
+            }
+            let new = old.with(one.is_refused, now);
+            if new != old {
+                changed.insert(names, new);
+            }
+        }
+        let all = changed.into_iter();
+        all.map(|((source, destination), times)| Pair { source, destination, times }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOON: u64 = 20_000 * DAY + DAY / 2;
+
+    /// Returns the number of writes.
+    fn see(pairs: &mut Pairs, source: &str, is_refused: bool, now: u64) -> usize {
+        let seen = [Sighting { source: source.into(), destination: "db".into(), is_refused }];
+        let changes = pairs.changes(&seen, now);
+        changes.iter().for_each(|p| pairs.set(&id(p.source, p.destination), Some(p.times)));
+        changes.len()
+    }
+
+    #[test]
+    fn a_pair_is_written_once_a_day_for_each_outcome() {
+        let mut pairs = Pairs::default();
+        let minutes = (0..24 * 60).map(|n| (n % 2 == 1, NOON + 60 * n));
+        let writes: usize =
+            minutes.map(|(refused, now)| see(&mut pairs, "web", refused, now)).sum();
+        assert_eq!(writes, 4, "two outcomes on two days");
+        let midnight = NOON + DAY / 2;
+        let times = Times { allowed: midnight, refused: midnight + 60 };
+        let want = Pair { source: "web", destination: "db", times };
+        assert_eq!(pairs.iter(NOON + DAY).collect::<Vec<_>>(), [want]);
+        assert_eq!(see(&mut pairs, "web", false, NOON), 0, "a leader whose clock is behind");
+    }
+
+    #[test]
+    fn new_pairs_wait_until_old_ones_expire() {
+        let mut pairs = Pairs::default();
+        let one =
+            |n| Sighting { source: format!("s{n}"), destination: "db".into(), is_refused: false };
+        let many: Vec<Sighting> = (0..MOST + 5).map(one).collect();
+        for pair in pairs.changes(&many, NOON) {
+            pairs.set(&id(pair.source, pair.destination), Some(pair.times));
+        }
+        assert_eq!((pairs.iter(NOON).count(), pairs.room(NOON)), (MOST, 0));
+        assert_eq!(see(&mut pairs, "web", false, NOON + DAY), 0);
+        assert_eq!(see(&mut pairs, "s1", false, NOON + DAY), 1, "known ones go on");
+        let later = NOON + DAYS * DAY + 1;
+        assert_eq!(see(&mut pairs, "web", false, later), 1);
+        assert_eq!(pairs.iter(later).map(|p| p.source).collect::<Vec<_>>(), ["s1", "web"]);
+        assert_eq!(pairs.expired(later).count(), MOST - 1);
+    }
+
+    #[test]
+    fn a_name_stands_for_one_service() {
+        let mut pairs = Pairs::default();
+        for name in ["", "*", "we*", "a\nb", &"x".repeat(NAME_BYTES + 1)] {
+            assert_eq!(see(&mut pairs, name, false, NOON), 0, "{name:?}");
+        }
+        assert_eq!(see(&mut pairs, "a/\"b", false, NOON), 1);
+        assert_eq!(pairs.iter(NOON).next().unwrap().source, "a/\"b");
+    }
+}
