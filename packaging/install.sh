@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs quorate from this directory, with its manual, completions and, if the system has systemd, a
-# unit that starts it. Run it again with a newer version to upgrade.
+# Installs quorate from this directory, with its manual, completions and, if the system has systemd,
+# units for the agent and the proxy. Run it again with a newer version to upgrade.
 #
 #   sudo ./install.sh             into /usr/local
 #   sudo ./install.sh --remove    removes it. Your settings in /etc/quorate.d and the data stay.
@@ -13,9 +13,13 @@ has_systemd() { [ -d /run/systemd/system ]; }
 
 case $1 in
 --remove)
-    if has_systemd && [ -e "$units/quorate.service" ]; then systemctl disable --now quorate; fi
+    for unit in quorate-proxy quorate; do
+        if has_systemd && [ -e "$units/$unit.service" ]; then systemctl disable --now "$unit"; fi
+    done
+    # The route and the kernel program for virtual addresses outlive the proxy.
+    if [ -e /run/quorate-proxy ]; then "$to/bin/quorate" connect prepare -remove || true; fi
     if [ -x "$to/lib/quorate/names" ]; then "$to/lib/quorate/names" remove; fi
-    rm -f "$units/quorate.service" "$units"/quorate-names.*
+    rm -f "$units/quorate.service" "$units/quorate-proxy.service" "$units"/quorate-names.*
     if has_systemd; then systemctl daemon-reload; fi
     rm -rf "$to/bin/quorate" "$to/lib/quorate" "$to/share/man/man1/quorate.1" \
         "$to/share/bash-completion/completions/quorate" \
@@ -50,11 +54,15 @@ fi
 "$to/bin/quorate" version
 "$to/lib/quorate/names" upgrade
 if has_systemd; then
-    for unit in quorate.service quorate-names.service quorate-names.path; do
+    for unit in quorate.service quorate-proxy.service quorate-names.service quorate-names.path; do
         sed "s|/usr/bin/quorate|$to/bin/quorate|; s|/usr/lib/quorate|$to/lib/quorate|" "$unit" >"$units/$unit"
     done
     systemctl daemon-reload
     systemctl try-restart quorate
+    # A restart would end its connections.
+    if systemctl --quiet is-active quorate-proxy; then
+        systemctl reload quorate-proxy || echo "The old proxy goes on: see 'journalctl -u quorate-proxy'"
+    fi
     echo "Edit /etc/quorate.d/quorate.hcl, and run: systemctl enable --now quorate"
 else
     echo "Edit /etc/quorate.d/quorate.hcl, and run: quorate agent -config-dir=/etc/quorate.d"
