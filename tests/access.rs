@@ -453,7 +453,8 @@ fn a_restart_confirms_the_copy_of_tokens_at_once() {
 
 /// What clients get who may do nothing, as in Consul 1.8: the beginnings of the answers. The status
 /// of all other requests is 403.
-const OPEN: [(&str, &str); 51] = [
+const OPEN: [(&str, &str); 52] = [
+    ("PUT /v1/quorate/proxy/host/{port}", "400 the port must be"),
     ("GET /v1/quorate/proxy/setup", "400 set one of"),
     ("GET /", "200 Consul Agent"),
     ("GET /v1/agent/members", "200 []"),

@@ -107,7 +107,8 @@ fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
         "shop.hcl",
         r#"service { name = "shop" connect { sidecar_service { proxy { upstreams = [
             { destination_name = "db", local_bind_port = 5000 },
-            { destination_name = "any-db", destination_type = "prepared_query", local_bind_port = 5001 },
+            { destination_name = "any-db", destination_type = "prepared_query",
+              local_bind_port = 5001 },
         ] } } } }"#,
     );
     let app =
@@ -197,4 +198,31 @@ fn a_proxy_waits_for_its_token_and_gets_only_what_that_allows() {
     assert!(matches!(&left_out[..], [one] if one.text.contains(r#"'service:write' on "db""#)));
     let other = proxy(&agent, &["-service=db", &format!("-token={secret}")]);
     other.line("lacks permission 'service:write'", SOON);
+}
+
+#[test]
+fn upstreams_reach_other_datacenters() {
+    let Some(lab) = lab!() else { return };
+    let one = lab.agent("one", "127.0.0.11").server().start();
+    let two = lab.agent("two", "127.0.0.21").server().arg("-datacenter=dc2").start();
+    assert_eq!(one.put("/v1/agent/join/127.0.0.21?wan=1").status, 200);
+    let query = br#"{"Name": "any", "Service": {"Service": "db", "Failover": {"NearestN": 1}}}"#;
+    eventually("both have a leader, and know each other", SOON, || {
+        one.get("/v1/connect/ca/roots?dc=dc2").status == 200
+            && two.get("/v1/connect/ca/roots?dc=dc1").status == 200
+    });
+    assert_eq!(http::request_with(one.http(), "POST", "/v1/query", query).unwrap().status, 200);
+    let upstreams = json!([
+        { "DestinationName": "db", "Datacenter": "dc2", "LocalBindPort": 5000 },
+        { "DestinationName": "any", "DestinationType": "prepared_query", "LocalBindPort": 5001 },
+    ]);
+    let sidecar = json!({ "Proxy": { "Upstreams": upstreams } });
+    register(&one, &json!({ "Name": "web", "Connect": { "SidecarService": sidecar } }));
+    let _both = (proxy(&one, &["-sidecar-for=web"]), proxy(&two, &["-virtual=false"]));
+    echo("127.0.0.1:7000");
+    register(&two, &json!({ "Name": "db", "Port": 7000 }));
+    let answers = |at: &str| ask(at, "hello").is_ok_and(|answer| answer == "hello");
+    eventually("web reaches db", SOON, || answers("127.0.0.1:5000") && answers("127.0.0.1:5001"));
+    assert_eq!(two.run(&["intention", "create", "-deny", "web", "db"]).code, Some(0));
+    eventually("the rule there counts", SOON, || !answers("127.0.0.1:5000"));
 }

@@ -64,7 +64,8 @@ pub(crate) fn prepare(p: &Parsed) -> ExitCode {
     match done {
         Ok(()) => output::print(what),
         Err(e) => output::fail(&format!(
-            "Error: cannot change the virtual addresses of this host: {e} (this needs root, and Linux \
+            "Error: cannot change the virtual addresses of this host: {e} (this needs root, and \
+             Linux \
              5.9 or later; without them, use upstreams)"
         )),
     }

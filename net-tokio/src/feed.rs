@@ -5,12 +5,14 @@
 //! - `setup` has the services of a proxy, with their certificates, rules and ports.
 //! - `reach` has the instances of a service that a proxy connects to.
 //! - `sidecar` reads the registration of a proxy.
+//! - `elsewhere` asks other datacenters.
 //! - `news` sends what has changed.
 //!
 //! A proxy gets nothing until everything is known, and keeps the last state while something is
 //! missing. So a restart of the agent, or a token that is not here yet, ends no connection. All
 //! rights are those of the proxy's own token. The one that has registered a service does not count.
 
+mod elsewhere;
 mod news;
 mod reach;
 mod setup;

@@ -164,7 +164,7 @@ impl Client {
         self.exchange(Method::GET, path, Bytes::new(), limit).await
     }
 
-    /// Sends a GET request, and calls `each` with every part of the answer as it arrives. Returns
+    /// Sends a request, and calls `each` with every part of the answer as it arrives. Returns
     /// when the answer is complete, or when `each` breaks. `pause`: the longest time between two
     /// parts.
     ///
@@ -172,13 +172,13 @@ impl Client {
     /// As [`Client::send`].
     pub(crate) async fn follow(
         &self,
-        path: &str,
+        (method, path): (&Method, &str),
         pause: Duration,
         mut each: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, HttpError> {
-        let failed = |cause| self.transport_error(&Method::GET, path, cause);
+        let failed = |cause| self.transport_error(method, path, cause);
         let silent = || failed(format!("no answer within {} seconds", pause.as_secs()));
-        let answer = timeout(pause, self.open(&Method::GET, path, whole(Bytes::new())));
+        let answer = timeout(pause, self.open(method, path, whole(Bytes::new())));
         let answer = answer.await.map_err(|_| silent())?.map_err(failed)?;
         if answer.status() != StatusCode::OK {
             return Err(status_error(answer.status(), &collect(answer).await.map_err(failed)?));

@@ -20,7 +20,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
             Err(_) => ControlFlow::Break(()),
         }
     };
-    match client.follow(&path, Duration::MAX, print).await {
+    match client.follow((&hyper::Method::GET, &path), Duration::MAX, print).await {
         Ok(ControlFlow::Break(())) => ExitCode::SUCCESS,
         Ok(ControlFlow::Continue(())) => output::fail("The log has ended: the agent has stopped."),
         Err(e) => output::fail(&format!("Error starting monitor: {e}")),

@@ -123,7 +123,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
     let checking = thread::spawn(move || verified(Joined::new(received.into_iter().map(Ok))));
     let (mut target, mut written) = (None, Ok(()));
     let url = with_query(PATH, p, &[]);
-    let saved = client.follow(&url, TIMEOUT, |part| {
+    let saved = client.follow((&hyper::Method::GET, &url), TIMEOUT, |part| {
         // If it is damaged, the thread does not read the rest.
         let _ = parts.send(Bytes::copy_from_slice(part));
         written = write(&mut target, Path::new(path), part);

@@ -1,5 +1,6 @@
 //! Reads the arguments and the bootstrap file of Envoy, so that quorate can take its place in a job
-//! of Nomad. From there, only the gRPC port of the agent can be reached, which answers proxies, too.
+//! of Nomad. From there, only the gRPC port of the agent can be reached, which answers proxies,
+//! too.
 
 use std::{env, fs, path::PathBuf};
 

@@ -35,7 +35,7 @@ const MOST: usize = 2000;
 /// not known. Never returns.
 pub(super) async fn follow<T: DeserializeOwned>(
     client: &Client,
-    (path, what): (&str, &str),
+    (request, what): ((&Method, &str), &str),
     mut each: impl FnMut(Result<T, &str>),
 ) {
     let mut told = None;
@@ -72,7 +72,7 @@ pub(super) async fn follow<T: DeserializeOwned>(
             }
             ControlFlow::Continue(())
         };
-        if let Err(e) = client.follow(path, 3 * HEARTBEAT, read).await {
+        if let Err(e) = client.follow(request, 3 * HEARTBEAT, read).await {
             take(Err(e.to_string()));
         }
         sleep(AGAIN).await;
@@ -141,7 +141,7 @@ impl Destinations {
                 (Some(targets), Err(why)) => targets.set_problem(why),
                 (None, _) => {}
             };
-            follow(&client, (&path, &what), each).await;
+            follow(&client, ((&Method::GET, &path), &what), each).await;
         });
         let (task, used) = (task.abort_handle(), Instant::now());
         all.insert(to.clone(), Followed { targets: Arc::clone(&targets), task, used });

@@ -155,20 +155,23 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, String> {
 }
 
 impl Purpose {
-    /// Does what has to come first. Returns the path at which the agent tells the setup.
+    /// Does what has to come first. Returns the request with which the agent tells the setup.
     ///
     /// # Errors
     /// The agent does not know the service, or refuses the registration.
-    pub(super) async fn begin(&self, client: &Client) -> Result<String, String> {
+    pub(super) async fn begin(&self, client: &Client) -> Result<(Method, String), String> {
         let asked = match self {
-            Self::Host((_, port)) => format!("port={port}"),
+            Self::Host((_, port)) => {
+                return Ok((Method::PUT, format!("/v1/quorate/proxy/host/{port}")));
+            }
             // As in Consul, somebody may register it later.
             Self::Registered(id) => format!("id={}", escape(id)),
             Self::SidecarFor(service) => format!("id={}", escape(&sidecar(client, service).await?)),
             Self::Given(sidecar, id) => {
                 if let (Some(id), Some((host, port))) = (id, &sidecar.listen) {
                     let service = json!({
-                        "ID": id, "Name": format!("{}-proxy", sidecar.service), "Kind": "connect-proxy",
+                        "ID": id, "Name": format!("{}-proxy", sidecar.service),
+                        "Kind": "connect-proxy",
                         "Address": if host == "0.0.0.0" { "" } else { host }, "Port": port,
                         "Proxy": { "DestinationServiceName": sidecar.service },
                     });
@@ -181,7 +184,7 @@ impl Purpose {
                 format!("service={}", escape(&sidecar.service))
             }
         };
-        Ok(format!("/v1/quorate/proxy/setup?{asked}"))
+        Ok((Method::GET, format!("/v1/quorate/proxy/setup?{asked}")))
     }
 
     /// Removes what `-register` has made.

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use hyper::Method;
 use net_tokio::proxy::{
     Callers, Proxy, kernel,
     plan::{Address, Destination, Setup},
@@ -53,15 +54,19 @@ pub(super) fn run(options: Options) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| format!("cannot start the event loop: {e}"))?;
     let done = runtime.block_on(async {
-        let path = options.purpose.begin(&options.client).await;
-        let path = path.map_err(|e| format!("cannot prepare the proxy: {e}"))?;
-        serve(options, &path, (&program, start)).await.map_err(|e| e.to_string())
+        let request = options.purpose.begin(&options.client).await;
+        let (method, path) = request.map_err(|e| format!("cannot prepare the proxy: {e}"))?;
+        serve(options, (&method, &path), (&program, start)).await.map_err(|e| e.to_string())
     });
     runtime.shutdown_background();
     done
 }
 
-async fn serve(options: Options, path: &str, (program, start): (&Path, Start)) -> io::Result<()> {
+async fn serve(
+    options: Options,
+    request: (&Method, &str),
+    (program, start): (&Path, Start),
+) -> io::Result<()> {
     let (mut terminate, mut interrupt) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (client, proxy) =
@@ -98,7 +103,7 @@ async fn serve(options: Options, path: &str, (program, start): (&Path, Start)) -
     };
     let mut running = Running { shared, listeners, changes, program, is_in_charge: false };
     tokio::select! {
-        () = feed::follow(&client, (path, "what this proxy has to do"), each) => {}
+        () = feed::follow(&client, (request, "what this proxy has to do"), each) => {}
         () = reports => {}
         done = running.run(old) => done?,
         _ = async { watch_stdin().await }, if options.follows_input => {}

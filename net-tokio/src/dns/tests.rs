@@ -102,7 +102,7 @@ fn ask(zone: &Zone, view: &View, name: &str, kind: RecordType, cx: Context) -> O
 
 fn reply(config: DnsConfig, view: &View, name: &str, kind: RecordType, cx: Context) -> Answer {
     match ask(&Zone::new(&info(), config).unwrap(), view, name, kind, cx) {
-        Outcome::Reply(reply) => reply,
+        Outcome::Reply(reply) | Outcome::Virtual(_, reply) => reply,
         other => panic!("{name} {kind}: {other:?}"),
     }
 }

@@ -84,7 +84,8 @@ mod tests {
             let mut book = Book::new("dc1");
             book.set_default_for_connections(Some(default));
             for (id, ((from, to), allows)) in given.into_iter().enumerate() {
-                let rule = json!({"source": names[from], "destination": names[to], "allows": allows});
+                let (from, to) = (names[from], names[to]);
+                let rule = json!({"source": from, "destination": to, "allows": allows});
                 book.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
             }
             for to in ["web", "db", "db2", "other"] {

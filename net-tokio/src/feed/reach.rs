@@ -6,15 +6,17 @@ use std::{
     time::Duration,
 };
 
-use hyper::body::Bytes;
 use quorate_core::NodeId;
 use store::{
-    access::{Access, Caller, Kind, NOBODY, Who},
+    access::{Access, Caller, Kind, Who},
     prepared::Wanted,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::news::{News, Source, follow, rules};
+use super::{
+    elsewhere,
+    news::{News, Source, follow, rules},
+};
 use crate::{
     base::text::escape,
     catalog::{
@@ -24,7 +26,6 @@ use crate::{
         view::{Instance, Member, View},
     },
     handle::{AgentHandle, Found},
-    line::message::{Asked, Replied},
     proxy::plan::{Destination, Reach, Way, join},
     servers::leaves::LOOK,
 };
@@ -129,29 +130,12 @@ impl Feed {
 
     /// Asks another datacenter. Also returns the index of its answer.
     async fn ask(&self, there: &str, name: &str, more: &str) -> Result<(String, Reach), String> {
-        let gate = self.handle.access();
-        let caller = gate.elsewhere(&gate.caller(&self.caller)).await;
-        let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
         let outside = if self.handle.info.translates { "&outside" } else { "" };
-        let asked = Asked::Http {
-            method: "GET".into(),
-            target: format!("/v1/quorate/instances/{}?{more}{outside}", escape(name)),
-            headers: vec![("x-consul-token".into(), token.into())],
-            body: Bytes::new(),
-        };
-        let replied = self.handle.store().pass(&caller, there, asked).await;
-        match replied.map_err(|e| e.to_string())? {
-            Replied::Http { status: 200, headers, body } => {
-                let index = headers.into_iter().find(|(name, _)| name == "x-consul-index");
-                let mut reach: Reach = serde_json::from_slice(&body).map_err(|e| e.to_string())?;
-                reach.targets.retain(|_, way| *way != Way::Plain);
-                Ok((index.map_or("0".into(), |(_, index)| index), reach))
-            }
-            Replied::Http { body, .. } => {
-                Err(format!("{there} answers: {}", String::from_utf8_lossy(&body)))
-            }
-            _ => Err(format!("{there} has answered something else")),
-        }
+        let path = format!("/v1/quorate/instances/{}?{more}{outside}", escape(name));
+        let (index, mut reach) =
+            elsewhere::get::<Reach>(&self.handle, &self.caller, (there, path)).await?;
+        reach.targets.retain(|_, way| *way != Way::Plain);
+        Ok((index, reach))
     }
 }
 
@@ -177,10 +161,12 @@ pub(crate) async fn wait_for_instances(
     let [a, b, c, d] = &topics(service);
     let is_new = || index(handle, service) != known;
     let wait = |topic| handle.changes().wait_until(topic, limit, is_new);
-    let any = async {
-        tokio::select! { () = wait(a) => {}, () = wait(b) => {}, () = wait(c) => {}, () = wait(d) => {} }
-    };
-    let _ = timeout(limit, any).await;
+    tokio::select! {
+        () = wait(a) => {}
+        () = wait(b) => {}
+        () = wait(c) => {}
+        () = wait(d) => {}
+    }
     index(handle, service)
 }
 

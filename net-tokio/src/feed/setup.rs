@@ -11,6 +11,7 @@ use store::access::{Book, Caller, Who};
 use tokio::sync::watch;
 
 use super::{
+    elsewhere,
     news::{News, Source, follow, rules},
     sidecar::{self, Defaults},
 };
@@ -78,6 +79,7 @@ impl Source for Feed {
         let mut setup = gate.with_book(|book| self.services(book))?;
         setup.trust_domain.clone_from(&root.domain);
         setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
+        setup.authorities += &elsewhere::authorities(&self.handle).await;
         self.certify(&mut setup, &who, &root.id).await;
         // A proxy cannot work without these, so it keeps the certificates that it has.
         let needs = |name: &str| setup.host.is_empty() || name == setup.host;

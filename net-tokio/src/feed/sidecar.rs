@@ -138,7 +138,8 @@ mod tests {
             "Upstreams": [
                 {"DestinationName": "db", "LocalBindPort": 1},
                 {"DestinationName": "mail", "LocalBindPort": 2, "Datacenter": "dc2"},
-                {"DestinationName": "db", "LocalBindPort": 3, "Config": {"connect_timeout_ms": 300}},
+                {"DestinationName": "db", "LocalBindPort": 3,
+                    "Config": {"connect_timeout_ms": 300}},
                 {"DestinationName": "without-a-port"},
             ],
         });

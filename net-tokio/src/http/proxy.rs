@@ -59,13 +59,17 @@ fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
 /// `GET /v1/quorate/proxy/setup`.
 pub(super) async fn setup(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
     let given = |name| call.query.get(name).map(str::to_owned);
-    let wanted = match (given("id"), given("service"), given("port").map(|port| port.parse())) {
-        (Some(id), ..) => Wanted::Sidecar(id),
-        (_, Some(name), _) => Wanted::Service(name),
-        (.., Some(Ok(port @ 1..))) => Wanted::Host(port),
-        _ => return Err(ApiError::Parameter("set one of 'id', 'service' and 'port'".into())),
-    };
+    let wanted = given("id").map(Wanted::Sidecar).or_else(|| given("service").map(Wanted::Service));
+    let wanted =
+        wanted.ok_or_else(|| ApiError::Parameter("set one of 'id' and 'service'".into()))?;
     Ok(lines(feed::setup(api, call.caller, wanted)))
+}
+
+/// `PUT /v1/quorate/proxy/host/{port}`.
+pub(super) async fn host(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let port = call.param.parse().ok().filter(|port| *port > 0);
+    let port = port.ok_or_else(|| ApiError::Parameter("the port must be 1 to 65535".into()))?;
+    Ok(lines(feed::setup(api, call.caller, Wanted::Host(port))))
 }
 
 /// `GET /v1/quorate/proxy/reach/{service}`.

@@ -315,6 +315,8 @@ routes! {
         "the instances of all services as targets for Prometheus; `?service=`, `?tag=`";
     GET "/v1/quorate/proxy/setup" Public => run!(proxy::setup),
         "for a proxy: its certificates, rules and ports, and each change";
+    PUT "/v1/quorate/proxy/host/{port}" Public => run!(proxy::host),
+        "the same for the proxy of the whole host, which other hosts reach on this port";
     GET "/v1/quorate/proxy/reach/{*service}" Shown => run!(proxy::reach),
         "for a proxy: where a service accepts connections, and each change";
     GET "/v1/quorate/instances/{*service}" Shown => run!(proxy::instances),

@@ -1,9 +1,10 @@
 //! Finds out to which service a program belongs that connects to a virtual address.
 //!
 //! The kernel knows the user and the control group of its socket. The first of these that fits any
-//! service decides: the unit in a definition, the user in a definition, the unit that holds the port
-//! of a service, and the unit with its name. If it fits several services, or none fits, the
-//! program counts as the host itself. A container with a network of its own is known by its address.
+//! service decides: the unit in a definition, the user in a definition, the unit that holds the
+//! port of a service, and the unit with its name. If it fits several services, or none fits, the
+//! program counts as the host itself. A container with a network of its own is known by its
+//! address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -83,7 +84,8 @@ impl Callers {
             let now = now.filter(|unit| !unit.is_empty() && !SHARED.contains(&stem(unit)));
             let before = old.remove(id).filter(|(port, _)| *port == one.port).map(|(_, unit)| unit);
             let holder = match (before, now) {
-                // Anybody can take a port while its service restarts. Only containers get new names.
+                // Anybody can take a port while its service restarts. Only containers get new
+                // names.
                 (Some(before), Some(now)) if before != now => {
                     let is_replaced =
                         [&before, &now].iter().all(|unit| !unit.ends_with(".service"));

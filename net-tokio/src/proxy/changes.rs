@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn one_of_many_instances_is_one_change() {
-        let state = |all: std::ops::Range<u32>| json!({ "targets": all.map(|n| (n.to_string(), json!("proxy"))).collect::<Map<_, _>>() });
+        let entry = |n: u32| (n.to_string(), json!("proxy"));
+        let state = |all: std::ops::Range<u32>| json!({"targets": Map::from_iter(all.map(entry))});
         let want = json!({ "targets": { "0": null, "5000": "proxy" } });
         assert_eq!(difference(&state(0..5000), &state(1..5001)), want);
     }

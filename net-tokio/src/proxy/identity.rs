@@ -192,8 +192,8 @@ impl ClientSessionStore for Sessions {
     fn remove_tls12_session(&self, _: &ServerName<'static>) {}
 }
 
-/// The service to which a certificate belongs, in lower case, if it is valid now. A connection that goes on with
-/// an earlier session shows the certificate of that time.
+/// The service to which a certificate belongs, in lower case, if it is valid now. A connection that
+/// goes on with an earlier session shows the certificate of that time.
 pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     parsed.validity().is_valid().then_some(())?;

@@ -24,8 +24,8 @@ const LOOPBACK: &str = "127.0.0.1";
 
 impl Proxy {
     /// Lets another service in, or writes to the log why not. `sidecar`: the ID of the registration
-    /// on whose port it connects. `None`: it is the port of the whole host. `from`: its address, for
-    /// the log. Returns when the connection is open, which then goes on in a task of its own.
+    /// on whose port it connects. `None`: it is the port of the whole host. `from`: its address,
+    /// for the log. Returns when the connection is open, which then goes on in a task of its own.
     pub async fn let_in<N: Network>(
         self: Arc<Self>,
         socket: impl Socket,

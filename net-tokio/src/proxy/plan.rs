@@ -91,8 +91,8 @@ pub struct Sidecar {
     pub service: String,
     /// Where other services connect. `None`: nowhere.
     pub listen: Option<Address>,
-    /// Where the service itself listens. A path with port 0 is a Unix socket, and a host with port 0
-    /// is nowhere.
+    /// Where the service itself listens. A path with port 0 is a Unix socket, and a host with port
+    /// 0 is nowhere.
     pub local: Address,
     /// What its programs want to reach.
     pub upstreams: Vec<Upstream>,

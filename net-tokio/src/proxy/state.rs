@@ -42,8 +42,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// A proxy that refuses everything until it has a [`Setup`]. `allows_plain_text`: it connects to
-    /// instances on hosts without a proxy, if everybody may connect to them anyway.
+    /// A proxy that refuses everything until it has a [`Setup`]. `allows_plain_text`: it connects
+    /// to instances on hosts without a proxy, if everybody may connect to them anyway.
     pub fn new(allows_plain_text: bool) -> Self {
         Self { allows_plain_text, ..Self::default() }
     }

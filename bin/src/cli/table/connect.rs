@@ -157,7 +157,8 @@ const PROXY_FLAGS: &[Flag] = &[
     one(
         "listen",
         "address:port",
-        "Where other services connect. For the whole host, the default is the address of the agent and port 20999.",
+        "Where other services connect. For the whole host, the default is the address of the \
+         agent and port 20999.",
     ),
     many(
         "upstream",
@@ -173,11 +174,13 @@ const PROXY_FLAGS: &[Flag] = &[
     many(
         "containers",
         "network",
-        "For the whole host: a network of containers, beside those of Docker, Podman and Nomad. May be repeated.",
+        "For the whole host: a network of containers, beside those of Docker, Podman and Nomad. \
+         May be repeated.",
     ),
     switch(
         "plain-text",
-        "Connect without encryption to hosts that have no proxy, if everybody may connect to the service.",
+        "Connect without encryption to hosts that have no proxy, if everybody may connect to the \
+         service.",
     ),
     switch(super::UNTIL_STDIN_ENDS, ""),
     one("log-level", "level", "trace, debug, info, warn or err. Default info."),

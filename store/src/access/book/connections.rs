@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Book, Denied, Who};
 use crate::{
-    access::{Access, Kind},
+    access::rules::{Access, Kind},
     addresses::Addresses,
     authority::{Account, Root},
     intentions::Intentions,
@@ -62,8 +62,8 @@ impl Book {
 }
 
 impl Who {
-    /// Whether this one may connect under a name: that of a service, or `NODE.node` for the programs
-    /// of a host that belong to no service.
+    /// Whether this one may connect under a name: that of a service, or `NODE.node` for the
+    /// programs of a host that belong to no service.
     ///
     /// # Errors
     /// The rule that is missing.
