@@ -187,7 +187,7 @@ fn errors_in_files_have_a_path_and_position() {
     }
     let good = file(
         "e.json",
-        r#"{"data_dir": "/x", "bind_addr": "127.0.0.1", "connect": {"enabled": true}}"#,
+        r#"{"data_dir": "/x", "bind_addr": "127.0.0.1", "connect": {"enabled": false}}"#,
     );
     for path in [good.as_str(), dir.path().to_str().expect("UTF-8")] {
         let (code, out, err) = run(&["validate", path]);
