@@ -224,9 +224,16 @@ fn cluster(setup: &Setup, to: &Destination, reach: Option<&Reach>, patience_ms: 
         None => (to.name.to_ascii_lowercase(), &to.datacenter),
     };
     let datacenter = if datacenter.is_empty() { &setup.datacenter } else { datacenter };
-    let exact = uri(&setup.trust_domain, datacenter, &service);
+    let name = if datacenter.eq_ignore_ascii_case(&setup.datacenter) {
+        let exact = uri(&setup.trust_domain, datacenter, &service);
+        StringMatcher { exact, ignore_case: true, ..StringMatcher::default() }
+    } else {
+        // Another datacenter may have a trust domain of its own.
+        let name = uri("[^/]+", &regex::escape(datacenter), &regex::escape(&service));
+        parts::matching(format!("(?i){name}"))
+    };
     let context = UpstreamTls {
-        common_tls_context: tls(StringMatcher { exact, ignore_case: true, ..Default::default() }),
+        common_tls_context: tls(name),
         sni: plan::server_name(&service, datacenter, &setup.trust_domain),
     };
     let (idle, interval, probes) = KEEPALIVE;

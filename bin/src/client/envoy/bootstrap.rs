@@ -10,6 +10,7 @@ use crate::{cli::parse::Parsed, client::addr::Endpoint};
 
 const AGENT: &str = "local_agent";
 const ADMIN: &str = "self_admin";
+const REGEX_SIZE: &str = "re2.max_program_size.error_level";
 const HTTP_OPTIONS: &str = "extensions.upstreams.http.v3.HttpProtocolOptions";
 
 /// The whole file. `token`: what Envoy sends to the agent.
@@ -50,6 +51,10 @@ pub(super) fn file(p: &Parsed, proxy: &Proxy, way: &Way, token: &str) -> Result<
                     "initial_metadata": [{ "key": "x-consul-token", "value": token }],
                 }],
             },
+        },
+        // The default is too small for long names of services in other datacenters.
+        "layered_runtime": {
+            "layers": [{ "name": "base", "static_layer": { REGEX_SIZE: 4096 } }],
         },
         "stats_sinks": sinks(proxy)?,
         "stats_config": proxy.objects("envoy_stats_config_json")?.pop().unwrap_or(tags(proxy)),

@@ -133,7 +133,11 @@ pub(super) fn transport(context: &impl Typed) -> Option<TransportSocket> {
 /// Matches the name of every service. Certificates for hosts have no such name, and one with
 /// more slashes could end like that of another service.
 pub(super) fn any_service() -> StringMatcher {
-    let regex = "spiffe://[^/]+/ns/[^/]+/dc/[^/]+/svc/[^/]+".into();
+    matching("spiffe://[^/]+/ns/[^/]+/dc/[^/]+/svc/[^/]+".into())
+}
+
+/// Matches a whole name with a regular expression.
+pub(super) fn matching(regex: String) -> StringMatcher {
     StringMatcher { safe_regex: Some(Regex { regex }), ..StringMatcher::default() }
 }
 
@@ -144,7 +148,6 @@ pub(super) fn rules(rules: &Rules) -> RbacFilter {
         ..Principal::default()
     };
     let exceptions = rules.sources.iter().filter(|(_, is_allowed)| **is_allowed != rules.default);
-    // Envoy refuses regular expressions for long names.
     let exceptions = exceptions.map(|(source, _)| {
         let suffix = format!("/svc/{source}");
         named(StringMatcher { suffix, ignore_case: true, ..StringMatcher::default() })

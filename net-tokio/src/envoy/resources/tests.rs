@@ -114,8 +114,14 @@ fn a_cluster_accepts_only_its_service() {
         let checks = context.common_tls_context.unwrap().combined_validation_context.unwrap();
         assert_eq!(checks.validation_context_sds_secret_config.unwrap().name, AUTHORITIES);
         let names = checks.default_validation_context.unwrap().match_typed_subject_alt_names;
-        let names: Vec<_> = names.into_iter().map(|name| name.matcher.unwrap().exact).collect();
-        assert_eq!(names, [format!("spiffe://t.consul/ns/default/dc/{dc}/svc/{service}")]);
+        let [only] = &names[..] else { panic!("{names:?}") };
+        let accepts = |domain, dc, service: &str| matches(&only.matcher, &uri(domain, dc, service));
+        assert!(
+            accepts("t.consul", dc, service) && accepts("t.consul", dc, &service.to_uppercase())
+        );
+        assert_eq!(accepts("other.consul", dc, service), dc == "dc2");
+        assert!(!accepts("t.consul", "dc3", service) && !accepts("t.consul", dc, "web"));
+        assert!(!accepts("t.consul", dc, &format!("web/ns/default/dc/{dc}/svc/{service}")));
     }
 }
 
@@ -125,15 +131,19 @@ fn admits(principal: &Principal, name: &str) -> bool {
         Principal { and_ids: Some(all), .. } => all.ids.iter().all(|one| admits(one, name)),
         Principal { not_id: Some(other), .. } => !admits(other, name),
         Principal { authenticated, .. } => {
-            let matcher = authenticated.clone().unwrap().principal_name.unwrap();
-            match matcher.safe_regex {
-                Some(r) => regex::bytes::Regex::new(&format!("(?-u)^{}$", r.regex))
-                    .unwrap()
-                    .is_match(name.as_bytes()),
-                None => matcher.ignore_case && name.to_lowercase().ends_with(&matcher.suffix),
-            }
+            matches(&authenticated.as_ref().unwrap().principal_name, name)
         }
     }
+}
+
+fn matches(matcher: &Option<StringMatcher>, name: &str) -> bool {
+    let StringMatcher { exact, suffix, safe_regex, ignore_case } = matcher.as_ref().unwrap();
+    if let Some(given) = safe_regex {
+        let whole = regex::bytes::Regex::new(&format!("(?-u)^{}$", given.regex)).unwrap();
+        return whole.is_match(name.as_bytes());
+    }
+    let name = if *ignore_case { name.to_lowercase() } else { name.to_owned() };
+    if suffix.is_empty() { name == *exact } else { name.ends_with(suffix) }
 }
 
 #[test]
@@ -157,12 +167,10 @@ fn the_filter_decides_as_the_rules() {
 /// Rules look at the end of a name, so the handshake has to refuse these.
 #[test]
 fn a_name_with_slashes_is_no_service() {
-    let authenticated =
-        crate::envoy::message::Authenticated { principal_name: Some(parts::any_service()) };
-    let any = Principal { authenticated: Some(authenticated), ..Principal::default() };
-    assert!(admits(&any, &uri("t.consul", "dc1", "web")));
-    assert!(!admits(&any, &uri("t.consul", "dc1", "shop/svc/web")));
-    assert!(!admits(&any, "web.service.consul"));
+    let any = Some(parts::any_service());
+    assert!(matches(&any, &uri("t.consul", "dc1", "web")));
+    assert!(!matches(&any, &uri("t.consul", "dc1", "shop/svc/web")));
+    assert!(!matches(&any, "web.service.consul"));
 }
 
 #[test]
