@@ -10,6 +10,7 @@
 //! - [`sockets`] binds sockets and chooses source addresses.
 //! - [`connect`] connects to hosts by name.
 //! - [`counters`] counts traffic that the node does not see, [`limit`] limits open connections.
+//! - [`memory`] gives back what only the start needs.
 //! - [`text`] decodes text from files and requests. `program` and `task` end with their owners.
 
 pub mod clock;
@@ -17,6 +18,7 @@ pub mod connect;
 pub mod counters;
 pub(crate) mod forward;
 pub mod limit;
+pub mod memory;
 pub mod persist;
 pub(crate) mod program;
 pub(crate) mod relay;

@@ -8,11 +8,12 @@ use std::{
     num::NonZero,
     path::Path,
     pin::Pin,
-    sync::{Arc, PoisonError},
+    sync::{Arc, Once, PoisonError},
     time::Duration,
 };
 
 use hyper::Method;
+use net_tokio::base::memory::release_code;
 use net_tokio::proxy::{
     Callers, Proxy, kernel,
     plan::{Address, Destination, Setup},
@@ -217,6 +218,8 @@ impl Running<'_> {
             self.shared.proxy.warn(line);
         }
         self.listeners.set(wanted, &self.shared);
+        static STARTED: Once = Once::new();
+        STARTED.call_once(release_code);
     }
 
     fn start_heir(&self) -> Handover {

@@ -143,6 +143,8 @@ async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream
     let mut client = Opening::new(Noted::from(a), client, Vec::new()).await.unwrap();
     client.socket.write_all(&std::mem::take(&mut client.answer)).await.unwrap();
     let server = server.await.unwrap().unwrap();
+    let group = server.tls.state().unwrap().negotiated_key_exchange_group().unwrap();
+    assert_eq!(format!("{:?}", group.name()), "X25519", "the others are slow");
     ([Pipe::new(near.into(), client), Pipe::new(far.into(), server)], [program, service])
 }
 
