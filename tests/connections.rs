@@ -193,6 +193,8 @@ fn a_program_gets_its_certificate_in_files() {
     assert_eq!(versions.count(), 1, "older ones are removed");
     let wrong = agent.run(&["certificate", "web"]);
     assert!(wrong.stderr.contains("-out"), "{wrong:?}");
+    let out = format!("-out={}", lab.path("other").display());
+    assert_eq!(agent.run(&["certificate", "web", &out, "-once", "-reload=false"]).code, Some(1));
 }
 
 /// Servers of two datacenters that know each other. The first one keeps the rules of both.

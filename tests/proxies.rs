@@ -196,6 +196,8 @@ fn a_proxy_waits_for_its_token_and_gets_only_what_that_allows() {
     host.line("listening on 127.0.0.11:20999", SOON);
     let left_out = host.lines_with("service left out");
     assert!(matches!(&left_out[..], [one] if one.text.contains(r#"'service:write' on "db""#)));
+    let why = agent.run(&["why", "-token=root"]).stdout;
+    assert!(why.contains("the proxy leaves out db"), "{why}");
     let other = proxy(&agent, &["-service=db", &format!("-token={secret}")]);
     other.line("lacks permission 'service:write'", SOON);
 }

@@ -205,11 +205,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
             sleep(AGAIN).await;
         }
         output::print(&format!("new certificate for {files}\n"));
-        if !files.reload.is_empty() {
-            run(&files.reload).await;
-        }
+        let is_reloaded = files.reload.is_empty() || run(&files.reload).await;
         if p.switch("once") == Some(true) {
-            return ExitCode::SUCCESS;
+            return if is_reloaded { ExitCode::SUCCESS } else { ExitCode::FAILURE };
         }
         is_first = false;
     }
@@ -255,7 +253,8 @@ pub(crate) async fn renew(
 /// Time after which a program that is still running does not hold up the next certificate.
 const SLOW: Duration = Duration::from_secs(300);
 
-async fn run(command: &str) {
+/// Returns whether it has worked.
+async fn run(command: &str) -> bool {
     let mut started = program::command(&[command], true);
     let ended = match started.stdin(Stdio::null()).spawn() {
         Ok(mut child) => match tokio::time::timeout(SLOW, child.wait()).await {
@@ -264,7 +263,5 @@ async fn run(command: &str) {
         },
         Err(e) => Err(e.to_string()),
     };
-    if let Err(e) = ended {
-        output::fail(&format!("Error: '{command}' has failed: {e}"));
-    }
+    ended.map_err(|e| output::fail(&format!("Error: '{command}' has failed: {e}"))).is_ok()
 }

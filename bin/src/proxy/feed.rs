@@ -42,13 +42,13 @@ pub(super) async fn follow<T: DeserializeOwned>(
     let mut take = |state: Result<T, String>| match state {
         Ok(state) => {
             if told.take().is_some() {
-                tracing::info!("known now: {what}");
+                tracing::info!("received {what}");
             }
             each(Ok(state));
         }
         Err(why) if told.as_ref() == Some(&why) => {}
         Err(why) => {
-            tracing::warn!("not known: {what}: {why} (trying again)");
+            tracing::warn!("cannot get {what}: {why} (trying again)");
             each(Err(told.insert(why)));
         }
     };

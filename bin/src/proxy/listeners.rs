@@ -111,13 +111,16 @@ impl Shared {
     fn let_out(
         &self,
         (socket, is_tcp): (Socket, bool),
-        source: String,
+        (source, about): (String, String),
         targets: Arc<Targets>,
         ms: u32,
     ) {
         self.pass(socket, is_tcp, move |proxy, stream| async move {
             let patience = Duration::from_millis(ms.into());
-            proxy.let_out::<System>(stream, (&source, targets), patience).await;
+            let done = Arc::clone(&proxy).let_out::<System>(stream, (&source, targets), patience);
+            if let Err(line) = done.await {
+                proxy.warn(format!("{line} {about}"));
+            }
         });
     }
 
@@ -163,7 +166,10 @@ impl Shared {
                     let accepted = (socket, ip.is_some());
                     self.let_out(
                         accepted,
-                        source.clone(),
+                        (
+                            source.clone(),
+                            format!("upstream={}", join(&upstream.listen.0, upstream.listen.1)),
+                        ),
                         Arc::clone(targets),
                         upstream.patience_ms,
                     );
@@ -284,7 +290,8 @@ impl Listeners {
 
     fn listen_virtual(&mut self) -> io::Result<Socket> {
         let socket = listen_tcp("127.0.0.1", 0, false)?;
-        let prepared = match rustix::process::geteuid().is_root() {
+        let is_root = rustix::process::geteuid().is_root();
+        let prepared = match is_root {
             true => kernel::prepare(None).map(|is_new| self.has_prepared |= is_new),
             false => Ok(()),
         };
@@ -295,6 +302,10 @@ impl Listeners {
             io::ErrorKind::AlreadyExists => "another proxy on this host has them".to_owned(),
             io::ErrorKind::NotFound => {
                 "run 'quorate connect prepare -user=NAME' as root first".into()
+            }
+            io::ErrorKind::PermissionDenied if !is_root => {
+                "this user may not use them; run 'quorate connect prepare -user=NAME' as root"
+                    .into()
             }
             _ => format!("the kernel does not allow it: {e}"),
         };

@@ -104,7 +104,7 @@ async fn serve(
     };
     let mut running = Running { shared, listeners, changes, program, is_in_charge: false };
     tokio::select! {
-        () = feed::follow(&client, (request, "what this proxy has to do"), each) => {}
+        () = feed::follow(&client, (request, "the settings of this proxy"), each) => {}
         () = reports => {}
         done = running.run(old) => done?,
         _ = async { watch_stdin().await }, if options.follows_input => {}

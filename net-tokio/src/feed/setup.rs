@@ -23,11 +23,16 @@ use crate::{
     handle::AgentHandle,
     proxy::plan::{Instance, PATIENCE_MS, Service, Setup, Sidecar},
     servers::{StoreError, leaves::LOOK},
-    services::{self, CheckFields, Registry, ServiceDefinition, ServiceFields},
+    services::{self, CheckFields, Outcome, Registry, ServiceDefinition, ServiceFields},
 };
 
 /// Time after which the proxy of a host leaves the catalog if it does not listen.
 const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
+
+/// The check that warns if it leaves out services. It does not expire: the other one says whether
+/// the proxy runs.
+const COMPLETE: &str = "quorate-proxy:services";
+const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// What a proxy is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +55,7 @@ pub(crate) fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> Ne
         wanted,
         index: 0,
         has_begun: false,
+        told: None,
     })
 }
 
@@ -63,6 +69,8 @@ struct Feed {
     index: u64,
     /// Whether the agent knows that this proxy runs.
     has_begun: bool,
+    /// What the check of a host's proxy has got last.
+    told: Option<String>,
 }
 
 impl Source for Feed {
@@ -90,6 +98,9 @@ impl Source for Feed {
         if !self.has_begun {
             self.begin().await?;
             self.has_begun = true;
+        }
+        if !setup.host.is_empty() {
+            self.tell(&setup).await;
         }
         Ok(Arc::new(setup))
     }
@@ -161,6 +172,23 @@ impl Feed {
             }
         }
         setup.services.retain(|name, _| !setup.problems.contains_key(name));
+    }
+
+    /// Lets `quorate why` show on all hosts which services the proxy of this one leaves out.
+    async fn tell(&mut self, setup: &Setup) {
+        let output = match setup.problems.first_key_value() {
+            Some((_, why)) => {
+                let names: Vec<&str> = setup.problems.keys().map(String::as_str).collect();
+                format!("the proxy leaves out {}: {why}", names.join(", "))
+            }
+            None => String::new(),
+        };
+        if self.told.replace(output.clone()).as_ref() != Some(&output) {
+            let status =
+                if output.is_empty() { CheckStatus::Passing } else { CheckStatus::Warning };
+            // This fails if an operator has removed the check.
+            let _ = self.handle.local().report_ttl(COMPLETE, Outcome { status, output }).await;
+        }
     }
 
     /// Notes that this proxy runs.
@@ -249,8 +277,16 @@ async fn register(handle: &AgentHandle, port: u16) -> Result<(), String> {
         deregister_critical_service_after: Some(GIVEN_UP),
         ..CheckFields::default()
     };
+    let complete = CheckFields {
+        id: Some(COMPLETE.into()),
+        name: Some("The proxy has all services of this host".into()),
+        ttl: Some(NEVER),
+        status: Some("passing".into()),
+        ..CheckFields::default()
+    };
     let (name, port) = (Some(HOST_PROXY.to_owned()), Some(port.into()));
-    let fields = ServiceFields { name, port, checks: vec![check], ..ServiceFields::default() };
+    let fields =
+        ServiceFields { name, port, checks: vec![check, complete], ..ServiceFields::default() };
     let service = ServiceDefinition::new(fields).map_err(|e| e.to_string())?;
     handle.local().register(service, true).await.map_err(|e| e.to_string())
 }

@@ -155,7 +155,7 @@ pub(super) fn obstacle(book: &Book, service: &str) -> String {
     };
     let rules = sources.iter().map(|source| match book.intentions().deciding(source, service) {
         Some(rule) => line(rule),
-        None => "the default policy is deny".to_owned(),
+        None => "the default policy (deny)".to_owned(),
     });
     let rules: Vec<String> = rules.collect();
     format!("{text}, because of {}", listed(&rules))

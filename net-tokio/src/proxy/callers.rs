@@ -61,7 +61,7 @@ fn services(setup: &Setup, fits: impl Fn(&str, &str, &Instance) -> bool) -> BTre
 
 impl Callers {
     /// Looks who holds the ports of instances. Call it after each change, and now and then. Returns
-    /// warnings about ports that another unit holds now.
+    /// warnings about unknown users, and about ports that another unit holds now.
     pub fn learn(&mut self, setup: &Setup) -> Vec<String> {
         let mut old = std::mem::take(&mut self.holders);
         let mut warnings = Vec::new();
@@ -70,6 +70,12 @@ impl Callers {
                 let named = || Some(User::from_name(&one.user).ok()??.uid.as_raw());
                 self.users
                     .extend(one.user.parse().ok().or_else(named).map(|n| (one.user.clone(), n)));
+            }
+            if !one.user.is_empty() && !self.users.contains_key(&one.user) {
+                warnings.push(format!(
+                    "user does not exist: {} (no program connects as {name}; see its connect.user)",
+                    one.user
+                ));
             }
             if one.port == 0 || !one.unit.is_empty() || !one.user.is_empty() {
                 continue;
@@ -104,8 +110,8 @@ impl Callers {
         warnings
     }
 
-    /// The name under which a program connects. Call it at once: the kernel soon forgets a socket
-    /// that was closed.
+    /// The name under which a program connects, and what is known of it, for the log. Call it at
+    /// once: the kernel soon forgets a socket that was closed.
     ///
     /// # Errors
     /// The connection comes from another host.
@@ -114,10 +120,14 @@ impl Callers {
         setup: &Setup,
         from: SocketAddrV4,
         to: SocketAddrV4,
-    ) -> Result<String, String> {
+    ) -> Result<(String, String), String> {
+        let mut about = format!("from={}", from.ip());
         let found = match kernel::owner(from, to) {
             Some(Owner { user, group }) => {
                 let unit = self.unit(group);
+                let number = user.map_or("unknown".into(), |user| user.to_string());
+                about =
+                    format!("uid={number} unit={}", if unit.is_empty() { "none" } else { &unit });
                 if !unit.is_empty() && self.of_program(setup, user, &unit).is_empty() {
                     // The service may have started a moment ago.
                     self.learn(setup);
@@ -134,7 +144,8 @@ impl Callers {
                     .into());
             }
         };
-        Ok(found.first().filter(|_| found.len() == 1).map_or(&setup.host, |name| name).clone())
+        let name = found.first().filter(|_| found.len() == 1).map_or(&setup.host, |name| name);
+        Ok((name.clone(), about))
     }
 
     fn of_program<'a>(

@@ -29,22 +29,24 @@ enum Failure {
 }
 
 impl Proxy {
-    /// Connects a program of the service `source` to the first instance that accepts it, or writes
-    /// to the log why none does. `patience`: the time for each of them. Returns when the connection
-    /// is open, which then goes on in a task of its own.
+    /// Connects a program of the service `source` to the first instance that accepts it.
+    /// `patience`: the time for each of them. Returns when the connection is open, which then goes
+    /// on in a task of its own.
+    ///
+    /// # Errors
+    /// A line for the log that says why there is no connection. The program has got a reset.
     pub async fn let_out<N: Network>(
         self: Arc<Self>,
         socket: impl Socket,
         (source, targets): (&str, Arc<Targets>),
         patience: Duration,
-    ) {
+    ) -> Result<(), String> {
         targets.wait(patience).await;
         let known = match targets.latest() {
             Ok(known) => known,
             Err(why) => {
                 socket.reset();
-                return self
-                    .warn(format!("connection failed: {source} to {}: {why}", targets.name));
+                return Err(format!("connection failed: {source} to {}: {why}", targets.name));
             }
         };
         let Reach { service, rules, .. } = &known.reach;
@@ -58,7 +60,7 @@ impl Proxy {
                 if !allows(&targets, source) {
                     pair.end();
                 }
-                return;
+                return Ok(());
             }
             Ok(_) | Err(Failure::Forbidden) => {
                 pair.refused.fetch_add(1, Relaxed);
@@ -70,7 +72,7 @@ impl Proxy {
             }
         };
         socket.reset();
-        self.warn(line);
+        Err(line)
     }
 
     /// Connects to the first instance that accepts it.

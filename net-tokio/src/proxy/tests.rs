@@ -233,7 +233,8 @@ async fn ask(proxy: &Arc<Proxy>, targets: &Arc<Targets>) -> io::Result<TcpStream
     let mut stream = TcpStream::connect(listener.local_addr()?).await?;
     stream.write_all(b"ping").await?;
     let accepted = Stream::Tcp(listener.accept().await?.0);
-    Arc::clone(proxy).let_out::<System>(accepted, ("web", Arc::clone(targets)), SOON).await;
+    // The program learns the result, too.
+    let _ = Arc::clone(proxy).let_out::<System>(accepted, ("web", Arc::clone(targets)), SOON).await;
     let mut got = [0; 4];
     timeout(SOON, stream.read_exact(&mut got)).await??;
     assert_eq!(&got, b"ping");

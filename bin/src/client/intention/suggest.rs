@@ -89,7 +89,7 @@ fn script(found: &Suggestion, datacenter: Option<&str>, has_others: bool) -> Str
         return format!(
             "# No proxy has reported a connection in the last {days} days. Run 'quorate connect \
              proxy' on\n# your hosts, let programs connect to NAME.virtual.consul or to upstreams, \
-             and ask again.\n"
+             and ask again after a few seconds.\n"
         );
     }
     let mut lines = vec![
