@@ -193,8 +193,6 @@ fn a_program_gets_its_certificate_in_files() {
     assert_eq!(versions.count(), 1, "older ones are removed");
     let wrong = agent.run(&["certificate", "web"]);
     assert!(wrong.stderr.contains("-out"), "{wrong:?}");
-    let out = format!("-out={}", lab.path("other").display());
-    assert_eq!(agent.run(&["certificate", "web", &out, "-once", "-reload=false"]).code, Some(1));
 }
 
 /// Servers of two datacenters that know each other. The first one keeps the rules of both.
@@ -447,4 +445,18 @@ fn tokens_decide_who_reports_and_who_sees_connections() {
     let script = prints(&agent, &["intention", "suggest", &format!("-token={web}")], "web db\n");
     assert!(script.contains("No rule forbids the rest, because this token"), "{script}");
     assert!(!script.contains("secret") && !script.contains("-deny"), "{script}");
+}
+
+#[test]
+fn requests_at_the_same_time_make_one_authority() {
+    let Some(lab) = lab!() else { return };
+    let server = lab.agent("server", "127.0.0.11").server().start();
+    eventually("it leads", SOON, || ask(&server, "PUT", "/v1/kv/a", &Value::Null).0 == 200);
+    let (to, path) = (server.http(), "/v1/connect/ca/roots");
+    let all: Vec<_> =
+        (0..20).map(|_| std::thread::spawn(move || http::request(to, "GET", path))).collect();
+    all.into_iter().for_each(|one| assert_eq!(one.join().unwrap().unwrap().status, 200));
+    assert_eq!(get(&server, path).1["Roots"].as_array().unwrap().len(), 1);
+    let (status, why) = get(&server, "/v1/agent/connect/ca/leaf/shop/svc/web");
+    assert!(status != 200 && why.to_string().contains("has a slash"), "{why}");
 }

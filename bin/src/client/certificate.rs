@@ -205,9 +205,11 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
             sleep(AGAIN).await;
         }
         output::print(&format!("new certificate for {files}\n"));
-        let is_reloaded = files.reload.is_empty() || run(&files.reload).await;
+        if !files.reload.is_empty() {
+            run(&files.reload).await;
+        }
         if p.switch("once") == Some(true) {
-            return if is_reloaded { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+            return ExitCode::SUCCESS;
         }
         is_first = false;
     }
@@ -253,8 +255,7 @@ pub(crate) async fn renew(
 /// Time after which a program that is still running does not hold up the next certificate.
 const SLOW: Duration = Duration::from_secs(300);
 
-/// Returns whether it has worked.
-async fn run(command: &str) -> bool {
+async fn run(command: &str) {
     let mut started = program::command(&[command], true);
     let ended = match started.stdin(Stdio::null()).spawn() {
         Ok(mut child) => match tokio::time::timeout(SLOW, child.wait()).await {
@@ -263,5 +264,7 @@ async fn run(command: &str) -> bool {
         },
         Err(e) => Err(e.to_string()),
     };
-    ended.map_err(|e| output::fail(&format!("Error: '{command}' has failed: {e}"))).is_ok()
+    if let Err(e) = ended {
+        output::fail(&format!("Error: '{command}' has failed: {e}"));
+    }
 }

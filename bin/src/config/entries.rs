@@ -53,7 +53,7 @@ mod tests {
             Ok((1, 0))
         );
         assert_eq!(read(r#"{ kind = "ingress-gateway" name = "a" }"#), Ok((0, 1)));
-        let e = read(&rule.replace("ACTION", "permissions = []")).unwrap_err();
+        let e = read(&rule.replace("ACTION", r#"permissions { action = "allow" }"#)).unwrap_err();
         assert!(e.contains("line 1") && e.contains("permissions"), "{e}");
     }
 }

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     catalog::{
         changes::Topic,
-        record::{CheckStatus, HOST_PROXY},
+        record::{CheckStatus, HOST_PROXY, ServiceRecord},
     },
     handle::AgentHandle,
     proxy::plan::{Instance, PATIENCE_MS, Service, Setup, Sidecar},
@@ -54,6 +54,7 @@ pub(crate) fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> Ne
         caller: caller.clone(),
         wanted,
         index: 0,
+        record: None,
         has_begun: false,
         told: None,
     })
@@ -67,6 +68,8 @@ struct Feed {
     claims: watch::Receiver<BTreeMap<String, usize>>,
     /// That of the rules at the last look.
     index: u64,
+    /// The registration of a sidecar at the last look.
+    record: Option<ServiceRecord>,
     /// Whether the agent knows that this proxy runs.
     has_begun: bool,
     /// What the check of a host's proxy has got last.
@@ -79,6 +82,10 @@ impl Source for Feed {
     async fn look(&mut self) -> Result<Arc<Setup>, String> {
         self.local.mark_unchanged();
         self.claims.mark_unchanged();
+        if let Wanted::Sidecar(id) = &self.wanted {
+            self.record =
+                self.handle.local().registry().services().get(id).map(|s| s.record.clone());
+        }
         self.index = self.handle.changes().index(&Topic::Intentions);
         let gate = self.handle.access();
         let who = gate.who(&self.caller).await.map_err(|e| e.to_string())?;
@@ -107,9 +114,19 @@ impl Source for Feed {
 
     /// Tokens and certificates change without a signal, so it waits no longer than [`LOOK`].
     async fn wait(&mut self) {
+        // A host can have hundreds of sidecars. Only its own registration concerns each.
+        let is_new = || match &self.wanted {
+            Wanted::Host(_) => true,
+            Wanted::Service(_) => false,
+            Wanted::Sidecar(id) => {
+                let registry = self.handle.local().registry();
+                registry.services().get(id).map(|s| &s.record) != self.record.as_ref()
+            }
+        };
+        let local = async { while self.local.changed().await.is_ok() && !is_new() {} };
         tokio::select! {
-            Ok(()) = self.local.changed() => {}
-            Ok(()) = self.claims.changed() => {}
+            () = local => {}
+            Ok(()) = self.claims.changed(), if matches!(self.wanted, Wanted::Host(_)) => {}
             () = self.handle.changes().wait(&Topic::Intentions, self.index, LOOK) => {}
         }
     }

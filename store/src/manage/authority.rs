@@ -151,6 +151,8 @@ pub(super) fn sign(around: &Around<'_>, request: &Manage) -> Planned {
     let wrong = |e: &str| Managed::wrong(format!("the request for a certificate is wrong: {e}"));
     let leaf = match request.item.as_str() {
         "" => None,
+        // Its name in the certificate could be read as that of another service.
+        service if service.contains('/') => return Err(wrong("the name has a slash")),
         service => {
             let allowed = around.who.check_identity(service);
             allowed.map_err(|e| Managed::denied(e.to_string()))?;
@@ -189,7 +191,14 @@ fn signed(around: &Around<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned 
     };
     let done = Managed::json(&json!({ "CertPEM": made.certificate }));
     Ok(match &made.root {
-        Some(root) => Plan::Write(add(around, root, order.lifetimes.1), Then::Answer(done)),
+        Some(root) => {
+            // Requests at the same time must not make an authority each, so all change this entry.
+            let only = put(key("ca", "latest"), &root.id, around.entry("ca", "latest"));
+            Plan::Write(
+                [vec![only], add(around, root, order.lifetimes.1)].concat(),
+                Then::Answer(done),
+            )
+        }
         None => Plan::Answer(done),
     })
 }

@@ -36,7 +36,17 @@ const FIELDS: [(&str, &[&str]); 3] = [
 
 fn known_fields(kind: &str) -> Result<&'static [&'static str], String> {
     let known = FIELDS.iter().find(|(name, _)| *name == kind);
-    known.map(|(_, fields)| *fields).ok_or_else(|| format!("invalid config entry kind: {kind}"))
+    let why = match kind {
+        "service-router" | "service-splitter" | "service-resolver" | "http-route" | "tcp-route" => {
+            " (quorate does not route or split connections between services)"
+        }
+        "exported-services" | "sameness-group" => " (quorate has no cluster peering)",
+        _ if kind.ends_with("-gateway") => " (quorate has no gateways)",
+        _ => "",
+    };
+    known
+        .map(|(_, fields)| *fields)
+        .ok_or_else(|| format!("invalid config entry kind: {kind}{why}"))
 }
 
 /// An entry that a client sends.

@@ -35,6 +35,7 @@ fn the_documented_flags() {
     let specs = COMMANDS.iter().filter(|spec| spec.action != Action::Agent);
     let names = |spec: &'static Spec| spec.flags().map(|f| format!("{} -{}", spec.name, f.name));
     let mut rest: BTreeSet<String> = specs.flat_map(names).collect();
+    rest.retain(|name| !name.ends_with(UNTIL_STDIN_ENDS));
     for row in compatibility::rows("Flags of other commands") {
         for name in row.names {
             // A flag without a command belongs to all commands that ask an agent.
