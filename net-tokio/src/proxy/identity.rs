@@ -63,6 +63,8 @@ fn algorithms() -> Arc<CryptoProvider> {
     use tokio_rustls::rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
     let mut provider = provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
+    // The library prefers it wherever it is offered, and it takes ten times as long as the others.
+    provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
     Arc::new(provider)
 }
 

@@ -36,10 +36,7 @@ pub(crate) fn provider() -> CryptoProvider {
     static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(with_p521);
     #[allow(deprecated, reason = "clients of today need no post-quantum algorithms")]
     let known = ring::default_provider();
-    // The library would begin with P-384, which takes ten times as long.
-    let kx_groups =
-        vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
-    CryptoProvider { signature_verification_algorithms: *ALGORITHMS, kx_groups, ..known }
+    CryptoProvider { signature_verification_algorithms: *ALGORITHMS, ..known }
 }
 
 fn with_p521() -> WebPkiSupportedAlgorithms {
