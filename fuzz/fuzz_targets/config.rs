@@ -23,6 +23,8 @@ mod output;
 mod pem;
 #[path = "../../bin/src/program.rs"]
 mod program;
+#[path = "../../bin/src/proxy/mod.rs"]
+mod proxy;
 #[path = "../../bin/src/run.rs"]
 mod run;
 #[path = "../../bin/src/text.rs"]
