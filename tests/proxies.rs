@@ -113,8 +113,8 @@ fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
     );
     let app =
         lab.agent("app", "127.0.0.11").server().arg(format!("-config-file={}", shop.display()));
-    let (app, other) =
-        (app.start(), lab.agent("other", "127.0.0.12").arg("-retry-join=127.0.0.11"));
+    let (mut app, again, other) =
+        (app.start(), app, lab.agent("other", "127.0.0.12").arg("-retry-join=127.0.0.11"));
     let mut far = other.start();
     echo("127.0.0.1:7000");
     register(&far, &json!({ "Name": "db", "Port": 7000 }));
@@ -143,6 +143,14 @@ fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
     far.terminate();
     app.sees(&[("app", "alive"), ("other", "left")], SOON);
     assert!(answers("127.0.0.1:5000"), "a proxy goes on while its agent is stopped");
+    app.kill();
+    near.line("cannot get the instances of db", SOON);
+    let before = near.lines_with("received the instances of db").len();
+    let _app = again.start();
+    eventually("the proxy hears from its agent", SOON, || {
+        near.lines_with("received the instances of db").len() > before
+    });
+    assert!(answers("127.0.0.1:5000"), "it keeps what its new agent has not seen");
 }
 
 #[test]

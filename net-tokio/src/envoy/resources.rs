@@ -191,7 +191,7 @@ impl Resources {
         let targets = targets.filter_map(|(target, _)| plan::split(target));
         // One host name would make Envoy refuse all instances.
         let targets = targets.filter(|(host, port)| *port != 0 && host.parse::<IpAddr>().is_ok());
-        self.add(&name, &assignment(&name, targets), is_guess);
+        self.add(&name, &assignment(&name, targets), reach.is_none_or(|reach| reach.is_unseen));
 
         // Rules by name only keep new connections out. With this change of the listener, Envoy
         // also ends the open ones, and no others.

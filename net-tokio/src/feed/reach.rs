@@ -202,6 +202,8 @@ fn shared(handle: &AgentHandle, who: &Who, name: &str, index: u64) -> Result<Arc
     }
     let reach = Arc::new(Reach {
         rules: Some(handle.access().with_book(|book| rules(book, name))),
+        is_unseen: before.is_none_or(|before| before.reach.is_unseen)
+            && view.services.get(name).or(view.services.secure(name)).is_none(),
         ..describe(&view, name, &nodes)
     });
     let found = Arc::new(Found { index, reach, nodes });
@@ -231,8 +233,8 @@ fn describe(view: &View, service: &str, all: &Targets) -> Reach {
     Reach {
         service: service.to_ascii_lowercase(),
         datacenter: view.label.as_str().to_owned(),
-        rules: None,
         targets: all.iter().map(|(target, (way, _))| (target.clone(), *way)).collect(),
+        ..Reach::default()
     }
 }
 

@@ -136,6 +136,9 @@ pub struct Reach {
     pub rules: Option<Rules>,
     /// The healthy instances, by `host:port`. An IPv6 address is in brackets.
     pub targets: BTreeMap<String, Way>,
+    /// Whether the agent has seen no instance since its start. A proxy that knows some from before
+    /// keeps them: their agents may be restarting, too.
+    pub is_unseen: bool,
 }
 
 /// What listens at the address of an instance.

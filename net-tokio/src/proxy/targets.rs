@@ -51,7 +51,13 @@ impl Targets {
     pub(super) fn set(&self, mut reach: Reach) {
         let all = std::mem::take(&mut reach.targets).into_iter();
         let all = all.filter_map(|(target, way)| Some((split(&target)?, way)));
-        let (plain, secure) = all.partition(|(_, way)| *way == Way::Plain);
+        let (plain, mut secure): (_, Vec<_>) = all.partition(|(_, way)| *way == Way::Plain);
+        if let Ok(old) = self.latest()
+            && reach.is_unseen
+            && reach.service == old.reach.service
+        {
+            secure.clone_from(&old.secure);
+        }
         let _ = self.known.send_replace(Ok(Arc::new(Known { reach, secure, plain })));
     }
 

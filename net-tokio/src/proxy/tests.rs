@@ -80,7 +80,7 @@ fn proxy(setup: Setup) -> Arc<Proxy> {
 
 fn reach(service: &str, targets: &[String]) -> Reach {
     let targets = targets.iter().map(|target| (target.clone(), Way::Proxy)).collect();
-    Reach { service: service.into(), datacenter: "dc1".into(), rules: None, targets }
+    Reach { service: service.into(), datacenter: "dc1".into(), targets, ..Reach::default() }
 }
 
 /// A stream that notes whether it was reset.

@@ -37,7 +37,7 @@ pub(in crate::envoy) fn setup() -> Setup {
 
 pub(in crate::envoy) fn reach(targets: &[(&str, Way)]) -> Reach {
     let targets = targets.iter().map(|(target, way)| ((*target).to_owned(), *way)).collect();
-    Reach { service: "db".into(), datacenter: "dc1".into(), rules: None, targets }
+    Reach { service: "db".into(), datacenter: "dc1".into(), targets, ..Reach::default() }
 }
 
 pub(in crate::envoy) fn resources(setup: &Setup, reach: Option<&Reach>) -> Resources {
