@@ -204,7 +204,8 @@ pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
     unsafe { call(MAP_UPDATE_ELEM, &attributes) }.map(drop)
 }
 
-/// Takes back what [`prepare`] has done.
+/// Takes back what [`prepare`] has done. The directory stays: without it, other mount namespaces
+/// would lose what they have mounted there.
 ///
 /// # Errors
 /// This process is not root.
@@ -216,7 +217,6 @@ pub fn remove() -> io::Result<()> {
         let place = CString::new(PLACE)?;
         // SAFETY: the path ends with a zero. If this fails, an empty file system stays.
         unsafe { libc::umount2(place.as_ptr(), libc::MNT_DETACH) };
-        let _ = fs::remove_dir(PLACE);
     }
     Ok(())
 }
