@@ -144,17 +144,19 @@ impl Life {
         if !news && saved.len() == SAVED_PEERS && saved.iter().all(|id| members.is_live(*id)) {
             return;
         }
-        let known = members.iter().filter(|m| m.state() != State::Left).map(|m| {
-            let r = &m.claim.record;
-            let order = if m.is_live() { u8::from(!saved.contains(&r.id)) } else { 2 };
-            (order, Arc::clone(r))
-        });
-        let unmet = self.peers.iter().filter(|p| members.get(p.id).is_none());
-        let mut peers: Vec<(u8, Arc<Record>)> =
-            known.chain(unmet.map(|p| (2, p.clone()))).collect();
-        peers.sort_by_key(|(order, p)| (*order, p.id));
-        peers.truncate(SAVED_PEERS);
-        let mut peers: Vec<Arc<Record>> = peers.into_iter().map(|(_, p)| p).collect();
+        let record = |m: &Member| Arc::clone(&m.claim.record);
+        let kept = saved.iter().filter_map(|id| members.get(*id));
+        let others = members.iter().filter(|m| !saved.contains(&m.claim.id()));
+        let live = kept.chain(others).filter(|m| m.is_live());
+        let mut peers: Vec<Arc<Record>> = live.take(SAVED_PEERS).map(record).collect();
+        if peers.len() < SAVED_PEERS {
+            let failed = members.iter().filter(|m| m.state() == State::Failed).map(record);
+            let unmet = self.peers.iter().filter(|p| members.get(p.id).is_none());
+            let mut rest: Vec<Arc<Record>> = failed.chain(unmet.cloned()).collect();
+            rest.sort_by_key(|p| p.id);
+            rest.truncate(SAVED_PEERS - peers.len());
+            peers.extend(rest);
+        }
         peers.sort_by_key(|p| p.id);
         let same = |(a, b): (&Arc<Record>, &Arc<Record>)| a.id == b.id && !differs(a, b);
         let old = &cx.durable.peers;

@@ -59,7 +59,7 @@ pub(crate) fn answer_buckets(members: &Members, theirs: &[u64]) -> Vec<Message> 
     let removed = members.tombstones().filter(|t| differs(t.0)).map(summary);
     let mut say = alloc::vec![Message::Mismatch(Mismatch { bits })];
     say.extend(forgotten(&removed.collect::<Vec<_>>()));
-    let here = members.claims().filter(|c| differs(c.id()));
+    let here = members.claims().filter(|c| is_set(&bits, c.fingerprint().bucket()));
     let here: Vec<Summary> = here.map(|c| summary((c.id(), c.version(), c.state()))).collect();
     let mut parts = here.chunks(1024).peekable();
     loop {

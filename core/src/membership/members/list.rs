@@ -1,62 +1,165 @@
-//! The members in the order of their IDs.
+//! A sorted map for keys that are spread evenly, such as IDs and hashes.
 //!
-//! A sorted vector needs half the memory of a tree. A new member in the middle moves the others,
-//! which takes 10 microseconds with 10,000 of them. The list of a join arrives in order.
+//! The first bits of a key say in which part it is, and each part is a short sorted vector. That
+//! needs less memory than a tree, and fewer accesses to it. IDs that somebody has numbered by hand
+//! share a part, and each new one moves the others there.
 
 use alloc::vec::Vec;
 
-use super::Member;
 use crate::identity::NodeId;
 
-#[derive(Debug, Default)]
-pub(super) struct List(Vec<(NodeId, Member)>);
+/// The parts are halved when they have this many entries on average.
+const FULL: usize = 16;
 
-impl List {
-    /// The place of a member, or where it belongs.
-    fn find(&self, id: NodeId) -> Result<usize, usize> {
-        match self.0.last() {
-            Some((last, _)) if *last == id => Ok(self.0.len() - 1),
-            Some((last, _)) if *last > id => self.0.binary_search_by_key(&id, |entry| entry.0),
-            _ => Err(self.0.len()),
+/// The key of a [`List`].
+pub(super) trait Key: Copy + Ord {
+    /// Its first bits. A greater key never has a smaller number.
+    fn head(self) -> u32;
+}
+
+impl Key for NodeId {
+    fn head(self) -> u32 {
+        let [a, b, c, d, ..] = *self.as_bytes();
+        u32::from_be_bytes([a, b, c, d])
+    }
+}
+
+/// A hash, and a member that has it.
+impl Key for (u32, NodeId) {
+    fn head(self) -> u32 {
+        self.0
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct List<K, V> {
+    /// Their number is a power of two.
+    parts: Vec<Vec<(K, V)>>,
+    len: usize,
+}
+
+/// The number of the part for keys with this head, of `parts` in all.
+const fn part_of(head: u32, parts: usize) -> usize {
+    ((head as u64 * parts as u64) >> u32::BITS) as usize
+}
+
+/// Makes room for one more element. Doubling would leave up to half of the memory unused.
+pub(super) fn reserve_one<T>(list: &mut Vec<T>) {
+    if list.len() == list.capacity() {
+        list.reserve_exact(list.len() / 8 + 2);
+    }
+}
+
+impl<K: Key, V> List<K, V> {
+    pub(super) fn new() -> Self {
+        Self { parts: alloc::vec![Vec::new()], len: 0 }
+    }
+
+    /// The part of a key, and its place there or the one that it would have.
+    fn find(&self, key: K) -> (usize, Result<usize, usize>) {
+        let n = part_of(key.head(), self.parts.len());
+        (n, self.parts[n].binary_search_by_key(&key, |entry| entry.0))
+    }
+
+    pub(super) fn get(&self, key: K) -> Option<&V> {
+        let (n, at) = self.find(key);
+        Some(&self.parts[n][at.ok()?].1)
+    }
+
+    pub(super) fn get_mut(&mut self, key: K) -> Option<&mut V> {
+        let (n, at) = self.find(key);
+        Some(&mut self.parts[n][at.ok()?].1)
+    }
+
+    /// The value of this key. `new` makes it if there is none.
+    pub(super) fn get_or_insert(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
+        if self.len > FULL * self.parts.len() {
+            self.halve();
+        }
+        let (n, at) = self.find(key);
+        let part = &mut self.parts[n];
+        let at = at.unwrap_or_else(|at| {
+            reserve_one(part);
+            part.insert(at, (key, new()));
+            self.len += 1;
+            at
+        });
+        &mut part[at].1
+    }
+
+    fn halve(&mut self) {
+        let number = 2 * self.parts.len();
+        for mut first in core::mem::replace(&mut self.parts, Vec::with_capacity(number)) {
+            let stays = |entry: &(K, V)| part_of(entry.0.head(), number).is_multiple_of(2);
+            let second = first.split_off(first.partition_point(stays));
+            first.shrink_to_fit();
+            self.parts.extend([first, second]);
         }
     }
 
-    pub(super) fn get(&self, id: NodeId) -> Option<&Member> {
-        self.find(id).ok().map(|at| &self.0[at].1)
-    }
-
-    pub(super) fn get_mut(&mut self, id: NodeId) -> Option<&mut Member> {
-        self.find(id).ok().map(|at| &mut self.0[at].1)
-    }
-
-    /// The member with this ID. `new` makes it if there is none.
-    pub(super) fn get_or_insert(
-        &mut self,
-        id: NodeId,
-        new: impl FnOnce() -> Member,
-    ) -> &mut Member {
-        let at = self.find(id).unwrap_or_else(|at| {
-            self.0.insert(at, (id, new()));
-            at
-        });
-        &mut self.0[at].1
-    }
-
-    pub(super) fn remove(&mut self, id: NodeId) -> Option<Member> {
-        self.find(id).ok().map(|at| self.0.remove(at).1)
+    pub(super) fn remove(&mut self, key: K) -> Option<V> {
+        let (n, at) = self.find(key);
+        let (_, value) = self.parts[n].remove(at.ok()?);
+        self.len -= 1;
+        Some(value)
     }
 
     pub(super) const fn len(&self) -> usize {
-        self.0.len()
+        self.len
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &Member> {
-        self.0.iter().map(|(_, member)| member)
+    /// In the order of their keys.
+    pub(super) fn values(&self) -> impl Iterator<Item = &V> {
+        self.parts.iter().flatten().map(|(_, value)| value)
     }
 
-    /// All members, beginning behind this ID, and continuing with the first one after the last.
-    pub(super) fn ring(&self, id: NodeId) -> impl Iterator<Item = &(NodeId, Member)> {
-        let (before, after) = self.0.split_at(self.find(id).map_or_else(|at| at, |at| at + 1));
-        after.iter().chain(before)
+    /// The keys that begin like this, in order.
+    pub(super) fn with_head(&self, head: u32) -> impl Iterator<Item = K> {
+        let part = &self.parts[part_of(head, self.parts.len())];
+        part.iter().map(|entry| entry.0).filter(move |key| key.head() == head)
+    }
+
+    /// All entries, beginning behind this key, and continuing with the first one after the last.
+    pub(super) fn ring(&self, key: K) -> impl Iterator<Item = &(K, V)> {
+        let (n, at) = self.find(key);
+        let (before, after) = self.parts[n].split_at(at.map_or_else(|at| at, |at| at + 1));
+        let others = self.parts[n + 1..].iter().chain(&self.parts[..n]).flatten();
+        after.iter().chain(others).chain(before)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Heads from the whole range, and some that many keys share.
+    fn key() -> impl Strategy<Value = (u32, NodeId)> {
+        let head = prop_oneof![any::<u32>(), 0u32..3, Just(u32::MAX)];
+        (head, 0u8..20).prop_map(|(head, n)| (head, NodeId::from_bytes([n; 16])))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+        #[test]
+        fn it_does_what_a_map_does(steps in prop::collection::vec((key(), 0u8..5), 0..400)) {
+            let (mut list, mut map) = (List::new(), BTreeMap::new());
+            for (n, (key, what)) in steps.into_iter().enumerate() {
+                if what == 0 {
+                    prop_assert_eq!(list.remove(key), map.remove(&key));
+                } else {
+                    prop_assert_eq!(list.get_or_insert(key, || n), map.entry(key).or_insert(n));
+                }
+                prop_assert_eq!((list.get(key), list.len()), (map.get(&key), map.len()));
+                prop_assert!(list.values().eq(map.values()));
+                let same = map.keys().copied().filter(|other| other.0 == key.0);
+                prop_assert!(list.with_head(key.0).eq(same));
+                let ring = map.keys().filter(|k| **k > key).chain(map.range(..=key).map(|e| e.0));
+                prop_assert!(list.ring(key).map(|entry| &entry.0).eq(ring));
+            }
+        }
     }
 }

@@ -17,7 +17,7 @@ use core::net::SocketAddr;
 pub(crate) use learn::{Change, Verdict, differs};
 pub(crate) use own::{Own, publish, publish_leave};
 
-use self::list::List;
+use self::list::{List, reserve_one};
 use super::{context::Context, random::Random};
 use crate::{
     digest::Digest,
@@ -68,13 +68,13 @@ pub(crate) struct Members {
     me: Arc<Packed>,
     /// Whether this node counts in the digest. It does from the moment it takes part.
     announced: bool,
-    all: List,
+    all: List<NodeId, Member>,
     /// Live members, in no particular order.
     live: Vec<NodeId>,
     /// Members that are gone but did not say so themselves. They may be back, or never have left.
     missing: Vec<NodeId>,
     /// Members by the hash of their name.
-    names: BTreeSet<(u32, NodeId)>,
+    names: List<(u32, NodeId), ()>,
     /// Members that must answer a probe before a name conflict is reported.
     contested: BTreeSet<NodeId>,
     digest: Digest,
@@ -114,10 +114,10 @@ impl Members {
         Self {
             me,
             announced: false,
-            all: List::default(),
+            all: List::new(),
             live: Vec::new(),
             missing: Vec::new(),
-            names: BTreeSet::new(),
+            names: List::new(),
             contested: BTreeSet::new(),
             digest: Digest::default(),
             tombstones: BTreeMap::new(),
@@ -246,8 +246,7 @@ impl Members {
     }
 
     fn with_name_hash(&self, hash: u32) -> impl Iterator<Item = NodeId> {
-        let from_there = self.names.range((hash, NodeId::from_bytes([0; 16]))..);
-        from_there.take_while(move |(other, _)| *other == hash).map(|(_, id)| *id)
+        self.names.with_head(hash).map(|(_, id)| id)
     }
 
     /// Digest of all members, this node included.
@@ -322,10 +321,13 @@ impl Members {
             self.unlist(b);
         }
         self.digest.add(claim.fingerprint());
-        self.names.insert((claim.name_hash(), id));
+        self.names.get_or_insert((claim.name_hash(), id), || ());
         match (was_live, claim.is_live()) {
             (true, false) => drop_from(&mut self.live, id),
-            (false, true) => self.live.push(id),
+            (false, true) => {
+                reserve_one(&mut self.live);
+                self.live.push(id);
+            }
             _ => {}
         }
         if is_missing(claim) {
@@ -350,7 +352,7 @@ impl Members {
     /// Removes what was derived from a claim, except the place in `live`.
     fn unlist(&mut self, claim: &Packed) {
         self.digest.remove(claim.fingerprint());
-        self.names.remove(&(claim.name_hash(), claim.id()));
+        self.names.remove((claim.name_hash(), claim.id()));
         if is_missing(claim) {
             drop_from(&mut self.missing, claim.id());
         }

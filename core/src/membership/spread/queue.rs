@@ -3,31 +3,22 @@
 //! Updates that were sent least go first. Among those, the newest goes first, and repeats take
 //! turns.
 
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    vec::Vec,
-};
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
 /// Maximum number of updates that are considered for one datagram.
 const SCAN: usize = 64;
 /// No update is shorter, in bytes.
 const SHORTEST: usize = 40;
 
-#[derive(Debug)]
-struct Update {
-    /// The encoded message.
-    message: Arc<[u8]>,
-    sent: u32,
-    /// Position among the updates that were sent as often.
-    position: i64,
-}
+/// How often an update was sent, and its position among those that were sent as often.
+type Place = (u32, i64);
 
 /// A queue with at most one update per key. A newer one replaces an older one.
 #[derive(Debug)]
 pub(crate) struct Queue<K> {
-    updates: BTreeMap<K, Update>,
-    order: BTreeSet<(u32, i64, K)>,
+    places: BTreeMap<K, Place>,
+    /// The encoded messages.
+    order: BTreeMap<Place, (K, Arc<[u8]>)>,
     pushed: i64,
     /// Whether an update has been added since the last round.
     pub(crate) has_news: bool,
@@ -35,39 +26,35 @@ pub(crate) struct Queue<K> {
 
 impl<K> Default for Queue<K> {
     fn default() -> Self {
-        let (updates, order) = (BTreeMap::new(), BTreeSet::new());
-        Self { updates, order, pushed: 0, has_news: false }
+        Self { places: BTreeMap::new(), order: BTreeMap::new(), pushed: 0, has_news: false }
     }
 }
 
 impl<K: Copy + Ord> Queue<K> {
     pub(crate) fn len(&self) -> usize {
-        self.updates.len()
+        self.places.len()
     }
 
     /// Adds an update. If the queue is full, the update that was sent most has to go, and `false`
     /// is returned.
     pub(crate) fn push(&mut self, key: K, message: Arc<[u8]>, limit: usize) -> bool {
-        self.remove(key);
-        let has_room = self.updates.len() < limit;
-        if !has_room && let Some((_, _, most_sent)) = self.order.pop_last() {
-            self.updates.remove(&most_sent);
-        }
         self.pushed += 1;
-        self.insert(key, Update { message, sent: 0, position: -self.pushed });
+        let place = (0, -self.pushed);
+        if let Some(older) = self.places.insert(key, place) {
+            self.order.remove(&older);
+        }
+        let has_room = self.order.len() < limit;
+        if !has_room && let Some((_, (most_sent, _))) = self.order.pop_last() {
+            self.places.remove(&most_sent);
+        }
+        self.order.insert(place, (key, message));
         self.has_news = true;
         has_room
     }
 
-    fn insert(&mut self, key: K, update: Update) {
-        self.order.insert((update.sent, update.position, key));
-        self.updates.insert(key, update);
-    }
-
     /// Removes an update that is no longer true.
     pub(crate) fn remove(&mut self, key: K) -> bool {
-        let Some(u) = self.updates.remove(&key) else { return false };
-        self.order.remove(&(u.sent, u.position, key))
+        self.places.remove(&key).is_some_and(|place| self.order.remove(&place).is_some())
     }
 
     pub(crate) fn clear(&mut self) {
@@ -76,22 +63,25 @@ impl<K: Copy + Ord> Queue<K> {
 
     /// How often the update that was sent least has been sent.
     pub(crate) fn least_sent(&self) -> Option<u32> {
-        self.order.first().map(|x| x.0)
+        self.order.first_key_value().map(|(place, _)| place.0)
     }
 
     /// Another member sent this update here. That counts as having sent it, after `min` times.
     pub(crate) fn received(&mut self, key: K, min: u32, limit: u32) {
-        if self.updates.get(&key).is_some_and(|u| u.sent >= min) {
+        if self.places.get(&key).is_some_and(|place| place.0 >= min) {
             self.count_sent(key, limit);
         }
     }
 
     fn count_sent(&mut self, key: K, limit: u32) {
-        let Some(u) = self.updates.remove(&key) else { return };
-        self.order.remove(&(u.sent, u.position, key));
-        if u.sent + 1 < limit {
-            self.pushed += 1;
-            self.insert(key, Update { sent: u.sent + 1, position: self.pushed, ..u });
+        let Some(place) = self.places.get_mut(&key) else { return };
+        match self.order.remove(place).filter(|_| place.0 + 1 < limit) {
+            Some(update) => {
+                self.pushed += 1;
+                *place = (place.0 + 1, self.pushed);
+                self.order.insert(*place, update);
+            }
+            None => drop(self.places.remove(&key)),
         }
     }
 
@@ -99,16 +89,14 @@ impl<K: Copy + Ord> Queue<K> {
     /// sent at most `limit` times.
     pub(crate) fn fill(&mut self, skip: Option<K>, room: usize, limit: u32, out: &mut Vec<u8>) {
         let end = out.len() + room;
-        let mut taken = Vec::new();
-        for &(_, _, key) in self.order.iter().take(SCAN) {
+        let mut taken = Vec::with_capacity(self.len().min(room / SHORTEST));
+        for (key, message) in self.order.values().take(SCAN) {
             if out.len() + SHORTEST > end {
                 break;
             }
-            if let Some(u) = self.updates.get(&key).filter(|_| Some(key) != skip)
-                && out.len() + u.message.len() <= end
-            {
-                out.extend_from_slice(&u.message);
-                taken.push(key);
+            if Some(*key) != skip && out.len() + message.len() <= end {
+                out.extend_from_slice(message);
+                taken.push(*key);
             }
         }
         taken.into_iter().for_each(|key| self.count_sent(key, limit));
