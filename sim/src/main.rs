@@ -5,6 +5,10 @@ mod cli;
 
 use std::process::ExitCode;
 
+/// It asks for huge pages. With thousands of nodes, most of the time is spent waiting for memory.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     cli::main()
 }

@@ -81,7 +81,11 @@ pub fn own_claims(
     let Some(body) = opened else {
         return broken(Invariant::S8, "members cannot read a datagram of their own".into());
     };
-    wire::messages(&body).flatten().flatten().try_for_each(|m| own_message(own, &m))
+    // Decoding all messages would take a seventh of a run.
+    let is_own = |m: &(u8, &[u8])| m.0 == wire::CLAIM && wire::Packed::peek_id(m.1) == Some(own);
+    let claims = wire::bodies(&body).flatten().filter(is_own);
+    let decoded = claims.filter_map(|(tag, body)| wire::Message::decode(tag, body).ok());
+    decoded.flatten().try_for_each(|m| own_message(own, &m))
 }
 
 /// Checks one message that the member `own` sends.

@@ -18,7 +18,7 @@ use super::{
     client::{PATIENCE, WAIT},
     host::{Host, Waiting},
     rules::{DOCUMENTS, Document},
-    tokens::{Broken, Change, Policy, Token, Tokens, Truth},
+    tokens::{Broken, Change, Entries, Policy, Token, Tokens, Truth, entries},
 };
 use crate::keyed::{Draws, Purpose};
 
@@ -82,7 +82,7 @@ struct Asking {
 struct Agent {
     copy: Copy,
     /// What is on its disk.
-    saved: (u64, Vec<(String, Vec<u8>)>),
+    saved: (u64, Entries),
     /// The same as for hosts.
     group: u64,
 }
@@ -232,7 +232,7 @@ impl Agents {
         let truth = Truth::of(state);
         let wrong = |agent: &Agent| -> Option<Broken> {
             let rules = || self.tokens.rules.check(&agent.copy, STOP);
-            self.tokens.compare(&agent.copy, &truth).or_else(rules)
+            self.tokens.compare(&agent.copy, &entries(&agent.copy.book), &truth).or_else(rules)
         };
         self.all.iter().find_map(wrong).map(|(_, what)| ("old-copy", what))
     }
@@ -482,10 +482,8 @@ impl World {
         let broken = match asking.doing.take() {
             Some(Doing::Update(truth)) => {
                 if let (Some(Response::Answer(index, answer)), Some(truth)) = (answer, truth) {
-                    let older = agents.all[n].update(index, &answer, &mut agents.draws);
-                    let copy = &agents.all[n].copy;
-                    let wrong = older.or_else(|| agents.tokens.compare(copy, &truth));
-                    wrong.or_else(|| agents.tokens.rules.check(copy, sent))
+                    let wrong = agents.update(n, (index, answer), &truth);
+                    wrong.or_else(|| agents.tokens.rules.check(&agents.all[n].copy, sent))
                 } else {
                     None
                 }
@@ -518,6 +516,29 @@ impl World {
 }
 
 impl Agents {
+    /// An agent takes over an answer, which has to agree with `truth`.
+    fn update(
+        &mut self,
+        n: usize,
+        (index, answer): (u64, Answer),
+        truth: &Truth,
+    ) -> Option<Broken> {
+        let Answer::Access { is_whole, records } = answer else {
+            return Some(("wrong-answer", format!("{answer:?} to an agent")));
+        };
+        let Agent { copy, saved, .. } = &mut self.all[n];
+        if copy.confirmed.is_some() && index < copy.index {
+            return Some(("older-copy", format!("{index} after {}", copy.index)));
+        }
+        copy.update(DATACENTER, index, is_whole, records, UNIX_EPOCH);
+        let entries = entries(&copy.book);
+        let wrong = self.tokens.compare(copy, &entries, truth);
+        if self.draws.percent(50) {
+            *saved = (index, entries);
+        }
+        wrong
+    }
+
     /// An operator hears what has become of a change.
     fn changed(
         &mut self,
@@ -562,25 +583,6 @@ impl Agent {
             ack: None,
         };
         (Doing::Update(None), request.into())
-    }
-
-    /// Takes over an answer. Returns a broken rule.
-    fn update(
-        &mut self,
-        index: u64,
-        answer: &Answer,
-        draws: &mut Draws,
-    ) -> Option<(&'static str, String)> {
-        let Answer::Access { is_whole, records } = answer else {
-            return Some(("wrong-answer", format!("{answer:?} to an agent")));
-        };
-        let known = self.copy.index;
-        let is_older = self.copy.confirmed.is_some() && index < known;
-        self.copy.update(DATACENTER, index, *is_whole, records.clone(), UNIX_EPOCH);
-        if draws.percent(50) {
-            self.saved = (index, self.copy.book.entries().collect());
-        }
-        is_older.then(|| ("older-copy", format!("{index} after {known}")))
     }
 
     /// The process ends, and comes back with what is on its disk.

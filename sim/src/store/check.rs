@@ -4,13 +4,13 @@
 //! linearizable if this order agrees with real time: a request sees everything that was answered
 //! before it began.
 
-use std::{collections::BTreeMap, hash::Hasher};
+use std::{collections::BTreeMap, rc::Rc};
 
-use siphasher::sip::SipHasher13;
 use store::{
     server::Request,
-    state::{Key, Query, State},
+    state::{Key, Query, State, Table},
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Time after a change until all queries that wait for it must be answered, in microseconds. It
 /// includes that of a write to a disk.
@@ -36,8 +36,9 @@ struct Belief {
 /// Collects what clients and servers see.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// A hash of the state at each index that a server has shown.
-    states: BTreeMap<u64, u64>,
+    /// The state at each index that a server has shown: a hash of what clients see, and what the
+    /// cluster keeps for itself. That is larger, and changes less often.
+    states: BTreeMap<u64, (u64, Rc<Table>)>,
     /// The highest index that any answer has named.
     answered: u64,
     /// The highest index of each key that any answer has named, and when a write was answered last.
@@ -58,16 +59,22 @@ impl Checks {
 
     /// A server shows its state.
     pub(super) fn on_state(&mut self, state: &State) {
-        let mut h = SipHasher13::new();
-        h.write(&state.to_bytes());
-        let hash = h.finish();
-        if *self.states.entry(state.index()).or_insert(hash) != hash {
+        let seen = (state, state.keys().expiry());
+        let hash =
+            xxh3_64(&postcard::to_extend(&seen, Vec::with_capacity(4096)).unwrap_or_default());
+        let latest = self.states.range(..=state.index()).next_back();
+        let own = latest.map(|(_, (_, own))| own).filter(|own| ***own == *state.own()).cloned();
+        let first = latest.filter(|(index, _)| **index == state.index()).map(|(_, seen)| seen.0);
+        if first.is_none() {
+            let own = own.unwrap_or_else(|| Rc::new(state.own().clone()));
+            self.states.insert(state.index(), (hash, own));
+        } else if first != Some(hash) || own.is_none() {
             let what = format!("two servers have different states at index {}", state.index());
             self.fail("log-agreement", what);
         }
         for (key, entry) in state.keys().tree("") {
             // Those of locks also change when a session ends.
-            if key.starts_with('k') {
+            if first.is_none() && key.starts_with('k') {
                 self.on_value(&entry.value, entry.modify_index);
             }
             if entry.session.is_some_and(|id| state.sessions().get(id).is_none()) {

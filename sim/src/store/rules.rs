@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use store::access::Copy;
+use store::{access::Copy, intentions::Intention};
 
 use super::tokens::Broken;
 
@@ -83,8 +83,9 @@ impl Rules {
 
     /// An agent has a copy of what the servers know since `sent`.
     pub(super) fn check(&self, copy: &Copy, sent: u64) -> Option<Broken> {
+        let listed: Vec<_> = copy.book.intentions().iter().collect();
         self.all.iter().find_map(|document| {
-            let has = number(copy, &document.destination);
+            let has = number(copy, &listed, &document.destination);
             let is_settled = document.since.is_some_and(|since| since <= sent);
             match has {
                 Err(what) => Some(("mixed-rules", what)),
@@ -97,10 +98,11 @@ impl Rules {
     }
 }
 
-/// The document that decides for a destination in a copy, or what is wrong.
-fn number(copy: &Copy, destination: &str) -> Result<u64, String> {
+/// The document that decides for a destination in a copy, or what is wrong. `listed` are all rules
+/// of the copy.
+fn number(copy: &Copy, listed: &[&Intention], destination: &str) -> Result<u64, String> {
     let all = copy.book.intentions();
-    let own = all.iter().filter(|rule| rule.destination == destination);
+    let own = listed.iter().filter(|rule| rule.destination == destination);
     let own: BTreeMap<&str, _> = own.map(|rule| (&*rule.source, rule)).collect();
     let number = own.values().next().map_or("0", |rule| &rule.meta["number"]);
     let number = number.parse().unwrap_or_default();

@@ -8,8 +8,9 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 use serde_json::Value;
 use store::{
     access::{Access, Book, Copy},
-    state::State,
+    state::{Key, State},
 };
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::rules::{Document, Rules};
 
@@ -20,6 +21,9 @@ const SECRETS: usize = 40;
 
 /// A broken rule: its name, and what was seen.
 pub(super) type Broken = (&'static str, String);
+
+/// What an agent writes to its disk, sorted by name.
+pub(super) type Entries = Vec<(String, Vec<u8>)>;
 
 /// A policy for the keys that begin with `t/`.
 #[derive(Clone, Debug)]
@@ -176,8 +180,8 @@ impl Tokens {
         (must != is_allowed).then_some(("wrong-rights", what))
     }
 
-    /// Compares the copy of an agent with the log.
-    pub(super) fn compare(&self, copy: &Copy, truth: &Truth) -> Option<Broken> {
+    /// Compares the copy of an agent with the log. `entries` are those of the copy.
+    pub(super) fn compare(&self, copy: &Copy, entries: &Entries, truth: &Truth) -> Option<Broken> {
         for secret in &self.secrets {
             let who = copy.book.who(secret, 0).filter(|who| who.is_controlled());
             let (has, must) = (who.as_ref().map(|who| who.accessor()), truth.owner(secret));
@@ -186,93 +190,115 @@ impl Tokens {
                 return Some((rule, format!("a secret belongs to {has:?}, not to {must:?}")));
             }
         }
-        let has = entries(&copy.book);
-        let differs = |key: &&String| has.get(*key) != truth.entries.get(*key);
-        let key = has.keys().chain(truth.entries.keys()).find(differs)?;
-        let (has, must) = (has.get(key), truth.entries.get(key));
-        Some(("wrong-copy", format!("{key} is {has:?} instead of {must:?}")))
+        let mut has = entries.iter().map(|(key, value)| (&**key, read(value).public.clone()));
+        let mut must = truth.entries.iter().map(|(key, value)| (&**key, value.public.clone()));
+        let pairs = std::iter::repeat_with(|| (has.next(), must.next()));
+        let mut pairs = pairs.take(entries.len().max(truth.entries.len()));
+        let (has, must) = pairs.find(|(has, must)| has != must)?;
+        Some(("wrong-copy", format!("it has {has:?} instead of {must:?}")))
     }
+}
+
+/// The entries of a book.
+pub(super) fn entries(book: &Book) -> Entries {
+    let mut entries: Entries = book.entries().collect();
+    entries.sort();
+    entries
 }
 
 /// What the log says at some moment.
 #[derive(Debug)]
 pub(super) struct Truth {
-    /// Without what only servers or only agents have.
-    entries: BTreeMap<String, Rc<Value>>,
-    /// The accessors by secret.
-    owners: BTreeMap<String, String>,
+    /// Sorted by name.
+    entries: Vec<(Key, Rc<Content>)>,
+    /// Those of tokens.
+    tokens: Vec<Rc<Content>>,
 }
 
-/// The value of an entry without its secret, and the secret.
-type Public = (Rc<Value>, Option<Value>);
+/// The value of an entry.
+#[derive(Debug)]
+struct Content {
+    /// Without what only servers or only agents have.
+    public: Rc<Value>,
+    /// Of a token: its secret and its accessor.
+    owner: Option<(String, String)>,
+}
 
 /// Number of values that are remembered.
-const VALUES: usize = 10_000;
+const VALUES: usize = 2000;
 
 thread_local! {
-    /// The same few values are compared again and again. Reading them anew takes a fifth of a run.
-    static READ: RefCell<BTreeMap<Vec<u8>, Public>> = RefCell::default();
+    /// The same few values are compared again and again, so each is read once. They are found by a
+    /// hash of their text. Those with the same public part share it, and are equal at first sight.
+    static READ: RefCell<BTreeMap<u128, Rc<Content>>> = RefCell::default();
+    static PUBLIC: RefCell<BTreeMap<String, Rc<Value>>> = RefCell::default();
 }
 
-fn public(bytes: &[u8]) -> Public {
-    READ.with_borrow_mut(|read| {
-        if let Some(public) = read.get(bytes) {
-            return public.clone();
+fn read(bytes: &[u8]) -> Rc<Content> {
+    READ.with_borrow_mut(|known| {
+        if known.len() >= VALUES {
+            known.clear();
+            PUBLIC.take();
         }
-        let mut value: Value = serde_json::from_slice(bytes).unwrap_or_default();
-        let fields = value.as_object_mut();
-        let secret = fields.and_then(|fields| {
-            for name in ["hash", "create_index", "modify_index"] {
-                fields.remove(name);
-            }
-            fields.remove("secret")
-        });
-        if read.len() >= VALUES {
-            read.clear();
-        }
-        let public = (Rc::new(value), secret);
-        read.insert(bytes.to_vec(), public.clone());
-        public
+        Rc::clone(known.entry(xxh3_128(bytes)).or_insert_with(|| Rc::new(Content::new(bytes))))
     })
 }
 
-fn entries(book: &Book) -> BTreeMap<String, Rc<Value>> {
-    book.entries().map(|(key, value)| (key, public(&value).0)).collect()
+impl Content {
+    fn new(bytes: &[u8]) -> Self {
+        let mut value: Value = serde_json::from_slice(bytes).unwrap_or_default();
+        let text = |name| value[name].as_str().map(str::to_owned);
+        let owner = text("secret").zip(text("accessor"));
+        if let Some(fields) = value.as_object_mut() {
+            for name in ["hash", "create_index", "modify_index", "secret"] {
+                fields.remove(name);
+            }
+        }
+        value.sort_all_objects();
+        let share = |all: &mut BTreeMap<_, _>| {
+            Rc::clone(all.entry(value.to_string()).or_insert_with(|| Rc::new(value)))
+        };
+        Self { public: PUBLIC.with_borrow_mut(share), owner }
+    }
 }
 
 impl Truth {
     pub(super) fn of(state: &State) -> Self {
+        let own = state.own().tree(PLACE).map(|(key, entry)| (key.clone(), read(&entry.value)));
+        let mut entries: Vec<_> = own.collect();
         // A book always has a switch.
-        let mut truth = Self { entries: entries(&Book::default()), owners: BTreeMap::new() };
-        for (key, entry) in state.own().tree(PLACE) {
-            let (value, secret) = public(&entry.value);
-            if let (Some(Value::String(secret)), Some(accessor)) =
-                (secret, value["accessor"].as_str())
-            {
-                truth.owners.insert(secret, accessor.to_owned());
+        for (key, value) in Book::default().entries() {
+            if let Err(at) = entries.binary_search_by(|entry| (*entry.0).cmp(&key)) {
+                entries.insert(at, (key.into(), read(&value)));
             }
-            truth.entries.insert(key.to_string(), value);
         }
-        truth
+        let tokens = entries.iter().map(|entry| &entry.1).filter(|value| value.owner.is_some());
+        Self { tokens: tokens.cloned().collect(), entries }
+    }
+
+    fn get(&self, kind: &str, id: &str) -> Option<&Value> {
+        let key = format!("{PLACE}{kind}/{id}");
+        let at = self.entries.binary_search_by(|entry| (*entry.0).cmp(&key)).ok()?;
+        Some(&self.entries[at].1.public)
     }
 
     /// Whether access control is on.
     pub(super) fn is_on(&self) -> bool {
-        self.entries.get("acl/switch/").is_some_and(|switch| switch["is_on"] == true)
+        self.get("switch", "").is_some_and(|switch| switch["is_on"] == true)
     }
 
     /// Whether the token with this secret may read the keys below `t/`.
     pub(super) fn may_read(&self, secret: &str) -> bool {
-        let place = |kind: &str, id: &str| format!("{PLACE}{kind}/{id}");
-        let token = self.owner(secret).and_then(|id| self.entries.get(&place("token", id)));
+        let token = self.owner(secret).and_then(|id| self.get("token", id));
         let policy = token.and_then(|token| token["policies"][0].as_str());
-        let policy = policy.and_then(|id| self.entries.get(&place("policy", id)));
+        let policy = policy.and_then(|id| self.get("policy", id));
         let rules = policy.and_then(|policy| policy["rules"].as_str());
         rules.is_some_and(|rules| !rules.contains("deny"))
     }
 
     /// The accessor of the token with this secret.
     pub(super) fn owner(&self, secret: &str) -> Option<&str> {
-        self.owners.get(secret).map(String::as_str)
+        let mut all = self.tokens.iter().filter_map(|token| token.owner.as_ref());
+        all.find(|owner| owner.0 == secret).map(|owner| &*owner.1)
     }
 }

@@ -143,7 +143,7 @@ impl World {
         let (Some(node), Some(other)) = (&self.hosts[h].node, &self.hosts[owner].node) else {
             return Ok(());
         };
-        let with_catalog = [h, owner].iter().all(|h| self.tuning(*h).protocol.1 >= 2);
+        let with_catalog = [h, owner].iter().all(|h| self.hosts[*h].speaks.1 >= 2);
         let shared = |n: &Node, key| n.catalog().get(shared_owner(key), key).cloned();
         if let Some(key) = self.shared.iter().find(|key| shared(node, key) != shared(other, key))
             && with_catalog

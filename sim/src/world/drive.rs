@@ -78,6 +78,7 @@ impl World {
         let host = &mut self.hosts[h];
         host.forget_process();
         host.identity = identity;
+        host.speaks = config.tuning.protocol;
         host.is_server = config.role.is_server();
         let seed = self.keyed.bytes32(Purpose::Node, u64::from(number), u64::from(host.life));
         let now = host.clock_shows(self.now);
@@ -121,7 +122,7 @@ impl World {
     }
 
     /// The constants of a node, with the protocol versions of the scenario.
-    pub(super) fn tuning(&self, h: usize) -> Arc<Tuning> {
+    fn tuning(&self, h: usize) -> Arc<Tuning> {
         let tuning = &self.tuning;
         let told = self.scenario.lines.iter().rev().find_map(|l| match l {
             Line::Protocol(p) if p.nodes.contains(self.hosts[h].number) => Some(p.range),

@@ -169,6 +169,8 @@ pub(super) struct Host {
     pub flapping: Option<Flapping>,
     /// Protocol versions of its program, if the scenario sets them.
     pub protocol: Option<(u8, u8)>,
+    /// The protocol versions of its latest process.
+    pub speaks: (u8, u8),
     /// Its own version at the last check; none before it was running.
     pub published: Option<Version>,
     /// The bootstrap state on its disk at the last check.
@@ -219,6 +221,7 @@ impl Host {
             flapping: None,
             is_server: false,
             protocol: None,
+            speaks: (0, 0),
             revision: 0,
             tombstones_dropped: 0,
             published: None,

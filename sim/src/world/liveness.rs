@@ -366,7 +366,7 @@ impl World {
     /// L7: every catalog has what the owners' applications have registered, and nothing else.
     fn checks_catalogs(&self, look: &Look, calm: u64) -> Result<(), Late> {
         // Members of the first protocol version do not pass on digests of the catalog.
-        let is_old = |v: &Viewer| self.tuning(v.node as usize).protocol.1 < 2;
+        let is_old = |v: &Viewer| self.hosts[v.node as usize].speaks.1 < 2;
         let limit = if look.viewers.iter().any(is_old) { 3 * CATALOG_NS } else { CATALOG_NS };
         let since = self.liveness.changed_at.max(self.liveness.open_at) + limit;
         if calm < limit || self.now < since || self.liveness.loss > JOIN_LOSS_PPM {
@@ -386,7 +386,7 @@ impl World {
     /// Do both have a protocol version in common and can decrypt each other's packets?
     fn can_communicate(&self, a: &Viewer, b: &Viewer) -> bool {
         let (a, b) = (a.node as usize, b.node as usize);
-        let ((old, new), (from, to)) = (self.tuning(a).protocol, self.tuning(b).protocol);
+        let ((old, new), (from, to)) = (self.hosts[a].speaks, self.hosts[b].speaks);
         let ring = |h: usize| self.hosts[h].node.as_ref().and_then(|n| n.keyring());
         let opens = match (ring(a), ring(b)) {
             (None, None) => true,
