@@ -411,7 +411,9 @@ impl Changes<'_> {
 
     /// These records are about to replace those in `services`.
     pub(crate) fn records(&mut self, services: &Services, new: &[RecordChange]) {
-        for RecordChange { owner, key, body } in new {
+        let only = self.only;
+        let counts = |change: &&RecordChange| only.is_none_or(|only| only == change.owner);
+        for RecordChange { owner, key, body } in new.iter().filter(counts) {
             let node = services.of_node(*owner);
             let (before, at) = match key.kind {
                 RecordKind::SERVICE => {

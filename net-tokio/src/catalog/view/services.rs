@@ -211,13 +211,13 @@ impl Services {
             for (instance, is_added) in [(before, false), (now, true)] {
                 let Some(instance) = instance else { continue };
                 let record = instance.record();
-                let offered = record.offers().map(|name| (true, name));
+                let offered = record.offers().map(|name| (true, name, record.tags.clone()));
                 let ServiceRecord { name, tags, .. } = record;
-                for (is_secure, name) in [(false, name)].into_iter().chain(offered) {
+                for (is_secure, name, tags) in [(false, name, tags)].into_iter().chain(offered) {
                     let key = (is_secure, name.to_ascii_lowercase());
                     let service = moves.entry(key).or_default();
                     service.0 = name;
-                    let (instance, tags) = (Arc::clone(instance), tags.clone());
+                    let instance = Arc::clone(instance);
                     service.1.push(Move { instance, tags, is_added, is_own: !same_body });
                 }
             }

@@ -285,7 +285,8 @@ impl Publisher {
         let history = history.at(self.time.1, self.view.is_synced);
         let mut history = history.map(|history| (history, self.view.clone()));
         if let Some((history, before)) = &mut history {
-            history.records(&before.services, &records);
+            // While a copy of the services exists, all of them that change are copied, too.
+            history.records(&std::mem::take(&mut before.services), &records);
         }
         records.extend(self.merge_members(members, next, &mut news, &mut touched));
         for id in &news.nodes {

@@ -68,11 +68,11 @@ impl OfNode {
         changes: Vec<RecordChange>,
         index: u64,
     ) -> (Concerned, bool) {
-        let (mut concerned, mut written) = (Concerned::new(), Vec::new());
+        let (mut concerned, mut written) = (Vec::new(), Vec::new());
         for RecordChange { key, body, .. } in changes {
             match key.kind {
                 RecordKind::SERVICE => {
-                    concerned.insert(Some(key.clone()));
+                    concerned.push(Some(key.clone()));
                     self.write_service(id, key, body, index);
                 }
                 RecordKind::CHECK => written.extend(self.write_check(key, body, index)),
@@ -81,17 +81,18 @@ impl OfNode {
         }
         let checks = written.iter().flatten().flatten();
         concerned.extend(checks.map(|check| check.service.clone()));
+        let concerned = Concerned::from_iter(concerned);
         self.assign_checks(old, &concerned, &written);
         (concerned, !written.is_empty())
     }
 
     fn write_service(&mut self, node: NodeId, key: RecordKey, body: Option<Body>, index: u64) {
-        let (id, old) = (key.id().to_owned(), self.instances.get(key.id()));
+        let old = self.instances.get(key.id());
         if body.is_some() && old.map(|old| &old.body) == body.as_ref() {
             return;
         }
-        let new = body.and_then(|b| Instance::new(node, key, b, old.map(|o| &**o), index));
-        self.instances.write(&id, new.map(Arc::new));
+        let new = body.and_then(|b| Instance::new(node, key.clone(), b, old.map(|o| &**o), index));
+        self.instances.write(key.id(), new.map(Arc::new));
     }
 
     /// Returns the change, if there is one.
