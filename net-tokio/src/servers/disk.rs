@@ -5,7 +5,6 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::Ordering,
         mpsc::{self as std_mpsc, TryRecvError},
     },
     thread,
@@ -75,6 +74,7 @@ impl Writer {
             // It fails if the agent has stopped in the meantime.
             if sent.is_ok() {
                 let file = path.unwrap_or_default();
+                stats.file.get_or_init(|| file.clone());
                 let work = Work { disk, file, stats, has_data, next: None, is_copying: false };
                 work.run(&waiting, &sender, &status);
             }
@@ -127,7 +127,6 @@ impl Work {
         problem: &watch::Sender<Option<String>>,
     ) {
         loop {
-            self.measure();
             let first = match jobs.try_recv() {
                 Ok(job) => Some(job),
                 Err(TryRecvError::Disconnected) => return,
@@ -231,11 +230,5 @@ impl Work {
             tracing::warn!("store: cannot write a snapshot to {}: {e}", self.file.display());
             false
         });
-    }
-
-    /// Notes the size of the file.
-    fn measure(&self) {
-        let size = fs::metadata(&self.file).map_or(0, |m| m.len());
-        self.stats.file_bytes.store(size, Ordering::Relaxed);
     }
 }

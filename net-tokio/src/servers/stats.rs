@@ -3,8 +3,9 @@
 
 use std::{
     collections::VecDeque,
+    path::PathBuf,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -89,8 +90,8 @@ pub(crate) type Metric = (&'static str, &'static str, Value);
 /// Counts and times of the server in this process.
 #[derive(Debug, Default)]
 pub(crate) struct StoreStats {
-    /// Size of the file in bytes.
-    pub(super) file_bytes: AtomicU64,
+    /// The store's file. It is measured on request, so that writes do not wait for that.
+    pub(super) file: OnceLock<PathBuf>,
     /// Writes to the log by this server as leader.
     pub(super) writes: AtomicU64,
     pub(super) commits: Times,
@@ -159,7 +160,8 @@ impl StoreStats {
         let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
         let times = |t: &Times| Value::Summary(Box::new(lock(&t.0).clone()));
         let mut all = lock(&self.now).gauges.clone();
-        let bytes = Value::Gauge(self.file_bytes.load(Ordering::Relaxed));
+        let file = self.file.get().and_then(|file| file.metadata().ok());
+        let bytes = Value::Gauge(file.map_or(0, |file| file.len()));
         let [follower, candidate, leader] = &self.roles;
         all.extend([
             ("quorate.store_file_bytes", "size of the store's file", bytes),
