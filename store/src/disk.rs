@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_core::NodeId;
 use redb::{
     BackendError, Builder, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable,
     StorageBackend, Table, TableDefinition, WriteTransaction,
@@ -186,6 +187,8 @@ pub struct Disk {
     parts: Option<Parts>,
     /// The snapshot that is being written beside other writes.
     copy: Option<Unfinished>,
+    /// Its server. Each one writes its identity when it starts.
+    server: Option<NodeId>,
 }
 
 shows!(Disk { parts });
@@ -226,7 +229,7 @@ impl Disk {
 
     fn new(mut open: Open) -> Result<Self, DiskError> {
         let parts = Some(Parts::open(open()?)?);
-        Ok(Self { open, parts, copy: None })
+        Ok(Self { open, parts, copy: None, server: None })
     }
 
     fn parts(&mut self) -> Result<&mut Parts, DiskError> {
@@ -299,6 +302,7 @@ impl Disk {
         if let Some(copy) = &mut self.copy {
             copy.new_entries += writes.iter().map(|write| write.entries.len()).sum::<usize>();
         }
+        self.server = writes.iter().find_map(|write| Some(write.identity?.node)).or(self.server);
         let Parts { blocks, journal, .. } = self.parts()?;
         let has_snapshot = writes.iter().any(Write::replaces_state);
         if let Some(journal) = journal
@@ -324,6 +328,7 @@ impl Disk {
         &mut self,
         change: impl FnOnce(&WriteTransaction, Option<u64>) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
+        let server = self.server;
         let Parts { blocks, db, journal } = self.parts()?;
         let mut txn = db.begin_write().map_err(failed)?;
         txn.set_durability(Durability::Immediate).map_err(failed)?;
@@ -331,14 +336,14 @@ impl Disk {
             fact(&txn.open_table(FACTS).map_err(failed)?, "journal")?.unwrap_or_default();
         let mut last = None;
         let bytes = journal::read(&**blocks, journal.as_ref())?;
-        for write in (Records { number, rest: &bytes }).flatten() {
+        for write in (Records { number, rest: &bytes }).joined() {
             last = write_one(&txn, &write, last)?;
         }
         change(&txn, last)?;
         let number = number + 1;
         set(&mut txn.open_table(FACTS).map_err(failed)?, "journal", Some(&number))?;
         txn.commit().map_err(failed)?;
-        *journal = Some(Journal { number, end: 0 });
+        *journal = Some(Journal::new(number, server));
         Ok(())
     }
 }

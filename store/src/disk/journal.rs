@@ -11,7 +11,7 @@
 
 use std::io;
 
-use quorate_core::wire::checksum;
+use quorate_core::{NodeId, wire::checksum};
 
 use super::Blocks;
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 
 /// Size of the journal in bytes.
 pub(super) const BYTES: u64 = 1 << 20;
-/// The part of it that is used, in bytes. Moving this much takes about a millisecond.
+/// The largest part of it that is used, in bytes. Moving this much takes about a millisecond.
 const USED_BYTES: u64 = 16 << 10;
 const HEAD_BYTES: usize = 8;
 
@@ -32,18 +32,27 @@ pub(super) struct Journal {
     pub(super) number: u64,
     /// Where the next record begins.
     pub(super) end: u64,
+    /// Where it is full.
+    limit: u64,
 }
 
 impl Journal {
+    /// An empty journal of a server. All servers get the same writes, so each one has another
+    /// limit. Otherwise they would all be full at the same moment, and no majority could go on.
+    pub(super) fn new(number: u64, server: Option<NodeId>) -> Self {
+        let chance = u32::from_le_bytes(checksum(&encode(&(number, server))));
+        Self { number, end: 0, limit: USED_BYTES - u64::from(chance) % (USED_BYTES / 2) }
+    }
+
     /// Appends writes. They are safe when this returns `true`. `false` if there is no room.
     pub(super) fn append(&mut self, blocks: &dyn Blocks, writes: &[Write]) -> io::Result<bool> {
         let entries = writes.iter().flat_map(|write| &write.entries);
-        if self.end + entries.map(|entry| entry.data.len() as u64).sum::<u64>() > USED_BYTES {
+        if self.end + entries.map(|entry| entry.data.len() as u64).sum::<u64>() > self.limit {
             return Ok(false);
         }
         let content = encode(&(self.number, writes));
         let end = self.end + (HEAD_BYTES + content.len()) as u64;
-        let Some(length) = u32::try_from(content.len()).ok().filter(|_| end <= USED_BYTES) else {
+        let Some(length) = u32::try_from(content.len()).ok().filter(|_| end <= self.limit) else {
             return Ok(false);
         };
         let record = [&length.to_le_bytes()[..], &checksum(&content), &content].concat();
@@ -89,9 +98,34 @@ impl Iterator for Records<'_> {
 }
 
 impl Records<'_> {
+    /// All writes. Those that only continue the log are joined, which saves the database time.
+    pub(super) fn joined(self) -> Vec<Write> {
+        let mut all: Vec<Write> = Vec::new();
+        for write in self.flatten() {
+            match all.last_mut().filter(|last| continues(last, &write)) {
+                Some(last) => {
+                    last.hard = write.hard.or(last.hard);
+                    last.entries.extend(write.entries);
+                }
+                None => all.push(write),
+            }
+        }
+        all
+    }
+
     /// Whether records follow the first one that is incomplete. They were written after it was
     /// complete.
     pub(super) fn is_damaged(self) -> bool {
         (1..self.rest.len()).any(|at| Self { rest: &self.rest[at..], ..self }.next().is_some())
     }
+}
+
+/// Whether `next` has nothing but votes, and entries that follow those of `last`.
+fn continues(last: &Write, next: &Write) -> bool {
+    let ends = last.entries.last().zip(next.entries.first());
+    let Write { wipes, clears_log, identity, seen, snapshot, base, token: _, hard: _, entries: _ } =
+        next;
+    let has_facts = identity.is_some() || seen.is_some() || snapshot.is_some() || base.is_some();
+    !(*wipes || *clears_log || has_facts)
+        && ends.is_none_or(|(last, next)| next.at.index > last.at.index)
 }

@@ -1,7 +1,7 @@
 //! The file against the model of the simulator.
 
 use proptest::prelude::*;
-use quorate_core::{ClusterId, NodeId};
+use quorate_core::ClusterId;
 
 use super::*;
 use crate::{
@@ -221,4 +221,22 @@ fn the_log_is_shortened_in_small_steps_and_faster_than_it_grows() {
     };
     assert_eq!([(); 4].map(|()| base_after_step(Vec::new())), [1, 1, 129, 257]);
     assert_eq!(base_after_step(entries(2002, 500, 1, 40)), 257 + 128 + 1000);
+}
+
+#[test]
+fn servers_with_the_same_writes_seldom_empty_their_journals_together() {
+    let [first, second] = [1, 2].map(|n| {
+        let (_dir, _, mut disk) = new_disk();
+        let mut image = image();
+        image.identity.node = NodeId::from_random([n; 16]);
+        disk.write(&[image.to_write()]).unwrap();
+        let empties = |index: &u64| {
+            let write = Write { entries: entries(*index, 1, 1, 400), ..Write::default() };
+            disk.write(&[write]).unwrap();
+            disk.parts.as_ref().unwrap().journal.as_ref().unwrap().end == 0
+        };
+        Vec::from_iter((2..400).filter(empties))
+    });
+    let together = first.iter().filter(|index| second.contains(index)).count();
+    assert!(first.len() >= 10 && together <= 2, "{first:?} and {second:?}");
 }
