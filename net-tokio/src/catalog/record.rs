@@ -87,7 +87,7 @@ impl Default for Weights {
     }
 }
 
-/// A service instance. Its ID is in the key.
+/// A service instance. Its ID is in the key. Name and tags come first, and are also read alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     /// The service's name.

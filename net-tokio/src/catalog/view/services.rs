@@ -27,7 +27,7 @@ pub use service::{Instances, Service};
 use super::sorted::HasId;
 use crate::catalog::{
     changes::{Topic, Touched},
-    record::{CheckRecord, CheckStatus, ServiceRecord},
+    record::{CheckRecord, CheckStatus},
 };
 
 impl HasId for Check {
@@ -78,15 +78,33 @@ impl Check {
 /// An instance that was added to a service, or removed. A change is both.
 struct Move {
     instance: Arc<Instance>,
-    tags: Vec<String>,
     is_added: bool,
     /// Whether more than its checks has changed.
     is_own: bool,
 }
 
-/// Moves by service, in lower case, each with the name as it was written. `true`: by the service
-/// that clients with certificates reach there.
-type Moves = BTreeMap<(bool, String), (String, Vec<Move>)>;
+/// Moves by service, in lower case, each with the name as it was written.
+type ByName = BTreeMap<String, (String, Vec<Move>)>;
+
+/// The moves of the instances that have changed.
+#[derive(Default)]
+struct Moves {
+    services: ByName,
+    /// By the service that clients with certificates reach there.
+    secure: ByName,
+}
+
+impl Moves {
+    fn add(&mut self, instance: &Arc<Instance>, is_added: bool, is_own: bool) {
+        let add_to = |all: &mut ByName, name: &str| {
+            let (written, moves) = all.entry(name.to_ascii_lowercase()).or_default();
+            name.clone_into(written);
+            moves.push(Move { instance: Arc::clone(instance), is_added, is_own });
+        };
+        add_to(&mut self.services, instance.name_and_tags().0);
+        instance.offers().into_iter().for_each(|name| add_to(&mut self.secure, &name));
+    }
+}
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
@@ -132,7 +150,7 @@ impl Services {
     /// The names of the services on a node, in lower case.
     pub(crate) fn names_on(&self, node: NodeId) -> BTreeSet<String> {
         let instances = self.of_node(node).into_iter().flat_map(|n| n.instances.iter());
-        instances.map(|i| i.record().name.to_ascii_lowercase()).collect()
+        instances.map(|i| i.name_and_tags().0.to_ascii_lowercase()).collect()
     }
 
     /// Adds the topics that depend on the health of a node, and, with `is_entry`, on its address
@@ -140,9 +158,8 @@ impl Services {
     pub(crate) fn touch(&self, node: NodeId, is_entry: bool, touched: &mut Touched) {
         let (mut names, mut offered) = (BTreeSet::new(), BTreeSet::new());
         for instance in self.of_node(node).into_iter().flat_map(|n| n.instances.iter()) {
-            let record = instance.record();
-            offered.extend(record.offers().map(|name| name.to_ascii_lowercase()));
-            names.insert(record.name.to_ascii_lowercase());
+            offered.extend(instance.offers().map(|name| name.to_ascii_lowercase()));
+            names.insert(instance.name_and_tags().0.to_ascii_lowercase());
         }
         if is_entry && !names.is_empty() {
             touched.change(Topic::Services);
@@ -169,12 +186,14 @@ impl Services {
         for change in changes {
             by_node.entry(change.owner).or_default().push(change);
         }
-        let mut moves = Moves::new();
+        let mut moves = Moves::default();
         for (node, changes) in by_node {
             self.change_node(node, name(node), changes, index, &mut moves, touched);
         }
-        for (key, (name, moves)) in moves {
-            self.change_service(key, name, moves, touched);
+        for (is_secure, all) in [(false, moves.services), (true, moves.secure)] {
+            for (key, (name, moves)) in all {
+                self.change_service((is_secure, key), name, moves, touched);
+            }
         }
     }
 
@@ -191,8 +210,9 @@ impl Services {
         let mut node = OfNode::clone(&old);
         let (concerned, mut checks_changed) = node.write(&old, id, changes, index);
         let mut is_own = false;
+        let mut find = node.instances.finder();
         for key in concerned.iter().flatten() {
-            let (before, now) = (old.instance(key.id()), node.instance(key.id()));
+            let (before, now) = (old.instance(key.id()), find(key.id()));
             if before.map(Arc::as_ptr) == now.map(Arc::as_ptr) {
                 continue;
             }
@@ -209,19 +229,10 @@ impl Services {
                 new_ip.into_iter().for_each(|ip| self.addresses.insert_mut((ip, id, key.clone())));
             }
             for (instance, is_added) in [(before, false), (now, true)] {
-                let Some(instance) = instance else { continue };
-                let record = instance.record();
-                let offered = record.offers().map(|name| (true, name, record.tags.clone()));
-                let ServiceRecord { name, tags, .. } = record;
-                for (is_secure, name, tags) in [(false, name, tags)].into_iter().chain(offered) {
-                    let key = (is_secure, name.to_ascii_lowercase());
-                    let service = moves.entry(key).or_default();
-                    service.0 = name;
-                    let instance = Arc::clone(instance);
-                    service.1.push(Move { instance, tags, is_added, is_own: !same_body });
-                }
+                instance.into_iter().for_each(|i| moves.add(i, is_added, !same_body));
             }
         }
+        drop(find);
         // A node that is gone has no name here, and its topics are forgotten already.
         if let Some(name) = name {
             if is_own {
@@ -260,9 +271,9 @@ impl Services {
         let Some(service) = all.get_mut(key.as_str()).map(Arc::make_mut) else { return };
         for m in &moves {
             if m.is_added {
-                service.add(&m.instance, &m.tags);
+                service.add(&m.instance);
             } else {
-                service.remove(&m.instance, &m.tags);
+                service.remove(&m.instance);
             }
         }
         let is_gone = service.is_empty();

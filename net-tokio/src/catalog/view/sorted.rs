@@ -41,6 +41,18 @@ impl<T: HasId> Sorted<T> {
         self.0[n].get(at.ok()?)
     }
 
+    /// The same for many IDs. It need not search for those that follow each other.
+    pub(super) fn finder<'a>(&'a self) -> impl FnMut(&str) -> Option<&'a Arc<T>> {
+        let mut rest: &[Arc<T>] = &[];
+        move |id| {
+            if rest.first().is_none_or(|next| next.id() != id) {
+                let (n, at) = self.find(|element| element.id().cmp(id))?;
+                rest = &self.0[n][at.ok()?..];
+            }
+            rest.split_off_first()
+        }
+    }
+
     /// Replaces, inserts or removes the element with this ID.
     pub(super) fn write(&mut self, id: &str, new: Option<Arc<T>>) {
         self.write_at(|element| element.id().cmp(id), new);
@@ -155,6 +167,10 @@ mod tests {
             if step.is_multiple_of(100) {
                 assert!(all.iter().map(|i| (&i.0, &i.1)).eq(&map), "{step}");
                 assert!((0..all.len()).map(|at| &all[at].0).eq(map.keys()), "{step}");
+                let mut find = all.finder();
+                for id in map.keys().cloned().chain((0..700).map(|n| n.to_string())) {
+                    assert_eq!(find(&id), all.get(&id), "{step}");
+                }
             }
         }
         map.keys().for_each(|id| all.write(id, None));

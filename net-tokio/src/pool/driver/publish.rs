@@ -39,7 +39,7 @@ const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of records that are taken at a time. Taking all of a large catalog would need twice as
 /// much memory.
-const RECORDS: usize = 4096;
+const RECORDS: usize = 16_384;
 
 /// The tag with the role of a server in the pool of all datacenters: its port, how many servers it
 /// expects, and whether it begins alone.

@@ -49,6 +49,8 @@ pub struct Instance {
     pub(super) weights: (u16, u16),
     /// Whether the record has other addresses for IPv4 or IPv6.
     pub(super) has_versions: bool,
+    /// Whether the record has further fields, as that of a proxy does.
+    pub(super) has_extra: bool,
     /// The worst status of its own checks.
     pub status: CheckStatus,
 }
@@ -83,6 +85,7 @@ impl Instance {
             port: record.port,
             weights: (short(passing), short(warning)),
             has_versions: record.tagged_addresses.iter().any(is_other),
+            has_extra: !record.extra.is_empty(),
             status: old.map_or(CheckStatus::Passing, |old| old.status),
         })
     }
@@ -118,6 +121,16 @@ impl Instance {
     /// All fields.
     pub fn record(&self) -> ServiceRecord {
         ServiceRecord::decode(&self.body).unwrap_or_default()
+    }
+
+    /// The name of its service and its tags, without reading the other fields.
+    pub(super) fn name_and_tags(&self) -> (&str, Vec<&str>) {
+        postcard::from_bytes(&self.body).unwrap_or_default()
+    }
+
+    /// The service to which clients with certificates connect here.
+    pub(super) fn offers(&self) -> Option<String> {
+        self.has_extra.then(|| self.record().offers())?
     }
 
     /// Its own checks, sorted by ID. Those of the node apply as well.

@@ -92,13 +92,13 @@ impl Service {
     }
 
     /// Adds an instance that it does not have.
-    pub(super) fn add(&mut self, instance: &Arc<Instance>, tags: &[String]) {
+    pub(super) fn add(&mut self, instance: &Arc<Instance>) {
         write(&mut self.instances, instance, Some(instance));
         *self.weights.entry(heavier(instance)).or_default() += 1;
         self.others += usize::from(!is_ipv4(instance));
-        for tag in tags {
+        for tag in instance.name_and_tags().1 {
             let at = self.find(tag).unwrap_or_else(|at| {
-                self.tags.insert(at, (tag.as_str().into(), Instances::default()));
+                self.tags.insert(at, (tag.into(), Instances::default()));
                 at
             });
             write(&mut self.tags[at].1, instance, Some(instance));
@@ -106,7 +106,7 @@ impl Service {
     }
 
     /// Removes an instance that it has.
-    pub(super) fn remove(&mut self, instance: &Instance, tags: &[String]) {
+    pub(super) fn remove(&mut self, instance: &Instance) {
         write(&mut self.instances, instance, None);
         let weight = heavier(instance);
         if let Some(count) = self.weights.get_mut(&weight) {
@@ -116,7 +116,7 @@ impl Service {
             }
         }
         self.others -= usize::from(!is_ipv4(instance));
-        for tag in tags {
+        for tag in instance.name_and_tags().1 {
             if let Ok(at) = self.find(tag) {
                 write(&mut self.tags[at].1, instance, None);
                 if self.tags[at].1.is_empty() {

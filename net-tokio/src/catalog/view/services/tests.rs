@@ -2,7 +2,11 @@
 
 use super::*;
 
-use crate::catalog::{changes::index_at, record::TaggedAddress, view::steps::steps};
+use crate::catalog::{
+    changes::index_at,
+    record::{ServiceRecord, TaggedAddress},
+    view::steps::steps,
+};
 
 const NODE: NodeId = NodeId::from_bytes([1; 16]);
 const OTHER: NodeId = NodeId::from_bytes([2; 16]);
