@@ -171,7 +171,7 @@ enum Command {
     },
     /// Show how times and traffic grow with the cluster: formation, failures, a rolling upgrade.
     Growth {
-        /// Cluster sizes, from 10 to 10,000. The largest needs 19 GB of memory.
+        /// Cluster sizes, from 10 to 10,000. The largest needs 16 GB of memory.
         #[arg(long, value_delimiter = ',', default_value = "10,100,1000")]
         sizes: Vec<u32>,
         /// Sets of constants: `quorate`, `memberlist`.
