@@ -240,3 +240,19 @@ fn servers_with_the_same_writes_seldom_empty_their_journals_together() {
     let together = first.iter().filter(|index| second.contains(index)).count();
     assert!(first.len() >= 10 && together <= 2, "{first:?} and {second:?}");
 }
+
+#[test]
+fn later_votes_and_entries_replace_earlier_ones_when_the_journal_is_emptied() {
+    let (_dir, _, mut disk) = new_disk();
+    let mut model = image();
+    disk.write(&[model.to_write()]).unwrap();
+    for (first, count, term) in [(2, 5, 2), (4, 1, 3), (5, 1, 4)] {
+        let hard = Some(HardState { term, vote: term, commit: 1 });
+        let entries = entries(first, count, term, 40);
+        let write = Write { entries, hard, ..Write::default() };
+        model.apply(&write);
+        disk.write(&[write]).unwrap();
+    }
+    disk.transact(|_, _| Ok(())).unwrap();
+    assert_eq!(disk.load().unwrap(), Some(model));
+}
