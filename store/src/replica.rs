@@ -240,6 +240,8 @@ pub struct Replica {
     snapshot_after: usize,
     /// Whether the disk may not know yet that something is committed. A restarted server needs it.
     must_keep: bool,
+    /// The servers that vote, as far as the disk knows.
+    kept_voters: Vec<NodeId>,
     outputs: VecDeque<Output>,
     changes: Changes,
     has_stopped: bool,
@@ -280,6 +282,7 @@ impl Replica {
             incoming: None,
             received: None,
             must_keep: false,
+            kept_voters: Vec::new(),
             snapshot_after,
             outputs: VecDeque::new(),
             changes: Changes::default(),
@@ -288,6 +291,7 @@ impl Replica {
         replica.settle();
         // The servers may have changed since the snapshot.
         replica.proceed();
+        replica.kept_voters = replica.state.servers().voting_nodes();
         replica.confirm();
         replica.ask();
         replica
@@ -381,6 +385,12 @@ impl Replica {
     /// The state as this server knows it. Other servers may be ahead.
     pub const fn state(&self) -> &State {
         &self.state
+    }
+
+    /// The servers whose votes this one would count after a crash. One that was removed has to stay
+    /// as long as it is among them.
+    pub fn kept_voters(&self) -> &[NodeId] {
+        &self.kept_voters
     }
 
     /// What this server knows of itself.

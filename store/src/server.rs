@@ -456,9 +456,7 @@ impl<C> Server<C> {
             ..Lead::default()
         };
         if let Some(replica) = self.replica().filter(|replica| replica.term() > 0) {
-            let servers = replica.state().servers().iter();
-            let voters: Vec<NodeId> =
-                servers.filter(|(_, s)| s.is_voter).map(|(_, s)| s.node).collect();
+            let voters = replica.kept_voters().to_vec();
             // A server that has just joined does not know the voters yet.
             return (!voters.is_empty()).then(|| Lead {
                 term: replica.term(),

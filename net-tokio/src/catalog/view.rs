@@ -20,7 +20,10 @@ use std::{
 };
 
 use quorate_core::{BootstrapStatus, ClusterId, Label, Name, NodeId, QuorumVoter, Role};
-use store::server::{Lead, Leads, is_counted, leader, voters};
+use store::{
+    replica::Presence,
+    server::{Lead, Leads, is_counted, leader, voters},
+};
 
 pub use services::{Address, Check, Instance, Instances, OfNode, Service, Services};
 
@@ -295,9 +298,13 @@ impl View {
     /// Whether this server has to stay for the others, which count its vote.
     pub(crate) fn is_needed(&self) -> bool {
         let (own, voters) = (self.local_id, self.voters());
-        let is_alive = |id| self.by_id(id).is_some_and(|m| m.status == Status::Alive);
+        let presence = |id| match self.by_id(id).map(|m| m.status) {
+            Some(Status::Alive) => Presence::Alive,
+            Some(Status::Failed) => Presence::Failed,
+            Some(Status::Leaving | Status::Left) | None => Presence::Left,
+        };
         voters.len() > 1 && voters.contains(&own)
-            || is_counted(&self.members.leads, self.cluster(), own, is_alive)
+            || is_counted(&self.members.leads, self.cluster(), own, presence)
     }
 
     /// The addresses of the voters that have not left. Empty until they are known.

@@ -166,7 +166,7 @@ impl World {
     fn leave(&mut self, n: usize) {
         self.tell(n, Request::Leave);
         let node = self.hosts[n].node;
-        if let Some(leader) = self.hosts.iter().position(Host::leads) {
+        if let Some(leader) = self.hosts.iter().position(Host::leads).filter(|l| *l != n) {
             self.tell(leader, Request::Remove(node));
         }
         if self.hosts[n].server.is_some() && !self.hosts[n].votes() {

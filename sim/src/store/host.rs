@@ -98,9 +98,9 @@ impl Host {
         let Members { first, leads, all, .. } = &self.members;
         let (own, first) = (first.as_ref(), first.iter().flat_map(|(_, v)| v.iter().copied()));
         let cluster = own.map(|(cluster, _)| *cluster);
-        let is_alive = |id| all.get(&id).is_some_and(|m| m.presence == Presence::Alive);
+        let presence = |id| all.get(&id).map_or(Presence::Failed, |m| m.presence);
         voters(leads, cluster, first).contains(&self.node)
-            || is_counted(leads, cluster, self.node, is_alive)
+            || is_counted(leads, cluster, self.node, presence)
     }
 
     /// Begins to write the snapshot that waits, if the writes before it are finished.

@@ -253,6 +253,14 @@ impl Replica {
         true
     }
 
+    /// Lets another server lead, but not while a voter gets a snapshot. The next leader would begin
+    /// that anew. If it leaves as well, it hands the lead back, and the voter never catches up.
+    pub(crate) fn hand_over_to_leave(&mut self) {
+        if !self.state.servers().voters().any(|id| self.transfers.contains_key(&id)) {
+            self.hand_over(None);
+        }
+    }
+
     /// This server cannot write to its disk. If it leads and enough others are alive to elect a
     /// leader without it, one of them takes over. Returns `false` if they are not enough.
     pub fn disk_failed(&mut self) -> bool {

@@ -42,6 +42,8 @@ pub(super) struct InFlight {
     snapshot: Option<u64>,
     /// A new identity that it contains.
     identity: Option<Identity>,
+    /// The servers that vote, if it may change them.
+    voters: Option<Vec<NodeId>>,
 }
 
 impl InFlight {
@@ -103,6 +105,9 @@ impl Replica {
 
     fn finish(&mut self, done: InFlight) {
         self.identity = done.identity.unwrap_or(self.identity);
+        if let Some(voters) = done.voters {
+            self.kept_voters = voters;
+        }
         let packets = done.packets.into_iter().map(|(to, packet)| Output::Send(to, packet));
         self.outputs.extend(packets);
         let (Some(raft), Some(number)) = (&mut self.raft, done.number) else { return };
@@ -139,6 +144,7 @@ impl Replica {
                 raft.mut_store().servers = conf_state(state.servers());
                 (write.snapshot, write.base) = (Some((at, state.clone())), Some(at));
                 write.clears_log = true;
+                after.voters = Some(state.servers().voting_nodes());
                 self.state = state;
                 self.changes.all = true;
             }
@@ -252,7 +258,8 @@ impl Replica {
         let (term, vote) = (raft.raft.term, raft.raft.vote);
         let hard = Some(HardState { term, vote, commit: self.state.index() });
         self.written_vote = (term, vote);
-        self.write(Write { hard, ..Write::default() }, InFlight::default());
+        let voters = Some(self.state.servers().voting_nodes());
+        self.write(Write { hard, ..Write::default() }, InFlight { voters, ..InFlight::default() });
     }
 
     /// Takes a snapshot once the log is large, and removes what it contains from the log.

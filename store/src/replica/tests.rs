@@ -37,6 +37,8 @@ struct Cluster {
     delays_commits: bool,
     delayed: Vec<(NodeId, u64)>,
     replaced: Vec<NodeId>,
+    /// The part of a snapshot at this offset never arrives.
+    lost_part: Option<u64>,
     /// The health of all sessions, if it is not good.
     health: Option<Health>,
 }
@@ -85,7 +87,10 @@ impl Cluster {
         {
             match output {
                 Output::Send(to, packet) => {
-                    if let Some(replica) = self.replicas.get_mut(&to) {
+                    let is_lost = |offset| self.lost_part == Some(offset);
+                    if !matches!(packet.body, Body::Part { offset, .. } if is_lost(offset))
+                        && let Some(replica) = self.replicas.get_mut(&to)
+                    {
                         replica.receive(*packet);
                     }
                 }
@@ -265,10 +270,12 @@ fn a_removed_server_takes_part_until_another_one_has_that_on_disk() {
     assert!(cluster.leader().state().servers().was_removed(other));
     // If the leader restarts now, it needs the vote of the other one.
     assert_eq!(cluster.replaced, []);
+    assert_eq!(cluster.leader().kept_voters(), [node(1), node(2)]);
     for (from, token) in std::mem::take(&mut cluster.delayed) {
         cluster.at(from).written(token);
     }
     cluster.run(20);
+    assert_eq!(cluster.leader().kept_voters(), [node(3 - other as u8)]);
     assert_eq!(cluster.replaced, [node(other as u8)]);
 }
 
@@ -439,6 +446,29 @@ fn the_log_in_memory_has_a_limit_and_those_behind_it_get_a_snapshot() {
     cluster.replicas.insert(late, behind);
     cluster.run(100);
     assert_eq!(cluster.replicas[&late].state().keys().len(), 40);
+}
+
+#[test]
+fn a_snapshot_goes_on_where_the_follower_is_if_that_has_less_than_before() {
+    let mut cluster = three_alive();
+    let leader = cluster.leader().identity.node;
+    let late = cluster.replicas.keys().copied().find(|id| *id != leader).unwrap();
+    let behind = cluster.replicas.remove(&late).unwrap();
+    let id = behind.identity.id;
+    for n in 0..4 {
+        cluster.at(leader).propose(Ticket::NONE, &set(&format!("k{n}"), vec![n; 1500]));
+        cluster.run(2);
+    }
+    cluster.replicas.insert(late, behind);
+    cluster.lost_part = Some(200);
+    cluster.run(10);
+    // An answer from before it began again.
+    let at = cluster.at(leader).last();
+    cluster.at(leader).on_received(id, at, 500);
+    assert_eq!(cluster.replicas[&late].state().keys().len(), 0);
+    cluster.lost_part = None;
+    cluster.run(10);
+    assert_eq!(cluster.replicas[&late].state().keys().len(), 4);
 }
 
 #[test]

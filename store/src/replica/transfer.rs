@@ -105,9 +105,10 @@ impl Replica {
         let now = self.now;
         let Some(t) = self.transfers.get_mut(&from).filter(|t| t.at == at) else { return };
         let received = usize::try_from(bytes).unwrap_or(usize::MAX).min(t.data.len());
-        // It has started again since then, and has to get everything once more.
-        let has_lost_all = received == 0 && t.received > 0;
-        if received <= t.received && received < t.data.len() && !has_lost_all {
+        if received <= t.received && received < t.data.len() {
+            // The follower has begun again, or this answer is late. If it is, the next one comes
+            // before the part is repeated. To send it now would double all further parts.
+            t.received = received;
             return;
         }
         (t.received, t.answered) = (received, now);

@@ -120,7 +120,7 @@ impl<C> Server<C> {
             }
             Request::Remove(_) => Response::NotLeader,
             Request::Leave => {
-                replica.hand_over(None);
+                replica.hand_over_to_leave();
                 self.is_leaving = true;
                 Response::Done
             }

@@ -73,15 +73,18 @@ pub fn voters(
 }
 
 /// Whether the other servers still count a voter that leaves. It is the first to know that it was
-/// removed. If it goes before they know, they may wait for its vote forever.
+/// removed. If it goes before they know, they may wait for its vote forever. If none of them is
+/// alive, those count that may come back.
 pub fn is_counted(
     leads: &Leads,
     own: Option<ClusterId>,
     node: NodeId,
-    is_alive: impl Fn(NodeId) -> bool,
+    presence: impl Fn(NodeId) -> Presence,
 ) -> bool {
-    let others = of_cluster(leads, own).filter(|(id, _)| *id != node && is_alive(*id));
-    let newest = others.max_by_key(|(_, lead)| (lead.term, lead.is_serving));
+    let is_other = |id| id != node && presence(id) != Presence::Left;
+    let others = of_cluster(leads, own).filter(|(id, _)| is_other(*id));
+    let is_alive = |id| presence(id) == Presence::Alive;
+    let newest = others.max_by_key(|(id, lead)| (is_alive(*id), lead.term, lead.is_serving));
     newest.is_some_and(|(_, lead)| lead.voters.contains(&node))
 }
 
@@ -245,6 +248,19 @@ mod tests {
         assert_eq!(leads_it(&leads, None, old), Some(stray));
         leads.insert(old, lead(7, None));
         assert_eq!(leads_it(&leads, own, stray), Some(old));
+    }
+
+    #[test]
+    fn a_server_that_leaves_waits_for_a_failed_one_only_if_no_other_is_alive() {
+        let [own, failed, other] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 16]));
+        let says = |term, voters: &[NodeId]| Lead { voters: voters.to_vec(), ..lead(term, None) };
+        let leads = Leads::from([(failed, says(3, &[own, failed])), (other, says(2, &[other]))]);
+        let counts = |of_failed, of_other| {
+            is_counted(&leads, None, own, |id| if id == failed { of_failed } else { of_other })
+        };
+        assert!(counts(Presence::Failed, Presence::Left));
+        assert!(!counts(Presence::Failed, Presence::Alive));
+        assert!(!counts(Presence::Left, Presence::Left));
     }
 
     #[test]

@@ -60,6 +60,11 @@ impl Servers {
         self.iter().filter(|(_, s)| s.is_voter).map(|(id, _)| id)
     }
 
+    /// The agents of the servers that vote.
+    pub(crate) fn voting_nodes(&self) -> Vec<NodeId> {
+        self.iter().filter(|(_, s)| s.is_voter).map(|(_, s)| s.node).collect()
+    }
+
     /// The number for the next server.
     pub(crate) const fn next(&self) -> u64 {
         self.next
