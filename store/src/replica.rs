@@ -81,7 +81,8 @@ pub struct Settings {
     pub snapshot_after_bytes: usize,
     /// Bytes of entries that stay after a snapshot, for followers that are only a little behind.
     pub kept_bytes: usize,
-    /// Bytes of entries in memory. A follower that is further behind gets a snapshot.
+    /// Bytes of entries in memory. A follower that is further behind gets a snapshot. Until it has
+    /// caught up, the size of that snapshot is added to this.
     pub log_bytes: usize,
     /// Size of a part of a snapshot on the network, in bytes.
     pub part_bytes: usize,
@@ -233,6 +234,8 @@ pub struct Replica {
     /// Only while this server leads.
     leader: Option<Leader>,
     transfers: BTreeMap<u64, Transfer>,
+    /// The followers that got a snapshot and lack what follows it, with its index and bytes.
+    catching_up: BTreeMap<u64, (u64, usize)>,
     incoming: Option<Incoming>,
     /// The state that a snapshot contains, until the library installs it.
     received: Option<State>,
@@ -279,6 +282,7 @@ impl Replica {
             reads: Reads::default(),
             leader: None,
             transfers: BTreeMap::new(),
+            catching_up: BTreeMap::new(),
             incoming: None,
             received: None,
             must_keep: false,

@@ -23,10 +23,12 @@ const REGRESSIONS: &[(u64, &str)] = &[
     (36_500_000_067, "a client left the leader, because it had forgotten a write"),
     (36_500_000_187, "the same, with another client"),
     (36_700_000_717, "an operator gave up a change, and took it for one that never counts"),
-    (122_730_002_587, "a follower had less of a snapshot than before, and never got the rest"),
+    (122_730_002_587, "a follower had less of a snapshot than before, and waited for the rest"),
     (122_730_008_293, "the same, after two servers had joined"),
     (122_730_008_990, "a server left before the last one had that on its disk"),
     (122_740_022_316, "two servers that left at once interrupted the snapshot for the third"),
+    (122_750_078_657, "each snapshot was outdated when it had arrived"),
+    (122_750_091_763, "the same, eleven times in a row"),
 ];
 
 #[test]

@@ -147,6 +147,7 @@ impl Replica {
     pub(super) fn role_changed(&mut self) {
         self.leader = self.is_leader().then(Leader::default);
         self.transfers.clear();
+        self.catching_up.clear();
         if self.leader.is_none() {
             self.refuse_reads();
         }

@@ -264,6 +264,9 @@ impl Replica {
 
     /// Takes a snapshot once the log is large, and removes what it contains from the log.
     fn take_snapshot(&mut self) {
+        if self.keeps_log() {
+            return;
+        }
         let Some(raft) = &mut self.raft else { return };
         let log = raft.mut_store();
         log.compact(self.settings.log_bytes);

@@ -448,27 +448,61 @@ fn the_log_in_memory_has_a_limit_and_those_behind_it_get_a_snapshot() {
     assert_eq!(cluster.replicas[&late].state().keys().len(), 40);
 }
 
-#[test]
-fn a_snapshot_goes_on_where_the_follower_is_if_that_has_less_than_before() {
+/// Three servers, and the one of them that has the first 200 bytes of a snapshot with four keys.
+fn stopped_in_a_snapshot() -> (Cluster, NodeId) {
     let mut cluster = three_alive();
     let leader = cluster.leader().identity.node;
     let late = cluster.replicas.keys().copied().find(|id| *id != leader).unwrap();
     let behind = cluster.replicas.remove(&late).unwrap();
-    let id = behind.identity.id;
-    for n in 0..4 {
-        cluster.at(leader).propose(Ticket::NONE, &set(&format!("k{n}"), vec![n; 1500]));
+    for n in 0..80 {
+        cluster.leader().propose(Ticket::NONE, &set(&format!("k{}", n % 4), vec![n; 1500]));
         cluster.run(2);
     }
     cluster.replicas.insert(late, behind);
     cluster.lost_part = Some(200);
     cluster.run(10);
-    // An answer from before it began again.
-    let at = cluster.at(leader).last();
-    cluster.at(leader).on_received(id, at, 500);
     assert_eq!(cluster.replicas[&late].state().keys().len(), 0);
+    (cluster, late)
+}
+
+#[test]
+fn a_snapshot_goes_on_where_the_follower_is_if_that_has_less_than_before() {
+    let (mut cluster, late) = stopped_in_a_snapshot();
+    let (id, at) = (cluster.at(late).identity.id, cluster.leader().last());
+    // An answer from before it began again.
+    cluster.leader().on_received(id, at, 500);
     cluster.lost_part = None;
     cluster.run(10);
     assert_eq!(cluster.replicas[&late].state().keys().len(), 4);
+}
+
+#[test]
+fn the_entries_after_a_snapshot_stay_for_its_receiver_up_to_a_limit() {
+    let (mut cluster, _) = stopped_in_a_snapshot();
+    let index = cluster.leader().last().index;
+    cluster.leader().settings.log_bytes = 20_000;
+    let mut keeps_after = |writes| {
+        for n in 0..writes {
+            cluster.leader().propose(Ticket::NONE, &set("k0", vec![n; 1000]));
+            cluster.run(1);
+        }
+        cluster.leader().raft.as_ref().unwrap().store().base.index <= index
+    };
+    assert!(keeps_after(15));
+    assert!(!keeps_after(15));
+}
+
+#[test]
+fn a_leader_that_leaves_finishes_a_snapshot_first() {
+    let (mut cluster, _) = stopped_in_a_snapshot();
+    let before = cluster.leader().identity.node;
+    for (lost_part, stays) in [(Some(200), true), (None, false)] {
+        cluster.lost_part = lost_part;
+        cluster.run(10);
+        cluster.leader().hand_over_to_leave();
+        cluster.run(10);
+        assert_eq!(cluster.leader().identity.node == before, stays);
+    }
 }
 
 #[test]

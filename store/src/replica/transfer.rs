@@ -1,7 +1,8 @@
 //! Snapshots for followers that are too far behind, sent in parts.
 //!
 //! The receiver answers each part with the number of bytes that it has, and gets the next one. So a
-//! lost part is sent again, and memory stays bounded.
+//! lost part is sent again, and memory stays bounded. The leader keeps the entries that follow the
+//! snapshot until the receiver has them. Otherwise it would need the next one at once.
 
 use bytes::Bytes;
 use raft::{
@@ -10,7 +11,8 @@ use raft::{
 };
 
 use super::{
-    Identity, Replica,
+    Identity, Presence, Replica,
+    autopilot::BEHIND,
     convert::{Position, RaftMessage},
     log::conf_state,
     packets::Body,
@@ -59,9 +61,25 @@ impl Replica {
         // Several followers may need the same one.
         let same = self.transfers.values().find(|t| t.at == at).map(|t| t.data.clone());
         let data = same.unwrap_or_else(|| self.state.to_bytes().into());
+        self.catching_up.insert(m.to, (index, data.len()));
         let (answered, sent) = (self.now, self.now);
         self.transfers.insert(m.to, Transfer { message, at, data, received: 0, answered, sent });
         self.send_part(m.to);
+    }
+
+    /// Whether the log has to stay as it is, for a follower that goes on after a snapshot. It grows
+    /// by the size of that snapshot at most: then another one is cheaper.
+    pub(super) fn keeps_log(&mut self) -> bool {
+        let Some(raft) = &self.raft else { return false };
+        let (log, servers) = (raft.store(), self.state.servers());
+        self.catching_up.retain(|id, (index, bytes)| {
+            let presence = servers.get(*id).and_then(|s| self.presence.get(&s.node));
+            let is_behind = |matched| matched < *index || matched + BEHIND < log.applied;
+            raft.raft.prs().get(*id).is_some_and(|p| is_behind(p.matched))
+                && !presence.is_some_and(Presence::is_gone)
+                && log.bytes <= self.settings.log_bytes.saturating_add(*bytes)
+        });
+        !self.catching_up.is_empty()
     }
 
     fn send_part(&mut self, to: u64) {
