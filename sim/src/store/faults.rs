@@ -222,7 +222,8 @@ impl World {
     fn recover(&mut self, last: usize) {
         match self.hosts[last].replica().map(Replica::state) {
             Some(state) => self.checks.continue_from(state),
-            None => return self.checks.fail("behind", format!("host {last} does not run")),
+            // The server is still starting, so the operator tries again.
+            None => return self.after(100_000, Event::Fault(Fault::Recover(last))),
         }
         self.clients.iter_mut().for_each(Client::forget);
         self.agents.forget();

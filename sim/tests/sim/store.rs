@@ -29,6 +29,7 @@ const REGRESSIONS: &[(u64, &str)] = &[
     (122_740_022_316, "two servers that left at once interrupted the snapshot for the third"),
     (122_750_078_657, "each snapshot was outdated when it had arrived"),
     (122_750_091_763, "the same, eleven times in a row"),
+    (122_760_085_088, "an operator gave up, because the last server was still starting"),
 ];
 
 #[test]
