@@ -234,7 +234,7 @@ pub struct Replica {
     /// Only while this server leads.
     leader: Option<Leader>,
     transfers: BTreeMap<u64, Transfer>,
-    /// The followers that got a snapshot and lack what follows it, with its index and bytes.
+    /// For each follower that is catching up: the index of its snapshot, and its size in bytes.
     catching_up: BTreeMap<u64, (u64, usize)>,
     incoming: Option<Incoming>,
     /// The state that a snapshot contains, until the library installs it.

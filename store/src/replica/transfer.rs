@@ -67,8 +67,8 @@ impl Replica {
         self.send_part(m.to);
     }
 
-    /// Whether the log has to stay as it is, for a follower that goes on after a snapshot. It grows
-    /// by the size of that snapshot at most: then another one is cheaper.
+    /// Whether a follower still needs the entries after its snapshot. The log may exceed its limit
+    /// by the size of that snapshot. Beyond that, a new snapshot is cheaper.
     pub(super) fn keeps_log(&mut self) -> bool {
         let Some(raft) = &self.raft else { return false };
         let (log, servers) = (raft.store(), self.state.servers());
@@ -124,8 +124,8 @@ impl Replica {
         let Some(t) = self.transfers.get_mut(&from).filter(|t| t.at == at) else { return };
         let received = usize::try_from(bytes).unwrap_or(usize::MAX).min(t.data.len());
         if received <= t.received && received < t.data.len() {
-            // The follower has begun again, or this answer is late. If it is, the next one comes
-            // before the part is repeated. To send it now would double all further parts.
+            // The follower has started over, or this answer is late. Leave the part to the next
+            // repeat: after a late answer, sending it now would double all further parts.
             t.received = received;
             return;
         }

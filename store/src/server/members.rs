@@ -74,7 +74,7 @@ pub fn voters(
 
 /// Whether the other servers still count a voter that leaves. It is the first to know that it was
 /// removed. If it goes before they know, they may wait for its vote forever. If none of them is
-/// alive, those count that may come back.
+/// alive, the failed ones decide, because they may come back.
 pub fn is_counted(
     leads: &Leads,
     own: Option<ClusterId>,
