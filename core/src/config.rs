@@ -17,7 +17,7 @@ use crate::{
 /// sent a newer message only if its record says that it understands it. Version 2 added
 /// `PlacedAck` and the catalog. Versions 3 and 4 added requests to servers, and what their log has.
 /// Version 4 also added `Heartbeat` and `Refer`. `docs/protocol.md` lists them.
-pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 4);
+pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 5);
 
 /// Identity and behaviour of a node.
 #[derive(Clone, Debug)]
@@ -257,7 +257,7 @@ impl Tuning {
         }
         let (min, max) = self.protocol;
         if min > max || min < PROTOCOL_VERSIONS.0 || max > PROTOCOL_VERSIONS.1 {
-            return Err(ConfigError::Tuning("this agent speaks protocol versions 1 to 4"));
+            return Err(ConfigError::Tuning("this agent speaks protocol versions 1 to 5"));
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Everything that is stored or sent, as each release has written it.
 //!
 //! `0.2.0.txt` has a line for each kind of value that version 0.2.0 knows: its type, its name, and
-//! its encoding in hexadecimal digits. `0.3.0.txt` has what version 0.3.0 knows beside that.
+//! its encoding in hexadecimal digits. `0.3.0.txt` and `0.4.0.txt` have what those have added.
 //! `0.2.0.redb.gz` is a file of version 0.2.0. None of them ever changes: they are what is on
 //! disks. `next.txt` has the kinds that were added since.
 
@@ -22,9 +22,10 @@ use crate::{
 };
 
 /// The kinds of values, and since which protocol version members know them.
-const KINDS: [(&str, u8); 3] = [
+const KINDS: [(&str, u8); 4] = [
     (include_str!("formats/0.2.0.txt"), RELEASED),
     (include_str!("formats/0.3.0.txt"), 3),
+    (include_str!("formats/0.4.0.txt"), 4),
     (include_str!("formats/next.txt"), PROTOCOL_VERSIONS.1),
 ];
 /// Lines that are not about the store. `net-tokio/src/line/message/tests.rs` compares them.

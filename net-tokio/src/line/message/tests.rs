@@ -9,9 +9,10 @@ use store::{
 use super::*;
 
 /// What each release has written, and the protocol version of its members.
-const KEPT: [(&str, u8); 3] = [
+const KEPT: [(&str, u8); 4] = [
     (include_str!("../../../../store/src/formats/0.2.0.txt"), store::versions::RELEASED),
     (include_str!("../../../../store/src/formats/0.3.0.txt"), 3),
+    (include_str!("../../../../store/src/formats/0.4.0.txt"), 4),
     (include_str!("../../../../store/src/formats/next.txt"), PROTOCOL_VERSIONS.1),
 ];
 
