@@ -17,30 +17,21 @@ use crate::{
 /// [`ApiError::Body`]
 pub(super) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
     let mut fields = ServiceFields::default();
-    let (mut first, mut misplaced) = (None, None);
-    registered("service", object(body)?, |name, field| {
-        match name {
-            "check" => first = Some(field.object()?).filter(|check| !check.is_empty()),
-            "service" => {
-                misplaced = match field.value {
-                    Value::String(_) => Some("write \"Name\" instead of \"Service\""),
-                    Value::Object(_) => {
-                        Some("put the fields of \"Service\" directly into the body")
-                    }
-                    _ => None,
-                };
-                return Ok(misplaced.is_some());
-            }
-            _ => return service_field(&mut fields, name, field),
+    let mut misplaced = None;
+    registered("service", object(body)?, |name, field| match name {
+        "service" => {
+            misplaced = match field.value {
+                Value::String(_) => Some("write \"Name\" instead of \"Service\""),
+                Value::Object(_) => Some("put the fields of \"Service\" directly into the body"),
+                _ => None,
+            };
+            Ok(misplaced.is_some())
         }
-        Ok(true)
+        _ => service_field(&mut fields, name, field),
     })
     .map_err(ApiError::Body)?;
     if let Some(how) = misplaced.filter(|_| fields.name.is_none()) {
         return Err(ApiError::Body(format!("Missing service name; {how}")));
-    }
-    if let Some(check) = first {
-        fields.checks.insert(0, check_fields(check).map_err(ApiError::Body)?);
     }
     Ok(fields)
 }
@@ -54,9 +45,15 @@ fn service_field(fields: &mut ServiceFields, name: &str, field: Field<'_>) -> Re
         }
         // Clients that send `Ports` also send `Port` as 0.
         "port" => fields.port = field.number()?.filter(|n| *n != 0).or(fields.port),
+        "check" => {
+            if let Some(check) = Some(field.object()?).filter(|check| !check.is_empty()) {
+                fields.checks.insert(0, check_fields(check)?);
+            }
+        }
         "checks" => {
-            fields.checks =
-                field.objects()?.into_iter().map(check_fields).collect::<Result<_, _>>()?;
+            for check in field.objects()? {
+                fields.checks.push(check_fields(check)?);
+            }
         }
         "proxy" if !is_empty(&field.value) => {
             fields.proxy = Some(proxy_settings(field.value).to_string());
@@ -182,7 +179,7 @@ fn catalog_service(object: Map<String, Value>) -> Result<Option<ServiceFields>, 
         "service" => service_field(&mut fields, "name", field),
         // Clients send back what they have read.
         "createindex" | "modifyindex" | "contenthash" | "datacenter" => Ok(true),
-        "name" | "checks" => Ok(false),
+        "name" | "check" | "checks" => Ok(false),
         _ => service_field(&mut fields, name, field),
     })?;
     // As in Consul: its clients send 0 for weights that nobody has set.
@@ -304,6 +301,8 @@ mod tests {
         assert_eq!(web.checks[0].tls_skip_verify, Some(true));
         assert_eq!(web.checks[1].ttl, Some(Duration::from_secs(2)));
         assert_eq!(service(br#"{"Name": "web", "Check": {}}"#).unwrap().checks, []);
+        let body = br#"{"Name": "web", "Connect": {"SidecarService": {"Check": {"TTL": "9s"}}}}"#;
+        assert_eq!(service(body).unwrap().sidecar.unwrap().checks.len(), 1);
         let body = br#"{"Name": "web", "Check": null, "Checks": [null, {"TTL": "9s",
             "Script": null}], "Service": null}"#;
         assert_eq!(service(body).unwrap().checks.len(), 1);
