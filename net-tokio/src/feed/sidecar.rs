@@ -103,7 +103,8 @@ pub(super) fn read(book: &Book, record: &ServiceRecord) -> Option<Sidecar> {
             is_query: one["DestinationType"] == "prepared_query",
             datacenter: text(&one["Datacenter"]).unwrap_or_default(),
         };
-        let listen = address(one, "LocalBind")?;
+        // A file can have what is refused over HTTP. The default port would be another server.
+        let listen = address(one, "LocalBind").filter(|_| one["DestinationPort"].is_null())?;
         Some(Upstream { listen, destination, patience_ms: defaults.patience(one) })
     });
     Some(Sidecar {
@@ -141,6 +142,7 @@ mod tests {
                 {"DestinationName": "db", "LocalBindPort": 3,
                     "Config": {"connect_timeout_ms": 300}},
                 {"DestinationName": "without-a-port"},
+                {"DestinationName": "api", "DestinationPort": "admin", "LocalBindPort": 4},
             ],
         });
         let extra = [("Kind", json!(PROXY)), ("Proxy", proxy)];

@@ -34,6 +34,10 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
     }
     let upstreams = proxy["Upstreams"].as_array().map_or(&[][..], Vec::as_slice);
     for upstream in upstreams {
+        if !is_empty(&upstream["DestinationPort"]) {
+            let advice = "remove destination_port, and register that port as a service of its own";
+            return lacks("named ports in upstreams", advice);
+        }
         let is_other = |name: &str| !is_empty(&upstream[name]) && upstream[name] != "default";
         let mode = [upstream, proxy].into_iter().find_map(|of| of["MeshGateway"]["Mode"].as_str());
         if !is_empty(&upstream["DestinationPeer"]) {
@@ -78,6 +82,7 @@ mod tests {
             ("", json!({ "Config": { "envoy_public_listener_json": "{}" } }), "replacements"),
             ("", upstream(json!({ "Config": { "envoy_cluster_json": "{}" } })), "replacements"),
             ("", upstream(json!({ "DestinationPeer": "b" })), "cluster peering"),
+            ("", upstream(json!({ "DestinationPort": "admin" })), "named ports"),
             ("", upstream(json!({ "DestinationNamespace": "b" })), "namespaces"),
             ("", upstream(json!({ "Datacenter": "b", "MeshGateway": local })), "mesh gateways"),
             ("", json!({ "MeshGateway": local, "Upstreams": [{ "Datacenter": "b" }] }), "mesh"),
