@@ -1,7 +1,7 @@
 //! Envoy's bootstrap file, in version 3 of its API: the way to the agent, and what cannot come from
 //! there, such as the admin interface and metrics.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use serde_json::{Value, json};
 
@@ -12,6 +12,14 @@ const AGENT: &str = "local_agent";
 const ADMIN: &str = "self_admin";
 const REGEX_SIZE: &str = "re2.max_program_size.error_level";
 const HTTP_OPTIONS: &str = "extensions.upstreams.http.v3.HttpProtocolOptions";
+/// Consul's tags for the metrics of an upstream, from names such as `service_db@dc2`. Envoy removes
+/// the first group from the name of a metric, and takes the second one as the value.
+const UPSTREAM_TAGS: [(&str, &str); 4] = [
+    ("consul.destination.service", r"^cluster\.((?:service|query)_([^.@]+)[^.]*\.)"),
+    ("consul.destination.datacenter", r"^cluster\.((?:service|query)_[^.@]+@([^.]+)\.)"),
+    ("consul.upstream.service", r"^tcp\.((?:service|query)_([^.@]+)[^.]*\.)"),
+    ("consul.upstream.datacenter", r"^tcp\.((?:service|query)_[^.@]+@([^.]+)\.)"),
+];
 
 /// The whole file. `token`: what Envoy sends to the agent.
 ///
@@ -27,7 +35,11 @@ pub(super) fn file(p: &Parsed, proxy: &Proxy, way: &Way, token: &str) -> Result<
     let mut listeners = admin_listeners(p, proxy)?;
     let mut clusters = vec![agent(way)?];
     if !listeners.is_empty() {
-        let ip = if admin.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { admin.ip() };
+        let ip = match admin.ip() {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+            ip => ip,
+        };
         clusters.push(cluster(ADMIN, &socket(SocketAddr::new(ip, admin.port()))));
     }
     clusters.extend(proxy.objects("envoy_extra_static_clusters_json")?);
@@ -173,9 +185,14 @@ fn admin_listeners(p: &Parsed, proxy: &Proxy) -> Result<Vec<Value>, String> {
                 "http_filters": [{ "name": "router", "typed_config": router }],
             }),
         );
+        let at = resolve(name, address)?;
+        let mut address = socket(at);
+        if at.ip() == Ipv6Addr::UNSPECIFIED {
+            address["socket_address"]["ipv4_compat"] = true.into();
+        }
         listeners.push(json!({
             "name": name,
-            "address": socket(resolve(name, address)?),
+            "address": address,
             "filter_chains": [{ "filters": [{ "name": "http", "typed_config": manager }] }],
         }));
     }
@@ -213,7 +230,9 @@ fn tags(proxy: &Proxy) -> Value {
     let own = ["local_cluster", "consul.source.service"].map(|name| (name, &*proxy.service));
     // Envoy refuses a name that occurs twice, and an empty value.
     let all: std::collections::BTreeMap<_, _> = own.into_iter().chain(given).collect();
-    let all = all.into_iter().filter(|(name, value)| !name.is_empty() && !value.is_empty());
-    let all = all.map(|(name, value)| json!({ "tag_name": name, "fixed_value": value }));
-    json!({ "stats_tags": all.collect::<Vec<_>>() })
+    let fixed = all.iter().filter(|(name, value)| !name.is_empty() && !value.is_empty());
+    let fixed = fixed.map(|(name, value)| json!({ "tag_name": name, "fixed_value": value }));
+    let found = UPSTREAM_TAGS.into_iter().filter(|(name, _)| !all.contains_key(name));
+    let found = found.map(|(name, regex)| json!({ "tag_name": name, "regex": regex }));
+    json!({ "stats_tags": fixed.chain(found).collect::<Vec<_>>() })
 }

@@ -51,7 +51,7 @@ fn the_flags_of_nomad() {
         json!([{ "key": "x-consul-token", "value": "secret" }])
     );
     let tags = file["stats_config"]["stats_tags"].as_array().unwrap().iter();
-    let tags: Vec<_> = tags.map(|tag| tag["fixed_value"].as_str().unwrap()).collect();
+    let tags: Vec<_> = tags.filter_map(|tag| tag["fixed_value"].as_str()).collect();
     assert_eq!(tags, ["1", "web", "web", "b"]);
     assert_eq!(agent(line, &[PLAIN]), Ok((json!("alloc/tmp/consul_grpc.sock"), Value::Null)));
 }
@@ -86,6 +86,23 @@ fn the_key_for_https_stays_out_of_the_file() {
     assert_eq!(has_key("-client-cert=CA -client-key=CA"), Ok(false));
     assert_eq!(has_key("-grpc-client-cert=CA -grpc-client-key=CA"), Ok(true));
     assert!(has_key("-grpc-client-cert=CA").is_err());
+}
+
+#[test]
+fn metrics_of_upstreams_have_the_tags_of_consul() {
+    let file = made("", &[PLAIN], &Value::Null).unwrap();
+    let tags = |metric: &str| {
+        let all = file["stats_config"]["stats_tags"].as_array().unwrap().iter().filter_map(|tag| {
+            let regex = regex::bytes::Regex::new(&format!("(?-u){}", tag["regex"].as_str()?));
+            let value = regex.unwrap().captures(metric.as_bytes())?[2].to_vec();
+            Some(format!("{}={}", tag["tag_name"].as_str()?, String::from_utf8(value).ok()?))
+        });
+        all.collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(tags("cluster.service_my_db.ssl.handshake"), "consul.destination.service=my_db");
+    let want = "consul.upstream.service=db consul.upstream.datacenter=dc2";
+    assert_eq!(tags("tcp.query_db@dc2.downstream_cx_total"), want);
+    assert_eq!(tags("cluster.local_app.upstream_cx_active"), "");
 }
 
 #[test]
