@@ -6,6 +6,7 @@
 mod access;
 mod acme;
 mod addresses;
+mod balancing;
 mod bootstrap;
 mod catalog;
 mod certificates;

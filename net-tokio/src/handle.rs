@@ -24,7 +24,7 @@ use crate::{
         near::{Distances, Unknown},
         node::{Coordinates, NodeHandle, Request, RequestError},
     },
-    proxy::plan::{Reach, Way},
+    proxy::plan::Reach,
     servers::{
         self, Datacenters, LocalRequest, Store,
         access::{AccessConfig, Gate},
@@ -59,8 +59,8 @@ pub(crate) struct Proxies {
 pub(crate) struct Found {
     pub(crate) index: u64,
     pub(crate) reach: Arc<Reach>,
-    /// Its targets with their nodes.
-    pub(crate) nodes: BTreeMap<String, (Way, NodeId)>,
+    /// The node of each target.
+    pub(crate) nodes: BTreeMap<String, NodeId>,
 }
 
 impl Deref for AgentHandle {

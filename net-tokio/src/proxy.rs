@@ -8,18 +8,22 @@
 //! - `callers` finds out to which service a program belongs.
 //! - [`kernel`] gives one socket all connections to virtual addresses.
 //! - `ledger` has the open connections, and counts them.
-//! - `targets` chooses an instance.
+//! - `targets` chooses where a connection goes.
+//! - `balance` divides connections by weight.
 //! - `identity` has the certificate of a service, and checks those of others.
 //! - `pipe` moves the bytes of a connection.
 //! - `handshake` begins it.
 //! - `tls` encrypts them.
 //! - `socket` connects, and sets what every connection needs.
+//! - `delivery` knows whether the other host still answers.
 //! - [`plan`] has what an agent tells a proxy, and [`changes`] how.
 //!
 //! Nothing here listens, or talks to an agent. The program `quorate` does both.
 
+mod balance;
 mod callers;
 pub mod changes;
+mod delivery;
 mod handshake;
 mod identity;
 mod incoming;
@@ -36,6 +40,8 @@ mod tests;
 mod tls;
 
 pub use callers::{Callers, Holders};
+pub use delivery::Delivery;
+pub(crate) use delivery::PEER_KEEPALIVE;
 pub use socket::{Network, Socket, Stream, System, prepare, watch};
 pub use state::Proxy;
 pub use targets::Targets;

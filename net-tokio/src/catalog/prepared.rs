@@ -52,7 +52,7 @@ fn fits(view: &View, who: &Who, (m, i): (&Member, &Instance), wanted: &Wanted) -
 }
 
 /// The worst status of the checks that count.
-fn health(view: &View, m: &Member, i: &Instance, ignored: &[String]) -> CheckStatus {
+pub(crate) fn health(view: &View, m: &Member, i: &Instance, ignored: &[String]) -> CheckStatus {
     if ignored.is_empty() {
         return view.health(i);
     }

@@ -58,6 +58,15 @@ messages! {
         2 address: String [string],
         3 port_value: u32 [uint32],
     }
+    Struct {
+        1 fields: BTreeMap<String, StructValue> [btree_map = "string, message"],
+    }
+    StructValue {
+        3 string_value: String [string],
+    }
+    Metadata {
+        1 filter_metadata: BTreeMap<String, Struct> [btree_map = "string, message"],
+    }
     Pipe {
         1 path: String [string],
         2 mode: u32 [uint32],
@@ -120,6 +129,12 @@ messages! {
         30 upstream_connection_options: Option<ConnectionOptions> [message],
         33 load_assignment: Option<Assignment> [message],
         36 protocol_options: BTreeMap<String, Any> [btree_map = "string, message"],
+        43 transport_socket_matches: Vec<TransportSocketMatch> [message, repeated],
+    }
+    TransportSocketMatch {
+        1 name: String [string],
+        2 matches: Option<Struct> [message],
+        3 transport_socket: Option<TransportSocket> [message],
     }
     EdsClusterConfig {
         1 eds_config: Option<ConfigSource> [message],
@@ -154,6 +169,8 @@ messages! {
     }
     LbEndpoint {
         1 endpoint: Option<Endpoint> [message],
+        3 metadata: Option<Metadata> [message],
+        4 load_balancing_weight: Option<u32> [message],
     }
     Endpoint {
         1 address: Option<Address> [message],
@@ -264,6 +281,7 @@ messages! {
     }
     CommonTls {
         1 tls_params: Option<TlsParameters> [message],
+        4 alpn_protocols: Vec<String> [string, repeated],
         6 tls_certificate_sds_secret_configs: Vec<SecretSource> [message, repeated],
         8 combined_validation_context: Option<CombinedValidation> [message],
     }

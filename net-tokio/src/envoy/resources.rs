@@ -9,19 +9,26 @@ mod parts;
 #[cfg(test)]
 pub(super) mod tests;
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 use super::message::{
-    Any, Assignment, Cluster, ConnectionOptions, DataSource, DownstreamTls, EdsClusterConfig,
-    Extension, ExtensionSource, Filter, FilterChain, Listener, RbacFilter, Secret, SocketOption,
-    StringMatcher, TcpKeepalive, TlsCertificate, Typed, UpstreamTls, Validation,
+    Any, Assignment, Cluster, CommonTls, ConnectionOptions, DataSource, DownstreamTls,
+    EdsClusterConfig, Extension, ExtensionSource, Filter, FilterChain, LbEndpoint, Listener,
+    RbacFilter, Secret, SocketOption, StringMatcher, TcpKeepalive, TlsCertificate,
+    TransportSocketMatch, Typed, UpstreamTls, Validation,
 };
 use crate::{
     certificates::service::uri,
-    proxy::plan::{self, Destination, Reach, Rules, Service, Setup, Sidecar, Upstream, Way},
+    proxy::{
+        PEER_KEEPALIVE,
+        plan::{self, Destination, Reach, Rules, Service, Setup, Sidecar, Upstream, Way},
+    },
     services::missing_feature,
 };
 use parts::{AUTHORITIES, CERTIFICATE, ads, assignment, listener, tcp_proxy, tls, transport};
@@ -30,8 +37,8 @@ use parts::{AUTHORITIES, CERTIFICATE, ads, assignment, listener, tcp_proxy, tls,
 const LOCAL: &str = "local_app";
 /// The filter with the rules for incoming connections.
 const RULES: &str = "intentions";
-/// Seconds of silence before the first probe of an idle connection, seconds between probes, and
-/// their number.
+/// Keepalive of incoming connections, in the form of [`PEER_KEEPALIVE`]. It is part of a listener,
+/// so it cannot change.
 const KEEPALIVE: (u32, u32, u32) = (60, 10, 6);
 /// The type of a cluster whose instances are a resource of their own.
 const EDS: i32 = 3;
@@ -168,9 +175,12 @@ impl Resources {
         let option =
             |(level, name, value)| SocketOption { level, name, int_value: i64::from(value) };
         let is_tcp = address.1 != 0 && cfg!(target_os = "linux");
-        let socket_options = if is_tcp { options.map(option).into() } else { Vec::new() };
-        let public = Listener { socket_options, ..listener("public_listener", address, chain) };
-        self.add(&public.name, &public, false);
+        for at in parts::dual_stack(own.sidecar, address) {
+            let socket_options = if is_tcp { options.map(option).into() } else { Vec::new() };
+            let public =
+                Listener { socket_options, ..listener("public_listener", &at, chain.clone()) };
+            self.add(&public.name, &public, false);
+        }
     }
 
     /// Adds or replaces what leads to one destination. `None`: its instances are not known yet.
@@ -186,11 +196,7 @@ impl Resources {
         let found = reach.filter(|reach| !reach.service.is_empty());
         self.add(&name, &cluster(own.setup, to, found, patience_ms), is_guess);
 
-        let targets = found.into_iter().flat_map(|reach| &reach.targets);
-        let targets = targets.filter(|(_, way)| **way != Way::Plain);
-        let targets = targets.filter_map(|(target, _)| plan::split(target));
-        // One host name would make Envoy refuse all instances.
-        let targets = targets.filter(|(host, port)| *port != 0 && host.parse::<IpAddr>().is_ok());
+        let targets = found.into_iter().flat_map(endpoints);
         self.add(&name, &assignment(&name, targets), reach.is_none_or(|reach| reach.is_unseen));
 
         // Rules by name only keep new connections out. With this change of the listener, Envoy
@@ -201,13 +207,27 @@ impl Resources {
             let refusal = is_forbidden.then(|| parts::filter(&parts::rules(&Rules::default())));
             let filters = refusal.into_iter().chain([tcp_proxy(&name, &name)]).collect();
             let chain = FilterChain { filters, transport_socket: None };
-            let mut listener = listener("upstream", &upstream.listen, chain);
-            if let Some(pipe) = listener.address.as_mut().and_then(|at| at.pipe.as_mut()) {
-                pipe.mode = socket_mode(&own.sidecar.settings, upstream).unwrap_or_default();
+            for at in parts::dual_stack(own.sidecar, &upstream.listen) {
+                let mut listener = listener("upstream", &at, chain.clone());
+                if let Some(pipe) = listener.address.as_mut().and_then(|at| at.pipe.as_mut()) {
+                    pipe.mode = socket_mode(&own.sidecar.settings, upstream).unwrap_or_default();
+                }
+                self.add(&listener.name, &listener, is_guess);
             }
-            self.add(&listener.name, &listener, is_guess);
         }
     }
+}
+
+/// The targets that Envoy can connect to.
+fn endpoints(reach: &Reach) -> impl Iterator<Item = LbEndpoint> {
+    let targets = reach.targets.iter().filter(|(_, way)| **way != Way::Plain);
+    targets.filter_map(|(target, _)| {
+        // One host name would make Envoy refuse all instances.
+        let at = plan::split(target)
+            .filter(|(host, port)| *port != 0 && host.parse::<IpAddr>().is_ok())?;
+        let selectors = reach.selectors.get(target).map(Vec::as_slice);
+        Some(parts::endpoint(&at, reach.weight(target), selectors))
+    })
 }
 
 /// The name of a destination in Envoy's statistics and in listeners.
@@ -232,11 +252,19 @@ fn cluster(setup: &Setup, to: &Destination, reach: Option<&Reach>, patience_ms: 
         let name = uri("[^/]+", &regex::escape(datacenter), &regex::escape(&service));
         parts::matching(format!("(?i){name}"))
     };
-    let context = UpstreamTls {
-        common_tls_context: tls(name),
-        sni: plan::server_name(&service, datacenter, &setup.trust_domain),
+    let offering = |alpn_protocols| {
+        transport(&UpstreamTls {
+            common_tls_context: tls(name.clone()).map(|tls| CommonTls { alpn_protocols, ..tls }),
+            sni: plan::server_name(&service, datacenter, &setup.trust_domain),
+        })
     };
-    let (idle, interval, probes) = KEEPALIVE;
+    let lists: BTreeSet<_> = reach.iter().flat_map(|reach| reach.selectors.values()).collect();
+    let matches = lists.into_iter().map(|selectors| TransportSocketMatch {
+        name: "instances".into(),
+        matches: Some(parts::label(selectors)),
+        transport_socket: offering(selectors.clone()),
+    });
+    let (idle, interval, probes) = PEER_KEEPALIVE;
     let tcp_keepalive = Some(TcpKeepalive {
         keepalive_probes: Some(probes),
         keepalive_time: Some(idle),
@@ -245,7 +273,8 @@ fn cluster(setup: &Setup, to: &Destination, reach: Option<&Reach>, patience_ms: 
     Cluster {
         discovery_type: EDS,
         eds_cluster_config: Some(EdsClusterConfig { eds_config: ads() }),
-        transport_socket: transport(&context),
+        transport_socket: offering(Vec::new()),
+        transport_socket_matches: matches.collect(),
         upstream_connection_options: Some(ConnectionOptions { tcp_keepalive }),
         ..parts::cluster(&cluster_name(to), patience_ms, 0)
     }

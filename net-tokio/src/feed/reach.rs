@@ -21,14 +21,17 @@ use crate::{
     base::text::escape,
     catalog::{
         changes::Topic,
-        prepared::instances,
-        record::{CheckStatus, HOST_PROXY},
+        prepared::{health, instances},
+        record::{CheckStatus, HOST_PROXY, Weights},
         view::{Instance, Member, View},
     },
     handle::{AgentHandle, Found},
-    proxy::plan::{Destination, Reach, Way, join},
+    proxy::plan::{Destination, Reach, Way, join, selector},
     servers::leaves::LOOK,
 };
+
+/// Most instances of one host that a client names. Each takes 27 bytes in a handshake.
+const MAX_SELECTORS: usize = 256;
 
 /// Follows the instances of a destination.
 pub(crate) fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Reach> {
@@ -106,7 +109,7 @@ impl Feed {
         read().ok_or_else(|| format!("no service has the virtual address {address}"))
     }
 
-    /// What a prepared query finds here, or in the first datacenter that has an instance.
+    /// What a prepared query finds here, or in the first datacenter that has a healthy instance.
     async fn prepared(&self, client: Who) -> Result<Reach, String> {
         let (gate, there) = (self.handle.access(), &self.to.datacenter);
         if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
@@ -115,17 +118,20 @@ impl Feed {
         let query = gate.prepared(&self.to.name).await.map_err(|e| e.to_string())?;
         let who = gate.asker(&query, client).map_err(|e| e.to_string())?;
         let wanted = &query.service;
-        let here = local(&self.handle, &who, wanted, false)?;
-        if here.targets.values().all(|way| *way == Way::Plain) {
+        let mut best = local(&self.handle, &who, wanted, false)?;
+        let is_empty = |reach: &Reach| reach.targets.values().all(|way| *way == Way::Plain);
+        if is_empty(&best) || best.is_last_resort {
             let given = escape(&serde_json::to_string(wanted).unwrap_or_default());
             for datacenter in self.handle.store().datacenters_for(&wanted.failover).await {
                 let asked = self.ask(&datacenter, &wanted.service, &format!("query={given}")).await;
-                if let Some((_, there)) = asked.ok().filter(|(_, r)| !r.targets.is_empty()) {
-                    return Ok(there);
+                match asked.ok().filter(|(_, there)| !is_empty(there)) {
+                    Some((_, there)) if !there.is_last_resort => return Ok(there),
+                    Some((_, there)) if is_empty(&best) => best = there,
+                    _ => {}
                 }
             }
         }
-        Ok(here)
+        Ok(best)
     }
 
     /// Asks another datacenter. Also returns the index of its answer.
@@ -192,19 +198,22 @@ fn shared(handle: &AgentHandle, who: &Who, name: &str, index: u64) -> Result<Arc
         return Ok(Arc::clone(same));
     }
     let wanted = Wanted { service: name.to_owned(), ..Wanted::default() };
-    let mut nodes = targets(&view, &wanted, false);
-    if nodes.is_empty() {
+    let (mut reach, mut nodes) = targets(&view, &wanted, false);
+    if let Some(before) = before.as_ref().filter(|_| nodes.is_empty()) {
         // A proxy goes on while its agent is stopped, and the catalog lacks its services then.
         let is_silent = |node| view.services.of_node(node).is_none() || !is_alive(&view, node);
-        let known = before.iter().flat_map(|before| &before.nodes);
-        let silent = known.filter(|(_, (way, node))| *way != Way::Plain && is_silent(*node));
-        nodes = silent.map(|(target, place)| (target.clone(), *place)).collect();
+        nodes.clone_from(&before.nodes);
+        reach.clone_from(&before.reach);
+        reach.targets.retain(|target, way| *way != Way::Plain && is_silent(nodes[target]));
+        reach.weights.retain(|target, _| reach.targets.contains_key(target));
+        nodes.retain(|target, _| reach.targets.contains_key(target));
+        reach.is_last_resort = !nodes.is_empty();
     }
     let reach = Arc::new(Reach {
         rules: Some(handle.access().with_book(|book| rules(book, name))),
         is_unseen: before.is_none_or(|before| before.reach.is_unseen)
             && view.services.get(name).or(view.services.secure(name)).is_none(),
-        ..describe(&view, name, &nodes)
+        ..reach
     });
     let found = Arc::new(Found { index, reach, nodes });
     all.retain(|_, found| found.strong_count() > 0);
@@ -224,27 +233,72 @@ pub(crate) fn local(
     is_outside: bool,
 ) -> Result<Reach, String> {
     let view = view_for(handle, who, &wanted.service)?;
-    Ok(describe(&view, &wanted.service, &targets(&view, wanted, is_outside)))
-}
-
-type Targets = BTreeMap<String, (Way, NodeId)>;
-
-fn describe(view: &View, service: &str, all: &Targets) -> Reach {
-    Reach {
-        service: service.to_ascii_lowercase(),
-        datacenter: view.label.as_str().to_owned(),
-        targets: all.iter().map(|(target, (way, _))| (target.clone(), *way)).collect(),
-        ..Reach::default()
-    }
+    Ok(targets(&view, wanted, is_outside).0)
 }
 
 fn is_alive(view: &View, node: NodeId) -> bool {
     view.by_id(node).is_some_and(Member::is_passing)
 }
 
-/// Where the healthy instances accept connections. If there are none, those count whose checks
-/// passed when their agent failed: their proxies may still work.
-fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> Targets {
+/// An instance that may get connections.
+struct Candidate {
+    /// Where it accepts them.
+    target: String,
+    way: Way,
+    instance: Arc<Instance>,
+    weight: u16,
+    is_healthy: bool,
+}
+
+/// Where the healthy instances accept connections, and the node of each target. Those with weight 0
+/// count only if there are no others. If none is healthy, those count whose checks passed when
+/// their agent failed: their proxies may still work.
+fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> (Reach, BTreeMap<String, NodeId>) {
+    let mut all = candidates(view, wanted, is_outside);
+    let rank = |one: &Candidate| (one.is_healthy, one.weight > 0);
+    // Most proxies do not connect in plain text, so such instances displace only failed ones.
+    let best = all.iter().filter(|one| one.way != Way::Plain).map(rank).max();
+    let any = all.iter().map(rank).max();
+    let is_healthy = any.is_some_and(|(is_healthy, _)| is_healthy);
+    all.retain(|one| {
+        one.is_healthy == is_healthy
+            && Some(rank(one)) == if one.way == Way::Plain { any } else { best }
+    });
+    let mut reach = Reach {
+        service: wanted.service.to_ascii_lowercase(),
+        datacenter: view.label.as_str().to_owned(),
+        is_last_resort: !is_healthy && !all.is_empty(),
+        ..Reach::default()
+    };
+    let (mut nodes, is_selective) = (BTreeMap::new(), is_selective(wanted));
+    for Candidate { target, way, instance, weight, .. } in all {
+        if is_selective && way == Way::Proxy && instance.record().is_ordinary() {
+            let named = reach.selectors.entry(target.clone()).or_default();
+            if named.len() == MAX_SELECTORS {
+                continue;
+            }
+            named.push(selector(instance.id()));
+        }
+        let sum = reach.weights.entry(target.clone()).or_default();
+        *sum = sum.saturating_add(weight.max(1).into());
+        nodes.insert(target.clone(), instance.node);
+        reach.targets.insert(target, way);
+    }
+    reach.weights.retain(|_, weight| *weight != 1);
+    (reach, nodes)
+}
+
+/// Whether a query tells the instances of one host apart. Otherwise the proxy there chooses alone,
+/// so that a client with an old list also reaches instances that have replaced those in it.
+fn is_selective(wanted: &Wanted) -> bool {
+    wanted.only_passing
+        || wanted.tags.iter().chain(&wanted.ignore_check_ids).any(|all| !all.is_empty())
+        || wanted.service_meta.as_ref().is_some_and(|all| !all.is_empty())
+}
+
+/// The instances that a query finds, and those that it would find if their agent had not failed.
+fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> {
+    let ignored = wanted.ignore_check_ids.clone().unwrap_or_default();
     let mut wanted = wanted.clone();
     wanted.ignore_check_ids.get_or_insert_default().push("serfHealth".into());
     let proxies =
@@ -258,7 +312,7 @@ fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> Targets {
             .or_default()
             .insert((wanted.service.to_ascii_lowercase(), behind));
     }
-    let (mut alive, mut silent, none) = (Targets::new(), Targets::new(), BTreeSet::new());
+    let (mut all, none) = (Vec::new(), BTreeSet::new());
     for connect in [true, false] {
         wanted.connect = connect;
         for (member, instance) in instances(view, &Who::default(), &wanted) {
@@ -268,14 +322,23 @@ fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> Targets {
                 false => ordinary(view, (member, &instance), covered, is_outside),
             };
             let Some((target, way)) = found else { continue };
-            if view.node_health(instance.node) != CheckStatus::Critical {
-                alive.insert(target, (way, instance.node));
-            } else if way != Way::Plain {
-                silent.insert(target, (way, instance.node));
+            let is_healthy = health(view, member, &instance, &ignored) != CheckStatus::Critical;
+            let with_agent = wanted.ignore_check_ids.as_deref().unwrap_or_default();
+            let status = health(view, member, &instance, with_agent);
+            let weight = behind(view, &instance).unwrap_or(&instance).weight(status);
+            if is_healthy || way != Way::Plain {
+                all.push(Candidate { target, way, instance, weight, is_healthy });
             }
         }
     }
-    if alive.is_empty() { silent } else { alive }
+    all
+}
+
+/// The instance behind a sidecar that has no weights of its own.
+fn behind<'a>(view: &'a View, proxy: &Instance) -> Option<&'a Arc<Instance>> {
+    let record = proxy.record();
+    let settings = record.extra("Proxy").filter(|_| record.weights == Weights::default())?;
+    view.services.of_node(proxy.node)?.instance(settings["DestinationServiceID"].as_str()?)
 }
 
 /// The address of an instance itself.

@@ -271,11 +271,18 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
         }
         let connect = record.extra("Connect").unwrap_or_default();
         let text = |name: &str| connect[name].as_str().unwrap_or_default().to_owned();
-        let is_healthy = registry.checks_for(id).all(|c| c.shown.status != CheckStatus::Critical);
+        let status = registry.checks_for(id).map(|c| c.shown.status).max();
+        let is_behind = record.needs_host_proxy(id, &covered);
+        let weight = match status {
+            None | Some(CheckStatus::Passing) => record.weights.passing,
+            Some(CheckStatus::Warning) => record.weights.warning,
+            Some(CheckStatus::Critical) => 0,
+        };
         let instance = Instance {
             address: record.address.clone(),
             port: record.port,
-            is_offered: is_healthy && record.needs_host_proxy(id, &covered),
+            is_offered: is_behind && status != Some(CheckStatus::Critical),
+            weight: is_behind.then(|| u16::try_from(weight).unwrap_or(u16::MAX)),
             unit: text("Unit"),
             user: text("User"),
         };

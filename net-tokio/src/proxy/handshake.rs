@@ -3,6 +3,8 @@
 //! Two proxies of quorate agree on [`PROTOCOL`]. The first byte from the server is then a
 //! [`Verdict`]. The client has sent nothing of its program until then, so it can still try another
 //! instance. With all other proxies, a connection is plain TLS.
+//!
+//! Any client can offer selectors as further protocols, to name the instances that it accepts.
 
 use std::io;
 
@@ -10,6 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::rustls::server::Acceptor;
 
 use super::{
+    plan::SELECTOR_PREFIX,
     socket::Socket,
     tls::{Buffer, Next, Say, Tls},
 };
@@ -44,6 +47,8 @@ pub(super) struct Opening<S> {
     pub(super) data: Vec<u8>,
     /// Whether the other side has said that nothing more follows.
     pub(super) is_ended: bool,
+    /// At the server: [`Hello::selectors`].
+    pub(super) selectors: Vec<String>,
 }
 
 /// What a client says first.
@@ -53,6 +58,8 @@ pub(super) struct Hello {
     pub(super) name: String,
     /// Whether it waits for a [`Verdict`].
     pub(super) is_quorate: bool,
+    /// The instances that it accepts. Empty: all.
+    pub(super) selectors: Vec<String>,
     /// All bytes that it has sent.
     pub(super) bytes: Vec<u8>,
 }
@@ -91,7 +98,10 @@ pub(super) async fn hello(socket: &mut impl Socket) -> io::Result<Option<Hello>>
             let hello = accepted.client_hello();
             let name = hello.server_name().unwrap_or_default().to_owned();
             let is_quorate = hello.alpn().is_some_and(|mut all| all.any(|one| one == PROTOCOL));
-            return Ok(Some(Hello { name, is_quorate, bytes }));
+            let offered = hello.alpn().into_iter().flatten().map(String::from_utf8_lossy);
+            let selectors = offered.filter(|one| one.starts_with(SELECTOR_PREFIX));
+            let selectors = selectors.map(String::from).collect();
+            return Ok(Some(Hello { name, is_quorate, selectors, bytes }));
         }
     }
 }
@@ -102,8 +112,8 @@ impl<S: Socket> Opening<S> {
     /// # Errors
     /// The other side does not speak TLS, or one of the certificates is not good.
     pub(super) async fn new(socket: S, tls: Tls, begun: Vec<u8>) -> io::Result<Self> {
-        let (answer, data) = Default::default();
-        let mut own = Self { socket, tls, answer, begun, data, is_ended: false };
+        let (answer, data, selectors) = Default::default();
+        let mut own = Self { socket, tls, answer, begun, data, is_ended: false, selectors };
         while own.step(None).await? == Next::Handshake {
             own.flush().await?;
             read(&mut own.socket, &mut own.begun).await?;

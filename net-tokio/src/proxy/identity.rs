@@ -118,11 +118,13 @@ impl Identity {
     }
 
     /// Begins a connection to an instance of a service. `name`: what to ask for (SNI).
+    /// `selectors`: the instances behind the address that may get the connection.
     pub(super) fn client(
         &self,
         service: &str,
         (address, way): (&Address, Way),
         name: String,
+        selectors: &[String],
     ) -> Result<Tls, Error> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (service.to_owned(), address.clone(), way);
@@ -136,7 +138,9 @@ impl Identity {
         drop(clients);
         // A service can have a name that is none in DNS. An address sends no name.
         let name = ServerName::try_from(name).unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into());
-        Ok(Tls::Client(Box::new(UnbufferedClientConnection::new(config, name)?)))
+        let mut offered = config.alpn_protocols.clone();
+        offered.extend(selectors.iter().map(|one| one.clone().into_bytes()));
+        Ok(Tls::Client(Box::new(UnbufferedClientConnection::new_with_alpn(config, name, offered)?)))
     }
 
     fn client_config(&self, service: &str, way: Way) -> Result<Arc<ClientConfig>, Error> {

@@ -13,7 +13,7 @@ use super::{
     identity::owner,
     ledger::{Side, forbidden},
     pipe::Pipe,
-    plan::{Address, Service, Setup, join},
+    plan::{Address, Instance, Service, Setup, join},
     socket::{Network, Socket},
     state::{Own, Proxy, State},
 };
@@ -60,7 +60,7 @@ impl Proxy {
         let own = own.ok_or_else(|| format!("this proxy has no service {service:?}"))?;
         let tls = own.identity.server(hello.is_quorate).map_err(|e| e.to_string())?;
         let opening = Opening::new(socket, tls, hello.bytes).await.map_err(|e| e.to_string())?;
-        Ok(Some((opening, service.to_owned())))
+        Ok(Some((Opening { selectors: hello.selectors, ..opening }, service.to_owned())))
     }
 
     /// Connects a client with the service, if it may.
@@ -83,7 +83,8 @@ impl Proxy {
             return Err(forbidden(&source, name));
         }
         let place = Arc::clone(&own.turn);
-        let local = match connect::<N>(&state, (service, own), sidecar, &source).await {
+        let wanted = (sidecar, &opening.selectors[..]);
+        let local = match connect::<N>(&state, (service, own), wanted, &source).await {
             Ok(local) => local,
             Err(why) => {
                 pair.failed.fetch_add(1, Relaxed);
@@ -105,7 +106,7 @@ impl Proxy {
 async fn connect<N: Network>(
     state: &State,
     (service, own): (&Service, &Own),
-    sidecar: Option<&str>,
+    (sidecar, selectors): (Option<&str>, &[String]),
     source: &str,
 ) -> Result<N::Socket, String> {
     let setup = &state.setup;
@@ -115,7 +116,7 @@ async fn connect<N: Network>(
     }
     let addresses = match sidecar {
         Some(id) => setup.sidecars.get(id).map(|one| one.local.clone()).into_iter().collect(),
-        None => instances(state, service, own.turn.fetch_add(1, Relaxed)),
+        None => instances(state, own.turn.instances(service, selectors)),
     };
     let mut why = "it has no healthy instance here".to_owned();
     for address in &addresses {
@@ -130,12 +131,9 @@ async fn connect<N: Network>(
     Err(why)
 }
 
-/// Where the instances on this host may listen, beginning with the one whose turn it is.
-fn instances(state: &State, service: &Service, turn: usize) -> Vec<Address> {
+/// Where these instances on this host may listen.
+fn instances(state: &State, all: Vec<&Instance>) -> Vec<Address> {
     let State { setup, has_address, .. } = state;
-    let mut all: Vec<_> = service.instances.values().filter(|one| one.is_offered).collect();
-    let first = turn % all.len().max(1);
-    all.rotate_left(first);
     let each = all.into_iter().flat_map(|one| {
         // A program that only proxies may reach listens on the loopback address.
         let hosts = match one.address.as_str() {

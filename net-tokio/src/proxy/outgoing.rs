@@ -12,10 +12,10 @@ use super::{
     handshake::{Opening, Verdict},
     ledger::{Side, forbidden},
     pipe::Pipe,
-    plan::{Address, Reach, Way, join, server_name},
+    plan::{Reach, Way, join, server_name},
     socket::{Network, Socket},
     state::Proxy,
-    targets::{Known, Targets},
+    targets::{Known, Target, Targets},
     tls::Tls,
 };
 
@@ -87,19 +87,19 @@ impl Proxy {
         let is_open = rules.is_some_and(|rules| rules.default && rules.allow(source));
         let mut why = match (known.plain.first(), self.allows_plain_text) {
             (None, _) => "it has no healthy instance".to_owned(),
-            (Some(((host, _), _)), false) => format!(
+            (Some(Target { address: (host, _), .. }), false) => format!(
                 "the host {host} has no proxy (start 'quorate connect proxy' there, or this one \
                  with -plain-text)"
             ),
-            (Some(((host, _), _)), true) => format!(
+            (Some(Target { address: (host, _), .. }), true) => format!(
                 "the host {host} has no proxy, and rules restrict the service (start 'quorate \
                  connect proxy' there)"
             ),
         };
         let end = Instant::now() + patience * SILENT;
-        for (address, way) in targets.in_turn(known, self.allows_plain_text && is_open) {
-            let opened =
-                timeout(patience, self.open::<N>(source, &known.reach, address, *way)).await;
+        for target in targets.in_turn(known, self.allows_plain_text && is_open) {
+            let address = &target.address;
+            let opened = timeout(patience, self.open::<N>(source, &known.reach, target)).await;
             let e = match opened {
                 Ok(Ok((opening, Verdict::Accepted))) => {
                     targets.note(address, true);
@@ -125,8 +125,7 @@ impl Proxy {
         &self,
         source: &str,
         reach: &Reach,
-        address: &Address,
-        way: Way,
+        Target { address, way, selectors, .. }: &Target,
     ) -> io::Result<(Opening<N::Socket>, Verdict)> {
         let socket = N::connect(address, None).await?;
         let tls = match way {
@@ -137,7 +136,7 @@ impl Proxy {
                     state.own.get(source).ok_or_else(|| io::Error::other("no certificate"))?;
                 let name =
                     server_name(&reach.service, &reach.datacenter, &state.setup.trust_domain);
-                let tls = own.identity.client(&reach.service, (address, way), name);
+                let tls = own.identity.client(&reach.service, (address, *way), name, selectors);
                 tls.map_err(io::Error::other)?
             }
         };

@@ -5,11 +5,15 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Time in milliseconds until an instance has to accept a connection, unless a setting says more.
 pub const PATIENCE_MS: u32 = 5000;
+
+/// What each [`selector`] begins with.
+pub(super) const SELECTOR_PREFIX: &str = "quorate/i/";
 
 /// An IP address or a host name, and a port.
 pub type Address = (String, u16);
@@ -77,6 +81,9 @@ pub struct Instance {
     /// Whether it gets connections from the port of the host's proxy: it is healthy, and has no
     /// other way to accept them.
     pub is_offered: bool,
+    /// Its share of these connections, or 0 while it is critical. `None`: it has another way to
+    /// accept them, or the agent is of version 0.4.
+    pub weight: Option<u16>,
     /// The systemd unit whose connections are those of this service, or empty.
     pub unit: String,
     /// The same for a user, by name or number.
@@ -139,6 +146,21 @@ pub struct Reach {
     /// Whether the agent has seen no instance since its start. A proxy that knows some from before
     /// keeps them: their agents may be restarting, too.
     pub is_unseen: bool,
+    /// The weights of the targets, where they are not 1. The proxy of a host has the sum of its
+    /// instances.
+    pub weights: BTreeMap<String, u32>,
+    /// For targets that are the proxy of a host: the [`selector`] of each instance that a prepared
+    /// query has found there. Without an entry, that proxy chooses among all healthy ones.
+    pub selectors: BTreeMap<String, Vec<String>>,
+    /// Whether no instance is healthy, and the targets are those on failed nodes.
+    pub is_last_resort: bool,
+}
+
+impl Reach {
+    /// The share of connections that a target gets.
+    pub(crate) fn weight(&self, target: &str) -> u32 {
+        self.weights.get(target).copied().unwrap_or(1)
+    }
 }
 
 /// What listens at the address of an instance.
@@ -195,6 +217,15 @@ pub struct Count {
 /// The name that a client sends in its handshake (SNI), as in Consul.
 pub fn server_name(service: &str, datacenter: &str, trust_domain: &str) -> String {
     format!("{service}.default.{datacenter}.internal.{trust_domain}")
+}
+
+/// Names the instance with this ID to the proxy of its host. A client offers it as a protocol
+/// (ALPN), which Envoy can do, too, and which proxies of version 0.4 ignore. It is a hash, because
+/// that part of a handshake is not encrypted.
+pub(crate) fn selector(id: &str) -> String {
+    let hash = digest(&SHA256, id.as_bytes());
+    let short = hash.as_ref().iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte));
+    format!("{SELECTOR_PREFIX}{short:016x}")
 }
 
 /// Splits a key of [`Reach::targets`].

@@ -16,7 +16,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::plan::Address;
+use super::{
+    delivery::{self, Delivery},
+    plan::Address,
+};
 use crate::base::connect;
 
 /// Time without a packet after which the other host is asked whether it still exists.
@@ -28,6 +31,14 @@ const BY_NAME: Duration = Duration::from_secs(60);
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     /// Lets the other end see that the connection is broken, not complete, when this is dropped.
     fn reset(&self);
+
+    /// Makes an idle connection fail within seconds when the other host is gone.
+    fn keep_alive(&self) {}
+
+    /// What has become of the bytes that were written.
+    fn delivery(&self) -> Delivery {
+        Delivery::Complete
+    }
 }
 
 /// Opens connections.
@@ -94,6 +105,19 @@ impl Socket for Stream {
         if let Self::Tcp(stream) = self {
             // This fails only if the connection is gone already.
             let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+        }
+    }
+
+    fn keep_alive(&self) {
+        if let Self::Tcp(stream) = self {
+            delivery::keep_alive(stream);
+        }
+    }
+
+    fn delivery(&self) -> Delivery {
+        match self {
+            Self::Tcp(stream) => delivery::of(stream),
+            Self::Unix(_) => Delivery::Complete,
         }
     }
 }

@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, UdpSocket},
-    sync::{Arc, atomic::AtomicUsize},
+    sync::Arc,
 };
 
 use arc_swap::ArcSwap;
 
 use super::{
+    balance::Turns,
     identity::Identity,
     ledger::{Ledger, Side},
     plan::{Count, Reach, Setup},
@@ -28,8 +29,8 @@ pub(super) struct State {
 #[derive(Clone, Debug)]
 pub(super) struct Own {
     pub(super) identity: Arc<Identity>,
-    /// Each connection to the service has a clone of it. The number says which instance is next.
-    pub(super) turn: Arc<AtomicUsize>,
+    /// Each connection to the service has a clone of it. It says which instance is next.
+    pub(super) turn: Arc<Turns>,
 }
 
 /// Carries connections in both directions. All threads of a process share one.

@@ -14,18 +14,31 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::plan::{Address, Reach, Way, split};
+use super::{
+    balance::by_weight,
+    plan::{Address, Reach, Way, split},
+};
 
 /// Time for which an instance comes last after a connection to it has failed.
 const PAUSE: Duration = Duration::from_secs(5);
+
+/// An instance, or the proxy of a host with several.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    pub(super) address: Address,
+    pub(super) way: Way,
+    weight: u32,
+    /// See [`Reach::selectors`].
+    pub(super) selectors: Vec<String>,
+}
 
 /// A [`Reach`] whose targets can be taken in turns.
 #[derive(Debug)]
 pub(super) struct Known {
     /// Without its targets.
     pub(super) reach: Reach,
-    secure: Vec<(Address, Way)>,
-    pub(super) plain: Vec<(Address, Way)>,
+    secure: Vec<Target>,
+    pub(super) plain: Vec<Target>,
 }
 
 /// The healthy instances of a service, as far as the agent has told them.
@@ -50,8 +63,11 @@ impl Targets {
 
     pub(super) fn set(&self, mut reach: Reach) {
         let all = std::mem::take(&mut reach.targets).into_iter();
-        let all = all.filter_map(|(target, way)| Some((split(&target)?, way)));
-        let (plain, mut secure): (_, Vec<_>) = all.partition(|(_, way)| *way == Way::Plain);
+        let all = all.filter_map(|(target, way)| {
+            let selectors = reach.selectors.remove(&target).unwrap_or_default();
+            Some(Target { address: split(&target)?, way, weight: reach.weight(&target), selectors })
+        });
+        let (plain, mut secure): (_, Vec<_>) = all.partition(|target| target.way == Way::Plain);
         if let Ok(old) = self.latest()
             && reach.is_unseen
             && reach.service == old.reach.service
@@ -86,22 +102,20 @@ impl Targets {
         }
     }
 
-    /// The instances in the order in which to try them. They take turns, and those that have just
-    /// failed come last. `with_plain`: also those on hosts without a proxy.
+    /// The targets in the order in which to try them. They take turns by weight, and those that
+    /// have just failed come last. `with_plain`: also those on hosts without a proxy.
     pub(super) fn in_turn<'a>(
         &self,
         known: &'a Known,
         with_plain: bool,
-    ) -> impl Iterator<Item = &'a (Address, Way)> + Send + use<'a> {
-        let count = known.secure.len() + if with_plain { known.plain.len() } else { 0 };
-        let first = self.next.fetch_add(1, Ordering::Relaxed) % count.max(1);
-        let all = known.secure.iter().chain(&known.plain).take(count);
-        let order = all.clone().skip(first).chain(all.take(first));
+    ) -> impl Iterator<Item = &'a Target> + Send + use<'a> {
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        let all = known.secure.iter().chain(known.plain.iter().filter(|_| with_plain));
+        let all = all.map(|target| (target, target.weight));
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         failed.retain(|_, at| at.elapsed() < PAUSE);
-        let (late, same) = (failed.clone(), failed.clone());
-        let good = order.clone().filter(move |(address, _)| !late.contains_key(address));
-        good.chain(order.filter(move |(address, _)| same.contains_key(address)))
+        let (late, good) = all.partition(|(target, _)| failed.contains_key(&target.address));
+        by_weight(good, turn).chain(by_weight(late, turn))
     }
 
     /// Notes whether an instance has answered.

@@ -1,5 +1,7 @@
-//! Tests with two proxies, and of the bytes that they move. `network` has those with faults.
+//! Tests with two proxies, and of the bytes that they move. `endings` and `network` have those with
+//! faults.
 
+mod endings;
 mod network;
 
 use std::{
@@ -134,7 +136,8 @@ async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream
         let service = &setup.services[name];
         Identity::renew(None, [&service.key, &service.certificate, &setup.authorities]).unwrap()
     });
-    let client = web.client("db", (&Default::default(), Way::Native), "db.test".into()).unwrap();
+    let client =
+        web.client("db", (&Default::default(), Way::Native), "db.test".into(), &[]).unwrap();
     // Sockets have room for a handshake.
     let (a, b) = duplex(between.max(4000));
     let ((program, near), (service, far)) = (duplex(near), duplex(far));
@@ -185,7 +188,7 @@ proptest! {
         lengths in [prop_oneof![0..2_usize, size()], prop_oneof![0..2_usize, size()]],
         parts in [size(), size()],
     ) {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let (to, back) = (bytes(1, lengths[0]), bytes(2, lengths[1]));
         let counts: [pipe::Bytes; 2] = Default::default();
         let (a, b, at_program, at_service) = runtime.block_on(async {

@@ -58,7 +58,9 @@ pub(super) fn add(all: &mut Resources, sidecar: &Sidecar) {
             http_filters: vec![parts::filter(&Router {})],
         };
         let chain = FilterChain { filters: vec![parts::filter(&manager)], transport_socket: None };
-        let listener = parts::listener("exposed", &(host.to_owned(), port), chain);
-        all.add(&listener.name, &listener, false);
+        for at in parts::dual_stack(sidecar, &(host.to_owned(), port)) {
+            let listener = parts::listener("exposed", &at, chain.clone());
+            all.add(&listener.name, &listener, false);
+        }
     }
 }

@@ -1,14 +1,14 @@
 //! What several resources consist of.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use crate::{
     envoy::message::{
         Address, Assignment, Authenticated, CircuitBreakers, Cluster, CombinedValidation,
         CommonTls, ConfigSource, Duration, Empty, Endpoint, Filter, FilterChain, LbEndpoint,
-        Listener, Locality, NameMatcher, Permission, Pipe, Policy, Principal, Principals, Rbac,
-        RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, TcpProxy, Thresholds,
-        TlsParameters, TransportSocket, Typed, Validation,
+        Listener, Locality, Metadata, NameMatcher, Permission, Pipe, Policy, Principal, Principals,
+        Rbac, RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, Struct, StructValue,
+        TcpProxy, Thresholds, TlsParameters, TransportSocket, Typed, Validation,
     },
     proxy::plan::{self, Rules},
 };
@@ -49,10 +49,32 @@ fn address((host, port): &plan::Address) -> Option<Address> {
     })
 }
 
+/// An endpoint of a cluster. `selectors`: the instances to ask for there.
+pub(super) fn endpoint(
+    at: &plan::Address,
+    weight: u32,
+    selectors: Option<&[String]>,
+) -> LbEndpoint {
+    let metadata = selectors.map(|selectors| Metadata {
+        filter_metadata: [("envoy.transport_socket_match".into(), label(selectors))].into(),
+    });
+    let load_balancing_weight = Some(weight).filter(|weight| *weight > 1);
+    LbEndpoint {
+        endpoint: Some(Endpoint { address: address(at) }),
+        metadata,
+        load_balancing_weight,
+    }
+}
+
+/// What links an endpoint to the transport that offers these selectors.
+pub(super) fn label(selectors: &[String]) -> Struct {
+    let value = StructValue { string_value: selectors.join(",") };
+    Struct { fields: [("instances".into(), value)].into() }
+}
+
 /// The instances of a cluster.
-pub(super) fn assignment(name: &str, all: impl Iterator<Item = plan::Address>) -> Assignment {
-    let each = all.map(|at| LbEndpoint { endpoint: Some(Endpoint { address: address(&at) }) });
-    let endpoints = vec![Locality { lb_endpoints: each.collect() }];
+pub(super) fn assignment(name: &str, all: impl Iterator<Item = LbEndpoint>) -> Assignment {
+    let endpoints = vec![Locality { lb_endpoints: all.collect() }];
     Assignment { cluster_name: name.to_owned(), endpoints }
 }
 
@@ -76,9 +98,19 @@ pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32)
     let at = Some(at.clone()).filter(|(_, port)| *port != 0 || !is_ip);
     Cluster {
         discovery_type: if is_name { STRICT_DNS } else { 0 },
-        load_assignment: Some(assignment(name, at.into_iter())),
+        load_assignment: Some(assignment(name, at.iter().map(|at| endpoint(at, 1, None)))),
         ..cluster(name, patience_ms, most)
     }
+}
+
+/// The addresses of the listeners for one address. Envoy's socket for `::` accepts only IPv6, and
+/// `ipv4_compat` cannot be changed on an open socket, so IPv4 gets a listener of its own. `sidecar`
+/// may use that port for something else.
+pub(super) fn dual_stack(sidecar: &plan::Sidecar, at: &plan::Address) -> Vec<plan::Address> {
+    let mut others = sidecar.upstreams.iter().map(|one| &one.listen).chain(&sidecar.listen);
+    let is_any = at.0.parse().is_ok_and(|ip: Ipv6Addr| ip.is_unspecified());
+    let is_free = is_any && !others.any(|other| other.1 == at.1 && other != at);
+    [at.clone()].into_iter().chain(is_free.then(|| ("0.0.0.0".into(), at.1))).collect()
 }
 
 /// A listener. Its name contains its address, which Envoy cannot always change.
@@ -117,6 +149,7 @@ pub(super) fn tls(other: StringMatcher) -> Option<CommonTls> {
             tls_minimum_protocol_version: TLS_1_2,
             tls_maximum_protocol_version: TLS_1_3,
         }),
+        alpn_protocols: Vec::new(),
         tls_certificate_sds_secret_configs: vec![secret(CERTIFICATE)],
         combined_validation_context: Some(CombinedValidation {
             default_validation_context: Some(validation),

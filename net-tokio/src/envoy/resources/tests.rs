@@ -100,7 +100,50 @@ fn only_instances_with_tls_and_an_ip_address_are_sent() {
     ]);
     let got: Assignment = get(&resources(&setup(), Some(&reach)), "service_DB");
     let want = [("10.0.0.1".to_owned(), 21_000), ("fd00::1".to_owned(), 443)];
-    assert_eq!(got, assignment("service_DB", want.into_iter()));
+    assert_eq!(got, assignment("service_DB", want.iter().map(|at| parts::endpoint(at, 1, None))));
+}
+
+#[test]
+fn each_endpoint_has_its_weight_and_offers_its_selectors() {
+    let (one, two) = ("10.0.0.1:20999", "10.0.0.2:21000");
+    let selectors = vec![plan::selector("a"), plan::selector("b")];
+    let reach = Reach {
+        weights: [(one.into(), 9)].into(),
+        selectors: [(one.into(), selectors.clone())].into(),
+        ..reach(&[(one, Way::Proxy), (two, Way::Proxy)])
+    };
+    let all = resources(&setup(), Some(&reach));
+    let cluster: Cluster = get(&all, "service_DB");
+    let endpoints = get::<Assignment>(&all, "service_DB").endpoints.remove(0).lb_endpoints;
+    let got = endpoints.iter().map(|endpoint| {
+        let label = endpoint.metadata.as_ref().and_then(|all| all.filter_metadata.values().next());
+        let found = cluster.transport_socket_matches.iter().find(|m| m.matches.as_ref() == label);
+        let socket = found.map_or(&cluster.transport_socket, |found| &found.transport_socket);
+        let context: UpstreamTls = open(&socket.as_ref().unwrap().typed_config);
+        let common = context.common_tls_context.unwrap();
+        assert!(common.combined_validation_context.is_some());
+        (endpoint.load_balancing_weight, common.alpn_protocols)
+    });
+    assert_eq!(got.collect::<Vec<_>>(), [(Some(9), selectors), (None, Vec::new())]);
+    let before = resources(&setup(), None);
+    assert_eq!(versions(&all, Kind::Listener), versions(&before, Kind::Listener));
+}
+
+#[test]
+fn the_address_for_all_of_ipv6_gets_ipv4_too() {
+    let mut setup = setup();
+    let own = sidecar(&mut setup);
+    (own.listen, own.upstreams[0].listen) = (Some(("::".into(), 21_000)), ("::".into(), 5000));
+    for host in ["::", "127.0.0.1"] {
+        own.upstreams.push(Upstream { listen: (host.into(), 5001), ..own.upstreams[0].clone() });
+    }
+    let path = json!({ "Path": "/", "ListenerPort": 9000, "LocalPathPort": 80 });
+    own.settings = json!({ "Expose": { "Paths": [path] } });
+    let names: Vec<_> = resources(&setup, None).of(Kind::Listener).keys().cloned().collect();
+    let want = "exposed:0.0.0.0:9000 exposed:[::]:9000 public_listener:0.0.0.0:21000 \
+                public_listener:[::]:21000 upstream:0.0.0.0:5000 upstream:127.0.0.1:5001 \
+                upstream:[::]:5000 upstream:[::]:5001";
+    assert_eq!(names.join(" "), want);
 }
 
 #[test]
