@@ -8,6 +8,7 @@
 //! - `requests` has writes and linearizable reads.
 //! - `packets` checks who sends, `convert` translates to the types of `raft`.
 //! - `transfer` sends snapshots, in parts.
+//! - `clock` is the time by which keys expire.
 //! - `report` says how a server is doing.
 //! - `leader` has the regular work of a leader: it ends sessions and lock delays, and adds and
 //!   removes servers, as `autopilot` says.
@@ -18,6 +19,7 @@
 //! the newest one. If it is not, or if the server was removed, it begins anew with an empty log.
 
 mod autopilot;
+mod clock;
 mod convert;
 mod image;
 mod leader;
@@ -44,6 +46,7 @@ use crate::{
     state::{Changes, Command, State},
     versions::RELEASED,
 };
+use clock::ExpiryClock;
 use leader::Leader;
 use log::Log;
 use ready::InFlight;
@@ -51,6 +54,7 @@ use requests::{Proposals, Reads};
 use transfer::{Incoming, Transfer};
 
 pub use autopilot::Autopilot;
+pub(crate) use clock::MIN_STEP_MS;
 pub use convert::{HardState, LogEntry, Position, RaftMessage};
 pub use image::{Image, Snapshot, Write};
 pub use leader::Health;
@@ -207,6 +211,7 @@ pub struct Replica {
     state: State,
     /// Ticks since the start.
     now: u64,
+    clock: ExpiryClock,
     timeout: Timeout,
     /// The latest start of each server, by number.
     seen: BTreeMap<u64, Start>,
@@ -264,6 +269,7 @@ impl Replica {
             raft,
             state,
             now: 0,
+            clock: ExpiryClock::default(),
             timeout: Timeout::default(),
             seen,
             has_new_starts: false,
@@ -327,6 +333,7 @@ impl Replica {
         self.tick_reads();
         self.tick_proposals();
         self.tick_transfers();
+        self.tick_clock();
         self.review(health);
     }
 

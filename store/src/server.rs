@@ -38,8 +38,8 @@ use crate::{
     access::{Caller, Who},
     manage::{Copying, Manage, Then},
     replica::{
-        Ack, Health, Image, LogId, Output as Wanted, Packet, Presence, Replica, Settings, Snapshot,
-        Ticket, Why, Write,
+        Ack, Health, Image, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence, Replica,
+        Settings, Snapshot, Ticket, Why, Write,
     },
     state::{Changes, Session},
 };
@@ -54,6 +54,8 @@ const LEADERLESS: u64 = 40;
 /// Ticks after which an initial voter that nobody knows is no longer awaited. Also the time between
 /// two reports of the same problem.
 const UNKNOWN: u64 = 1200;
+/// Time for which a forward clock step may turn out to be a mistake, in milliseconds.
+const STEP_GRACE_MS: u64 = 3_600_000;
 
 /// Something that the driver has to do.
 #[derive(Clone, Debug, PartialEq)]
@@ -161,6 +163,10 @@ pub struct Server<C> {
     led_from: (u64, u64),
     /// The time by the clock of this host, in milliseconds since 1970.
     clock: u64,
+    /// The monotonic clock of this host, in milliseconds.
+    monotonic: u64,
+    /// Until this monotonic time, expired tokens are refused but not deleted.
+    keeps_tokens_until: u64,
     /// The index with which an operator lets the first token be created again.
     reset: Option<u64>,
     /// How the copy of the tokens of another datacenter is.
@@ -205,6 +211,8 @@ impl<C> Server<C> {
             ledger: Ledger::default(),
             led_from: (0, 0),
             clock: 0,
+            monotonic: 0,
+            keeps_tokens_until: 0,
             reset: None,
             copying: Copying::default(),
             outputs: VecDeque::new(),
@@ -266,6 +274,18 @@ impl<C> Server<C> {
         self.problem = problem;
     }
 
+    /// Takes a reading of the wall clock, since 1970, and of a monotonic clock. Returns by how much
+    /// the wall clock has stepped since the previous reading, if it has. All are in milliseconds.
+    pub fn set_clocks(&mut self, wall: u64, monotonic: u64) -> Option<i64> {
+        let expected = self.clock.wrapping_add(monotonic.wrapping_sub(self.monotonic));
+        let is_step = self.clock > 0 && wall.abs_diff(expected) >= MIN_STEP_MS;
+        if is_step && wall > expected {
+            self.keeps_tokens_until = monotonic.saturating_add(STEP_GRACE_MS);
+        }
+        (self.clock, self.monotonic) = (wall, monotonic);
+        is_step.then(|| wall.wrapping_sub(expected).cast_signed())
+    }
+
     /// A packet from another server has arrived.
     pub fn receive(&mut self, packet: Packet) {
         if let Some(replica) = self.running() {
@@ -279,13 +299,14 @@ impl<C> Server<C> {
         if matches!(self.part, Part::None) && !self.has_stopped {
             self.first_start();
         }
-        let (has_problem, now) = (self.problem.is_some(), self.clock);
+        let (has_problem, wall, monotonic) = (self.problem.is_some(), self.clock, self.monotonic);
         if let Some(replica) = self.running() {
             if has_problem {
                 replica.disk_failed();
             }
+            replica.set_clocks(wall, monotonic);
             replica.tick(health);
-            replica.expire_keys(now);
+            replica.expire_keys();
             for (call, client) in std::mem::take(&mut self.postponed) {
                 self.handle(call, client);
             }

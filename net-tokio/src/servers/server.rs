@@ -48,6 +48,8 @@ pub(crate) const NODE_CHECK: &str = "serfHealth";
 const FILE: &str = "store.redb";
 /// The file with which an operator lets the first token be created again, as in Consul.
 const RESET: &str = "acl-bootstrap-reset";
+/// The file with which Consul recovers from the loss of a quorum.
+const PEERS: &str = "raft/peers.json";
 /// Number of packets and of requests that wait for the server.
 const QUEUE: usize = 4096;
 /// Number of inputs before the server's output is carried out.
@@ -128,6 +130,13 @@ pub(crate) fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequ
 pub(crate) fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let StoreParts { node, store, requests, listener, data_dir, control, answers } = parts;
     let reset = data_dir.as_ref().map(|dir| dir.join(RESET));
+    if let Some(peers) = data_dir.as_ref().map(|dir| dir.join(PEERS)).filter(|path| path.exists()) {
+        tracing::warn!(
+            "store: {} is not read; after the loss of a quorum, run 'quorate operator raft \
+             recover' on one remaining server, and remove the file",
+            peers.display()
+        );
+    }
     let stats = Arc::clone(&store.stats);
     let (writer, found) = Writer::start(data_dir.map(|dir| dir.join(FILE)), stats)?;
     let (packet_tx, mut packets) = mpsc::channel(QUEUE);
@@ -179,6 +188,7 @@ struct Driver {
     members: MembersVersion,
     is_announcing: Arc<AtomicBool>,
     ticks: u64,
+    started: Instant,
 }
 
 impl Driver {
@@ -199,6 +209,7 @@ impl Driver {
             members: view.members_version(),
             is_announcing: Arc::default(),
             ticks: 0,
+            started: Instant::now(),
             node,
             store,
         }
@@ -249,7 +260,11 @@ impl Driver {
             self.members = version;
         }
         self.server.set_problem(self.writer.problem());
-        self.server.set_time(now_ms());
+        let monotonic = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if let Some(step) = self.server.set_clocks(now_ms(), monotonic) {
+            let seconds = step / 1000;
+            tracing::warn!("store: the clock has stepped by {seconds:+} s; keys keep their TTLs");
+        }
         view
     }
 

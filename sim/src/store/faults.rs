@@ -34,6 +34,12 @@ pub(super) enum Fault {
     Leave(usize),
     /// All but one server are lost for good. An operator lets the last one continue.
     LoseMajority(usize),
+    /// The wall clock of a host, or of all, is this many milliseconds ahead from now on.
+    ClockStep(Option<usize>, i64),
+    /// The leader lets another server lead.
+    HandOver,
+    /// An operator writes a key with a long TTL.
+    WriteLongKey,
     /// All faults end.
     Heal,
     /// An operator lets this server continue alone.
@@ -44,6 +50,9 @@ pub(super) enum Fault {
 
 impl World {
     pub(super) fn plan_faults(&mut self) {
+        if self.has_clock_steps {
+            return self.plan_clock_steps();
+        }
         let servers = self.hosts.len() as u64;
         let n = self.draws.below(servers) as usize;
         let at = self.draws.between(1_000_000, HEAL - 1_000_000);
@@ -146,6 +155,16 @@ impl World {
             Fault::Join => self.join(),
             Fault::Leave(n) => self.leave(n),
             Fault::LoseMajority(n) => self.lose_majority(n),
+            Fault::ClockStep(Some(n), error) => self.hosts[n].clock_error = error,
+            Fault::ClockStep(None, error) => {
+                self.hosts.iter_mut().for_each(|host| host.clock_error = error);
+            }
+            Fault::HandOver => {
+                if let Some(n) = self.hosts.iter().position(Host::leads) {
+                    self.tell(n, Request::Retire);
+                }
+            }
+            Fault::WriteLongKey => self.write_long_key(),
             Fault::Heal => self.heal(),
             Fault::Recover(n) => self.recover(n),
             Fault::None => self.last_index = self.highest(),

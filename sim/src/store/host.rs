@@ -16,7 +16,7 @@ use super::{Event, World, disk::SimDisk};
 pub(super) type Waiting = (usize, u64);
 
 /// The one who asks as an operator or as the agent itself. Nobody hears the answer.
-const OPERATOR: Waiting = (usize::MAX, 0);
+pub(super) const OPERATOR: Waiting = (usize::MAX, 0);
 
 /// A host with its process and its disk.
 #[derive(Debug)]
@@ -28,6 +28,8 @@ pub(super) struct Host {
     pub(super) disk: SimDisk,
     /// Time between two ticks by this host's clock, in microseconds.
     pub(super) tick: u64,
+    /// By how much its wall clock is ahead, in milliseconds.
+    pub(super) clock_error: i64,
     /// What the disk is writing.
     pub(super) writing: Vec<Write>,
     waiting: Vec<Write>,
@@ -62,6 +64,7 @@ impl Host {
             server: None,
             disk: SimDisk::new(is_model),
             tick,
+            clock_error: 0,
             writing: Vec::new(),
             waiting: Vec::new(),
             last_write: 0,
@@ -202,10 +205,11 @@ impl World {
     }
 
     pub(super) fn on_tick(&mut self, n: usize, boot: u32) {
+        self.read_clocks(n);
         let host = &mut self.hosts[n];
         let Some(server) = host.server.as_mut().filter(|_| host.boot == boot) else { return };
         server.set_problem(host.is_full.then(|| "the disk is full".to_owned()));
-        if self.agents.has_expiry() {
+        if self.agents.has_expiry() && !self.has_clock_steps {
             server.set_time(self.now / 1000);
         }
         server.tick(&is_good);
@@ -268,6 +272,7 @@ impl World {
             let after = self.draws.between(100, 1_000);
             return self.after(after, Event::Request(leader, client, call));
         }
+        self.read_clocks(n);
         let Some(server) = &mut self.hosts[n].server else {
             // A process that is gone refuses connections at once.
             return self.after(0, Event::Answer(client, None));

@@ -6,6 +6,7 @@
 mod agents;
 mod check;
 mod client;
+mod clocks;
 mod disk;
 mod faults;
 mod host;
@@ -112,6 +113,9 @@ struct World {
     survivor: Option<usize>,
     /// What all servers must have at the end.
     last_index: u64,
+    has_clock_steps: bool,
+    /// When the key with the long TTL was written, in milliseconds.
+    long_key_since: Option<u64>,
 }
 
 /// The result of many runs.
@@ -228,6 +232,8 @@ impl World {
             groups: vec![0; hosts.len()],
             hosts,
             clients: (0..5).map(|n| Client::new(n, n >= 3)).collect(),
+            has_clock_steps: agents.has_expiry() && seed >= clocks::FIRST_SEED && seed % 2 == 1,
+            long_key_since: None,
             agents,
             checks: Checks::default(),
             loss: draws.below(3) * draws.below(6),
@@ -353,6 +359,7 @@ impl World {
             }
         }
         self.check_copies();
+        self.check_ttls();
         for (n, client) in self.clients.iter().enumerate() {
             if client.last_answer() < RECOVERED {
                 let what = format!("client {n}: last answer at {} us", client.last_answer());

@@ -3,7 +3,7 @@
 //! - It ends sessions that were not renewed or whose node has failed, and lock delays. Their length
 //!   is in the state. The leader measures it, and a new leader begins anew: so a session may live
 //!   longer than it says, but never shorter.
-//! - It deletes keys whose time is over by its clock.
+//! - It deletes keys whose time is over, see `clock`.
 //! - It adds servers that ask for it, lets them vote once they have caught up, and removes those
 //!   that have left. One server changes at a time.
 
@@ -72,8 +72,8 @@ pub(super) struct Leader {
     unwanted: Vec<u64>,
     /// Size of the parts of a snapshot that is being restored, and since when.
     restoring: (usize, u64),
-    /// Since when it answers clients.
-    serves_since: Option<u64>,
+    /// Since when it answers clients, and the index that was committed then.
+    serves_since: Option<(u64, u64)>,
 }
 
 /// As in Consul, a session lives twice as long as it says.
@@ -146,6 +146,7 @@ impl Replica {
     /// The term or the role has changed.
     pub(super) fn role_changed(&mut self) {
         self.leader = self.is_leader().then(Leader::default);
+        self.clock.forget_rebase(self.state.index());
         self.transfers.clear();
         self.catching_up.clear();
         if self.leader.is_none() {
@@ -195,11 +196,17 @@ impl Replica {
         }
     }
 
-    /// Deletes the keys whose time is over. `clock`: in milliseconds since 1970.
-    pub(crate) fn expire_keys(&mut self, clock: u64) {
-        let is_serving = self.is_serving();
+    /// Deletes the keys whose time is over.
+    pub(crate) fn expire_keys(&mut self) {
+        let (is_serving, committed, clock) =
+            (self.is_serving(), self.committed(), self.clock.now());
         let Some(leader) = self.leader.as_mut().filter(|_| is_serving) else { return };
-        let from = *leader.serves_since.get_or_insert(self.now) + self.settings.expiry_ticks;
+        let (since, inherited) = *leader.serves_since.get_or_insert((self.now, committed));
+        // An entry of the previous leader may be a rebase.
+        if self.state.index() < inherited {
+            return;
+        }
+        let from = since + self.settings.expiry_ticks;
         let clock = if self.now < from { clock.saturating_sub(OVERDUE_MS) } else { clock };
         if self.state.keys().expiry().over(clock).next().is_some() {
             // If this is lost, the next tick repeats it.

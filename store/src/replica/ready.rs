@@ -194,6 +194,9 @@ impl Replica {
                 self.state.skip(entry.index);
                 self.resolve(entry, None);
             } else if let Some(command) = Command::from_bytes(&entry.data) {
+                if !self.is_leader() || entry.term != self.term() {
+                    self.clock.observe(entry.index, &command);
+                }
                 let (outcome, changes) = self.state.apply(entry.index, command);
                 self.must_keep |= !changes.own.is_empty();
                 if changes.all {

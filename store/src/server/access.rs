@@ -78,9 +78,9 @@ impl<C> Server<C> {
         self
     }
 
-    /// The time by the clock of this host, in milliseconds since 1970.
+    /// The same as [`Server::set_clocks`] for a host whose clock never steps.
     pub const fn set_time(&mut self, now: u64) {
-        self.clock = now;
+        (self.clock, self.monotonic) = (now, now);
     }
 
     /// An operator has written this index to a file, so that the first token can be created again.
@@ -316,7 +316,8 @@ impl<C> Server<C> {
                 ops.push(put(FIRST.into(), &accessor, None));
             }
         }
-        let expired = book.expired(self.clock).take(REMOVED);
+        let count = if self.monotonic < self.keeps_tokens_until { 0 } else { REMOVED };
+        let expired = book.expired(self.clock).take(count);
         ops.extend(expired.map(|accessor| delete(key("token", accessor))));
         ops
     }

@@ -75,7 +75,7 @@ impl<C> Server<C> {
         let has_problem = self.problem.clone();
         let newest_term = self.members.leads.values().map(|lead| lead.term).max().unwrap_or(0);
         let recovery = if request == Request::Recover { self.random() } else { 0 };
-        let (ticket, now) = (self.next_ticket(), self.clock);
+        let (ticket, wall, monotonic) = (self.next_ticket(), self.clock, self.monotonic);
         let Some(replica) = self.running() else { return };
         let response = match request {
             Request::Query { query, is_stale, after, ack, .. } => {
@@ -95,7 +95,7 @@ impl<C> Server<C> {
                     if others_can { Response::NotLeader } else { Response::Disk(problem) }
                 }
                 None => {
-                    command.set_time(now);
+                    command.set_time(replica.set_clocks(wall, monotonic));
                     replica.propose(ticket, &command);
                     self.requests.insert(ticket, Pending::Write(client, who));
                     return;

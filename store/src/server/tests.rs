@@ -242,3 +242,25 @@ fn a_new_leader_is_named_when_the_former_one_can_answer_its_writes() {
     assert!(matches!(three.replies[&1], Response::Written(..)), "{:?}", three.replies);
     assert_eq!(three.leader(), Some(next));
 }
+
+#[test]
+fn a_token_outlives_a_clock_step_that_is_taken_back() {
+    const HOUR: u64 = 3_600_000;
+    const START: u64 = 1_800_000_000_000;
+    let switch = Some(Switch { is_on: true, denies: true, lists_need_rule: false });
+    let control = Control { switch, management: Some(SECRET.into()), ..Control::default() };
+    let mut cluster = Cluster::new(1, &control);
+    assert_eq!(cluster.first().set_clocks(START, 0), None);
+    let (method, path, body) = ("PUT".into(), "/v1/acl/token".into(), r#"{"ExpirationTTL": "1h"}"#);
+    let create = Manage { method, path, body: body.into(), ..Manage::default() };
+    cluster.send(Request::Manage(Box::new(create)), 1, 0);
+    let mut tokens_at = |wall, monotonic, step| {
+        assert_eq!(cluster.first().set_clocks(wall, monotonic), step);
+        cluster.run(20);
+        cluster.first().replica().unwrap().state().own().tree("acl/token/").count()
+    };
+    let all = tokens_at(START, 0, None);
+    assert_eq!(tokens_at(START + 2 * HOUR, 0, Some(7_200_000)), all);
+    assert_eq!(tokens_at(START, 0, Some(-7_200_000)), all);
+    assert_eq!(tokens_at(START + 2 * HOUR, 2 * HOUR, None), all - 1);
+}

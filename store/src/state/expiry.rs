@@ -24,6 +24,11 @@ impl Expiry {
         self.by_key.get(key).copied()
     }
 
+    /// All keys that expire, with their deadlines.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, u64)> {
+        self.by_key.iter().map(|(key, end)| (key, *end))
+    }
+
     /// The keys whose time is over, the earliest one first.
     pub fn over(&self, now: u64) -> impl Iterator<Item = &Key> {
         self.by_time.iter().take_while(move |(end, _)| *end <= now).map(|(_, key)| key)

@@ -1,0 +1,214 @@
+//! The clock by which KV keys expire.
+//!
+//! The state has deadlines in wall-clock time, so that they survive restarts and snapshots. A
+//! running server measures time with its monotonic clock, so a clock step moves no deadline closer
+//! or further away.
+//!
+//! - After a step, the leader *rebases*: one entry gives every key its remaining TTL again, by the
+//!   new wall clock. That entry is an ordinary write, which version 0.4.0 applies as well.
+//! - Followers take the leader's time from the timestamps of writes with a TTL. So a new leader
+//!   continues with the time of the previous one, whatever its own wall clock says.
+
+use super::{Replica, Ticket};
+use crate::state::{Command, Op, Verb};
+
+/// Smallest difference between two clocks that counts as a step, in milliseconds.
+pub(crate) const MIN_STEP_MS: u64 = 1000;
+/// The start of 2025. A host whose wall clock shows an earlier time has not set it yet.
+const EARLIEST_WALL_MS: u64 = 1_735_689_600_000;
+/// Ticks without a leader after which a follower expects old entries.
+const DISCONNECTED_TICKS: u64 = 40;
+/// Ticks with a leader after which a follower knows which entries it has missed.
+const RECONNECTED_TICKS: u64 = 20;
+/// Maximum size of the entry for a rebase. With more keys, deadlines stay in the previous time.
+const MAX_REBASE_BYTES: usize = 16 << 20;
+/// Size of an operation in that entry without its key, at most.
+const OP_BYTES: usize = 24;
+
+/// See the module documentation. All times are in milliseconds.
+#[derive(Debug, Default)]
+pub(super) struct ExpiryClock {
+    wall: u64,
+    monotonic: u64,
+    /// The time of the deadlines minus the monotonic time. `None`: only the wall clock is known.
+    offset: Option<u64>,
+    /// The index of the latest rebase of this leader, and the offset before it.
+    rebase: Option<(u64, Option<u64>)>,
+    /// The latest timestamp of another leader, and whether it is from a moment ago.
+    timestamp: Option<(u64, bool)>,
+    ticks_without_leader: u64,
+    /// Ticks since this server was last disconnected or paused.
+    connected_ticks: u64,
+    /// Entries up to this index may be of any age.
+    backlog_end: u64,
+}
+
+impl ExpiryClock {
+    /// The time with which deadlines are compared.
+    pub(super) fn now(&self) -> u64 {
+        self.offset.map_or(self.wall, |offset| self.monotonic.wrapping_add(offset))
+    }
+
+    const fn set(&mut self, now: u64) {
+        self.offset = Some(now.wrapping_sub(self.monotonic));
+    }
+
+    /// Takes a reading of the host's clocks.
+    pub(super) fn advance(&mut self, wall: u64, monotonic: u64) {
+        if monotonic >= self.monotonic.saturating_add(MIN_STEP_MS) {
+            // The process was paused, and packets have waited for it.
+            self.connected_ticks = 0;
+        }
+        (self.wall, self.monotonic) = (wall, monotonic);
+        if self.offset.is_none() && wall >= EARLIEST_WALL_MS {
+            self.set(wall);
+        }
+        let Some((timestamp, is_recent)) = self.timestamp.take() else { return };
+        let now = self.now();
+        if !is_recent || self.connected_ticks == 0 {
+            // It is only a lower bound. The earliest possible time shortens no TTL.
+            let possible = [now, wall].into_iter().filter(|time| *time >= timestamp);
+            self.set(possible.min().unwrap_or(timestamp));
+        } else if timestamp > now || now - timestamp >= MIN_STEP_MS {
+            self.set(timestamp);
+        }
+    }
+
+    /// Notes the timestamps in an entry that another leader has written.
+    pub(super) fn observe(&mut self, index: u64, command: &Command) {
+        let Command::Keys(ops) = command else { return };
+        let mut timestamps = ops.iter().filter_map(|op| match op.verb {
+            Verb::Expire { now_ms, .. } => Some(now_ms),
+            _ => None,
+        });
+        let Some(first) = timestamps.next() else { return };
+        // They differ only in a rebase.
+        let last = timestamps.next_back().unwrap_or(first);
+        self.offset = self.offset.map(|offset| offset.wrapping_add(last.wrapping_sub(first)));
+        let is_recent = self.connected_ticks > RECONNECTED_TICKS && index > self.backlog_end;
+        self.timestamp = Some((last, is_recent));
+    }
+
+    /// The term or the role has changed. A rebase that is not applied yet may never be.
+    pub(super) fn forget_rebase(&mut self, applied: u64) {
+        if let Some((_, offset)) = self.rebase.take().filter(|(index, _)| *index > applied) {
+            self.offset = offset;
+        }
+    }
+}
+
+impl Replica {
+    /// Takes a reading of the host's clocks. Returns the time for writes with a TTL.
+    pub(crate) fn set_clocks(&mut self, wall: u64, monotonic: u64) -> u64 {
+        self.clock.advance(wall, monotonic);
+        self.clock.now()
+    }
+
+    /// Brings the deadlines back to the wall clock, and notes which entries are recent.
+    pub(super) fn tick_clock(&mut self) {
+        let (has_leader, last) = (self.leader().is_some(), self.last().index);
+        let (is_leader, is_serving) = (self.is_leader(), self.is_serving());
+        let clock = &mut self.clock;
+        clock.ticks_without_leader = if has_leader { 0 } else { clock.ticks_without_leader + 1 };
+        clock.connected_ticks += u64::from(has_leader);
+        if clock.ticks_without_leader > DISCONNECTED_TICKS {
+            clock.connected_ticks = 0;
+        }
+        if clock.connected_ticks <= RECONNECTED_TICKS {
+            clock.backlog_end = self.known_commit.max(last);
+        }
+        // Writes that are not applied yet may add or remove deadlines.
+        if is_leader && !(is_serving && self.state.index() == last) {
+            return;
+        }
+        if self.state.keys().expiry().is_empty() {
+            clock.set(clock.wall);
+        } else if is_leader && clock.now().abs_diff(clock.wall) >= MIN_STEP_MS {
+            self.rebase();
+        }
+    }
+
+    /// Writes all deadlines again. The first operation has the previous time, for followers.
+    fn rebase(&mut self) {
+        let (before, wall) = (self.clock.now(), self.clock.wall);
+        let expiry = self.state.keys().expiry();
+        // A rebase that is too large would be measured with every tick.
+        let is_due = self.now.is_multiple_of(super::REVIEW);
+        let bytes = || expiry.iter().map(|(key, _)| key.len() + OP_BYTES).sum::<usize>();
+        if !is_due || bytes() > MAX_REBASE_BYTES {
+            return;
+        }
+        let ops = |now_ms: u64| {
+            expiry.iter().map(move |(key, end)| Op {
+                key: key.clone(),
+                verb: Verb::Expire { after_ms: end.saturating_sub(before), now_ms },
+            })
+        };
+        let command = Command::Keys(ops(before).take(1).chain(ops(wall)).collect());
+        let index = self.last().index + 1;
+        self.propose(Ticket::NONE, &command);
+        if self.last().index >= index {
+            self.clock.rebase = Some((index, self.clock.offset));
+            self.clock.set(wall);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+    const START: u64 = EARLIEST_WALL_MS + 1000 * HOUR;
+
+    /// The clock of a follower at [`START`].
+    fn follower(is_connected: bool) -> ExpiryClock {
+        let mut clock = ExpiryClock::default();
+        clock.advance(START, 0);
+        clock.connected_ticks = if is_connected { RECONNECTED_TICKS + 1 } else { 0 };
+        clock
+    }
+
+    fn entry(timestamps: &[u64]) -> Command {
+        let verbs = timestamps.iter().map(|at| Verb::Expire { after_ms: 1, now_ms: *at });
+        Command::Keys(verbs.map(|verb| Op { key: "a".into(), verb }).collect())
+    }
+
+    #[test]
+    fn a_follower_continues_with_the_time_of_its_leader() {
+        let (behind, ahead) = (START - HOUR, START + HOUR);
+        for (what, is_connected, timestamps, wall, expected) in [
+            ("its own clock steps", true, &[][..], ahead, START),
+            ("the leader is behind", true, &[behind], START, behind),
+            ("the leader is ahead", false, &[ahead], START, ahead),
+            ("an old entry", false, &[behind], START, START),
+            ("an old entry, and its own clock steps", false, &[behind], ahead, START),
+            ("it has missed a rebase", false, &[START, behind], START, behind),
+            ("all clocks have stepped", false, &[START - 9, ahead - 9], ahead, ahead),
+        ] {
+            let mut clock = follower(is_connected);
+            clock.observe(7, &entry(timestamps));
+            clock.advance(wall, 0);
+            assert_eq!(clock.now(), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_set_after_the_start_moves_no_deadline() {
+        let mut clock = ExpiryClock::default();
+        clock.advance(5000, 0);
+        clock.advance(START, 50);
+        assert_eq!(clock.now(), START);
+    }
+
+    #[test]
+    fn a_rebase_that_may_be_lost_is_taken_back() {
+        for (applied, expected) in [(6, START), (7, START + HOUR)] {
+            let mut clock = follower(true);
+            clock.rebase = Some((7, clock.offset));
+            clock.set(START + HOUR);
+            clock.forget_rebase(applied);
+            assert_eq!(clock.now(), expected);
+        }
+    }
+}
