@@ -219,7 +219,9 @@ pub(crate) fn set_options(stream: &TcpStream, silence: Duration) -> io::Result<(
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     socket.set_tcp_keepalive(
-        &TcpKeepalive::new().with_time(silence / 2).with_interval(silence / 8),
+        &TcpKeepalive::new()
+            .with_time(silence / 2)
+            .with_interval((silence / 8).max(Duration::from_secs(1))),
     )?;
     socket.set_tcp_user_timeout(Some(silence))
 }

@@ -38,6 +38,8 @@ const MORE: u32 = 1 << 31;
 pub(crate) const MAX_BYTES: usize = 1 << 30;
 /// Time until a connection to a host that does not answer at all is closed.
 const SILENCE: Duration = Duration::from_secs(8);
+/// The same for Raft packets. The election that follows must end before a session is overdue.
+const RAFT_SILENCE: Duration = Duration::from_secs(3);
 /// The same for streams, whose other side may write to a slow disk or to a slow client.
 const PATIENCE: Duration = Duration::from_secs(660);
 /// Time for the heads.
@@ -71,7 +73,7 @@ fn head(label: &Label, key: Option<([u8; 4], Salt)>, purpose: Purpose) -> Vec<u8
     let mark = match purpose {
         Purpose::Certificate => APPLIES,
         Purpose::Stream => STREAMS,
-        Purpose::Everything => 0,
+        Purpose::Everything | Purpose::Raft => 0,
     };
     // A label has at most 64 bytes.
     out.extend([u8::from(key.is_some()) | mark, u8::try_from(text.len()).unwrap_or(0)]);
@@ -146,6 +148,8 @@ pub(crate) enum Connection {
 pub(crate) enum Purpose {
     /// Requests and packets.
     Everything,
+    /// Only packets. For the other side, it is the same as [`Purpose::Everything`].
+    Raft,
     /// This agent wants a certificate. The one that it has may have expired.
     Certificate,
     /// The messages are parts of a stream, over which a server answers HTTP requests for snapshots.
@@ -164,6 +168,7 @@ pub(crate) async fn open(
     // If an option cannot be set, the connection still works.
     let _ = match purpose {
         Purpose::Stream => be_patient(&stream),
+        Purpose::Raft => set_options(&stream, RAFT_SILENCE),
         _ => set_options(&stream, SILENCE),
     };
     let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
@@ -175,7 +180,7 @@ pub(crate) async fn open(
             certificates.connect_as_stranger(stream, name).await
         }
         // The servers of a new cluster need each other to make the authority.
-        Purpose::Everything | Purpose::Stream
+        Purpose::Everything | Purpose::Raft | Purpose::Stream
             if settings.verify_outgoing
                 && !(settings.admits_applicants && certificates.are_awaited()) =>
         {

@@ -18,7 +18,7 @@ use store::{
 use tokio::{
     net::{TcpSocket, TcpStream},
     sync::{mpsc, oneshot},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -107,11 +107,19 @@ impl fmt::Display for Route {
 
 type Waiting = (Request, oneshot::Sender<Response>);
 
+/// A connection for requests.
+struct Link {
+    requests: mpsc::Sender<Waiting>,
+    opened: Instant,
+    /// Ends it at once.
+    close: oneshot::Sender<()>,
+}
+
 /// The connections for requests to other servers.
 pub(crate) struct Links {
     view: Arc<ArcSwap<View>>,
     keys: Keys,
-    open: Mutex<BTreeMap<NodeId, mpsc::Sender<Waiting>>>,
+    open: Mutex<BTreeMap<NodeId, Link>>,
 }
 
 impl Links {
@@ -129,7 +137,7 @@ impl Links {
 
     fn existing(&self, server: NodeId) -> Option<mpsc::Sender<Waiting>> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.get(&server).filter(|link| !link.is_closed()).cloned()
+        open.get(&server).map(|link| link.requests.clone()).filter(|link| !link.is_closed())
     }
 
     /// Sends a request. `None`: it was not sent. If the connection breaks, the receiver fails.
@@ -149,7 +157,16 @@ impl Links {
 
     /// Ends the connection to a server. The next request opens another one.
     pub(crate) fn close(&self, server: NodeId) {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&server);
+        let link = self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&server);
+        // It may have ended already.
+        let _ = link.map(|link| link.close.send(()));
+    }
+
+    /// Lets the next request open another connection, unless the present one is younger than `age`.
+    /// Requests on the present one still get their answers, if it was only slow.
+    pub(crate) fn replace(&self, server: NodeId, age: Duration) {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.retain(|id, link| *id != server || link.opened.elapsed() < age);
     }
 
     /// Sends a request for a certificate, on a connection of its own.
@@ -172,15 +189,21 @@ impl Links {
         let route = Route::of(&self.view.load(), server)?;
         let (rd, wr) = route.connect(&self.view, &self.keys, Purpose::Everything).await.ok()?;
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.retain(|_, link| !link.is_closed());
+        open.retain(|_, link| !link.requests.is_closed());
         // Another request may have opened one in the meantime.
         let link = open.entry(server).or_insert_with(|| {
-            let (tx, rx) = mpsc::channel(QUEUE);
+            let ((requests, rx), (close, closed)) = (mpsc::channel(QUEUE), oneshot::channel());
             let view = Arc::clone(&self.view);
-            tokio::spawn(run(rd, wr, rx, async move { route.changed(&view).await }));
-            tx
+            let outdated = async move {
+                tokio::select! {
+                    () = route.changed(&view) => {}
+                    Ok(()) = closed => {}
+                }
+            };
+            tokio::spawn(run(rd, wr, rx, outdated));
+            Link { requests, opened: Instant::now(), close }
         });
-        Some(link.clone())
+        Some(link.requests.clone())
     }
 }
 
@@ -216,6 +239,14 @@ async fn run(
                 }
             }
             wr.flush().await?;
+        }
+        // Another connection has replaced this one.
+        let is_needed = || {
+            let waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            waiting.values().any(|reply| !reply.is_closed())
+        };
+        while is_needed() {
+            sleep(LOOK).await;
         }
         io::Result::Ok(())
     };
@@ -264,7 +295,7 @@ async fn feed(
 ) {
     while let Some(mut packet) = packets.recv().await {
         let Some(route) = Route::of(&view.load(), to) else { continue };
-        let Ok((_rd, mut wr)) = route.connect(&view, &keys, Purpose::Everything).await else {
+        let Ok((_rd, mut wr)) = route.connect(&view, &keys, Purpose::Raft).await else {
             sleep(2 * TICK).await;
             while packets.try_recv().is_ok() {}
             continue;

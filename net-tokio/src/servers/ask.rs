@@ -28,6 +28,10 @@ use crate::{
 /// Time during which a write is repeated.
 const REPEAT_TIME: Duration = WRITE_TIME.saturating_add(LEADER_TIME);
 
+/// Time after which the renewal of a session is repeated on a new connection. A firewall may have
+/// forgotten the present one, and clients renew only 5 s before the shortest TTL ends.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Number of times that a leader has to say that it does not know what became of a write. One that
 /// is about to stop says so for a moment.
 const UNKNOWN: u32 = 50;
@@ -70,7 +74,7 @@ impl Store {
         let write = (!is_read).then(|| self.writes.begin(&mut request));
         let began = Instant::now();
         let (mut end, mut doubts, mut is_lost) = (began + LEADER_TIME, 0, false);
-        let mut unknown = (None, 0);
+        let (mut unknown, mut is_repeated) = ((None, 0), false);
         loop {
             let tried = Instant::now();
             let lead = self.view.load().lead().map(|(node, lead)| (node, lead.term));
@@ -81,7 +85,7 @@ impl Store {
                 Some((leader, term)) => {
                     let attempt = write.as_ref().map(|write| write.attempt(term, doubts));
                     let call = Call { request: request.clone(), caller: caller.clone(), attempt };
-                    self.attempt(leader, call, time, true).await
+                    self.attempt_leader(leader, call, time, is_repeated).await
                 }
                 None => Attempt::NotSent,
             };
@@ -92,6 +96,10 @@ impl Store {
                 // Older ones also say so when they stop, whatever becomes of the write.
                 Attempt::Answered(Response::NotLeader) => doubts += u32::from(is_old),
                 Attempt::NotSent => {}
+                Attempt::Lost if is_read && !is_repeated && tried.elapsed() < time => {
+                    // It takes seconds to notice that a connection is dead.
+                    (is_repeated, end) = (true, Instant::now() + LEADER_TIME);
+                }
                 Attempt::Answered(Response::Unknown) | Attempt::Lost if is_read => {}
                 Attempt::Answered(Response::Unknown) | Attempt::Lost => {
                     let is_unknown = matches!(attempt, Attempt::Answered(_)) && unknown.0 == lead;
@@ -107,9 +115,8 @@ impl Store {
                 Attempt::Answered(response) => return self.judge(leader, response),
             }
             let why = self.obstacle();
-            // It was waiting for a change when the leader was lost.
-            let has_waited = waits && tried.elapsed() > LOOK;
-            if has_waited || self.is_reading.load(Ordering::Relaxed) {
+            // It was waiting for a change when the leader was lost, or for the disk of this server.
+            if waits && tried.elapsed() > LOOK || self.is_reading.load(Ordering::Relaxed) {
                 end = Instant::now() + LEADER_TIME;
             }
             if why.is_some() || Instant::now() >= end {
@@ -124,6 +131,24 @@ impl Store {
             }
             sleep(LOOK).await;
         }
+    }
+
+    /// Sends a request to the leader once. The first attempt at a renewal has little time.
+    async fn attempt_leader(
+        &self,
+        leader: NodeId,
+        call: Call,
+        time: Duration,
+        is_repeated: bool,
+    ) -> Attempt {
+        if is_repeated || !matches!(call.request, Request::Renew(_)) {
+            return self.attempt(leader, call, time, true).await;
+        }
+        let attempt = self.attempt(leader, call, RENEWAL_TIMEOUT, true).await;
+        if matches!(attempt, Attempt::Lost) {
+            self.links.replace(leader, RENEWAL_TIMEOUT);
+        }
+        attempt
     }
 
     /// What an answer means for the client.
