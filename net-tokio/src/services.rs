@@ -520,7 +520,8 @@ fn load(dir: &Path) -> Result<Stored, LocalError> {
         Err(e) => {
             let kept = set_aside(&path);
             tracing::error!(
-                "services registered over HTTP are lost: cannot read {}: {e} ({kept})",
+                "services registered over HTTP are lost: cannot read {}: {e} ({kept}); \
+                 register them again",
                 path.display()
             );
             Ok(Stored::default())

@@ -24,8 +24,10 @@
 //! format of any other file, raise `format::VERSION` and save the state before that file.
 
 mod catalog;
+pub(crate) mod checksum;
 mod format;
 mod keyring;
+mod retry;
 mod sealed;
 mod writer;
 
@@ -41,6 +43,7 @@ use quorate_core::{Durable, Memory, NodeId, wire::Keyring};
 pub use catalog::{CATALOG, load_catalog};
 pub use format::SlotFault;
 pub use keyring::{KEYRING, KeyringFault};
+pub(crate) use retry::write_until_saved;
 pub(crate) use sealed::{read_sealed, write_sealed};
 pub use writer::Writer;
 

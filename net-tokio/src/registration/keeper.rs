@@ -13,14 +13,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{Instant, sleep},
 };
 
 use crate::{
     base::{
         connect::{Limit, dial},
-        persist::{read_file, replace_file},
+        persist::{checksum, read_file, replace_file, write_until_saved},
         task::Task,
     },
     catalog::record::CheckStatus,
@@ -154,7 +154,7 @@ impl Keeper {
         let refused = self.local.set_found(Source::Found(self.name), &self.wanted());
         refused.iter().filter(|line| !self.refused.contains(line)).for_each(|line| warn(line));
         self.refused = refused;
-        if let (Some((saver, _)), Ok(new)) = (&self.saver, serde_json::to_vec(&self.state)) {
+        if let (Some((saver, _)), Ok(new)) = (&self.saver, checksum::to_json(&self.state)) {
             saver.send_if_modified(|old| std::mem::replace(old, new) != *old);
         }
     }
@@ -245,7 +245,7 @@ fn warn(line: &str) {
 
 fn load(path: &Path) -> Option<State> {
     let bytes = read_file(path, FILE_BYTES).map_err(|e| e.to_string()).transpose()?;
-    let state = bytes.and_then(|bytes| serde_json::from_slice(&bytes).map_err(|e| e.to_string()));
+    let state = bytes.and_then(|bytes| checksum::from_json(&bytes).map_err(|e| e.to_string()));
     let path = path.display();
     let tell = |e: &String| tracing::warn!("cannot read {path}: {e} (its source is asked again)");
     state.inspect_err(tell).ok()
@@ -254,9 +254,11 @@ fn load(path: &Path) -> Option<State> {
 /// Writes each new content to the file. Only its owner can read it: checks can contain passwords.
 async fn save(dir: PathBuf, file: String, mut content: watch::Receiver<Vec<u8>>) {
     while content.changed().await.is_ok() {
-        let (dir, name, bytes) = (dir.clone(), file.clone(), content.borrow_and_update().clone());
-        if let Ok(Err(e)) = spawn_blocking(move || replace_file(&dir, &name, &bytes, true)).await {
-            tracing::error!("{file} not saved: {e} (its services may be missing after a restart)");
-        }
+        let (dir, name, latest) = (dir.clone(), file.clone(), content.clone());
+        let write = move || {
+            let bytes = latest.borrow().clone();
+            replace_file(&dir, &name, &bytes, true)
+        };
+        write_until_saved(write, |e| tracing::error!("{file} not saved: {e} (trying again)")).await;
     }
 }

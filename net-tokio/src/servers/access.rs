@@ -14,10 +14,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::PathBuf,
-    sync::{
-        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard},
     time::{Duration, SystemTime},
 };
 
@@ -27,18 +24,20 @@ use store::{
     prepared::{NotPrepared, Prepared},
     state::{Answer, Query},
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
 
 use crate::{
     base::{
         clock::{now_ms, since_epoch},
-        persist::replace_file,
+        persist::write_until_saved,
     },
     catalog::{changes::Topic, published::Published},
     servers::{Reading, Store},
 };
 
-use config::TOKENS;
 pub use config::{AccessConfig, AgentTokens};
 use traffic::Traffic;
 
@@ -79,11 +78,13 @@ pub(crate) struct Gate {
     seen: Arc<Seen>,
     /// What the proxies of this host have reported.
     traffic: Mutex<Traffic>,
-    /// Whether somebody needs the copy, even if access control is off.
-    is_followed: AtomicBool,
     tokens: RwLock<AgentTokens>,
     /// Where tokens are kept that were set over HTTP.
     dir: Option<PathBuf>,
+    /// What belongs into that file. It is locked while the file is written.
+    kept: Mutex<AgentTokens>,
+    /// Says that a write of that file has failed.
+    unsaved: Notify,
     /// Whose secret it is that somebody has chosen, and when the leader has said so.
     chosen: Mutex<BTreeMap<String, (String, Instant)>>,
 }
@@ -108,10 +109,12 @@ impl Gate {
         copy.book.set_default_for_connections(config.connections);
         let dir = data_dir.filter(|_| config.keeps_tokens);
         let kept = dir.as_deref().map(AgentTokens::kept).unwrap_or_default();
-        let tokens = kept.or(config.tokens.clone());
+        let tokens = kept.clone().or(config.tokens.clone());
         Self {
             tokens: RwLock::new(tokens),
             dir,
+            kept: Mutex::new(kept),
+            unsaved: Notify::new(),
             config,
             node,
             datacenter,
@@ -120,7 +123,6 @@ impl Gate {
             copy: RwLock::new(copy),
             seen,
             traffic: Mutex::default(),
-            is_followed: AtomicBool::new(false),
             chosen: Mutex::default(),
         }
     }
@@ -246,14 +248,25 @@ impl Gate {
     /// Changes a token of this agent. An empty one removes it.
     ///
     /// # Errors
-    /// It could not be written to disk.
+    /// It could not be written to disk. It is in use all the same, and is written later.
     pub(crate) fn set_token(&self, change: impl Fn(&mut AgentTokens)) -> Result<(), String> {
         change(&mut self.tokens.write().unwrap_or_else(PoisonError::into_inner));
         let Some(dir) = &self.dir else { return Ok(()) };
-        let mut kept = AgentTokens::kept(dir);
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut kept);
-        let bytes = serde_json::to_vec(&kept).map_err(|e| e.to_string())?;
-        replace_file(dir, TOKENS, &bytes, true).map_err(|e| e.to_string())
+        kept.save(dir).inspect_err(|_| self.unsaved.notify_one()).map_err(|e| e.to_string())
+    }
+
+    /// Writes the tokens again after a failure.
+    async fn keep_tokens(self: &Arc<Self>) {
+        let Some(dir) = &self.dir else { return };
+        loop {
+            self.unsaved.notified().await;
+            let (gate, dir) = (Arc::clone(self), dir.clone());
+            let save = move || gate.kept.lock().unwrap_or_else(PoisonError::into_inner).save(&dir);
+            write_until_saved(save, |e| tracing::warn!("tokens not saved: {e} (trying again)"))
+                .await;
+        }
     }
 
     /// Asks the leader whose secret it is. Either the token is newer than the copy, or somebody has
@@ -321,7 +334,6 @@ impl Gate {
 
     /// Waits until the copy contains what the leader knows now. Without a leader, nothing is newer.
     pub(crate) async fn catch_up(&self) {
-        self.is_followed.store(true, Ordering::Relaxed);
         let start = Instant::now();
         while self.published.view.load().lead().is_none() {
             // An agent that has just started may find one in a moment.
@@ -370,6 +382,7 @@ impl Gate {
             self.report(),
             self.report_pairs(),
             self.keep(dir),
+            self.keep_tokens(),
             self.follow_primary()
         );
     }
@@ -417,9 +430,9 @@ impl Gate {
         // The first answer must not wait for a change: it confirms the copy of an earlier run.
         let mut is_confirmed = false;
         loop {
-            // Without access control, the copy is for those who use prepared queries.
-            let is_followed = self.is_followed.load(Ordering::Relaxed) || self.copy().index > 0;
-            if self.is_controlled() || is_followed {
+            // Also without ACLs: intentions and prepared queries must be here before an outage.
+            let has_leader = self.published.view.load().lead().is_some();
+            if has_leader {
                 let known = self.copy().index;
                 let blocking = is_confirmed.then_some((known, WAIT));
                 let reading = Reading { is_stale: false, blocking };
@@ -441,13 +454,21 @@ impl Gate {
             let (index, start) = (self.copy().index, Instant::now());
             if index != saved {
                 let (gate, dir) = (Arc::clone(self), dir.clone());
-                // It fails only if the task has panicked, which is in the log.
                 let save = move || {
                     let saved = file::saved(&gate.copy());
-                    file::save(&dir, &saved);
+                    file::save(&dir, &saved)
                 };
-                let _ = tokio::task::spawn_blocking(save).await;
+                let mut has_failed = false;
+                let report = |e| {
+                    has_failed = true;
+                    tracing::warn!("access rules not saved: {e} (trying again)");
+                };
+                write_until_saved(save, report).await;
                 saved = index;
+                if has_failed {
+                    // The time says nothing about the size.
+                    continue;
+                }
             }
             sleep((20 * start.elapsed()).max(5 * PAUSE)).await;
         }

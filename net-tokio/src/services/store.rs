@@ -19,7 +19,7 @@ use super::{
     Check, CheckDefinition, Registry, ServiceDefinition,
     registry::{Outcome, Service, Source},
 };
-use crate::catalog::record::ServiceRecord;
+use crate::{base::persist::checksum::from_json, catalog::record::ServiceRecord};
 
 #[cfg(test)]
 pub(super) use files::JOURNAL;
@@ -156,7 +156,7 @@ impl Stored {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(e) => return Err(e.into()),
         };
-        let Format { version } = serde_json::from_slice(&bytes)?;
+        let Format { version } = from_json(&bytes)?;
         if version > VERSION {
             return Err(StoreError::Newer(version));
         }

@@ -1,16 +1,22 @@
 //! The keyring file: a JSON list of keys in base64, the primary one first, as Consul writes
 //! `serf/local.keyring`. Readable by its owner only, and replaced as a whole.
+//!
+//! Its format has no place for a checksum, so that is in a file beside it. Operators and older
+//! versions change the keyring alone, so a wrong checksum causes only a warning.
+
+use std::path::Path;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::wire::{Key, KeyError, Keyring};
 
-use super::{DataDir, PersistError, io_error, read_file, replace_file};
+use super::{DataDir, PersistError, checksum::Checksum, io_error, read_file, replace_file};
 use crate::base::text;
 
 /// Where the keys are, in the data directory.
 pub const KEYRING: &str = "serf/local.keyring";
 const FOLDER: &str = "serf";
 const FILE: &str = "local.keyring";
+const CHECKSUM: &str = "local.keyring.checksum";
 /// Bytes of the file at most: all keys with room for blanks.
 const MAX_BYTES: usize = 4096;
 
@@ -59,7 +65,21 @@ impl DataDir {
     pub(super) fn load_keys(&self) -> Result<Option<Keyring>, PersistError> {
         let path = self.path.join(KEYRING);
         let Some(bytes) = read_file(&path, MAX_BYTES)? else { return Ok(None) };
-        parse(&bytes).map(Some).map_err(|fault| PersistError::Keyring { path, fault })
+        let ring = parse(&bytes).map_err(|fault| PersistError::Keyring { path, fault })?;
+        if !self.has_checksum_of(&ring) {
+            tracing::warn!(
+                "{} is damaged or was edited: the checksum is wrong; if this agent cannot reach \
+                 its cluster, copy the file from another agent; if it can, remove {CHECKSUM}",
+                self.path.join(KEYRING).display()
+            );
+        }
+        Ok(Some(ring))
+    }
+
+    /// Whether the checksum fits these keys, if there is one.
+    fn has_checksum_of(&self, ring: &Keyring) -> bool {
+        let saved = read_file(&self.path.join(FOLDER).join(CHECKSUM), MAX_BYTES).ok().flatten();
+        saved.is_none_or(|saved| saved == Checksum::LINE.of(&print(ring)).as_bytes())
     }
 
     /// The keys that are on disk, if an encrypted agent ran here before.
@@ -84,16 +104,30 @@ impl DataDir {
     /// # Errors
     /// [`PersistError::Io`]: the keys saved before are still there.
     pub fn save_keys(&mut self, ring: &Keyring) -> Result<(), PersistError> {
-        if self.forgets_keys || self.keys.as_ref() == Some(ring) {
+        if self.forgets_keys {
             return Ok(());
         }
         let folder = self.path.join(FOLDER);
-        std::fs::create_dir_all(&folder).map_err(|e| io_error("create", &folder, e))?;
+        if self.keys.as_ref() != Some(ring) {
+            // A crash must not leave the new keys with the old checksum.
+            let _ = std::fs::remove_file(folder.join(CHECKSUM));
+            self.write_keys(&folder, ring)?;
+        }
+        if !folder.join(CHECKSUM).exists() {
+            // An agent also starts on a full disk. The next save tries it again.
+            let _ =
+                replace_file(&folder, CHECKSUM, Checksum::LINE.of(&print(ring)).as_bytes(), true);
+        }
+        Ok(())
+    }
+
+    fn write_keys(&mut self, folder: &Path, ring: &Keyring) -> Result<(), PersistError> {
+        std::fs::create_dir_all(folder).map_err(|e| io_error("create", folder, e))?;
         // Also where it was there: who made it may have died before this.
         std::fs::File::open(&self.path)
             .and_then(|d| d.sync_all())
             .map_err(|e| io_error("sync", &self.path, e))?;
-        replace_file(&folder, FILE, &print(ring), true)?;
+        replace_file(folder, FILE, &print(ring), true)?;
         self.keys = Some(ring.clone());
         Ok(())
     }
@@ -128,6 +162,7 @@ mod tests {
         drop(dir);
         let (dir, _) = DataDir::open(place.path(), None).unwrap();
         assert_eq!(dir.keys(), Some(&ring));
+        assert!(dir.has_checksum_of(&ring) && !dir.has_checksum_of(&Keyring::new(key(2))));
     }
 
     #[test]

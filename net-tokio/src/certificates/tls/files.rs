@@ -25,7 +25,7 @@ use super::{
     verifier::{Anybody, Clients, Names, Servers},
     words::about,
 };
-use crate::base::text::decode;
+use crate::base::{persist::checksum::Checksum, text::decode};
 
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -211,16 +211,21 @@ impl Files {
     }
 
     /// Adds what the cluster has issued: the key and the certificate of this agent, if it has none
-    /// of the operator, and those of all authorities. What has expired, or is not valid yet, counts
-    /// as missing: this agent gets another one as if it were new.
+    /// of the operator, and those of all authorities. What has expired, is not valid yet or is
+    /// damaged counts as missing: this agent gets another one as if it were new.
     fn add_issued(&mut self, path: &Path) -> Result<(), TlsError> {
         let bytes = read(path)?;
-        let mut all = certificates(path, &bytes)?;
+        let intact = Checksum::LINE.verify(&bytes).ok();
+        let Some(mut all) = intact.and_then(|_| certificates(path, &bytes).ok()) else {
+            return Ok(());
+        };
         let own = key(path, &bytes).ok().map(|key| (all.remove(0), key));
         all.retain(|authority| is_valid(authority));
-        if let Some((own, key)) = own.filter(|(own, _)| is_valid(own) && !all.is_empty()) {
+        if let Some((own, key)) = own.filter(|(own, _)| is_valid(own) && !all.is_empty())
+            && let Ok(certified) = keys::certified(vec![own.clone()], &key)
+        {
             self.expires = Expiry::new(path, &own, true);
-            self.own = Some(Arc::new(keys::certified(vec![own], &key)?));
+            self.own = Some(Arc::new(certified));
         }
         // The clock changes what the file is good for.
         self.bytes.push(vec![u8::from(self.own.is_some()), u8::from(!all.is_empty())]);

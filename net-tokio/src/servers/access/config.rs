@@ -5,8 +5,14 @@ use std::{fmt, path::Path};
 use serde::{Deserialize, Serialize};
 use store::access::Switch;
 
+use crate::base::persist::{
+    PersistError,
+    checksum::{from_json, write_json},
+    replace_file_with,
+};
+
 /// The tokens that were set over HTTP.
-pub(super) const TOKENS: &str = "acl-tokens.json";
+const TOKENS: &str = "acl-tokens.json";
 
 /// What the configuration says about access control.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -50,7 +56,7 @@ impl AgentTokens {
     pub(super) fn kept(dir: &Path) -> Self {
         let path = dir.join(TOKENS);
         let read = match std::fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| e.to_string()),
+            Ok(bytes) => from_json(&bytes).map_err(|e| e.to_string()),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Self::default(),
             Err(e) => Err(e.to_string()),
         };
@@ -58,6 +64,11 @@ impl AgentTokens {
             tracing::warn!("tokens not read: {}: {e}; set them again", path.display());
             Self::default()
         })
+    }
+
+    /// Writes those that were set over HTTP.
+    pub(super) fn save(&self, dir: &Path) -> Result<(), PersistError> {
+        replace_file_with(dir, TOKENS, true, |file| write_json(file, self))
     }
 
     /// These tokens, and the other ones where there are none.

@@ -5,7 +5,7 @@ use std::{
     cell::RefCell,
     fmt,
     fs::File,
-    io::{self, BufReader},
+    io::{self, BufReader, Seek as _},
     path::Path,
     time::{Duration, UNIX_EPOCH},
 };
@@ -17,9 +17,16 @@ use serde::{
 use serde_json::value::RawValue;
 use store::access::{Book, Copy};
 
-use crate::base::persist::replace_file_with;
+use crate::base::persist::{
+    PersistError,
+    checksum::{Checksum, write_json},
+    replace_file_with,
+};
 
 const FILE: &str = "access.json";
+/// The index of a copy that may differ from the leader's. No log has it, so the leader sends
+/// everything.
+const UNVERIFIED: u64 = 1;
 
 /// The copy in a file.
 #[derive(Serialize, Deserialize)]
@@ -71,23 +78,27 @@ impl<'de> Visitor<'de> for Read {
 /// log. The servers have it, too.
 pub(super) fn load(dir: &Path) -> Option<Copy> {
     let path = dir.join(FILE);
-    let read = match File::open(&path) {
-        Ok(file) => serde_json::from_reader::<_, Saved<Read>>(BufReader::new(file))
-            .map_err(|e| e.to_string()),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return None,
-        Err(e) => Err(e.to_string()),
-    };
-    match read {
-        Ok(saved) => Some(Copy {
-            book: saved.entries.0,
-            index: saved.index,
-            confirmed: Some(UNIX_EPOCH + Duration::from_millis(saved.confirmed)),
-        }),
+    match read(&path) {
+        Ok(copy) => Some(copy),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         Err(e) => {
-            tracing::warn!("access rules not read: {}: {e}", path.display());
+            let path = path.display();
+            tracing::warn!("access rules not read: {path}: {e} (fetching them from the servers)");
             None
         }
     }
+}
+
+fn read(path: &Path) -> io::Result<Copy> {
+    let mut file = File::open(path)?;
+    let is_verified = Checksum::JSON.verify_file(&file)?;
+    file.rewind()?;
+    let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
+    Ok(Copy {
+        book: saved.entries.0,
+        index: if is_verified { saved.index } else { saved.index.min(UNVERIFIED) },
+        confirmed: Some(UNIX_EPOCH + Duration::from_millis(saved.confirmed)),
+    })
 }
 
 /// What to write of a copy. It stays as it is now, whatever follows.
@@ -100,10 +111,7 @@ pub(super) fn saved(copy: &Copy) -> Saved<Written> {
     }
 }
 
-/// Writes it. A failure is in the log.
-pub(super) fn save(dir: &Path, saved: &Saved<Written>) {
-    let write = |file: &mut dyn io::Write| Ok(serde_json::to_writer(file, saved)?);
-    if let Err(e) = replace_file_with(dir, FILE, true, write) {
-        tracing::warn!("access rules not saved: {e}");
-    }
+/// Writes it.
+pub(super) fn save(dir: &Path, saved: &Saved<Written>) -> Result<(), PersistError> {
+    replace_file_with(dir, FILE, true, |file| write_json(file, saved))
 }

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::{MutexGuard, PoisonError, atomic::Ordering},
+    sync::{MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -95,8 +95,6 @@ impl Gate {
 
     /// Takes over the report of a proxy. The caller has checked the names and the rights.
     pub(crate) fn count(&self, counts: Vec<Count>) {
-        // The copy says what the leader knows already.
-        self.is_followed.store(true, Ordering::Relaxed);
         self.traffic().add(counts, since_epoch().as_secs());
     }
 

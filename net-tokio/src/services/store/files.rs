@@ -24,7 +24,11 @@ use tokio::{
 
 use super::{Changed, FILE, Stored, older};
 use crate::{
-    base::persist::{PersistError, replace_file},
+    base::persist::{
+        PersistError,
+        checksum::{from_json, to_json},
+        replace_file,
+    },
     services::{Local, Progress, Registry},
 };
 
@@ -61,17 +65,22 @@ pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
         }
     };
     let mut lines = bytes.split_inclusive(|b| *b == b'\n');
-    let header = lines.next().and_then(|line| serde_json::from_slice::<Header>(line).ok());
+    let header = lines.next().map(|line| from_json::<Header>(line.trim_ascii_end()));
+    let header = header.transpose().unwrap_or_else(|e| {
+        let path = path.display();
+        tracing::error!("the latest registrations are lost: cannot read {path}: {e}; repeat them");
+        None
+    });
     if number == 0 || header.is_none_or(|h| h.journal != number) {
         return Vec::new();
     }
     // The last line may be incomplete after a crash. Nobody was told that it is saved.
     let complete = lines.filter(|line| line.ends_with(b"\n"));
-    let changed = complete.filter_map(|line| match serde_json::from_slice(line) {
+    let changed = complete.filter_map(|line| match from_json(line.trim_ascii_end()) {
         Ok(changed) => Some(changed),
         Err(e) => {
             tracing::error!(
-                "a registration is lost: cannot read a line of {}: {e}",
+                "a registration is lost: cannot read a line of {}: {e}; repeat it",
                 path.display()
             );
             None
@@ -176,7 +185,7 @@ impl Files {
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, PersistError> {
-    serde_json::to_vec(value).map_err(|e| PersistError::Thread(e.to_string()))
+    to_json(value).map_err(|e| PersistError::Thread(e.to_string()))
 }
 
 fn line(value: &impl Serialize) -> Result<Vec<u8>, PersistError> {

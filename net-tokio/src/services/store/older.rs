@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, io, path::Path};
 use serde_json::Value;
 
 use super::{FILE, Stored, files};
-use crate::base::persist::{PersistError, replace_file};
+use crate::base::persist::{PersistError, checksum::from_json, replace_file};
 
 /// The copy in the data directory. It is a link to the file, so it takes no space and no time.
 pub(super) const COPY: &str = "services.copy";
@@ -30,7 +30,7 @@ pub(super) fn complete(dir: &Path, file: &[u8], mut stored: Stored) -> Stored {
     let Ok(copy) = std::fs::read(dir.join(COPY)) else { return stored };
     let parsed = |bytes| serde_json::from_slice::<Value>(bytes).ok();
     let (Some(older), Some(newer)) = (parsed(file), parsed(&copy)) else { return stored };
-    let Ok(mut known) = serde_json::from_slice::<Stored>(&copy) else { return stored };
+    let Ok(mut known) = from_json::<Stored>(&copy) else { return stored };
     known.apply(files::read_journal(dir, known.journal));
 
     let stays = |section: &str| {
@@ -136,7 +136,7 @@ mod tests {
 
         // The older version knows nothing of the journal, and changes two services and a check.
         let saved = std::fs::read(dir.path().join(FILE)).unwrap();
-        let unknown = ["journal", "tags", "failures_before_warning", "instead_of"];
+        let unknown = ["checksum", "journal", "tags", "failures_before_warning", "instead_of"];
         let mut older = without(&unknown, serde_json::from_slice(&saved).unwrap());
         for service in older["services"].as_object_mut().unwrap().values_mut() {
             service["tags"] = json!(["a"]);
