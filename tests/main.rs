@@ -14,6 +14,7 @@ mod cli;
 mod commands;
 mod connections;
 mod consul;
+mod damage;
 mod data_dir;
 mod datacenters;
 mod demo;

@@ -108,3 +108,95 @@ fn snapshots_of_every_release_are_restored() {
         assert_eq!(policies.contains("readers"), n == 1, "{policies}");
     }
 }
+
+/// A server or a client of a cluster that issues its own certificates.
+fn with_tls(lab: &Lab, key: &str, name: &str, ip: &str) -> Spec {
+    let spec = lab.agent(name, ip).arg(format!("-encrypt={key}"));
+    let spec = spec.arg("-hcl=verify_server_hostname = true");
+    match name {
+        "client" => spec.arg(
+            r#"-hcl=auto_encrypt { tls = true } retry_interval = "1s"
+               retry_join = ["127.0.0.11", "127.0.0.12"]"#,
+        ),
+        _ => spec.server().arg("-hcl=auto_encrypt { allow_tls = true } verify_incoming_rpc = true"),
+    }
+}
+
+fn register(agent: &Agent, node: &str) {
+    let body = format!(
+        r#"{{"Node": "{node}", "Address": "192.0.2.9", "NodeMeta": {{"kind": "managed"}},
+        "Service": {{"Service": "db", "Port": 5432}},
+        "Check": {{"Name": "up", "ServiceID": "db", "Status": "passing"}}}}"#
+    );
+    assert_eq!(put(agent, "/v1/catalog/register", body.as_bytes()).0, 200);
+}
+
+#[test]
+fn a_snapshot_restores_everything_onto_a_new_server() {
+    let Some(lab) = lab!() else { return };
+    let key = quorate(&["keygen"]).stdout.trim().to_owned();
+    let mut old = with_tls(&lab, &key, "old", "127.0.0.11").start();
+    let client = with_tls(&lab, &key, "client", "127.0.0.13").start();
+    write(&client, "color", b"red");
+    register(&old, "Managed-DB");
+    done(&old.run(&["intention", "create", "-deny", "web", "db"]), "Created");
+    let service_ca = |a: &Agent| a.get("/v1/agent/connect/ca/leaf/web").status == 200;
+    eventually("there is a service CA", SOON, || service_ca(&old));
+    let active = |a: &Agent| a.get("/v1/agent/connect/ca/roots").json()["ActiveRootID"].clone();
+    let root = active(&old);
+    let agent_cas = |a: &Agent| {
+        let file = lab.agent(&a.name, "127.0.0.1").data().join("certificates.pem");
+        let text = fs::read_to_string(file).unwrap_or_default();
+        text.split("-----BEGIN CERTIFICATE-----").skip(2).map(|ca| ca[..200].to_owned()).collect()
+    };
+    let saved_cas: Vec<String> = agent_cas(&old);
+    let file = lab.path("backup.snap");
+    let name = file.to_str().unwrap();
+    done(&client.run(&["snapshot", "save", name]), "Saved and verified");
+    let listed = quorate(&["snapshot", "inspect", name]).stdout;
+    let lines: Vec<_> =
+        listed.lines().map(|l| l.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    let kinds = ["Keys", "Intentions", "Service CAs", "Agent CAs", "External nodes"];
+    for kind in kinds.into_iter().chain(["External services", "External checks"]) {
+        assert!(lines.contains(&format!("{kind} 1")), "{kind}: {listed}");
+    }
+
+    old.kill();
+    let new = with_tls(&lab, &key, "new", "127.0.0.12").start();
+    write(&new, "color", b"blue");
+    register(&new, "later");
+    eventually("it has a CA of its own", SOON, || agent_cas(&new).len() == 1);
+    // The second time, nothing is added.
+    for _ in 0..2 {
+        done(&new.run(&["snapshot", "restore", name]), "Restored snapshot\n");
+    }
+    eventually("the old CA comes first", SOON, || agent_cas(&new).starts_with(&saved_cas));
+    assert_eq!((agent_cas(&new).len(), active(&new)), (2, root));
+    eventually("the client reads", SOON, || client.get("/v1/kv/color?raw").body == "red");
+    done(&new.run(&["intention", "create", "-deny", "shop", "db"]), "Created");
+    for source in ["web", "shop"] {
+        let path = format!("/v1/connect/intentions/check?source={source}&destination=db");
+        client.says(&path, r#"{"Allowed":false}"#, SOON);
+    }
+    let found = new.get("/v1/health/service/db?passing").json();
+    assert_eq!(found.as_array().map(Vec::len), Some(1), "{found}");
+    let (node, check) = (&found[0]["Node"], &found[0]["Checks"][0]);
+    assert!(node["Node"] == "Managed-DB" && node["Meta"]["kind"] == "managed", "{found}");
+    assert_eq!(check["Name"], "up");
+}
+
+/// As after a restore from a snapshot that has no CA.
+#[test]
+fn a_client_gets_the_ca_of_a_server_that_has_lost_its_disk() {
+    let Some(lab) = lab!() else { return };
+    let key = quorate(&["keygen"]).stdout.trim().to_owned();
+    let spec = with_tls(&lab, &key, "server", "127.0.0.11");
+    let mut server = spec.start();
+    let client = with_tls(&lab, &key, "client", "127.0.0.13").start();
+    write(&client, "color", b"red");
+    server.kill();
+    fs::remove_dir_all(spec.data()).unwrap();
+    let server = spec.start();
+    write(&server, "color", b"blue");
+    eventually("the client reads", SOON, || client.get("/v1/kv/color?raw").body == "blue");
+}

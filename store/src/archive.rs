@@ -4,21 +4,27 @@
 //! |---|---|
 //! | `meta.json` | index and term, as Consul's `snapshot inspect` reads them |
 //! | `state.bin` | `quorate1` and the state |
-//! | `SHA256SUMS` | the hashes of both |
+//! | `extras.bin` | [`Extras`] in postcard. Versions up to 0.4.0 neither write nor read it. |
+//! | `SHA256SUMS` | the hashes of all |
 
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::{Archive, Header};
 
-use crate::{encoding::hex, state::State};
+use crate::{
+    encoding::{decode, encode, hex},
+    state::{Key, State},
+};
 
 /// The beginning of the state. The last character is the version of the format.
 const MAGIC: &[u8; 8] = b"quorate1";
 const STATE: &str = "state.bin";
 const META: &str = "meta.json";
+const EXTRAS: &str = "extras.bin";
 const SUMS: &str = "SHA256SUMS";
 /// Size of a block in the archive. Each file fills whole ones.
 const BLOCK: usize = 512;
@@ -26,6 +32,24 @@ const BLOCK: usize = 512;
 const PART_BYTES: usize = 256 << 10;
 /// Longest content of the other files.
 const SMALL_BYTES: u64 = 1 << 20;
+/// Longest content of [`EXTRAS`]: as much as the catalog of an agent holds.
+const MAX_EXTRAS_BYTES: u64 = 256 << 20;
+
+/// What a restore needs besides the state. It grows with fields at its end.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extras {
+    /// The CAs of agents with their private keys in PEM, by their names in the log.
+    pub agent_cas: Vec<(Key, String)>,
+    /// The catalog records of external nodes: kind, ID and body.
+    pub external: Vec<(u8, String, Bytes)>,
+}
+
+/// Without the private keys.
+impl std::fmt::Debug for Extras {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Extras").field("external", &self.external).finish_non_exhaustive()
+    }
+}
 
 /// Why a file is no snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,6 +88,19 @@ fn line(hash: Sha256, name: &str) -> String {
 /// # Errors
 /// Those of `out`.
 pub fn pack(index: u64, state: &State, out: impl Write) -> io::Result<()> {
+    pack_with(index, state, None, out)
+}
+
+/// The same with what is not in the state.
+///
+/// # Errors
+/// Those of `out`.
+pub fn pack_with(
+    index: u64,
+    state: &State,
+    extras: Option<&Extras>,
+    out: impl Write,
+) -> io::Result<()> {
     let mut size = MAGIC.len() as u64;
     state.to_parts(PART_BYTES, |part, _| {
         size += part.len() as u64;
@@ -85,7 +122,11 @@ pub fn pack(index: u64, state: &State, out: impl Write) -> io::Result<()> {
     });
     written?;
     fill(&mut out, size)?;
-    let sums = line(Sha256::new_with_prefix(&meta), META) + &line(hash, STATE);
+    let mut sums = line(Sha256::new_with_prefix(&meta), META) + &line(hash, STATE);
+    if let Some(extras) = extras.map(encode) {
+        write_file(&mut out, EXTRAS, &extras)?;
+        sums += &line(Sha256::new_with_prefix(&extras), EXTRAS);
+    }
     write_file(&mut out, SUMS, sums.as_bytes())?;
     out.write_all(&[0; 2 * BLOCK])?;
     out.finish()?.flush()
@@ -127,8 +168,21 @@ fn is_converted(bytes: &[u8]) -> bool {
 /// # Errors
 /// [`ArchiveError`]. If `take` has stopped, it is of no use.
 pub fn unpack(
+    input: impl Read,
+    take: impl FnMut(Bytes, bool) -> bool,
+) -> Result<u64, ArchiveError> {
+    unpack_with(input, take, drop)
+}
+
+/// The same. If the archive is intact and has [`Extras`], `take_extras` gets them before `take`
+/// gets the last part.
+///
+/// # Errors
+/// As [`unpack`].
+pub fn unpack_with(
     mut input: impl Read,
     mut take: impl FnMut(Bytes, bool) -> bool,
+    take_extras: impl FnOnce(Extras),
 ) -> Result<u64, ArchiveError> {
     let mut start = Vec::new();
     input.by_ref().take(16).read_to_end(&mut start).map_err(|e| broken(&e))?;
@@ -137,19 +191,25 @@ pub fn unpack(
     }
     let mut archive = Archive::new(GzDecoder::new(start.as_slice().chain(input)));
     let (mut meta, mut sums, mut state) = (Vec::new(), Vec::new(), None);
+    let mut extras = Vec::new();
     for file in archive.entries().map_err(|e| broken(&e))? {
         let mut file = file.map_err(|e| broken(&e))?;
         let name = file.path_bytes().into_owned();
-        let target = match &name[..] {
-            b"meta.json" => &mut meta,
-            b"SHA256SUMS" => &mut sums,
+        let (target, limit) = match &name[..] {
+            b"meta.json" => (&mut meta, SMALL_BYTES),
+            b"SHA256SUMS" => (&mut sums, SMALL_BYTES),
+            b"extras.bin" => (&mut extras, MAX_EXTRAS_BYTES),
             b"state.bin" if state.is_none() => {
                 state = Some(read_state(&mut file, &mut take).map_err(|e| broken(&e))?);
                 continue;
             }
             _ => continue,
         };
-        file.take(SMALL_BYTES).read_to_end(target).map_err(|e| broken(&e))?;
+        if target.len() as u64 + file.size().min(limit + 1) > limit {
+            let name = String::from_utf8_lossy(&name);
+            return Err(ArchiveError::Broken(format!("{name} has more than {} MiB", limit >> 20)));
+        }
+        file.take(limit).read_to_end(target).map_err(|e| broken(&e))?;
     }
     // Its end has a checksum, too.
     io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(|e| broken(&e))?;
@@ -161,6 +221,12 @@ pub fn unpack(
         }
     }
     let last = last.ok_or(ArchiveError::Foreign)?;
+    if !extras.is_empty() || sums.contains(EXTRAS) {
+        if !sums.contains(&line(Sha256::new_with_prefix(&extras), EXTRAS)) {
+            return Err(ArchiveError::Hash(EXTRAS));
+        }
+        take_extras(decode(&extras).ok_or(ArchiveError::Foreign)?);
+    }
     if !take(last, true) {
         return Err(ArchiveError::Broken("nobody reads it".into()));
     }
@@ -286,6 +352,30 @@ mod tests {
             assert!(read(&file[..at]).is_err(), "{at}");
         }
         assert!(read(&file[..file.len() - 1]).is_err());
+    }
+
+    #[test]
+    fn extras_are_read_back_and_must_not_be_missing() {
+        let agent_cas = vec![("authority/1".into(), "pem".into())];
+        let extras = Extras { agent_cas, external: vec![(3, "db".into(), "body".into())] };
+        // Later versions have to read these bytes.
+        assert_eq!(encode(&extras), b"\x01\x0bauthority/1\x03pem\x01\x03\x02db\x04body");
+        let (mut file, mut found) = (Vec::new(), None);
+        pack_with(42, &State::default(), Some(&extras), &mut file).unwrap();
+        assert_eq!(unpack_with(&file[..], |_, _| true, |read| found = Some(read)), Ok(42));
+        assert_eq!(found, Some(extras));
+
+        let state = [&MAGIC[..], &State::default().to_bytes()].concat();
+        let sum = |name, content: &[u8]| line(Sha256::new_with_prefix(content), name);
+        let sums = sum(META, b"{}") + &sum(STATE, &state) + &sum(EXTRAS, b"\0\0");
+        let files =
+            [(META, &b"{}"[..]), (STATE, &state), (SUMS, sums.as_bytes()), (EXTRAS, b"\0\x01")];
+        for files in [&files[..], &files[..3]] {
+            assert_eq!(read(&archive(files)), Err(ArchiveError::Hash(EXTRAS)));
+        }
+        let large = vec![b' '; SMALL_BYTES as usize / 2 + 1];
+        let refused = read(&archive(&[(META, &large), (META, &large)])).unwrap_err();
+        assert!(refused.to_string().ends_with("meta.json has more than 1 MiB"), "{refused}");
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub use expiry::Expiry;
 pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
 pub use machine::{Changes, Command, State};
 pub use named::{Answered, Attempt, Known, Name, Named};
-pub use own::Key;
+pub use own::{AGENT_CAS, Key};
 pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
 pub use servers::{Server, ServerChange, Servers};

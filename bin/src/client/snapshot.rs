@@ -2,6 +2,7 @@
 //! keep.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File, OpenOptions},
     io::{self, BufReader, Read, Write as _},
     ops::ControlFlow,
@@ -14,8 +15,9 @@ use std::{
 };
 
 use hyper::body::Bytes;
+use quorate_core::catalog::RecordKind;
 use store::{
-    archive::{self, Joined},
+    archive::{self, Extras, Joined},
     state::{Contents, State},
 };
 
@@ -31,6 +33,52 @@ const PATH: &str = "/v1/snapshot";
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of parts that wait to be checked.
 const PARTS: usize = 4;
+/// What `inspect` calls the kinds of the cluster's own records.
+const KINDS: [(&str, &str); 11] = [
+    ("token", "ACL tokens"),
+    ("policy", "ACL policies"),
+    ("role", "ACL roles"),
+    ("method", "Auth methods"),
+    ("binding", "Binding rules"),
+    ("query", "Prepared queries"),
+    ("intention", "Intentions"),
+    ("config", "Config entries"),
+    ("address", "Virtual addresses"),
+    ("acme", "ACME accounts"),
+    ("authority", "Service CAs"),
+];
+
+/// What a snapshot contains.
+#[derive(Debug)]
+struct Inventory {
+    index: u64,
+    contents: Contents,
+    /// The number of the cluster's own records, by kind.
+    kinds: BTreeMap<String, usize>,
+    extras: Option<Extras>,
+}
+
+impl Inventory {
+    /// A line for each kind of thing besides keys and sessions.
+    fn details(&self) -> String {
+        let own = KINDS.map(|(kind, name)| (name, Some(self.kinds.get(kind).map_or(0, |n| *n))));
+        let extras = self.extras.as_ref();
+        let external = |kind: RecordKind| {
+            extras.map(|e| e.external.iter().filter(|record| record.0 == kind.0).count())
+        };
+        let others = [
+            ("Agent CAs", extras.map(|e| e.agent_cas.len())),
+            ("External nodes", external(RecordKind::NODE)),
+            ("External services", external(RecordKind::SERVICE)),
+            ("External checks", external(RecordKind::CHECK)),
+        ];
+        let line = |(name, count): (&str, Option<usize>)| match count {
+            Some(count) => format!("{name:<19}{count}\n"),
+            None => format!("{name:<19}not saved by version 0.4.0 and earlier\n"),
+        };
+        own.into_iter().chain(others).map(line).collect()
+    }
+}
 
 /// The only argument.
 fn file(p: &Parsed) -> Result<&str, String> {
@@ -47,13 +95,15 @@ fn open(p: &Parsed) -> Result<File, String> {
     File::open(path).map_err(|e| format!("Error opening snapshot file: {}", cannot_open(path, &e)))
 }
 
-/// The index of a snapshot, and what it contains. Reads it to its end.
-fn verified(input: impl Read + Send) -> Result<(u64, Contents), String> {
+/// What a snapshot contains. Reads it to its end.
+fn verified(input: impl Read + Send) -> Result<Inventory, String> {
+    let mut extras = None;
+    let keep = |found| extras = Some(found);
     let (parts, unpacked) = sync_channel(PARTS);
     let (read, found) = thread::scope(|scope| {
-        let reading =
-            scope.spawn(move || archive::unpack(input, |part, _| parts.send(part).is_ok()));
-        let found = State::contents(unpacked.iter());
+        let reading = scope
+            .spawn(move || archive::unpack_with(input, |part, _| parts.send(part).is_ok(), keep));
+        let found = State::inventory(unpacked.iter());
         // Otherwise, the other thread would wait for somebody who reads the rest.
         unpacked.iter().for_each(drop);
         (reading.join(), found)
@@ -61,7 +111,8 @@ fn verified(input: impl Read + Send) -> Result<(u64, Contents), String> {
     let failed = |why: String| format!("Error verifying snapshot: {why}");
     let read = read.map_err(|_| failed("reading it has failed".to_owned()))?;
     let index = read.map_err(|e| failed(e.to_string()))?;
-    Ok((index, found.ok_or_else(|| failed("its content cannot be read".to_owned()))?))
+    let (contents, kinds) = found.ok_or_else(|| failed("its content cannot be read".to_owned()))?;
+    Ok(Inventory { index, contents, kinds, extras })
 }
 
 /// Counts what is read.
@@ -83,13 +134,15 @@ pub(crate) fn inspect(p: &Parsed) -> ExitCode {
         let rest = io::copy(&mut input.0, &mut io::sink()).unwrap_or(0);
         Ok((input.1 + rest, found))
     });
-    let (size, (index, Contents { keys, sessions })) = match found {
+    let (size, found) = match found {
         Ok(found) => found,
         Err(what) => return output::fail(&what),
     };
+    let (index, Contents { keys, sessions }) = (found.index, found.contents);
     output::print(&format!(
         "Size          {size}\nIndex         {index}\nKeys          {keys}\n\
-         Sessions      {sessions}\n"
+         Sessions      {sessions}\n\n{}",
+        found.details()
     ))
 }
 
@@ -136,7 +189,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
     let index = match (saved, written, checked) {
         (Err(e), ..) => Err(format!("Error saving snapshot: {e}")),
         (_, Err(e), _) => Err(cannot_write(e)),
-        (.., checked) => checked.map(|(index, _)| index),
+        (.., checked) => checked.map(|found| found.index),
     };
     let finished = index.and_then(|index| {
         target.take().map_or(Ok(()), Target::finish).map_err(cannot_write)?;
@@ -245,7 +298,8 @@ mod tests {
         state.apply(7, Command::Keys(vec![Op { key: "key".into(), verb }]));
         let mut good = Vec::new();
         archive::pack(7, &state, &mut good).unwrap();
-        assert_eq!(verified(&good[..]), Ok((7, Contents { keys: 1, sessions: 0 })));
+        let found = verified(&good[..]).unwrap();
+        assert_eq!((found.index, found.contents), (7, Contents { keys: 1, sessions: 0 }));
         let mut bad = good.clone();
         bad[30] ^= 1;
         for bad in [&bad[..], &good[..good.len() / 2], b"text"] {

@@ -4,6 +4,7 @@
 //! shares with the previous one whatever has not changed, so clones are cheap.
 //! Invariant: `index` increases with every visible change and is never 0.
 
+pub(crate) mod external;
 mod hosts;
 mod member;
 mod members;

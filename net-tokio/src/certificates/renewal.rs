@@ -4,10 +4,13 @@
 use std::{path::PathBuf, time::Duration};
 
 use rcgen::PublicKeyData as _;
-use tokio::time::sleep;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
 use crate::{
-    base::persist::replace_file,
+    base::persist::{checksum::Checksum, read_file, replace_file},
     certificates::{
         issuer::{Application, IssuerSettings},
         tls::{ISSUED, is_due, names_in, new_key, reread},
@@ -20,6 +23,10 @@ const LOOK: Duration = Duration::from_secs(1);
 const MAX_PAUSE: u32 = 30;
 /// Number of failures before the log says why. An agent that starts knows no server yet.
 const PATIENCE: u32 = 5;
+/// Shortest time between two renewals because a server has an unknown CA.
+const UNKNOWN_CA_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum size of the file in bytes.
+const MAX_BYTES: usize = 4 << 20;
 
 /// Certificates that the cluster issues (`auto_encrypt`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,8 +48,10 @@ pub(crate) struct Renewal<N, A> {
     names: N,
     /// Asks the cluster.
     apply: A,
-    /// What is in the file.
+    /// What is in the file, without its checksum. Empty: it has to be replaced.
     saved: String,
+    /// Whether the log has said that the file is damaged.
+    is_damaged: bool,
     /// The names for which this process has asked last. The cluster may leave some out.
     asked: Vec<String>,
 }
@@ -57,14 +66,20 @@ where
     /// in PEM. For an application without a key, these are the authorities that this agent knows as
     /// a server.
     pub(crate) fn new(dir: PathBuf, has_own: bool, is_server: bool, names: N, apply: A) -> Self {
-        let saved = std::fs::read_to_string(dir.join(ISSUED)).unwrap_or_default();
-        Self { dir, has_own, is_server, names, apply, saved, asked: Vec::new() }
+        let (saved, asked) = Default::default();
+        Self { dir, has_own, is_server, names, apply, saved, is_damaged: false, asked }
     }
 
-    /// Never returns.
-    pub(crate) async fn run(mut self) {
-        let mut failures = 0;
+    /// Never returns. `meets_unknown_ca` says whether a server has a certificate from a CA that
+    /// this agent does not know, as it does after all servers were replaced.
+    pub(crate) async fn run(mut self, meets_unknown_ca: impl Fn() -> bool) {
+        let (mut failures, mut next) = (0, Instant::now());
         loop {
+            self.load().await;
+            if Instant::now() >= next && !self.has_own && meets_unknown_ca() {
+                next = Instant::now() + UNKNOWN_CA_INTERVAL;
+                self.saved.clear();
+            }
             match self.renew().await {
                 Ok(()) => failures = 0,
                 Err(why) => {
@@ -76,6 +91,21 @@ where
             }
             sleep(LOOK * failures.clamp(1, MAX_PAUSE)).await;
         }
+    }
+
+    /// Reads the file, because it may be damaged or removed while the agent runs. One without a
+    /// checksum stays in use until it is replaced.
+    async fn load(&mut self) {
+        let path = self.dir.join(ISSUED);
+        let read = spawn_blocking(move || read_file(&path, MAX_BYTES).ok().flatten()).await;
+        let bytes = read.ok().flatten().unwrap_or_default();
+        let content = Checksum::LINE.verify(&bytes);
+        if let Some(e) = content.err().filter(|_| !self.is_damaged) {
+            let path = self.dir.join(ISSUED);
+            tracing::warn!("certificates not read: {}: {e} (getting new ones)", path.display());
+        }
+        self.is_damaged = content.is_err();
+        self.saved = String::from_utf8_lossy(content.ok().flatten().unwrap_or_default()).into();
     }
 
     async fn renew(&mut self) -> Result<(), String> {
@@ -102,12 +132,12 @@ where
         Ok(())
     }
 
-    async fn save(&mut self, text: String) -> Result<(), String> {
-        let (dir, bytes) = (self.dir.clone(), text.clone().into_bytes());
+    async fn save(&self, text: String) -> Result<(), String> {
+        let (dir, checksum) = (self.dir.clone(), Checksum::LINE.of(text.as_bytes()));
+        let bytes = (text + &checksum).into_bytes();
         let write = move || replace_file(&dir, ISSUED, &bytes, true);
-        let written = tokio::task::spawn_blocking(write).await.map_err(|e| e.to_string())?;
+        let written = spawn_blocking(write).await.map_err(|e| e.to_string())?;
         written.map_err(|e| e.to_string())?;
-        self.saved = text;
         reread();
         Ok(())
     }

@@ -39,7 +39,7 @@ use crate::base::transport::Duplex;
 pub use files::{TlsError, check_signed};
 pub(crate) use keys::{provider, verify_es512};
 pub(crate) use verifier::{Anybody, lenient};
-pub(crate) use words::{CLOSED, words};
+pub(crate) use words::{CLOSED, UNKNOWN_CA, words};
 
 /// The file in the data directory for what the cluster has issued: a key, its certificate, and
 /// those of all authorities.

@@ -3,7 +3,7 @@
 
 use std::{
     io::{self, BufWriter, Write},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -16,12 +16,13 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use store::{
     access::{Caller, NOBODY},
-    archive::{self, ArchiveError, Joined},
+    archive::{self, ArchiveError, Extras, Joined},
     state::{Answer, Command, Outcome, Query, State},
 };
 use tokio::{io::DuplexStream, sync::mpsc, task::spawn_blocking, time::timeout};
 
 use crate::{
+    catalog::view::external,
     handle::AgentHandle,
     http::{
         call::Call,
@@ -101,11 +102,18 @@ pub(super) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             .ok_or_else(|| ApiError::Internal("the leader has sent a damaged snapshot".into()))?,
         _ => return Err(ApiError::Stopped),
     };
-    let (sender, parts) = mpsc::channel(QUEUE);
+    let agent_cas = match handle.store().export_agent_cas().await {
+        Some(cas) => cas,
+        // Its servers are of version 0.3.0, and give it their state only.
+        None if !handle.info.role.is_server() => Vec::new(),
+        None => return Err(ApiError::Internal("this server has no data yet; try again".into())),
+    };
+    let (view, (sender, parts)) = (handle.view(), mpsc::channel(QUEUE));
     spawn_blocking(move || {
+        let extras = Extras { agent_cas, external: external::export(&view) };
         let out = BufWriter::with_capacity(PART_BYTES, Parts(sender.clone()));
         // It fails if the client has gone.
-        if archive::pack(index, &state, out).is_ok() {
+        if archive::pack_with(index, &state, Some(&extras), out).is_ok() {
             let _ = sender.blocking_send(Bytes::new());
         }
     });
@@ -120,7 +128,7 @@ pub(super) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
         None => (Either::Right(Full::new(Bytes::copy_from_slice(call.body))), Duration::MAX),
     };
     // It goes on if the client leaves after it has sent everything.
-    let restored = replace(Arc::clone(handle.store()), call.caller.clone(), body, pause);
+    let restored = replace(handle.clone(), call.caller.clone(), body, pause);
     tokio::spawn(restored).await.map_err(|e| ApiError::Internal(e.to_string()))??;
     Ok(Reply::empty(StatusCode::OK))
 }
@@ -130,7 +138,7 @@ type Written = Result<Outcome, StoreError>;
 
 /// Replaces everything by the snapshot in a body.
 async fn replace<B>(
-    store: Arc<Store>,
+    handle: AgentHandle,
     caller: Caller,
     body: B,
     pause: Duration,
@@ -140,13 +148,25 @@ where
 {
     let (sender, mut received) = mpsc::channel(QUEUE);
     let (parts, unpacked) = mpsc::channel(QUEUE);
+    let extras = Arc::new(OnceLock::new());
+    let found = Arc::clone(&extras);
     let unpacking = spawn_blocking(move || {
         let archive = Joined::new(std::iter::from_fn(|| received.blocking_recv()));
-        archive::unpack(archive, |part, is_last| parts.blocking_send((part, is_last)).is_ok())
+        let take = |part, is_last| parts.blocking_send((part, is_last)).is_ok();
+        archive::unpack_with(archive, take, |extras| drop(found.set(extras)))
     });
-    let (fed, written) = tokio::join!(feed(body, sender, pause), write(&store, &caller, unpacked));
+    let writing = write(handle.store(), &caller, unpacked, &extras);
+    let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
     let read = unpacking.await.map_err(|e| ApiError::Internal(e.to_string()))?;
-    judge(fed, read, written)
+    judge(fed, read, written)?;
+    // A snapshot of version 0.4.0 or earlier says nothing about external nodes, so they stay.
+    let Some(extras) = extras.get() else { return Ok(()) };
+    let failed = |why: String| {
+        ApiError::Internal(format!("everything but the external nodes is restored: {why}"))
+    };
+    let changes = external::replacement(&handle.view(), &extras.external);
+    let changes = changes.ok_or_else(|| failed("one of their records is too long".into()))?;
+    handle.set_all_shared(changes).await.map_err(|e| failed(e.to_string()))
 }
 
 /// The first thing that went wrong.
@@ -205,9 +225,17 @@ async fn write(
     store: &Store,
     caller: &Caller,
     mut parts: mpsc::Receiver<(Bytes, bool)>,
+    extras: &OnceLock<Extras>,
 ) -> Written {
     let (mut offset, mut written) = (0, Ok(Outcome::Done));
     while let Some((part, is_last)) = parts.recv().await {
+        // The last part may delete the caller's token.
+        if let Some(extras) = extras.get().filter(|_| is_last)
+            && let Err(e) = store.restore_agent_cas(caller, &extras.agent_cas).await
+        {
+            written = Err(e);
+            break;
+        }
         let next = offset + part.len() as u64;
         match store.write(caller, Command::Restore { offset, part, is_last }).await {
             Ok((_, Outcome::Done)) if !is_last => offset = next,

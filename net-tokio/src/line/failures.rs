@@ -11,7 +11,10 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::{base::connect::is_closed, certificates::tls::words};
+use crate::{
+    base::connect::is_closed,
+    certificates::tls::{UNKNOWN_CA, words},
+};
 
 /// A failure counts for this time, and is logged again after it.
 const LATELY: Duration = Duration::from_secs(60);
@@ -70,6 +73,12 @@ impl Failures {
         let (ip, recent) = (ip.to_canonical(), self.recent());
         let with = recent.iter().filter(|((other, _), _)| *other == ip);
         with.max_by_key(|(_, failure)| failure.at).map(|((_, why), _)| why.clone())
+    }
+
+    /// Whether the agent at this address has shown a certificate from an unknown CA.
+    pub(crate) fn has_unknown_ca(&self, ip: IpAddr) -> bool {
+        let ip = ip.to_canonical();
+        self.recent().keys().any(|(other, why)| *other == ip && why.ends_with(UNKNOWN_CA))
     }
 
     /// A connection with this address works.

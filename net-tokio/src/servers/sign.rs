@@ -4,22 +4,21 @@
 use std::net::IpAddr;
 
 use store::{
+    access::Caller,
+    manage::Manage,
     server::{self, Request},
-    state::{Answer, Command, Op, Query, Verb},
+    state::{AGENT_CAS, Answer, Command, Key, Op, Query, Verb},
 };
 
 use crate::{
+    catalog::view::View,
     certificates::{
         issuer::{Application, Issuer, Known, now},
         tls::{Authority, is_usable, words},
     },
     line::message::{self, Response},
-    servers::{Store, WRITE_TIME},
+    servers::{Store, StoreError, WRITE_TIME},
 };
-
-/// Where the authorities are, among what the cluster keeps for itself. The rest of a name is the
-/// time at which it was written, in seconds since 1970.
-const PLACE: &str = "authority/";
 
 impl Issuer {
     /// The authorities that are valid now, the oldest one first. Adds one if it is time for that,
@@ -28,7 +27,7 @@ impl Issuer {
     /// # Errors
     /// Why there is none.
     async fn authorities(&self, store: &Store) -> Result<Option<Vec<Known>>, String> {
-        let Some(known) = self.read(store).await else { return Ok(None) };
+        let Some(known) = store.known_cas().await else { return Ok(None) };
         if !self.needs_another(&known)? {
             return Ok(Some(known));
         }
@@ -37,12 +36,12 @@ impl Issuer {
             None => Authority::create(&self.domain, self.settings.authority_lifetime)
                 .map_err(|e| e.to_string())?,
         };
-        let key = format!("{PLACE}{:012}", now()).into();
+        let key = format!("{AGENT_CAS}{:012}", now()).into();
         let op = Op { key, verb: Verb::Cas(new.to_pem().into(), 0, 0) };
         match store.ask_self(Request::Write(Command::Own(vec![op]))).await {
             Some(server::Response::Written(..)) => {
                 tracing::info!("new authority for certificates");
-                Ok(self.read(store).await)
+                Ok(store.known_cas().await)
             }
             Some(server::Response::Upgrade(servers)) => {
                 let view = store.view.load();
@@ -53,21 +52,6 @@ impl Issuer {
             }
             _ => Ok(Some(known)),
         }
-    }
-
-    async fn read(&self, store: &Store) -> Option<Vec<Known>> {
-        let (query, time) = (Query::Own(PLACE.into()), WRITE_TIME);
-        let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
-        let server::Response::Answer(_, Answer::Entries(all)) = store.ask_self(request).await?
-        else {
-            return None;
-        };
-        let all = all.iter().filter_map(|(key, entry)| {
-            let since = key.strip_prefix(PLACE)?.parse().ok()?;
-            let authority = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
-            Some((since, authority)).filter(|(_, a)| a.is_valid(now()))
-        });
-        Some(all.collect())
     }
 
     /// Answers another agent.
@@ -82,7 +66,7 @@ impl Issuer {
         if application.is_server && !(is_server && self.serves_servers) {
             return server::Response::NotLeader.into();
         }
-        let known = self.read(store).await.unwrap_or_default();
+        let known = store.known_cas().await.unwrap_or_default();
         if known.is_empty() {
             return server::Response::Busy.into();
         }
@@ -100,6 +84,61 @@ impl Issuer {
 }
 
 impl Store {
+    /// The CAs of agents that are valid now. `None`: this agent is no server, or has no data yet.
+    async fn known_cas(&self) -> Option<Vec<Known>> {
+        let (query, time) = (Query::Own(AGENT_CAS.into()), WRITE_TIME);
+        let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
+        let server::Response::Answer(_, Answer::Entries(all)) = self.ask_self(request).await?
+        else {
+            return None;
+        };
+        let all = all.iter().filter_map(|(key, entry)| {
+            let since = key.strip_prefix(AGENT_CAS)?.parse().ok()?;
+            let authority = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
+            Some((since, authority)).filter(|(_, a)| a.is_valid(now()))
+        });
+        Some(all.collect())
+    }
+
+    /// The same with their private keys, for a snapshot.
+    pub(crate) async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
+        let entry = |(since, ca): Known| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
+        Some(self.known_cas().await?.into_iter().map(entry).collect())
+    }
+
+    /// Adds the CAs of a snapshot to those of the cluster.
+    pub(crate) async fn restore_agent_cas(
+        &self,
+        caller: &Caller,
+        cas: &[(Key, String)],
+    ) -> Result<(), StoreError> {
+        if cas.is_empty() {
+            return Ok(());
+        }
+        let (method, path) = ("PUT".into(), "/v1/snapshot/agent-cas".into());
+        // Texts can always be written as JSON.
+        let body = serde_json::to_vec(cas).unwrap_or_default();
+        let (_, answer) =
+            self.manage(caller, Manage { method, path, body, ..Manage::default() }).await?;
+        match answer.status {
+            200 => {}
+            // During an upgrade, the cluster has these CAs anyway.
+            501 => tracing::warn!(
+                "snapshot: the CAs of agents are not restored: the leader is too old; if the \
+                 servers are new, upgrade them and restore again"
+            ),
+            _ => return Err(StoreError::Denied(answer.body)),
+        }
+        Ok(())
+    }
+
+    /// Whether a server has lately shown a certificate from a CA that this agent does not know.
+    pub(crate) fn meets_unknown_ca(&self) -> bool {
+        let view = self.view.load();
+        let mut servers = view.live_servers().filter_map(View::server_addr);
+        servers.any(|at| self.keys().failures.has_unknown_ca(at.ip()))
+    }
+
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
     /// of all authorities. Without a key, only the authorities that this agent knows as a server.
     pub(crate) async fn certify(&self, application: &Application) -> Result<String, String> {

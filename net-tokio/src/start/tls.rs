@@ -112,7 +112,9 @@ impl Tls {
                 async move { store.certify(&application).await }
             };
             let is_server = handle.info.role.is_server();
-            tasks.push(Task::start(Renewal::new(dir, has_own, is_server, names, apply).run()));
+            let renewal = Renewal::new(dir, has_own, is_server, names, apply);
+            let store = Arc::clone(handle.store());
+            tasks.push(Task::start(renewal.run(move || store.meets_unknown_ca())));
         }
         tasks
     }

@@ -5,8 +5,8 @@ use quorate_core::NodeId;
 use serde_json::json;
 
 use super::{
-    address, authority, autopilot, binding, config, intention, login, method, names, old, pair,
-    policy, primary, query,
+    address, agent_ca, authority, autopilot, binding, config, intention, login, method, names, old,
+    pair, policy, primary, query,
     request::{Around, Manage, Managed, Plan, Planned, Then, delete, done},
     role, suggest, token,
 };
@@ -135,6 +135,7 @@ routes! {
     PUT "/v1/operator/autopilot/configuration" Operator(Write) =>
         |a, r| autopilot::write(a.state, r),
         "change it; `?cas=`";
+    PUT "/v1/snapshot/agent-cas" Acl(Write) => agent_ca::restore, "";
     POST "/v1/operator/raft/transfer-leader" Operator(Write) => transfer, "";
     PUT "/v1/acl/bootstrap" Public => token::first,
         "create the first token, which may do everything";

@@ -13,6 +13,9 @@ pub(crate) const PLACE: &str = "acl/";
 pub(crate) const COPIED: &str = "acl-copied/";
 /// The pairs of services that were seen begin with this.
 pub(crate) const PAIRS: &str = "acl/pair/";
+/// The CAs of agents begin with this. The rest of a name is the time at which the CA came into the
+/// log, in seconds since 1970.
+pub const AGENT_CAS: &str = "authority/";
 /// Says that the first token was created.
 pub(crate) const FIRST: &str = "acl-first";
 

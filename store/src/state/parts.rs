@@ -1,7 +1,7 @@
 //! Reads a snapshot from its parts. Each part is dropped once it was read, so a large snapshot is
 //! never in memory beside the state that is made of it.
 
-use std::{fmt, marker::PhantomData};
+use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
 use bytes::{Buf, Bytes};
 use postcard::{Deserializer, Error, Result, de_flavors::Flavor};
@@ -11,7 +11,7 @@ use super::{
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_OWN},
     named::Named,
-    own::Key,
+    own::{Key, PLACE},
     servers::Servers,
     sessions::{SessionId, Sessions},
 };
@@ -45,17 +45,41 @@ impl State {
 
     /// Looks through a snapshot without keeping anything of it. `None`: as above.
     pub fn contents(parts: impl Iterator<Item = Bytes>) -> Option<Contents> {
+        Self::inventory(parts).map(|(contents, _)| contents)
+    }
+
+    /// The same, and the number of the cluster's own records by kind, such as `token`.
+    pub fn inventory(
+        parts: impl Iterator<Item = Bytes>,
+    ) -> Option<(Contents, BTreeMap<String, usize>)> {
         /// The same as the encoding of a table of keys, and of a state.
-        type Keys = (Count<(Key, Entry)>, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
-        type Outline = (u64, Keys, Sessions, Servers, Count<Bytes>);
+        type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
+        type Outline = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
+        type Own = Keys<Vec<(Key, Skipped<Entry>)>>;
         let mut source = Source::new(parts);
-        let (_, keys, sessions, ..) = match source.pop().ok()? {
-            FORMAT => read::<Outline>(source)?,
-            WITH_OWN => read::<(Outline, Keys)>(source)?.0,
-            WITH_EXPIRY => read::<(Outline, Keys, Count<(Key, u64)>)>(source)?.0,
+        let ((_, keys, sessions, ..), own) = match source.pop().ok()? {
+            FORMAT => (read::<Outline>(source)?, Vec::new()),
+            WITH_OWN => read::<(Outline, Own)>(source).map(|(state, own)| (state, own.0))?,
+            WITH_EXPIRY => read::<(Outline, Own, Count<(Key, u64)>)>(source)
+                .map(|(state, own, _)| (state, own.0))?,
             _ => return None,
         };
-        Some(Contents { keys: keys.0.number, sessions: sessions.iter().len() })
+        let mut kinds = BTreeMap::new();
+        let names = own.iter().filter_map(|(key, _)| key.strip_prefix(PLACE)?.split_once('/'));
+        // An entry without an ID is about the whole kind.
+        for (kind, _) in names.filter(|(_, id)| !id.is_empty()) {
+            *kinds.entry(kind.to_owned()).or_default() += 1;
+        }
+        Some((Contents { keys: keys.0.number, sessions: sessions.iter().len() }, kinds))
+    }
+}
+
+/// A value that is read and dropped.
+struct Skipped<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Skipped<T> {
+    fn deserialize<D: de::Deserializer<'de>>(source: D) -> std::result::Result<Self, D::Error> {
+        T::deserialize(source).map(|_| Self(PhantomData))
     }
 }
 

@@ -32,12 +32,14 @@ pub(crate) fn words(e: &io::Error) -> String {
     }
 }
 
+/// What is wrong with a certificate whose CA this agent does not trust.
+pub(crate) const UNKNOWN_CA: &str =
+    "is not from an authority in ca_file, or one between them is missing";
+
 /// What is wrong with a certificate.
 pub(super) fn about(e: &CertificateError) -> String {
     match e {
-        CertificateError::UnknownIssuer => {
-            "is not from an authority in ca_file, or one between them is missing".into()
-        }
+        CertificateError::UnknownIssuer => UNKNOWN_CA.into(),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired".into(),
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "is not valid yet; check the clocks".into()

@@ -1,0 +1,36 @@
+//! Brings back the CAs of agents from a snapshot.
+
+use super::request::{Around, Manage, Managed, Planned, answer, done};
+use crate::state::{AGENT_CAS, Key, Op, Verb};
+
+/// Maximum number of CAs in a snapshot. It has only those that are valid.
+const MAX_CAS: usize = 256;
+/// Their maximum size in bytes. One has about 1 KiB.
+const MAX_BYTES: usize = 1 << 20;
+
+/// Adds those that the log does not have. The present ones stay: servers have certificates from
+/// them, and so have clients that are newer than the snapshot.
+pub(super) fn restore(around: &Around<'_>, request: &Manage) -> Planned {
+    if request.body.len() > MAX_BYTES {
+        return Err(Managed::wrong("the CAs of agents have more than 1 MiB"));
+    }
+    let unreadable = || Managed::wrong("the CAs of agents cannot be read");
+    let saved: Vec<(Key, String)> =
+        serde_json::from_slice(&request.body).map_err(|_| unreadable())?;
+    if saved.len() > MAX_CAS {
+        return Err(Managed::wrong(format!("there are more than {MAX_CAS} CAs of agents")));
+    }
+    let (own, mut ops) = (around.state.own(), Vec::<Op>::new());
+    for (key, pem) in saved {
+        let since = key.strip_prefix(AGENT_CAS).and_then(|since| since.parse::<u64>().ok());
+        let since = since.ok_or_else(unreadable)?;
+        if own.tree(AGENT_CAS).any(|(_, known)| known.value == pem.as_bytes()) {
+            continue;
+        }
+        // Another CA may be from the same second.
+        let mut keys = (0..=since).rev().map(|at| Key::from(format!("{AGENT_CAS}{at:012}")));
+        let free = keys.find(|key| own.get(key).is_none() && ops.iter().all(|op| op.key != *key));
+        ops.push(Op { key: free.ok_or_else(unreadable)?, verb: Verb::Cas(pem.into(), 0, 0) });
+    }
+    if ops.is_empty() { answer(&true.into()) } else { done(ops) }
+}
