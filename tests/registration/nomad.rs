@@ -84,6 +84,16 @@ fn services_are_in_dns_of_all_agents_with_their_checks() {
     mock.set(ALLOCATIONS, &json!([a, b]));
     has(&two, "web", &[8003]);
 
+    // So the servers list it after a lost connection.
+    a["ClientStatus"] = json!("unknown");
+    mock.set(ALLOCATIONS, &json!([a, b]));
+    let page = json!({"Service": "web", "Status": "failure", "StatusCode": 404, "Output": "page"});
+    next_round(&mock, "b");
+    mock.set("/v1/client/allocation/a/checks", &json!({"0123456789": page}));
+    let has_page = || one.get("/v1/agent/checks").body.contains("HTTP status 404 Output: page");
+    eventually("the check has the status", SOON, has_page);
+    has(&two, "web", &[8003]);
+
     // Nomad's list still has the services.
     a["ClientStatus"] = json!("failed");
     mock.set(ALLOCATIONS, &json!([a, b]));

@@ -8,8 +8,14 @@
 //! A module uses only those below it in this list:
 //!
 //! - `services` computes the services of an allocation.
+//! - `job` knows which check belongs to which service.
+//! - `md5` is the digest in the IDs of checks.
 
+mod job;
+mod md5;
 mod services;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
@@ -149,7 +155,7 @@ async fn list(
         let time = if index == 0 { TIMEOUT } else { WAIT + 2 * TIMEOUT };
         let (all, new) = client.get_indexed::<Option<Vec<Allocation>>>(&path, time).await?;
         index = new;
-        let running = all.into_iter().flatten().filter(|a| a.counts(config)).map(Allocation::slim);
+        let running = all.into_iter().flatten().map(Allocation::slim).filter(|a| a.counts(config));
         let known = Some((Arc::clone(&api), running.collect()));
         sender.send_replace(Listing { known, failure: None });
         sleep(PAUSE).await;
@@ -205,7 +211,7 @@ impl Rounds<'_> {
             }
             let Some((entries, _)) = &known.entries else { continue };
             let mut results = Results::new();
-            if allocation.checks > 0 && !entries.is_empty() {
+            if allocation.has_checks() && !entries.is_empty() {
                 let path = format!("/v1/client/allocation/{id}/checks?namespace={namespace}");
                 match client.get::<Option<_>>(&path).await {
                     Ok(new) => results = new.unwrap_or_default(),

@@ -1,13 +1,14 @@
 //! Computes the services of an allocation from what Nomad says.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 
+use super::job::{CheckNames, Declared, Part};
 use crate::{
     catalog::record::CheckStatus,
     registration::{api::or_empty, config::NomadConfig, keeper::Group},
-    services::{Found, Outcome, ServiceDefinition, ServiceFields},
+    services::{CheckFields, Found, Outcome, ServiceDefinition, ServiceFields},
 };
 
 /// How Nomad's IDs of services begin. Ours must begin differently: Nomad removes services with
@@ -26,45 +27,28 @@ pub(super) struct Allocation {
     task_group: String,
     #[serde(default, deserialize_with = "or_empty")]
     job: Part,
-    /// Number of checks that its services have. [`Allocation::slim`] sets it.
+    /// What remains of `job` after [`Allocation::slim`].
     #[serde(skip)]
-    pub(super) checks: usize,
-}
-
-/// A job, a group, a task or a service.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Part {
-    name: String,
-    provider: String,
-    #[serde(deserialize_with = "or_empty")]
-    task_groups: Vec<Part>,
-    #[serde(deserialize_with = "or_empty")]
-    tasks: Vec<Part>,
-    #[serde(deserialize_with = "or_empty")]
-    services: Vec<Part>,
-    #[serde(deserialize_with = "or_empty")]
-    checks: Vec<IgnoredAny>,
+    declared: Declared,
 }
 
 impl Allocation {
-    /// Whether its services are wanted. Nomad's list may still have those of a dead allocation.
+    /// Forgets all of the job but its services.
+    pub(super) fn slim(mut self) -> Self {
+        self.declared = Declared::new(std::mem::take(&mut self.job), &self.task_group);
+        self
+    }
+
+    /// Whether its services are wanted. Nomad's list may still have those of a dead allocation. The
+    /// servers call it `unknown` from a lost connection until the client has reported again.
     pub(super) fn counts(&self, config: &NomadConfig) -> bool {
         let is_wanted = config.namespaces.is_empty() || has(&config.namespaces, &self.namespace);
-        is_wanted && self.client_status == "running" && self.definitions().next().is_some()
+        let runs = matches!(self.client_status.as_str(), "running" | "unknown");
+        is_wanted && runs && self.declared.has_services()
     }
 
-    /// Forgets the job.
-    pub(super) fn slim(self) -> Self {
-        let checks = self.definitions().map(|service| service.checks.len()).sum();
-        Self { job: Part::default(), checks, ..self }
-    }
-
-    /// Its services with the provider `nomad`, as the job defines them.
-    fn definitions(&self) -> impl Iterator<Item = &Part> {
-        let group = self.job.task_groups.iter().filter(|group| group.name == self.task_group);
-        let parts = group.flat_map(|group| group.tasks.iter().chain([group]));
-        parts.flat_map(|part| &part.services).filter(|service| service.provider == "nomad")
+    pub(super) const fn has_checks(&self) -> bool {
+        self.declared.check_count() > 0
     }
 }
 
@@ -126,13 +110,18 @@ impl Checked {
             ("pending", _) => return None,
             ("success", _) => (CheckStatus::Passing, self.output.clone()),
             (_, 0) => (CheckStatus::Critical, self.output.clone()),
-            (_, code) => (CheckStatus::Critical, format!("HTTP status {code}: {}", self.output)),
+            (_, code) => {
+                // As in the agent's own checks, so that `why` shows the status and not the page.
+                let page = self.output.trim();
+                let mark = if page.is_empty() { "" } else { " Output: " };
+                (CheckStatus::Critical, format!("HTTP status {code}{mark}{page}"))
+            }
         };
         Some(Outcome { status, output })
     }
 
-    /// Whether it belongs to a service. Nomad tells only the names of the service and the task.
-    fn is_of(&self, entry: &Entry, all: &[Entry], allocation: &Allocation) -> bool {
+    /// Whether it has the names of an instance and of its task. That decides if the job does not.
+    fn has_names_of(&self, entry: &Entry, all: &[Entry], allocation: &Allocation) -> bool {
         let start =
             |owner: &str| format!("{NOMADS_PREFIX}{}-{owner}-{}-", allocation.id, self.service);
         let starts = [start(&self.task), start(&format!("group-{}", allocation.task_group))];
@@ -151,30 +140,62 @@ pub(super) fn of(
     before: &[Found],
     config: &NomadConfig,
 ) -> Group {
-    let (mut group, results) = (Group::default(), current(results, allocation.checks));
+    let (mut group, declared) = (Group::default(), &allocation.declared);
+    let results = current(results, declared.check_count()).into_iter().map(|(id, checked)| {
+        let Checked { task, service, check, .. } = checked;
+        (id, checked, declared.origins(&allocation.id, &CheckNames { id, task, service, check }))
+    });
+    let results: Vec<_> = results.collect();
+    let prefix = format!("{NOMADS_PREFIX}{}-", allocation.id);
     for entry in entries {
-        let mut found = match service(allocation, entry, config) {
+        let (name, job) = (&entry.service_name, &entry.job);
+        let blocks = declared.blocks_of(entry.id.trim_start_matches(&prefix), name);
+        let skipped = blocks.iter().find_map(|block| Some((block.skipped?, block.is_on_host())));
+        if skipped.is_some() {
+            group.warnings.insert(format!(
+                "Nomad does not run a check of {name} job={job}: another service has one with the \
+                 same settings; give each check a name of its own"
+            ));
+        }
+        let interval = skipped.filter(|(_, is_on_host)| *is_on_host).map(|(nanos, _)| nanos);
+        let mut found = match service(allocation, entry, interval.map(Duration::from_nanos), config)
+        {
             Ok(found) => found,
             Err(why) => {
-                let (name, job) = (&entry.service_name, &entry.job);
                 group.warnings.insert(format!("service not registered: {name} job={job}: {why}"));
                 continue;
             }
         };
-        if allocation.checks > 0 && results.is_empty() {
+        if allocation.has_checks() && results.is_empty() {
             // The client starts or stops. A new service waits for its checks.
             let Some(old) = before.iter().find(|old| old.id == found.id) else { continue };
             (found.checks, found.results) = (old.checks.clone(), old.results.clone());
         }
-        for (id, checked) in results.iter().filter(|(_, c)| c.is_of(entry, entries, allocation)) {
-            found.add_copied(id.get(..8).unwrap_or(id), &checked.check, checked.outcome());
+        for (id, checked, origins) in &results {
+            let is_named = || entries.iter().any(|entry| entry.service_name == checked.service);
+            let is_own = if blocks.is_empty() || origins.is_empty() {
+                checked.has_names_of(entry, entries, allocation)
+            } else if blocks.len() > 1 && checked.service != *name && is_named() {
+                false
+            } else {
+                blocks.iter().any(|block| block.has_result(origins))
+            };
+            if is_own {
+                found.add_copied(id.get(..8).unwrap_or(id), &checked.check, checked.outcome());
+            }
         }
         group.services.push(found);
     }
     group
 }
 
-fn service(allocation: &Allocation, entry: &Entry, config: &NomadConfig) -> Result<Found, String> {
+/// `interval`: that of a TCP check which the agent runs in place of one that Nomad skips.
+fn service(
+    allocation: &Allocation,
+    entry: &Entry,
+    interval: Option<Duration>,
+    config: &NomadConfig,
+) -> Result<Found, String> {
     let Entry { service_name: name, address, port, .. } = entry;
     let namespace = &allocation.namespace;
     let is_plain = match &config.plain_namespaces[..] {
@@ -187,6 +208,12 @@ fn service(allocation: &Allocation, entry: &Entry, config: &NomadConfig) -> Resu
         ("nomad_job", &entry.job),
         ("nomad_namespace", namespace),
     ];
+    let target = (*port != 0 && !address.is_empty()).then(|| match address.contains(':') {
+        true => format!("[{address}]:{port}"),
+        false => format!("{address}:{port}"),
+    });
+    let tcp = target.clone().filter(|_| interval.is_some());
+    let check = tcp.map(|tcp| CheckFields { tcp: Some(tcp), interval, ..CheckFields::default() });
     let service = ServiceDefinition::new(ServiceFields {
         id: Some(format!("nomad-{}", entry.id.trim_start_matches(NOMADS_PREFIX))),
         name: Some(if is_plain { name.clone() } else { format!("{name}-{namespace}") }),
@@ -194,11 +221,8 @@ fn service(allocation: &Allocation, entry: &Entry, config: &NomadConfig) -> Resu
         address: Some(address.clone()),
         port: Some((*port).into()),
         meta: meta.map(|(key, value)| (key.to_owned(), value.clone())).into(),
+        checks: check.into_iter().collect(),
         ..ServiceFields::default()
-    });
-    let target = (*port != 0 && !address.is_empty()).then(|| match address.contains(':') {
-        true => format!("[{address}]:{port}"),
-        false => format!("{address}:{port}"),
     });
     Ok(Found::new(service.map_err(|e| e.to_string())?, target, false))
 }
