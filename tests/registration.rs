@@ -2,6 +2,7 @@
 //! real programs.
 
 mod docker;
+mod isolation;
 mod mock;
 mod nomad;
 

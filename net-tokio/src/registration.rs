@@ -19,6 +19,7 @@ mod nomad;
 use std::{path::Path, sync::Arc};
 
 pub use config::{Address, DockerConfig, NomadConfig, RegistrationConfig};
+pub use docker::{Labels, PortLabels, engine_sockets, image_name};
 
 use crate::{
     base::task::Task,

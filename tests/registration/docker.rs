@@ -7,22 +7,22 @@ use serde_json::{Value, json};
 use super::{SOON, agent, has, mock::Mock, ports, saves};
 use crate::support::{Lab, Spec, eventually, http, lab};
 
-const FILE: &str = "docker-services.json";
+pub(super) const FILE: &str = "docker-services.json";
 
 /// An engine without containers, and an agent for it. `more`: settings in `docker`.
-fn engine(lab: &Lab, more: &str) -> (Mock, Spec) {
+pub(super) fn engine(lab: &Lab, more: &str) -> (Mock, Spec) {
     let mock = Mock::start(&lab.path("docker.sock"));
     mock.set("/containers/json", &json!([]));
     (mock, agent(lab, &settings(lab, more)))
 }
 
-fn settings(lab: &Lab, more: &str) -> String {
+pub(super) fn settings(lab: &Lab, more: &str) -> String {
     let socket = lab.path("docker.sock");
     format!("docker {{\naddress = \"unix://{}\"\n{more}\n}}\n", socket.display())
 }
 
 /// A container of the image `web` that publishes its port 80.
-fn container(name: &str, port: u16, variables: &[&str]) -> Value {
+pub(super) fn container(name: &str, port: u16, variables: &[&str]) -> Value {
     let binding = |ip| json!({"HostIp": ip, "HostPort": port.to_string()});
     json!({
         "Id": name, "Name": format!("/{name}"), "State": {"Status": "running"},
@@ -31,12 +31,12 @@ fn container(name: &str, port: u16, variables: &[&str]) -> Value {
     })
 }
 
-fn event(mock: &Mock, action: &str, name: &str, signal: &str) {
+pub(super) fn event(mock: &Mock, action: &str, name: &str, signal: &str) {
     mock.send(&json!({"Action": action, "Actor": {"ID": name, "Attributes": {"signal": signal}}}));
 }
 
 /// Replaces the containers, without events.
-fn run(mock: &Mock, all: &[&Value]) {
+pub(super) fn run(mock: &Mock, all: &[&Value]) {
     let mut state = mock.state();
     state.answers.clear();
     for one in all {
@@ -158,6 +158,46 @@ fn a_lost_event_and_a_removal_by_hand_are_repaired() {
     run(&mock, &[&a]);
     one.line("service deregistered: id=one:b:80", 4 * SOON);
     has(&one, "web", &[8001]);
+}
+
+#[test]
+fn an_event_does_not_wait_for_a_slow_round() {
+    let Some(lab) = lab!() else { return };
+    let (mock, spec) = engine(&lab, "");
+    let slow: Vec<_> = (100..200).map(|n| json!({"Id": format!("c{n}")})).collect();
+    mock.set("/containers/json", &json!(slow));
+    for n in 100..200 {
+        mock.state().answers.insert(format!("/containers/c{n}/json"), (0, String::new()));
+    }
+    let one = spec.start();
+    let asked = |id: &str| mock.state().asked.iter().filter(|path| path.contains(id)).count();
+    eventually("the round begins", SOON, || asked("c100") == 1);
+    mock.set("/containers/z/json", &container("z", 8001, &[]));
+    event(&mock, "start", "z", "");
+    has(&one, "web", &[8001]);
+    assert_eq!(asked("c199"), 0);
+    // The fifth batch begins after the time for the next round, which has to wait.
+    eventually("the round goes on", 4 * SOON, || asked("c135") == 1);
+    assert_eq!((asked("c100"), asked("/containers/json")), (1, 1));
+}
+
+#[test]
+fn a_shared_network_and_a_port_for_tcp_and_udp() {
+    let Some(lab) = lab!() else { return };
+    let (mock, spec) = engine(&lab, "");
+    let mut vpn = container("vpn", 8001, &["SERVICE_IGNORE=true"]);
+    vpn["NetworkSettings"]["Ports"]["80/udp"] = json!([{"HostIp": "", "HostPort": "8002"}]);
+    let mut guest = container("guest", 0, &["SERVICE_80_NAME=files"]);
+    guest["NetworkSettings"] = json!({"Ports": {}});
+    guest["HostConfig"] = json!({"NetworkMode": "container:vpn"});
+    run(&mock, &[&vpn, &guest]);
+    let one = spec.start();
+    has(&one, "files", &[8001, 8002]);
+    has(&one, "_files._tcp", &[8001]);
+    has(&one, "_files._udp", &[8002]);
+    run(&mock, &[&guest]);
+    event(&mock, "die", "vpn", "");
+    has(&one, "files", &[]);
 }
 
 #[test]

@@ -410,6 +410,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         "docker.enable_script_checks",
         One(|s| &mut s.agent.registration.docker.enable_script_checks),
     ),
+    setting("docker.env_meta", List(|s| &mut s.agent.registration.docker.env_meta)),
     setting("docker.explicit", One(|s| &mut s.agent.registration.docker.explicit)),
     setting("docker.internal", One(|s| &mut s.agent.registration.docker.internal)),
     setting("docker.ip", One(|s| &mut s.agent.registration.docker.ip)),

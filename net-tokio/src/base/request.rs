@@ -55,6 +55,9 @@ pub(crate) struct Outgoing<'a> {
     pub(crate) body: Bytes,
     /// Whether the answer can be a redirect.
     pub(crate) disable_redirects: bool,
+    /// Whether it connects only to the host and port in `url`: it uses no proxy, and a redirect to
+    /// another place is the answer.
+    pub(crate) is_confined: bool,
 }
 
 /// A connection with TLS.
@@ -119,7 +122,11 @@ pub(crate) fn check_url(url: &str) -> Result<(), String> {
 /// # Errors
 /// Why there is no answer.
 pub(crate) fn send<'a>(outgoing: Outgoing<'a>, tls: &'a impl Secure, limit: Limit) -> Sending<'a> {
-    Box::pin(async move { send_through(Proxies::of_environment(), outgoing, tls, limit).await })
+    Box::pin(async move {
+        let none = Proxies::default();
+        let proxies = if outgoing.is_confined { &none } else { Proxies::of_environment() };
+        send_through(proxies, outgoing, tls, limit).await
+    })
 }
 
 async fn send_through(
@@ -128,7 +135,8 @@ async fn send_through(
     tls: &impl Secure,
     limit: Limit,
 ) -> Result<(Response<Incoming>, Task), String> {
-    let Outgoing { url, mut method, mut headers, mut body, disable_redirects } = outgoing;
+    let Outgoing { url, mut method, mut headers, mut body, disable_redirects, is_confined } =
+        outgoing;
     let mut at = url::parse(url)?;
     for _ in 0..=REDIRECTS {
         let is_tls = Target::of(&at)?.is_tls;
@@ -140,6 +148,9 @@ async fn send_through(
             return Ok((response, connection));
         };
         let next = next?;
+        if is_confined && Target::of(&next)?.address() != Target::of(&at)?.address() {
+            return Ok((response, connection));
+        }
         let is_downgrade = is_tls && next.scheme_str() != at.scheme_str();
         if next.host() != at.host() || is_downgrade {
             headers.retain(|(name, _)| HARMLESS.contains(&&*name.to_ascii_lowercase()));

@@ -113,7 +113,11 @@ impl<'a> Lookup<'a> {
             Some(name) => Healthy::at_port(i, name),
             None => Some(i),
         };
-        let healthy = self.healthy(&all, service.heaviest()).filter(sees);
+        // `_NAME._tcp` leaves out the instances for UDP, if the service has others.
+        let is_tcp = matches!(asked, ServiceName::Underscored { tag: None, .. })
+            && (1..service.instances().len()).contains(&service.with_tags(["udp"]).len());
+        let fits = |i: &Healthy<'_>| !is_tcp || !is_udp_only(&i.instance.record().tags);
+        let healthy = self.healthy(&all, service.heaviest()).filter(sees).filter(fits);
         let mut healthy = healthy.filter_map(at_port).peekable();
         healthy.peek()?;
         // Resolvers ask for both kinds of addresses. Do not search all instances for one that none
@@ -399,6 +403,11 @@ fn split_tags<'t>(service: &Service, mut text: &'t str) -> (&'t str, BTreeSet<&'
         text = front;
     }
     (text, tags)
+}
+
+fn is_udp_only(tags: &[String]) -> bool {
+    let has = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
+    has("udp") && !has("tcp")
 }
 
 /// What follows `_tcp.` or `_udp.` at the beginning of a name.

@@ -177,7 +177,9 @@ impl Api {
 fn no_socket(e: io::Error) -> String {
     match e.kind() {
         io::ErrorKind::PermissionDenied => {
-            "permission denied; the agent's user needs the right to write to the socket".into()
+            "permission denied; the agent's user needs the right to write to the socket, and to \
+             enter its directory"
+                .into()
         }
         io::ErrorKind::NotFound => {
             "there is no such socket; start the program, or set address".into()

@@ -22,6 +22,8 @@ pub struct DockerConfig {
     pub address: Option<Address>,
     /// Whether labels and variables may define checks that run a command.
     pub enable_script_checks: bool,
+    /// The keys of the variables that become metadata, such as `region` for `SERVICE_REGION`.
+    pub env_meta: Vec<String>,
     /// Whether a port needs a name in a label or variable.
     pub explicit: bool,
     /// Whether services get the addresses and ports of containers instead of published ones.

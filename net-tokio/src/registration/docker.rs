@@ -6,8 +6,8 @@
 //!
 //! - `services` computes the services of a container.
 //! - `check` computes the check that its labels ask for.
-//! - `labels` reads labels and variables.
 //! - `container` is what the engine says about it.
+//! - `labels` reads labels and variables.
 
 mod check;
 mod container;
@@ -17,14 +17,15 @@ mod services;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet, VecDeque},
     convert::Infallible,
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
-use hyper::StatusCode;
+use hyper::{StatusCode, header::SERVER};
 use serde::Deserialize;
 use tokio::{
     task::{self, JoinSet},
@@ -41,12 +42,16 @@ use crate::{
     pool::node::NodeHandle,
 };
 use container::Container;
+pub use container::image_name;
+pub use labels::{Labels, PortLabels};
 use services::Host;
 
 /// The events of containers. Paths have no version, so that every engine takes its own.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%7D";
 /// Number of requests at the same time. A container that hangs must not delay the others.
 const REQUESTS: usize = 8;
+/// Longest time for which answers are collected, so that many containers make one change.
+const BATCH_TIME: Duration = Duration::from_secs(1);
 /// Time after which a container counts as running again if it has survived its stop signal.
 const STOP_TIME: Duration = Duration::from_secs(120);
 
@@ -81,7 +86,7 @@ enum Answer {
 /// Follows the engine, also through its restarts. Never returns.
 pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keeper: Keeper) {
     loop {
-        let sockets = usual_sockets();
+        let sockets = engine_sockets();
         let mut existing = sockets.iter().filter(|path| path.exists());
         let (first, second) = (existing.next(), existing.next());
         if let (None, Some(first), Some(second)) = (&config.address, first, second)
@@ -92,13 +97,19 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
         }
         // Another engine on this host must not take the place of one that restarts.
         config.address = config.address.or_else(|| first.cloned().map(Address::Unix));
-        let address = config.address.clone().unwrap_or_else(|| Address::Unix(sockets[0].clone()));
+        // A socket in a directory that the agent may not enter explains more than a missing one.
+        let likely = sockets.iter().find(|path| path.try_exists().is_err()).unwrap_or(&sockets[0]);
+        let address = config.address.clone().unwrap_or_else(|| Address::Unix(likely.clone()));
         let session = Session {
             config: &config,
             node: &node,
             keeper: &mut keeper,
             api: Arc::new(Api { address: address.clone(), tls: None, token: None }),
-            waiting: BTreeSet::new(),
+            separates_ipv6: false,
+            changed: VecDeque::new(),
+            round: VecDeque::new(),
+            is_rounds_turn: false,
+            dependents: BTreeSet::new(),
             asked: BTreeMap::new(),
             requests: JoinSet::new(),
             signals: BTreeMap::new(),
@@ -110,7 +121,7 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
 }
 
 /// The sockets of Docker and Podman: those of root, and then those of the agent's user.
-fn usual_sockets() -> Vec<PathBuf> {
+pub fn engine_sockets() -> Vec<PathBuf> {
     let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let dirs = [PathBuf::from("/var/run")].into_iter().chain(own);
     dirs.flat_map(|dir| [dir.join("docker.sock"), dir.join("podman/podman.sock")]).collect()
@@ -122,8 +133,16 @@ struct Session<'a> {
     node: &'a NodeHandle,
     keeper: &'a mut Keeper,
     api: Arc<Api>,
-    /// Containers that have to be inspected.
-    waiting: BTreeSet<String>,
+    /// See [`Host::separates_ipv6`].
+    separates_ipv6: bool,
+    /// Containers that have to be inspected because of an event, the oldest first.
+    changed: VecDeque<String>,
+    /// Those that the current comparison of all containers has not reached yet.
+    round: VecDeque<String>,
+    /// The two queues take turns, so that neither can starve the other.
+    is_rounds_turn: bool,
+    /// Containers that use the network of another one, or wait for its service ID.
+    dependents: BTreeSet<String>,
     /// The latest request for each container. Answers to earlier ones are outdated.
     asked: BTreeMap<String, task::Id>,
     requests: JoinSet<Answer>,
@@ -135,8 +154,11 @@ impl Session<'_> {
     async fn run(mut self) -> Result<Infallible, Failure> {
         // Events come first, so that nothing happens unseen between the list and them.
         let mut client = Client::new(Arc::clone(&self.api));
-        let mut events = client.begin(EVENTS, Limit::new(TIMEOUT)).await?.into_body();
-        let (mut bytes, mut is_listed) = (Vec::new(), false);
+        let (head, mut events) = client.begin(EVENTS, Limit::new(TIMEOUT)).await?.into_parts();
+        // A proxy before the socket may add its own name.
+        let mut servers = head.headers.get_all(SERVER).into_iter();
+        self.separates_ipv6 = servers.any(|name| name.as_bytes().starts_with(b"Docker"));
+        let (mut bytes, mut is_listed, mut applied) = (Vec::new(), false, Instant::now());
         let mut resync = interval(RESYNC);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -151,7 +173,8 @@ impl Session<'_> {
                     bytes.drain(..end);
                     self.keeper.apply();
                 }
-                _ = resync.tick() => {
+                // A slow engine needs longer than the interval for one round.
+                _ = resync.tick(), if self.round.is_empty() => {
                     self.signals.retain(|_, at| at.elapsed() < STOP_TIME);
                     let mut client = Client::new(Arc::clone(&self.api));
                     let list = async move { Answer::List(client.get("/containers/json").await) };
@@ -159,9 +182,7 @@ impl Session<'_> {
                 }
                 Some(Ok((request, answer))) = self.requests.join_next_with_id() => match answer {
                     Answer::List(list) => {
-                        self.waiting.extend(list?.into_iter().map(|listed| listed.id));
-                        self.waiting.extend(self.keeper.owners());
-                        self.keeper.resync();
+                        self.begin_round(list?);
                         is_listed = true;
                     }
                     Answer::Container(id, container) => self.on_answer(request, &id, container),
@@ -171,11 +192,34 @@ impl Session<'_> {
             if is_listed && self.asked.is_empty() {
                 self.keeper.connected(&self.api.address);
             }
-            // Many containers at once make one change.
-            if self.waiting.is_empty() {
+            if self.changed.is_empty() && self.round.is_empty() || applied.elapsed() >= BATCH_TIME {
                 self.keeper.apply();
+                applied = Instant::now();
             }
         }
+    }
+
+    /// Queues all containers. Those that have probably died or are new come first.
+    fn begin_round(&mut self, list: Vec<Listed>) {
+        let listed: BTreeSet<_> = list.into_iter().map(|listed| listed.id).collect();
+        let known: BTreeSet<_> = self.keeper.owners().into_iter().collect();
+        let news = known.difference(&listed).chain(listed.difference(&known));
+        self.round = news.chain(known.intersection(&listed)).cloned().collect();
+        self.dependents.retain(|id| listed.contains(id));
+        self.keeper.resync();
+    }
+
+    fn queue(&mut self, id: String) {
+        if !self.changed.contains(&id) {
+            self.changed.push_back(id);
+        }
+    }
+
+    /// Removes the services of a container that has ended.
+    fn remove(&mut self, id: &str) {
+        self.keeper.set(id, Group::default());
+        self.dependents.remove(id);
+        self.dependents.clone().into_iter().for_each(|id| self.queue(id));
     }
 
     fn on_event(&mut self, Event { action, actor: Actor { id, attributes } }: Event) {
@@ -186,29 +230,39 @@ impl Session<'_> {
         match action {
             "die" | "died" | "destroy" | "remove" => {
                 self.asked.remove(&id);
-                self.waiting.remove(&id);
-                self.keeper.set(&id, Group::default());
+                self.changed.retain(|other| *other != id);
+                self.round.retain(|other| *other != id);
+                self.remove(&id);
             }
             "kill" => {
                 if let Some(signal) = attributes.get("signal").and_then(|text| text.parse().ok()) {
                     self.signals.insert((id.clone(), signal), Instant::now());
-                    self.waiting.insert(id);
+                    self.queue(id);
                 }
             }
             "start" | "restart" | "restore" | "stop" | "pause" | "unpause" | "rename"
-            | "health_status" => _ = self.waiting.insert(id),
+            | "health_status" => self.queue(id),
             _ => {}
+        }
+    }
+
+    /// The next container to inspect.
+    fn next(&mut self) -> Option<String> {
+        self.is_rounds_turn = !self.is_rounds_turn;
+        match self.is_rounds_turn {
+            true => self.round.pop_front().or_else(|| self.changed.pop_front()),
+            false => self.changed.pop_front().or_else(|| self.round.pop_front()),
         }
     }
 
     /// Asks for as many of the waiting containers as it may.
     fn inspect(&mut self) {
         while self.requests.len() < REQUESTS
-            && let Some(id) = self.waiting.pop_first()
+            && let Some(id) = self.next()
         {
-            let (mut client, of) = (Client::new(Arc::clone(&self.api)), id.clone());
+            let (client, of) = (Client::new(Arc::clone(&self.api)), id.clone());
             let request = self.requests.spawn(async move {
-                let container = client.get(&format!("/containers/{}/json", escape(&of))).await;
+                let container = fetch(client, &of).await;
                 Answer::Container(of, container)
             });
             self.asked.insert(id, request.id());
@@ -221,19 +275,60 @@ impl Session<'_> {
         }
         self.asked.remove(id);
         let is_stopping = |c: &Container| self.signals.contains_key(&(id.into(), c.stop_signal()));
-        let group = match answer {
+        match answer {
             Ok(container) if container.is_alive() && !is_stopping(&container) => {
-                let info = &self.node.info;
-                let at = self.node.view().local().map_or(info.advertise, |own| own.record.addr);
-                let (name, ip) = (info.name.as_str(), at.ip());
-                services::of(&container, &Host { config: self.config, name, ip })
+                self.update(id, &container);
             }
-            Ok(_) | Err(Failure { status: Some(StatusCode::NOT_FOUND), .. }) => Group::default(),
+            Ok(_) | Err(Failure { status: Some(StatusCode::NOT_FOUND), .. }) => self.remove(id),
             Err(Failure { text, .. }) => {
                 let line = format!("cannot inspect container {id}: {text} (trying again later)");
-                Group { services: self.keeper.services(id).to_vec(), warnings: [line].into() }
+                let services = self.keeper.services(id).to_vec();
+                self.keeper.set(id, Group { services, warnings: [line].into() });
             }
-        };
-        self.keeper.set(id, group);
+        }
     }
+
+    /// Computes the services of a container that runs.
+    fn update(&mut self, id: &str, container: &Container) {
+        let info = &self.node.info;
+        let at = self.node.view().local().map_or(info.advertise, |own| own.record.addr);
+        let api = [&info.http_addrs, &info.https_addrs, &info.grpc.addrs, &info.grpc.tls_addrs];
+        let api: Vec<_> = api.into_iter().flatten().copied().collect();
+        let depends =
+            Cell::new(container.network_owner().is_some() && container.labels().has_name());
+        let is_taken = |service: &str| {
+            let is_taken = self.keeper.holder(service).is_some_and(|holder| holder != id);
+            depends.set(depends.get() || is_taken);
+            is_taken
+        };
+        let host = Host {
+            config: self.config,
+            name: info.name.as_str(),
+            ip: at.ip(),
+            api: &api,
+            separates_ipv6: self.separates_ipv6,
+            is_taken: &is_taken,
+        };
+        let group = services::of(container, &host);
+        self.keeper.set(id, group);
+        if depends.get() {
+            self.dependents.insert(id.to_owned());
+        } else {
+            self.dependents.remove(id);
+        }
+    }
+}
+
+/// Inspects a container, and the one whose network it uses.
+async fn fetch(mut client: Client, id: &str) -> Result<Box<Container>, Failure> {
+    let path = |id: &str| format!("/containers/{}/json", escape(id));
+    let mut container: Box<Container> = client.get(&path(id)).await?;
+    if let Some(owner) = container.network_owner().filter(|_| container.lacks_network()).map(path) {
+        match client.get(&owner).await {
+            Ok(owner) => container.share_network(owner),
+            Err(Failure { status: Some(StatusCode::NOT_FOUND), .. }) => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(container)
 }

@@ -128,6 +128,12 @@ impl Keeper {
         self.state.groups.get(owner).map_or(&[], |group| &group.services)
     }
 
+    /// The container or allocation whose service has this ID.
+    pub(super) fn holder(&self, id: &str) -> Option<&str> {
+        let has_id = |group: &Group| group.services.iter().any(|found| found.id == id);
+        self.state.groups.iter().find(|(_, group)| has_id(group)).map(|(owner, _)| owner.as_str())
+    }
+
     /// Replaces what a container or allocation has. It takes effect with [`Keeper::apply`].
     pub(super) fn set(&mut self, owner: &str, group: Group) {
         let none = Group::default();
@@ -207,28 +213,29 @@ impl Keeper {
     }
 
     /// Connects to the services that have no check which the agent runs itself. A port that may be
-    /// for UDP counts as closed only if it was open before.
+    /// for UDP, or out of this host's reach, counts as closed only if it was open before.
     async fn closed_ports(&mut self) -> BTreeMap<String, String> {
         let all = self.state.groups.values().flat_map(|group| &group.services);
         let blind = all.filter(|found| found.checks.iter().all(|c| c.probe == Probe::Copied));
-        let ports: Vec<_> =
-            blind.filter_map(|f| Some((f.id.clone(), f.target.clone()?, f.is_tcp))).collect();
-        let test = |(id, target, is_tcp): (String, String, bool)| async move {
+        let port = |f: &Found| Some((f.id.clone(), f.target.clone()?, f.is_tcp, f.is_reachable));
+        let ports: Vec<_> = blind.filter_map(port).collect();
+        let test = |(id, target, is_tcp, is_reachable): (String, String, bool, bool)| async move {
             let mut error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
             if error.is_some() {
                 // An engine that starts sets up its ports again.
                 sleep(RETRY).await;
                 error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
             }
-            (id, is_tcp, error)
+            let is_refused = error.as_ref().is_some_and(|e| e.ends_with("connection refused"));
+            (id, is_tcp && (is_reachable || is_refused), error)
         };
         let mut closed = BTreeMap::new();
         for some in ports.chunks(PORTS_AT_ONCE) {
             let tests: JoinSet<_> = some.iter().cloned().map(test).collect();
-            for (id, is_tcp, error) in tests.join_all().await {
+            for (id, is_sure, error) in tests.join_all().await {
                 match error {
                     None => _ = self.open.insert(id),
-                    Some(why) if is_tcp || self.open.contains(&id) => drop(closed.insert(id, why)),
+                    Some(why) if is_sure || self.open.contains(&id) => drop(closed.insert(id, why)),
                     Some(_) => {}
                 }
             }

@@ -29,6 +29,8 @@ struct Terms<'a> {
     limit: Limit,
     /// Those of the agent, if checks may use them.
     tls: Option<&'a CheckTls>,
+    /// See [`run_confined`].
+    is_confined: bool,
 }
 
 /// Runs a check once. `output_bytes`: size of the output to keep. Checks that do not run by
@@ -38,7 +40,22 @@ pub(super) async fn run(
     output_bytes: usize,
     tls: Option<&CheckTls>,
 ) -> Outcome {
-    let terms = Terms { limit: Limit::new(check.timeout), tls };
+    let terms = Terms { limit: Limit::new(check.timeout), tls, is_confined: false };
+    run_with(check, output_bytes, terms).await
+}
+
+/// As [`run`], for a check that a container has defined. It connects only to its own target. It
+/// shows no client certificate, because the container could relay the connection to an agent.
+pub(super) async fn run_confined(
+    check: &CheckDefinition,
+    output_bytes: usize,
+    tls: Option<&CheckTls>,
+) -> Outcome {
+    let terms = Terms { limit: Limit::new(check.timeout), tls, is_confined: true };
+    run_with(check, output_bytes, terms).await
+}
+
+async fn run_with(check: &CheckDefinition, output_bytes: usize, terms: Terms<'_>) -> Outcome {
     let done = match &check.probe {
         Probe::Http { .. } => http::get(&check.probe, output_bytes, terms).await,
         Probe::Tcp(target) => connect::tcp(target, None, terms).await,

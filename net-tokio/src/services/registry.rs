@@ -201,6 +201,7 @@ impl Registry {
         source: Source,
         replace_checks: bool,
     ) {
+        self.displace_found(&id, source);
         if replace_checks {
             let is_old = |c: &&Check| !checks.iter().any(|new| new.id == c.definition.id);
             let old = self.checks.of(&id).filter(is_old).map(|c| c.definition.id.clone());

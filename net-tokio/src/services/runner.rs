@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-use super::{CheckDefinition, Local, Outcome, Probe, Registry, probe};
+use super::{CheckDefinition, Local, Outcome, Probe, Registry, Source, probe};
 
 /// Shortest time after which a critical service is removed, as in Consul. A program that only hangs
 /// for a moment would not register it again.
@@ -96,11 +96,17 @@ async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
         next += check.interval;
     }
     loop {
-        let (output_bytes, tls) = match local.upgrade() {
-            Some(local) => (local.registry().output_bytes(&check), local.tls.clone()),
-            None => return,
+        let Some((output_bytes, tls, source)) = local.upgrade().and_then(|local| {
+            let registry = local.registry();
+            let source = registry.checks().get(&check.id)?.source;
+            Some((registry.output_bytes(&check), local.tls.clone(), source))
+        }) else {
+            return;
         };
-        let outcome = probe::run(&check, output_bytes, tls.as_ref()).await;
+        let outcome = match source {
+            Source::Found(_) => probe::run_confined(&check, output_bytes, tls.as_ref()).await,
+            _ => probe::run(&check, output_bytes, tls.as_ref()).await,
+        };
         let Some(local) = local.upgrade() else { return };
         local.report_if(&check.id, |current| {
             let status = streak.add(&check, current.latest.status, outcome.status);

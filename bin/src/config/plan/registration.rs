@@ -16,6 +16,14 @@ pub(super) fn check(agent: &AgentConfig) -> Result {
         let allowed = "an address that clients can reach, and none with docker.internal";
         return wrong("docker.ip", ip.to_string(), allowed);
     }
+    let is_key = |key: &str| {
+        let is_plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
+        !key.is_empty() && key.bytes().all(is_plain) && !key.starts_with("SERVICE_")
+    };
+    if let Some(key) = docker.env_meta.iter().find(|key| !is_key(key)) {
+        let allowed = "keys of metadata, such as \"region\" for the variable SERVICE_REGION";
+        return wrong("docker.env_meta", key.clone(), allowed);
+    }
     if docker.enable_script_checks && agent.services.settings.scripts == Scripts::Never {
         let allowed = "it together with enable_local_script_checks";
         return wrong("docker.enable_script_checks", true.to_string(), allowed);

@@ -15,6 +15,10 @@ const KINDS: [&str; 7] = ["http", "https", "cmd", "script", "ttl", "tcp", "grpc"
 /// Default time between two runs.
 const INTERVAL: Duration = Duration::from_secs(10);
 
+/// Takes the number in `SERVICE_CHECK_PORT`, and whether the label of the check names the service's
+/// port. `None`: the check is meant for other ports. An error says what to do.
+type Locate<'a> = dyn Fn(Option<u16>, bool) -> Result<Option<SocketAddr>, String> + 'a;
+
 /// What a check is about.
 pub(super) struct Subject<'a> {
     /// Where the service listens.
@@ -23,6 +27,8 @@ pub(super) struct Subject<'a> {
     pub(super) container: &'a str,
     /// Whether the check may run a command.
     pub(super) has_scripts: bool,
+    /// Finds the address to connect to.
+    pub(super) locate: &'a Locate<'a>,
 }
 
 /// Uses all labels about checks. `None`: they ask for no check.
@@ -37,6 +43,7 @@ pub(super) fn of(
     let kinds = KINDS.map(|kind| Some((kind, take(kind).filter(Label::is_on)?)));
     let methods = [take("http_method"), take("https_method")];
     let (interval, timeout, status) = (take("interval"), take("timeout"), take("initial_status"));
+    let port = take("port");
     let is_on = |label: Option<Label<'_>>| Some(label?.is_on());
     let (grpc_use_tls, tls_skip_verify) =
         (is_on(take("grpc_use_tls")), is_on(take("tls_skip_verify")));
@@ -49,7 +56,7 @@ pub(super) fn of(
         return labels.any_for_check().map_or(Ok(None), |label| Err(wrong(label, advice)));
     };
     if let Some(status) = status.filter(|status| CheckStatus::named(status.value).is_none()) {
-        return Err(wrong(status, "use passing, warning or critical"));
+        return Err(wrong_value(status, "use passing, warning or critical"));
     }
     let mut check = CheckFields {
         interval: Some(interval.map_or(Ok(INTERVAL), duration)?),
@@ -59,12 +66,13 @@ pub(super) fn of(
         tls_skip_verify,
         ..CheckFields::default()
     };
+    let Some(at) = target(kind, label, port, of)? else { return Ok(None) };
     match kind {
-        "http" => request(&mut check, "http", of.at, label, methods[0])?,
-        "https" => request(&mut check, "https", of.at, label, methods[1].or(methods[0]))?,
+        "http" => request(&mut check, "http", at, label, methods[0])?,
+        "https" => request(&mut check, "https", at, label, methods[1].or(methods[0]))?,
         "ttl" => (check.ttl, check.interval) = (Some(duration(label)?), None),
-        "tcp" => check.tcp = Some(of.at.to_string()),
-        "grpc" => check.grpc = Some(of.at.to_string()),
+        "tcp" => check.tcp = Some(at.to_string()),
+        "grpc" => check.grpc = Some(at.to_string()),
         _ if !of.has_scripts => {
             return Err(format!(
                 "{} may not run a command; use a HEALTHCHECK, or set docker.enable_script_checks",
@@ -72,8 +80,8 @@ pub(super) fn of(
             ));
         }
         _ => {
-            let command = label.value.replace("$SERVICE_IP", &of.at.ip().to_string());
-            let command = command.replace("$SERVICE_PORT", &of.at.port().to_string());
+            let command = label.value.replace("$SERVICE_IP", &at.ip().to_string());
+            let command = command.replace("$SERVICE_PORT", &at.port().to_string());
             check.args = vec!["/bin/sh".into(), "-c".into(), command];
             check.docker_container_id = (kind == "cmd").then(|| of.container.to_owned());
         }
@@ -83,6 +91,24 @@ pub(super) fn of(
         Some(fault) => Err(wrong(label, &fault)),
         None => Ok(Some(check)),
     }
+}
+
+/// The address that a check is about. `port`: the label `SERVICE_CHECK_PORT`.
+fn target(
+    kind: &str,
+    label: Label<'_>,
+    port: Option<Label<'_>>,
+    of: &Subject<'_>,
+) -> Result<Option<SocketAddr>, String> {
+    if kind == "ttl" || matches!(kind, "cmd" | "script") && port.is_none() {
+        return Ok(Some(of.at));
+    }
+    let number = |port: Label<'_>| {
+        let number = port.value.parse::<u16>().ok().filter(|number| *number != 0);
+        number.ok_or_else(|| wrong_value(port, "use the number of a port inside the container"))
+    };
+    let found = (of.locate)(port.map(number).transpose()?, label.is_for_port);
+    found.map_err(|advice| wrong(port.unwrap_or(label), &advice))
 }
 
 fn request(
@@ -101,17 +127,26 @@ fn request(
     }
     check.http = Some(format!("{scheme}://{at}{}", path.value));
     check.method = method.map(|method| method.value.to_ascii_uppercase());
-    // With a redirect, a container could make the agent change something on the host.
+    // Version 0.4 follows the redirects of a saved check to any address.
     check.disable_redirects = Some(!matches!(check.method.as_deref(), None | Some("GET" | "HEAD")));
     Ok(())
 }
 
 fn duration(label: Label<'_>) -> Result<Duration, String> {
     let time = parse_duration(label.value).ok().filter(|time| !time.is_zero());
-    time.ok_or_else(|| wrong(label, "use a time with a unit, such as 10s"))
+    time.ok_or_else(|| wrong_value(label, "use a time with a unit, such as 10s"))
 }
 
+/// All hosts see this text, so it does not have the value of a variable.
 fn wrong(label: Label<'_>, advice: &str) -> String {
+    match label.is_variable {
+        true => format!("{} is not valid; {advice}", label.name),
+        false => wrong_value(label, advice),
+    }
+}
+
+/// The same with the value, for a time, a status or a port.
+fn wrong_value(label: Label<'_>, advice: &str) -> String {
     let value: String = label.value.chars().take(100).collect();
     format!("{}={value:?} is not valid; {advice}", label.name)
 }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use serde::{Deserialize, de::IgnoredAny};
 
+use super::labels::Labels;
 use crate::{catalog::record::CheckStatus, registration::api::or_empty, services::Outcome};
 
 /// The answer to `/containers/ID/json`.
@@ -18,12 +19,16 @@ pub(super) struct Container {
     host_config: HostConfig,
     #[serde(default, deserialize_with = "or_empty")]
     pub(super) network_settings: NetworkSettings,
+    /// The network mode of the container whose network it shares.
+    #[serde(skip)]
+    shared_mode: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct State {
     status: String,
+    started_at: String,
     #[serde(deserialize_with = "or_empty")]
     health: Health,
 }
@@ -50,9 +55,9 @@ pub(super) struct Config {
     stop_signal: Option<String>,
     /// As `NAME=VALUE`.
     #[serde(deserialize_with = "or_empty")]
-    pub(super) env: Vec<String>,
+    env: Vec<String>,
     #[serde(deserialize_with = "or_empty")]
-    pub(super) labels: BTreeMap<String, String>,
+    labels: BTreeMap<String, String>,
     /// By names such as `80/tcp`.
     #[serde(deserialize_with = "or_empty")]
     pub(super) exposed_ports: BTreeMap<String, IgnoredAny>,
@@ -85,13 +90,36 @@ pub(super) struct Binding {
     pub(super) host_port: String,
 }
 
+/// The addresses of a container in one network.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Network {
+pub(super) struct Network {
     #[serde(rename = "IPAddress")]
     ipv4: String,
     #[serde(rename = "GlobalIPv6Address")]
     ipv6: String,
+    #[serde(rename = "Gateway")]
+    ipv4_gateway: String,
+    #[serde(rename = "IPv6Gateway")]
+    ipv6_gateway: String,
+}
+
+impl Network {
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        self.ipv4.parse().or_else(|_| self.ipv6.parse()).ok()
+    }
+
+    /// In a bridge network, this is an address of the host.
+    pub(super) fn gateway(&self) -> Option<IpAddr> {
+        self.ipv4_gateway.parse().or_else(|_| self.ipv6_gateway.parse()).ok()
+    }
+}
+
+/// The name of an image without registry, path and version. `None`: it has only a digest.
+pub fn image_name(image: &str) -> Option<&str> {
+    let name = image.split('@').next()?.rsplit('/').next()?.split(':').next()?;
+    let is_digest = name.len() >= 12 && name.bytes().all(|b| b.is_ascii_hexdigit());
+    (!is_digest && !matches!(name, "" | "sha256")).then_some(name)
 }
 
 impl Container {
@@ -99,37 +127,88 @@ impl Container {
         self.name.trim_start_matches('/')
     }
 
-    /// The name of its image without registry, path and version. Its own name if that is a hash.
-    pub(super) fn image_name(&self) -> &str {
-        let image = self.config.image.split('@').next().unwrap_or_default();
-        let name = image.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or("");
-        let is_hash = name.len() >= 12 && name.bytes().all(|b| b.is_ascii_hexdigit());
-        if is_hash || matches!(name, "" | "sha256") { self.name() } else { name }
+    /// The name of its services, unless labels give them one.
+    pub(super) fn default_name(&self) -> &str {
+        image_name(&self.config.image).unwrap_or_else(|| self.name())
+    }
+
+    pub(super) fn labels(&self) -> Labels<'_> {
+        Labels::new(&self.config.env, &self.config.labels)
     }
 
     pub(super) fn is_alive(&self) -> bool {
         matches!(self.state.status.as_str(), "running" | "paused")
     }
 
+    fn network_mode(&self) -> &str {
+        self.shared_mode.as_deref().unwrap_or(&self.host_config.network_mode)
+    }
+
     pub(super) fn is_on_host_network(&self) -> bool {
-        self.host_config.network_mode == "host"
+        self.network_mode() == "host"
+    }
+
+    pub(super) fn is_swarm_task(&self) -> bool {
+        self.config.labels.contains_key("com.docker.swarm.task.id")
+    }
+
+    /// The ID or name of the container whose network namespace it uses.
+    pub(super) fn network_owner(&self) -> Option<&str> {
+        self.host_config.network_mode.strip_prefix("container:")
+    }
+
+    /// Whether its ports must be read from [`Container::network_owner`]. Podman shows them for all
+    /// containers of a pod, and Docker only for the owner.
+    pub(super) fn lacks_network(&self) -> bool {
+        let NetworkSettings { ports, networks } = &self.network_settings;
+        self.network_owner().is_some()
+            && ports.is_empty()
+            && networks.is_empty()
+            && self.labels().has_name()
+    }
+
+    /// Takes the ports and addresses of [`Container::network_owner`]. An owner that has started
+    /// later has a new namespace, and this container is cut off in the old one.
+    pub(super) fn share_network(&mut self, owner: Self) {
+        let started = |of: &Self| of.state.started_at.parse::<jiff::Timestamp>().ok();
+        if owner.is_alive() && started(&owner).zip(started(self)).is_none_or(|(a, b)| a <= b) {
+            self.network_settings = owner.network_settings;
+            self.shared_mode = Some(owner.host_config.network_mode);
+        }
     }
 
     /// Whether its ports are somebody else's business: Nomad has started it, or it is part of a
     /// pod, whose containers all show the same ports.
     pub(super) fn is_managed(&self) -> bool {
-        let manager = self.host_config.annotations.get("io.container.manager");
         self.config.labels.contains_key("com.hashicorp.nomad.alloc_id")
-            || self.host_config.network_mode.starts_with("container:")
-            || self.name.ends_with("-infra") && manager.is_some_and(|name| name == "libpod")
+            || self.network_owner().is_some()
+            || self.is_infra()
     }
 
-    /// Its address in the network that it was started in, or else in the first one.
-    pub(super) fn ip(&self) -> Option<IpAddr> {
+    /// Whether it only holds the network of a pod. Older versions of Podman send no annotations.
+    fn is_infra(&self) -> bool {
+        let manager = self.host_config.annotations.get("io.container.manager");
+        let is_pod = |pod: &str| {
+            let is_id = pod.len() == 12 && pod.bytes().all(|b| b.is_ascii_hexdigit());
+            is_id || manager.is_some_and(|name| name == "libpod")
+        };
+        self.name().strip_suffix("-infra").is_some_and(is_pod)
+            || matches!(image_name(&self.config.image), Some("podman-pause" | "pause"))
+    }
+
+    /// The network that it was started in, or else the first one in which it has an address.
+    pub(super) fn first_network(&self) -> Option<&Network> {
         let networks = &self.network_settings.networks;
-        let mut all =
-            networks.get(&self.host_config.network_mode).into_iter().chain(networks.values());
-        all.find_map(|network| network.ipv4.parse().or_else(|_| network.ipv6.parse()).ok())
+        let mut all = networks.get(self.network_mode()).into_iter().chain(networks.values());
+        all.find(|network| network.ip().is_some())
+    }
+
+    /// Its network with this name. Compose puts the name of the project before those in its file.
+    pub(super) fn network(&self, name: &str) -> Option<&Network> {
+        let networks = &self.network_settings.networks;
+        let project = self.config.labels.get("com.docker.compose.project");
+        let of_project = || networks.get(&format!("{}_{name}", project?));
+        networks.get(name).or_else(of_project).filter(|network| network.ip().is_some())
     }
 
     /// The number of the signal with which `docker stop` begins, as on Linux.

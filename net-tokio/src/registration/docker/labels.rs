@@ -1,11 +1,7 @@
-//! The labels and variables of a container that begin with `SERVICE_`.
+//! The labels and variables of a container that begin with `SERVICE_`. The agent and
+//! `services suggest` both read them here.
 
 use std::collections::{BTreeMap, BTreeSet};
-
-use super::container::Config;
-
-/// A variable with one of these words in its name does not become metadata, which all hosts see.
-const SECRET: [&str; 7] = ["pass", "pwd", "secret", "token", "key", "credential", "auth"];
 
 /// A label or variable.
 #[derive(Clone, Copy, Debug)]
@@ -15,7 +11,8 @@ pub(super) struct Label<'a> {
     pub(super) value: &'a str,
     /// Whether its name has a port.
     pub(super) is_for_port: bool,
-    is_variable: bool,
+    /// Whether it is part of the environment, and so may be a secret.
+    pub(super) is_variable: bool,
 }
 
 impl Label<'_> {
@@ -25,14 +22,16 @@ impl Label<'_> {
     }
 }
 
-/// All of them, by the port in their name and the rest of it in lower case.
-pub(super) struct Labels<'a>(BTreeMap<(Option<u16>, String), Label<'a>>);
+/// The `SERVICE_` labels and variables of a container, by the port in their name and the rest of it
+/// in lower case.
+#[derive(Debug)]
+pub struct Labels<'a>(BTreeMap<(Option<u16>, String), Label<'a>>);
 
 impl<'a> Labels<'a> {
-    /// A label replaces a variable with the same name.
-    pub(super) fn new(config: &'a Config) -> Self {
-        let variables = config.env.iter().filter_map(|pair| Some((pair.split_once('=')?, true)));
-        let labels = config.labels.iter().map(|(name, value)| ((&**name, &**value), false));
+    /// `env` has the variables as `NAME=VALUE`. A label replaces a variable with the same name.
+    pub fn new(env: &'a [String], labels: &'a BTreeMap<String, String>) -> Self {
+        let variables = env.iter().filter_map(|pair| Some((pair.split_once('=')?, true)));
+        let labels = labels.iter().map(|(name, value)| ((&**name, &**value), false));
         let all = variables.chain(labels).filter_map(|((name, value), is_variable)| {
             let rest = name.strip_prefix("SERVICE_")?;
             let split =
@@ -51,46 +50,97 @@ impl<'a> Labels<'a> {
         named.filter_map(|((port, _), _)| *port).collect()
     }
 
-    /// Those that are valid for a port. One with the port in its name replaces one without, and
-    /// an empty one counts as none.
-    pub(super) fn of_port(&self, port: u16) -> PortLabels<'a> {
+    /// Whether any port gets a name.
+    pub(super) fn has_name(&self) -> bool {
+        self.0.keys().any(|(_, key)| key == "name")
+    }
+
+    /// Those that are valid for a port inside the container, or for all ports if it is 0. One with
+    /// the port in its name replaces one without, and an empty one counts as none.
+    pub fn of_port(&self, port: u16) -> PortLabels<'a> {
         let valid = self.0.iter().filter(|((of, _), _)| of.is_none_or(|of| of == port));
-        let mut all: BTreeMap<_, _> = valid.map(|((_, key), l)| (key.clone(), *l)).collect();
-        all.retain(|_, label| !label.value.is_empty());
-        PortLabels(all)
+        let mut rest: BTreeMap<_, _> = valid.map(|((_, key), l)| (key.clone(), *l)).collect();
+        rest.retain(|_, label| !label.value.is_empty());
+        // Commas separate tags, unless a backslash comes first.
+        let tags = rest.remove("tags").map_or("", |label| label.value).replace("\\,", "\0");
+        let tags = tags.split(',').map(|tag| tag.trim().replace('\0', ","));
+        let name = rest.remove("name");
+        PortLabels {
+            name: name.map(|label| label.value),
+            has_own_name: name.is_some_and(|label| label.is_for_port),
+            id: rest.remove("id").map(|label| label.value),
+            tags: tags.filter(|tag| !tag.is_empty()).collect(),
+            is_ignored: rest.remove("ignore").is_some_and(|label| label.is_on()),
+            port,
+            rest,
+        }
     }
 }
 
-/// The labels of one port that have not been used yet.
-pub(super) struct PortLabels<'a>(BTreeMap<String, Label<'a>>);
+/// What the labels and variables say about one port.
+#[derive(Debug)]
+pub struct PortLabels<'a> {
+    /// `SERVICE_NAME`
+    pub name: Option<&'a str>,
+    /// Whether the name is for this port alone, as in `SERVICE_80_NAME`.
+    pub has_own_name: bool,
+    /// `SERVICE_ID`
+    pub id: Option<&'a str>,
+    /// `SERVICE_TAGS`
+    pub tags: Vec<String>,
+    /// `SERVICE_IGNORE`
+    pub is_ignored: bool,
+    port: u16,
+    /// The others that have not been used yet.
+    rest: BTreeMap<String, Label<'a>>,
+}
 
 impl<'a> PortLabels<'a> {
+    /// The name of the port's service. `default`: the name without a label. `has_several`: whether
+    /// the container has other ports.
+    pub fn service_name(&self, default: &str, has_several: bool) -> String {
+        let name = self.name.unwrap_or(default);
+        if has_several && !self.has_own_name {
+            format!("{name}-{}", self.port)
+        } else {
+            name.into()
+        }
+    }
+
+    /// Whether they ask for a health check.
+    pub fn has_check(&self) -> bool {
+        self.any_for_check().is_some()
+    }
+
     /// Uses the one with this key, such as `check_http`.
     pub(super) fn take(&mut self, key: &str) -> Option<Label<'a>> {
-        self.0.remove(key)
+        self.rest.remove(key)
+    }
+
+    /// `SERVICE_NETWORK`
+    pub(super) fn network(&self) -> Option<Label<'a>> {
+        self.rest.get("network").copied()
     }
 
     /// One that is about a check.
     pub(super) fn any_for_check(&self) -> Option<Label<'a>> {
-        self.0.iter().find(|(key, _)| key.starts_with("check_")).map(|(_, label)| *label)
+        self.rest.iter().find(|(key, _)| key.starts_with("check_")).map(|(_, label)| *label)
     }
 
-    /// Uses `tags`. Commas separate them, unless a backslash comes first.
-    pub(super) fn take_tags(&mut self) -> Vec<String> {
-        let text = self.take("tags").map_or("", |label| label.value).replace("\\,", "\0");
-        let tags = text.split(',').map(|tag| tag.trim().replace('\0', ","));
-        tags.filter(|tag| !tag.is_empty()).collect()
-    }
-
-    /// The others become metadata. Tells `warn` which ones cannot.
-    pub(super) fn into_meta(self, warn: &mut dyn FnMut(String)) -> Vec<(String, String)> {
+    /// The others as metadata, which all hosts see. Any variable can be a secret, so only those
+    /// with a key in `env_meta` count. Tells `warn` which ones are left out.
+    pub fn meta(&self, env_meta: &[String], warn: &mut dyn FnMut(String)) -> Vec<(String, String)> {
         let is_plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
         let mut meta = Vec::new();
-        for (key, Label { name, value, is_variable, .. }) in self.0 {
+        for (key, &Label { name, value, is_variable, .. }) in &self.rest {
+            let is_private = is_variable && !env_meta.iter().any(|k| k.eq_ignore_ascii_case(key));
             let why = if key.starts_with("check_") {
                 "no check has this setting; see docs/registration.md for their names"
-            } else if is_variable && SECRET.iter().any(|word| key.contains(word)) {
-                "it looks like a secret; use a label if all hosts may see it as metadata"
+            } else if is_private && key == "network" {
+                continue;
+            } else if is_private {
+                "a variable can be a secret; if all hosts may see it as metadata, use a label, or \
+                 add its key to docker.env_meta"
             } else if !(1..=128).contains(&key.len()) || !key.bytes().all(is_plain) {
                 "a key of metadata has up to 128 letters, digits, dashes and underscores"
             } else if value.len() > 512 {
@@ -98,7 +148,7 @@ impl<'a> PortLabels<'a> {
             } else if meta.len() == 64 {
                 "a service has up to 64 keys of metadata"
             } else {
-                meta.push((key, value.to_owned()));
+                meta.push((key.clone(), value.to_owned()));
                 continue;
             };
             warn(format!("{name} is ignored: {why}"));

@@ -2,13 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, UdpSocket},
 };
 
 use super::{
     check::{self, Subject},
-    container::{Binding, Container},
-    labels::Labels,
+    container::{Binding, Container, Network},
+    labels::{Labels, PortLabels},
 };
 use crate::{
     catalog::record::CheckStatus,
@@ -18,6 +18,12 @@ use crate::{
 
 /// Of a container with more ports, only those with a name of their own are registered.
 const MOST_PORTS: usize = 100;
+/// Most services of one container. It must leave room for those of others.
+const MAX_SERVICES: usize = 256;
+/// Most lines in the log about one container.
+const MAX_WARNINGS: usize = 100;
+/// What the IDs of a service's copied checks have behind the ID of the service.
+const CHECK_SUFFIXES: [&str; 3] = [":health", ":labels", ":port"];
 
 /// What the services of all containers depend on.
 pub(super) struct Host<'a> {
@@ -26,6 +32,12 @@ pub(super) struct Host<'a> {
     pub(super) name: &'a str,
     /// Its address.
     pub(super) ip: IpAddr,
+    /// Where the agent serves HTTP and gRPC.
+    pub(super) api: &'a [SocketAddr],
+    /// Whether `0.0.0.0` excludes IPv6, as in Docker. Podman shows it for both versions of IP.
+    pub(super) separates_ipv6: bool,
+    /// Whether a service of another container has this ID.
+    pub(super) is_taken: &'a dyn Fn(&str) -> bool,
 }
 
 /// A port inside a container.
@@ -50,56 +62,77 @@ type Place = Option<SocketAddr>;
 
 /// The services of a container that runs.
 pub(super) fn of(container: &Container, host: &Host<'_>) -> Group {
-    let labels = Labels::new(&container.config);
+    let labels = container.labels();
     let (mut services, mut warnings) = (Vec::new(), BTreeSet::new());
-    let mut warn = |text| _ = warnings.insert(format!("container {}: {text}", container.name()));
+    let mut warn = |text: String| {
+        if warnings.len() < MAX_WARNINGS {
+            warnings.insert(format!("container {}: {text}", container.name()));
+        }
+    };
     let named = labels.named_ports();
-    let mut ports = ports(container, host, &named);
-    for port in named.iter().filter(|n| !ports.keys().any(|port| port.number == **n)) {
+    let ports = ports(container, host, &named);
+    let published: BTreeSet<_> = ports.keys().map(|port| port.number).collect();
+    let advice = missing_port_advice(container);
+    for port in named.difference(&published) {
+        let advice = advice.as_deref();
+        let advice = advice.unwrap_or("use the number inside the container, and publish it");
         warn(format!(
-            "SERVICE_{port}_NAME is ignored: the container does not publish this port; use the \
-             number inside the container, and publish it"
+            "SERVICE_{port}_NAME is ignored: the container does not publish this port; {advice}"
         ));
     }
-    let mut general = labels.of_port(0);
-    let is_ignored = general.take("ignore").is_some_and(|label| label.is_on());
-    if ports.is_empty() && named.is_empty() && !is_ignored && general.take("name").is_some() {
-        warn(
-            "SERVICE_NAME is ignored: the container has no port; publish one, or use \
-              SERVICE_<port>_NAME on the host's network"
-                .into(),
-        );
+    let general = labels.of_port(0);
+    if ports.is_empty() && named.is_empty() && !general.is_ignored && general.name.is_some() {
+        let usual = "publish one, or use SERVICE_<port>_NAME on the host's network";
+        let advice = advice.as_deref().unwrap_or(usual);
+        warn(format!("SERVICE_NAME is ignored: the container has no port; {advice}"));
     }
-    let maker = Maker { container, host, labels: &labels, has_several: ports.len() > 1 };
-    if ports.len() > MOST_PORTS {
-        ports.retain(|port, _| named.contains(&port.number));
-        if !is_ignored {
-            warn(format!(
-                "it has more than {MOST_PORTS} ports: only those with SERVICE_<port>_NAME are \
-                 registered"
-            ));
-        }
+    let is_range = ports.len() > MOST_PORTS;
+    if is_range && !general.is_ignored {
+        warn(format!(
+            "it has more than {MOST_PORTS} ports: only those with SERVICE_<port>_NAME are \
+             registered, up to {MAX_SERVICES}"
+        ));
     }
-    for (port, place) in ports {
-        let found = maker.service(port, place, &services, &mut warn);
+    let maker = Maker { container, host, labels: &labels, ports: &ports };
+    let wanted = ports.iter().filter(|(port, _)| !is_range || named.contains(&port.number));
+    for (port, place) in wanted.take(MAX_SERVICES) {
+        let found = maker.service(*port, *place, &services, &mut warn);
         services.extend(found);
     }
     Group { services, warnings }
 }
 
+/// What to do for a container that cannot publish a port in the usual way.
+fn missing_port_advice(container: &Container) -> Option<String> {
+    if let Some(owner) = container.network_owner() {
+        return Some(format!(
+            "publish it on the container {owner}, whose network it uses, and start this one after \
+             that one"
+        ));
+    }
+    let swarm = "a port in Swarm's routing mesh belongs to no container: publish it with mode=host";
+    container.is_swarm_task().then(|| swarm.to_owned())
+}
+
+/// The address at which all ports of a container are open. `None`: only published ports count.
+fn own_address(container: &Container, host: &Host<'_>) -> Option<IpAddr> {
+    match container.is_on_host_network() {
+        true => Some(IpAddr::from([0; 4])),
+        false => container.first_network().filter(|_| host.config.internal)?.ip(),
+    }
+}
+
 /// The ports that can become services. `named`: those that labels give a name.
 fn ports(container: &Container, host: &Host<'_>, named: &BTreeSet<u16>) -> BTreeMap<Port, Place> {
     let published = &container.network_settings.ports;
-    let own = match container.is_on_host_network() {
-        true => Some(IpAddr::from([0; 4])),
-        false => container.ip().filter(|_| host.config.internal),
-    };
-    if let Some(ip) = own {
+    if let Some(ip) = own_address(container, host) {
         let exposed = container.config.exposed_ports.keys().chain(published.keys());
         let mut all: BTreeSet<_> = exposed.filter_map(|name| Port::named(name)).collect();
-        let more = named.iter().filter(|number| all.iter().all(|port| port.number != **number));
-        let more: Vec<_> = more.map(|&number| Port { number, is_udp: false }).collect();
-        all.extend(more);
+        for &number in named {
+            if !all.contains(&Port { number, is_udp: true }) {
+                all.insert(Port { number, is_udp: false });
+            }
+        }
         return all
             .into_iter()
             .map(|port| (port, Some(SocketAddr::new(ip, port.number))))
@@ -107,26 +140,31 @@ fn ports(container: &Container, host: &Host<'_>, named: &BTreeSet<u16>) -> BTree
     }
     let place = |(name, bindings): (&String, &Option<Vec<Binding>>)| {
         let bindings = bindings.as_deref().filter(|all| !all.is_empty())?;
-        Some((Port::named(name)?, best(bindings, host.config.ip.unwrap_or(host.ip))))
+        Some((Port::named(name)?, best(bindings, host)))
     };
     published.iter().filter_map(place).collect()
 }
 
-/// Chooses one of the places at which a port is published. `host`: the address that clients use.
-fn best(bindings: &[Binding], host: IpAddr) -> Place {
+/// Chooses one of the places at which a port is published.
+fn best(bindings: &[Binding], host: &Host<'_>) -> Place {
+    let own = host.config.ip.unwrap_or(host.ip);
     let ranked = bindings.iter().filter_map(|binding| {
         let ip: IpAddr = binding.host_ip.parse().unwrap_or(IpAddr::from([0; 4]));
         let rank = match ip {
-            _ if ip == host || ip.is_unspecified() && ip.is_ipv4() == host.is_ipv4() => 0,
-            _ if ip.is_loopback() => host.is_loopback().then_some(2)?,
+            _ if ip == own || ip.is_unspecified() && ip.is_ipv4() == own.is_ipv4() => 0,
+            _ if ip.is_loopback() => own.is_loopback().then_some(2)?,
             _ if !ip.is_unspecified() => 1,
-            // Podman shows it for both versions of IP.
-            IpAddr::V4(_) => 3,
-            IpAddr::V6(_) => return None,
+            IpAddr::V4(_) if !host.separates_ipv6 => 3,
+            _ => return None,
         };
         Some((rank, SocketAddr::new(ip, binding.host_port.parse().ok()?)))
     });
     ranked.min().map(|(_, place)| place)
+}
+
+/// Whether this host has an address.
+fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Makes the services of one container.
@@ -134,25 +172,23 @@ struct Maker<'a> {
     container: &'a Container,
     host: &'a Host<'a>,
     labels: &'a Labels<'a>,
-    /// Whether it has several ports. Their numbers become part of the names then.
-    has_several: bool,
+    ports: &'a BTreeMap<Port, Place>,
 }
 
 impl Maker<'_> {
     /// The service at a port, if it has one. `others`: those that the container has already.
     fn service(
         &self,
-        Port { number, is_udp }: Port,
+        port: Port,
         place: Place,
         others: &[Found],
         warn: &mut dyn FnMut(String),
     ) -> Option<Found> {
-        let Self { container, host: Host { config, name: node, ip }, .. } = self;
+        let Self { container, host: Host { config, ip, .. }, .. } = self;
+        let Port { number, is_udp } = port;
         let mut labels = self.labels.of_port(number);
-        let name = labels.take("name");
         let needs_name = config.explicit || container.is_managed();
-        if labels.take("ignore").is_some_and(|label| label.is_on()) || needs_name && name.is_none()
-        {
+        if labels.is_ignored || needs_name && labels.name.is_none() {
             return None;
         }
         let Some(mut at) = place else {
@@ -162,36 +198,32 @@ impl Maker<'_> {
             ));
             return None;
         };
-        let address = Some(at.ip()).filter(|ip| !ip.is_unspecified()).or(config.ip);
+        let network = self.network(&labels, warn);
+        let address = network.and_then(Network::ip).unwrap_or(at.ip());
+        let address = Some(address).filter(|ip| !ip.is_unspecified()).or(config.ip);
         at.set_ip(address.unwrap_or(*ip));
-        let name = match (name, name.map_or(container.image_name(), |label| label.value)) {
-            (label, name) if !self.has_several || label.is_some_and(|l| l.is_for_port) => {
-                name.into()
-            }
-            (_, name) => format!("{name}-{number}"),
-        };
-        let end = format!("{number}{}", if is_udp { ":udp" } else { "" });
-        let id = match labels.take("id").map(|label| label.value) {
-            Some(id) if others.iter().all(|other| other.id != id) => id.to_owned(),
-            Some(id) => format!("{id}:{end}"),
-            None => format!("{node}:{}:{end}", container.name()),
-        };
-        let mut tags = labels.take_tags();
+        let mut tags = std::mem::take(&mut labels.tags);
         tags.extend(config.tags.iter().cloned().chain(is_udp.then(|| "udp".to_owned())));
-        let has_scripts = config.enable_script_checks;
-        let check = check::of(&mut labels, &Subject { at, container: &container.id, has_scripts });
+        let subject = Subject {
+            at,
+            container: &container.id,
+            has_scripts: config.enable_script_checks,
+            locate: &|other, is_for_port| self.check_address((port, at), other, is_for_port),
+        };
+        let check = check::of(&mut labels, &subject);
         let service = ServiceDefinition::new(ServiceFields {
-            id: Some(id),
-            name: Some(name),
+            id: Some(self.id(port, labels.id, others, warn)),
+            name: Some(labels.service_name(container.default_name(), self.ports.len() > 1)),
             tags,
             address: address.map(|ip| ip.to_string()),
             port: Some(at.port().into()),
-            meta: labels.into_meta(warn),
+            meta: labels.meta(&config.env_meta, warn),
             checks: check.iter().flatten().cloned().collect(),
             ..ServiceFields::default()
         });
         let service = service.map_err(|e| warn(format!("port {number} is not registered: {e}")));
         let mut found = Found::new(service.ok()?, (!is_udp).then(|| at.to_string()), !is_udp);
+        found.is_reachable = network.map_or(Some(at.ip()), Network::gateway).is_some_and(is_local);
         // Without the check that it should have, nobody knows whether it works.
         if let Err(output) = check {
             warn(format!("{output} (the service is critical)"));
@@ -202,5 +234,102 @@ impl Maker<'_> {
             found.add_copied("health", "Container health", Some(result));
         }
         Some(found)
+    }
+
+    /// The network that has the address of a service. `None`: it has an address of the host.
+    fn network(&self, labels: &PortLabels<'_>, warn: &mut dyn FnMut(String)) -> Option<&Network> {
+        let Self { container, host, .. } = *self;
+        let is_internal = host.config.internal && !container.is_on_host_network();
+        let first = container.first_network().filter(|_| is_internal);
+        let Some(label) = labels.network() else { return first };
+        let why = match (container.network(label.value), is_internal) {
+            (Some(network), true) => return Some(network),
+            (None, true) => "the container has no address in a network with this name",
+            (Some(_), false) => "a published port has the host's address; set docker.internal",
+            // It is only metadata.
+            (None, false) => return None,
+        };
+        warn(format!("{} chooses no network: {why}", label.name));
+        first
+    }
+
+    /// The ID of a service. No label can take the default ID of another container, so a service
+    /// that cannot have the `wanted` one is still registered.
+    fn id(
+        &self,
+        port: Port,
+        wanted: Option<&str>,
+        others: &[Found],
+        warn: &mut dyn FnMut(String),
+    ) -> String {
+        let (node, own) = (self.host.name, self.container.name());
+        let end = format!("{}{}", port.number, if port.is_udp { ":udp" } else { "" });
+        let default = format!("{node}:{own}:{end}");
+        let id = match wanted {
+            Some(id) if others.iter().all(|other| other.id != id) => id.to_owned(),
+            Some(id) => format!("{id}:{end}"),
+            None => return default,
+        };
+        let is_of_other = match id.split(':').collect::<Vec<_>>()[..] {
+            [first, name, port, ..] => first == node && name != own && port.parse::<u16>().is_ok(),
+            _ => false,
+        };
+        let allocation = id.strip_prefix("nomad-").and_then(|rest| rest.split('-').next());
+        let is_uuid = |start: &str| start.len() == 8 && u32::from_str_radix(start, 16).is_ok();
+        let why = if is_of_other || allocation.is_some_and(is_uuid) {
+            "IDs of this form belong to other containers, or to Nomad"
+        } else if CHECK_SUFFIXES.iter().any(|suffix| id.ends_with(suffix)) {
+            "IDs with this end belong to checks"
+        } else if (self.host.is_taken)(&id) {
+            "the service of another container has this ID"
+        } else {
+            return id;
+        };
+        warn(format!("SERVICE_ID is ignored: {why} (the service is registered as {default})"));
+        default
+    }
+
+    /// Where the check of a service connects: always to a TCP port of its container, and never to
+    /// the agent. `other`: the number in `SERVICE_CHECK_PORT`. `None`: the service is for UDP, and
+    /// the check is meant for the container's TCP ports.
+    fn check_address(
+        &self,
+        (port, at): (Port, SocketAddr),
+        other: Option<u16>,
+        is_for_port: bool,
+    ) -> Result<Option<SocketAddr>, String> {
+        let Self { container, host, ports, .. } = *self;
+        let number = other.unwrap_or(port.number);
+        let place = ports.get(&Port { number, is_udp: false });
+        if place.is_none() && other.is_none() && !is_for_port && ports.keys().any(|p| !p.is_udp) {
+            return Ok(None);
+        }
+        let own = own_address(container, host);
+        let on_loopback = || {
+            let bindings = container.network_settings.ports.get(&format!("{number}/tcp"))?;
+            let parse = |b: &Binding| {
+                Some(SocketAddr::new(b.host_ip.parse().ok()?, b.host_port.parse().ok()?))
+            };
+            bindings.iter().flatten().filter_map(parse).find(|at| at.ip().is_loopback())
+        };
+        let to = match own {
+            Some(_) => Some(SocketAddr::new(at.ip(), number)),
+            None => place.copied().flatten().or_else(on_loopback),
+        };
+        let mut to = to.ok_or_else(|| {
+            format!("publish the TCP port {number}, or name a published one in SERVICE_CHECK_PORT")
+        })?;
+        if to.ip().is_unspecified() {
+            to.set_ip(host.config.ip.unwrap_or(host.ip));
+        }
+        let is_on_host = own.is_none_or(|ip| ip.is_unspecified() || is_local(to.ip()));
+        let takes = |api: &SocketAddr| {
+            api.port() == to.port()
+                && (api.ip() == to.ip() || api.ip().is_unspecified() && is_on_host)
+        };
+        if host.api.iter().any(takes) {
+            return Err(format!("port {} is the agent's; check one of the container", to.port()));
+        }
+        Ok(Some(to))
     }
 }

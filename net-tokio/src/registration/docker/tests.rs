@@ -1,8 +1,13 @@
 //! The services of containers.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
 use serde_json::{Value, json};
 
-use super::services::{self, Host};
+use super::{
+    container::Container,
+    services::{self, Host},
+};
 use crate::{
     catalog::record::CheckStatus,
     registration::{config::DockerConfig, keeper::Group},
@@ -33,8 +38,23 @@ fn container(variables: &[&str], ports: &str) -> Value {
 }
 
 fn group_with(config: &DockerConfig, container: Value) -> Group {
-    let host = Host { config, name: "host", ip: [10, 0, 0, 1].into() };
-    services::of(&serde_json::from_value(container).unwrap(), &host)
+    services::of(&serde_json::from_value(container).unwrap(), &host(config))
+}
+
+/// An agent with HTTP on all addresses. Another container has the service ID `taken`.
+fn host(config: &DockerConfig) -> Host<'_> {
+    const API: &[SocketAddr] = &[SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8500)];
+    let ip = [10, 0, 0, 1].into();
+    Host { config, name: "host", ip, api: API, separates_ipv6: true, is_taken: &|id| id == "taken" }
+}
+
+/// For each service, where its TCP check connects, or why it is critical.
+fn targets(group: &Group) -> Vec<String> {
+    let each = group.services.iter().map(|found| match found.checks.first().map(|c| &c.probe) {
+        Some(Probe::Tcp(target)) => target.clone(),
+        _ => found.results.values().map(|result| result.output.as_str()).collect(),
+    });
+    each.collect()
 }
 
 fn group(variables: &[&str], ports: &str) -> Group {
@@ -108,13 +128,157 @@ fn networks_and_settings() {
 }
 
 #[test]
-fn metadata_has_no_secrets_from_variables() {
-    let variables =
-        ["SERVICE_REGION=eu", "SERVICE_DB_PASSWORD=x", "SERVICE_A.B=1", "SERVICE_CHECK_HTP=/"];
-    let group = group(&variables, "80/tcp 0.0.0.0 8080");
-    assert_eq!(group.services[0].record.meta, [("region".to_owned(), "eu".to_owned())]);
-    for name in ["SERVICE_DB_PASSWORD", "SERVICE_A.B", "SERVICE_CHECK_HTP"] {
+fn only_labels_and_listed_variables_become_metadata() {
+    let variables = [
+        "SERVICE_REGION=eu",
+        "SERVICE_DB_URL=hidden",
+        "SERVICE_80_JWT=hidden",
+        "SERVICE_CHECK_TOKEN=hidden",
+        "SERVICE_81_CHECK_HTTP=https://user:hidden@db/",
+    ];
+    let mut one = container(&variables, "80/tcp 0.0.0.0 8080, 81/tcp 0.0.0.0 8081");
+    one["Config"]["Labels"] = json!({"SERVICE_TEAM": "a", "SERVICE_A.B": "1"});
+    let keys = |group: &Group| -> Vec<String> {
+        group.services[0].record.meta.iter().map(|(key, _)| key.clone()).collect()
+    };
+    assert_eq!(keys(&group_with(&DockerConfig::default(), one.clone())), ["team"]);
+    let config = DockerConfig { env_meta: vec!["Region".into()], ..DockerConfig::default() };
+    let group = group_with(&config, one);
+    assert_eq!(keys(&group), ["region", "team"]);
+    assert!(!format!("{group:?}").contains("hidden"), "{group:?}");
+    for name in ["SERVICE_DB_URL", "SERVICE_80_JWT", "SERVICE_A.B", "SERVICE_CHECK_TOKEN"] {
         assert!(warns(&group, &format!("container one: {name} is ignored")), "{name}");
+    }
+}
+
+#[test]
+fn a_label_takes_no_id_of_another_container() {
+    for (id, is_kept) in [
+        ("taken", false),
+        ("host:pay:80", false),
+        ("host:pay:53:udp", false),
+        ("pay:health", false),
+        ("pay:port", false),
+        ("nomad-0a1b2c3d-0000-group-g-web-http", false),
+        ("nomad-ui", true),
+        ("host:pay", true),
+        ("host:one:8080", true),
+    ] {
+        let group = group(&[&format!("SERVICE_ID={id}")], "80/tcp 0.0.0.0 8080");
+        assert_eq!(group.services[0].id, if is_kept { id } else { "host:one:80" });
+        assert_eq!(warns(&group, "SERVICE_ID is ignored"), !is_kept, "{id}");
+    }
+    let two = group(&["SERVICE_ID=host:pay"], "79/tcp 0.0.0.0 79, 80/tcp 0.0.0.0 80");
+    assert_eq!(two.services[1].id, "host:one:80");
+}
+
+#[test]
+fn a_check_connects_only_to_a_tcp_port_of_its_container() {
+    let (tcp, other) = ("SERVICE_CHECK_TCP=true", "SERVICE_CHECK_PORT=81");
+    for (variables, ports, want) in [
+        (&[tcp][..], "53/tcp 0.0.0.0 1, 53/udp 0.0.0.0 2", &["10.0.0.1:1", "10.0.0.1:1"][..]),
+        (&[tcp], "53/udp 0.0.0.0 2, 80/tcp 0.0.0.0 1", &["", "10.0.0.1:1"]),
+        (&[tcp], "53/udp 0.0.0.0 8500", &["publish the TCP port 53"]),
+        (&[tcp, other], "80/udp 0.0.0.0 1, 81/tcp 0.0.0.0 2", &["10.0.0.1:2", "10.0.0.1:2"]),
+        (&[tcp, other], "80/tcp 0.0.0.0 1, 81/tcp 127.0.0.1 2", &["127.0.0.1:2"]),
+        (&[tcp, other], "80/tcp 0.0.0.0 1, 81/tcp", &["publish the TCP port 81"]),
+        (&[tcp, "SERVICE_CHECK_PORT=db:81"], "80/tcp 0.0.0.0 1", &["use the number of a port"]),
+    ] {
+        let got = targets(&group(variables, ports));
+        let fits =
+            |(got, want): (&String, &&str)| got.contains(want) && got.is_empty() == want.is_empty();
+        assert!(got.len() == want.len() && got.iter().zip(want).all(fits), "{ports}: {got:?}");
+    }
+    let internal = DockerConfig { internal: true, ..DockerConfig::default() };
+    let mut own = container(&[tcp, "SERVICE_CHECK_PORT=8500"], "80/tcp");
+    own["NetworkSettings"]["Networks"]["shop"]["IPAddress"] = json!("192.0.2.2");
+    assert_eq!(targets(&group_with(&internal, own)), ["192.0.2.2:8500"]);
+    for kind in ["HTTP=/", "HTTPS=/", "TCP=true", "GRPC=true"] {
+        for port in ["SERVICE_8500_NAME=a", "SERVICE_CHECK_PORT=8500"] {
+            let mut on_host = container(&[&format!("SERVICE_CHECK_{kind}"), port], "80/tcp");
+            on_host["HostConfig"]["NetworkMode"] = json!("host");
+            let got = targets(&group_with(&DockerConfig::default(), on_host));
+            assert!(got.last().unwrap().contains("port 8500 is the agent's"), "{kind}: {got:?}");
+        }
+    }
+}
+
+#[test]
+fn only_podman_means_ipv6_by_the_ipv4_wildcard() {
+    let (config, ip) = (DockerConfig::default(), "fd00::1".parse().unwrap());
+    let one = serde_json::from_value(container(&[], "80/tcp 0.0.0.0 8080")).unwrap();
+    for separates_ipv6 in [true, false] {
+        let group = services::of(&one, &Host { ip, separates_ipv6, ..host(&config) });
+        assert_eq!(group.services.is_empty(), separates_ipv6);
+    }
+}
+
+#[test]
+fn a_label_chooses_the_network() {
+    let internal = DockerConfig { internal: true, ..DockerConfig::default() };
+    for (name, want, is_reachable) in [
+        ("a", "172.17.0.2", false),
+        ("front", "172.19.0.2", true),
+        ("missing", "172.18.0.2", false),
+    ] {
+        let mut one = container(&[&format!("SERVICE_80_NETWORK={name}")], "80/tcp");
+        one["Config"]["Labels"] = json!({"com.docker.compose.project": "p"});
+        // The host has the gateway of a bridge, and not that of a macvlan network.
+        let networks = &mut one["NetworkSettings"]["Networks"];
+        networks["p_front"] = json!({"IPAddress": "172.19.0.2", "Gateway": "127.0.0.1"});
+        networks["a"]["Gateway"] = json!("192.0.2.1");
+        let group = group_with(&internal, one);
+        let found = &group.services[0];
+        assert_eq!((found.record.address.as_str(), found.is_reachable), (want, is_reachable));
+        assert_eq!(group.warnings.len(), usize::from(name == "missing"));
+    }
+    let published = group(&["SERVICE_NETWORK=a"], "80/tcp 0.0.0.0 8080");
+    assert!(warns(&published, "set docker.internal"));
+}
+
+#[test]
+fn pods_shared_networks_and_swarm() {
+    let config = DockerConfig::default();
+    for (name, image, is_infra) in [
+        ("/3f2c9d81b7aa-infra", "", true),
+        ("/holder", "localhost/podman-pause:4.3.1-0", true),
+        ("/shop-infra", "app", false),
+    ] {
+        let mut one = container(&[], "80/tcp  8080");
+        (one["Name"], one["Config"]["Image"]) = (json!(name), json!(image));
+        assert_eq!(group_with(&config, one).services.is_empty(), is_infra, "{name}");
+    }
+    for (started, is_shared) in [("2025-01-01T00:00:01Z", true), ("2025-01-01T00:00:01.6Z", false)]
+    {
+        let mut owner = container(&[], "80/tcp 0.0.0.0 8080");
+        owner["State"]["StartedAt"] = json!(started);
+        let mut guest = container(&["SERVICE_80_NAME=files"], "80/tcp");
+        guest["State"]["StartedAt"] = json!("2025-01-01T00:00:01.5Z");
+        guest["HostConfig"]["NetworkMode"] = json!("container:vpn");
+        guest["NetworkSettings"] = json!({});
+        let mut guest: Container = serde_json::from_value(guest).unwrap();
+        guest.share_network(serde_json::from_value(owner).unwrap());
+        let group = services::of(&guest, &host(&config));
+        assert_eq!(shown(&group) == ["host:one:80 files :8080"], is_shared);
+        assert_eq!(warns(&group, "on the container vpn"), !is_shared);
+    }
+    for variable in ["SERVICE_NAME=shop", "SERVICE_80_NAME=shop"] {
+        let mut task = container(&[variable], "80/tcp");
+        task["Config"]["Labels"] = json!({"com.docker.swarm.task.id": "1"});
+        assert!(warns(&group_with(&config, task), "mode=host"));
+    }
+}
+
+#[test]
+fn a_container_has_limited_services_and_warnings() {
+    for count in [256, 257] {
+        let names = (1..=count).map(|port| format!("SERVICE_{port}_NAME=a"));
+        let all: Vec<_> = names.chain((0..101).map(|n| format!("SERVICE_X{n}=1"))).collect();
+        let mut one = container(&all.iter().map(String::as_str).collect::<Vec<_>>(), "80/tcp");
+        one["HostConfig"]["NetworkMode"] = json!("host");
+        let group = group_with(&DockerConfig::default(), one);
+        assert_eq!((group.services.len(), group.warnings.len()), (256, 100));
+        assert!(warns(&group, "up to 256"));
     }
 }
 

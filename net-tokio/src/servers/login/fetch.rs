@@ -96,6 +96,7 @@ async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, Stri
         headers: headers.collect(),
         body: wanted.body.map(Value::to_string).unwrap_or_default().into(),
         disable_redirects: true,
+        is_confined: false,
     };
     let (response, _connection) = send(outgoing, &Trust(wanted.authorities), limit).await?;
     let status = response.status();

@@ -67,7 +67,7 @@ pub(super) async fn open(
     let stream = Box::new(dial(target, terms.limit).await?);
     let Some(tls) = tls else { return Ok(stream) };
     let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
-    let trust = Trust { tls, own: terms.tls };
+    let trust = Trust { tls, own: terms.tls, is_anonymous: terms.is_confined };
     Ok(trust.start(stream, host, protocols, terms.limit).await?.stream)
 }
 

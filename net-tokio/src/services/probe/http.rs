@@ -4,7 +4,7 @@ use http_body_util::BodyExt;
 use hyper::{
     Response, StatusCode,
     body::Incoming,
-    header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, USER_AGENT},
+    header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, TRANSFER_ENCODING, USER_AGENT},
 };
 use tokio::time::timeout_at;
 
@@ -32,11 +32,20 @@ pub(super) async fn get(probe: &Probe, output_bytes: usize, terms: Terms<'_>) ->
         }
     }
     let (body, disable_redirects) = (body.clone().into(), *disable_redirects);
-    let outgoing = Outgoing { url, method, headers, body, disable_redirects };
+    let is_confined = terms.is_confined;
+    let outgoing = Outgoing { url, method, headers, body, disable_redirects, is_confined };
+    // All hosts see the output, and a query from a container's environment can have a secret.
+    let url = url.split_once('?').filter(|_| is_confined).map_or(url.as_str(), |(url, _)| url);
     let failed = |e: String| format!("{method} \"{url}\": {e}");
-    let trust = Trust { tls, own: terms.tls };
+    let trust = Trust { tls, own: terms.tls, is_anonymous: is_confined };
     let (response, _connection) = send(outgoing, &trust, terms.limit).await.map_err(failed)?;
     let (status, can_be_endless) = (response.status(), can_be_endless(&response));
+    let is_redirect = status.is_redirection() && response.headers().contains_key(LOCATION);
+    if is_redirect && is_confined && !disable_redirects {
+        // The container answers, so it stays in DNS.
+        let why = "to another host or port; use a path that the container answers itself";
+        return Ok((CheckStatus::Warning, format!("HTTP {method} {url}: {status} {why}")));
+    }
     let mut text = Tail::new(output_bytes);
     let mut body = response.into_body();
     loop {

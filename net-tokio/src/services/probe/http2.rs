@@ -1,7 +1,7 @@
 //! Checks that speak HTTP/2: those of the gRPC health service, and pings.
 
 use h2::{Ping, client};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     Request, Uri,
     body::Bytes,
@@ -20,6 +20,8 @@ use crate::{
 
 /// The path of the gRPC health service.
 const HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
+/// Largest answer of the health service, in bytes. A real one has seven.
+const MAX_ANSWER_BYTES: usize = 64 << 10;
 /// The names of gRPC's error codes.
 const CODES: [&str; 17] = [
     "ok",
@@ -73,9 +75,10 @@ pub(super) async fn health(target: &str, tls: Option<&Tls>, terms: Terms<'_>) ->
     let answer = async {
         let (answer, _connection) = exchange(stream, true, request).await?;
         let (head, body) = answer.into_parts();
-        Ok::<_, hyper::Error>((head, body.collect().await?))
+        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await?;
+        Ok::<_, Box<dyn std::error::Error + Send + Sync>>((head, body))
     };
-    let (head, body) = terms.limit.wait("no answer", answer).await?.map_err(|e| reason(&e))?;
+    let (head, body) = terms.limit.wait("no answer", answer).await?.map_err(|e| reason(&*e))?;
     // An error without a message has no trailers, but more headers.
     let trailer = |name| body.trailers().and_then(|t| t.get(name)).or(head.headers.get(name));
     let text = |name| trailer(name).and_then(|v| v.to_str().ok()).unwrap_or_default();

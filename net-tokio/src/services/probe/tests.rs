@@ -103,7 +103,7 @@ esac
     let write = "printf %s \"$1\" > \"$0\" && chmod +x \"$0\"";
     let written = std::process::Command::new("sh").args(["-c", write, &docker, fake]).status();
     assert!(written.unwrap().success());
-    let terms = Terms { limit: Limit::new(Duration::from_secs(60)), tls: None };
+    let terms = Terms { limit: Limit::new(Duration::from_secs(60)), tls: None, is_confined: false };
     for (container, program, status, output) in [
         ("up", "true", CheckStatus::Passing, "fine\n"),
         ("up", "false", CheckStatus::Warning, "low\n"),
@@ -277,6 +277,9 @@ async fn a_check_can_use_the_certificates_of_the_agent() {
         let output = run(&check, 99, Some(&tls)).await.output;
         assert!(output.contains(want), "{output}");
     }
+    let tls = CheckTls { certificates, name: "node-1".into() };
+    let output = super::run_confined(&check, 99, Some(&tls)).await.output;
+    assert!(output.contains("checks from labels have none"), "{output}");
     let (_, output) = status_of(CheckFields { tls_skip_verify: Some(true), ..fields }).await;
     assert!(
         output.contains("requires a certificate of its clients; set enable_agent_"),

@@ -37,6 +37,8 @@ pub(super) struct Trust<'a> {
     pub(super) tls: &'a Tls,
     /// Those of the agent, if checks may use them.
     pub(super) own: Option<&'a CheckTls>,
+    /// Whether it only trusts the agent's CA, and shows no client certificate.
+    pub(super) is_anonymous: bool,
 }
 
 impl Secure for Trust<'_> {
@@ -52,7 +54,7 @@ impl Secure for Trust<'_> {
             name => name,
         };
         let started = async {
-            let config = config(self.tls.skip_verify, self.own).await?;
+            let config = config(*self).await?;
             Secured::start(config, stream, host, protocols).await
         };
         let started = limit.wait("TLS: no answer to the handshake", started).await?;
@@ -60,23 +62,30 @@ impl Secure for Trust<'_> {
             true => {
                 "TLS: the server closed the connection; it may not expect TLS on this port".into()
             }
-            false => format!("TLS: {}", connect::words(&e, words)),
+            false => format!("TLS: {}", connect::words(&e, |e| self.words(e))),
         })
     }
 
     fn words(&self, e: &Error) -> String {
-        words(e)
+        match e {
+            Error::AlertReceived(AlertDescription::CertificateRequired) if self.is_anonymous => {
+                "the server requires a client certificate, and checks from labels have none; use \
+                 a HEALTHCHECK, or define the service in a file"
+                    .into()
+            }
+            _ => words(e),
+        }
     }
 }
 
-async fn config(skip_verify: bool, own: Option<&CheckTls>) -> io::Result<ClientConfig> {
+async fn config(Trust { tls, own, is_anonymous }: Trust<'_>) -> io::Result<ClientConfig> {
     let provider = Arc::new(provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;
     let own = own.map(|own| own.certificates.for_check(&own.name)).transpose();
     let (trusted, certificate) = own.map_err(io::Error::other)?.unwrap_or_default();
-    let verifier: Arc<dyn ServerCertVerifier> = if skip_verify {
+    let verifier: Arc<dyn ServerCertVerifier> = if tls.skip_verify {
         Arc::new(Anybody(provider))
     } else if let Some(trusted) = trusted {
         trusted
@@ -84,7 +93,7 @@ async fn config(skip_verify: bool, own: Option<&CheckTls>) -> io::Result<ClientC
         tokio::task::spawn_blocking(|| of_host(provider)).await?.map_err(io::Error::other)?
     };
     let config = config.dangerous().with_custom_certificate_verifier(verifier);
-    Ok(match certificate {
+    Ok(match certificate.filter(|_| !is_anonymous) {
         Some(own) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         None => config.with_no_client_auth(),
     })

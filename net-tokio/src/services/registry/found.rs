@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Outcome, Registry, Source, StatusChange};
 use crate::{
-    catalog::record::ServiceRecord,
+    catalog::record::{HOST_PROXY, ServiceRecord},
     services::{CheckDefinition, Probe, ServiceDefinition, output::shorten},
 };
 
@@ -23,13 +23,17 @@ pub(crate) struct Found {
     pub(crate) target: Option<String>,
     /// Whether the port is known to be for TCP.
     pub(crate) is_tcp: bool,
+    /// Whether this host is known to reach the address of `target`. It never reaches its own
+    /// containers in a macvlan network.
+    #[serde(default)]
+    pub(crate) is_reachable: bool,
 }
 
 impl Found {
     /// A service without results.
     pub(crate) fn new(service: ServiceDefinition, target: Option<String>, is_tcp: bool) -> Self {
         let ServiceDefinition { id, record, checks, .. } = service;
-        Self { id, record, checks, results: BTreeMap::new(), target, is_tcp }
+        Self { id, record, checks, results: BTreeMap::new(), target, is_tcp, is_reachable: false }
     }
 
     /// Adds a check that the agent does not run. It is critical until it has a result. `key` is
@@ -95,6 +99,15 @@ impl Registry {
         done
     }
 
+    /// Removes the checks that Docker or Nomad has given a service, before `source` takes its ID.
+    /// They say nothing about the new service.
+    pub(super) fn displace_found(&mut self, id: &str, source: Source) {
+        let is_foreign = |of: Source| matches!(of, Source::Found(_)) && of != source;
+        let old = self.checks.of(id).filter(|check| is_foreign(check.source));
+        let old: Vec<_> = old.map(|check| check.definition.id.clone()).collect();
+        old.iter().for_each(|id| drop(self.remove_check(id)));
+    }
+
     fn put_found(&mut self, source: Source, found: &Found, done: &mut Done) -> Result<(), String> {
         let known = self.services.get(&found.id);
         if known.is_some_and(|known| known.source != source) {
@@ -102,8 +115,20 @@ impl Registry {
                         with 'quorate services deregister -id', or use another ID"
                 .into());
         }
-        if found.record.name.eq_ignore_ascii_case("consul") {
-            return Err("the name consul belongs to the servers; use another one".into());
+        for (reserved, owner) in [("consul", "the servers"), (HOST_PROXY, "the host's proxy")] {
+            for (what, text) in [("name", &found.record.name), ("ID", &found.id)] {
+                if text.eq_ignore_ascii_case(reserved) {
+                    return Err(format!(
+                        "the {what} {reserved} belongs to {owner}; use another one"
+                    ));
+                }
+            }
+        }
+        let is_taken = |new: &&CheckDefinition| {
+            self.checks.get(&new.id).is_some_and(|old| old.definition.service_id != found.id)
+        };
+        if let Some(CheckDefinition { id, .. }) = found.checks.iter().find(is_taken) {
+            return Err(format!("the check {id} belongs to another service; use another ID"));
         }
         found.checks.iter().try_for_each(|c| self.admit(c, source)).map_err(|e| e.to_string())?;
         // A TTL would begin again if its check were registered again.
