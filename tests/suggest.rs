@@ -332,6 +332,55 @@ fn published_ports_belong_to_their_containers() {
 }
 
 #[test]
+fn labels_count_as_for_the_agent_and_replicas_share_a_name() {
+    let Some(host) = Host::new(lab!()) else { return };
+    let _web = serve("0.0.0.0:8001", false, OK);
+    let port = |at: u16, inner: u16| json!({"PublicPort": at, "PrivatePort": inner, "Type": "tcp"});
+    let replica = |project: &str, public: u16| {
+        let labels =
+            json!({"com.docker.compose.project": project, "com.docker.compose.service": "web"});
+        json!({"Id": public.to_string(), "Ports": [port(public, 80)], "Labels": labels})
+    };
+    let odd = "\"${\n}\\";
+    let labels = json!({
+        "SERVICE_NAME": "", "SERVICE_1_NAME": " api ", "SERVICE_1_ID": "api:1",
+        "SERVICE_1_TAGS": format!("a,{odd}"), "SERVICE_1_TEAM": odd, "SERVICE_2_IGNORE": "1",
+    });
+    let ports = [port(7001, 1), port(7002, 2), port(7003, 3)];
+    let many = json!({"Id": "m", "Image": "many", "Ports": ports, "Labels": labels});
+    host.engine(&json!([replica("a", 8001), replica("a", 8002), replica("b", 8003), many]));
+    let out = host.suggest(&[]);
+    left_out(&out, "0.0.0.0:7002/tcp", "SERVICE_IGNORE");
+    assert_eq!(out.stdout.matches("disable_redirects = true").count(), 1, "{}", out.stdout);
+    let agent = host.agent(&out.stdout);
+    let all = agent.get("/v1/agent/services").json();
+    let line = |(id, s): (&String, &Value)| {
+        format!("{id} {} {}", s["Service"], s["Port"]).replace('"', "")
+    };
+    let lines: Vec<_> = all.as_object().unwrap().iter().map(line).collect();
+    let want = [
+        "api:1 api 7001",
+        "many many 7003",
+        "web web 8001",
+        "web-8002 web 8002",
+        "web-8003 web-8003 8003",
+    ];
+    assert_eq!(lines, want, "{}", out.stdout);
+    assert_eq!(all["api:1"]["Tags"], json!(["a", odd]));
+    assert_eq!(all["api:1"]["Meta"], json!({"team": odd}));
+
+    // A replica that comes later joins those that are registered.
+    drop(agent);
+    host.lab.write("config/a.hcl", "service { name = \"shop\", port = 8001 }");
+    let out = host.suggest(&[]);
+    assert!(
+        out.stdout.contains("name = \"shop\"\n  id = \"web\"\n  port = 8002"),
+        "{}",
+        out.stdout
+    );
+}
+
+#[test]
 fn a_check_sees_whether_a_port_is_open_without_a_connection() {
     let Some(host) = Host::new(lab!()) else { return };
     let check =

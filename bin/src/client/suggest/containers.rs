@@ -5,14 +5,17 @@ use std::{
     env, fs,
     io::ErrorKind,
     net::{IpAddr, Ipv4Addr},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
-use net_tokio::base::listening::{Protocol, covers};
+use net_tokio::{
+    base::listening::{Protocol, covers},
+    registration::{Labels, PortLabels, engine_sockets, image_name},
+};
 use serde::Deserialize;
 
 use super::{
-    host::{Owner, Port},
+    host::{Labeled, Owner, Port},
     known,
 };
 use crate::{
@@ -29,6 +32,9 @@ struct Container {
     image: String,
     labels: Option<BTreeMap<String, String>>,
     ports: Option<Vec<Published>>,
+    /// Its variables, as `NAME=VALUE`.
+    #[serde(skip)]
+    env: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -86,32 +92,30 @@ fn engines(warnings: &mut Vec<String>) -> BTreeSet<PathBuf> {
         }
         return path.into_iter().collect();
     }
-    let own = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let dirs = own.iter().map(PathBuf::as_path).chain([Path::new("/run")]);
-    let paths = dirs.flat_map(|dir| ["docker.sock", "podman/podman.sock"].map(|n| dir.join(n)));
     // Podman can have a link in Docker's place.
     let existing = |path| match fs::canonicalize(&path) {
         Err(e) if e.kind() == ErrorKind::NotFound => None,
         found => Some(found.unwrap_or(path)),
     };
-    paths.filter_map(existing).collect()
+    engine_sockets().into_iter().filter_map(existing).collect()
 }
 
 impl Container {
-    /// Variables count like labels, unless there is a label with the same name.
     async fn add_variables(&mut self, client: &Client) {
         let path = format!("/containers/{}/json", escape(&self.id));
         // It may have ended in the meantime.
         let Ok(details) = get_raw::<serde_json::Value>(client, &path).await else { return };
         let all = details["Config"]["Env"].as_array().into_iter().flatten();
-        for (name, value) in all.filter_map(|pair| pair.as_str()?.split_once('=')) {
-            self.labels.get_or_insert_default().entry(name.into()).or_insert_with(|| value.into());
-        }
+        self.env = all.filter_map(|pair| Some(pair.as_str()?.to_owned())).collect();
     }
 
     fn add_to(&self, all: &mut BTreeMap<(u16, Protocol, String), Port>) {
-        let owner = self.owner();
-        for port in self.ports.iter().flatten().filter(|port| port.public_port > 0) {
+        let none = BTreeMap::new();
+        let labels = Labels::new(&self.env, self.labels.as_ref().unwrap_or(&none));
+        let published = || self.ports.iter().flatten().filter(|port| port.public_port > 0);
+        let inner: BTreeSet<_> = published().map(|port| port.private_port).collect();
+        let has_several = inner.len() > 1;
+        for port in published() {
             let protocol = match port.protocol.as_str() {
                 "tcp" => Protocol::Tcp,
                 "udp" => Protocol::Udp,
@@ -119,7 +123,7 @@ impl Container {
             };
             let (number, inner) = (port.public_port, port.private_port);
             let new = || {
-                let (ips, owner) = (BTreeSet::new(), owner.clone());
+                let (ips, owner) = (BTreeSet::new(), self.owner(&labels, inner, has_several));
                 Port { protocol, number, inner, ips, has_socket: false, owner }
             };
             let ips = &mut all.entry((number, protocol, self.id.clone())).or_insert_with(new).ips;
@@ -127,27 +131,36 @@ impl Container {
         }
     }
 
-    fn owner(&self) -> Owner {
+    /// The owner of a port inside the container. A port with labels of its own is a service of its
+    /// own, and the others are one service together.
+    fn owner(&self, labels: &Labels<'_>, port: u16, has_several: bool) -> Owner {
         let label = |name: &str| self.labels.as_ref()?.get(name).map(String::as_str);
         let own = self.names.iter().flatten().next().map(|name| name.trim_start_matches('/'));
-        let image = self.image.split('@').next().and_then(|image| image.rsplit('/').next());
-        let image = image.and_then(|image| image.split(':').next());
-        // An image that has lost its name is known by its digest.
-        let is_digest =
-            |name: &str| name.len() >= 12 && name.bytes().all(|b| b.is_ascii_hexdigit());
-        let image = image.filter(|name| *name != "sha256" && !is_digest(name));
+        let image = image_name(&self.image);
         let known = image.and_then(known::by_name);
-        let name = label("SERVICE_NAME").or(label("com.docker.compose.service"));
-        let name = name.or(known.map(|known| known.name)).or(image).or(own);
-        let off = ["", "false", "0", "no", "off"];
-        let is_on = |value: &str| !off.iter().any(|off| value.eq_ignore_ascii_case(off));
+        let compose = label("com.docker.compose.service");
+        let project = label("com.docker.compose.project").unwrap_or_default();
+        let labeled = |labels: &PortLabels<'_>| Labeled {
+            has_name: labels.name.is_some(),
+            id: labels.id.map(str::to_owned),
+            tags: labels.tags.clone(),
+            meta: labels.meta(&[], &mut |_| {}),
+            has_check: labels.has_check(),
+            compose: compose.map(|service| (project.to_owned(), service.to_owned())),
+        };
+        let (general, labels) = (labeled(&labels.of_port(0)), labels.of_port(port));
+        let labeled = labeled(&labels);
+        let is_alike = labeled == Labeled { has_check: labeled.has_check, ..general };
+        let is_apart = labels.has_own_name || !is_alike;
+        let name = labels.name.or(compose).or(known.map(|known| known.name)).or(image).or(own);
         Owner {
             program: Some("container".into()),
-            group: format!("/{}", self.id),
-            name: name.map(str::to_owned),
+            group: format!("/{}/{}", self.id, if is_apart { port } else { 0 }),
+            name: name.map(|name| labels.service_name(name, is_apart && has_several)),
             known,
             is_forwarded: true,
-            is_ignored: label("SERVICE_IGNORE").is_some_and(is_on),
+            is_ignored: labels.is_ignored,
+            labeled,
             about: format!("container {}, image {}", own.unwrap_or(&self.id), self.image),
             ..Owner::default()
         }

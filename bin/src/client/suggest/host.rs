@@ -71,8 +71,23 @@ pub(super) struct Owner {
     pub(super) is_forwarded: bool,
     /// Whether it has asked not to be registered.
     pub(super) is_ignored: bool,
+    /// What the labels of its container say.
+    pub(super) labeled: Labeled,
     /// A description for people.
     pub(super) about: String,
+}
+
+/// What the labels of a container say about a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Labeled {
+    /// Whether they give it its name. Other instances can have that name, too.
+    pub(super) has_name: bool,
+    pub(super) id: Option<String>,
+    pub(super) tags: Vec<String>,
+    pub(super) meta: Vec<(String, String)>,
+    pub(super) has_check: bool,
+    /// The project and the service in Compose, which its replicas have in common.
+    pub(super) compose: Option<(String, String)>,
 }
 
 /// All ports of this network namespace, sorted by number.

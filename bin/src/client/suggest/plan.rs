@@ -21,6 +21,8 @@ const MOST_PORTS: usize = 16;
 const GRPC: u16 = 50_051;
 /// Longest name in bytes. A label in DNS has 63, and a port may be added.
 const NAME_BYTES: usize = 50;
+/// Names and IDs that belong to the servers and to the host's proxy.
+const RESERVED: [&str; 2] = ["consul", "quorate-proxy"];
 
 /// What the command prints.
 #[derive(Debug, Default)]
@@ -33,8 +35,8 @@ pub(super) struct Plan {
 /// A suggested service.
 #[derive(Debug)]
 pub(super) struct Service {
-    /// Also its ID.
     pub(super) name: String,
+    pub(super) id: String,
     /// `None`: that of the node.
     pub(super) address: Option<IpAddr>,
     /// The first one is the default. There is at least one.
@@ -57,6 +59,8 @@ pub(super) async fn make(ports: Vec<Port>, registered: &Registered, loopback: bo
     let is_alone = registered.address.is_some_and(|ip| ip.is_loopback());
     let owners = Owners::new(&ports);
     let mut plan = Plan::default();
+    let replica = |port: &Port| Some((replica_key(port)?, registered.name(port)?.clone()));
+    let replicas = ports.iter().filter_map(replica).collect();
     let mut groups: BTreeMap<_, Vec<(Port, IpAddr)>> = BTreeMap::new();
     for port in ports {
         match admit(&port, registered, &owners, loopback || is_alone) {
@@ -83,11 +87,14 @@ pub(super) async fn make(ports: Vec<Port>, registered: &Registered, loopback: bo
         if ports.iter().any(|(port, _)| owners.is_random(port)) {
             notes.push("A port may be random: check that it stays the same after a restart.");
         }
+        if ports.iter().any(|(port, _)| port.owner.labeled.has_check) {
+            notes.push("Its SERVICE_CHECK labels count only with docker { }.");
+        }
         if let Some((name, ports)) = examine(ports, &owners, &mut plan.left_out).await {
-            plan.services.push(Service { name, address, ports, notes });
+            plan.services.push(Service { id: name.clone(), name, address, ports, notes });
         }
     }
-    name_uniquely(&mut plan.services, registered.names.clone());
+    name_uniquely(&mut plan.services, registered.names.clone(), replicas);
     plan.left_out.sort_by_key(|(port, _)| (port.number, port.protocol));
     plan
 }
@@ -253,22 +260,44 @@ fn expect(port: &Port, is_main: bool) -> (Option<&'static Known>, Option<Usual>)
     (guess, usual(guess, port).or(known::web(port.inner)))
 }
 
-/// Gives each service a name that is valid in DNS, and that no other one of this host has. Two
-/// programs with the same name would share their clients.
-fn name_uniquely(services: &mut [Service], mut taken: BTreeSet<String>) {
-    taken.extend(["consul", "quorate-proxy"].map(String::from));
+/// The project and the service in Compose, and a port inside their containers.
+type ReplicaKey = ((String, String), u16);
+
+fn replica_key(port: &Port) -> Option<ReplicaKey> {
+    Some((port.owner.labeled.compose.clone()?, port.inner))
+}
+
+/// Gives each service an ID of its own, and a name that is valid in DNS. Two programs with the same
+/// name would share their clients, so only replicas and containers with a label for it get a name
+/// that is taken. `replicas`: the names of those that are registered.
+fn name_uniquely(
+    services: &mut [Service],
+    mut taken: BTreeSet<String>,
+    mut replicas: BTreeMap<ReplicaKey, String>,
+) {
+    taken.extend(RESERVED.map(String::from));
     let first = |service: &Service| {
-        let port = &service.ports[0].port;
-        (port.owner.known.is_none_or(|known| known.usual(port.number).is_none()), port.number)
+        let Port { owner, number, .. } = &service.ports[0].port;
+        let is_usual = owner.known.is_some_and(|known| known.usual(*number).is_some());
+        (!owner.labeled.has_name, !is_usual, *number)
     };
     services.sort_by_key(first);
     for service in &mut *services {
-        let (name, port) = (label(&service.name), service.ports[0].port.number);
-        let others = (2..).map(|n| format!("{name}-{port}-{n}"));
-        let mut all = [name.clone(), format!("{name}-{port}")].into_iter().chain(others);
-        service.name = all.find(|name| taken.insert(name.clone())).unwrap_or_default();
+        let (name, port) = (label(&service.name), &service.ports[0].port);
+        let (labeled, key, number) = (&port.owner.labeled, replica_key(port), port.number);
+        let shared = match labeled.has_name {
+            true => Some(name.clone()).filter(|name| !RESERVED.contains(&name.as_str())),
+            false => key.as_ref().and_then(|key| replicas.get(key)).cloned(),
+        };
+        let others = (2..).map(|n| format!("{name}-{number}-{n}"));
+        let mut all = [name.clone(), format!("{name}-{number}")].into_iter().chain(others);
+        let free = all.find(|name| taken.insert(name.clone())).unwrap_or_default();
+        let id = labeled.id.clone().filter(|id| taken.insert(id.to_ascii_lowercase()));
+        service.name = shared.unwrap_or_else(|| free.clone());
+        service.id = id.unwrap_or(free);
+        replicas.extend(key.map(|key| (key, service.name.clone())));
     }
-    services.sort_by(|a, b| a.name.cmp(&b.name));
+    services.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
 }
 
 /// A label for DNS: small letters, digits, and single dashes between them.

@@ -6,6 +6,7 @@ use net_tokio::base::listening::Protocol;
 
 use super::{
     ask::Check,
+    host::Labeled,
     plan::{Named, Plan, Service},
 };
 use crate::text::printable;
@@ -49,11 +50,34 @@ fn comment(out: &mut String, indent: &str, text: &str) {
     let _ = writeln!(out, "{line}");
 }
 
+/// A string in HCL. The author of an image chooses its labels, so nothing in them may end it.
+fn quoted(text: &str) -> String {
+    let escaped = text.chars().map(|c| match c {
+        '"' | '\\' => format!("\\{c}"),
+        _ if c == '$' || c.is_control() => format!("\\u{:04x}", u32::from(c)),
+        _ => c.to_string(),
+    });
+    format!("\"{}\"", escaped.collect::<String>())
+}
+
 fn definition(out: &mut String, service: &Service) {
     let Some(first) = service.ports.first() else { return };
     comment(out, "", &first.port.owner.about);
     service.notes.iter().for_each(|note| comment(out, "", note));
-    let _ = writeln!(out, "service {{\n  name = \"{}\"", service.name);
+    let _ = writeln!(out, "service {{\n  name = {}", quoted(&service.name));
+    if service.id != service.name {
+        let _ = writeln!(out, "  id = {}", quoted(&service.id));
+    }
+    let Labeled { tags, meta, .. } = &first.port.owner.labeled;
+    if !tags.is_empty() {
+        let tags: Vec<_> = tags.iter().map(|tag| quoted(tag)).collect();
+        let _ = writeln!(out, "  tags = [{}]", tags.join(", "));
+    }
+    if !meta.is_empty() {
+        let meta: Vec<_> =
+            meta.iter().map(|(k, v)| format!("{} = {}", quoted(k), quoted(v))).collect();
+        let _ = writeln!(out, "  meta = {{ {} }}", meta.join(", "));
+    }
     if let Some(address) = service.address {
         let _ = writeln!(out, "  address = \"{address}\"");
     }
@@ -74,7 +98,7 @@ fn definition(out: &mut String, service: &Service) {
 fn check(out: &mut String, Named { port, finding, .. }: &Named) {
     let title = format!("{} port {}", port.protocol.as_str().to_ascii_uppercase(), port.number);
     comment(out, "  ", &format!("{title} {}", finding.note));
-    let fields = match &finding.check {
+    let mut fields = match &finding.check {
         None => return,
         Some(Check::Http(url)) if url.starts_with("https") => {
             comment(
@@ -89,6 +113,10 @@ fn check(out: &mut String, Named { port, finding, .. }: &Named) {
         Some(Check::Listening(at, Protocol::Tcp)) => format!("listening = \"{at}\""),
         Some(Check::Listening(at, Protocol::Udp)) => format!("listening = \"{at}/udp\""),
     };
+    // A container could send the check to the agent, or to anything else on the host.
+    if port.owner.is_forwarded && matches!(finding.check, Some(Check::Http(_))) {
+        fields += "\n    disable_redirects = true";
+    }
     let _ = writeln!(
         out,
         "  check {{\n    name = \"{title}\"\n    {fields}\n    interval = \"10s\"\n  }}"

@@ -55,6 +55,8 @@ pub(super) struct Registered {
     pub(super) has_containers: bool,
     /// By port: the IDs of the services, and their addresses if they have an IP address.
     ports: BTreeMap<u16, Vec<(String, Option<IpAddr>)>>,
+    /// The names of the services, by their IDs.
+    by_id: BTreeMap<String, String>,
     /// The ports that the agent has named.
     agent: BTreeSet<u16>,
     /// Whether the token may not read everything.
@@ -152,6 +154,7 @@ impl Registered {
 
     fn add(&mut self, service: Service) {
         self.names.extend([&service.id, &service.service].map(|name| name.to_ascii_lowercase()));
+        self.by_id.insert(service.id.clone(), service.service.clone());
         let named = service.ports.iter().flatten().map(|named| named.port);
         for port in named.chain([service.port]) {
             let entry = (service.id.clone(), service.address.parse().ok());
@@ -168,6 +171,11 @@ impl Registered {
         };
         let found = self.ports.get(&port.number)?.iter().find(|(_, ip)| ip.is_none_or(has));
         found.map(|(id, _)| id.as_str())
+    }
+
+    /// The name of the service that has this port.
+    pub(super) fn name(&self, port: &Port) -> Option<&String> {
+        self.by_id.get(self.service(port)?)
     }
 
     /// Whether a port whose program cannot be seen is one of the agent.
