@@ -191,8 +191,8 @@ fn a_check_connects_only_to_a_tcp_port_of_its_container() {
     }
     let internal = DockerConfig { internal: true, ..DockerConfig::default() };
     let mut own = container(&[tcp, "SERVICE_CHECK_PORT=8500"], "80/tcp");
-    own["NetworkSettings"]["Networks"]["shop"]["IPAddress"] = json!("192.0.2.2");
-    assert_eq!(targets(&group_with(&internal, own)), ["192.0.2.2:8500"]);
+    own["NetworkSettings"]["Networks"]["shop"]["IPAddress"] = json!("203.0.113.77");
+    assert_eq!(targets(&group_with(&internal, own)), ["203.0.113.77:8500"]);
     for kind in ["HTTP=/", "HTTPS=/", "TCP=true", "GRPC=true"] {
         for port in ["SERVICE_8500_NAME=a", "SERVICE_CHECK_PORT=8500"] {
             let mut on_host = container(&[&format!("SERVICE_CHECK_{kind}"), port], "80/tcp");
@@ -226,7 +226,7 @@ fn a_label_chooses_the_network() {
         // The host has the gateway of a bridge, and not that of a macvlan network.
         let networks = &mut one["NetworkSettings"]["Networks"];
         networks["p_front"] = json!({"IPAddress": "172.19.0.2", "Gateway": "127.0.0.1"});
-        networks["a"]["Gateway"] = json!("192.0.2.1");
+        networks["a"]["Gateway"] = json!("203.0.113.78");
         let group = group_with(&internal, one);
         let found = &group.services[0];
         assert_eq!((found.record.address.as_str(), found.is_reachable), (want, is_reachable));
