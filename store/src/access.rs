@@ -4,6 +4,7 @@
 //!
 //! - `copy` is what an agent knows.
 //! - `book` knows who has which rights.
+//! - `initial` remembers which initial management tokens were created.
 //! - `seen` remembers what is allowed only by default.
 //! - `translate` reads rules of Consul before version 1.4.
 //! - `rules` reads those of today.
@@ -13,6 +14,7 @@
 mod book;
 mod caller;
 mod copy;
+pub(crate) mod initial;
 pub(crate) mod records;
 mod rules;
 mod seen;

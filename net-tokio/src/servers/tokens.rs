@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -48,6 +48,18 @@ impl Copied<'_> {
             Self::Connections(_) => ("/v1/connect/follow", "/v1/connect/replicate"),
         }
     }
+
+    fn request(&self, path: &str, body: Vec<u8>, news: Option<News>) -> Manage {
+        let is_partial = matches!(self, Self::Used(_));
+        Manage {
+            method: "POST".into(),
+            path: path.into(),
+            query: is_partial.then(|| ("used".into(), "true".into())).into_iter().collect(),
+            body,
+            news: news.map(Box::new),
+            ..Manage::default()
+        }
+    }
 }
 
 /// Adds a secret to those that the leader of a copy has named.
@@ -72,6 +84,8 @@ pub(super) struct Keeper {
     awaited: Option<String>,
     /// Secrets that it does not know either, and when it has said so.
     unknown: BTreeMap<String, Instant>,
+    /// Number of its answers that have changed something here. Locked while one is written.
+    changes: Arc<tokio::sync::Mutex<u64>>,
 }
 
 impl Store {
@@ -198,35 +212,52 @@ impl Store {
     /// # Errors
     /// Why that datacenter did not answer.
     pub(crate) async fn follow(&self, what: Copied<'_>, primary: &str) -> Result<bool, String> {
-        let is_partial = matches!(what, Copied::Used(_));
+        let changes = Arc::clone(&self.keeper().changes);
+        let before = *changes.lock().await;
+        let Some(mut answer) = self.fetch(what, primary).await else { return Ok(false) };
+        let mut changes = changes.lock().await;
+        // Another answer has overtaken this one, which may have a token that is deleted by now.
+        if *changes != before && matches!(&answer, News::Groups(groups) if !groups.is_empty()) {
+            let Some(again) = self.fetch(what, primary).await else { return Ok(false) };
+            answer = again;
+        }
+        let failed = if let News::Failed(why) = &answer { Some(why.clone()) } else { None };
+        let request = what.request(what.paths().0, Vec::new(), Some(answer));
+        match (self.ask_self(Request::Manage(Box::new(request))).await, failed) {
+            (_, Some(why)) => Err(why),
+            // Some of what that datacenter has may not count here, so only this one knows it.
+            (Some(Response::Managed(_, Managed { status: 200, body })), None) => {
+                *changes += u64::from(body == "true");
+                Ok(body == "true")
+            }
+            (Some(Response::Upgrade(_)), None) => {
+                Err("some servers here are too old for that; upgrade them".into())
+            }
+            // Another server leads now, or the disk is full, which is in the log.
+            _ => Ok(false),
+        }
+    }
+
+    /// Asks that datacenter what differs here. `None`: this server does not lead.
+    async fn fetch(&self, what: Copied<'_>, primary: &str) -> Option<News> {
         let (local, remote) = what.paths();
-        let request = |path: &str, body, news| Manage {
-            method: "POST".into(),
-            path: path.into(),
-            query: is_partial.then(|| ("used".into(), "true".into())).into_iter().collect(),
-            body,
-            news,
-            ..Manage::default()
-        };
-        let here = |news: Option<News>| {
-            let request = request(local, Vec::new(), news.map(Box::new));
-            let request = Request::Manage(Box::new(request));
-            self.ask_self(request)
-        };
-        let Some(Response::Managed(_, Managed { status: 200, body: digests })) = here(None).await
+        let request = Request::Manage(Box::new(what.request(local, Vec::new(), None)));
+        let Response::Managed(_, Managed { status: 200, body: digests }) =
+            self.ask_self(request).await?
         else {
-            return Ok(false);
+            return None;
         };
         let (caller, body) = match what {
             Copied::All(caller) | Copied::Connections(caller) => (caller, digests),
             Copied::Used(more) => (&Caller::Anybody, with_secret(digests, more)),
         };
-        let asked = request(remote, body.into_bytes(), None);
+        let asked = what.request(remote, body.into_bytes(), None);
         let answer = match self.ask_primary(caller, primary, &asked).await {
             Response::Managed(_, Managed { status: 200, body }) => {
                 serde_json::from_str::<BTreeMap<_, _>>(&body).map_err(|e| e.to_string())
             }
             Response::Managed(_, Managed { status: 404 | 405 | 501, .. }) => {
+                let is_partial = matches!(what, Copied::Used(_));
                 let or = if is_partial { ", or set acl.tokens.replication" } else { "" };
                 Err(format!("{primary} is too old for that; upgrade it{or}"))
             }
@@ -236,16 +267,6 @@ impl Store {
             Response::Managed(_, Managed { body, .. }) => Err(body),
             _ => Err("it has answered something else".into()),
         };
-        let failed = answer.as_ref().err().cloned();
-        match (here(Some(answer.map_or_else(News::Failed, News::Groups))).await, failed) {
-            (_, Some(why)) => Err(why),
-            // Some of what that datacenter has may not count here, so only this one knows it.
-            (Some(Response::Managed(_, Managed { status: 200, body })), None) => Ok(body == "true"),
-            (Some(Response::Upgrade(_)), None) => {
-                Err("some servers here are too old for that; upgrade them".into())
-            }
-            // Another server leads now, or the disk is full, which is in the log.
-            _ => Ok(false),
-        }
+        Some(answer.map_or_else(News::Failed, News::Groups))
     }
 }

@@ -4,9 +4,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    request::{
-        Around, Manage, Managed, Plan, Planned, Then, answer, content, decoding, delete, done, put,
-    },
+    request::{Around, Manage, Managed, Plan, Planned, Then, answer, content, decoding, put},
     token,
 };
 use crate::{
@@ -136,7 +134,7 @@ pub(super) fn remove(around: &Around<'_>, secret: &str) -> Planned {
     match around.book.accessor(secret) {
         None => answer(&true.into()),
         Some(ANONYMOUS) => Err(Managed::denied("Permission denied: Cannot delete anonymous token")),
-        Some(accessor) => done(vec![delete(key("token", accessor))]),
+        Some(accessor) => token::revoke(around, accessor),
     }
 }
 

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Whole,
+        Access, Whole, initial,
         records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Token, is_uuid},
     },
     state::own::key,
@@ -356,6 +356,17 @@ fn copy(around: &Around<'_>, request: &Manage, accessor: &str) -> Planned {
     save(key("token", &token.accessor), &token, None, Then::Show)
 }
 
+/// Deletes a token. The secret of an initial one may be in the configuration of another server,
+/// which must not create it again when it leads.
+pub(super) fn revoke(around: &Around<'_>, accessor: &str) -> Planned {
+    let first = around.state.own().get(FIRST).map(content::<String>);
+    let is_initial =
+        |t: &Token| t.description == initial::DESCRIPTION || first.as_deref() == Some(accessor);
+    let token = around.entry("token", accessor).map(content::<Token>).filter(is_initial);
+    let used = token.and_then(|token| initial::record_use(around.state, &token.secret));
+    done([delete(key("token", accessor))].into_iter().chain(used).collect())
+}
+
 pub(super) fn remove(around: &Around<'_>, accessor: &str) -> Planned {
     let problem = match accessor {
         _ if !is_uuid(accessor) => "Accessor ID is missing or an invalid UUID",
@@ -363,7 +374,7 @@ pub(super) fn remove(around: &Around<'_>, accessor: &str) -> Planned {
         _ if accessor == around.who.accessor() => {
             "Deletion of the request's authorization token is not permitted"
         }
-        _ => return done(vec![delete(key("token", accessor))]),
+        _ => return revoke(around, accessor),
     };
     Err(Managed::failed(problem))
 }

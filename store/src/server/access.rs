@@ -7,7 +7,7 @@ use siphasher::sip::SipHasher13;
 use super::{Call, Event, LEADERLESS, Request, Response, Server, UNKNOWN, ledger::Ledger};
 use crate::{
     access::{
-        Access, Caller, Denied, Kind, Seen, Switch, Who, Whole,
+        Access, Caller, Denied, Kind, Seen, Switch, Who, Whole, initial,
         records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Token},
     },
     debug::shows,
@@ -50,7 +50,7 @@ pub struct Control {
     pub primary: Option<String>,
     /// `None`: this server follows the others.
     pub switch: Option<Switch>,
-    /// The secret of a token that may do everything. It is created if there is none.
+    /// The secret of a token that may do everything. It is created once.
     pub management: Option<String>,
     /// Remembers what clients do without a rule.
     pub seen: Arc<Seen>,
@@ -302,12 +302,17 @@ impl<C> Server<C> {
             let anonymous = Token { secret: "anonymous".into(), ..about };
             ops.push(put(key("token", ANONYMOUS), &anonymous, None));
         }
-        // In a copy, this token would be one too many.
-        let management = control.management.as_ref().filter(|_| control.primary.is_none());
-        if let Some(secret) = management.filter(|secret| book.accessor(secret).is_none()) {
+        // In a copy, a new token would be one too many.
+        let unused = control.management.as_ref().and_then(|secret| {
+            Some((secret, initial::record_use(self.replica()?.state(), secret)?))
+        });
+        if let Some((_, used)) = unused.as_ref().filter(|(s, _)| book.accessor(s).is_some()) {
+            ops.push(used.clone());
+        } else if let Some((secret, used)) = unused.filter(|_| control.primary.is_none()) {
+            ops.push(used);
             let accessor = self.own_accessor();
             let grants = Grants { policies: vec![MANAGEMENT.into()], ..Grants::default() };
-            let about = token(&accessor, "Initial Management Token");
+            let about = token(&accessor, initial::DESCRIPTION);
             let (secret, kind) = (secret.clone(), OLD_MANAGEMENT.into());
             let management = Token { secret, kind, grants, ..about };
             ops.push(put(key("token", &accessor), &management, None));

@@ -1,5 +1,7 @@
 //! A server alone: repeated writes, and locks that are free in a moment.
 
+mod initial;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;

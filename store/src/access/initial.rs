@@ -1,0 +1,28 @@
+//! The secrets that `acl.tokens.initial_management` has had. The leader creates a token for each of
+//! them once, so a deleted one stays deleted, whichever server leads later.
+//!
+//! The entry is below `acl/`: servers of every version keep it in snapshots, and agents get no
+//! value of a kind that does not concern them.
+
+use super::records::hash;
+use crate::state::{Entry, Op, State, Verb, own::key};
+
+/// The description of the token.
+pub(crate) const DESCRIPTION: &str = "Initial Management Token";
+/// Maximum number of remembered secrets. The oldest one is forgotten first.
+const MAX_SECRETS: usize = 1000;
+
+/// What records that a secret has had a token. `None`: that is known already.
+pub(crate) fn record_use(state: &State, secret: &str) -> Option<Op> {
+    let (key, hash) = (key("initial", ""), hash(secret));
+    let entry = state.own().get(&key);
+    let read = |entry: &Entry| serde_json::from_slice(&entry.value).ok();
+    let mut hashes: Vec<String> = entry.and_then(read).unwrap_or_default();
+    if hashes.contains(&hash) {
+        return None;
+    }
+    hashes.push(hash);
+    let kept = &hashes[hashes.len().saturating_sub(MAX_SECRETS)..];
+    let value = serde_json::to_vec(kept).unwrap_or_default().into();
+    Some(Op { key, verb: Verb::Cas(value, 0, entry.map_or(0, |entry| entry.modify_index)) })
+}
