@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::names;
+
 /// Stands for all services.
 pub const ALL: &str = "*";
 
@@ -102,7 +104,7 @@ impl Intention {
             Side::Source => &self.source,
             Side::Destination => &self.destination,
         };
-        own == ALL || own.eq_ignore_ascii_case(name)
+        own == ALL || names::same(own, name)
     }
 
     /// The JSON that clients of Consul know.
@@ -162,16 +164,11 @@ impl Ord for ById {
 #[derive(Clone, Debug)]
 struct ByNames(Arc<Intention>);
 
-/// The letters of a name in lower case.
-fn plain(name: &str) -> impl Iterator<Item = u8> {
-    name.bytes().map(|byte| byte.to_ascii_lowercase())
-}
-
 impl Ord for ByNames {
     fn cmp(&self, other: &Self) -> Ordering {
         let (a, b) = (&self.0, &other.0);
-        let by_source = || plain(&a.source).cmp(plain(&b.source));
-        plain(&a.destination).cmp(plain(&b.destination)).then_with(by_source)
+        let by_source = || names::order(&a.source, &b.source);
+        names::order(&a.destination, &b.destination).then_with(by_source)
     }
 }
 
@@ -233,7 +230,7 @@ impl Intentions {
     pub fn to<'a>(&'a self, destination: &'a str) -> impl Iterator<Item = &'a Intention> {
         let first = Intention { destination: destination.to_owned(), ..Intention::default() };
         let later = self.by_names.range(ByNames(Arc::new(first))..).map(|rule| &*rule.0);
-        later.take_while(move |rule| rule.destination.eq_ignore_ascii_case(destination))
+        later.take_while(move |rule| names::same(&rule.destination, destination))
     }
 
     /// All rules as they are now.

@@ -22,6 +22,7 @@
 //! - [`pairs`] are the services that were seen to connect to each other.
 //! - [`login`] gives tokens to those who have one of another system.
 //! - [`text`] reads what people and programs write: HCL, JSON, durations and filters.
+//! - [`names`] says when two names of services or nodes are the same.
 //! - `encoding` encodes what is stored or sent.
 //! - `debug` leaves out what is secret or long.
 //! - [`versions`] says which members know something new.
@@ -42,6 +43,7 @@ mod formats;
 pub mod intentions;
 pub mod login;
 pub mod manage;
+pub mod names;
 pub mod pairs;
 pub mod prepared;
 pub mod replica;

@@ -148,7 +148,8 @@ pub struct SyntaxError {
 impl SyntaxError {
     /// The number of the line in this text, from 1 on.
     pub fn line(&self, text: &str) -> usize {
-        1 + text[..self.at.min(text.len())].matches('\n').count()
+        let before = &text[..self.at.min(text.len())];
+        1 + before.matches(['\n', '\r']).count() - before.matches("\r\n").count()
     }
 }
 

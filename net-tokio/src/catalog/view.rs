@@ -34,7 +34,7 @@ pub(crate) use member::{OUTSIDE_TAG, version_tag};
 pub(crate) use members::Place;
 use members::{Members, Sorted};
 pub use server::SERF_PROTOCOL;
-pub(crate) use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, server_service};
+pub(crate) use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, SERVER_SERVICE, server_service};
 use shared::{Located, Removals, Tags, Temporary};
 
 use crate::catalog::{changes::Touched, record::CheckStatus};

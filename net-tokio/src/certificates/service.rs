@@ -146,6 +146,10 @@ fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String,
             format!("{service}.virtual.{domain}"),
             format!("{service}.connect.{domain}"),
         ],
+        // Without a DNS name, OpenSSL takes the common name for one, such as `db.service.consul`.
+        false if store::names::canonical(service).contains(&format!(".{domain}")) => {
+            vec![format!("service.{domain}")]
+        }
         false => Vec::new(),
     };
     let common: String = service.chars().take(64).collect();

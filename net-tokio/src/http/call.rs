@@ -53,7 +53,7 @@ impl Call<'_> {
 
     /// Whether the caller may read one end of a connection: a service, or a host as `NODE.node`.
     pub(crate) fn sees_end(&self, name: &str) -> bool {
-        match name.strip_suffix(".node") {
+        match store::names::host_of(name) {
             Some(node) => self.sees_node(node),
             None => self.sees(Kind::Service, name),
         }

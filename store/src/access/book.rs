@@ -149,7 +149,7 @@ impl Book {
                 let policy = serde_json::from_slice::<Policy>(value).ok();
                 // It was read once when it was written.
                 let read = |p: Policy| {
-                    let rules = Rules::parse(&p.rules).unwrap_or_default();
+                    let rules = Rules::stored(&p.rules, Rules::parse);
                     (p, Arc::new(rules))
                 };
                 replace(&mut self.policies, id, policy.map(read));
@@ -319,9 +319,7 @@ impl Book {
                     let policy = self.policies.get(id).filter(|(p, _)| is_here(&p.datacenters));
                     policy.into_iter().for_each(|(_, more)| rules.add(more));
                 }
-                Some((kind, name)) => {
-                    rules.add(&Rules::parse(&own_rules(kind, name)).unwrap_or_default())
-                }
+                Some((kind, name)) => rules.add(&own_rules(kind, name)),
                 None => {}
             }
         }
@@ -341,17 +339,18 @@ fn replace<T>(all: &mut BTreeMap<String, T>, id: &str, new: Option<T>) {
 
 /// The rules for a service or for the agent of a node, or those of an old token. All are checked
 /// before they are stored, so names contain no quotes.
-fn own_rules(kind: &str, name: &str) -> String {
+fn own_rules(kind: &str, name: &str) -> Rules {
     let read = r#"service_prefix "" { policy = "read" }"#;
-    match kind {
+    let text = match kind {
         "service" => format!(
             r#"service "{name}" {{ policy = "write" }}
             service "{name}-sidecar-proxy" {{ policy = "write" }}
             {read} node_prefix "" {{ policy = "read" }}"#
         ),
-        "rules" => translate(name).unwrap_or_default(),
+        "rules" => return Rules::stored(name, |old| Rules::parse(&translate(old)?)),
         _ => format!(r#"node "{name}" {{ policy = "write" }} {read}"#),
-    }
+    };
+    Rules::parse(&text).unwrap_or_default()
 }
 
 impl Who {

@@ -9,13 +9,16 @@
 //!
 //! The rule for an exact name counts before those for a beginning of it, and of these the longest
 //! one. If several policies have the same rule, `deny` beats `write`, and that beats `list` and
-//! `read`. Only the names of items have to be written in the same letter case.
+//! `read`. Letter case counts only in the names of keys and events.
 //!
 //! Consul ignores rules that it does not know, such as misspelled ones. Here, they are errors.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{borrow::Cow, collections::BTreeMap, ops::Bound};
 
-use crate::text::{Entry, SyntaxError, Tree, error, hcl};
+use crate::{
+    names,
+    text::{Entry, SyntaxError, Tree, error, hcl},
+};
 
 /// What has names in rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,6 +100,14 @@ impl Kind {
     pub(super) const fn name(self) -> &'static str {
         KINDS[self as usize].0
     }
+
+    /// The spelling under which rules have a name.
+    fn spelling(self, name: &str) -> Cow<'_, str> {
+        match self {
+            Self::Key | Self::Event => Cow::Borrowed(name),
+            _ => names::canonical(name),
+        }
+    }
 }
 
 impl Whole {
@@ -171,13 +182,20 @@ impl Rules {
                 let mut add = |kind, name, access| {
                     strengthen(rules.items.entry((kind, is_beginning)).or_default(), name, access);
                 };
+                let name = kind.spelling(&item.key).into_owned();
                 if *kind == Kind::Service {
-                    add(Kind::Intention, item.key.clone(), intentions);
+                    add(Kind::Intention, name.clone(), intentions);
                 }
-                add(*kind, item.key, access);
+                add(*kind, name, access);
             }
         }
         Ok(rules)
+    }
+
+    /// Reads rules that a leader has accepted. Up to version 0.4, a comment went on behind a
+    /// carriage return. If what follows there is no rule, it still counts as a comment.
+    pub(super) fn stored(text: &str, read: fn(&str) -> Result<Self, SyntaxError>) -> Self {
+        read(text).or_else(|_| read(&text.replace('\r', " "))).unwrap_or_default()
     }
 
     /// Adds the rules of another policy.
@@ -191,6 +209,7 @@ impl Rules {
 
     /// What the rules say about an item. `None`: nothing, so the default of the cluster counts.
     pub fn of(&self, kind: Kind, name: &str) -> Option<Access> {
+        let name = &*kind.spelling(name);
         let exact = self.items.get(&(kind, false)).and_then(|names| names.get(name)).copied();
         exact.or_else(|| self.of_beginning(kind, name))
     }
@@ -202,6 +221,7 @@ impl Rules {
 
     /// Whether everything under a name may be changed at once. `None`: the default counts.
     pub fn of_tree(&self, kind: Kind, start: &str) -> Option<bool> {
+        let start = &*kind.spelling(start);
         let base = self.of_beginning(kind, start).map(|access| access == Access::Write);
         let mut within = self.of_kind(kind).flat_map(|names| {
             let from = (Bound::Included(start), Bound::Unbounded);
@@ -339,6 +359,36 @@ mod tests {
         ] {
             assert_eq!(r.of_tree(Kind::Key, start), want, "{start}");
         }
+    }
+
+    #[test]
+    fn letter_case_counts_only_for_keys_and_events() {
+        for (word, kind) in KINDS {
+            let word = if kind == Kind::Intention { "service" } else { word };
+            let deny = r#"{ policy = "deny" }"#;
+            let r = rules(&format!(r#"{word} "Db" {deny} {word}_prefix "Pay" {deny}"#));
+            let want = (![Kind::Key, Kind::Event].contains(&kind)).then_some(Access::Deny);
+            for name in ["db", "DB", "payment", "PAYMENT"] {
+                assert_eq!(r.of(kind, name), want, "{word} {name}");
+            }
+        }
+        let both = rules(r#"service "db" { policy = "deny" } service "DB" { policy = "write" }"#);
+        assert_eq!(both.of(Kind::Service, "DB"), Some(Access::Deny));
+    }
+
+    #[test]
+    fn every_line_end_ends_a_comment() {
+        let text = "# The shop\nkey \"a\" { // secret\n  policy = \"deny\"\n}\n";
+        for end in ["\r", "\r\n", "\r\r\n"] {
+            assert_eq!(rules(&text.replace('\n', end)), rules(text), "{end:?}");
+            assert_eq!(rules(&text.replacen('\n', end, 1)), rules(text), "{end:?}");
+        }
+        for wrong in ["# a\r\rkey = 1", "# a\r\n\r\nkey = 1"] {
+            assert_eq!(Rules::parse(wrong).unwrap_err().line(wrong), 3);
+        }
+        let stored = text.replace("The shop", "The\rshop!");
+        assert!(Rules::parse(&stored).is_err());
+        assert_eq!(Rules::stored(&stored, Rules::parse), rules(text));
     }
 
     #[test]

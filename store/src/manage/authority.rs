@@ -151,9 +151,12 @@ pub(super) fn sign(around: &Around<'_>, request: &Manage) -> Planned {
     let wrong = |e: &str| Managed::wrong(format!("the request for a certificate is wrong: {e}"));
     let leaf = match request.item.as_str() {
         "" => None,
-        // Its name in the certificate could be read as that of another service.
-        service if service.contains('/') => return Err(wrong("the name has a slash")),
         service => {
+            // Its name in the certificate could be read as that of another service.
+            if let Some(c) = crate::names::uri_delimiter(service) {
+                let what = if c == '/' { "a slash".to_owned() } else { format!("{c:?}") };
+                return Err(wrong(&format!("the name has {what}; rename the service")));
+            }
             let allowed = around.who.check_identity(service);
             allowed.map_err(|e| Managed::denied(e.to_string()))?;
             let key = STANDARD.decode(&request.body).map_err(|e| wrong(&e.to_string()))?;

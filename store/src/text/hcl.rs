@@ -42,7 +42,7 @@ impl<'a> Reader<'a> {
             self.scan.skip_space();
             let start = self.scan.at;
             if self.scan.eat("#") || self.scan.eat("//") {
-                self.scan.take(|c| c != '\n');
+                self.scan.take(|c| !matches!(c, '\n' | '\r'));
             } else if self.scan.eat("/*") {
                 match self.scan.rest().find("*/") {
                     Some(len) => self.scan.at += len + 2,

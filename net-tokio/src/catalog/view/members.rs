@@ -85,7 +85,7 @@ impl Members {
 
     /// The one with this name. Its case does not matter.
     pub(super) fn by_name(&self, name: &str) -> Option<&Member> {
-        let name = name.to_ascii_lowercase();
+        let name = store::names::canonical(name).into_owned();
         let first = (name.clone(), NodeId::from_bytes([0; 16]));
         let found = self.by_name.range(first..).take_while(|(found, _)| *found == name);
         self.best(found.map(|(_, id)| id))

@@ -306,7 +306,7 @@ fn find<'a>(
     name: &str,
 ) -> Option<&'a Service> {
     let found = all.get(name);
-    found.or_else(|| all.get(name.to_ascii_lowercase().as_str())).map(|s| &**s)
+    found.or_else(|| all.get(&*store::names::canonical(name))).map(|s| &**s)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use crate::{
     addresses::Addresses,
     authority::{Account, Root},
     intentions::Intentions,
+    names,
     state::own::PLACE,
 };
 
@@ -68,10 +69,9 @@ impl Who {
     /// # Errors
     /// The rule that is missing.
     pub fn check_identity(&self, name: &str) -> Result<(), Denied> {
-        let of_service = || self.check(Kind::Service, name, Access::Write);
-        match name.strip_suffix(".node").map(|node| self.check(Kind::Node, node, Access::Write)) {
-            Some(of_node) => of_node.or_else(|denied| of_service().map_err(|_| denied)),
-            None => of_service(),
+        match names::host_of(name) {
+            Some(node) => self.check(Kind::Node, node, Access::Write),
+            None => self.check(Kind::Service, name, Access::Write),
         }
     }
 }
