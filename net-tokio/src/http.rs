@@ -14,6 +14,8 @@
 //! - `snapshot` has copies of the store, which are too large for the memory.
 //! - `elsewhere` passes requests for other datacenters on.
 //! - `permit` says who sends a request, and whether that is enough. `place` refuses namespaces.
+//! - `ownership` has the permissions that a registration needs.
+//! - `admission` restricts read-only clients, and `browser` finds foreign web pages.
 //! - `filter` evaluates `?filter=`, and `fields` lists the names that can be used there.
 //! - `server`, `socket` and `io` handle connections and their limits.
 //!
@@ -21,6 +23,7 @@
 //! queries end when the agent stops.
 
 mod acme;
+mod admission;
 mod after;
 mod agent;
 mod api;
@@ -28,6 +31,7 @@ mod authorities;
 mod autopilot;
 mod body;
 mod bootstrap;
+mod browser;
 mod cache;
 mod call;
 mod catalog;
@@ -54,6 +58,7 @@ mod local;
 mod manage;
 mod metrics;
 mod monitor;
+mod ownership;
 mod path;
 mod permit;
 mod place;
@@ -86,6 +91,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{base::limit::MAX_PER_ADDRESS, metrics::snapshot::Sources};
 
+pub(crate) use admission::READ_ONLY;
 pub use error::{ApiError, MomentError};
 pub use ipnet::IpNet;
 pub use join::{join_failure, join_failures, resolve_failure};

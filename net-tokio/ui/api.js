@@ -72,6 +72,8 @@ export const send = async (path, { method = 'GET', body, signal, limit = SPARE_M
   let answer, text;
   try {
     const headers = access.token ? { 'X-Consul-Token': access.token } : {};
+    // It tells the agent that no foreign page sends this, also behind a reverse proxy.
+    headers['X-Requested-With'] = 'quorate';
     const how = { method, body, headers, signal: request.signal, cache: 'no-store' };
     answer = await fetch(inDatacenter(path), how);
     text = await answer.text();

@@ -17,6 +17,7 @@ const REQUEST_BYTES: usize = 1 << 20;
 
 /// Status codes of gRPC.
 const INVALID_ARGUMENT: u16 = 3;
+pub(super) const PERMISSION_DENIED: u16 = 7;
 pub(super) const UNIMPLEMENTED: u16 = 12;
 
 /// Why a stream ends.

@@ -21,13 +21,13 @@ use tokio::{
 };
 
 use super::{
-    grpc::{Call, End, UNIMPLEMENTED},
+    grpc::{Call, End, PERMISSION_DENIED, UNIMPLEMENTED},
     stream,
 };
 use crate::{
     base::{limit::ConnectionLimit, task::Task, transport::Duplex},
     handle::AgentHandle,
-    http::{Accepted, HttpStreams, Listener},
+    http::{Accepted, HttpStreams, Listener, READ_ONLY},
 };
 
 /// The only method.
@@ -135,13 +135,17 @@ async fn serve(server: &Arc<Server>, accepted: Accepted, from: IpAddr) -> Option
     let stream = tokio::io::join(Cursor::new(first).chain(reader), writer);
     if first != HTTP2 {
         server.http.serve_proxy(stream, ip, is_tls).await;
-    } else if let Err(e) = serve_http2(server, stream).await {
+    } else if let Err(e) = serve_http2(server, stream, ip).await {
         tracing::debug!("grpc: connection failed: {e}");
     }
     None
 }
 
-async fn serve_http2<S>(server: &Arc<Server>, stream: S) -> Result<(), h2::Error>
+async fn serve_http2<S>(
+    server: &Arc<Server>,
+    stream: S,
+    ip: Option<IpAddr>,
+) -> Result<(), h2::Error>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -153,7 +157,7 @@ where
         tokio::select! {
             accepted = connection.accept() => {
                 let Some((request, respond)) = accepted.transpose()? else { return Ok(()) };
-                calls.spawn(answer(Arc::clone(server), request, respond));
+                calls.spawn(answer(Arc::clone(server), ip, request, respond));
             }
             Some(_) = calls.join_next() => {}
             () = sleep(IDLE), if calls.is_empty() => return Ok(()),
@@ -161,12 +165,19 @@ where
     }
 }
 
-async fn answer(server: Arc<Server>, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
+async fn answer(
+    server: Arc<Server>,
+    ip: Option<IpAddr>,
+    request: Request<RecvStream>,
+    respond: SendResponse<Bytes>,
+) {
     let token = request.headers().get("x-consul-token").map(|token| token.as_bytes());
     let caller = Caller::new(String::from_utf8_lossy(token.unwrap_or_default()).trim());
     let is_known = request.uri().path() == METHOD;
     let Ok(mut call) = Call::accept(request.into_body(), respond) else { return };
     let end = match is_known {
+        // The stream has the private key of a service.
+        true if !server.http.may_write(ip) => Some(End::Refused(PERMISSION_DENIED, READ_ONLY)),
         true => stream::serve(&server.handle, caller, &mut call).await.err(),
         false => Some(End::Refused(UNIMPLEMENTED, OTHER_METHOD)),
     };

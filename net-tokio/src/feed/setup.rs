@@ -259,14 +259,15 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
         let behind = sidecar.settings["DestinationServiceID"].as_str().map(str::to_owned);
         covered.insert((sidecar.service.clone(), behind.clone()));
         if known.source != services::Source::File {
-            foreign.extend(behind);
+            foreign.extend(behind.map(|id| (sidecar.service, id)));
         } else if !claims.contains_key(id) {
             add(setup, book, given_name(&sidecar), &sidecar.settings);
             setup.sidecars.insert(id.clone(), sidecar);
         }
     }
     for (id, services::Service { record, .. }) in registry.services() {
-        if !record.is_ordinary() || foreign.contains(id) {
+        let instance = (store::names::canonical(&record.name).into_owned(), id.clone());
+        if !record.is_ordinary() || foreign.contains(&instance) {
             continue;
         }
         let connect = record.extra("Connect").unwrap_or_default();

@@ -209,6 +209,9 @@ impl Api {
         permit::permit(route.right, &self.handle, &call)?;
         // In a box, because the compiler limits how deeply futures are nested.
         let reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
+        if method == Method::GET && !matches!(route.handler, Handler::Blocking(..)) {
+            Box::pin(permit::permit_again(route.right, &self.handle, &call)).await?;
+        }
         // As in Consul, nobody learns without a token that there is more.
         let is_filtered = reply.is_filtered && !caller.secret().is_empty();
         let reply = Reply { is_filtered, ..reply };

@@ -29,6 +29,7 @@ use crate::{
         error::ApiError,
         filter::parse_bool,
         health::CheckJson,
+        ownership::Ownership,
         reply::{Content, Reply},
         service::{AddressJson, WeightsJson, proxy},
     },
@@ -49,12 +50,7 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 /// `PUT /v1/agent/service/register`.
 pub(super) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = ServiceDefinition::new(definition::service(call.body)?)?;
-    call.may_change(&service.record.name, handle.info.name.as_str())?;
-    permit_service(handle, call, &service.id, Access::Write)?;
-    if let Some(proxy) = &service.sidecar {
-        call.may_change(&proxy.record.name, handle.info.name.as_str())?;
-        permit_service(handle, call, &proxy.id, Access::Write)?;
-    }
+    permit_local(handle, call, |own| own.register_service(&service))?;
     if let Some(why) = service.missing_feature() {
         // Nomad would not show a refusal to the owner of the job, and would delay the
         // registrations of all other jobs. It keeps what `connect envoy` says next.
@@ -85,13 +81,7 @@ pub(super) async fn register_check(
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
     let check = CheckDefinition::new(definition::check(call.body)?)?;
-    // Whoever adds a check changes its service.
-    let service = {
-        let registry = handle.local().registry();
-        registry.services().get(&check.service_id).map(|s| s.record.name.clone())
-    };
-    call.may_change(&service.unwrap_or_default(), handle.info.name.as_str())?;
-    permit_check(handle, call, &check.id)?;
+    permit_local(handle, call, |own| own.register_check(&check))?;
     done(handle.local().register_check(check).await)
 }
 
@@ -146,23 +136,25 @@ fn service_of<'a>(registry: &'a Registry, check: &Check) -> &'a str {
     service.map_or("", |s| s.record.name.as_str())
 }
 
-/// Fails if the caller lacks a right for the service with this ID. What does not exist needs none.
-pub(super) fn permit_service(
-    handle: &AgentHandle,
-    call: &Call<'_>,
-    id: &str,
-    access: Access,
-) -> Result<(), Denied> {
+/// Fails if the caller may not read the service whose ID is in the path, if there is one.
+pub(super) fn permit_read(handle: &AgentHandle, call: &Call<'_>) -> Result<(), Denied> {
     let registry = handle.local().registry();
-    let Some(service) = registry.services().get(id) else { return Ok(()) };
-    call.who.check(Kind::Service, &service.record.name, access)
+    let Some(service) = registry.services().get(call.param) else { return Ok(()) };
+    call.who.check(Kind::Service, &service.record.name, Access::Read)
 }
 
-/// The same for changes of a check.
-pub(super) fn permit_check(handle: &AgentHandle, call: &Call<'_>, id: &str) -> Result<(), Denied> {
-    let registry = handle.local().registry();
-    let Some(check) = registry.checks().get(id) else { return Ok(()) };
-    call.may_change(service_of(&registry, check), handle.info.name.as_str())
+/// Fails if the caller may not make a change to the services and checks of this agent.
+pub(super) fn permit_local(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    change: impl FnOnce(&Ownership<'_>) -> Result<(), Denied>,
+) -> Result<(), Denied> {
+    if !call.who.is_controlled() {
+        return Ok(());
+    }
+    let (view, registry) = (handle.view(), handle.local().registry());
+    let node = handle.info.name.as_str();
+    change(&Ownership { who: call.who, view: &view, node, registry: Some(&*registry) })
 }
 
 /// As in Consul, it is an error to remove what does not exist, but only with access control.

@@ -7,10 +7,14 @@ use std::{
 };
 
 use hyper::body::{Body, Bytes, Frame};
+use store::access::{Access, Kind, Who};
 use tokio::sync::{mpsc, watch};
 use tracing::Level;
 
-use crate::http::{api::Api, call::Call, error::ApiError, reply::Reply, server::until_stopped};
+use crate::{
+    handle::AgentHandle,
+    http::{api::Api, call::Call, error::ApiError, reply::Reply, server::until_stopped},
+};
 
 /// Which lines a client wants, and in which form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +46,24 @@ pub(super) async fn follow(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError
         _ => return Err(ApiError::LogLevel(name.escape_debug().to_string())),
     };
     let json = call.query.has("logjson") && call.query.get("logjson") != Some("false");
-    Ok(Reply::stream(log.follow(LogRequest { level, json })))
+    let mut lines = log.follow(LogRequest { level, json });
+    let (handle, caller) = (AgentHandle::clone(api), call.caller.clone());
+    let (parts, body) = mpsc::channel(1);
+    tokio::spawn(async move {
+        // The stream ends when its token does.
+        let may_read = |who: Who| who.may(Kind::Agent, handle.info.name.as_str(), Access::Read);
+        let pass = async {
+            while let Some(line) = lines.recv().await
+                && handle.access().who(&caller).await.is_ok_and(may_read)
+                && parts.send(line).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            () = pass => {}
+            () = parts.closed() => {}
+        }
+    });
+    Ok(Reply::stream(body))
 }
 
 /// A body whose parts follow over time. It ends when the server stops.

@@ -1,19 +1,16 @@
 //! Who sends a request, and whether that is enough for its route.
 
-use std::{borrow::Cow, net::IpAddr};
-
-use hyper::{HeaderMap, Method, StatusCode, header::AUTHORIZATION};
+use hyper::{HeaderMap, StatusCode, header::AUTHORIZATION};
 use store::access::{Access, Caller, Denied, Kind, Whole};
 
 use crate::{
     handle::AgentHandle,
     http::{
-        HttpConfig, body,
+        body,
         call::Call,
         error::ApiError,
-        local::{permit_check, permit_service},
-        path::without_empty_parts,
-        query::{Query, percent_decode},
+        local::{permit_local, permit_read},
+        query::Query,
         reply::Reply,
     },
 };
@@ -27,33 +24,6 @@ pub(super) fn caller(query: &Query, headers: &HeaderMap) -> Caller {
     };
     let given = query.get("token").or_else(|| header("x-consul-token").filter(|s| !s.is_empty()));
     Caller::new(given.or_else(bearer).unwrap_or_default())
-}
-
-/// The answer for a path in `http_config.block_endpoints`, as in Consul.
-const BLOCKED: ApiError = ApiError::Closed("Endpoint is blocked by agent configuration");
-/// The answer for a client that is not in `http_config.allow_write_http_from`. It begins as in
-/// Consul.
-const READ_ONLY: ApiError = ApiError::Closed(
-    "Access is restricted: this client may only read (http_config.allow_write_http_from)",
-);
-
-/// Fails if the configuration keeps a request from the clients of this agent. `from`: the address
-/// of the client. `None`: it has none, so it is in no network.
-pub(super) fn admit(
-    config: &HttpConfig,
-    from: Option<IpAddr>,
-    method: &Method,
-    path: &str,
-) -> Result<(), ApiError> {
-    let path = without_empty_parts(path);
-    let path = percent_decode(&path).unwrap_or(Cow::Borrowed(&path));
-    if config.blocked.iter().any(|start| path.starts_with(start)) {
-        return Err(BLOCKED);
-    }
-    let reads = [Method::GET, Method::HEAD, Method::OPTIONS].contains(method);
-    let from = from.map(|ip| ip.to_canonical());
-    let is_inside = || config.writers.iter().any(|net| from.is_some_and(|ip| net.contains(&ip)));
-    if reads || config.writers.is_empty() || is_inside() { Ok(()) } else { Err(READ_ONLY) }
 }
 
 /// What a caller needs for a route.
@@ -75,6 +45,8 @@ pub(crate) enum Right {
     Whole(Whole, Access),
     /// What the path names.
     Item(Kind, Access),
+    /// To connect under the name in the path: that of a service, or of a host.
+    Identity,
     /// The service of this agent whose ID is in the path.
     ServiceId(Access),
     /// To change the check of this agent whose ID is in the path.
@@ -90,9 +62,24 @@ pub(super) fn permit(right: Right, handle: &AgentHandle, call: &Call<'_>) -> Res
         Right::ThisNode => call.may_change("", node),
         Right::Whole(what, access) => call.who.check_whole(what, access),
         Right::Item(kind, access) => call.who.check(kind, call.param, access),
-        Right::ServiceId(access) => permit_service(handle, call, call.param, access),
-        Right::CheckId => permit_check(handle, call, call.param),
+        Right::Identity => call.who.check_identity(call.param),
+        Right::ServiceId(Access::Read) => permit_read(handle, call),
+        Right::ServiceId(_) => permit_local(handle, call, |own| own.change_instance(call.param)),
+        Right::CheckId => permit_local(handle, call, |own| own.change_check(call.param)),
     }
+}
+
+/// The same after a blocking query has waited: its token may have been deleted meanwhile.
+pub(super) async fn permit_again(
+    right: Right,
+    handle: &AgentHandle,
+    call: &Call<'_>,
+) -> Result<(), ApiError> {
+    if matches!(right, Right::Public) || !call.query.has("index") && !call.query.has("hash") {
+        return Ok(());
+    }
+    let who = &handle.access().who(call.caller).await?;
+    Ok(permit(right, handle, &Call { who, ..*call })?)
 }
 
 /// `PUT /v1/agent/token/NAME`: a token that this agent uses itself, until it stops.
@@ -131,34 +118,6 @@ pub(super) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<R
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn some_paths_are_blocked_and_some_clients_only_read() {
-        let config = HttpConfig {
-            blocked: vec!["/v1/agent".into(), "/v1/kv/secret".into()],
-            writers: vec!["10.0.0.0/8".parse().unwrap(), "::1/128".parse().unwrap()],
-            ..HttpConfig::default()
-        };
-        let (get, put) = (Method::GET, Method::PUT);
-        for (from, method, path, want) in [
-            ("10.1.2.3", &get, "/v1/agent/self", Err(BLOCKED)),
-            ("10.1.2.3", &put, "//v1//kv/secret/a", Err(BLOCKED)),
-            ("10.1.2.3", &put, "/v1/kv/%73ecret/a", Err(BLOCKED)),
-            ("10.1.2.3", &put, "/v1/kv/a", Ok(())),
-            ("::ffff:10.1.2.3", &put, "/v1/kv/a", Ok(())),
-            ("::1", &put, "/v1/kv/a", Ok(())),
-            ("127.0.0.1", &get, "/v1/kv/a", Ok(())),
-            ("127.0.0.1", &put, "/v1/kv/a", Err(READ_ONLY)),
-            ("127.0.0.1", &Method::DELETE, "/v1/kv/a", Err(READ_ONLY)),
-            // A Unix socket.
-            ("", &get, "/v1/kv/a", Ok(())),
-            ("", &put, "/v1/kv/a", Err(READ_ONLY)),
-        ] {
-            assert_eq!(admit(&config, from.parse().ok(), method, path), want, "{from} {path}");
-        }
-        let open = HttpConfig::default();
-        assert_eq!(admit(&open, None, &put, "/v1/kv/a"), Ok(()));
-    }
 
     #[test]
     fn the_token_of_a_request() {

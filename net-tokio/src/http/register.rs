@@ -1,13 +1,15 @@
 //! `/v1/catalog/register` and `deregister`: nodes without an agent, and services and checks of
 //! agents that are down or elsewhere.
 
+use std::collections::BTreeSet;
+
 use hyper::StatusCode;
 use quorate_core::{
     Name, NodeId, Pairs, TooLong,
     catalog::{Body, RecordKey, RecordKind},
 };
 
-use store::access::{Access, Denied, Kind};
+use store::{access::Denied, names};
 
 use crate::{
     catalog::{
@@ -25,6 +27,7 @@ use crate::{
         catalog::registered_by_name,
         definition::{Registration, registration},
         error::ApiError,
+        ownership::Ownership,
         reply::Reply,
     },
     services::ServiceDefinition,
@@ -155,12 +158,12 @@ pub(super) fn records_for_agent(
 
 /// Whether others may change the tags of a service.
 fn has_free_tags(old: &ServiceRecord, new: &ServiceRecord) -> bool {
-    old.enable_tag_override && old.name.eq_ignore_ascii_case(&new.name)
+    old.enable_tag_override && names::same(&old.name, &new.name)
 }
 
 /// Whether a registration changes nothing. It can leave out the address and the metadata.
 fn is_same(old: &ServiceRecord, new: &ServiceRecord) -> bool {
-    old.name.eq_ignore_ascii_case(&new.name)
+    names::same(&old.name, &new.name)
         && (&old.tags, old.port) == (&new.tags, new.port)
         && (new.address.is_empty() || new.address == old.address)
         && (new.meta.is_empty() || new.meta == old.meta)
@@ -188,52 +191,58 @@ pub(super) async fn write(
     Ok(handle.set_all_shared(entries).await?)
 }
 
-/// The name of a service on a node. `None`: there is none with this ID.
-fn service_name(view: &View, node: &str, id: &str) -> Option<String> {
-    let services = view.services.of_node(registered_by_name(view, node)?.record.id)?;
-    Some(services.instance(id)?.record().name)
+/// Whether a registration leaves a node as it is. Only the address of an agent is compared, because
+/// nothing of its node is written.
+fn keeps_node(m: &Member, r: &Registration) -> bool {
+    let content = |n: &NodeRecord| {
+        let [meta, tagged] =
+            [&n.meta, &n.tagged_addresses].map(|all| BTreeSet::from_iter(all.clone()));
+        (n.name.clone(), n.id.clone(), meta, tagged)
+    };
+    let is_same = |old: &NodeRecord| content(old) == content(&r.node);
+    r.skip_node || m.address() == r.node.address && m.external.as_deref().is_none_or(is_same)
 }
 
-/// Fails if the caller may not write all of this: services by their new and their old names, and
-/// the node itself if it changes or gets a check.
+/// Fails if the caller may not write all of this, or what it replaces.
 pub(super) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
-    let node = r.node.name.as_str();
+    if !call.who.is_controlled() {
+        return Ok(());
+    }
+    let own = Ownership { who: call.who, view, node: &r.node.name, registry: None };
     let mut new = None;
     if let Some(service) = &r.service {
-        let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-        let name = given(&service.name).unwrap_or_default();
-        let id = given(&service.id).unwrap_or_else(|| name.clone());
-        call.who.check(Kind::Service, &name, Access::Write)?;
-        service_name(view, node, &id).map_or(Ok(()), |old| call.may_change(&old, node))?;
-        new = Some((id, name));
+        // Permissions come before mistakes, so this is not the checked definition.
+        let record = ServiceRecord {
+            name: service.name.clone().unwrap_or_default(),
+            tags: service.tags.clone(),
+            extra: service.proxy.iter().map(|json| ("Proxy".to_owned(), json.clone())).collect(),
+            ..ServiceRecord::default()
+        };
+        let id = service.id.as_ref().unwrap_or(&record.name);
+        own.register_record(id, &record)?;
+        new = Some(id.clone());
     }
     // Without a token, one that changes nothing would tell anybody which nodes there are.
     let is_only_node = r.service.is_none() && r.checks.is_empty();
     let only_asks = is_only_node && call.caller.secret().is_empty();
-    let is_same = |m: &Member| r.skip_node || m.address() == r.node.address;
-    if only_asks || !registered_by_name(view, node).is_some_and(is_same) {
-        call.may_change("", node)?;
+    if only_asks || !registered_by_name(view, own.node).is_some_and(|m| keeps_node(m, r)) {
+        own.change_node()?;
     }
-    r.checks.iter().try_for_each(|(_, check)| {
-        let id = check.service_id.as_str();
-        let name = new.as_ref().filter(|(new, _)| new == id).map(|(_, name)| name.clone());
-        call.may_change(&name.or_else(|| service_name(view, node, id)).unwrap_or_default(), node)
+    r.checks.iter().try_for_each(|(id, check)| {
+        if check.service_id.is_empty() || new.as_ref() != Some(&check.service_id) {
+            own.change_instance_or_node(&check.service_id)?;
+        }
+        own.take_check_id(id, &check.service_id)
     })
 }
 
 /// Fails if the caller may not remove a service, a check or a node.
 pub(super) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
-    let node = r.node.name.as_str();
-    let of_check = || {
-        let services = view.services.of_node(registered_by_name(view, node)?.record.id)?;
-        let check = services.checks.get(&r.check_id)?;
-        service_name(view, node, check.service_id())
-    };
-    let service = match r.service_id.as_str() {
-        "" => of_check(),
-        id => service_name(view, node, id),
-    };
-    call.may_change(&service.unwrap_or_default(), node)
+    let own = Ownership { who: call.who, view, node: &r.node.name, registry: None };
+    match r.service_id.as_str() {
+        "" => own.change_instance_or_node(&own.owner_of_check(&r.check_id).unwrap_or_default()),
+        id => own.change_instance_or_node(id),
+    }
 }
 
 /// `PUT /v1/catalog/register`.

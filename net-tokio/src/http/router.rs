@@ -152,7 +152,7 @@ routes! {
     GET "/v1/agent/connect/ca/roots" Public => run!(authorities::roots),
         "the authorities that sign for services, and for agents; `?pem=true`; blocking";
     GET "/v1/connect/ca/roots" Public => run!(authorities::roots), "the same";
-    GET "/v1/agent/connect/ca/leaf/{*service}" Item(Service, Write) => run!(authorities::leaf),
+    GET "/v1/agent/connect/ca/leaf/{*service}" Identity => run!(authorities::leaf),
         "a certificate for a service, with its key; blocking";
     POST "/v1/agent/connect/authorize" Body => run!(authorities::authorize),
         "whether the owner of a certificate may connect to a service";
@@ -367,7 +367,7 @@ static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     own().into_iter().chain(managed).collect()
 });
 
-/// What holds for a path besides its route. All of it is as in Consul.
+/// What holds for a path besides its route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trait {
     /// It is about this agent, and no other one may use it.
@@ -380,10 +380,14 @@ pub(crate) enum Trait {
     Cached,
     /// The answers have addresses, which may be others for hosts outside.
     Addresses,
+    /// The answers are private keys or other secrets, so read-only clients get none.
+    Secret,
+    /// The answers have fields with tokens, which are hidden from read-only clients.
+    Tokens,
 }
 
 /// The beginnings of the paths with each trait.
-const TRAITS: [(Trait, &[&str]); 5] = [
+const TRAITS: [(Trait, &[&str]); 7] = [
     (Trait::Private, &["/v1/agent/", "/v1/quorate/proxy/"]),
     (
         Trait::Own,
@@ -417,6 +421,18 @@ const TRAITS: [(Trait, &[&str]); 5] = [
     ),
     (Trait::Cached, &["/v1/catalog/service", "/v1/health/service"]),
     (Trait::Addresses, &["/v1/catalog", "/v1/health", "/v1/query"]),
+    (
+        Trait::Secret,
+        &[
+            "/v1/acl/list",
+            "/v1/acme/key",
+            "/v1/agent/connect/ca/leaf",
+            "/v1/operator/keyring",
+            "/v1/quorate/proxy/setup",
+            "/v1/snapshot",
+        ],
+    ),
+    (Trait::Tokens, &["/v1/acl/", "/v1/query"]),
 ];
 
 /// Whether a path has a trait.

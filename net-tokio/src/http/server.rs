@@ -30,6 +30,7 @@ use crate::{
     http::{
         HttpConfig,
         acme::{self, Origin},
+        admission::admit,
         api::Api,
         elsewhere,
         error::ApiError,
@@ -37,7 +38,6 @@ use crate::{
         io::ClientIo,
         monitor::StreamBody,
         path::without_empty_parts,
-        permit::admit,
         query::without_secrets,
         reply::Reply,
         snapshot::Upload,
@@ -182,6 +182,11 @@ impl HttpStreams {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         serve_stream(stream, Sender::Proxy(ip, is_tls), &self.api, self.stopped.clone()).await;
+    }
+
+    /// Whether `http_config.allow_write_http_from` has the client of a gRPC port.
+    pub(crate) fn may_write(&self, ip: Option<IpAddr>) -> bool {
+        self.api.config().may_write(ip)
     }
 
     /// Answers requests for snapshots that another agent passes on. `is_near`: it is in this
@@ -403,11 +408,12 @@ fn is_snapshot(uri: &Uri) -> bool {
 async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply {
     let config = api.config();
     match collect(body, config.body_bytes, config.body_timeout).await {
-        Ok(body) => match admit(config, from.ip, &head.method, head.uri.path()) {
-            Ok(()) if head.uri.path().starts_with(acme::PLACE) => {
+        Ok(body) => match admit(api, (from.ip, from.is_tls), head).await {
+            Ok(_) if head.uri.path().starts_with(acme::PLACE) => {
                 Box::pin(acme::answer(api, from, head, &body)).await
             }
-            Ok(()) => Box::pin(api.answer(&head.method, &head.uri, &head.headers, &body)).await,
+            Ok(admitted) => admitted
+                .apply(Box::pin(api.answer(&head.method, &head.uri, &head.headers, &body)).await),
             Err(e) => {
                 let reply = Reply::from(e);
                 api.count(&reply);
@@ -426,8 +432,8 @@ async fn exchange(api: &Api, from: Sender, head: &Parts, body: Incoming) -> Repl
     let config = api.config();
     let upload = Upload::new(body, from, config.body_timeout);
     let admitted = match from {
-        Sender::Client(from, _) | Sender::Proxy(from, _) => {
-            admit(config, from, &head.method, head.uri.path())
+        Sender::Client(ip, is_tls) | Sender::Proxy(ip, is_tls) => {
+            admit(api, (ip, is_tls), head).await.map(drop)
         }
         // The agent that passes it on has its own rules.
         Sender::Agent { .. } => Ok(()),

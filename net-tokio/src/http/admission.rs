@@ -1,0 +1,179 @@
+//! What a client may do before its token counts: `http_config`, and the rules for browsers.
+//!
+//! A read-only client changes nothing, and gets no secret with which it could write elsewhere.
+
+use std::{borrow::Cow, net::IpAddr};
+
+use hyper::{Method, http::request::Parts};
+use serde_json::Value;
+use store::access::NOBODY;
+
+use crate::http::{
+    HttpConfig,
+    api::Api,
+    browser::{Page, Site},
+    error::ApiError,
+    path::without_empty_parts,
+    permit,
+    query::{Query, percent_decode},
+    reply::{Layout, Reply},
+    router::{Trait, has},
+};
+
+/// The answer for a path in `http_config.block_endpoints`, as in Consul.
+const BLOCKED: &str = "Endpoint is blocked by agent configuration";
+/// The answer for a client that is not in `http_config.allow_write_http_from`. It begins as in
+/// Consul.
+pub(crate) const READ_ONLY: &str = "Access is restricted: this client may only read \
+    (http_config.allow_write_http_from), and gets no keys";
+const CROSS_ORIGIN: &str = "Access is restricted: a web page of another origin may only read; to \
+    allow it, set its origin as Access-Control-Allow-Origin in http_config.response_headers";
+const REBINDABLE: &str = "Access is restricted: a browser may only read under this host name, \
+    because of DNS rebinding; use the agent's IP address, HTTPS or an ACL token, or set \
+    http://HOST:PORT as Access-Control-Allow-Origin in http_config.response_headers";
+
+/// Where answers with [`Trait::Tokens`] have secrets, as JSON pointers.
+const SECRET_FIELDS: [&str; 4] =
+    ["/SecretID", "/Token", "/Query/Token", "/Config/ServiceAccountJWT"];
+
+/// What a client gets of the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admitted {
+    Fully,
+    WithoutSecrets,
+}
+
+impl HttpConfig {
+    /// Whether the client with this address may write. One on a Unix socket is in no network.
+    pub(crate) fn may_write(&self, from: Option<IpAddr>) -> bool {
+        let is_inside = |ip: IpAddr| self.writers.iter().any(|n| n.contains(&ip.to_canonical()));
+        self.writers.is_empty() || from.is_some_and(is_inside)
+    }
+}
+
+/// Fails if a request is kept from this client.
+pub(super) async fn admit(
+    api: &Api,
+    (from, is_tls): (Option<IpAddr>, bool),
+    head: &Parts,
+) -> Result<Admitted, ApiError> {
+    let (config, path) = (api.config(), head.uri.path());
+    let as_reader = match decide(config, Some(READ_ONLY), &head.method, path) {
+        Ok(Admitted::Fully) => return Ok(Admitted::Fully),
+        other => other,
+    };
+    if !config.may_write(from) {
+        return as_reader;
+    }
+    let restriction = match page(api, is_tls, head) {
+        Page::Trusted => None,
+        Page::CrossOrigin => Some(CROSS_ORIGIN),
+        Page::Rebindable if Box::pin(has_own_token(api, head)).await => None,
+        Page::Rebindable => Some(REBINDABLE),
+    };
+    decide(config, restriction, &head.method, path)
+}
+
+/// `restriction`: why the client may only read.
+fn decide(
+    config: &HttpConfig,
+    restriction: Option<&'static str>,
+    method: &Method,
+    path: &str,
+) -> Result<Admitted, ApiError> {
+    let path = without_empty_parts(path);
+    let path = percent_decode(&path).unwrap_or(Cow::Borrowed(&path));
+    if config.blocked.iter().any(|start| path.starts_with(start)) {
+        return Err(ApiError::Closed(BLOCKED));
+    }
+    match restriction.filter(|_| method != Method::OPTIONS) {
+        Some(why) if ![Method::GET, Method::HEAD].contains(method) || has(&path, Trait::Secret) => {
+            Err(ApiError::Closed(why))
+        }
+        Some(_) if has(&path, Trait::Tokens) => Ok(Admitted::WithoutSecrets),
+        _ => Ok(Admitted::Fully),
+    }
+}
+
+fn page(api: &Api, is_tls: bool, head: &Parts) -> Page {
+    let info = &api.info;
+    let plain = info.http_addrs.iter().chain(&info.grpc.addrs).filter(|_| !is_tls);
+    let plain_ports: Vec<u16> = plain.map(|addr| addr.port()).collect();
+    let domains = [info.domain.as_str(), info.alt_domain.as_deref().unwrap_or(&info.domain)];
+    let site = Site {
+        response_headers: &api.config().headers,
+        plain_ports: &plain_ports,
+        node: info.name.as_str(),
+        domains: &domains,
+    };
+    site.page(&head.headers)
+}
+
+/// Whether the request has a valid token. A foreign page has only what everybody has.
+async fn has_own_token(api: &Api, head: &Parts) -> bool {
+    let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else { return false };
+    let caller = permit::caller(&query, &head.headers);
+    !["", NOBODY].contains(&caller.secret())
+        && api.access().who(&caller).await.is_ok_and(|who| !who.accessor().is_empty())
+}
+
+impl Admitted {
+    /// The answer for the client. It may come from another datacenter, which knows only the token.
+    pub(super) fn apply(self, reply: Reply) -> Reply {
+        if self == Self::Fully {
+            return reply;
+        }
+        let Ok(mut json) = serde_json::from_slice::<Value>(&reply.body) else { return reply };
+        let items = match &mut json {
+            Value::Array(items) => items.as_mut_slice(),
+            item => std::slice::from_mut(item),
+        };
+        for item in items {
+            for field in SECRET_FIELDS {
+                if let Some(secret) = item.pointer_mut(field).filter(|secret| **secret != "") {
+                    *secret = "<hidden>".into();
+                }
+            }
+        }
+        let layout = if reply.body.ends_with(b"\n") { Layout::Pretty } else { Layout::Compact };
+        Reply { body: Reply::json(&json, layout).body, ..reply }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_paths_are_blocked_and_some_clients_only_read() {
+        let config = HttpConfig {
+            blocked: vec!["/v1/agent/self".into(), "/v1/kv/secret".into()],
+            writers: vec!["10.0.0.0/8".parse().unwrap(), "::1/128".parse().unwrap()],
+            ..HttpConfig::default()
+        };
+        let (get, put, all) = (Method::GET, Method::PUT, Ok(Admitted::Fully));
+        for (from, method, path, want) in [
+            ("10.1.2.3", &get, "/v1/agent/self", Err(BLOCKED)),
+            ("10.1.2.3", &put, "//v1//kv/secret/a", Err(BLOCKED)),
+            ("10.1.2.3", &put, "/v1/kv/%73ecret/a", Err(BLOCKED)),
+            ("10.1.2.3", &put, "/v1/kv/a", all),
+            ("10.1.2.3", &get, "/v1/snapshot", all),
+            ("::ffff:10.1.2.3", &put, "/v1/kv/a", all),
+            ("::1", &put, "/v1/kv/a", all),
+            ("127.0.0.1", &get, "/v1/kv/a", all),
+            ("127.0.0.1", &put, "/v1/kv/a", Err(READ_ONLY)),
+            ("127.0.0.1", &Method::DELETE, "/v1/kv/a", Err(READ_ONLY)),
+            ("127.0.0.1", &get, "//v1/agent//connect/ca/leaf/%64b", Err(READ_ONLY)),
+            ("127.0.0.1", &Method::OPTIONS, "/v1/snapshot", all),
+            ("127.0.0.1", &get, "/v1/acl/token/self", Ok(Admitted::WithoutSecrets)),
+            // A Unix socket.
+            ("", &get, "/v1/kv/a", all),
+            ("", &put, "/v1/kv/a", Err(READ_ONLY)),
+        ] {
+            let restriction = (!config.may_write(from.parse().ok())).then_some(READ_ONLY);
+            let got = decide(&config, restriction, method, path);
+            assert_eq!(got, want.map_err(ApiError::Closed), "{from} {path}");
+        }
+        assert!(HttpConfig::default().may_write(None));
+    }
+}
