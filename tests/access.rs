@@ -9,7 +9,7 @@ use crate::support::{Agent, Lab, Spec, eventually, http, lab, quorate, until};
 
 const SOON: Duration = Duration::from_secs(60);
 /// The management token. It is no UUID, so agents have to ask a server about it.
-const MANAGEMENT: &str = "a-secret-that-somebody-has-chosen";
+pub(crate) const MANAGEMENT: &str = "a-secret-that-somebody-has-chosen";
 
 fn server(lab: &Lab, n: usize, acl: &str) -> Spec {
     let mut spec = lab.agent(&format!("n{n}"), &format!("127.0.0.{n}"));
@@ -26,7 +26,13 @@ fn client(lab: &Lab, n: usize) -> Spec {
 }
 
 /// The status and the body of a request with a token.
-fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> (u16, String) {
+pub(crate) fn ask(
+    agent: &Agent,
+    token: &str,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> (u16, String) {
     let mark = if path.contains('?') { '&' } else { '?' };
     let path = format!("{path}{mark}token={token}");
     let reply = http::request_with(agent.http(), method, &path, body.as_bytes());
@@ -34,7 +40,7 @@ fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> (u16
 }
 
 /// Creates a token with these rules. Returns its secret and its accessor.
-fn token(agent: &Agent, name: &str, rules: &str) -> (String, String) {
+pub(crate) fn token(agent: &Agent, name: &str, rules: &str) -> (String, String) {
     let policy = serde_json::json!({ "Name": name, "Rules": rules }).to_string();
     until("a policy is created", SOON, || {
         match ask(agent, MANAGEMENT, "PUT", "/v1/acl/policy", &policy) {

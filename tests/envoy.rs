@@ -241,6 +241,18 @@ fn the_port_has_only_the_paths_and_the_method_for_proxies() {
 }
 
 #[test]
+fn a_read_only_client_gets_no_stream() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("one", "127.0.0.11").server().arg("-grpc-port=8502");
+    let agent = spec.arg("-allow-write-http-from=10.0.0.0/8").start();
+    let mut envoy = Envoy::connect(&agent, "");
+    let trailers = envoy.runtime.block_on(envoy.from.trailers()).unwrap().unwrap();
+    assert_eq!(trailers["grpc-status"], "7");
+    let setup = http::request((agent.ip, 8502).into(), "GET", "/v1/quorate/proxy/setup?service=a");
+    assert_eq!(setup.unwrap().status, 403);
+}
+
+#[test]
 fn what_is_missing_is_refused_by_name() {
     let Some(lab) = lab!() else { return };
     let old = r#"-hcl=service { name = "old", kind = "mesh-gateway", port = 1 }"#;

@@ -33,6 +33,7 @@ mod live;
 mod locks;
 mod logs;
 mod names;
+mod permissions;
 mod picture;
 mod ports;
 mod protocol;

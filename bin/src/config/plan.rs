@@ -4,10 +4,11 @@
 //! A module uses only those below it in this list:
 //!
 //! - `grpc`
-//! - `dns`, `http`, `log`, `meeting`, `pool`, `registration`, `server`, `tls`
+//! - `dns`, `exposure`, `http`, `log`, `meeting`, `pool`, `registration`, `server`, `tls`
 //! - `values` checks what several of them have.
 
 mod dns;
+mod exposure;
 mod grpc;
 mod http;
 pub(crate) mod log;
@@ -117,6 +118,7 @@ impl Plan {
         tls::plan(&s, &mut cx, &mut agent)?;
         let used = check_ports(&agent)?;
         grpc::plan(&s, &mut cx, &mut agent, used);
+        cx.warnings.extend(exposure::warnings(&agent));
         cx.warnings.extend(ignored(&s));
         meeting::plan(&s, &mut cx, &mut agent)?;
         let is_server = agent.role.is_server();

@@ -103,8 +103,12 @@ fn plan_anywhere(
             let here = Some("127.0.0.1".to_owned());
             let (bind_addr, client_addr) = (here.clone(), here);
             let gossip = Settings { bind_addr, serf_lan: None, advertise_addr: None, ..settings };
-            let rest = Settings { client_addr, http_addr: None, dns_addr: None, ..gossip };
-            Plan::new(Mode::Normal, rest, host).map(|plan| (plan, Some(e)))
+            // Warnings depend on the addresses for clients, so those stay if they can.
+            let plan = Plan::new(Mode::Normal, gossip.clone(), host).or_else(|_| {
+                let rest = Settings { client_addr, http_addr: None, dns_addr: None, ..gossip };
+                Plan::new(Mode::Normal, rest, host)
+            });
+            plan.map(|plan| (plan, Some(e)))
         }
         other => other.map(|plan| (plan, None)),
     }

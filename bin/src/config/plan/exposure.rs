@@ -1,0 +1,86 @@
+//! Warnings about settings that give every host of the network too much.
+
+use std::net::SocketAddr;
+
+use net_tokio::{services::Scripts, start::AgentConfig};
+
+/// The warnings for an agent whose addresses are set.
+pub(super) fn warnings(agent: &AgentConfig) -> Vec<String> {
+    let unless = match agent.access.switch {
+        Some(switch) if switch.is_on && switch.denies => return Vec::new(),
+        Some(_) => "",
+        // The agent follows its servers, whose configuration is not known here.
+        None => ", unless the servers enforce ACLs",
+    };
+    let writers = &agent.http.writers;
+    if !writers.is_empty() && writers.iter().all(|network| network.prefix_len() > 0) {
+        return Vec::new();
+    }
+    let exposed = |plain: &[SocketAddr], tls: &[SocketAddr], needs_certificate: bool| {
+        let all = plain.iter().chain(tls.iter().filter(|_| !needs_certificate));
+        all.copied().find(|addr| !addr.ip().to_canonical().is_loopback())
+    };
+    let or = "set http_config.allow_write_http_from, or enable ACLs with default_policy = \"deny\"";
+    let http = exposed(&agent.http.addrs, &agent.http.https_addrs, agent.tls.https.verify_incoming);
+    let scripts = http.filter(|_| agent.services.settings.scripts == Scripts::Always).map(|addr| {
+        format!(
+            "enable_script_checks is dangerous: every host that reaches {addr} can run programs on \
+             this one{unless} (use enable_local_script_checks instead, {or})"
+        )
+    });
+    let grpc = exposed(&agent.grpc.addrs, &agent.grpc.tls_addrs, agent.tls.grpc.verify_incoming);
+    let grpc = grpc.map(|addr| {
+        format!(
+            "gRPC is open to the network: every host that reaches {addr} gets the private key of \
+             any service{unless} (use 127.0.0.1 in addresses.grpc and addresses.grpc_tls, {or})"
+        )
+    });
+    scripts.into_iter().chain(grpc).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{
+        addr::Host,
+        files::Format,
+        plan::{Mode, Plan},
+        settings::Settings,
+    };
+
+    /// The first words of the warnings.
+    fn warned(text: &str) -> String {
+        let mut s = Settings { bind_addr: Some("127.0.0.1".into()), ..Settings::default() };
+        (s.node_name, s.data_dir) = (Some("one".into()), Some("/d".into()));
+        let text = text.replace("FILES", r#"cert_file = "/a", key_file = "/k", ca_file = "/c""#);
+        s.add_text("a.hcl".as_ref(), Format::Hcl, &text).unwrap();
+        let plan = Plan::new(Mode::Normal, s, &Host::current()).unwrap();
+        let all = super::warnings(&plan.agent);
+        assert!(all.iter().all(|warning| plan.warnings.contains(warning)));
+        all.iter().filter_map(|warning| warning.split(' ').next()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn script_checks_and_grpc_on_the_network_need_acls() {
+        let both = "enable_script_checks gRPC";
+        let open = r#"client_addr = "0.0.0.0", enable_script_checks = true, ports { grpc = 1 }"#;
+        for (more, want) in [
+            ("", both),
+            ("acl { enabled = true }", both),
+            (r#"acl { enabled = false, default_policy = "deny" }"#, both),
+            (r#"acl { enabled = true, default_policy = "deny" }"#, ""),
+            (r#"http_config { allow_write_http_from = ["127.0.0.0/8"] }"#, ""),
+            (r#"http_config { allow_write_http_from = ["0.0.0.0/0"] }"#, both),
+            (r#"addresses { http = "127.0.0.1" }"#, "gRPC"),
+            (r#"addresses { grpc = "::1" }"#, "enable_script_checks"),
+        ] {
+            assert_eq!(warned(&format!("{open}, {more}")), want, "{more}");
+        }
+        let tls = r#"client_addr = "::", enable_script_checks = true,
+            ports { http = -1, https = 1, grpc_tls = 2 }"#;
+        assert_eq!(warned(&format!("{tls}, FILES")), both);
+        let verified = "tls { defaults { FILES, verify_incoming = true } }";
+        assert_eq!(warned(&format!("{tls}, {verified}")), "");
+        assert_eq!(warned("enable_script_checks = true, ports { grpc = 1 }"), "");
+        assert_eq!(warned(r#"client_addr = "0.0.0.0", enable_local_script_checks = true"#), "");
+    }
+}
