@@ -1,7 +1,7 @@
 //! What a token for another service, a deleted token, a read-only client and a web page cannot do.
 
 use std::{
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
     time::Duration,
 };
@@ -242,6 +242,21 @@ fn send(agent: &Agent, request: &str, headers: &str) -> TcpStream {
     stream.set_read_timeout(Some(SOON)).unwrap();
     write!(stream, "{request} HTTP/1.1\r\n{headers}\r\nConnection: close\r\n\r\n").unwrap();
     stream
+}
+
+#[test]
+fn a_proxy_that_names_a_later_instance_does_not_take_it_from_the_host() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab, "one", "deny").start();
+    let (web, _) = token(&agent, "others", ALL_BUT_DB);
+    let proxy = json!({ "Name": "web", "Kind": "connect-proxy", "Port": 1,
+        "Proxy": { "DestinationServiceName": "web", "DestinationServiceID": "db-1" } });
+    done(&agent, &web, REGISTER, &proxy);
+    done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "db", "ID": "db-1", "Port": 5432 }));
+    let request = format!("PUT /v1/quorate/proxy/host/21999?token={MANAGEMENT}");
+    let mut lines = BufReader::new(send(&agent, &request, "Host: a")).lines().map(Result::unwrap);
+    let setup = lines.find(|line| line.contains("PRIVATE KEY")).unwrap();
+    assert!(setup.contains("db-1"));
 }
 
 #[test]
