@@ -61,6 +61,7 @@ async fn a_restart_brings_back_services_with_their_status() {
     for id in ["api-ttl", "file-ttl", "proxy-ttl"] {
         saved["results"][id]["since"] = 1000.into();
     }
+    saved.as_object_mut().unwrap().remove("checksum");
     std::fs::write(&file, saved.to_string()).unwrap();
     let second = agent(dir.path(), files("file")).await;
     {
