@@ -2,13 +2,16 @@
 //!
 //! | File | Content |
 //! |---|---|
-//! | `meta.json` | index and term, as Consul's `snapshot inspect` reads them |
+//! | `meta.json` | index and term, as Consul's `snapshot inspect` reads them, and [`Extras`] |
 //! | `state.bin` | `quorate1` and the state |
-//! | `extras.bin` | [`Extras`] in postcard. Versions up to 0.4.0 neither write nor read it. |
-//! | `SHA256SUMS` | the hashes of all |
+//! | `SHA256SUMS` | the hashes of both |
+//!
+//! Consul refuses other files, and version 0.4.0 reads 1 MiB of `meta.json`. Both accept that file
+//! several times, and hash all of them as one. So large extras continue in further copies.
 
 use std::io::{self, Read, Write};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde::{Deserialize, Serialize};
@@ -24,18 +27,20 @@ use crate::{
 const MAGIC: &[u8; 8] = b"quorate1";
 const STATE: &str = "state.bin";
 const META: &str = "meta.json";
-const EXTRAS: &str = "extras.bin";
 const SUMS: &str = "SHA256SUMS";
 /// Size of a block in the archive. Each file fills whole ones.
 const BLOCK: usize = 512;
 /// Size of the parts in which the state is written and read.
 const PART_BYTES: usize = 256 << 10;
-/// Longest content of the other files.
-const SMALL_BYTES: u64 = 1 << 20;
-/// Longest content of [`EXTRAS`]: as much as the catalog of an agent holds.
-const MAX_EXTRAS_BYTES: u64 = 256 << 20;
+/// Longest content of [`SUMS`].
+const MAX_SUMS_BYTES: u64 = 1 << 20;
+/// Longest content of all copies of [`META`]. The whole catalog of an agent fits, in base64.
+const MAX_META_BYTES: u64 = 384 << 20;
+/// Size of the part of [`Extras`] in one copy of [`META`], before base64.
+const EXTRAS_PART_BYTES: usize = 512 << 10;
 
-/// What a restore needs besides the state. It grows with fields at its end.
+/// What a restore needs besides the state. Versions up to 0.4.0 neither write nor read it. It is
+/// encoded in postcard, and grows with fields at its end.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extras {
     /// The CAs of agents with their private keys in PEM, by their names in the log.
@@ -108,10 +113,20 @@ pub fn pack_with(
     });
     let meta = format!(
         "{{\"Version\":1,\"ID\":\"quorate-{index}\",\"Index\":{index},\"Term\":1,\"Peers\":\"\",\
-         \"Configuration\":{{\"Servers\":[]}},\"ConfigurationIndex\":1,\"Size\":{size}}}\n"
+         \"Configuration\":{{\"Servers\":[]}},\"ConfigurationIndex\":1,\"Size\":{size}"
     );
     let mut out = GzEncoder::new(out, Compression::fast());
-    write_file(&mut out, META, meta.as_bytes())?;
+    let field = |part: &[u8]| format!(",\"Extras\":\"{}\"", STANDARD.encode(part));
+    let fields = match extras.map(encode) {
+        Some(extras) => extras.chunks(EXTRAS_PART_BYTES).map(field).collect(),
+        None => vec![String::new()],
+    };
+    let mut meta_hash = Sha256::new();
+    for field in fields {
+        let meta = format!("{meta}{field}}}\n");
+        meta_hash.update(&meta);
+        write_file(&mut out, META, meta.as_bytes())?;
+    }
     out.write_all(head(STATE, size)?.as_bytes())?;
     out.write_all(MAGIC)?;
     let (mut hash, mut written) = (Sha256::new_with_prefix(MAGIC), Ok(()));
@@ -122,11 +137,7 @@ pub fn pack_with(
     });
     written?;
     fill(&mut out, size)?;
-    let mut sums = line(Sha256::new_with_prefix(&meta), META) + &line(hash, STATE);
-    if let Some(extras) = extras.map(encode) {
-        write_file(&mut out, EXTRAS, &extras)?;
-        sums += &line(Sha256::new_with_prefix(&extras), EXTRAS);
-    }
+    let sums = line(meta_hash, META) + &line(hash, STATE);
     write_file(&mut out, SUMS, sums.as_bytes())?;
     out.write_all(&[0; 2 * BLOCK])?;
     out.finish()?.flush()
@@ -191,14 +202,12 @@ pub fn unpack_with(
     }
     let mut archive = Archive::new(GzDecoder::new(start.as_slice().chain(input)));
     let (mut meta, mut sums, mut state) = (Vec::new(), Vec::new(), None);
-    let mut extras = Vec::new();
     for file in archive.entries().map_err(|e| broken(&e))? {
         let mut file = file.map_err(|e| broken(&e))?;
         let name = file.path_bytes().into_owned();
         let (target, limit) = match &name[..] {
-            b"meta.json" => (&mut meta, SMALL_BYTES),
-            b"SHA256SUMS" => (&mut sums, SMALL_BYTES),
-            b"extras.bin" => (&mut extras, MAX_EXTRAS_BYTES),
+            b"meta.json" => (&mut meta, MAX_META_BYTES),
+            b"SHA256SUMS" => (&mut sums, MAX_SUMS_BYTES),
             b"state.bin" if state.is_none() => {
                 state = Some(read_state(&mut file, &mut take).map_err(|e| broken(&e))?);
                 continue;
@@ -221,11 +230,8 @@ pub fn unpack_with(
         }
     }
     let last = last.ok_or(ArchiveError::Foreign)?;
-    if !extras.is_empty() || sums.contains(EXTRAS) {
-        if !sums.contains(&line(Sha256::new_with_prefix(&extras), EXTRAS)) {
-            return Err(ArchiveError::Hash(EXTRAS));
-        }
-        take_extras(decode(&extras).ok_or(ArchiveError::Foreign)?);
+    if let Some(extras) = read_extras(&meta)? {
+        take_extras(extras);
     }
     if !take(last, true) {
         return Err(ArchiveError::Broken("nobody reads it".into()));
@@ -235,6 +241,21 @@ pub fn unpack_with(
         .split_once("\"Index\":")
         .and_then(|(_, rest)| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok());
     Ok(index.unwrap_or(0))
+}
+
+/// The extras in all copies of [`META`]. `None`: there are none.
+fn read_extras(meta: &[u8]) -> Result<Option<Extras>, ArchiveError> {
+    #[derive(Deserialize)]
+    struct Meta {
+        #[serde(rename = "Extras", default)]
+        extras: String,
+    }
+    let mut bytes = Vec::new();
+    for copy in serde_json::Deserializer::from_slice(meta).into_iter::<Meta>() {
+        let part = copy.ok().and_then(|copy| STANDARD.decode(copy.extras).ok());
+        bytes.extend(part.ok_or(ArchiveError::Foreign)?);
+    }
+    (!bytes.is_empty()).then(|| decode(&bytes).ok_or(ArchiveError::Foreign)).transpose()
 }
 
 /// Reads parts, one after the other.
@@ -355,27 +376,31 @@ mod tests {
     }
 
     #[test]
-    fn extras_are_read_back_and_must_not_be_missing() {
+    fn extras_are_in_files_that_consul_and_older_versions_accept() {
         let agent_cas = vec![("authority/1".into(), "pem".into())];
-        let extras = Extras { agent_cas, external: vec![(3, "db".into(), "body".into())] };
+        let mut extras = Extras { agent_cas, external: vec![(3, "db".into(), "body".into())] };
         // Later versions have to read these bytes.
         assert_eq!(encode(&extras), b"\x01\x0bauthority/1\x03pem\x01\x03\x02db\x04body");
+        extras.external.push((1, "large".into(), vec![7; 2 * EXTRAS_PART_BYTES].into()));
         let (mut file, mut found) = (Vec::new(), None);
         pack_with(42, &State::default(), Some(&extras), &mut file).unwrap();
         assert_eq!(unpack_with(&file[..], |_, _| true, |read| found = Some(read)), Ok(42));
-        assert_eq!(found, Some(extras));
+        assert!(found == Some(extras));
+        let mut files = Archive::new(GzDecoder::new(&file[..]));
+        let name = |file: io::Result<tar::Entry<'_, _>>| {
+            let file = file.unwrap();
+            assert!(file.size() <= 1 << 20);
+            String::from_utf8_lossy(&file.path_bytes()).into_owned()
+        };
+        let names: Vec<_> = files.entries().unwrap().map(name).collect();
+        assert_eq!(names, [META, META, META, STATE, SUMS]);
+    }
 
-        let state = [&MAGIC[..], &State::default().to_bytes()].concat();
-        let sum = |name, content: &[u8]| line(Sha256::new_with_prefix(content), name);
-        let sums = sum(META, b"{}") + &sum(STATE, &state) + &sum(EXTRAS, b"\0\0");
-        let files =
-            [(META, &b"{}"[..]), (STATE, &state), (SUMS, sums.as_bytes()), (EXTRAS, b"\0\x01")];
-        for files in [&files[..], &files[..3]] {
-            assert_eq!(read(&archive(files)), Err(ArchiveError::Hash(EXTRAS)));
-        }
-        let large = vec![b' '; SMALL_BYTES as usize / 2 + 1];
-        let refused = read(&archive(&[(META, &large), (META, &large)])).unwrap_err();
-        assert!(refused.to_string().ends_with("meta.json has more than 1 MiB"), "{refused}");
+    #[test]
+    fn the_limit_of_a_file_holds_for_all_its_copies() {
+        let half = vec![b' '; MAX_SUMS_BYTES as usize / 2 + 1];
+        let refused = read(&archive(&[(SUMS, &half), (SUMS, &half)])).unwrap_err();
+        assert!(refused.to_string().ends_with("SHA256SUMS has more than 1 MiB"), "{refused}");
     }
 
     #[test]

@@ -262,7 +262,7 @@ impl Driver {
         self.server.set_problem(self.writer.problem());
         let monotonic = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         if let Some(step) = self.server.set_clocks(now_ms(), monotonic) {
-            let seconds = step / 1000;
+            let seconds = step.saturating_add(500).div_euclid(1000);
             tracing::warn!("store: the clock has stepped by {seconds:+} s; keys keep their TTLs");
         }
         view

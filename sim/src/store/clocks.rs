@@ -8,7 +8,11 @@ use store::{
     state::{Command, Op, Verb},
 };
 
-use super::{Event, HEAL, World, faults::Fault, host::OPERATOR};
+use super::{
+    Event, HEAL, World,
+    faults::Fault,
+    host::{Host, OPERATOR},
+};
 
 /// Of the runs with keys that expire, those from this seed on have clock steps if the seed is odd.
 pub(super) const FIRST_SEED: u64 = 130_000_000_000;
@@ -52,13 +56,13 @@ impl World {
 
     /// Writes the key with the long TTL, again and again until a server has it.
     pub(super) fn write_long_key(&mut self) {
-        let mut replicas = self.hosts.iter().filter_map(|host| host.replica());
+        let mut replicas = self.hosts.iter().filter_map(Host::replica);
         if replicas.any(|replica| replica.state().keys().get(LONG_KEY).is_some()) {
             self.long_key_since = Some(self.now / 1000);
             return;
         }
         self.after(200_000, Event::Fault(Fault::WriteLongKey));
-        let Some(n) = self.hosts.iter().position(|host| host.leads()) else { return };
+        let Some(n) = self.hosts.iter().position(Host::leads) else { return };
         let expire = Verb::Expire { after_ms: LONG_TTL_MS, now_ms: 0 };
         let ops =
             [Verb::Cas("long".into(), 0, 0), expire].map(|verb| Op { key: LONG_KEY.into(), verb });
@@ -69,7 +73,7 @@ impl World {
     /// At the end, only the key with the long TTL is left, with the rest of it.
     pub(super) fn check_ttls(&mut self) {
         let Some(since) = self.long_key_since else { return };
-        let Some(n) = self.hosts.iter().position(|host| host.leads()) else { return };
+        let Some(n) = self.hosts.iter().position(Host::leads) else { return };
         let Some(expiry) = self.hosts[n].replica().map(|r| r.state().keys().expiry()) else {
             return;
         };

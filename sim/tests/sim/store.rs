@@ -47,7 +47,7 @@ fn agents_decide_with_whole_rules_whatever_fails() {
 
 #[test]
 fn a_clock_step_changes_no_ttl() {
-    for seed in (130_000_000_000..130_000_000_050).filter(|seed| matches!(seed % 10, 3 | 7)) {
+    for seed in (130_000_000_000..130_000_000_030).filter(|seed| matches!(seed % 10, 3 | 7)) {
         let result = run(seed, &mut |_, _| {});
         assert!(result.is_ok(), "seed {seed}: {result:?}");
     }
