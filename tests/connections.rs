@@ -36,7 +36,7 @@ pub(crate) fn get(agent: &Agent, path: &str) -> (u16, Value) {
 }
 
 /// Whether a certificate counts for somebody who knows these authorities.
-fn is_accepted(lab: &Lab, certificate: &str, authorities: &str) -> bool {
+pub(crate) fn is_accepted(lab: &Lab, certificate: &str, authorities: &str) -> bool {
     let (chain, known) = (lab.path("chain.pem"), lab.path("known.pem"));
     std::fs::write(&chain, certificate).unwrap();
     std::fs::write(&known, authorities).unwrap();

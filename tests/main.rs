@@ -46,6 +46,7 @@ mod renewal;
 mod rtt;
 mod saved;
 mod servers;
+mod service_ca;
 mod shapes;
 mod signals;
 mod snapshots;

@@ -8,15 +8,11 @@ use std::{
 
 use net_tokio::{
     base::text::decode,
-    certificates::tls::{check_signed, for_agent, for_authority, new_key},
+    certificates::tls::{CaSigner, check_signed, for_agent, for_authority, new_key},
 };
-use rcgen::{ExtendedKeyUsagePurpose, GeneralSubtree, Issuer, NameConstraints};
+use rcgen::{ExtendedKeyUsagePurpose, GeneralSubtree, NameConstraints, PublicKeyData as _};
 
-use crate::{
-    cli::parse::Parsed,
-    output,
-    pem::{authority_key, key_pem},
-};
+use crate::{cli::parse::Parsed, output, pem::key_pem};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Largest number of days.
@@ -99,17 +95,17 @@ fn certificate(p: &Parsed) -> Result<String, String> {
     let ca_key = p.one("key").map_or_else(|| format!("{domain}-agent-ca-key.pem"), String::from);
     let wrong = |file: &str, e: &dyn std::fmt::Display| format!("cannot use {file}: {e}");
     let authority = read(&ca)?;
-    let issuer = authority_key(&read(&ca_key)?).map_err(|e| wrong(&ca_key, &e))?;
-    let issuer = Issuer::from_ca_cert_pem(&authority, issuer).map_err(|e| wrong(&ca, &e))?;
+    let signer = CaSigner::from_pem(&authority, &read(&ca_key)?);
+    let signer = signer.map_err(|e| wrong(&format!("{ca} and {ca_key}"), &e))?;
     let key = new_key().map_err(|e| e.to_string())?;
-    let made = params.signed_by(&key, &issuer).map_err(|e| e.to_string())?;
-    check_signed(&authority, &made.pem()).map_err(|e| wrong(&ca, &e))?;
+    let made = signer.sign(&params, &key.subject_public_key_info())?;
+    check_signed(&authority, &made).map_err(|e| wrong(&ca, &e))?;
     let files = |n: u32| {
         let start = format!("{datacenter}-{kind}-{domain}-{n}");
         [format!("{start}.pem"), format!("{start}-key.pem")]
     };
     let free = (0..).map(files).find(|files| files.iter().all(|file| !Path::new(file).exists()));
-    let saved = save(&free.unwrap_or_default(), &made.pem(), &key_pem(&key))?;
+    let saved = save(&free.unwrap_or_default(), &made, &key_pem(&key))?;
     let warning = if kind == "server" { SERVER_WARNING } else { "" };
     Ok(format!("{warning}==> Using {ca} and {ca_key}\n{saved}"))
 }

@@ -1,25 +1,7 @@
-//! Keys in PEM, also in the older format of Consul's commands.
+//! Writes keys in SEC1, the format of Consul's commands.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{KeyPair, PublicKeyData};
-
-/// The key of an authority. Consul and `openssl ecparam` write it in an older format.
-pub(crate) fn authority_key(pem: &str) -> Result<KeyPair, String> {
-    let old = pem.split_once("-----BEGIN EC PRIVATE KEY-----").and_then(|(_, rest)| {
-        let text: String = rest.split("-----").next()?.split_whitespace().collect();
-        STANDARD.decode(text).ok()
-    });
-    let key = match old {
-        Some(key) => KeyPair::try_from(pkcs8(&key)),
-        None => KeyPair::from_pem(pem),
-    };
-    key.map_err(|e| {
-        format!(
-            "{e}; use P-256, P-384, Ed25519 or RSA. 'openssl ec -in OLD -out NEW' adds a missing \
-             public half, and 'tls ca create' makes another authority"
-        )
-    })
-}
 
 /// The number of the curve `prime256v1`.
 const CURVE: [u8; 10] = [6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
@@ -45,13 +27,4 @@ pub(crate) fn key_pem(key: &KeyPair) -> String {
     let lines: Vec<_> = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
     let lines = lines.join("\n");
     format!("-----BEGIN EC PRIVATE KEY-----\n{lines}\n-----END EC PRIVATE KEY-----\n")
-}
-
-/// Wraps the older format of a key on the curve P-256 into the newer one (RFC 5208, RFC 5915).
-fn pkcs8(key: &[u8]) -> Vec<u8> {
-    // Version 0, and the algorithm `ecPublicKey`.
-    const VERSION: [u8; 3] = [2, 1, 0];
-    const ALGORITHM: [u8; 9] = [6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
-    let algorithm = wrap(0x30, &[&ALGORITHM[..], &CURVE].concat());
-    wrap(0x30, &[&VERSION[..], &algorithm, &wrap(4, key)].concat())
 }

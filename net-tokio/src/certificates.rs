@@ -5,9 +5,11 @@
 //! - [`renewal`] keeps the certificate of this agent new.
 //! - `service` signs certificates for services.
 //! - [`issuer`] signs certificates for agents.
+//! - [`names`] says which names agents cannot have.
 //! - [`tls`] has the certificates for HTTPS and the server port.
 
 pub mod issuer;
+pub mod names;
 pub mod renewal;
 pub(crate) mod service;
 pub mod tls;

@@ -18,6 +18,7 @@ mod answer;
 mod elsewhere;
 mod encode;
 mod fit;
+mod owner;
 mod responder;
 mod server;
 mod service;
@@ -34,7 +35,7 @@ pub use self::{
     server::{DnsError, DnsServer, MAX_CONNECTIONS, reply_to_packet},
     zone::{Transport, Zone, ZoneError},
 };
-pub(crate) use self::{responder::Other, server::reply_to_other};
+pub(crate) use self::{owner::Owner, responder::Other, server::reply_to_other};
 
 /// Settings of the DNS server (`dns_config`, `recursors`).
 #[derive(Clone, Debug, PartialEq, Eq)]

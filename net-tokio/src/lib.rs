@@ -5,7 +5,8 @@
 //!
 //! - [`start`] binds all sockets and starts everything.
 //! - [`envoy`] tells Envoy what to do, over gRPC.
-//! - [`http`] and [`dns`] are the servers. Both compute replies with pure functions.
+//! - [`http`] is the HTTP server. It computes most replies with pure functions.
+//! - [`dns`] is the DNS server, and does the same.
 //! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
 //! - `feed` tells proxies what they need.
 //! - [`handle`] is what the servers and the program have of a running agent.

@@ -4,9 +4,12 @@
 //! Making keys and signatures needs random numbers and a clock, so the driver of the leader does
 //! it: it gets an [`Order`], and sends the request again with what it has [`Made`].
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
 
 /// An authority as the log has it, in JSON. Newer versions may add fields.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +40,14 @@ impl fmt::Debug for Root {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Root").field(&self.id).finish()
     }
+}
+
+/// A text without its private keys. Operators may give one file for both a CA and its key.
+pub(crate) fn without_private_keys(pem: &str) -> String {
+    let mut blocks = pem.split("-----BEGIN ");
+    let start = blocks.next().unwrap_or_default().to_owned();
+    let public = blocks.filter(|block| !block.contains("PRIVATE KEY-----"));
+    public.fold(start, |text, block| text + "-----BEGIN " + block)
 }
 
 /// How long a certificate over ACME lives if others live for `leaf`. Both are in milliseconds. Some
@@ -90,12 +101,85 @@ pub struct Made {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Account {
-    /// The public key, as the client has sent it (JWK).
-    pub key: serde_json::Value,
+    /// The public key (JWK). See also [`Account::deactivated`] and [`Account::revocation`].
+    pub key: Value,
     /// The token that decides. Empty: there is no access control.
     pub accessor: String,
     /// When it was written, in milliseconds since 1970.
     pub created: u64,
+}
+
+/// Among the accounts, the IDs of revoked certificates begin with this. The serial number follows.
+pub const REVOCATION_PREFIX: &str = "revoked.";
+
+/// Version 0.4 drops new fields of an account, but keeps everything in `key`.
+impl Account {
+    /// The same account, whose key signs nothing any more. Version 0.4 refuses such a key, too.
+    #[must_use]
+    pub fn deactivated(mut self) -> Self {
+        if let Some(key) = self.key.as_object_mut() {
+            key.insert("use".into(), "deactivated".into());
+        }
+        self
+    }
+
+    /// Whether its client has deactivated it.
+    pub fn is_deactivated(&self) -> bool {
+        self.key["use"] == "deactivated"
+    }
+
+    /// The key that may sign for it.
+    pub fn active_key(&self) -> Option<AccountKey> {
+        AccountKey::new(&self.key).filter(|_| !self.is_deactivated())
+    }
+
+    /// The record of a revoked certificate that expires at `until`, in milliseconds since 1970.
+    pub fn revocation(accessor: String, until: u64) -> Self {
+        Self { key: json!({ "revokedUntil": until }), accessor, created: 0 }
+    }
+
+    pub(crate) fn revoked_until(&self) -> u64 {
+        self.key["revokedUntil"].as_u64().unwrap_or_default()
+    }
+}
+
+/// Most bytes of an account's key. RSA with 8192 bits needs 1,380.
+const MAX_ACCOUNT_KEY_BYTES: usize = 1400;
+
+/// The members of a JWK that identify a public key, in the order of RFC 7638.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccountKey(Map<String, Value>);
+
+impl AccountKey {
+    /// Drops all other members. `None`: it is of an unknown type, incomplete, or too long.
+    pub fn new(jwk: &Value) -> Option<Self> {
+        let names: &[&str] = match jwk["kty"].as_str()? {
+            "EC" => &["crv", "kty", "x", "y"],
+            "RSA" => &["e", "kty", "n"],
+            "OKP" => &["crv", "kty", "x"],
+            _ => return None,
+        };
+        let bytes: Option<usize> = names.iter().map(|name| jwk[name].as_str().map(str::len)).sum();
+        let members = names.iter().map(|name| ((*name).to_owned(), jwk[name].clone()));
+        (bytes? <= MAX_ACCOUNT_KEY_BYTES).then(|| Self(members.collect()))
+    }
+
+    /// Names the key (RFC 7638).
+    pub fn thumbprint(&self) -> String {
+        URL_SAFE_NO_PAD.encode(Sha256::digest(serde_json::to_vec(&self.0).unwrap_or_default()))
+    }
+
+    /// The account that has this key, with its ID.
+    pub fn find<'a>(&self, all: &'a BTreeMap<String, Account>) -> Option<(&'a str, &'a Account)> {
+        let has_it = |account: &Account| self.0.iter().all(|(name, is)| account.key[name] == *is);
+        all.iter().find(|(_, account)| has_it(account)).map(|(id, account)| (id.as_str(), account))
+    }
+}
+
+impl From<AccountKey> for Value {
+    fn from(key: AccountKey) -> Self {
+        Self::Object(key.0)
+    }
 }
 
 /// What an agent asks for an ACME client. It says itself which rights that needs.
@@ -112,4 +196,24 @@ pub struct AcmeLeaf {
     pub nodes: Vec<String>,
     /// The token of the account.
     pub accessor: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Version 0.4 has named accounts in the same way. The example is that of RFC 8037, A.3.
+    #[test]
+    fn a_thumbprint_ignores_the_order_and_other_members() {
+        let x = "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo";
+        let key = AccountKey::new(&json!({ "x": x, "kid": "a", "kty": "OKP", "crv": "Ed25519" }));
+        assert_eq!(key.unwrap().thumbprint(), "kPrK_qmxVWaYVA9wwBF6Iuo3vVzz7TxHCTwXBygrS4k");
+    }
+
+    #[test]
+    fn a_key_beside_a_certificate_is_left_out() {
+        let block = |label: &str| format!("-----BEGIN {label}-----\nAA\n-----END {label}-----\n");
+        let (certificate, key) = (block("CERTIFICATE"), block("EC PRIVATE KEY"));
+        assert_eq!(without_private_keys(&format!("{key}{certificate}{key}")), certificate);
+    }
 }

@@ -23,11 +23,13 @@
 //! - `intention` has the rules for who may connect to whom.
 //! - `authority` signs certificates for services.
 //! - `address` gives them virtual addresses.
+//! - `acme` has the accounts of ACME clients.
 //! - `agent_ca` restores the CAs of agents.
 //! - `names` keeps names unique.
 //! - `autopilot` has how servers replace each other.
 //! - `request` has what operators ask for, and what can follow from it.
 
+mod acme;
 mod address;
 mod agent_ca;
 mod authority;

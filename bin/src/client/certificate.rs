@@ -4,23 +4,26 @@
 //! All files of a service are in a hidden directory, to which a link points. So a new certificate
 //! and its key take the place of the old ones at the same moment.
 
+mod directory;
+
 use std::{
     fmt,
-    fs::{self, OpenOptions, Permissions},
+    fs::Permissions,
     io::{self, Write as _},
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, symlink},
-    path::{Path, PathBuf},
+    os::unix::fs::{PermissionsExt as _, fchown},
     process::{ExitCode, Stdio},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use hyper::Method;
+use net_tokio::certificates::tls::is_same_ca;
 use nix::unistd::{Group, User};
 use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
 use serde::Deserialize;
 use tokio::{task::spawn_blocking, time::sleep};
 
+use self::directory::Directory;
 use super::{
     http::{Client, HttpError},
     request::READ_TIMEOUT,
@@ -35,6 +38,16 @@ struct Leaf {
     certificate: String,
     #[serde(rename = "PrivateKeyPEM")]
     key: String,
+}
+
+/// The CAs of services in the agent's list, in PEM. Those of agents have no trust domain.
+fn service_cas(list: &[u8]) -> Result<String, String> {
+    let list: serde_json::Value = serde_json::from_slice(list).map_err(|e| e.to_string())?;
+    let roots = list["Roots"].as_array().into_iter().flatten();
+    let roots = roots.filter(|root| root["ExternalTrustDomain"] != "");
+    let all = roots.filter_map(|root| Some(format!("{}\n", root["RootCert"].as_str()?.trim())));
+    let all: String = all.collect();
+    if all.is_empty() { Err("the agent knows no CA of services yet".into()) } else { Ok(all) }
 }
 
 /// What is in a text with certificates or keys.
@@ -91,9 +104,14 @@ impl CertificateFiles {
         let certificates = |pem: &str| -> Result<Vec<Certificate>, String> {
             ders(pem).iter().map(|der| Certificate::from_der(der).map_err(wrong)).collect()
         };
-        let roots = certificates(roots)?;
-        let mut chain = certificates(&leaf.certificate)?;
-        chain.extend(roots.last().cloned());
+        let chain = certificates(&leaf.certificate)?;
+        // Java rebuilds the chain from all certificates in the file, and would prefer a CA's own
+        // one to its cross-certificate. As a trust anchor, either will do.
+        let as_in_chain = |root: Certificate| {
+            let same = chain.iter().find(|sent| is_same_ca(sent.as_der(), root.as_der()));
+            same.cloned().unwrap_or(root)
+        };
+        let roots: Vec<_> = certificates(roots)?.into_iter().map(as_in_chain).collect();
         let key = ders(&leaf.key).pop().ok_or("the agent has sent no key")?;
         let key = PrivateKey::from_der(&key).map_err(wrong)?;
         let mut store = KeyStore::new();
@@ -109,62 +127,54 @@ impl CertificateFiles {
     fn write(&self, leaf: &Leaf, roots: &str) -> Result<(), String> {
         let owner = Owner::parse(&self.owner)?;
         let contents = self.contents(leaf, roots)?;
+        let dir = Directory::create(&self.dir).map_err(|e| self.cannot_write(&e))?;
+        let link = format!(".{}", self.service);
         let stamp = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let fresh = format!(".{}-{stamp}", self.service);
-        self.replace(&fresh, owner, &contents).inspect_err(|_| {
-            // Nothing points to what is there, unless the last step has failed.
-            if fs::read_link(self.link()).ok().as_deref() != Some(Path::new(&fresh)) {
-                let _ = fs::remove_dir_all(self.dir.join(&fresh));
-            }
-        })
+        let (old, fresh) = (dir.read_link(&link), format!("{link}-{stamp}"));
+        let replaced = self.replace(&dir, &fresh, owner, &contents);
+        // Whoever owns the directory can let the link point anywhere.
+        let is_own = |name: &String| {
+            let stamp = name.strip_prefix(&link).and_then(|rest| rest.strip_prefix('-'));
+            stamp.is_some_and(|stamp| stamp.bytes().all(|byte| byte.is_ascii_digit()))
+        };
+        let unused = if dir.read_link(&link).as_ref() == Some(&fresh) { old } else { Some(fresh) };
+        if let Some(unused) = unused.filter(is_own) {
+            let names: Vec<&str> = contents.iter().map(|(name, ..)| name.as_str()).collect();
+            // Nothing points to it, so it does no harm if it stays.
+            let _ = dir.remove_subdirectory(&unused, &names);
+        }
+        replaced
     }
 
-    /// What points to the directory with the latest files.
-    fn link(&self) -> PathBuf {
-        self.dir.join(format!(".{}", self.service))
+    fn cannot_write(&self, e: &io::Error) -> String {
+        format!("cannot write to {}: {e}", self.dir.display())
     }
 
     fn replace(
         &self,
+        dir: &Directory,
         fresh_name: &str,
         owner: Owner,
         contents: &[(String, Vec<u8>, bool)],
     ) -> Result<(), String> {
         // The names of new files change each time.
-        let here = |e: io::Error| format!("cannot write to {}: {e}", self.dir.display());
-        let (link, fresh) = (self.link(), self.dir.join(fresh_name));
-        fs::create_dir_all(&fresh).map_err(here)?;
-        fs::set_permissions(&fresh, Permissions::from_mode(0o755)).map_err(here)?;
+        let here = |e: io::Error| self.cannot_write(&e);
+        let fresh = dir.create_subdirectory(fresh_name).map_err(here)?;
         for (name, bytes, is_secret) in contents {
-            let (path, mode) = (fresh.join(name), if *is_secret { owner.mode() } else { 0o644 });
-            // Nobody else may read the key, not even for a moment.
-            let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-            let mut file = file.map_err(here)?;
+            let mut file = fresh.create_file(name).map_err(here)?;
             file.write_all(bytes).and_then(|()| file.sync_all()).map_err(here)?;
-            chown(&path, owner.user, owner.group).map_err(|e| {
+            fchown(&file, owner.user, owner.group).map_err(|e| {
                 let (owner, what) = (&self.owner, "usually, only root can do that");
                 format!("cannot give the files to {owner}: {e}; {what}")
             })?;
-            fs::set_permissions(&path, Permissions::from_mode(mode)).map_err(here)?;
+            let mode = if *is_secret { owner.mode() } else { 0o644 };
+            file.set_permissions(Permissions::from_mode(mode)).map_err(here)?;
         }
-        let old = fs::read_link(&link).ok();
-        let new_link = self.dir.join(format!("{fresh_name}.link"));
-        symlink(fresh_name, &new_link).map_err(here)?;
-        fs::rename(&new_link, &link).map_err(here)?;
+        let (link, temporary) = (format!(".{}", self.service), format!("{fresh_name}.link"));
+        dir.set_link(&link, fresh_name, &temporary).map_err(here)?;
         for (name, ..) in contents {
-            let (path, target) = (self.dir.join(name), format!(".{}/{name}", self.service));
-            if fs::read_link(&path).is_ok_and(|found| found == Path::new(&target)) {
-                continue;
-            }
-            symlink(&target, &new_link).map_err(here)?;
-            fs::rename(&new_link, &path).map_err(|e| {
-                let _ = fs::remove_file(&new_link);
-                format!("cannot replace {}: {e}", path.display())
-            })?;
-        }
-        if let Some(old) = old {
-            // The files in it are replaced, so what is left of it does no harm.
-            let _ = fs::remove_dir_all(self.dir.join(old));
+            dir.set_link(name, &format!("{link}/{name}"), &temporary)
+                .map_err(|e| format!("cannot replace {}: {e}", self.dir.join(name).display()))?;
         }
         Ok(())
     }
@@ -244,10 +254,10 @@ pub(crate) async fn renew(
     state: &[u8],
 ) -> Result<(), String> {
     let leaf: Leaf = serde_json::from_slice(state).map_err(|e| e.to_string())?;
-    let roots = client.send(Method::GET, "/v1/connect/ca/roots?pem=true", READ_TIMEOUT).await;
-    let roots = roots.map_err(|e| format!("no authorities: {e}"))?;
+    let roots = client.send(Method::GET, "/v1/connect/ca/roots", READ_TIMEOUT).await;
+    let roots = service_cas(&roots.map_err(|e| format!("no authorities: {e}"))?)?;
     let files = Arc::clone(files);
-    let write = move || files.write(&leaf, &String::from_utf8_lossy(&roots));
+    let write = move || files.write(&leaf, &roots);
     // An agent has other things to do in the meantime.
     spawn_blocking(write).await.unwrap_or_else(|e| Err(e.to_string()))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rcgen::SubjectPublicKeyInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::certificates::tls::Authority;
+use crate::certificates::{names::is_reserved, tls::Authority};
 
 /// How a server issues certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +35,8 @@ pub(crate) struct Issuer {
     pub(crate) settings: IssuerSettings,
     /// The datacenter and the domain, such as `dc1.consul`.
     pub(crate) domain: String,
+    /// The DNS domains of the cluster, such as `consul`.
+    pub(crate) zones: Vec<String>,
     /// Whether servers get certificates, too. If this one has its own, so should the others.
     pub(crate) serves_servers: bool,
 }
@@ -100,11 +102,7 @@ impl Issuer {
         let (_, signer) = signer.ok_or(rcgen::Error::CouldNotParseCertificate)?;
         let kind = if application.is_server { "server" } else { "client" };
         let name = format!("{kind}.{}", self.domain);
-        // Only servers have a name that begins with `server`, and `*` stands for any part.
-        let is_free = |name: &&String| {
-            let first = name.split('.').next().unwrap_or_default();
-            !first.eq_ignore_ascii_case("server") && !first.contains('*')
-        };
+        let is_free = |name: &&String| !is_reserved(name, &self.zones, application.is_server);
         let given = application.names.iter().filter(is_free);
         let mut names: Vec<String> = vec![name.clone()];
         names.extend(given.cloned());
@@ -137,7 +135,8 @@ mod tests {
     fn an_authority_signs_when_all_agents_know_it() {
         let settings = IssuerSettings::default();
         let life = settings.lifetime.as_secs();
-        let issuer = Issuer { settings, domain: "dc1.consul".into(), serves_servers: true };
+        let issuer =
+            Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true };
         let make =
             |age| (now() - age, Authority::create("dc1.consul", Duration::from_secs(900)).unwrap());
         let (old, new) = (make(life + 5), make(life - 5));
@@ -161,7 +160,7 @@ mod tests {
         let needs = |own: &Authority, known: &[Known]| {
             let settings =
                 IssuerSettings { authority: Some(own.clone()), ..IssuerSettings::default() };
-            Issuer { settings, domain: "dc1.consul".into(), serves_servers: true }
+            Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true }
                 .needs_another(known)
         };
         let (expired, valid) = (make(0), make(900));
@@ -180,10 +179,12 @@ mod tests {
         let issuer = Issuer {
             settings: IssuerSettings::default(),
             domain: "dc1.consul".into(),
+            zones: vec!["consul".into()],
             serves_servers: true,
         };
         let known = [(0, Authority::create("dc1.consul", Duration::from_secs(900)).unwrap())];
         let wanted = ["localhost", "127.0.0.1", "web-1", "SERVER.dc1.consul", "*.dc1.consul"];
+        let wanted = [&wanted[..], &["db.service.consul"]].concat();
         for (is_server, name) in [(false, "client.dc1.consul"), (true, "server.dc1.consul")] {
             let signed = issuer.sign(&known, &application(&wanted, is_server)).unwrap();
             let names = crate::certificates::tls::names_in(parts(&signed).0);

@@ -7,6 +7,8 @@ mod authority;
 mod direct;
 mod files;
 mod keys;
+pub(crate) mod pem;
+pub(crate) mod signer;
 mod verifier;
 mod words;
 
@@ -37,7 +39,8 @@ use files::{Expiry, Files, ForCheck, client, is_valid, server};
 
 use crate::base::transport::Duplex;
 pub use files::{TlsError, check_signed};
-pub(crate) use keys::{provider, verify_es512};
+pub(crate) use keys::{is_signed_by, key_type, provider, verify_es512};
+pub use signer::{CaSigner, is_same_ca};
 pub(crate) use verifier::{Anybody, lenient};
 pub(crate) use words::{CLOSED, UNKNOWN_CA, words};
 

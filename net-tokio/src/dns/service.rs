@@ -381,7 +381,7 @@ impl<'a> Lookup<'a> {
 
 /// The ways to read `TAG.NAME` as a name and a tag, where both may contain dots. The usual way
 /// comes first, then the longest name.
-fn readings(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
+pub(super) fn readings(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
     let usual = text.rsplit_once('.').map(|(tag, name)| (name, Some(tag)));
     let split = text.match_indices('.').map(|(at, _)| (&text[at + 1..], Some(&text[..at])));
     usual.into_iter().chain([(text, None)]).chain(split)
@@ -389,7 +389,7 @@ fn readings(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
 
 /// Takes tags of a service from the end of `TAG.TAG`, each time the longest one. Returns the labels
 /// that are left, and the tags.
-fn split_tags<'t>(service: &Service, mut text: &'t str) -> (&'t str, BTreeSet<&'t str>) {
+pub(super) fn split_tags<'t>(service: &Service, mut text: &'t str) -> (&'t str, BTreeSet<&'t str>) {
     let mut tags = BTreeSet::new();
     while !text.is_empty() {
         let split = |tag: &str| {

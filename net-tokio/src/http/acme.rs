@@ -5,38 +5,41 @@
 //! service. Without access control, only programs on this host get certificates, and only for what
 //! runs here.
 //!
+//! - `renewal` says when to renew, and revokes certificates.
+//! - `issuance` takes orders, and has them signed.
+//! - `accounts` has accounts. They are in the Raft log, so a client can ask another agent later.
+//! - `csr` checks certificate signing requests.
+//! - `orders` remembers orders and nonces.
 //! - `message` takes requests apart, and checks their signatures.
-//! - `orders` remembers what clients have ordered.
-//!
-//! Accounts are in the log, so a client can ask another agent later.
 
+mod accounts;
+mod csr;
+mod issuance;
 mod message;
 mod orders;
+mod renewal;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use hyper::{
     HeaderMap, Method, StatusCode,
-    header::{CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderName, HeaderValue, LINK, LOCATION},
+    header::{
+        ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, LINK, LOCATION, RETRY_AFTER,
+    },
     http::request::Parts,
 };
 use nix::ifaddrs::getifaddrs;
+use serde::Serialize;
 use serde_json::{Value, json};
-use store::{
-    access::{Book, Caller, Kind},
-    authority::{Account, AcmeLeaf},
-    manage::Manage,
-};
+use store::{access::Caller, manage::Manage};
 
 use crate::{
-    base::clock::now_ms,
     http::{api::Api, call::Call, error::ApiError, reply::Reply},
     servers::leaves::random,
 };
-use message::{Problem, Signed, binding_key, thumbprint};
+use message::{ALGORITHMS, Problem, Signed, binding_key, decode, malformed};
 pub(super) use orders::Orders;
-use orders::{Name, Order};
 
 /// All paths begin with this.
 pub(super) const PLACE: &str = "/acme/";
@@ -49,11 +52,15 @@ pub(super) struct Origin {
     pub(super) is_tls: bool,
 }
 
-/// What a handler answers: a status, JSON or a certificate, and the header `Location`.
+/// What a handler answers.
 struct Done {
     status: StatusCode,
     body: Body,
     location: Option<String>,
+    /// The URL of a challenge's authorization.
+    up: Option<String>,
+    /// In seconds.
+    retry_after: Option<u64>,
 }
 
 enum Body {
@@ -63,31 +70,85 @@ enum Body {
 }
 
 impl Done {
-    const fn json(status: StatusCode, value: Value) -> Self {
-        Self { status, body: Body::Json(value), location: None }
+    const fn new(status: StatusCode, body: Body) -> Self {
+        Self { status, body, location: None, up: None, retry_after: None }
     }
+
+    const fn json(status: StatusCode, value: Value) -> Self {
+        Self::new(status, Body::Json(value))
+    }
+}
+
+impl From<Problem> for Done {
+    fn from(problem: Problem) -> Self {
+        let mut body = json!({
+            "type": format!("urn:ietf:params:acme:error:{}", problem.kind),
+            "detail": problem.what,
+            "status": problem.status.as_u16(),
+        });
+        if problem.kind == "badSignatureAlgorithm" {
+            body["algorithms"] = json!(ALGORITHMS);
+        }
+        let retry_after = (problem.kind == "rateLimited").then_some(3600);
+        Self { location: problem.location, retry_after, ..Self::json(problem.status, body) }
+    }
+}
+
+fn not_found(what: &str) -> Problem {
+    malformed(&format!("this agent knows no such {what}; begin at /acme/directory"))
+        .with_status(StatusCode::NOT_FOUND)
+}
+
+/// Seconds since 1970 in the form of RFC 3339.
+fn timestamp(seconds: u64) -> String {
+    let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_second(seconds).unwrap_or_default().to_string()
 }
 
 /// Answers a request.
 pub(super) async fn answer(api: &Api, from: Origin, head: &Parts, body: &[u8]) -> Reply {
-    let host = head.headers.get(HOST).and_then(|h| h.to_str().ok()).unwrap_or("localhost");
-    let scheme = if from.is_tls { "https" } else { "http" };
-    let base = format!("{scheme}://{host}/acme");
+    let server = Server { api, from, head, base: base_url(from.is_tls, &head.headers) };
     let path = head.uri.path().strip_prefix(PLACE).unwrap_or_default();
-    let server = Server { api, from, base };
     let done = match (&head.method, path.split_once('/').unwrap_or((path, ""))) {
-        (&Method::GET, ("directory", "")) => Ok(server.directory()),
-        (&Method::GET | &Method::HEAD, ("nonce", "")) => {
-            let status =
-                if head.method == Method::HEAD { StatusCode::OK } else { StatusCode::NO_CONTENT };
-            Ok(Done { status, body: Body::Nothing, location: None })
-        }
-        (&Method::GET, ("renewal", id)) => return server.renewal(id),
-        (&Method::POST, (what, item)) => server.post(what, item, body).await,
-        _ => Err(Problem::new("malformed", "there is no such path; begin at /acme/directory")),
+        (&Method::GET | &Method::HEAD, ("directory", "")) => Ok(server.directory()),
+        (&Method::HEAD, ("nonce", "")) => Ok(Done::new(StatusCode::OK, Body::Nothing)),
+        (&Method::GET, ("nonce", "")) => Ok(Done::new(StatusCode::NO_CONTENT, Body::Nothing)),
+        (&Method::GET, ("renewal", id)) => server.renewal_info(id),
+        (&Method::POST, resource) => match server.signed(path, body) {
+            Ok(signed) => server.post(resource, &signed).await,
+            Err(problem) => Err(problem),
+        },
+        _ => Err(malformed("this path needs a signed POST; begin at /acme/directory")
+            .with_status(StatusCode::METHOD_NOT_ALLOWED)),
     };
-    server.reply(done)
+    server.reply(done.unwrap_or_else(Done::from))
 }
+
+/// What reverse proxies say in `X-Forwarded-NAME`, or as `NAME=` in `Forwarded` (RFC 7239). The
+/// first value is about the client.
+fn forwarded<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let values = |header: &str| {
+        let all = headers.get_all(header).into_iter().map(|v| v.to_str().unwrap_or("unknown"));
+        all.flat_map(|value| value.split([',', ';'])).map(str::trim).collect::<Vec<_>>()
+    };
+    let pairs = values("forwarded").into_iter().filter_map(|pair| pair.split_once('='));
+    let named = pairs.filter(move |(key, _)| key.eq_ignore_ascii_case(name));
+    let named = named.map(|(_, value)| value.trim_matches('"'));
+    values(&format!("x-forwarded-{name}")).into_iter().chain(named)
+}
+
+/// The beginning of all URLs, as the client sees them. A false header misleads only its sender.
+fn base_url(is_tls: bool, headers: &HeaderMap) -> String {
+    let proxied_tls = forwarded(headers, "proto").next().map(|p| p.eq_ignore_ascii_case("https"));
+    let scheme = if proxied_tls.unwrap_or(is_tls) { "https" } else { "http" };
+    let host = forwarded(headers, "host").next().or_else(|| headers.get("host")?.to_str().ok());
+    // Answers repeat it for each name and order.
+    let host = host.filter(|host| host.len() <= MAX_HOST_BYTES);
+    format!("{scheme}://{}/acme", host.unwrap_or("localhost"))
+}
+
+/// A host name with a port.
+const MAX_HOST_BYTES: usize = 260;
 
 /// Whether an address belongs to this host, which may have several.
 fn is_own(ip: IpAddr) -> bool {
@@ -100,9 +161,19 @@ fn is_own(ip: IpAddr) -> bool {
     ip.is_loopback() || own.any(|own| own == ip)
 }
 
+/// Whether a client is on this host, as far as reverse proxies tell.
+fn is_local(from: Origin, headers: &HeaderMap) -> bool {
+    let is_local = |client: &str| {
+        let with_port = client.parse::<SocketAddr>().map(|address| address.ip());
+        with_port.or_else(|_| client.trim_matches(['[', ']']).parse()).is_ok_and(is_own)
+    };
+    from.ip.is_none_or(is_own) && forwarded(headers, "for").all(is_local)
+}
+
 struct Server<'a> {
     api: &'a Api,
     from: Origin,
+    head: &'a Parts,
     /// The beginning of all URLs.
     base: String,
 }
@@ -117,21 +188,15 @@ impl Server<'_> {
                 "newNonce": format!("{base}/nonce"),
                 "newAccount": format!("{base}/account"),
                 "newOrder": format!("{base}/order"),
+                "revokeCert": format!("{base}/revoke"),
+                "keyChange": format!("{base}/key-change"),
                 "renewalInfo": format!("{base}/renewal"),
                 "meta": { "externalAccountRequired": needs_token },
             }),
         )
     }
 
-    fn reply(&self, done: Result<Done, Problem>) -> Reply {
-        let done = done.unwrap_or_else(|problem| Done {
-            status: problem.status(),
-            body: Body::Json(json!({
-                "type": format!("urn:ietf:params:acme:error:{}", problem.kind),
-                "detail": problem.what,
-            })),
-            location: None,
-        });
+    fn reply(&self, done: Done) -> Reply {
         let kind = match (&done.body, done.status.is_success()) {
             (Body::Nothing, _) => None,
             (Body::Certificate(_), _) => Some("application/pem-certificate-chain"),
@@ -146,9 +211,14 @@ impl Server<'_> {
         };
         set(HeaderName::from_static("replay-nonce"), &self.api.orders().nonce());
         set(CACHE_CONTROL, "no-store");
-        set(LINK, &format!("<{}/directory>;rel=\"index\"", self.base));
+        let up = done.up.map(|url| format!("<{url}>;rel=\"up\", ")).unwrap_or_default();
+        set(LINK, &format!("{up}<{}/directory>;rel=\"index\"", self.base));
         kind.into_iter().for_each(|kind| set(CONTENT_TYPE, kind));
         done.location.iter().for_each(|at| set(LOCATION, at));
+        done.retry_after.iter().for_each(|seconds| set(RETRY_AFTER, &seconds.to_string()));
+        if done.status == StatusCode::METHOD_NOT_ALLOWED {
+            set(ALLOW, "POST");
+        }
         let body = match done.body {
             Body::Nothing => String::new(),
             Body::Json(value) => value.to_string(),
@@ -158,273 +228,106 @@ impl Server<'_> {
         Reply { body: body.into(), headers, ..Reply::empty(done.status) }
     }
 
-    /// When a client should ask for the next certificate (RFC 9773).
-    fn renewal(&self, id: &str) -> Reply {
-        let Some((begin, life)) = orders::life_of(id) else {
-            return self
-                .reply(Err(Problem::new("malformed", "this agent knows no such certificate")));
-        };
-        let signer = |book: &Book| book.roots().last().map_or(0, |root| root.created / 1000);
-        let signs_since = self.api.access().with_book(signer);
-        let text = |at: u64| {
-            let at = i64::try_from(at).unwrap_or(i64::MAX);
-            jiff::Timestamp::from_second(at).unwrap_or_default().to_string()
-        };
-        let (start, end) = orders::window(begin, life, signs_since);
-        let window = json!({ "suggestedWindow": { "start": text(start), "end": text(end) } });
-        let reply = self.reply(Ok(Done::json(StatusCode::OK, window)));
-        reply.with_header("retry-after", (life / 20).clamp(1, 21_600).to_string())
-    }
-
-    async fn post(&self, what: &str, item: &str, body: &[u8]) -> Result<Done, Problem> {
+    /// Reads a POST, and checks all but its signature.
+    fn signed(&self, path: &str, body: &[u8]) -> Result<Signed, Problem> {
+        let kind = self.head.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().trim();
+        if !kind.eq_ignore_ascii_case("application/jose+json") {
+            return Err(malformed("Content-Type must be application/jose+json")
+                .with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
         let signed = Signed::parse(body)?;
-        if !self.api.orders().take_nonce(&signed.nonce) {
+        if !self.api.orders().take_nonce(&decode(signed.nonce.as_deref().unwrap_or_default())?) {
             return Err(Problem::new("badNonce", "the nonce is unknown, or was used before"));
         }
-        let path = format!("/acme/{what}{}{item}", if item.is_empty() { "" } else { "/" });
-        if !signed.url.ends_with(&path) {
-            return Err(Problem::new("unauthorized", "the signed URL is not that of the request"));
+        let url = format!("{}/{path}", self.base);
+        if signed.url != url {
+            let what = format!(
+                "the signed URL is not {url}; a reverse proxy has to send Host and \
+                 X-Forwarded-Proto as the client does"
+            );
+            return Err(Problem::new("unauthorized", &what));
         }
-        if (what, item) == ("account", "") {
-            return self.account(&signed).await;
-        }
-        let account = self.known(&signed).await?;
-        match what {
-            "account" => Ok(Done::json(StatusCode::OK, json!({ "status": "valid" }))),
-            "order" if item.is_empty() => self.order(&signed, &account),
-            "order" => self.show(item),
-            "authorization" => self.authorization(item),
-            "finalize" => self.finalize(item, &signed, &account).await,
-            "certificate" => match self.find(item)?.certificate {
-                Some(pem) => Ok(Done {
-                    status: StatusCode::OK,
-                    body: Body::Certificate(pem),
-                    location: None,
-                }),
-                None => Err(Problem::new("orderNotReady", "the certificate is not there yet")),
-            },
-            _ => Err(Problem::new("malformed", "there is no such path; begin at /acme/directory")),
-        }
+        Ok(signed)
     }
 
-    /// The account that has signed a request.
-    async fn known(&self, signed: &Signed) -> Result<Account, Problem> {
-        let id = signed.account.rsplit('/').next().unwrap_or_default();
-        let find = || self.api.access().with_book(|book| book.accounts().get(id).cloned());
-        let mut account = find();
-        if account.is_none() {
-            // Another agent may have created it a moment ago.
-            self.api.access().catch_up().await;
-            account = find();
+    async fn post(&self, resource: (&str, &str), signed: &Signed) -> Result<Done, Problem> {
+        match resource {
+            ("account", "") => return self.new_account(signed).await,
+            ("revoke", "") => return self.revoke(signed).await,
+            _ => {}
         }
-        let none = || Problem::new("accountDoesNotExist", "there is no such account; create one");
-        let account = account.ok_or_else(none)?;
-        signed.check(&account.key)?;
-        Ok(account)
-    }
-
-    /// Fails if the token of an account is gone. Clients such as Caddy then create another account
-    /// with the token that their settings name now.
-    fn must_have_token(&self, account: &Account) -> Result<(), Problem> {
-        let has_token = |book: &Book| book.owner(&account.accessor, now_ms()).is_some();
-        if !self.api.access().is_controlled() || self.api.access().with_book(has_token) {
-            return Ok(());
-        }
-        let what = "the token of this account was deleted or has expired; register again with \
-                    what 'quorate acme' prints for another token";
-        Err(Problem::new("accountDoesNotExist", what))
-    }
-
-    /// Creates an account, or finds it again.
-    async fn account(&self, signed: &Signed) -> Result<Done, Problem> {
-        let key = signed.key.as_ref();
-        let key = key.ok_or_else(|| Problem::new("malformed", "the request has no 'jwk'"))?;
-        signed.check(key)?;
-        let id = thumbprint(key)?;
-        self.api.access().catch_up().await;
-        let payload = signed.payload()?;
-        let location = Some(format!("{}/account/{id}", self.base));
-        let done = |status| {
-            let body = Body::Json(json!({ "status": "valid" }));
-            Ok(Done { status, body, location: location.clone() })
-        };
-        let known = self.api.access().with_book(|book| book.accounts().get(&id).cloned());
-        let accessor = match payload.get("externalAccountBinding") {
-            Some(binding) => self.bound(key, binding)?,
-            None if known.is_some() => return done(StatusCode::OK),
-            None if payload["onlyReturnExisting"] == true => {
-                return Err(Problem::new("accountDoesNotExist", "this key has no account"));
+        let (by, payload) = (&self.requester(signed).await?, &signed.payload()?);
+        match resource {
+            ("directory", "") => Ok(self.directory()),
+            ("nonce", "") => Ok(Done::new(StatusCode::NO_CONTENT, Body::Nothing)),
+            ("account", id) => self.update_account(by, id, payload).await,
+            ("key-change", "") => self.change_key(by, signed).await,
+            ("orders", id) => self.list_orders(by, id),
+            ("order", "") => self.new_order(by, payload).await,
+            ("order", id) => self.with_order(by, id, |order| Ok(self.show_order(order))),
+            ("authorization", item) => {
+                let shown = self.authorization(by, item, payload["status"] == "deactivated")?;
+                Ok(Done::json(StatusCode::OK, shown))
             }
-            None if self.api.access().is_controlled() => {
-                let what = "an account needs a token; 'quorate acme' prints what to set";
-                return Err(Problem::new("externalAccountRequired", what));
+            ("challenge", item) => {
+                let shown = self.authorization(by, item, false)?["challenges"][0].take();
+                let up = Some(format!("{}/authorization/{item}", self.base));
+                Ok(Done { up, ..Done::json(StatusCode::OK, shown) })
             }
-            None => {
-                self.must_be_here()?;
-                String::new()
-            }
-        };
-        if known.is_some_and(|known| known.accessor == accessor) {
-            return done(StatusCode::OK);
+            ("finalize", id) => self.finalize(by, id, payload).await,
+            ("certificate", id) => self.certificate(by, id),
+            _ => Err(not_found("path")),
         }
-        let account = Account { key: key.clone(), accessor, created: 0 };
-        let request = Manage {
-            method: "PUT".into(),
-            path: "/v1/acme/account/{}".into(),
-            item: id,
-            body: serde_json::to_vec(&account).unwrap_or_default(),
-            ..Manage::default()
-        };
-        let (_, managed) = self.api.store().manage(&Caller::Anybody, request).await?;
-        if managed.status != 200 {
-            return Err(Problem::new("serverInternal", &managed.body));
-        }
-        self.api.access().catch_up().await;
-        done(StatusCode::CREATED)
-    }
-
-    /// The accessor of the token to which a client has bound its key.
-    fn bound(&self, key: &Value, binding: &Value) -> Result<String, Problem> {
-        let binding = Signed::of(binding)?;
-        let hash = self.api.access().with_book(|book| book.hash_of(&binding.account));
-        let wrong = || {
-            let what = "the external account binding is wrong: its token was deleted, or the HMAC \
-                        key belongs to another one; 'quorate acme' prints what to set";
-            Problem::new("unauthorized", what)
-        };
-        let hash = hash.ok_or_else(wrong)?;
-        if !binding.is_by_secret(&binding_key(&hash)) || binding.payload()? != *key {
-            return Err(wrong());
-        }
-        Ok(binding.account)
-    }
-
-    fn order(&self, signed: &Signed, account: &Account) -> Result<Done, Problem> {
-        self.must_have_token(account)?;
-        let payload = signed.payload()?;
-        let names: Option<Vec<&str>> = payload["identifiers"].as_array().and_then(|all| {
-            all.iter().map(|one| one["value"].as_str().filter(|_| one["type"] == "dns")).collect()
-        });
-        let names = names.filter(|names| (1..=100).contains(&names.len()));
-        let none = || Problem::new("malformed", "an order needs 1 to 100 DNS names");
-        let names = names.ok_or_else(none)?;
-        let (domain, datacenter) = (&self.api.info.domain, self.api.info.label.as_str());
-        let names: Result<Vec<Name>, Problem> =
-            names.into_iter().map(|name| Name::parse(name, domain, datacenter)).collect();
-        let names = names?;
-        names.iter().try_for_each(|name| self.permit(name))?;
-        let id = self.api.orders().add(Order { names, certificate: None });
-        let done = self.show(&id)?;
-        let location = Some(format!("{}/order/{id}", self.base));
-        Ok(Done { status: StatusCode::CREATED, location, ..done })
     }
 
     /// Fails if the client is on another host.
     fn must_be_here(&self) -> Result<(), Problem> {
-        if self.from.ip.is_none_or(is_own) {
+        if is_local(self.from, &self.head.headers) {
             return Ok(());
         }
         let what = "without access control, an agent gives certificates only to its own host";
         Err(Problem::new("unauthorized", what))
     }
 
-    /// Without access control, only what runs here gets a certificate, and only from here.
-    fn permit(&self, name: &Name) -> Result<(), Problem> {
-        if self.api.access().is_controlled() {
-            return Ok(());
-        }
-        self.must_be_here()?;
-        let runs = match name.kind {
-            Kind::Node => self.api.info.name.as_str().eq_ignore_ascii_case(&name.item),
-            _ => {
-                let registry = self.api.local().registry();
-                registry.services().values().any(|s| s.record.name.eq_ignore_ascii_case(&name.item))
-            }
-        };
-        let what = || format!("{} does not run on this host; register it here first", name.item);
-        if runs { Ok(()) } else { Err(Problem::new("rejectedIdentifier", &what())) }
-    }
-
-    fn find(&self, id: &str) -> Result<Order, Problem> {
-        let found = self.api.orders().get(id);
-        found
-            .ok_or_else(|| Problem::new("malformed", "this agent knows no such order; begin again"))
-    }
-
-    fn show(&self, id: &str) -> Result<Done, Problem> {
-        let (order, base) = (self.find(id)?, &self.base);
-        let names = || order.names.iter().map(|name| name.text.as_str());
-        let mut shown = json!({
-            "status": if order.certificate.is_some() { "valid" } else { "ready" },
-            "expires": jiff::Timestamp::now()
-                .checked_add(orders::LIFE)
-                .unwrap_or_default()
-                .to_string(),
-            "identifiers": names()
-                .map(|name| json!({ "type": "dns", "value": name }))
-                .collect::<Vec<_>>(),
-            "authorizations": names()
-                .map(|name| format!("{base}/authorization/{name}"))
-                .collect::<Vec<_>>(),
-            "finalize": format!("{base}/finalize/{id}"),
-        });
-        if order.certificate.is_some() {
-            shown["certificate"] = format!("{base}/certificate/{id}").into();
-        }
-        let location = Some(format!("{base}/order/{id}"));
-        Ok(Done { location, ..Done::json(StatusCode::OK, shown) })
-    }
-
-    /// The token has decided already, so there is nothing to prove. Some clients want to see a
-    /// challenge all the same.
-    fn authorization(&self, name: &str) -> Result<Done, Problem> {
-        let challenge = json!({
-            "type": "http-01", "status": "valid", "token": URL_SAFE_NO_PAD.encode(name),
-            "url": format!("{}/authorization/{name}", self.base),
-        });
-        let shown = json!({
-            "identifier": { "type": "dns", "value": name },
-            "status": "valid",
-            "challenges": [challenge],
-        });
-        Ok(Done::json(StatusCode::OK, shown))
-    }
-
-    async fn finalize(
+    /// Repeats a check that fails with what the leader knows now. An account, its key or a policy
+    /// may have been changed through another agent a moment ago.
+    async fn or_after_catch_up<T>(
         &self,
-        id: &str,
-        signed: &Signed,
-        account: &Account,
-    ) -> Result<Done, Problem> {
-        let order = self.find(id)?;
-        let csr = signed.payload()?;
-        let csr = csr["csr"].as_str().and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let names: Vec<&str> = order.names.iter().map(|name| name.text.as_str()).collect();
-        let key = message::key_in(&csr.unwrap_or_default(), &names)?;
-        let leaf = AcmeLeaf {
-            key,
-            names: order.names.iter().map(|name| name.text.clone()).collect(),
-            services: order.items(Kind::Service),
-            nodes: order.items(Kind::Node),
-            accessor: account.accessor.clone(),
-        };
+        check: impl Fn() -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        if let Ok(passed) = check() {
+            return Ok(passed);
+        }
+        self.api.access().catch_up().await;
+        check()
+    }
+
+    /// Sends the leader a request with a method, a path, its variable part, and a parameter.
+    async fn ask_leader(
+        &self,
+        (method, path, item): (&str, &str, &str),
+        parameter: Option<(&str, String)>,
+        body: &impl Serialize,
+    ) -> Result<Value, Problem> {
         let request = Manage {
-            method: "POST".into(),
-            path: "/v1/acme/sign".into(),
-            body: serde_json::to_vec(&leaf).unwrap_or_default(),
-            random: random().map_err(ApiError::from)?,
+            method: method.into(),
+            path: path.into(),
+            item: item.into(),
+            query: parameter.into_iter().map(|(name, value)| (name.into(), value)).collect(),
+            body: serde_json::to_vec(body).unwrap_or_default(),
+            random: random()?,
             ..Manage::default()
         };
         let (_, managed) = self.api.store().manage(&Caller::Anybody, request).await?;
-        if managed.status != 200 {
-            let kind = if managed.status == 403 { "unauthorized" } else { "serverInternal" };
-            return Err(Problem::new(kind, &managed.body));
-        }
-        let body: Value = serde_json::from_str(&managed.body).unwrap_or_default();
-        let certificate = body["CertPEM"].as_str().map(str::to_owned);
-        tracing::info!("certificate for {}: given over ACME", names.join(", "));
-        self.api.orders().replace(id, Order { certificate, ..order });
-        self.show(id)
+        Err(match managed.status {
+            200 => return Ok(serde_json::from_str(&managed.body).unwrap_or_default()),
+            400 => malformed(&managed.body),
+            403 => Problem::new("unauthorized", &managed.body),
+            409 => malformed(&managed.body).with_status(StatusCode::CONFLICT),
+            429 => Problem::new("rateLimited", &managed.body),
+            _ => Problem::new("serverInternal", &managed.body),
+        })
     }
 }
 
@@ -454,6 +357,37 @@ mod tests {
     fn all_addresses_of_this_host_are_its_own() {
         for (ip, want) in [("127.0.0.2", true), ("::ffff:127.0.0.1", true), ("192.0.2.1", false)] {
             assert_eq!(is_own(ip.parse().unwrap()), want, "{ip}");
+        }
+    }
+
+    fn headers(text: &'static str) -> HeaderMap {
+        let pairs = text.lines().filter_map(|line| line.split_once(": "));
+        pairs.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn urls_are_those_in_front_of_a_reverse_proxy() {
+        for (text, want) in [
+            ("host: a:8500", "http://a:8500/acme"),
+            ("host: a:9443\nx-forwarded-proto: https, http", "https://a:9443/acme"),
+            ("host: b\nx-forwarded-host: a\nx-forwarded-proto: HTTPS", "https://a/acme"),
+            ("host: b\nforwarded: for=c;Proto=https;host=\"a:1\", proto=http", "https://a:1/acme"),
+        ] {
+            assert_eq!(base_url(false, &headers(text)), want);
+        }
+    }
+
+    #[test]
+    fn a_reverse_proxy_on_this_host_makes_no_client_local() {
+        let proxy = Origin { ip: Some([127, 0, 0, 1].into()), is_tls: false };
+        for (text, want) in [
+            ("", true),
+            ("x-forwarded-for: 127.0.0.1", true),
+            ("forwarded: for=\"[::1]:4711\"", true),
+            ("x-forwarded-for: 127.0.0.1, 192.0.2.1", false),
+            ("x-forwarded-for: 127.0.0.1\nforwarded: for=unknown", false),
+        ] {
+            assert_eq!(is_local(proxy, &headers(text)), want, "{text}");
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     catalog::changes::Topic,
     certificates::{
         service::uri,
-        tls::{ISSUED, IssuedAuthority, issued_authorities, read_authority},
+        tls::{ISSUED, IssuedAuthority, issued_authorities, key_type, pem, read_authority, signer},
     },
     http::{
         api::{Api, jitter},
@@ -60,6 +60,9 @@ impl RootJson {
     fn new(root: Option<&Root>, a: IssuedAuthority, active: bool) -> Self {
         let domain = root.map_or("", |root| root.domain.as_str());
         let index = root.and_then(|root| root.index).unwrap_or(1);
+        let key = pem::certificates(&a.pem).ok();
+        let key = key.and_then(|all| key_type(signer::parse(&all[0]).ok()?.public_key().raw));
+        let (private_key_type, private_key_bits) = key.unwrap_or_default();
         Self {
             id: a.id,
             name: a.name,
@@ -71,8 +74,8 @@ impl RootJson {
             root_cert: a.pem,
             intermediate_certs: None,
             active,
-            private_key_type: "ec",
-            private_key_bits: 256,
+            private_key_type,
+            private_key_bits,
             create_index: index,
             modify_index: index,
         }
@@ -85,13 +88,15 @@ fn date(seconds: u64) -> String {
 }
 
 /// `GET /v1/connect/ca/roots`. The authorities of agents follow, for programs that ask agents over
-/// HTTPS.
+/// HTTPS, unless `?services-only` is set.
 pub(super) async fn roots(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = match call.query.has("index") {
         true => api.settle(call.query, &Topic::Intentions).await?,
         false => api.changes().index(&Topic::Intentions),
     };
-    let dir = api.config().data_dir.as_deref();
+    let query = call.query;
+    let with_agents = !query.has("services-only") || query.get("services-only") == Some("false");
+    let dir = api.config().data_dir.as_deref().filter(|_| with_agents);
     let text = dir.and_then(|dir| std::fs::read_to_string(dir.join(ISSUED)).ok());
     let issued = issued_authorities(&text.unwrap_or_default());
     api.access().catch_up().await;

@@ -89,7 +89,8 @@ impl Tls {
         let domain = format!("{}.{}", info.label, info.domain);
         let serves_servers = self.config.servers.cert_file.is_none();
         let issuer = self.config.auto_encrypt.as_ref().and_then(|auto| auto.issuer.clone());
-        let issuer = issuer.map(|settings| Issuer { settings, domain, serves_servers });
+        let zones = std::iter::once(&info.domain).chain(&info.alt_domain).cloned().collect();
+        let issuer = issuer.map(|settings| Issuer { settings, domain, zones, serves_servers });
         Some(ServerTls { certificates, domain: info.domain.clone(), issuer })
     }
 

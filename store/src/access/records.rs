@@ -172,7 +172,9 @@ pub(crate) fn for_agents(
         }
         Some("authority") => {
             let root = serde_json::from_slice::<Root>(value).unwrap_or_default();
-            let root = Root { key: String::new(), index: Some(entry.create_index), ..root };
+            let certificate = crate::authority::without_private_keys(&root.certificate);
+            let root =
+                Root { certificate, key: String::new(), index: Some(entry.create_index), ..root };
             serde_json::to_vec(&root).unwrap_or_default()
         }
         Some("switch" | "policy" | "role" | "acme" | "address" | "config" | "pair") => {

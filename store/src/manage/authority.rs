@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::request::{
-    Around, Manage, Managed, Plan, Planned, Proof, Question, Then, content, delete, done, put,
+    Around, Manage, Managed, Plan, Planned, Proof, Question, Then, content, delete, put,
 };
 use crate::{
     access::{Access, Kind, Who},
-    authority::{Account, AcmeLeaf, Leaf, Made, Order, Root, acme_life},
+    authority::{Account, AcmeLeaf, Leaf, Made, Order, Root, acme_life, without_private_keys},
     state::{Op, own::key},
     text::{
         fields::{self, Fault, Field},
@@ -25,6 +25,8 @@ const PROVIDER: &str = "consul";
 const SHORTEST: u64 = 3_600_000;
 /// The same with `SkipValidate`. Programs need some seconds to ask for the next one.
 const SHORTEST_IN_TESTS: u64 = 10_000;
+/// Most bytes of `RootCert`, which every agent and proxy gets.
+const MAX_ROOT_CERT_BYTES: usize = 64 << 10;
 const DAY: u64 = 86_400_000;
 /// A new authority counts from so much before its time on, because clocks differ.
 const EARLY: u64 = 3_600_000;
@@ -111,7 +113,9 @@ fn order(around: &Around<'_>, request: &Manage, wanted: &Settings, leaf: Option<
     let (root, life) = wanted.lifetimes().unwrap_or((3650 * DAY, 3 * DAY));
     // Only the datacenter that keeps it replaces it.
     let is_copy = current.is_some() && around.keeper(AUTHORITY).is_some();
-    let is_old = current.as_ref().is_some_and(|r| around.now / DAY > (r.created + root / 2) / DAY);
+    // That of the operator would only be replaced by itself.
+    let is_old = wanted.given().0.is_empty()
+        && current.as_ref().is_some_and(|r| around.now / DAY > (r.created + root / 2) / DAY);
     Order {
         datacenter: around.book.datacenter().to_owned(),
         replaces: !is_copy
@@ -132,16 +136,20 @@ fn made<'a>(request: &'a Manage, order: &Order) -> Option<&'a Made> {
     }
 }
 
-/// Adds an authority, and removes those whose certificates have ended. `life`: how long one lives.
-pub(super) fn add(around: &Around<'_>, new: &Root, life: u64) -> Vec<Op> {
-    let root = Root { created: around.now, ..new.clone() };
+/// Removes the CAs whose certificates have all expired. `life`: how long one lives.
+fn retire(around: &Around<'_>, life: u64) -> Vec<Op> {
     let all = roots(around);
     let successors = all.iter().skip(1).map(|next| next.created);
     let outdated = all.iter().zip(successors);
     let outdated = outdated.filter(|(_, end)| end + acme_life(life) < around.now);
+    outdated.map(|(root, _)| delete(key("authority", &root.id))).collect()
+}
+
+/// Adds an authority, and removes those whose certificates have ended. `life`: how long one lives.
+pub(super) fn add(around: &Around<'_>, new: &Root, life: u64) -> Vec<Op> {
+    let root = Root { created: around.now, ..new.clone() };
     let early = around.entries("authority").map(content::<Root>).filter(|r| is_early(around, r));
-    let removed = outdated.map(|(r, _)| r.id.clone()).chain(early.map(|r| r.id));
-    let removed = removed.map(|id| delete(key("authority", &id)));
+    let removed = early.map(|r| delete(key("authority", &r.id))).chain(retire(around, life));
     std::iter::once(put(key("authority", &root.id), &root, None)).chain(removed).collect()
 }
 
@@ -170,6 +178,10 @@ pub(super) fn sign(around: &Around<'_>, request: &Manage) -> Planned {
 pub(super) fn sign_names(around: &Around<'_>, request: &Manage) -> Planned {
     let wanted: AcmeLeaf = serde_json::from_slice(&request.body)
         .map_err(|e| Managed::wrong(format!("the request for a certificate is wrong: {e}")))?;
+    let account = request.parameter("account").and_then(|id| around.book.accounts().get(id));
+    if account.is_some_and(Account::is_deactivated) {
+        return Err(Managed::denied("this account was deactivated"));
+    }
     let who = match around.book.is_on() {
         true => around.book.owner(&wanted.accessor, around.now),
         false => Some(Who::default()),
@@ -202,7 +214,11 @@ fn signed(around: &Around<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned 
                 Then::Answer(done),
             )
         }
-        None => Plan::Answer(done),
+        // The lifetime may have been longer when the old CA signed.
+        None => match retire(around, order.lifetimes.1.max(3 * DAY)) {
+            ops if ops.is_empty() || around.keeper(AUTHORITY).is_some() => Plan::Answer(done),
+            ops => Plan::Write(ops, Then::Answer(done)),
+        },
     })
 }
 
@@ -226,6 +242,11 @@ pub(super) fn read(around: &Around<'_>) -> Planned {
         ]);
     }
     config.retain(|name, _| fields::plain_name(name) != "privatekey");
+    for value in config.values_mut() {
+        if let Value::String(text) = value {
+            *text = without_private_keys(text);
+        }
+    }
     let index = |read: fn(&crate::state::Entry) -> u64| entry.map_or(1, read);
     Ok(Plan::Answer(Managed::json(&json!({
         "Provider": PROVIDER, "Config": config, "State": null, "ForceWithoutCrossSigning": false,
@@ -259,6 +280,9 @@ pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
     }
     let refuse = |e| Managed::wrong(format!("error configuring provider: {e}"));
     let lifetimes = wanted.lifetimes().map_err(refuse)?;
+    if wanted.given().0.len() > MAX_ROOT_CERT_BYTES {
+        return Err(refuse(format!("RootCert has more than {MAX_ROOT_CERT_BYTES} bytes")));
+    }
     if wanted.given().0.is_empty() != wanted.given().1.is_empty() {
         return Err(refuse("set both RootCert and PrivateKey, or neither".into()));
     }
@@ -277,25 +301,6 @@ pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
         ops.extend(made.root.iter().flat_map(|root| add(around, root, lifetimes.1)));
     }
     Ok(Plan::Write(ops, Then::Answer(Managed { status: 200, body: String::new() })))
-}
-
-/// Most accounts of ACME clients. Some clients create one whenever they start, so the oldest ones
-/// are forgotten. Their clients then create another one.
-const ACCOUNTS: usize = 10_000;
-
-/// Keeps the account of an ACME client. Only agents send this, after they have checked the client.
-pub(super) fn account(around: &Around<'_>, request: &Manage) -> Planned {
-    let account: Account = serde_json::from_slice(&request.body)
-        .map_err(|e| Managed::wrong(format!("the account is wrong: {e}")))?;
-    let account = Account { created: around.now, ..account };
-    let place = key("acme", &request.item);
-    let mut ops = vec![put(place, &account, around.entry("acme", &request.item))];
-    let all = around.book.accounts();
-    if all.len() >= ACCOUNTS {
-        let oldest = all.iter().min_by_key(|(_, account)| account.created);
-        ops.extend(oldest.map(|(id, _)| delete(key("acme", id))));
-    }
-    done(ops)
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use quorate_core::NodeId;
 use serde_json::json;
 
 use super::{
-    address, agent_ca, authority, autopilot, binding, config, intention, login, method, names, old,
-    pair, policy, primary, query,
+    acme, address, agent_ca, authority, autopilot, binding, config, intention, login, method,
+    names, old, pair, policy, primary, query,
     request::{Around, Manage, Managed, Plan, Planned, Then, delete, done},
     role, suggest, token,
 };
@@ -121,7 +121,8 @@ routes! {
         "what the copy of another datacenter lacks: rules and authorities for connections";
     POST "/v1/connect/follow" Token => primary::follow_connections, "";
     POST "/v1/acme/sign" Token => authority::sign_names, "";
-    PUT "/v1/acme/account/{id}" Token => authority::account, "";
+    PUT "/v1/acme/account/{id}" Token => acme::account, "";
+    PUT "/v1/acme/revocation/{serial}" Token => acme::revoke, "";
     POST "/v1/connect/intentions" Token => intention::create,
         "say whether a service may connect to another one";
     PUT "/v1/connect/intentions/{id}" Token => intention::change, "change such a rule";

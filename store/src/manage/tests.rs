@@ -1,5 +1,6 @@
 //! Tokens, policies and roles, as clients ask for them.
 
+mod acme;
 mod connections;
 mod pairs;
 

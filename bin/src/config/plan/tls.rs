@@ -6,18 +6,16 @@ use net_tokio::{
     base::persist::KEYRING,
     certificates::{
         issuer::IssuerSettings,
-        tls::{Authority, ISSUED, TlsError, TlsSettings},
+        names::is_reserved,
+        tls::{Authority, ISSUED, TlsSettings},
     },
     start::{AgentConfig, AutoEncrypt},
 };
 
 use super::values::{Context, Result};
-use crate::{
-    config::{
-        error::ConfigError,
-        settings::{AuthoritySettings, Settings, TlsLayer},
-    },
-    pem::authority_key,
+use crate::config::{
+    error::ConfigError,
+    settings::{AuthoritySettings, Settings, TlsLayer},
 };
 
 /// Shortest lifetime of a certificate. Agents look every second whether they need another one.
@@ -99,10 +97,21 @@ fn auto_encrypt(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> 
     (tls.admits_applicants, tls.verify_outgoing) = (is_server, tls.verify_outgoing || !is_server);
     let issued = Some(dir.join(ISSUED));
     (agent.tls.https.issued, tls.issued) = (issued.clone(), issued);
+    warn_of_reserved_names(s, cx, agent);
     let names = s.dns_san.iter().chain(&s.ip_san).cloned().collect();
     let issuer = is_server.then(|| issuer(&s.authority)).transpose()?;
     agent.tls.auto_encrypt = Some(AutoEncrypt { names, issuer });
     Ok(())
+}
+
+fn warn_of_reserved_names(s: &Settings, cx: &mut Context<'_>, agent: &AgentConfig) {
+    let zones: Vec<_> = std::iter::once(&agent.domain).chain(&agent.alt_domain).cloned().collect();
+    for name in s.dns_san.iter().filter(|name| is_reserved(name, &zones, agent.role.is_server())) {
+        cx.warn(format!(
+            "auto_encrypt.dns_san: {name:?} has no effect: agents get no wildcards, and no names \
+             of servers or services; services get theirs with 'quorate certificate'"
+        ));
+    }
 }
 
 fn issuer(s: &AuthoritySettings) -> Result<IssuerSettings> {
@@ -120,9 +129,7 @@ fn issuer(s: &AuthoritySettings) -> Result<IssuerSettings> {
     let authority = match (&s.certificate, &s.key) {
         (None, None) => None,
         (Some(certificate), Some(key)) => {
-            let key = authority_key(&key.0);
-            let key = key.map_err(|e| ConfigError::Tls(TlsError::Authority(e)))?;
-            Some(Authority::new(certificate, &key).map_err(ConfigError::Tls)?)
+            Some(Authority::read(certificate, &key.0).map_err(ConfigError::Tls)?)
         }
         _ => {
             let why = "connect.ca_config needs both root_cert and private_key, or neither";

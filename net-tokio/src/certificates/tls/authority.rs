@@ -3,14 +3,13 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData,
+    BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData,
 };
 use sha2::{Digest, Sha256};
-use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
-use x509_parser::{certificate::X509Certificate, prelude::FromDer};
+use tokio_rustls::rustls::pki_types::UnixTime;
 
-use super::{TlsError, check_signed, files::validity};
+use super::{CaSigner, TlsError, check_signed, files::validity, pem, signer::parse};
 
 /// Validity begins this much earlier: the clocks of other hosts may be slow.
 pub const EARLY: Duration = Duration::from_secs(60 * 60);
@@ -98,11 +97,22 @@ impl Authority {
     /// # Errors
     /// [`TlsError::Authority`]: it cannot sign for agents.
     pub fn new(certificate: &str, key: &KeyPair) -> Result<Self, TlsError> {
+        Self::read(certificate, &key.serialize_pem())
+    }
+
+    /// The same with a private key in PEM.
+    ///
+    /// # Errors
+    /// [`TlsError::Authority`]: it cannot sign for agents.
+    pub fn read(certificate: &str, key: &str) -> Result<Self, TlsError> {
         let wrong = |e: &dyn std::fmt::Display| TlsError::Authority(e.to_string());
-        let pem = format!("{}{certificate}", key.serialize_pem());
-        let made = Self::from_pem(&pem).ok_or_else(|| wrong(&"root_cert has no certificate"))?;
-        // What it signs tells whether its parts belong together.
-        let signed = made.sign(key, Vec::new(), "test", Duration::from_secs(60));
+        let (certificate, key) =
+            CaSigner::from_pem(certificate, key).map_err(TlsError::Authority)?.to_pem();
+        let made = Self::from_pem(&(key + &certificate));
+        let made = made.ok_or_else(|| wrong(&"root_cert has no certificate"))?;
+        // What it signs tells whether others will accept it.
+        let key = new_key().map_err(|e| wrong(&e))?;
+        let signed = made.sign(&key, Vec::new(), "test", Duration::from_secs(60));
         check_signed(&made.certificate, &signed.map_err(|e| wrong(&e))?).map_err(|e| wrong(&e))?;
         Ok(made)
     }
@@ -115,9 +125,9 @@ impl Authority {
     /// Reads what [`Authority::to_pem`] has written.
     pub(crate) fn from_pem(pem: &str) -> Option<Self> {
         let (key, certificate) = pem.split_at(pem.find("-----BEGIN CERTIFICATE")?);
-        let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
-        let (begin, end) = validity(&der)?;
-        Some(Self { certificate: certificate.into(), key: key.into(), begin, end })
+        let all = pem::certificates(certificate).ok()?;
+        let (begin, end) = validity(&all[0])?;
+        Some(Self { certificate: pem::bundle(&all), key: key.into(), begin, end })
     }
 
     /// The key and the certificate.
@@ -147,8 +157,8 @@ impl Authority {
         let mut params = for_agent(names, name, life)?;
         let end = (UNIX_EPOCH + Duration::from_secs(self.end)).into();
         params.not_after = params.not_after.min(end);
-        let issuer = Issuer::from_ca_cert_pem(&self.certificate, KeyPair::from_pem(&self.key)?)?;
-        Ok(params.signed_by(key, &issuer)?.pem())
+        let signer = CaSigner::from_pem(&self.certificate, &self.key).map_err(Error::X509)?;
+        signer.sign(&params, &key.subject_public_key_info()).map_err(Error::X509)
     }
 }
 
@@ -175,20 +185,21 @@ pub(crate) fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
     parts.filter_map(read_authority).filter(|a| (a.begin..a.end).contains(&now)).collect()
 }
 
-/// Reads the first certificate in a text.
-pub(crate) fn read_authority(pem: &str) -> Option<IssuedAuthority> {
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
-    let (_, parsed) = X509Certificate::from_der(&der).ok()?;
-    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
+/// Reads the first certificate in a text. Whatever is no certificate is dropped.
+pub(crate) fn read_authority(text: &str) -> Option<IssuedAuthority> {
+    let all = pem::certificates(text).ok()?;
+    let (der, parsed) = (&all[0], parse(&all[0]).ok()?);
+    let common = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+    let name = common.map_or_else(|| parsed.subject().to_string(), str::to_owned);
     let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().join(":");
-    let (begin, end) = validity(&der)?;
+    let (begin, end) = validity(der)?;
     Some(IssuedAuthority {
-        id: hex(&Sha256::digest(&der)),
+        id: hex(&Sha256::digest(der)),
         name,
         begin,
         end,
         serial: parsed.raw_serial().to_vec(),
         key_id: hex(&Sha256::digest(parsed.public_key().raw)),
-        pem: pem.to_owned(),
+        pem: pem::bundle(&all),
     })
 }

@@ -104,7 +104,7 @@ impl Direct {
 }
 
 /// Whether the owner of this key has signed a message with one of the algorithms.
-fn is_signed(
+pub(super) fn is_signed(
     algorithms: &[&dyn SignatureVerificationAlgorithm],
     key: &SubjectPublicKeyInfo<'_>,
     message: &[u8],

@@ -22,6 +22,7 @@ use super::{
     EARLY, Others, TlsSettings,
     direct::Direct,
     keys,
+    pem::{self, PemError},
     verifier::{Anybody, Clients, Names, Servers},
     words::about,
 };
@@ -155,15 +156,14 @@ fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>
     let missing = || TlsError::Missing { path: path.to_owned(), what: "certificate" };
     // People save such files on Windows, too.
     let text = decode(bytes).map_err(|_| missing())?;
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    all.ok().filter(|all| !all.is_empty()).ok_or_else(missing)
+    pem::certificates(&text).map_err(|_| missing())
 }
 
 fn key(path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = decode(bytes).unwrap_or_default();
-    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| match text.contains("ENCRYPTED") {
-        true => TlsError::Password(path.to_owned()),
-        false => TlsError::Missing { path: path.to_owned(), what: "private key" },
+    pem::private_key(&text).map_err(|e| match e {
+        PemError::Encrypted => TlsError::Password(path.to_owned()),
+        _ => TlsError::Missing { path: path.to_owned(), what: "private key" },
     })
 }
 
@@ -187,8 +187,8 @@ impl Files {
         }
         for authorities in others.values().chain(&settings.ca_text) {
             // What cannot be read is no reason to lose the rest.
-            let read = CertificateDer::pem_slice_iter(authorities.as_bytes());
-            files.authorities.extend(read.filter_map(Result::ok));
+            let read = authorities.split_inclusive("END CERTIFICATE-----").map(pem::certificates);
+            files.authorities.extend(read.flatten().flatten());
             files.bytes.push(authorities.clone().into_bytes());
         }
         if let Some(path) = settings.issued.as_ref().filter(|path| path.exists()) {
@@ -426,9 +426,7 @@ pub(super) fn client(
 pub fn check_signed(authority: &str, certificate: &str) -> Result<(), TlsError> {
     let library = |e: &dyn std::fmt::Display| TlsError::Library(e.to_string());
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(
-        CertificateDer::pem_slice_iter(authority.as_bytes()).filter_map(Result::ok),
-    );
+    roots.add_parsable_certificates(pem::certificates(authority).unwrap_or_default());
     let provider = provider(&TlsSettings::default())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let made = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| library(&e))?;

@@ -12,7 +12,10 @@ use p521::{
     elliptic_curve::zeroize::Zeroizing,
     pkcs8::{PrivateKeyInfoRef, der::Decode},
 };
-use sec1::{EcParameters, EcPrivateKey, der::Encode};
+use sec1::{
+    EcParameters, EcPrivateKey,
+    der::{self, Encode, Tag, asn1::AnyRef},
+};
 use sha2::{Digest, Sha256, Sha384, Sha512};
 use tokio_rustls::rustls::{
     Error, InconsistentKeys, SignatureAlgorithm, SignatureScheme,
@@ -26,7 +29,12 @@ use tokio_rustls::rustls::{
     },
     sign::{CertifiedKey, Signer, SigningKey, public_key_to_spki},
 };
-use x509_parser::{certificate::X509Certificate, prelude::FromDer};
+use x509_parser::{
+    certificate::X509Certificate, prelude::FromDer, public_key::PublicKey,
+    x509::SubjectPublicKeyInfo,
+};
+
+use super::direct::is_signed;
 
 /// Size of a number on the curve P-521.
 const P521_BYTES: usize = 66;
@@ -166,6 +174,64 @@ pub(super) fn certified(
     Ok(CertifiedKey::new(chain, signing))
 }
 
+/// The type of a public key (`SubjectPublicKeyInfo` in DER), as Consul names it, and its size in
+/// bits. `None`: TLS does not accept it.
+pub(crate) fn key_type(public_key: &[u8]) -> Option<(&'static str, u32)> {
+    let (_, info) = SubjectPublicKeyInfo::from_der(public_key).ok()?;
+    let bytes = &info.subject_public_key.data;
+    let is = |id: AlgorithmIdentifier| public_key_to_spki(&id, bytes)[..] == *public_key;
+    if is(alg_id::RSA_ENCRYPTION) {
+        let PublicKey::RSA(key) = info.parsed().ok()? else { return None };
+        let modulus = &key.modulus[key.modulus.iter().position(|byte| *byte != 0)?..];
+        let bits = u32::try_from(modulus.len() * 8).ok()? - modulus[0].leading_zeros();
+        return (2048..=8192).contains(&bits).then_some(("rsa", bits));
+    }
+    let curves = [
+        (alg_id::ECDSA_P256, 65, ("ec", 256)),
+        (alg_id::ECDSA_P384, 97, ("ec", 384)),
+        (alg_id::ECDSA_P521, 133, ("ec", 521)),
+        (alg_id::ED25519, 32, ("ed25519", 256)),
+    ];
+    let found = curves.into_iter().find(|(id, length, _)| bytes.len() == *length && is(*id));
+    found.map(|(.., kind)| kind)
+}
+
+/// Whether the owner of a key has signed a message with an algorithm that TLS accepts.
+pub(crate) fn is_signed_by(
+    key: &SubjectPublicKeyInfo<'_>,
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    is_signed(provider().signature_verification_algorithms.all, key, message, signature)
+}
+
+/// A private key as PKCS#8 (RFC 5208), with the public half that `ring` requires.
+pub(super) fn to_pkcs8(
+    key: &PrivateKeyDer<'_>,
+    public: &SubjectPublicKeyInfo<'_>,
+) -> der::Result<Zeroizing<Vec<u8>>> {
+    let point = &public.subject_public_key.data[..];
+    let inner = Zeroizing::new(match (key, scalar(key)) {
+        (_, Some(scalar)) => {
+            let private_key = &padded(&scalar, point.len() / 2);
+            EcPrivateKey { private_key, parameters: None, public_key: Some(point) }.to_der()?
+        }
+        (PrivateKeyDer::Pkcs1(_), _) => key.secret_der().to_vec(),
+        _ => return Ok(Zeroizing::new(key.secret_der().to_vec())),
+    });
+    let parts: Vec<AnyRef<'_>> = Decode::from_der(public.raw)?;
+    let version = AnyRef::new(Tag::Integer, &[0])?;
+    vec![version, parts[0], AnyRef::new(Tag::OctetString, &inner)?].to_der().map(Zeroizing::new)
+}
+
+/// A secret number in the size of its curve. Some programs omit or add zeros in front.
+fn padded(scalar: &[u8], size: usize) -> Zeroizing<Vec<u8>> {
+    let digits = &scalar[scalar.iter().take_while(|byte| **byte == 0).count()..];
+    let mut whole = Zeroizing::new(vec![0; size.saturating_sub(digits.len())]);
+    whole.extend_from_slice(digits);
+    whole
+}
+
 /// The secret number in a key for an elliptic curve.
 fn scalar(key: &PrivateKeyDer<'_>) -> Option<Zeroizing<Vec<u8>>> {
     let sec1 = match key {
@@ -182,8 +248,9 @@ fn scalar(key: &PrivateKeyDer<'_>) -> Option<Zeroizing<Vec<u8>>> {
 fn on_curve(scalar: &[u8], point: &[u8]) -> Option<Arc<dyn SigningKey>> {
     // The curve is known by the length of the point. Its first byte says how it is written.
     let size = point.len() / 2;
+    let whole = padded(scalar, size);
     if size == P521_BYTES {
-        let secret = SecretKey::from_slice(scalar).ok()?;
+        let secret = SecretKey::from_slice(&whole).ok()?;
         return Some(Arc::new(P521Key(Arc::new(secret.into()))));
     }
     let curve = match size {
@@ -191,9 +258,6 @@ fn on_curve(scalar: &[u8], point: &[u8]) -> Option<Arc<dyn SigningKey>> {
         48 => "1.3.132.0.34",
         _ => return None,
     };
-    // Some programs omit zeros in front.
-    let mut whole = Zeroizing::new(vec![0; size.checked_sub(scalar.len())?]);
-    whole.extend_from_slice(scalar);
     let parameters = Some(EcParameters::NamedCurve(curve.parse().ok()?));
     let key = EcPrivateKey { private_key: &whole, parameters, public_key: Some(point) };
     let der = PrivateKeyDer::Sec1(key.to_der().ok()?.into());

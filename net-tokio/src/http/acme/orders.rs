@@ -1,156 +1,187 @@
-//! What clients have ordered, and the numbers that keep a request from counting twice. Both are
-//! forgotten when the agent stops. Clients then begin again.
+//! Orders, and the nonces that keep a request from counting twice. Both are forgotten when the
+//! agent stops. Clients then begin again.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use store::access::Kind;
+use ring::hmac;
 
-use super::message::Problem;
-use crate::certificates::service::begin_and_life;
+use crate::base::clock::now_ms;
 
-/// Time for a client to complete an order.
-pub(super) const LIFE: Duration = Duration::from_secs(3600);
-/// Most nonces and orders that are remembered. The oldest ones go first.
-const MOST: usize = 4096;
+/// Seconds in which a client has to complete an order.
+const ORDER_LIFETIME: u64 = 3600;
+/// Most bytes of all orders, with their certificates.
+const MAX_ORDER_BYTES: usize = 8 << 20;
+/// What an order counts for beside its names and its certificate.
+const BYTES_PER_ORDER: usize = 2048;
+/// Most used nonces that are remembered. Older nonces count as used.
+const MAX_USED_NONCES: usize = 16_384;
 
-/// A name that a certificate can have.
+/// How far an order is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Name {
-    /// The whole name.
-    pub(super) text: String,
-    /// Of which service or node it is.
-    pub(super) kind: Kind,
-    pub(super) item: String,
-}
-
-impl Name {
-    /// Reads names such as `web.service.consul` and `one.node.dc1.consul`.
-    pub(super) fn parse(name: &str, domain: &str, datacenter: &str) -> Result<Self, Problem> {
-        let lower = name.to_ascii_lowercase();
-        let own = format!(".{}", datacenter.to_ascii_lowercase());
-        let inner = lower.strip_suffix(&format!(".{domain}"));
-        let inner = inner.map(|inner| inner.strip_suffix(&own).unwrap_or(inner));
-        let found = inner.and_then(|inner| inner.rsplit_once('.')).and_then(|(item, kind)| {
-            let kind = match kind {
-                "service" | "virtual" | "connect" => Kind::Service,
-                "node" => Kind::Node,
-                _ => return None,
-            };
-            Some((kind, item)).filter(|_| !item.is_empty() && !item.contains(['*', '.']))
-        });
-        let wrong = || {
-            let what = format!("{name:?} is no name such as web.service.{domain}");
-            Problem::new("rejectedIdentifier", &what)
-        };
-        let (kind, item) = found.ok_or_else(wrong)?;
-        Ok(Self { kind, item: item.to_owned(), text: lower })
-    }
+pub(super) enum Status {
+    Ready,
+    Processing,
+    /// With the certificate in PEM.
+    Valid(String),
+    Invalid,
 }
 
 /// An order.
 #[derive(Clone, Debug)]
 pub(super) struct Order {
-    pub(super) names: Vec<Name>,
-    /// In PEM, once it is signed.
-    pub(super) certificate: Option<String>,
+    /// It has 128 random bits.
+    pub(super) id: String,
+    /// The ID of its account, and the token of that.
+    pub(super) account: String,
+    pub(super) accessor: String,
+    /// In lower case. Each has an authorization.
+    pub(super) names: Vec<String>,
+    /// The places in `names` whose authorization the client has deactivated.
+    pub(super) deactivated: BTreeSet<usize>,
+    /// The certificate that it renews (RFC 9773).
+    pub(super) replaces: Option<String>,
+    /// In seconds since 1970.
+    pub(super) created: u64,
+    pub(super) status: Status,
 }
 
 impl Order {
-    /// The services or nodes whose names it has.
-    pub(super) fn items(&self, kind: Kind) -> Vec<String> {
-        let all = self.names.iter().filter(|name| name.kind == kind);
-        all.map(|name| name.item.clone()).collect()
+    pub(super) fn new(account: &str, accessor: &str, names: Vec<String>) -> Self {
+        Self {
+            id: random_id(),
+            account: account.to_owned(),
+            accessor: accessor.to_owned(),
+            names,
+            deactivated: BTreeSet::new(),
+            replaces: None,
+            created: now_ms() / 1000,
+            status: Status::Ready,
+        }
+    }
+
+    /// In seconds since 1970.
+    pub(super) const fn expires(&self) -> u64 {
+        self.created + ORDER_LIFETIME
+    }
+
+    fn bytes(&self) -> usize {
+        let certificate = if let Status::Valid(pem) = &self.status { pem.len() } else { 0 };
+        BYTES_PER_ORDER + self.names.iter().map(|name| name.len() + 32).sum::<usize>() + certificate
     }
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    nonces: VecDeque<String>,
-    orders: BTreeMap<u64, (String, Order)>,
-    next: u64,
+struct State {
+    /// The oldest one first.
+    orders: Vec<Order>,
+    /// The sum of [`Order::bytes`].
+    bytes: usize,
+    next_nonce: u64,
+    used_nonces: BTreeSet<u64>,
+    /// All nonces below it count as used.
+    first_nonce: u64,
+}
+
+impl State {
+    /// Forgets expired orders. Past the limit, the token with the most bytes loses its oldest one.
+    fn trim(&mut self) {
+        let now = now_ms() / 1000;
+        let expired = self.orders.iter().take_while(|order| order.expires() < now).count();
+        self.bytes -= self.orders.drain(..expired).map(|order| order.bytes()).sum::<usize>();
+        while self.bytes > MAX_ORDER_BYTES {
+            // The bytes of each token, and the place of its oldest order.
+            let mut tokens = BTreeMap::<&str, (usize, usize)>::new();
+            for (at, order) in self.orders.iter().enumerate() {
+                tokens.entry(&order.accessor).or_insert((0, at)).0 += order.bytes();
+            }
+            let Some((_, oldest)) = tokens.into_values().max() else { return };
+            self.bytes -= self.orders.remove(oldest).bytes();
+        }
+    }
 }
 
 /// See the module documentation.
-#[derive(Debug, Default)]
-pub(crate) struct Orders(Mutex<Known>);
+#[derive(Debug)]
+pub(crate) struct Orders {
+    state: Mutex<State>,
+    /// A nonce is a number with its MAC. So giving one takes no memory, and displaces no other.
+    nonce_key: hmac::Key,
+}
 
-fn random_name() -> String {
-    let mut bytes = [0_u8; 15];
+impl Default for Orders {
+    fn default() -> Self {
+        let nonce_key = hmac::Key::new(hmac::HMAC_SHA256, random_id().as_bytes());
+        Self { state: Mutex::default(), nonce_key }
+    }
+}
+
+pub(super) fn random_id() -> String {
+    let mut bytes = [0_u8; 16];
     // Without random numbers, nothing else works, either.
     let _ = getrandom::fill(&mut bytes);
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
 impl Orders {
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.trim();
+        state
     }
 
-    /// A number for the next request of a client.
+    /// A nonce for the next request of a client.
     pub(super) fn nonce(&self) -> String {
-        let nonce = random_name();
-        let mut known = self.lock();
-        known.nonces.push_back(nonce.clone());
-        if known.nonces.len() > MOST {
-            known.nonces.pop_front();
+        let mut state = self.lock();
+        let number = state.next_nonce.to_be_bytes();
+        state.next_nonce += 1;
+        URL_SAFE_NO_PAD.encode([&number, hmac::sign(&self.nonce_key, &number).as_ref()].concat())
+    }
+
+    /// Whether this nonce was given, and not used yet.
+    pub(super) fn take_nonce(&self, nonce: &[u8]) -> bool {
+        let Some((number, tag)) = nonce.split_first_chunk::<8>() else { return false };
+        if hmac::verify(&self.nonce_key, number, tag).is_err() {
+            return false;
         }
-        nonce
-    }
-
-    /// Whether this number was given, and not used yet.
-    pub(super) fn take_nonce(&self, nonce: &str) -> bool {
-        let mut known = self.lock();
-        let at = known.nonces.iter().rposition(|known| known == nonce);
-        at.and_then(|at| known.nonces.remove(at)).is_some()
-    }
-
-    /// Remembers an order. Returns its ID.
-    pub(super) fn add(&self, order: Order) -> String {
-        let mut known = self.lock();
-        let (number, id) = (known.next, random_name());
-        known.next += 1;
-        known.orders.insert(number, (id.clone(), order));
-        if known.orders.len() > MOST {
-            known.orders.pop_first();
+        let (number, mut state) = (u64::from_be_bytes(*number), self.lock());
+        let is_new = number >= state.first_nonce && state.used_nonces.insert(number);
+        if state.used_nonces.len() > MAX_USED_NONCES {
+            state.first_nonce = state.used_nonces.pop_first().map_or(0, |oldest| oldest + 1);
         }
-        format!("{number}-{id}")
+        is_new
     }
 
-    pub(super) fn get(&self, id: &str) -> Option<Order> {
-        let (number, secret) = id.split_once('-')?;
-        let known = self.lock();
-        let (own, order) = known.orders.get(&number.parse().ok()?)?;
-        (own == secret).then(|| order.clone())
+    pub(super) fn add(&self, order: Order) {
+        let mut state = self.lock();
+        state.bytes += order.bytes();
+        state.orders.push(order);
     }
 
-    pub(super) fn replace(&self, id: &str, order: Order) {
-        let number = id.split_once('-').and_then(|(number, _)| number.parse().ok());
-        let mut known = self.lock();
-        if let Some((_, old)) = number.and_then(|number: u64| known.orders.get_mut(&number)) {
-            *old = order;
-        }
+    /// Reads or changes an order. `None`: the account has none with this ID.
+    pub(super) fn with<T>(
+        &self,
+        account: &str,
+        id: &str,
+        change: impl FnOnce(&mut Order) -> T,
+    ) -> Option<T> {
+        let State { orders, bytes, .. } = &mut *self.lock();
+        let order = orders.iter_mut().rfind(|order| order.id == id && order.account == account)?;
+        *bytes -= order.bytes();
+        let result = change(order);
+        *bytes += order.bytes();
+        Some(result)
     }
-}
 
-/// When a certificate began, and how long it lives, in seconds. `id`: as in RFC 9773.
-pub(super) fn life_of(id: &str) -> Option<(u64, u64)> {
-    let (_, serial) = id.split_once('.')?;
-    begin_and_life(&URL_SAFE_NO_PAD.decode(serial).ok()?)
-}
-
-/// When a client should ask for the next certificate: in the middle of its life, or at once if
-/// another authority signs now. `signs_since`: when that one was made. All times are in seconds.
-pub(super) fn window(begin: u64, life: u64, signs_since: u64) -> (u64, u64) {
-    let middle = begin + life * 45 / 100;
-    // The first certificate of an authority is made a moment before it comes into the log.
-    let is_by_another = signs_since > begin + 5;
-    let start = if is_by_another { middle.min(signs_since) } else { middle };
-    (start, start + (life / 10).max(1))
+    /// The IDs of an account's orders, but for invalid ones.
+    pub(super) fn of_account(&self, account: &str) -> Vec<String> {
+        let state = self.lock();
+        let own = state.orders.iter().filter(|order| order.account == account);
+        own.filter(|order| order.status != Status::Invalid).map(|order| order.id.clone()).collect()
+    }
 }
 
 #[cfg(test)]
@@ -158,44 +189,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_replaced_in_the_middle_or_when_another_authority_signs() {
-        for (signs_since, start) in [(0, 1450), (1002, 1450), (1100, 1100), (9000, 1450)] {
-            assert_eq!(window(1000, 1000, signs_since), (start, start + 100), "{signs_since}");
-        }
-        assert_eq!(window(1000, 23, 0), (1010, 1012));
-    }
-
-    #[test]
-    fn only_names_of_services_and_nodes_are_given() {
-        let parse = |name| Name::parse(name, "consul", "dc1").ok().map(|n| (n.kind, n.item));
-        for (name, want) in [
-            ("web.service.consul", Some((Kind::Service, "web"))),
-            ("WEB.service.dc1.consul", Some((Kind::Service, "web"))),
-            ("web.virtual.consul", Some((Kind::Service, "web"))),
-            ("one.node.consul", Some((Kind::Node, "one"))),
-            ("web.service.dc2.consul", None),
-            ("*.service.consul", None),
-            ("v1.web.service.consul", None),
-            ("web.service.consul.example", None),
-            ("service.consul", None),
-            ("server.dc1.consul", None),
-            ("localhost", None),
-        ] {
-            let want = want.map(|(kind, item)| (kind, item.to_owned()));
-            assert_eq!(parse(name), want, "{name}");
-        }
-    }
-
-    #[test]
-    fn a_nonce_counts_once_and_old_orders_are_forgotten() {
+    fn a_nonce_counts_once_however_many_others_are_given() {
         let orders = Orders::default();
-        let nonce = orders.nonce();
-        assert!(orders.take_nonce(&nonce) && !orders.take_nonce(&nonce));
-        let order = || Order { names: Vec::new(), certificate: None };
-        let first = orders.add(order());
-        assert!(orders.get(&first).is_some());
-        assert!(orders.get(&format!("{first}x")).is_none());
-        (0..MOST).for_each(|_| drop(orders.add(order())));
-        assert!(orders.get(&first).is_none());
+        let nonce = |orders: &Orders| URL_SAFE_NO_PAD.decode(orders.nonce()).unwrap();
+        let first = nonce(&orders);
+        let others: Vec<_> = (0..=MAX_USED_NONCES).map(|_| nonce(&orders)).collect();
+        assert!(!orders.take_nonce(&nonce(&Orders::default())) && !orders.take_nonce(b""));
+        assert!(orders.take_nonce(&first) && !orders.take_nonce(&first));
+        assert!(others.iter().all(|nonce| orders.take_nonce(nonce)));
+        assert!(!orders.take_nonce(&first));
+        assert_eq!(orders.lock().used_nonces.len(), MAX_USED_NONCES);
+    }
+
+    #[test]
+    fn orders_expire_and_a_token_displaces_only_its_own() {
+        let orders = Orders::default();
+        let add = |token: &str, age: u64| {
+            let mut order = Order::new(token, token, vec!["x".repeat(253); 100]);
+            order.created -= age;
+            let id = order.id.clone();
+            orders.add(order);
+            id
+        };
+        let has = |account: &str, id: &str| orders.with(account, id, |_| ()).is_some();
+        let (expired, other, first) = (add("a", ORDER_LIFETIME + 1), add("a", 0), add("b", 0));
+        assert!(!has("a", &expired) && !has("a", &first) && has("b", &first));
+        for _ in 0..300 {
+            orders
+                .with("b", &add("b", 0), |order| order.status = Status::Valid("x".repeat(30_000)));
+        }
+        assert!(has("a", &other) && !has("b", &first));
+        let state = orders.lock();
+        assert_eq!(state.bytes, state.orders.iter().map(Order::bytes).sum::<usize>());
+        assert!((MAX_ORDER_BYTES - 70_000..=MAX_ORDER_BYTES).contains(&state.bytes));
     }
 }

@@ -5,10 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use http_body_util::{BodyExt, Limited};
 use hyper::Uri;
 use serde_json::Value;
-use tokio_rustls::rustls::{
-    ClientConfig, Error, RootCertStore,
-    pki_types::{CertificateDer, pem::PemObject},
-};
+use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore, pki_types::CertificateDer};
 
 use crate::{
     base::{
@@ -141,11 +138,13 @@ impl Secure for Trust<'_> {
 /// # Errors
 /// There are none.
 pub(super) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    let all = all.map_err(|e| e.to_string())?;
+    let all = match tls::pem::certificates(pem) {
+        Err(tls::pem::PemError::NoCertificate) => Err("there is no certificate in it".to_owned()),
+        read => read.map_err(|e| format!("it {e}")),
+    }?;
     let mut roots = RootCertStore::empty();
     all.iter().try_for_each(|one| roots.add(one.clone())).map_err(|e| e.to_string())?;
-    if all.is_empty() { Err("there is no certificate in it".into()) } else { Ok(all) }
+    Ok(all)
 }
 
 async fn trusting(pem: &str) -> Result<ClientConfig, String> {

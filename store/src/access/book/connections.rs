@@ -63,6 +63,12 @@ impl Book {
 }
 
 impl Who {
+    /// Whether this one may write some service or node.
+    pub(crate) fn may_have_certificate(&self) -> bool {
+        let has_rule = |kind| self.rights.rules.allows_some(kind, Access::Write);
+        self.by_default() || has_rule(Kind::Service) || has_rule(Kind::Node)
+    }
+
     /// Whether this one may connect under a name: that of a service, or `NODE.node` for the
     /// programs of a host that belong to no service.
     ///

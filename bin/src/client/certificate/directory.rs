@@ -1,0 +1,134 @@
+//! A directory in which root writes although another user may own it, or one above it.
+//!
+//! That user can replace any name at any moment. So every call is relative to an open directory,
+//! and follows no symbolic link.
+
+use std::{
+    ffi::OsStr,
+    fs::File,
+    io,
+    os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+    path::Path,
+};
+
+use rustix::{
+    fs::{
+        AtFlags, CWD, Dir, FileType, Mode, OFlags, fchmod, fstat, mkdirat, openat, readlinkat,
+        renameat, statat, symlinkat, unlinkat,
+    },
+    io::Errno,
+    process::geteuid,
+};
+
+/// Most symbolic links in a path, as on Linux.
+const MAX_LINKS: u32 = 40;
+const NO_FOLLOW: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
+const READ: OFlags = NO_FOLLOW.union(OFlags::DIRECTORY).union(OFlags::RDONLY);
+/// Passing through a directory needs no permission to list it.
+#[cfg(target_os = "linux")]
+const SEARCH: OFlags = READ.union(OFlags::PATH);
+#[cfg(not(target_os = "linux"))]
+const SEARCH: OFlags = READ;
+
+/// An open directory.
+pub(super) struct Directory(OwnedFd);
+
+impl Directory {
+    /// Opens a directory, and creates what is missing of its path.
+    pub(super) fn create(path: &Path) -> io::Result<Self> {
+        let start = if path.is_absolute() { "/" } else { "." };
+        Self(openat(CWD, start, SEARCH, Mode::empty())?).walk(path, true, &mut 0)
+    }
+
+    /// `links` counts the symbolic links that were followed.
+    fn walk(self, path: &Path, creates: bool, links: &mut u32) -> io::Result<Self> {
+        path.iter().try_fold(self, |dir, name| {
+            match statat(&dir.0, name, AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(link) if FileType::from_raw_mode(link.st_mode) == FileType::Symlink => {
+                    return dir.follow(name, link.st_uid, links);
+                }
+                Err(Errno::NOENT) if creates => {
+                    match mkdirat(&dir.0, name, Mode::from_raw_mode(0o777)) {
+                        Ok(()) | Err(Errno::EXIST) => {}
+                        Err(e) => return Err(e.into()),
+                    }
+                }
+                _ => {}
+            }
+            Ok(Self(openat(&dir.0, name, SEARCH, Mode::empty())?))
+        })
+    }
+
+    /// Follows a link. If another user controls it, it must lead to a directory of that user.
+    fn follow(self, name: &OsStr, link_owner: u32, links: &mut u32) -> io::Result<Self> {
+        *links += 1;
+        if *links > MAX_LINKS {
+            return Err(Errno::LOOP.into());
+        }
+        let controllers = [link_owner, fstat(&self.0)?.st_uid];
+        let target = readlinkat(&self.0, name, Vec::new())?;
+        let found = self.walk(Path::new(OsStr::from_bytes(target.as_bytes())), false, links)?;
+        let trusted = [0, geteuid().as_raw(), fstat(&found.0)?.st_uid];
+        match controllers.into_iter().find(|user| !trusted.contains(user)) {
+            None => Ok(found),
+            Some(user) => Err(io::Error::other(format!(
+                "user {user} controls the symbolic link {name:?}, which leads to a directory of \
+                 another user; name that directory without the link"
+            ))),
+        }
+    }
+
+    /// Up to `limit` names in a directory that was opened with `READ`.
+    fn names(&self, limit: usize) -> io::Result<Vec<String>> {
+        let all = Dir::read_from(&self.0)?;
+        let all = all.map(|entry| entry.map(|e| e.file_name().to_string_lossy().into_owned()));
+        let all = all.filter(|name| !matches!(name.as_deref(), Ok("." | "..")));
+        Ok(all.take(limit).collect::<Result<_, _>>()?)
+    }
+
+    /// Creates a directory that everybody can read.
+    pub(super) fn create_subdirectory(&self, name: &str) -> io::Result<Self> {
+        mkdirat(&self.0, name, Mode::RWXU)?;
+        let made = Self(openat(&self.0, name, READ, Mode::empty())?);
+        if !made.names(1)?.is_empty() {
+            return Err(io::Error::other("somebody has replaced the new directory in it"));
+        }
+        fchmod(&made.0, Mode::from_raw_mode(0o755))?;
+        Ok(made)
+    }
+
+    /// Removes a directory, unless it has anything but these files.
+    pub(super) fn remove_subdirectory(&self, name: &str, files: &[&str]) -> io::Result<()> {
+        let inner = Self(openat(&self.0, name, READ, Mode::empty())?);
+        let found = inner.names(files.len() + 1)?;
+        if found.iter().all(|file| files.contains(&file.as_str())) {
+            found
+                .iter()
+                .try_for_each(|file| unlinkat(&inner.0, file.as_str(), AtFlags::empty()))?;
+        }
+        Ok(unlinkat(&self.0, name, AtFlags::REMOVEDIR)?)
+    }
+
+    /// Creates a file that nobody else can read.
+    pub(super) fn create_file(&self, name: &str) -> io::Result<File> {
+        let flags = NO_FOLLOW | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        Ok(openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// The target of a symbolic link.
+    pub(super) fn read_link(&self, name: &str) -> Option<String> {
+        readlinkat(&self.0, name, Vec::new()).ok()?.into_string().ok()
+    }
+
+    /// Makes a name a symbolic link, atomically. `temporary`: a name that is not in use.
+    pub(super) fn set_link(&self, name: &str, target: &str, temporary: &str) -> io::Result<()> {
+        if self.read_link(name).as_deref() == Some(target) {
+            return Ok(());
+        }
+        symlinkat(target, &self.0, temporary)?;
+        renameat(&self.0, temporary, &self.0, name).map_err(|e| {
+            let _ = unlinkat(&self.0, temporary, AtFlags::empty());
+            e.into()
+        })
+    }
+}

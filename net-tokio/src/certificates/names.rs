@@ -1,0 +1,55 @@
+//! The names that an agent cannot have in a certificate from `auto_encrypt`.
+
+/// The labels under which DNS has the names of services.
+const SERVICE_LABELS: [&str; 4] = ["service", "connect", "virtual", "query"];
+
+/// Whether a name would let an agent pass for a server or a service. An agent needs no token for
+/// its certificate, so it gets none of these. `zones`: the DNS domains, in lower case.
+pub fn is_reserved(name: &str, zones: &[String], is_server: bool) -> bool {
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    let is_of_service = |zone: &String| {
+        let Some(rest) = name.strip_suffix(&format!(".{zone}")) else { return false };
+        let labels: Vec<&str> = rest.split('.').collect();
+        // The last label that names a kind decides, as in DNS.
+        let kind = |label: &&str| *label == "node" || SERVICE_LABELS.contains(label);
+        match labels.iter().rposition(kind).map(|at| &labels[..=at]) {
+            Some(["consul", "service"]) => !is_server,
+            Some([.., "node"]) => false,
+            Some(_) => true,
+            // `_web._tcp.consul`
+            None => rest.starts_with('_'),
+        }
+    };
+    name.split('.').next() == Some("server")
+        || name.contains('*')
+        || zones.iter().any(is_of_service)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agents_get_no_names_of_services() {
+        let zones = ["consul".to_owned(), "example.internal".to_owned()];
+        for name in [
+            "db.service.consul",
+            "DB.Service.dc2.consul.",
+            "primary.db.service.example.internal",
+            "node.service.consul",
+            "db.virtual.consul",
+            "db.connect.consul",
+            "nearest.query.consul",
+            "_db._tcp.consul",
+            "db.*.consul",
+            "server.dc1.consul",
+        ] {
+            assert!(is_reserved(name, &zones, false) && is_reserved(name, &zones, true), "{name}");
+        }
+        for name in ["one.node.consul", "service.node.consul", "a.service.example.com", "::1"] {
+            assert!(!is_reserved(name, &zones, false), "{name}");
+        }
+        assert!(is_reserved("consul.service.consul", &zones, false));
+        assert!(!is_reserved("consul.service.dc1.consul", &zones, true));
+    }
+}

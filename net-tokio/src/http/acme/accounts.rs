@@ -1,0 +1,190 @@
+//! Accounts (RFC 8555, section 7.3): creation, binding to a token, key rollover and deactivation.
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use store::authority::{Account, AccountKey};
+
+use super::{
+    Done, Server,
+    message::{Problem, Signed, binding_key, malformed},
+    not_found,
+    orders::random_id,
+};
+
+/// The account that has signed a request.
+pub(super) struct Requester {
+    pub(super) id: String,
+    /// Its token. Empty: it was created without ACLs.
+    pub(super) accessor: String,
+    key: AccountKey,
+}
+
+fn deactivated() -> Problem {
+    Problem::new("unauthorized", "this account was deactivated; register with another key")
+        .with_status(StatusCode::UNAUTHORIZED)
+}
+
+impl Server<'_> {
+    /// The account that has signed a request.
+    pub(super) async fn requester(&self, signed: &Signed) -> Result<Requester, Problem> {
+        let url = signed.kid.as_ref().ok_or_else(|| malformed("this request needs 'kid'"))?;
+        // The rest of the URL can be that of another agent.
+        let id = url.rsplit('/').next().unwrap_or_default();
+        let verify = || {
+            let account = self.api.access().with_book(|book| book.accounts().get(id).cloned());
+            let none =
+                || Problem::new("accountDoesNotExist", "there is no such account; create one");
+            let account = account.ok_or_else(none)?;
+            let key = account.active_key().ok_or_else(deactivated)?;
+            signed.check(&key)?;
+            Ok(Requester { id: id.to_owned(), accessor: account.accessor, key })
+        };
+        self.or_after_catch_up(verify).await
+    }
+
+    /// The ID and the record of the account that has a key.
+    pub(super) fn account_with(&self, key: &AccountKey) -> Option<(String, Account)> {
+        self.api.access().with_book(|book| {
+            key.find(book.accounts()).map(|(id, account)| (id.to_owned(), account.clone()))
+        })
+    }
+
+    fn account_url(&self, id: &str) -> String {
+        format!("{}/account/{id}", self.base)
+    }
+
+    /// `more`: fields that differ from those of a valid account.
+    fn show_account(&self, status: StatusCode, id: &str, more: Option<(&str, Value)>) -> Done {
+        let mut shown =
+            json!({ "status": "valid", "orders": format!("{}/orders/{id}", self.base) });
+        if let Some((name, value)) = more {
+            shown[name] = value;
+        }
+        Done { location: Some(self.account_url(id)), ..Done::json(status, shown) }
+    }
+
+    /// Creates an account, or finds it again. A binding to another token moves it to that token.
+    pub(super) async fn new_account(&self, signed: &Signed) -> Result<Done, Problem> {
+        let (key, payload) = (signed.own_key()?, signed.payload()?);
+        self.api.access().catch_up().await;
+        let known = self.account_with(&key);
+        if known.as_ref().is_some_and(|(_, account)| account.is_deactivated()) {
+            return Err(deactivated());
+        }
+        let only_finds = payload["onlyReturnExisting"] == true;
+        let binding =
+            Some(&payload["externalAccountBinding"]).filter(|b| !b.is_null() && !only_finds);
+        let accessor = match (binding, &known) {
+            (Some(binding), _) => self.bound(&key, binding, &signed.url)?,
+            (None, Some((_, known))) => known.accessor.clone(),
+            (None, None) if only_finds => {
+                return Err(Problem::new("accountDoesNotExist", "this key has no account"));
+            }
+            (None, None) if self.api.access().is_controlled() => {
+                let what = "an account needs a token; 'quorate acme' prints what to set";
+                return Err(Problem::new("externalAccountRequired", what));
+            }
+            (None, None) => {
+                self.must_be_here()?;
+                String::new()
+            }
+        };
+        let id = match known {
+            Some((id, known)) if known.accessor == accessor => {
+                return Ok(self.show_account(StatusCode::OK, &id, None));
+            }
+            Some((id, _)) => id,
+            None => {
+                // An account keeps its ID when it gets another key.
+                let id = key.thumbprint();
+                let is_taken =
+                    self.api.access().with_book(|book| book.accounts().contains_key(&id));
+                if is_taken { random_id() } else { id }
+            }
+        };
+        self.save(&id, &Account { key: key.into(), accessor, created: 0 }, None).await?;
+        let binding = binding.map(|binding| ("externalAccountBinding", binding.clone()));
+        Ok(self.show_account(StatusCode::CREATED, &id, binding))
+    }
+
+    /// Writes an account. `signer`: its key until now, if that asks for the change.
+    async fn save(
+        &self,
+        id: &str,
+        account: &Account,
+        signer: Option<&AccountKey>,
+    ) -> Result<(), Problem> {
+        let signer = signer.map(|key| ("signer", key.thumbprint()));
+        self.ask_leader(("PUT", "/v1/acme/account/{}", id), signer, account).await?;
+        self.api.access().catch_up().await;
+        Ok(())
+    }
+
+    /// The accessor of the token to which a client has bound its key.
+    fn bound(&self, key: &AccountKey, binding: &Value, url: &str) -> Result<String, Problem> {
+        let binding = Signed::of(binding)?;
+        let accessor =
+            binding.kid.clone().filter(|_| binding.url == url && binding.nonce.is_none());
+        let accessor = accessor.ok_or_else(|| {
+            malformed("the external account binding needs 'kid', the request's 'url', and no nonce")
+        })?;
+        let hash = self.api.access().with_book(|book| book.hash_of(&accessor));
+        let is_by_token = hash.is_some_and(|hash| binding.is_by_secret(&binding_key(&hash)));
+        if is_by_token && AccountKey::new(&binding.payload()?).as_ref() == Some(key) {
+            return Ok(accessor);
+        }
+        let what = "the external account binding is wrong: its token was deleted, or the HMAC key \
+                    belongs to another one; 'quorate acme' prints what to set";
+        Err(Problem::new("unauthorized", what))
+    }
+
+    /// Shows or deactivates an account. No mail is ever sent, so contacts are not kept.
+    pub(super) async fn update_account(
+        &self,
+        by: &Requester,
+        id: &str,
+        payload: &Value,
+    ) -> Result<Done, Problem> {
+        if id != by.id {
+            return Err(Problem::new("unauthorized", "this is the URL of another account"));
+        }
+        if payload["status"] != "deactivated" {
+            return Ok(self.show_account(StatusCode::OK, id, None));
+        }
+        let account =
+            Account { key: by.key.clone().into(), accessor: by.accessor.clone(), created: 0 };
+        self.save(id, &account.deactivated(), Some(&by.key)).await?;
+        Ok(self.show_account(StatusCode::OK, id, Some(("status", "deactivated".into()))))
+    }
+
+    /// The orders of an account that this agent knows.
+    pub(super) fn list_orders(&self, by: &Requester, id: &str) -> Result<Done, Problem> {
+        if id != by.id {
+            return Err(not_found("list of orders"));
+        }
+        let all = self.api.orders().of_account(id).into_iter();
+        let urls: Vec<_> = all.map(|order| format!("{}/order/{order}", self.base)).collect();
+        Ok(Done::json(StatusCode::OK, json!({ "orders": urls })))
+    }
+
+    /// Gives an account another key. The payload is a request that the new key has signed.
+    pub(super) async fn change_key(&self, by: &Requester, outer: &Signed) -> Result<Done, Problem> {
+        let inner = Signed::of(&outer.payload()?)?;
+        let (key, change) = (inner.own_key()?, inner.payload()?);
+        if inner.url != outer.url || inner.nonce.is_some() {
+            return Err(malformed("the inner JWS needs the 'url' of the outer one, and no nonce"));
+        }
+        let old = AccountKey::new(&change["oldKey"]);
+        if change["account"].as_str() != outer.kid.as_deref() || old.as_ref() != Some(&by.key) {
+            return Err(malformed("'account' and 'oldKey' must be those that sign the request"));
+        }
+        self.api.access().catch_up().await;
+        if let Some((other, _)) = self.account_with(&key) {
+            let taken = malformed("an account has this key").with_status(StatusCode::CONFLICT);
+            return Err(Problem { location: Some(self.account_url(&other)), ..taken });
+        }
+        let account = Account { key: key.into(), accessor: by.accessor.clone(), created: 0 };
+        self.save(&by.id, &account, Some(&by.key)).await?;
+        Ok(self.show_account(StatusCode::OK, &by.id, None))
+    }
+}

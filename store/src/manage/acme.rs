@@ -1,0 +1,119 @@
+//! The accounts of ACME clients, and the certificates that they have revoked. Only agents send
+//! these requests, after they have checked the client's signature.
+
+use std::collections::BTreeMap;
+
+use super::request::{Around, Manage, Managed, Planned, content, delete, done, put};
+use crate::{
+    authority::{Account, AccountKey, REVOCATION_PREFIX},
+    state::{Op, own::key},
+};
+
+const KIND: &str = "acme";
+/// Most accounts. Some clients create one whenever they start, so old ones are forgotten.
+const MAX_ACCOUNTS: usize = 10_000;
+/// Most revoked certificates that have not expired.
+const MAX_REVOCATIONS: usize = 10_000;
+/// So many accounts of a token, and revocations, are never forgotten for those of another token.
+const RESERVED_PER_TOKEN: usize = 100;
+
+fn parse(request: &Manage) -> Result<Account, Managed> {
+    let parsed = serde_json::from_slice(&request.body);
+    parsed.map_err(|e| Managed::wrong(format!("the account is wrong: {e}")))
+}
+
+/// Creates an account, or binds it to another token. With the parameter `signer`, the thumbprint
+/// of its current key, the account gets another key or is deactivated.
+pub(super) fn account(around: &Around<'_>, request: &Manage) -> Planned {
+    let (id, wanted) = (request.item.as_str(), parse(request)?);
+    let public_key = AccountKey::new(&wanted.key);
+    let public_key = public_key.ok_or_else(|| Managed::wrong("the account's key is not valid"))?;
+    let entry = around.entry(KIND, id);
+    let (old, signer) = (entry.map(content::<Account>), request.parameter("signer"));
+    let expected = signer.map_or_else(|| public_key.thumbprint(), str::to_owned);
+    let is_signer = |old: &Account| old.active_key().is_some_and(|k| k.thumbprint() == expected);
+    if !old.as_ref().map_or(signer.is_none(), is_signer) {
+        return Err(Managed::denied("the account was deactivated, or has another key"));
+    }
+    if public_key.find(around.book.accounts()).is_some_and(|(other, _)| other != id) {
+        return Err(Managed { status: 409, body: "another account has this key".into() });
+    }
+    let accessor = match old.filter(|_| signer.is_some()) {
+        Some(old) => old.accessor,
+        None => {
+            check_token(around, &wanted.accessor)?;
+            wanted.accessor.clone()
+        }
+    };
+    let account = Account { key: public_key.into(), accessor, created: around.now };
+    let account = if wanted.is_deactivated() { account.deactivated() } else { account };
+    let mut ops = vec![put(key(KIND, id), &account, entry)];
+    if entry.is_none() {
+        let has_token = |a: &Account| !around.book.is_on() || around.book.has_token(&a.accessor);
+        let is_useless = |a: &Account| a.is_deactivated() || !has_token(a);
+        ops.extend(evict(around, false, &account.accessor, is_useless)?);
+    }
+    done(ops)
+}
+
+/// Fails if a token could get no certificate.
+fn check_token(around: &Around<'_>, accessor: &str) -> Result<(), Managed> {
+    let who = around.book.owner(accessor, around.now);
+    if !around.book.is_on() || who.is_some_and(|who| who.may_have_certificate()) {
+        return Ok(());
+    }
+    Err(Managed::denied(format!(
+        "Permission denied: token with AccessorID '{accessor}' may write no service and no node; \
+         give it a rule such as: service \"web\" {{ policy = \"write\" }}"
+    )))
+}
+
+/// Records that the certificate with a serial number is revoked. 409: it was already.
+pub(super) fn revoke(around: &Around<'_>, request: &Manage) -> Planned {
+    let (id, wanted) = (format!("{REVOCATION_PREFIX}{}", request.item), parse(request)?);
+    if around.entry(KIND, &id).is_some() {
+        return Err(Managed { status: 409, body: "the certificate is already revoked".into() });
+    }
+    let record = Account::revocation(wanted.accessor.clone(), wanted.revoked_until());
+    let is_expired = |record: &Account| record.revoked_until() < around.now;
+    let evicted = evict(around, true, &record.accessor, is_expired)?;
+    let record = Account { created: around.now, ..record };
+    done(std::iter::once(put(key(KIND, &id), &record, None)).chain(evicted).collect())
+}
+
+/// Makes space for a new record of the token `own`, if the accounts or the revocations are at their
+/// limit: a useless one goes, or else the oldest one of the token that has the most. Expired
+/// revocations also go below the limit.
+fn evict(
+    around: &Around<'_>,
+    is_revocation: bool,
+    own: &str,
+    is_useless: impl Fn(&Account) -> bool,
+) -> Result<Option<Op>, Managed> {
+    let (limit, what) = match is_revocation {
+        true => (MAX_REVOCATIONS, "revoked certificates"),
+        false => (MAX_ACCOUNTS, "ACME accounts"),
+    };
+    let all = around.book.accounts().iter();
+    let all = all.filter(|(id, _)| id.starts_with(REVOCATION_PREFIX) == is_revocation);
+    let is_full = around.book.accounts().len() >= limit && all.clone().count() >= limit;
+    if !is_full && !is_revocation {
+        return Ok(None);
+    }
+    let useless = all.clone().find(|(_, record)| is_useless(record));
+    if useless.is_some() || !is_full {
+        return Ok(useless.map(|(id, _)| delete(key(KIND, id))));
+    }
+    let mut counts = BTreeMap::<&str, usize>::new();
+    all.clone().for_each(|(_, record)| *counts.entry(&record.accessor).or_default() += 1);
+    counts.retain(|token, count| *token == own || *count > RESERVED_PER_TOKEN);
+    let largest = counts.into_iter().max_by_key(|(token, count)| (*count, *token == own));
+    let of_largest = all.filter(|(_, r)| largest.is_some_and(|(token, _)| r.accessor == token));
+    match of_largest.min_by_key(|(_, record)| record.created) {
+        Some((id, _)) => Ok(Some(delete(key(KIND, id)))),
+        None => Err(Managed {
+            status: 429,
+            body: format!("the cluster has its limit of {limit} {what}; delete unused tokens"),
+        }),
+    }
+}
