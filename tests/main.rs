@@ -12,6 +12,7 @@ mod catalog;
 mod certificates;
 mod cli;
 mod commands;
+mod config_entries;
 mod connections;
 mod consul;
 mod damage;

@@ -45,6 +45,9 @@ pub struct Intention {
     /// See `address`.
     #[serde(skip_serializing_if = "is_zero")]
     pub port: u64,
+    /// Its place among the sources of its config entry, from 1. 0: it was written alone.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub position: u64,
     /// When it was created, in milliseconds since 1970.
     pub created: u64,
     /// When it was changed last, in milliseconds since 1970.

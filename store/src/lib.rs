@@ -18,6 +18,7 @@
 //! - [`prepared`] has stored questions for the instances of services.
 //! - [`authority`] signs certificates for services.
 //! - [`intentions`] say which service may connect to which.
+//! - [`mesh`] has the settings of config entries and upstreams.
 //! - [`addresses`] has the virtual addresses of services.
 //! - [`pairs`] are the services that were seen to connect to each other.
 //! - [`login`] gives tokens to those who have one of another system.
@@ -43,6 +44,7 @@ mod formats;
 pub mod intentions;
 pub mod login;
 pub mod manage;
+pub mod mesh;
 pub mod names;
 pub mod pairs;
 pub mod prepared;

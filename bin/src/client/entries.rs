@@ -4,7 +4,7 @@ use std::{io::Read as _, process::ExitCode};
 
 use hyper::Method;
 use serde_json::{Map, Value};
-use store::text::hcl;
+use store::{mesh::ENTRY_LISTS, text::hcl};
 
 use super::{
     http::Client,
@@ -20,8 +20,12 @@ const PATH: &str = "/v1/config";
 
 /// Runs one of the commands.
 pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> ExitCode {
+    let changes = matches!(what, Document::Write | Document::Delete);
+    let has_cas = changes && p.switch("cas") == Some(true);
+    // As in Consul, 0 means that there is no such entry.
+    let index = has_cas.then(|| p.one("modify-index").unwrap_or("0"));
     if what == Document::Write {
-        return write(p, client).await;
+        return write(p, client, index).await;
     }
     let flag = |name: &str| {
         let missing = || format!("Must specify the -{name} parameter");
@@ -39,7 +43,11 @@ pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> Exit
     match what {
         Document::List => list(p, client, kind).await,
         Document::Delete => {
-            match client.send(Method::DELETE, &with_query(&path, p, &[]), CHANGE_TIMEOUT).await {
+            let path = with_query(&path, p, &[("cas", index)]);
+            match client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await {
+                Ok(done) if done.starts_with(b"false") => {
+                    output::fail(&format!("Config entry not deleted: {kind}/{name}"))
+                }
                 Ok(_) => output::print(&format!("Config entry deleted: {kind}/{name}\n")),
                 Err(e) => output::fail(&format!("Error deleting config entry {kind}/{name}: {e}")),
             }
@@ -62,7 +70,7 @@ async fn list(p: &Parsed, client: &Client, kind: &str) -> ExitCode {
     }
 }
 
-async fn write(p: &Parsed, client: &Client) -> ExitCode {
+async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> ExitCode {
     let operands = p.operands();
     let [file] = operands[..] else {
         return output::fail(
@@ -78,7 +86,6 @@ async fn write(p: &Parsed, client: &Client) -> ExitCode {
         found.and_then(|(_, value)| value.as_str()).unwrap_or_default()
     };
     let shown = format!("{}/{}", named("kind"), named("name"));
-    let index = p.one("modify-index").filter(|_| p.switch("cas") == Some(true));
     let path = with_query(PATH, p, &[("cas", index)]);
     let body = Value::Object(entry).to_string().into();
     match client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await {
@@ -102,7 +109,7 @@ fn read(file: &str) -> Result<Map<String, Value>, String> {
         let line = 1 + text[..e.at.min(text.len())].matches('\n').count();
         format!("{file}, line {line}: {}", e.what)
     })?;
-    match tree.json(&["sources"]) {
+    match tree.json(ENTRY_LISTS) {
         Value::Object(entry) => Ok(entry),
         _ => Err(format!("{file} has no config entry")),
     }

@@ -1,6 +1,6 @@
 //! Reads `config_entries.bootstrap`: what a new cluster knows about services and their connections.
 
-use store::{manage::check_entry, text::Tree};
+use store::{manage::check_entry, mesh::ENTRY_LISTS, text::Tree};
 
 use super::{error::ConfigError, idle::CONNECT, key::Found, settings::Settings};
 
@@ -14,7 +14,7 @@ const PROTECTS: &str = "service-intentions";
 pub(super) fn add_entries(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (at, entries) in found.objects()? {
-        let entry = Tree::Object(entries).json(&["sources"]);
+        let entry = Tree::Object(entries).json(ENTRY_LISTS);
         let of_kind = |(name, value): (&String, &serde_json::Value)| {
             name.eq_ignore_ascii_case("kind").then(|| value.as_str().map(str::to_owned))?
         };
@@ -24,6 +24,10 @@ pub(super) fn add_entries(settings: &mut Settings, found: Found<'_>) -> Result<(
             Ok(()) => settings.agent.server.entries.push(body),
             Err(what) if kind == PROTECTS || kind.is_empty() => {
                 return Err(ConfigError::Syntax { place: source.place(at), what });
+            }
+            Err(what) if kind.ends_with("-defaults") => {
+                let place = source.place(at);
+                settings.warnings.push(format!("{place}: this config entry has no effect: {what}"));
             }
             Err(_) => {
                 let name = format!("config_entries.bootstrap of the kind {kind}");

@@ -123,6 +123,8 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
         // Older versions have started with it.
         if let Some(why) = definition.missing_feature() {
             settings.warnings.push(format!("{place}: Envoy cannot work for '{id}': {why}"));
+        } else if let Some(why) = definition.invalid_upstream() {
+            settings.warnings.push(format!("{place}: an upstream of '{id}' is not valid: {why}"));
         }
         settings.services.push(definition);
         settings.given_services.push(fields);

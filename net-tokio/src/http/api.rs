@@ -283,7 +283,7 @@ impl Api {
                 let reply = Reply { is_filtered, ..reply };
                 Ok(reply.filtered(filter, call.layout()))
             }
-            Handler::Manage(route) => Box::pin(manage::ask(&self.handle, route, call)).await,
+            Handler::Manage(route) => Box::pin(manage::answer(self, route, call)).await,
         }
     }
 

@@ -186,7 +186,18 @@ fn catalog_service(object: Map<String, Value>) -> Result<Option<ServiceFields>, 
     if !fields.weights.are_valid() {
         fields.weights = WeightFields::default();
     }
+    fields.proxy = fields.proxy.map(|proxy| with_given_types(&proxy));
     Ok(is_given.then_some(fields))
+}
+
+/// Only agents show `service` for an upstream without a type. The catalog returns what it got.
+fn with_given_types(proxy: &str) -> String {
+    let mut proxy: Value = serde_json::from_str(proxy).unwrap_or_default();
+    let upstreams = proxy.get_mut("Upstreams").and_then(Value::as_array_mut);
+    for upstream in upstreams.into_iter().flatten().filter_map(Value::as_object_mut) {
+        upstream.entry("DestinationType").or_insert_with(|| "".into());
+    }
+    proxy.to_string()
 }
 
 fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckRecord)>, Fault> {

@@ -51,7 +51,7 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 pub(super) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = ServiceDefinition::new(definition::service(call.body)?)?;
     permit_local(handle, call, |own| own.register_service(&service))?;
-    if let Some(why) = service.missing_feature() {
+    if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
         // Nomad would not show a refusal to the owner of the job, and would delay the
         // registrations of all other jobs. It keeps what `connect envoy` says next.
         if !service.id.starts_with(NOMAD) {

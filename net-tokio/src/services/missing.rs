@@ -1,18 +1,15 @@
 //! What Consul's service mesh has and quorate has not. A proxy that asks for it is refused, because
 //! its connections would otherwise go elsewhere, or be less protected than their owner thinks.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
-use store::text::fields::is_empty;
+use store::{
+    mesh::{ENVOY_OVERRIDES, UPSTREAM, Unsupported},
+    text::fields::{Field, is_empty},
+};
 
 use super::ServiceDefinition;
-
-/// Settings that replace a part of what the agent sends to Envoy.
-const REPLACEMENTS: [&str; 4] = [
-    "envoy_public_listener_json",
-    "envoy_local_cluster_json",
-    "envoy_listener_json",
-    "envoy_cluster_json",
-];
 
 /// Names the first feature that a service needs and quorate lacks, and says what to do. `kind` and
 /// `proxy` are the fields `Kind` and `Proxy` of its registration.
@@ -27,10 +24,10 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
         return lacks(&format!("{kind} gateways"), advice);
     }
     if proxy["Mode"] == "transparent" {
-        return lacks("transparent proxy (consul-cni)", "list the upstreams instead");
+        return Some(Unsupported::TransparentProxy.to_string());
     }
     if !is_empty(&proxy["EnvoyExtensions"]) {
-        return lacks("Envoy extensions", "remove them from the proxy");
+        return Some(Unsupported::EnvoyExtensions.to_string());
     }
     let upstreams = proxy["Upstreams"].as_array().map_or(&[][..], Vec::as_slice);
     for upstream in upstreams {
@@ -41,17 +38,42 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
         let is_other = |name: &str| !is_empty(&upstream[name]) && upstream[name] != "default";
         let mode = [upstream, proxy].into_iter().find_map(|of| of["MeshGateway"]["Mode"].as_str());
         if !is_empty(&upstream["DestinationPeer"]) {
-            return lacks("cluster peering", "name a datacenter in the upstream instead of a peer");
+            return Some(Unsupported::Peering.to_string());
         } else if is_other("DestinationNamespace") || is_other("DestinationPartition") {
-            return lacks("namespaces and partitions", "remove them from the upstream");
+            return Some(Unsupported::Namespaces.to_string());
         } else if !is_empty(&upstream["Datacenter"]) && matches!(mode, Some("local" | "remote")) {
             return lacks("mesh gateways", "set the mode of mesh_gateway to \"none\"");
         }
     }
     let is_set =
         |name: &&str| upstreams.iter().chain([proxy]).any(|of| !is_empty(&of["Config"][name]));
-    let name = REPLACEMENTS.into_iter().find(is_set)?;
-    lacks("replacements for Envoy's listeners and clusters", &format!("remove {name}"))
+    Some(Unsupported::EnvoyOverride(ENVOY_OVERRIDES.into_iter().find(is_set)?).to_string())
+}
+
+/// Fails if a proxy would leave an upstream out, or ignore one of its settings.
+fn check_upstreams(proxy: &Value) -> Result<(), String> {
+    let mut listeners = BTreeSet::new();
+    let upstreams = Field { name: "Upstreams", value: proxy["Upstreams"].clone() }.objects()?;
+    for (n, upstream) in upstreams.into_iter().enumerate() {
+        let place = format!("Upstreams[{n}]");
+        let upstream = Value::from(UPSTREAM.read(&place, upstream)?);
+        let text = |name: &str| upstream[name].as_str().filter(|text| !text.is_empty());
+        let port = upstream["LocalBindPort"].as_u64().filter(|port| *port > 0);
+        let listener = match (text("LocalBindSocketPath"), port) {
+            _ if text("DestinationName").is_none() => {
+                return Err(format!("{place} needs a DestinationName"));
+            }
+            (Some(path), None) => path.to_owned(),
+            (None, Some(port)) => {
+                format!("{}:{port}", text("LocalBindAddress").unwrap_or("127.0.0.1"))
+            }
+            _ => return Err(format!("{place} needs either LocalBindPort or LocalBindSocketPath")),
+        };
+        if let Some(twice) = listeners.replace(listener) {
+            return Err(format!("{place}: another upstream listens on {twice}"));
+        }
+    }
+    Ok(())
 }
 
 impl ServiceDefinition {
@@ -62,6 +84,12 @@ impl ServiceDefinition {
         missing_feature(kind.as_str().unwrap_or_default(), &proxy)
             .or_else(|| self.sidecar.as_ref()?.missing_feature())
     }
+
+    /// The first upstream of this service or its proxy that cannot work as it is written.
+    pub fn invalid_upstream(&self) -> Option<String> {
+        let own = check_upstreams(&self.record.extra("Proxy").unwrap_or_default()).err();
+        own.or_else(|| self.sidecar.as_ref()?.invalid_upstream())
+    }
 }
 
 #[cfg(test)]
@@ -69,6 +97,30 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_upstream_that_would_be_left_out_is_named() {
+        let db = json!({ "DestinationName": "db", "LocalBindPort": 1 });
+        for (changes, want) in [
+            (json!({ "LocalBindAddress": "127.0.0.2", "Later": "" }), None),
+            (json!({ "LocalBindPort": "2", "DestinationType": "prepared_query" }), None),
+            (json!({}), Some("another upstream listens on 127.0.0.1:1")),
+            (json!({ "DestinationName": null }), Some("needs a DestinationName")),
+            (json!({ "LocalBindPort": 0 }), Some("needs either LocalBindPort or")),
+            (json!({ "LocalBindSocketPath": "/run/db" }), Some("needs either LocalBindPort or")),
+            (json!({ "LocalBindPort": 65_536 }), Some("from 0 to 65535")),
+            (json!({ "LocalBindSocketMode": "rw" }), Some("must be octal")),
+            (json!({ "DestinationType": "query" }), Some("must be service or prepared_query")),
+            (json!({ "local_bind_adress": "::" }), Some("Upstreams[1].local_bind_adress")),
+        ] {
+            let mut second = db.as_object().unwrap().clone();
+            second.extend(changes.as_object().unwrap().clone());
+            let got = check_upstreams(&json!({ "Upstreams": [db, second] })).err();
+            assert_eq!(got.is_some(), want.is_some(), "{changes}: {got:?}");
+            let got = got.unwrap_or_default();
+            assert!(got.contains(want.unwrap_or_default()), "{changes}: {got}");
+        }
+    }
 
     #[test]
     fn each_missing_feature_is_named() {

@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{
     access::{Access, Book, Denied, Kind, Who, Whole},
-    intentions::Intention,
+    intentions::{ALL, Intention},
+    mesh::{self, Settings},
     state::{Entry, State, own::key},
     text::fields::{self, Fault},
 };
@@ -24,29 +25,25 @@ const PROXY: &str = "proxy-defaults";
 /// The only name of an entry for all proxies.
 const GLOBAL: &str = "global";
 
-/// The fields of each kind, beside those that all have.
-const FIELDS: [(&str, &[&str]); 3] = [
-    (INTENTIONS, &["Sources"]),
-    (
-        SERVICE,
-        &["Protocol", "Expose", "MaxInboundConnections", "LocalConnectTimeoutMs", "UpstreamConfig"],
-    ),
-    (PROXY, &["Config", "Expose"]),
-];
-
-fn known_fields(kind: &str) -> Result<&'static [&'static str], String> {
-    let known = FIELDS.iter().find(|(name, _)| *name == kind);
+/// The settings that an entry of this kind can have.
+fn settings(kind: &str) -> Result<Settings, String> {
     let why = match kind {
+        INTENTIONS => return Ok(mesh::SERVICE_INTENTIONS),
+        SERVICE => return Ok(mesh::SERVICE_DEFAULTS),
+        PROXY => return Ok(mesh::PROXY_DEFAULTS),
         "service-router" | "service-splitter" | "service-resolver" | "http-route" | "tcp-route" => {
             " (quorate does not route or split connections between services)"
         }
         "exported-services" | "sameness-group" => " (quorate has no cluster peering)",
-        _ if kind.ends_with("-gateway") => " (quorate has no gateways)",
+        "jwt-provider" => " (quorate does not look into HTTP)",
+        "mesh" => " (quorate has no settings for the whole mesh)",
+        "control-plane-request-limit" => " (only Consul Enterprise has it)",
+        _ if kind.ends_with("-gateway") || kind.ends_with("-certificate") => {
+            " (quorate has no gateways)"
+        }
         _ => "",
     };
-    known
-        .map(|(_, fields)| *fields)
-        .ok_or_else(|| format!("invalid config entry kind: {kind}{why}"))
+    Err(format!("invalid config entry kind: {kind}{why}"))
 }
 
 /// An entry that a client sends.
@@ -66,20 +63,16 @@ fn parse(body: &[u8]) -> Result<Sent, Fault> {
     if kind.is_empty() {
         return Err("Payload does not contain a kind/Kind key at the top level".into());
     }
-    let known = known_fields(&kind)?;
+    let settings = settings(&kind)?;
     for name in ["createindex", "modifyindex", "hash"] {
         fields::take_field(&mut fields, name);
     }
-    fields.retain(|_, value| !fields::is_empty(value));
-    // Files may write `local_connect_timeout_ms`.
-    let named = fields.into_iter().map(|(name, value)| {
-        let plain = fields::plain_name(&name);
-        let mut all = known.iter().chain(&["Meta"]);
-        let known = all.find(|known| known.eq_ignore_ascii_case(&plain));
-        let wrong = || format!("invalid config key {name:?}: {kind} has no such setting here");
-        Ok(((*known.ok_or_else(wrong)?).to_owned(), value))
+    let mut fields = settings.read("", fields)?;
+    // An empty setting would hide that of `proxy-defaults`. In maps, every key says something.
+    fields.retain(|name, value| match value.as_object() {
+        Some(map) if name == "Config" || name == "Meta" => !map.is_empty(),
+        _ => !fields::is_empty(value),
     });
-    let fields = named.collect::<Result<_, Fault>>()?;
     Ok(Sent { kind, name, fields })
 }
 
@@ -110,9 +103,9 @@ fn json(kind: &str, name: &str, entry: &Entry) -> Value {
 
 /// The intentions with one destination, as one entry.
 fn of_destination(around: &Around<'_>, name: &str) -> Option<Value> {
-    let rules = around.book.intentions().iter();
-    let rules: Vec<&Intention> =
-        rules.filter(|r| r.destination.eq_ignore_ascii_case(name)).collect();
+    let mut rules: Vec<&Intention> = around.book.intentions().to(name).collect();
+    // As they were written, and then those that were created one by one.
+    rules.sort_by_key(|r| (r.source == ALL, r.position == 0, r.position, &r.source));
     let entries = rules.iter().filter_map(|r| around.state.own().get(&key("intention", &r.id)));
     let indexes = entries.map(|e| (e.create_index, e.modify_index));
     let (created, modified) = indexes.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
@@ -152,7 +145,7 @@ fn find(around: &Around<'_>, kind: &str, name: &str) -> Option<Value> {
 /// `KIND` lists the entries of a kind, and `KIND/NAME` shows one.
 pub(super) fn read(around: &Around<'_>, item: &str) -> Planned {
     let (kind, name) = item.split_once('/').unwrap_or((item, ""));
-    known_fields(kind).map_err(Managed::failed)?;
+    settings(kind).map_err(Managed::failed)?;
     if !name.is_empty() {
         permit(around, kind, name, Access::Read)?;
         let missing = || Managed {
@@ -175,6 +168,18 @@ pub(super) fn read(around: &Around<'_>, item: &str) -> Planned {
     Ok(Plan::Answer(Managed::json(&all.into())))
 }
 
+/// Whether the request has `cas` with another index than the entry's, which is 0 if there is none.
+fn is_outdated(
+    around: &Around<'_>,
+    request: &Manage,
+    entry: (&str, &str),
+) -> Result<bool, Managed> {
+    let Some(wanted) = request.parameter("cas") else { return Ok(false) };
+    let wrong = |_| Managed::wrong(format!("cas must be the entry's ModifyIndex, not {wanted:?}"));
+    let index = find(around, entry.0, entry.1).and_then(|found| found["ModifyIndex"].as_u64());
+    Ok(wanted.parse::<u64>().map_err(wrong)? != index.unwrap_or(0))
+}
+
 /// Writes an entry, with `cas` only if it has this index.
 pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
     let sent = parse(&request.body);
@@ -189,11 +194,17 @@ pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
         return Err(Managed::wrong("Name is required"));
     }
     permit(around, &kind, &name, Access::Write)?;
-    if let Some(wanted) = request.parameter("cas") {
-        let index = find(around, &kind, &name).and_then(|found| found["ModifyIndex"].as_u64());
-        if wanted.parse() != Ok(index.unwrap_or(0)) {
-            return Ok(Plan::Answer(Managed::json(&json!(false))));
-        }
+    if kind == SERVICE && name == ALL {
+        return Err(Managed::wrong("Name must be one service; use proxy-defaults for all"));
+    }
+    let meta = fields.get("Meta").and_then(Value::as_object).into_iter().flatten();
+    let meta = meta.map(|(key, value)| (&**key, value.as_str().unwrap_or_default()));
+    let found = intention::excess(&[("Name", &name)], meta);
+    if !found.is_empty() {
+        return Err(Managed::wrong(found.join("; ")));
+    }
+    if is_outdated(around, request, (&kind, &name))? {
+        return Ok(Plan::Answer(Managed::json(&json!(false))));
     }
     let ops = match kind.as_str() {
         INTENTIONS => intention::replace_all(around, request, &name, fields)?,
@@ -236,14 +247,18 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
     write(&around, &first(body, [0; 32])).map(drop).map_err(|refused| refused.body)
 }
 
-/// Deletes an entry, if there is one.
-pub(super) fn remove(around: &Around<'_>, item: &str) -> Planned {
+/// Deletes an entry if there is one, with `cas` only if it has this index.
+pub(super) fn remove(around: &Around<'_>, request: &Manage) -> Planned {
+    let item = &request.item;
     let Some((kind, name)) = item.split_once('/').filter(|(_, name)| !name.is_empty()) else {
         let what = "Must provide both a kind and name to delete";
         return Err(Managed { status: 404, body: what.into() });
     };
-    known_fields(kind).map_err(Managed::failed)?;
+    settings(kind).map_err(Managed::failed)?;
     permit(around, kind, name, Access::Write)?;
+    if is_outdated(around, request, (kind, name))? {
+        return Ok(Plan::Answer(Managed::json(&json!(false))));
+    }
     let place = key("config", &format!("{kind}/{name}"));
     let ops = match kind {
         INTENTIONS => intention::removal(around, name),
@@ -252,6 +267,6 @@ pub(super) fn remove(around: &Around<'_>, item: &str) -> Planned {
         }
         _ => Vec::new(),
     };
-    let done = Managed::json(&json!({}));
+    let done = request.parameter("cas").map_or(Managed::json(&json!({})), |_| Managed::done());
     Ok(if ops.is_empty() { Plan::Answer(done) } else { Plan::Write(ops, Then::Answer(done)) })
 }

@@ -11,9 +11,17 @@ use super::{
 use crate::{
     access::{Access, Kind},
     intentions::{ALL, Intention},
+    mesh::Unsupported,
     state::{Op, own::key},
     text::fields::{self, Fault},
 };
+
+/// Bytes of a name, a description or a value of `Meta`. This and the next two are Consul's limits.
+const MAX_TEXT_BYTES: usize = 512;
+const MAX_META_KEY_BYTES: usize = 128;
+const MAX_META_KEYS: usize = 64;
+/// Each intention of a config entry has a copy of its `Meta`. Bytes of all these copies.
+const MAX_COPIED_META_BYTES: usize = 1 << 20;
 
 /// What a client sends.
 #[derive(Default)]
@@ -26,7 +34,8 @@ struct Sent {
 fn parse(body: &[u8]) -> Result<Sent, Fault> {
     let mut sent = Sent::default();
     fields::each(fields::object(body)?, |name, field| {
-        let rule = &mut sent.rule;
+        let (rule, written, is_set) = (&mut sent.rule, field.name, !fields::is_empty(&field.value));
+        let lacks = |feature: Unsupported| Err(format!("{written}: {feature}"));
         match name {
             "id" => rule.id = field.text()?.unwrap_or_default(),
             "description" => rule.description = field.text()?.unwrap_or_default(),
@@ -37,22 +46,56 @@ fn parse(body: &[u8]) -> Result<Sent, Fault> {
             "meta" => rule.meta = field.pairs()?.into_iter().collect(),
             "defaultaddr" => rule.address = field.text()?.unwrap_or_default(),
             "defaultport" => rule.port = field.unsigned()?.unwrap_or_default(),
-            // There is one namespace, and one partition.
-            "sourcens" | "destinationns" | "sourcepartition" | "destinationpartition" => {
-                let text = field.text()?.unwrap_or_default();
-                return Ok(matches!(text.as_str(), "" | "default" | ALL));
+            "sourcens"
+            | "destinationns"
+            | "sourcepartition"
+            | "destinationpartition"
+            | "namespace"
+            | "partition" => {
+                if !matches!(field.text()?.as_deref(), None | Some("" | "default" | ALL)) {
+                    return lacks(Unsupported::Namespaces);
+                }
+            }
+            "permissions" | "jwt" if is_set => return lacks(Unsupported::Http),
+            "sourcepeer" | "peer" | "sourcesamenessgroup" | "samenessgroup" if is_set => {
+                return lacks(Unsupported::Peering);
             }
             "precedence" | "createdat" | "updatedat" | "hash" | "createindex" | "modifyindex" => {}
-            _ => return Ok(fields::is_empty(&field.value)),
+            _ => return Ok(!is_set),
         }
         Ok(true)
     })?;
     Ok(sent)
 }
 
+/// Which of these texts are too long, and the first limit that `meta` exceeds, in Consul's words.
+pub(super) fn excess<'a>(
+    texts: &[(&str, &str)],
+    meta: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Vec<String> {
+    let long = texts.iter().filter(|(_, text)| text.len() > MAX_TEXT_BYTES);
+    let long = long.map(|(name, _)| format!("{name} exceeds maximum length {MAX_TEXT_BYTES}"));
+    let of_meta = meta.enumerate().find_map(|(n, (key, value))| match n {
+        MAX_META_KEYS.. => Some(format!("Meta exceeds maximum element count {MAX_META_KEYS}")),
+        _ if key.len() > MAX_META_KEY_BYTES => {
+            Some(format!("Meta key exceeds maximum length {MAX_META_KEY_BYTES}"))
+        }
+        _ => (value.len() > MAX_TEXT_BYTES)
+            .then(|| format!("Meta value for key {key:?} exceeds maximum length {MAX_TEXT_BYTES}")),
+    });
+    long.chain(of_meta).collect()
+}
+
 /// What is wrong with a rule, in the words of Consul.
 fn problems(sent: &Sent) -> Vec<String> {
-    let mut found = Vec::new();
+    let Intention { source, destination, description, address, meta, .. } = &sent.rule;
+    let texts = [
+        ("SourceName", &**source),
+        ("DestinationName", destination),
+        ("Description", description),
+        ("DefaultAddr", address),
+    ];
+    let mut found = excess(&texts, meta.iter().map(|(key, value)| (&**key, &**value)));
     for (field, name) in
         [("SourceName", &sent.rule.source), ("DestinationName", &sent.rule.destination)]
     {
@@ -99,6 +142,9 @@ pub(super) fn pair(rule: &Intention) -> String {
 fn replace(around: &Around<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
     rule.created = old.map_or(around.now, |old| old.created);
     rule.updated = around.now;
+    if let Some(old) = old.filter(|old| rule.position == 0 && old.destination == rule.destination) {
+        rule.position = old.position;
+    }
     let place = key("intention", &rule.id);
     let known = around.state.own().get(&place);
     let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&rule)));
@@ -205,9 +251,7 @@ pub(super) fn remove_exact(around: &Around<'_>, request: &Manage) -> Planned {
 
 /// What removes all rules for a destination.
 pub(super) fn removal(around: &Around<'_>, destination: &str) -> Vec<Op> {
-    let all = around.book.intentions().iter();
-    let all = all.filter(|rule| rule.destination.eq_ignore_ascii_case(destination));
-    all.flat_map(delete_ops).collect()
+    around.book.intentions().to(destination).flat_map(delete_ops).collect()
 }
 
 /// Replaces all rules for a destination by those in a document.
@@ -224,6 +268,12 @@ pub(super) fn replace_all(
     if sources.is_empty() {
         return Err(Managed::wrong("At least one source is required."));
     }
+    if meta.is_object() && meta.to_string().len() * sources.len() > MAX_COPIED_META_BYTES {
+        return Err(Managed::wrong(format!(
+            "each source gets a copy of Meta, and these exceed {MAX_COPIED_META_BYTES} bytes \
+             together; shorten Meta"
+        )));
+    }
     let (mut ops, mut kept) = (Vec::new(), BTreeSet::new());
     for (n, mut source) in sources.into_iter().enumerate() {
         // The same thing has other names there.
@@ -232,11 +282,9 @@ pub(super) fn replace_all(
         for name in ["legacyid", "legacymeta", "legacycreatetime", "legacyupdatetime"] {
             fields::take_field(&mut source, name);
         }
-        let namespace = fields::take_field(&mut source, "namespace").unwrap_or(Value::Null);
         source.extend([
             ("SourceName".to_owned(), name),
             ("SourceType".to_owned(), kind),
-            ("SourceNS".to_owned(), namespace),
             ("DestinationName".to_owned(), destination.into()),
             ("Meta".to_owned(), meta.clone()),
         ]);
@@ -247,12 +295,10 @@ pub(super) fn replace_all(
         }
         let old = around.book.intentions().exact(&rule.source, destination);
         let id = old.map_or_else(|| request.id(n), |old| old.id.clone());
-        ops.extend(replace(around, old, Intention { id, ..rule }));
+        ops.extend(replace(around, old, Intention { id, position: n as u64 + 1, ..rule }));
     }
-    let others = around.book.intentions().iter().filter(|rule| {
-        rule.destination.eq_ignore_ascii_case(destination)
-            && !kept.contains(&rule.source.to_lowercase())
-    });
+    let others = around.book.intentions().to(destination);
+    let others = others.filter(|rule| !kept.contains(&rule.source.to_lowercase()));
     ops.extend(others.flat_map(delete_ops));
     Ok(ops)
 }

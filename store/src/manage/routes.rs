@@ -109,8 +109,8 @@ routes! {
         "write a config entry, such as all intentions for a service; `?cas=`";
     GET "/v1/config/{*kind}" Token => |a, r| config::read(a, &r.item),
         "the config entries of a kind, or the one with a kind and a name";
-    DELETE "/v1/config/{*kind}" Token => |a, r| config::remove(a, &r.item),
-        "delete a config entry";
+    DELETE "/v1/config/{*kind}" Token => config::remove,
+        "delete a config entry; `?cas=`";
     GET "/v1/connect/ca/configuration" Operator(Read) => |a, _| authority::read(a),
         "how certificates for services are signed";
     PUT "/v1/connect/ca/configuration" Operator(Write) => authority::write, "change it";

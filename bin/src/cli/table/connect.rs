@@ -66,7 +66,7 @@ const KIND: &[Flag] =
     &[one("kind", "kind", "service-intentions, service-defaults or proxy-defaults.")];
 const NAME: &[Flag] = &[one("name", "name", "Its name.")];
 const CAS: &[Flag] = &[
-    switch("cas", "Write only if the entry has the index of -modify-index."),
+    switch("cas", "Change the entry only if it has the index of -modify-index."),
     one("modify-index", "index", "The ModifyIndex of the entry."),
 ];
 
@@ -85,7 +85,7 @@ pub(super) const CONFIG_DELETE: Spec = document(
     Document::Delete,
     Operands::None,
     "Delete a config entry",
-    &[KIND, NAME, READ, CLIENT],
+    &[KIND, NAME, CAS, READ, CLIENT],
 );
 pub(super) const CONFIG_LIST: Spec = document(
     "config list",

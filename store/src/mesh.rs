@@ -1,0 +1,276 @@
+//! The settings of the service mesh, as config entries and upstreams have them: their names, their
+//! types, and the values that ask for a feature which quorate lacks.
+
+use serde_json::{Map, Value};
+
+use crate::text::fields::{Fault, Field, is_empty, plain_name, unsigned};
+
+/// A feature of Consul's service mesh that quorate lacks. Its text says what to do instead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unsupported {
+    /// Redirecting all traffic of a service to its proxy.
+    #[error("quorate has no transparent proxy (consul-cni); list the upstreams instead")]
+    TransparentProxy,
+    /// Lua, Wasm and other extensions of Envoy.
+    #[error("quorate has no Envoy extensions; remove them from the proxy")]
+    EnvoyExtensions,
+    /// Raw listeners and clusters for Envoy, with the name of the setting.
+    #[error("quorate has no replacements for Envoy's listeners and clusters; remove {0}")]
+    EnvoyOverride(&'static str),
+    /// Peers and sameness groups.
+    #[error("quorate has no cluster peering; name a datacenter in the upstream instead of a peer")]
+    Peering,
+    /// Namespaces and admin partitions.
+    #[error("quorate has no namespaces and partitions; use only \"default\"")]
+    Namespaces,
+    /// Layer 7: paths, headers, JWTs and rates of requests.
+    #[error("quorate does not look into HTTP, so it has no L7 rules; allow or deny connections")]
+    Http,
+    /// Plain text on the port for mTLS.
+    #[error("quorate has no permissive mTLS; let other clients use the port of the service")]
+    Permissive,
+    /// Destinations outside the mesh.
+    #[error("quorate has no terminating gateways; give the service a proxy of its own")]
+    ExternalDestination,
+    /// Failover policies and locality.
+    #[error("quorate has no service resolvers; use a prepared query as the upstream")]
+    Resolvers,
+}
+
+/// Keys of a proxy's `Config` that replace a part of what the agent sends to Envoy.
+pub const ENVOY_OVERRIDES: [&str; 4] = [
+    "envoy_public_listener_json",
+    "envoy_local_cluster_json",
+    "envoy_listener_json",
+    "envoy_cluster_json",
+];
+
+/// The blocks of a config entry that a file can repeat.
+pub const ENTRY_LISTS: &[&str] = &["sources", "overrides", "paths"];
+
+/// What a setting may contain.
+#[derive(Clone, Copy, Debug)]
+enum Shape {
+    Text,
+    Flag,
+    /// A whole number up to this one.
+    Number(u64),
+    /// Permissions of a file, as octal digits.
+    FileMode,
+    /// An object of strings.
+    Pairs,
+    /// The `Config` of a proxy, which can have any keys.
+    ProxyConfig,
+    /// Anything: it is only stored, or has a reader of its own.
+    Opaque,
+    /// One of these words.
+    Choice(&'static [&'static str]),
+    /// The first word. The second one needs the feature.
+    Either(&'static str, &'static str, Unsupported),
+    /// A namespace or a partition.
+    Namespace,
+    /// Every value that says something needs the feature.
+    Needs(Unsupported),
+    Object(Settings),
+    List(Settings),
+}
+
+use Shape::*;
+
+/// The settings of an object, under Consul's names.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings(&'static [&'static [(&'static str, Shape)]]);
+
+const PORT: Shape = Number(u16::MAX as u64);
+const COUNT: Shape = Number(u32::MAX as u64);
+const MESH_GATEWAY: (&str, Shape) =
+    ("MeshGateway", Object(Settings(&[&[("Mode", Choice(&["none", "local", "remote"]))]])));
+const EXPOSED_PATH: Settings = Settings(&[&[
+    ("ListenerPort", PORT),
+    ("Path", Text),
+    ("LocalPathPort", PORT),
+    ("Protocol", Text),
+    ("ParsedFromCheck", Flag),
+]]);
+
+/// What all config entries have.
+const ENTRY: &[(&str, Shape)] =
+    &[("Meta", Pairs), ("Namespace", Namespace), ("Partition", Namespace)];
+
+/// What both kinds of defaults have.
+const DEFAULTS: &[(&str, Shape)] = &[
+    ("Mode", Either("direct", "transparent", Unsupported::TransparentProxy)),
+    // They count only in the mode `transparent`.
+    (
+        "TransparentProxy",
+        Object(Settings(&[&[("OutboundListenerPort", PORT), ("DialedDirectly", Flag)]])),
+    ),
+    ("MutualTLSMode", Either("strict", "permissive", Unsupported::Permissive)),
+    MESH_GATEWAY,
+    ("Expose", Object(Settings(&[&[("Checks", Flag), ("Paths", List(EXPOSED_PATH))]]))),
+    ("EnvoyExtensions", Needs(Unsupported::EnvoyExtensions)),
+];
+
+const UPSTREAM_CONFIG: Settings = Settings(&[&[
+    ("Name", Text),
+    ("Namespace", Namespace),
+    ("Partition", Namespace),
+    ("Peer", Needs(Unsupported::Peering)),
+    ("EnvoyListenerJSON", Needs(Unsupported::EnvoyOverride("EnvoyListenerJSON"))),
+    ("EnvoyClusterJSON", Needs(Unsupported::EnvoyOverride("EnvoyClusterJSON"))),
+    ("Protocol", Text),
+    ("ConnectTimeoutMs", COUNT),
+    ("Limits", Opaque),
+    ("PassiveHealthCheck", Opaque),
+    ("BalanceOutboundConnections", Text),
+    MESH_GATEWAY,
+]]);
+
+/// The config entry `service-defaults`.
+pub const SERVICE_DEFAULTS: Settings = Settings(&[
+    ENTRY,
+    DEFAULTS,
+    &[
+        ("Protocol", Text),
+        ("MaxInboundConnections", COUNT),
+        ("LocalConnectTimeoutMs", COUNT),
+        ("LocalRequestTimeoutMs", COUNT),
+        ("BalanceInboundConnections", Text),
+        (
+            "UpstreamConfig",
+            Object(Settings(&[&[
+                ("Defaults", Object(UPSTREAM_CONFIG)),
+                ("Overrides", List(UPSTREAM_CONFIG)),
+            ]])),
+        ),
+        ("ExternalSNI", Needs(Unsupported::ExternalDestination)),
+        ("Destination", Needs(Unsupported::ExternalDestination)),
+        ("RateLimits", Needs(Unsupported::Http)),
+        ("MaxRequestHeadersKB", COUNT),
+    ],
+]);
+
+/// The config entry `proxy-defaults`.
+pub const PROXY_DEFAULTS: Settings = Settings(&[
+    ENTRY,
+    DEFAULTS,
+    &[
+        ("Config", ProxyConfig),
+        ("AccessLogs", Opaque),
+        ("FailoverPolicy", Needs(Unsupported::Resolvers)),
+        ("PrioritizeByLocality", Needs(Unsupported::Resolvers)),
+    ],
+]);
+
+/// The config entry `service-intentions`. Its sources are read as intentions.
+pub const SERVICE_INTENTIONS: Settings =
+    Settings(&[ENTRY, &[("Sources", Opaque), ("JWT", Needs(Unsupported::Http))]]);
+
+/// An upstream in the registration of a proxy.
+pub const UPSTREAM: Settings = Settings(&[&[
+    ("DestinationType", Choice(&["service", "prepared_query"])),
+    ("DestinationName", Text),
+    ("DestinationPort", Opaque),
+    ("DestinationNamespace", Namespace),
+    ("DestinationPartition", Namespace),
+    ("DestinationPeer", Needs(Unsupported::Peering)),
+    ("Datacenter", Text),
+    ("LocalBindAddress", Text),
+    ("LocalBindPort", PORT),
+    ("LocalBindSocketPath", Text),
+    ("LocalBindSocketMode", FileMode),
+    ("Config", ProxyConfig),
+    ("CentrallyConfigured", Flag),
+    MESH_GATEWAY,
+]]);
+
+impl Settings {
+    /// Checks an object, and returns it with Consul's names. `path` is its place for messages, and
+    /// empty at the top. Values stay as they are, so that clients read what they have written.
+    ///
+    /// # Errors
+    /// The first setting that is unknown, has a wrong value, or needs a missing feature.
+    pub fn read(self, path: &str, given: Map<String, Value>) -> Result<Map<String, Value>, Fault> {
+        let mut read = Map::new();
+        for (name, value) in given.into_iter().filter(|(_, value)| !value.is_null()) {
+            let plain = plain_name(&name);
+            let mut all = self.0.iter().copied().flatten();
+            let known = all.find(|(known, _)| known.eq_ignore_ascii_case(&plain));
+            let place = if path.is_empty() { name } else { format!("{path}.{name}") };
+            match known {
+                Some((known, shape)) => {
+                    let value = shape.read(Field { name: &place, value })?;
+                    if read.insert((*known).to_owned(), value).is_some() {
+                        return Err(format!("{place} is set twice"));
+                    }
+                }
+                // Clients send all fields that they know.
+                None if is_empty(&value) => {}
+                None => return Err(format!("invalid config key {place:?}: no such setting")),
+            }
+        }
+        Ok(read)
+    }
+}
+
+/// In JSON that was made of HCL, a block is a list with one object.
+fn block(field: Field<'_>) -> Field<'_> {
+    let value = match field.value {
+        Value::Array(mut items) if items.len() <= 1 => items.pop().unwrap_or_default(),
+        other => other,
+    };
+    Field { value, ..field }
+}
+
+impl Shape {
+    fn read(self, field: Field<'_>) -> Result<Value, Fault> {
+        let name = field.name;
+        let lacks = |feature: Unsupported| Err(format!("{name}: {feature}"));
+        match self {
+            Opaque => Ok(field.value),
+            Flag => Ok(field.flag()?.into()),
+            Number(max) => {
+                // Templates write numbers as strings.
+                let written = field.value.as_str().and_then(|text| text.parse().ok());
+                let number = written.or_else(|| unsigned(field.value.as_number()?));
+                let number = number.filter(|number| *number <= max).map(Value::from);
+                number.ok_or_else(|| format!("{name} must be a whole number from 0 to {max}"))
+            }
+            Pairs => Ok(block(field).pairs()?.into_iter().collect()),
+            ProxyConfig => {
+                let config = block(field).object()?;
+                let is_set = |key: &&str| config.get(*key).is_some_and(|value| !is_empty(value));
+                match ENVOY_OVERRIDES.into_iter().find(is_set) {
+                    Some(key) => lacks(Unsupported::EnvoyOverride(key)),
+                    None => Ok(config.into()),
+                }
+            }
+            Needs(_) if is_empty(&field.value) => Ok(field.value),
+            Needs(feature) => lacks(feature),
+            Object(settings) => Ok(settings.read(name, block(field).object()?)?.into()),
+            List(settings) => {
+                let items = match field.value {
+                    Value::Object(only) => vec![only],
+                    _ => field.objects()?,
+                };
+                items.into_iter().map(|item| Ok(Value::from(settings.read(name, item)?))).collect()
+            }
+            Text | FileMode | Choice(_) | Either(..) | Namespace => {
+                let text = field.text()?.unwrap_or_default();
+                let choose = |words: &[&str]| format!("{name} must be {}", words.join(" or "));
+                match self {
+                    _ if text.is_empty() => {}
+                    FileMode if u32::from_str_radix(&text, 8).is_err() => {
+                        return Err(format!("{name} must be octal, such as \"0660\""));
+                    }
+                    Choice(words) if !words.contains(&&*text) => return Err(choose(words)),
+                    Either(_, missing, feature) if text == missing => return lacks(feature),
+                    Either(word, ..) if text != word => return Err(choose(&[word])),
+                    Namespace if text != "default" => return lacks(Unsupported::Namespaces),
+                    _ => {}
+                }
+                Ok(text.into())
+            }
+        }
+    }
+}
