@@ -99,7 +99,7 @@ fn the_data_of_every_released_server_is_read() {
     for release in releases {
         let spec = lab.agent("three", "127.0.0.12").server().arg(format!(
             "-hcl=acl {{ enabled = true default_policy = \"deny\"
-            tokens {{ master = \"{TOKEN}\" }} }}
+            enable_token_persistence = true tokens {{ master = \"{TOKEN}\" }} }}
             auto_encrypt {{ allow_tls = true }} verify_server_hostname = true \
             verify_incoming_rpc = true"
         ));
@@ -109,5 +109,27 @@ fn the_data_of_every_released_server_is_read() {
         let mut store = fs::File::create(spec.data().join("store.redb")).expect("a file");
         std::io::copy(&mut flate2::read::GzDecoder::new(packed), &mut store).expect("a store");
         answers_as(&spec.start(), &release.join("server.json"));
+    }
+}
+
+#[test]
+fn the_snapshot_of_every_release_restores_the_mesh() {
+    let Some(lab) = lab!() else { return };
+    let saved = releases().into_iter().filter(|release| release.join("server.snap").is_file());
+    let saved: Vec<PathBuf> = saved.collect();
+    assert!(!saved.is_empty());
+    for release in saved {
+        let acl = format!("-hcl=acl {{ enabled = true tokens {{ master = \"{TOKEN}\" }} }}");
+        let spec = lab.agent("three", "127.0.0.12").server().arg(acl);
+        let _ = fs::remove_dir_all(spec.data());
+        let (agent, file) = (spec.start(), release.join("server.snap"));
+        let words = ["snapshot", "restore", &format!("-token={TOKEN}"), file.to_str().unwrap()];
+        eventually("it is restored", SOON, || agent.run(&words).code == Some(0));
+        let answers = fs::read_to_string(release.join("server.json")).expect("the answers");
+        let answers: Value = serde_json::from_str(&answers).expect("JSON");
+        for path in ["config/service-intentions", "config/proxy-defaults", "connect/ca/roots"] {
+            let now = || agent.get(&format!("/v1/{path}?token={TOKEN}")).json();
+            eventually(path, SOON, || changes(path, &answers[path], &now()).is_empty());
+        }
     }
 }
