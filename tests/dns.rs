@@ -193,3 +193,16 @@ fn a_node_name_that_is_not_a_host_name_gives_a_warning() {
     let plain = lab.agent("agent-two", "127.0.0.11").start();
     assert!(plain.process.lines_with("[WARN]").is_empty(), "{}", plain.tail());
 }
+
+/// `packaging/names` asks for such a name as soon as the agent is ready.
+#[test]
+fn names_without_secrets_are_answered_before_the_tokens_are_known() {
+    let Some(lab) = lab!() else { return };
+    let acl = "-hcl=acl { enabled = true, default_policy = \"deny\" }";
+    let agent = lab.agent("one", "127.0.0.10").arg("-retry-join=127.0.0.11").arg(acl).spawn();
+    agent.line("member alive: one ", Duration::from_secs(30));
+    let found = agent.dig("c0000201.addr.consul.", RecordType::A).answers();
+    assert_eq!(found, ["c0000201.addr.consul. 0 IN A 192.0.2.1"]);
+    assert_eq!(agent.dig("example.com.", RecordType::A).code(), ResponseCode::Refused);
+    assert_eq!(agent.dig("one.node.consul.", RecordType::A).code(), ResponseCode::ServFail);
+}

@@ -30,7 +30,7 @@ use super::{
     elsewhere::Elsewhere,
     encode::encode,
     fit::{fit, limit_bytes},
-    zone::{Transport, Zone},
+    zone::{ParsedName, Target, Transport, Zone},
 };
 use crate::{
     base::{counters::DnsCounters, forward::Forwarder},
@@ -121,7 +121,12 @@ impl Responder {
         let cx = self.context(&view, max_bytes, other);
         let gate = self.handle.access();
         let caller = other.map_or_else(|| gate.dns_caller(), |other| other.caller.clone());
-        let Some(who) = gate.somebody(&caller) else {
+        // These answers say nothing about the cluster, so they do not wait for its tokens.
+        let is_public = || {
+            let name = self.zone.parse(question.name);
+            matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, Target::Addr(_)))
+        };
+        let Some(who) = gate.somebody(&caller).or_else(|| is_public().then(Who::default)) else {
             return Answer::bare(ResponseCode::ServFail);
         };
         let prepared = other.and_then(|other| other.prepared.as_ref());
