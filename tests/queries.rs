@@ -84,3 +84,28 @@ fn nobody_gets_the_rights_of_a_token_by_naming_it() {
     assert_eq!(execute(&with_token(path), ""), (200, true));
     assert_eq!([accessor, token, ""].map(|used| execute(path, used)), [(200, false); 3]);
 }
+
+#[test]
+fn external_nodes_are_sorted_by_distance() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", "127.0.0.1").server().start();
+    for n in 1..=2 {
+        let node = format!(r#""Node": "e{n}""#);
+        let web =
+            format!(r#"{{{node}, "Address": "10.0.0.{n}", "Service": {{"Service": "web"}}}}"#);
+        eventually("it is registered", SOON, || {
+            ask(&agent, "PUT", "/v1/catalog/register", &web).0 == 200
+        });
+        let place = format!(r#"{{{node}, "Coord": {{"Vec": [{n}, 0, 0, 0, 0, 0, 0, 0]}}}}"#);
+        assert_eq!(ask(&agent, "PUT", "/v1/coordinate/update", &place).0, 200);
+    }
+    for near in ["e1", "e2"] {
+        let query = format!(r#"{{"Service": {{"Service": "web", "Near": "{near}"}}}}"#);
+        eventually("the nearest instance is the first", SOON, || {
+            let found = ask(&agent, "POST", "/v1/query/execute", &query).1;
+            let found: serde_json::Value = serde_json::from_str(&found).unwrap_or_default();
+            let listed = agent.get(&format!("/v1/catalog/service/web?near={near}")).json();
+            found["Nodes"][0]["Node"]["Node"] == near && listed[0]["Node"] == near
+        });
+    }
+}

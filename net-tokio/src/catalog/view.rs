@@ -120,11 +120,13 @@ impl View {
         MembersVersion(Arc::downgrade(&self.members))
     }
 
-    /// A copy with the members in another order. The sort is stable. Nodes without an agent stay
-    /// last.
+    /// A copy with the nodes in another order. The sort is stable. External nodes without a
+    /// coordinate stay last.
     #[must_use]
     pub fn sorted_by(&self, mut order: impl FnMut(&Member, &Member) -> std::cmp::Ordering) -> Self {
-        let mut list: Vec<_> = self.members.iter().cloned().collect();
+        let placed = self.coordinates.keys().filter_map(|id| self.hosts.get(*id));
+        let placed = placed.map(|host| Arc::new(host.clone()));
+        let mut list: Vec<_> = self.members.iter().cloned().chain(placed).collect();
         list.sort_by(|a, b| order(a, b));
         Self { sorted: Some(Arc::new(Sorted::new(list))), ..self.clone() }
     }
@@ -176,7 +178,7 @@ impl View {
         self.member(id).or_else(|| self.hosts.get(id))
     }
 
-    /// The place of a node in [`View::nodes`]. Those without an agent share the last one.
+    /// The place of a node in the order of this view. External nodes that have none share the last.
     pub(crate) fn place(&self, id: NodeId) -> Place {
         Place::new(&self.members, self.sorted.as_deref(), id)
     }

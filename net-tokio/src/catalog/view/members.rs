@@ -133,8 +133,10 @@ pub(super) struct Sorted {
 }
 
 impl Sorted {
-    pub(super) fn new(list: Vec<Arc<Member>>) -> Self {
+    /// `list` can have external nodes, too. They only get a place.
+    pub(super) fn new(mut list: Vec<Arc<Member>>) -> Self {
         let places = list.iter().enumerate().map(|(i, m)| (m.record.id, i)).collect();
+        list.retain(|m| m.external.is_none());
         Self { list, places }
     }
 }
