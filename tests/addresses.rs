@@ -239,6 +239,55 @@ fn the_address_of_the_host_changes_while_the_agent_runs() {
 }
 
 #[test]
+fn docker_does_not_change_the_address() {
+    let Some(lab) = private(lab!()) else { return };
+    let data = format!("-data-dir={}", lab.path("a").display());
+    let is_at = |want: &str| {
+        eventually(want, SOON, || shown("127.0.0.1:8500") == [format!("{want}:8301")]);
+    };
+    // The first lease comes after the start.
+    interface("docker0", "172.17.0.1/16", "up");
+    let agent = started(&["agent", "-node=a", &data], "127.0.0.1:8500");
+    is_at("172.17.0.1");
+    interface("eth0", "10.1.0.7/24", "up");
+    is_at("10.1.0.7");
+    ip("addr flush dev eth0");
+    agent.line("address lost: 10.1.0.7 ", SOON);
+    ip("addr add 10.1.0.7/24 dev eth0");
+    agent.line("address available again: 10.1.0.7", SOON);
+    drop(agent);
+    let _agent = started(&["agent", "-node=a", &data], "127.0.0.1:8500");
+    is_at("10.1.0.7");
+}
+
+/// Its gossip port is published at another address, and its connections come from 127.0.0.12.
+#[test]
+fn a_client_behind_nat_uses_the_servers() {
+    let Some(lab) = private(lab!()) else { return };
+    ip("route add 192.0.2.20 dev lo src 127.0.0.1");
+    let rules = "add table ip t; add chain ip t c { type nat hook output priority -100; }; \
+        add rule ip t c ip daddr 192.0.2.20 meta l4proto { tcp, udp } dnat to 127.0.0.12:8301";
+    if !std::process::Command::new("nft").arg(rules).status().is_ok_and(|s| s.success()) {
+        return skip("nft is not installed, or this kernel has no NAT");
+    }
+    let server = lab.agent("server", "127.0.0.11").server().start();
+    let client = lab.agent("client", "127.0.0.12").arg("-advertise=192.0.2.20:31234");
+    let client = client.arg("-retry-join=127.0.0.11").start();
+    eventually("a key is written", SOON, || client.run(&["kv", "put", "a", "b"]).code == Some(0));
+    assert!(shown(&server.http().to_string()).contains(&"192.0.2.20:31234".to_owned()));
+    let refused = quorate(&["agent", "-dev", "-advertise=192.0.2.20:65536"]);
+    assert!((refused.stdout + &refused.stderr).contains("a port from 1 to 65535"));
+}
+
+#[test]
+fn a_server_without_the_wan_port_names_the_setting() {
+    let Some(lab) = lab!() else { return };
+    let server = lab.agent("server", "127.0.0.11").server().arg("-serf-lan-port=8311").start();
+    let refused = server.run(&["join", "-wan", "127.0.0.12"]);
+    assert!(refused.stderr.contains("set ports.serf_wan"), "{refused:?}");
+}
+
+#[test]
 fn dns_answers_from_the_address_that_was_asked() {
     let Some(_lab) = private(lab!()) else { return };
     interface("eth0", "10.1.0.7/16", "up");

@@ -10,7 +10,7 @@ mod way;
 
 use std::{
     fs::File,
-    io::{self, Write as _},
+    io,
     os::{fd::AsRawFd, unix::process::CommandExt},
     process::{Command, ExitCode},
 };
@@ -146,7 +146,7 @@ fn start(p: &Parsed, bootstrap: &Value) -> String {
 fn in_memory(text: &str) -> io::Result<File> {
     let flags = rustix::fs::MemfdFlags::empty();
     let mut file = File::from(rustix::fs::memfd_create("bootstrap.json", flags)?);
-    file.write_all(text.as_bytes())?;
+    io::Write::write_all(&mut file, text.as_bytes())?;
     Ok(file)
 }
 

@@ -1,6 +1,7 @@
 //! Addresses of this host: parses IP addresses and templates such as `{{ GetPrivateIP }}`, and
 //! chooses the default address to advertise.
 
+mod bridges;
 mod template;
 
 use std::{
@@ -26,6 +27,8 @@ pub(crate) struct Host {
     pub(crate) addrs: Vec<HostAddr>,
     /// The interface of the default route.
     pub(crate) default_interface: Option<String>,
+    /// The bridges that connect only containers and virtual machines, whatever their names.
+    pub(crate) guest_bridges: Vec<String>,
     /// The directories with programs, as in `PATH`.
     pub(crate) path: OsString,
 }
@@ -67,6 +70,9 @@ pub(crate) enum AddrError {
     /// More than one address, where only one is allowed.
     #[error("'{0}' contains several addresses; use one")]
     TooMany(String),
+    /// What follows the address is no port.
+    #[error("'{0}' does not end with a port from 1 to 65535")]
+    Port(String),
     /// The text is empty.
     #[error("the address is empty; use an IP address, or a template such as {FORMS}")]
     Empty,
@@ -108,11 +114,25 @@ pub(crate) fn network(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
+/// Splits `10.0.0.7:31234`, `[fd00::7]:31234` or `{{ GetPrivateIP }}:31234` at the port.
+pub(crate) fn split_port(text: &str) -> (&str, Option<&str>) {
+    let has_host = |host: &str| host.ends_with([']', '}']) || host.parse::<Ipv4Addr>().is_ok();
+    match text.trim().rsplit_once(':') {
+        Some((host, port)) if has_host(host) => (host, Some(port)),
+        _ => (text, None),
+    }
+}
+
 /// Whether Consul 1.8 advertises the IPv4 address by default: private, shared, loopback and
 /// link-local addresses, and two reserved blocks.
 fn is_private_v4(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V4(v4) if v4.is_private() || v4.is_loopback() || v4.is_link_local()
         || matches!(v4.octets(), [100, 64..=127, _, _] | [192, 0, 0 | 2, _]))
+}
+
+fn is_public_v4(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V4(v4) if !is_private_v4(ip) && v4.octets()[0] < 224)
+        && !template::is_private(ip)
 }
 
 fn is_public_v6(ip: IpAddr) -> bool {
@@ -156,7 +176,15 @@ impl Host {
         let outbound = outbound();
         let default = addrs.iter().find(|a| Some(a.ip) == outbound);
         let path = env::var_os("PATH").unwrap_or_default();
-        Self { name, default_interface: default.map(|a| a.interface.clone()), addrs, path }
+        let default_interface = default.map(|a| a.interface.clone());
+        interfaces.retain(|name| bridges::has_only_guests(name));
+        Self { name, default_interface, guest_bridges: interfaces, addrs, path }
+    }
+
+    /// Whether an address is in a network for the containers or virtual machines of this host.
+    pub(crate) fn is_for_guests(&self, addr: &HostAddr) -> bool {
+        Some(&addr.interface) != self.default_interface.as_ref()
+            && (bridges::is_known(&addr.interface) || self.guest_bridges.contains(&addr.interface))
     }
 
     /// The first address of an interface, preferably an IPv4 address.
@@ -186,6 +214,7 @@ impl Host {
 
     /// The address to advertise if the agent listens on `any`, which is `0.0.0.0` or `::`. Only
     /// interfaces that are up count, and the loopback interface only if there is no other one.
+    /// Networks of containers count only if no other address fits.
     ///
     /// # Errors
     /// [`AddrError::Missing`] or [`AddrError::Several`], with the addresses that were found.
@@ -205,6 +234,12 @@ impl Host {
         };
         if found.is_empty() && any.is_ipv6() {
             found = matching(is_unique_local);
+        }
+        if found.iter().any(|a| !self.is_for_guests(a)) {
+            found.retain(|a| !self.is_for_guests(a));
+        } else if let ([public], [_, ..]) = (&*matching(is_public_v4), &*found) {
+            // The agent listens on it anyway, and no other host reaches the container bridge.
+            return Ok(public.ip);
         }
         match found.as_slice() {
             [only] => Ok(only.ip),

@@ -94,8 +94,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("advertise_addr", One(|s| &mut s.advertise_addr)).flag(one(
         "advertise",
         "address",
-        "Address at which other agents reach this one. Default: the address of -bind, or the \
-         host's private IPv4 address.",
+        "Address at which other agents reach this one, and behind NAT its gossip port. Default: \
+         the address of -bind, or the host's private IPv4 address.",
     )),
     setting("advertise_addr_ipv4", One(|s| &mut s.advertise_addr_ipv4)),
     setting("advertise_addr_ipv6", One(|s| &mut s.advertise_addr_ipv6)),

@@ -6,7 +6,7 @@
 use std::{
     io::{self, IoSlice, IoSliceMut},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6},
-    os::fd::AsRawFd,
+    os::fd::{AsFd, AsRawFd},
     time::Duration,
 };
 
@@ -133,7 +133,9 @@ impl DatagramSocket {
         let to = message.cmsgs()?.find_map(|c| match c {
             // For a broadcast, this is the address of the interface.
             ControlMessageOwned::Ipv4PacketInfo(i) => {
-                Some(Ipv4Addr::from(i.ipi_spec_dst.s_addr.to_ne_bytes()).into())
+                // macOS leaves it empty.
+                let to = if i.ipi_spec_dst.s_addr == 0 { i.ipi_addr } else { i.ipi_spec_dst };
+                Some(Ipv4Addr::from(to.s_addr.to_ne_bytes()).into())
             }
             ControlMessageOwned::Ipv6PacketInfo(i) => {
                 Some(IpAddr::from(i.ipi6_addr.s6_addr).to_canonical())
@@ -223,7 +225,19 @@ pub(crate) fn set_options(stream: &TcpStream, silence: Duration) -> io::Result<(
             .with_time(silence / 2)
             .with_interval((silence / 8).max(Duration::from_secs(1))),
     )?;
-    socket.set_tcp_user_timeout(Some(silence))
+    set_user_timeout(stream, silence)
+}
+
+/// Closes a connection if what it has sent is not acknowledged for this time. Only Linux has the
+/// option. Elsewhere, the system's own timeout counts.
+pub(crate) fn set_user_timeout(socket: &impl AsFd, time: Duration) -> io::Result<()> {
+    cfg_select! {
+        target_os = "linux" => SockRef::from(socket).set_tcp_user_timeout(Some(time)),
+        _ => {
+            let _ = (socket, time);
+            Ok(())
+        }
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,10 @@ use crate::{
     },
 };
 
+/// Why a server cannot join other datacenters.
+const NO_WAN: &str = "WAN federation is off on this server; set ports.serf_wan = 8302 and restart \
+                      it (with another ports.serf_lan, it leaves that port to Consul)";
+
 /// Whether a request is about the servers of all datacenters.
 pub(super) fn is_wan(query: &Query) -> bool {
     query.get("wan").is_some_and(|v| v != "0" && v != "false")
@@ -26,13 +30,13 @@ pub(super) async fn join(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let node = match (is_wan(call.query), handle.datacenters()) {
         (false, _) => handle.node(),
         (true, Some(all)) => all.node(),
+        (true, None) if handle.info.role.is_server() => return Err(ApiError::Join(NO_WAN.into())),
         (true, None) => return Err(ApiError::Wan),
     };
     let unresolved =
         |e: AddressError| ApiError::Join(join_failures(&[resolve_failure(call.param, &e)]));
     // As in memberlist, the default port is the agent's own gossip port.
-    let port = node.info.advertise.port();
-    let addr = parse_join_addr(call.param, port).map_err(unresolved)?;
+    let addr = parse_join_addr(call.param, node.join_port).map_err(unresolved)?;
     let candidates = addr.candidates().await.map_err(unresolved)?;
     let own = node.view().local().map(|m| m.record.addr);
     let others: Vec<_> = candidates.iter().copied().filter(|a| Some(*a) != own).collect();

@@ -1,18 +1,17 @@
 //! Messages on a connection between two agents. They are encrypted like gossip, or have a checksum.
 //!
 //! Both sides begin with a head: `Qs`, the version of the format, what the connection is for, the
-//! datacenter, and with encryption the ID of a key and random bytes. Then messages follow in frames
-//! of at most 1 MiB.
+//! datacenter, and with encryption the ID of a key and random bytes. From protocol version 5 on,
+//! the side that connects adds its node ID. Then messages follow in frames of at most 1 MiB.
 //! A frame has its length, its content, and a tag or checksum. [`store::server`] says what messages
 //! contain.
 
 use std::{io, os::fd::AsFd, time::Duration};
 
 use quorate_core::{
-    Label,
+    Label, NodeId,
     wire::{CHECKSUM_BYTES, Keyring, SALT_BYTES, Salt, StreamCipher, TAG_BYTES, checksum},
 };
-use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter},
     net::TcpStream,
@@ -20,7 +19,10 @@ use tokio::{
 };
 
 use crate::{
-    base::{sockets::set_options, transport::Duplex},
+    base::{
+        sockets::{set_options, set_user_timeout},
+        transport::Duplex,
+    },
     certificates::tls::is_tls,
     line::keys::ServerTls,
 };
@@ -30,6 +32,10 @@ const MAGIC: [u8; 3] = *b"Qs\x01";
 const APPLIES: u8 = 2;
 /// In the head: this side wants a stream, see [`Purpose::Stream`].
 const STREAMS: u8 = 4;
+/// In the head: it ends with a node ID.
+const NAMED: u8 = 8;
+/// The protocol version from which servers know [`NAMED`].
+pub(crate) const NAMED_SINCE: u8 = 5;
 /// Size of the content of a frame.
 pub(crate) const FRAME_BYTES: usize = 1 << 20;
 /// Bit in the length of a frame: the message goes on in the next one.
@@ -67,7 +73,12 @@ fn salt() -> io::Result<Salt> {
     Ok(salt)
 }
 
-fn head(label: &Label, key: Option<([u8; 4], Salt)>, purpose: Purpose) -> Vec<u8> {
+fn head(
+    label: &Label,
+    key: Option<([u8; 4], Salt)>,
+    purpose: Purpose,
+    node: Option<NodeId>,
+) -> Vec<u8> {
     let text = label.as_str().as_bytes();
     let mut out = MAGIC.to_vec();
     let mark = match purpose {
@@ -75,6 +86,7 @@ fn head(label: &Label, key: Option<([u8; 4], Salt)>, purpose: Purpose) -> Vec<u8
         Purpose::Stream => STREAMS,
         Purpose::Everything | Purpose::Raft => 0,
     };
+    let mark = mark | node.map_or(0, |_| NAMED);
     // A label has at most 64 bytes.
     out.extend([u8::from(key.is_some()) | mark, u8::try_from(text.len()).unwrap_or(0)]);
     out.extend(text);
@@ -82,6 +94,7 @@ fn head(label: &Label, key: Option<([u8; 4], Salt)>, purpose: Purpose) -> Vec<u8
         out.extend(id);
         out.extend(salt);
     }
+    out.extend(node.iter().flat_map(|id| id.as_bytes()));
     out
 }
 
@@ -100,6 +113,7 @@ struct Head<'a> {
     key: [u8; 4],
     salt: Salt,
     purpose: Purpose,
+    node: Option<NodeId>,
 }
 
 /// Reads the other side's head. `allowed`: what it may want.
@@ -132,9 +146,13 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
         io.read_exact(&mut key).await?;
         io.read_exact(&mut salt).await?;
     }
+    let mut node = None;
+    if mode & NAMED != 0 {
+        node = Some(NodeId::from_bytes(io.read_u128().await?.to_be_bytes()));
+    }
     let purpose = if mode & STREAMS != 0 { Purpose::Stream } else { Purpose::Everything };
     let purpose = if allowed == Purpose::Certificate { allowed } else { purpose };
-    Ok(Head { circle, key, salt, purpose })
+    Ok(Head { circle, key, salt, purpose, node })
 }
 
 /// A new connection.
@@ -197,7 +215,7 @@ pub(crate) async fn open(
 
 /// Lets the other side of a stream read as slowly as it likes.
 pub(crate) fn be_patient(stream: &impl AsFd) -> io::Result<()> {
-    SockRef::from(stream).set_tcp_user_timeout(Some(PATIENCE))
+    set_user_timeout(stream, PATIENCE)
 }
 
 /// Protects a connection that the other side has opened. Also returns whether it may do everything,
@@ -225,18 +243,20 @@ pub(crate) async fn accept(
     Err(invalid("it has no TLS, which verify_incoming requires"))
 }
 
-/// Begins a connection that this side has opened. `purpose`: what it is for.
+/// Begins a connection that this side has opened. `purpose`: what it is for. `node`: this agent, if
+/// the other side knows [`NAMED_SINCE`].
 pub(crate) async fn begin(
     connection: Connection,
     label: &Label,
     keys: Option<&Keyring>,
     purpose: Purpose,
+    node: Option<NodeId>,
 ) -> io::Result<(Reader, Writer)> {
     let (mut rd, mut wr) = halves(connection);
     let own = salt()?;
     let key = keys.and_then(|keys| keys.keys().next());
     let exchange = async {
-        wr.write_all(&head(label, key.map(|key| (key.id().0, own)), purpose)).await?;
+        wr.write_all(&head(label, key.map(|key| (key.id().0, own)), purpose, node)).await?;
         wr.flush().await?;
         read_head(&mut rd, &[Circle { label, keys }], Purpose::Everything).await
     };
@@ -247,11 +267,13 @@ pub(crate) async fn begin(
 }
 
 /// Begins a connection that the other side has opened. `circles`: to which it may belong. Returns
-/// the label of its circle and what it wants, too. `purpose`: what it may want.
-pub(crate) async fn answer<'a>(
+/// the label of its circle and what it wants, too. `purpose`: what it may want. `admit` gets the
+/// label and the node that the other side names, and can refuse it.
+pub(crate) async fn answer<'a, F: Future<Output = io::Result<()>>>(
     connection: Connection,
     circles: &[Circle<'a>],
     purpose: Purpose,
+    admit: impl FnOnce(&'a Label, Option<NodeId>) -> F,
 ) -> io::Result<(Reader, Writer, &'a Label, Purpose)> {
     let (mut rd, mut wr) = halves(connection);
     let own = salt()?;
@@ -262,7 +284,9 @@ pub(crate) async fn answer<'a>(
             key.ok_or_else(|| invalid("the other agent uses an unknown key"))
         });
         let key = key.transpose()?;
-        let head = head(theirs.circle.label, key.map(|key| (key.id().0, own)), Purpose::Everything);
+        admit(theirs.circle.label, theirs.node).await?;
+        let head =
+            head(theirs.circle.label, key.map(|key| (key.id().0, own)), Purpose::Everything, None);
         wr.write_all(&head).await?;
         wr.flush().await?;
         io::Result::Ok((key, theirs))

@@ -82,10 +82,13 @@ impl Route {
         let (view_now, ring) = (view.load_full(), keys.get());
         let label = &view_now.label;
         let datacenter = view_now.by_id(self.server).map_or("", |m| view_now.datacenter(m));
+        let server = view_now.by_id(self.server);
+        let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NAMED_SINCE);
+        let node = reads_id.then_some(view_now.local_id);
         let opened = async {
             let stream: TcpStream = timeout(CONNECT_TIME, socket.connect(to)).await??;
             let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
-            link::begin(connection, label, ring.as_ref(), purpose).await
+            link::begin(connection, label, ring.as_ref(), purpose, node).await
         };
         let opened = tokio::select! {
             opened = opened => opened,

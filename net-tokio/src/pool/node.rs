@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
+use ipnet::IpNet;
 use quorate_core::{
     CommandError, Coordinate, JoinError, KeyringReport, Name, Node, NodeId, Pairs, Stats,
     catalog::{Body, Entry, RecordKey},
@@ -238,6 +239,10 @@ impl fmt::Display for Stopped {
 pub struct NodeHandle {
     /// Data that does not change while the agent runs.
     pub info: Arc<AgentInfo>,
+    /// The port for addresses to join that have none. Behind NAT, it is not the advertised one.
+    pub(crate) join_port: u16,
+    /// The networks in which members may be. Empty: all.
+    pub(crate) allowed: Arc<[IpNet]>,
     published: Published,
     requests: mpsc::Sender<Request>,
     events: Arc<EventLog>,
@@ -248,7 +253,11 @@ impl NodeHandle {
     pub(crate) fn new(info: AgentInfo, published: Published) -> (Self, mpsc::Receiver<Request>) {
         let (tx, requests) = mpsc::channel(256);
         let events = Arc::new(EventLog::new(Arc::clone(&published.changes)));
-        (Self { info: Arc::new(info), published, requests: tx, events }, requests)
+        let (join_port, allowed) = (info.advertise.port(), Arc::default());
+        (
+            Self { info: Arc::new(info), join_port, allowed, published, requests: tx, events },
+            requests,
+        )
     }
 
     /// The current view. Never waits.

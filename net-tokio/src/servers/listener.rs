@@ -1,6 +1,7 @@
 //! The server port: packets from other servers, and requests from all agents.
 //!
-//! With encryption, only holders of a key can speak here. Without it, only members are heard.
+//! Only members are heard, and with encryption only holders of a key. An agent says which member it
+//! is, because behind NAT its connections come from another address than the advertised one.
 
 use std::{
     io,
@@ -10,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_core::NodeId;
 use store::{
     replica::Packet,
     server::{self, Call},
@@ -25,7 +27,6 @@ use tokio::{
 use super::{Answers, Store, WRITE_TIME, stream};
 use crate::{
     base::{limit::ConnectionLimit, sockets::bind_tcp},
-    catalog::view::View,
     line::{
         link::{self, Circle, Purpose, Reader, Writer, invalid},
         message::{Received, Request, Response, decode_message, encode_response},
@@ -105,29 +106,52 @@ struct Accepted {
     is_near: bool,
 }
 
-/// Begins a connection. `None`: nobody knows the other side.
-async fn begin(port: &Port, stream: TcpStream, from: SocketAddr) -> io::Result<Option<Accepted>> {
-    let Port { node, store, .. } = port;
-    let (tls, keys) = (store.keys().tls(), store.keys().get());
-    let is_in =
-        |view: &View| view.by_ip(from.ip().to_canonical()).is_some_and(|m| m.external.is_none());
-    let is_member = || is_in(&node.view());
-    let is_server = || store.datacenters().is_some_and(|all| is_in(&all.node().view()));
+/// Whether an agent is a member of a pool. `named`: the node that it says it is. Those of 0.4.0 do
+/// not say it, and are known by their address or by the gossip key.
+fn is_member(pool: &NodeHandle, ip: IpAddr, named: Option<NodeId>, has_key: bool) -> bool {
+    let view = pool.view();
+    let has_address = view.by_ip(ip).is_some_and(|m| m.external.is_none());
+    let is_allowed = pool.allowed.is_empty() || pool.allowed.iter().any(|net| net.contains(&ip));
+    match named {
+        Some(id) => {
+            view.by_id(id).is_some_and(|m| m.external.is_none())
+                && (has_key || has_address || is_allowed)
+        }
+        None => has_key || has_address,
+    }
+}
+
+/// Fails if the agent at the other end is no member. `is_near`: it speaks for this datacenter.
+async fn admit(
+    port: &Port,
+    from: SocketAddr,
+    is_near: bool,
+    named: Option<NodeId>,
+) -> io::Result<()> {
+    let (ip, has_key) = (from.ip().to_canonical(), port.store.keys().get().is_some());
+    let wan = port.store.datacenters().filter(|_| !is_near);
+    let pool = wan.as_ref().map_or(&port.node, |all| all.node());
     // While two clusters join, the other side may be a moment faster.
     let end = Instant::now() + JOINING;
-    while keys.is_none() && !is_member() && !is_server() && Instant::now() < end {
+    while !is_member(pool, ip, named, has_key) {
+        if Instant::now() >= end {
+            // An agent that has just started knows nobody yet.
+            if port.node.view().members().count() > 1 {
+                tracing::warn!("store: connection refused: {from} (not the address of a member)");
+            }
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         sleep(JOINING / 20).await;
     }
-    let is_member = is_member();
+    Ok(())
+}
+
+/// Begins a connection.
+async fn begin(port: &Port, stream: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
+    let Port { node, store, .. } = port;
+    let (tls, keys) = (store.keys().tls(), store.keys().get());
     // The servers of all datacenters.
     let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
-    if keys.is_none() && !is_member && !is_server() {
-        // An agent that has just started knows nobody yet.
-        if node.view().members().count() > 1 {
-            tracing::warn!("store: connection refused: {from} (not the address of a member)");
-        }
-        return Ok(None);
-    }
     let socket = stream.as_fd().try_clone_to_owned()?;
     let (connection, purpose) = link::accept(stream, tls, keys.is_some()).await?;
     let own = &node.info.label;
@@ -135,20 +159,16 @@ async fn begin(port: &Port, stream: TcpStream, from: SocketAddr) -> io::Result<O
     circles.extend(
         others.iter().map(|(view, keys)| Circle { label: &view.label, keys: keys.as_ref() }),
     );
-    let (rd, wr, label, purpose) = link::answer(connection, &circles, purpose).await?;
+    let admit = |label, named| admit(port, from, label == own, named);
+    let (rd, wr, label, purpose) = link::answer(connection, &circles, purpose, admit).await?;
     if purpose == Purpose::Stream {
         link::be_patient(&socket)?;
     }
-    let is_near = label == own;
-    if is_near && keys.is_none() && !is_member {
-        return Err(invalid("it is no member of this datacenter"));
-    }
-    Ok(Some(Accepted { rd, wr, purpose, is_near }))
+    Ok(Accepted { rd, wr, purpose, is_near: label == own })
 }
 
 async fn serve(port: &Arc<Port>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
-    let Some(accepted) = begin(port, stream, from).await? else { return Ok(()) };
-    let Accepted { mut rd, wr, purpose, is_near } = accepted;
+    let Accepted { mut rd, wr, purpose, is_near } = begin(port, stream, from).await?;
     if purpose == Purpose::Stream {
         stream::answer(&port.answers, rd, wr, is_near).await;
         return Ok(());

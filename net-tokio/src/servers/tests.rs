@@ -48,10 +48,12 @@ async fn connect(a: (&str, Option<u8>), b: (&str, Option<u8>)) -> (Half, Half) {
         async move {
             let (connection, keys) = (Connection::Plain(stream), keys.as_ref());
             if opens {
-                return begin(connection, &label, keys, ALL).await;
+                return begin(connection, &label, keys, ALL, None).await;
             }
             let circles = [Circle { label: &label, keys }];
-            answer(connection, &circles, ALL).await.map(|(rd, wr, ..)| (rd, wr))
+            answer(connection, &circles, ALL, |_, _| async { Ok(()) })
+                .await
+                .map(|(rd, wr, ..)| (rd, wr))
         }
     };
     let (accepted, opened) = tokio::join!(listener.accept(), TcpStream::connect(to));
@@ -121,7 +123,10 @@ async fn next(listener: &TcpListener) -> (Received, Reader, Writer) {
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
         let circles = [Circle { label: &Label::new("dc1").unwrap(), keys: None }];
-        let (mut rd, wr, ..) = answer(Connection::Plain(stream), &circles, ALL).await.unwrap();
+        let (mut rd, wr, ..) =
+            answer(Connection::Plain(stream), &circles, ALL, |_, _| async { Ok(()) })
+                .await
+                .unwrap();
         (decode_message(&rd.receive().await.unwrap()), rd, wr)
     };
     timeout(Duration::from_secs(30), accepted).await.expect("a new connection")

@@ -31,6 +31,46 @@ pub trait ChooseAddrs: fmt::Debug + Send + Sync {
 
     /// All addresses at which clients can reach this host.
     fn all(&self) -> Vec<IpAddr>;
+
+    /// Whether this address of the host is in a network for its containers or virtual machines.
+    fn is_for_guests(&self, _ip: IpAddr) -> bool {
+        false
+    }
+}
+
+/// Who reaches an address. The agent never moves to one with a smaller scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Loopback,
+    /// A container bridge, or the link-local address that a host takes while DHCP is silent.
+    Local,
+    Network,
+}
+
+impl Scope {
+    fn of(ip: IpAddr, choice: &dyn ChooseAddrs) -> Self {
+        match ip {
+            _ if ip.is_loopback() => Self::Loopback,
+            IpAddr::V4(v4) if v4.is_link_local() => Self::Local,
+            _ if choice.is_for_guests(ip) => Self::Local,
+            _ => Self::Network,
+        }
+    }
+}
+
+/// The addresses in use, and how the agent came to them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Current {
+    addrs: Addrs,
+    scope: Scope,
+    /// Whether the address may be a stopgap: the one before it can come back.
+    has_moved: bool,
+}
+
+impl Current {
+    fn new(addrs: Addrs, choice: &dyn ChooseAddrs) -> Self {
+        Self { addrs, scope: Scope::of(addrs.source(), choice), has_moved: false }
+    }
 }
 
 /// The addresses in use.
@@ -60,11 +100,11 @@ enum Step {
     Lost(String),
 }
 
-fn step(now: Addrs, choice: &dyn ChooseAddrs, has: impl Fn(IpAddr) -> bool) -> Step {
-    let source = now.source();
-    let is_here = has(source);
-    // An agent that starts before the network has only the loopback address.
-    if is_here && !source.is_loopback() {
+fn step(current: Current, choice: &dyn ChooseAddrs, has: impl Fn(IpAddr) -> bool) -> Step {
+    let Current { addrs: now, scope, has_moved } = current;
+    let is_here = has(now.source());
+    // An agent that starts before the network has only the loopback address, or Docker's.
+    if is_here && scope == Scope::Network && !has_moved {
         return Step::Stay;
     }
     let with = |old: SocketAddr, ip| SocketAddr::new(ip, old.port());
@@ -72,7 +112,12 @@ fn step(now: Addrs, choice: &dyn ChooseAddrs, has: impl Fn(IpAddr) -> bool) -> S
         Ok((bind, advertise)) => {
             let next =
                 Addrs { bind: with(now.bind, bind), advertise: with(now.advertise, advertise) };
-            let is_better = next != now && has(next.source()) && !next.source().is_loopback();
+            // Members with the other version of IP would not reach it.
+            let is_alike = scope < Scope::Network || advertise.is_ipv4() == now.advertise.is_ipv4();
+            let is_better = next != now
+                && is_alike
+                && has(next.source())
+                && Scope::of(next.source(), choice) >= scope.max(Scope::Local);
             match (is_better, is_here) {
                 (true, _) => Step::Move(next),
                 (false, true) => Step::Stay,
@@ -110,17 +155,18 @@ pub(super) async fn report_lost(info: Arc<AgentInfo>) {
 pub(super) async fn follow(
     node: NodeHandle,
     sockets: Relocation,
-    mut addrs: Addrs,
+    addrs: Addrs,
     choice: Arc<dyn ChooseAddrs>,
 ) {
     if !host_has(addrs.source()) {
         // Another device translates the address.
         return;
     }
-    let mut lost = None;
+    let (mut current, mut lost) = (Current::new(addrs, &*choice), None);
     loop {
         sleep(INTERVAL).await;
-        match step(addrs, &*choice, host_has) {
+        let addrs = current.addrs;
+        match step(current, &*choice, host_has) {
             Step::Stay => {
                 if lost.take().is_some() {
                     // Binds nothing, so it cannot fail.
@@ -148,7 +194,8 @@ pub(super) async fn follow(
                     return;
                 }
                 tracing::info!("address changed: {new} old={old}");
-                (addrs, lost) = (next, None);
+                (current, lost) =
+                    (Current { has_moved: true, ..Current::new(next, &*choice) }, None);
             }
         }
     }
@@ -174,6 +221,17 @@ mod tests {
         fn all(&self) -> Vec<IpAddr> {
             Vec::new()
         }
+
+        fn is_for_guests(&self, own: IpAddr) -> bool {
+            own == ip(DOCKER)
+        }
+    }
+
+    const DOCKER: &str = "172.17.0.1";
+
+    /// The step of an agent that has started with these addresses.
+    fn step(now: Addrs, choice: &Choice, has: impl Fn(IpAddr) -> bool) -> Step {
+        super::step(Current::new(now, choice), choice, has)
     }
 
     fn ip(text: &str) -> IpAddr {
@@ -204,6 +262,21 @@ mod tests {
         assert!(matches!(step(any, &loopback, |a| a.is_loopback()), Step::Lost(_)));
         let several = Choice(Err("this host has several".into()));
         assert_eq!(step(any, &several, |_| false), Step::Lost("this host has several".into()));
+    }
+
+    #[test]
+    fn a_late_lease_does_not_move_the_agent_for_good() {
+        let (own, any) = ("10.0.0.7", "0.0.0.0");
+        let to = |address| Choice(Ok((ip(any), ip(address))));
+        for stopgap in [DOCKER, "169.254.3.7", "fd00::7"] {
+            let got = step(addrs(any, own), &to(stopgap), |a| a != ip(own));
+            assert!(matches!(got, Step::Lost(_)), "{stopgap}: {got:?}");
+        }
+        let back = Step::Move(addrs(any, own));
+        assert_eq!(step(addrs(any, DOCKER), &to(own), |_| true), back);
+        // The address of a VPN has taken its place.
+        let moved = Current { has_moved: true, ..Current::new(addrs(any, "10.8.0.2"), &to(own)) };
+        assert_eq!(super::step(moved, &to(own), |_| true), back);
     }
 
     #[test]

@@ -205,7 +205,7 @@ impl Pool {
         let PoolSockets { gossip, addrs } = sockets;
         let targets = |setting, texts: &[String]| {
             let parse = |text: &String| {
-                Target::parse(text, addrs.advertise.port()).map_err(|e| StartError::JoinTarget {
+                Target::parse(text, addrs.bind.port()).map_err(|e| StartError::JoinTarget {
                     setting: format!("{setting}{}", suffix(&own.label)),
                     reason: e.to_string(),
                 })
@@ -233,7 +233,8 @@ impl Pool {
             tracing::warn!("node_meta is incomplete in the catalog: {e}");
         }
         let publisher = Publisher::with_keys(&mut node, label, origin(&clock), keys.clone());
-        let (handle, requests) = NodeHandle::new(info, publisher.published().clone());
+        let (mut handle, requests) = NodeHandle::new(info, publisher.published().clone());
+        (handle.join_port, handle.allowed) = (addrs.bind.port(), config.allowed[..].into());
         let driver = Parts {
             node,
             clock,

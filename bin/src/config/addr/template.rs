@@ -76,7 +76,7 @@ fn is_in(ip: IpAddr, networks: &[&str]) -> bool {
     networks.iter().any(|n| network(n).is_some_and(|n| n.contains(&ip)))
 }
 
-fn is_private(ip: IpAddr) -> bool {
+pub(super) fn is_private(ip: IpAddr) -> bool {
     is_in(ip, PRIVATE)
 }
 
@@ -182,11 +182,12 @@ fn source(host: &Host, args: &[&str]) -> Result<Value, String> {
         addrs.truncate(if only_first { 1 } else { usize::MAX });
         Value::Text(join(&addrs, " ", |a| a.ip.to_string()))
     };
-    // Reachable addresses, those of the default route first.
+    // Reachable addresses: those of the default route first, and those for containers last.
     let reachable = |private| {
         let mut addrs = all();
         addrs.retain(|a| is_forwarded(a.ip) && a.flags.contains(Flags::IFF_UP));
         addrs.sort_by(|a, b| by_default(host, a, b).then(by_type(a, b)).then(by_size(a, b)));
+        addrs.sort_by_key(|a| host.is_for_guests(a));
         addrs.retain(|a| is_private(a.ip) == private);
         addrs
     };

@@ -89,3 +89,38 @@ fn the_ipv6_address_to_advertise_by_default() {
         assert_eq!(host(addrs).advertised_for(ANY_V6).ok(), want.map(ip), "{addrs:?}");
     }
 }
+
+#[test]
+fn container_bridges_count_only_without_another_address() {
+    let (docker, compose) = (("docker0", "172.17.0.1/16"), ("br-0a1b2c3d4e5f", "172.18.0.1/16"));
+    let eth = ("eth0", "192.168.1.7/24");
+    for (addrs, want) in [
+        (&[docker, compose, ("cni0", "10.42.0.1/24"), eth][..], Some("192.168.1.7")),
+        (&[("shop", "172.19.0.1/16"), eth], Some("192.168.1.7")),
+        (&[docker, ("br-lan", "10.1.0.7/16")], Some("10.1.0.7")),
+        (&[docker, ("eth0", "8.8.4.7/24")], Some("8.8.4.7")),
+        (&[docker, ("eth0", "fe80::1/64")], Some("172.17.0.1")),
+        (&[docker, eth, ("eth1", "10.2.0.7/16")], None),
+    ] {
+        let host = Host { guest_bridges: vec!["shop".into()], ..host(addrs) };
+        assert_eq!(host.advertised_for(ANY).ok(), want.map(ip), "{addrs:?}");
+    }
+    // Without a default route, the larger network would come first.
+    assert_eq!(host(&[docker, eth]).one("{{ GetPrivateIP }}"), Ok(ip("192.168.1.7")));
+    // A bridge with the default route leads to other hosts, whatever its name.
+    let bridged = Host { default_interface: Some("docker0".into()), ..host(&[docker, compose]) };
+    assert_eq!(bridged.advertised_for(ANY), Ok(ip("172.17.0.1")));
+}
+
+#[test]
+fn an_address_can_have_a_port() {
+    for (text, want) in [
+        ("10.0.0.7:31234", ("10.0.0.7", Some("31234"))),
+        ("[fd00::7]:1", ("[fd00::7]", Some("1"))),
+        ("{{ GetPrivateIP }}:1", ("{{ GetPrivateIP }}", Some("1"))),
+        ("fd00::7:1", ("fd00::7:1", None)),
+        (r#"{{ GetInterfaceIP "eth0:1" }}"#, (r#"{{ GetInterfaceIP "eth0:1" }}"#, None)),
+    ] {
+        assert_eq!(split_port(text), want);
+    }
+}

@@ -14,7 +14,7 @@ use quorate_core::{PROTOCOL_VERSIONS, Tuning};
 
 use super::values::{Context, Mode, Result, networks, port};
 use crate::config::{
-    addr::{self, Host},
+    addr::{self, AddrError, Host},
     error::ConfigError,
     settings::Settings,
 };
@@ -94,10 +94,11 @@ fn without_cloud(text: &str, host: &Host) -> Option<String> {
 /// Sets the addresses of this agent in its pools, and for everybody else.
 pub(super) fn plan(s: &mut Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     let addrs = GossipAddrs::new(s, cx)?;
+    let published = published_port(s)?;
     let (bind, advertise, server_bind) = addrs.find(cx.host)?;
     let port = port("ports.serf_lan", s.serf_lan_port.unwrap_or(8301))?;
     agent.pool.bind = SocketAddr::new(bind, port);
-    agent.pool.advertise = SocketAddr::new(advertise, port);
+    agent.pool.advertise = SocketAddr::new(advertise, published.unwrap_or(port));
     agent.pool.choose_addrs = Some(Arc::new(addrs));
     agent.pool.allowed = allowed("serf_lan_allowed_cidrs", &s.allowed_lan, advertise)?;
     agent.versions = versions(s, cx)?;
@@ -107,6 +108,15 @@ pub(super) fn plan(s: &mut Settings, cx: &mut Context<'_>, agent: &mut AgentConf
     agent.server.bind = if is_same { bind } else { server_bind };
     agent.wan = wan(s, cx, agent)?;
     Ok(())
+}
+
+/// The port in `advertise_addr`, if NAT or a container engine publishes gossip under another one.
+fn published_port(s: &Settings) -> Result<Option<u16>> {
+    let given = s.advertise_addr.as_deref().unwrap_or_default();
+    let Some(port) = addr::split_port(given).1 else { return Ok(None) };
+    let cause = AddrError::Port(given.to_owned());
+    let port = port.parse().ok().filter(|port| *port != 0);
+    port.map(Some).ok_or(ConfigError::Addr { key: "advertise_addr", cause })
 }
 
 /// The networks of hosts with which this agent may talk. They have to contain its own address,
@@ -196,9 +206,9 @@ struct GossipAddrs {
 impl GossipAddrs {
     /// `advertise_addr` does not count if no address matches its template now.
     fn new(s: &Settings, cx: &mut Context<'_>) -> Result<Self> {
-        let advertise = match &s.advertise_addr {
+        let advertise = match s.advertise_addr.as_deref().map(|text| addr::split_port(text).0) {
             Some(text) if cx.addrs("advertise_addr", text)?.is_empty() => None,
-            given => given.clone(),
+            given => given.map(str::to_owned),
         };
         Ok(Self {
             default: if cx.mode == Mode::Dev { addr::LOOPBACK } else { addr::ANY },
@@ -263,5 +273,10 @@ impl ChooseAddrs for GossipAddrs {
 
     fn all(&self) -> Vec<IpAddr> {
         Host::current().reachable()
+    }
+
+    fn is_for_guests(&self, ip: IpAddr) -> bool {
+        let host = Host::current();
+        host.addrs.iter().any(|addr| addr.ip == ip && host.is_for_guests(addr))
     }
 }

@@ -1,0 +1,30 @@
+//! Recognises the interfaces that a host has for its containers and virtual machines. Other hosts
+//! do not reach their addresses.
+
+use std::{fs, path::Path};
+
+/// How engines and CNI plugins begin the names of their interfaces.
+#[rustfmt::skip]
+const PREFIXES: &[&str] = &[
+    "docker", "podman", "cni", "nerdctl", "nomad", "virbr", "lxcbr", "lxdbr", "incusbr", "mpqemubr",
+    "flannel", "cilium_", "kube-", "vxlan.calico", "tunl0", "nodelocaldns", "weave", "vboxnet",
+    "vmnet",
+];
+
+/// Whether the name is that of such an interface.
+pub(super) fn is_known(interface: &str) -> bool {
+    // Docker names the bridge of each further network after its ID.
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
+    interface.strip_prefix("br-").is_some_and(is_id)
+        || PREFIXES.iter().any(|prefix| interface.starts_with(prefix))
+}
+
+/// Whether this is a Linux bridge without a port that leads to another host.
+pub(super) fn has_only_guests(interface: &str) -> bool {
+    let is_guest = |port: fs::DirEntry| {
+        let name = port.file_name();
+        ["veth", "vnet", "tap"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
+    };
+    let ports = fs::read_dir(Path::new("/sys/class/net").join(interface).join("brif"));
+    ports.is_ok_and(|ports| ports.flatten().all(is_guest))
+}
