@@ -24,6 +24,7 @@
 //! - [`login`] gives tokens to those who have one of another system.
 //! - [`text`] reads what people and programs write: HCL, JSON, durations and filters.
 //! - [`names`] says when two names of services or nodes are the same.
+//! - [`limits`] has the limits that several kinds of input share.
 //! - `encoding` encodes what is stored or sent.
 //! - `debug` leaves out what is secret or long.
 //! - [`versions`] says which members know something new.
@@ -42,6 +43,7 @@ mod encoding;
 #[cfg(test)]
 mod formats;
 pub mod intentions;
+pub mod limits;
 pub mod login;
 pub mod manage;
 pub mod mesh;

@@ -27,6 +27,7 @@
 //! - `agent_ca` restores the CAs of agents.
 //! - `names` keeps names unique.
 //! - `autopilot` has how servers replace each other.
+//! - `limits` refuses records that are too large, or too many.
 //! - `request` has what operators ask for, and what can follow from it.
 
 mod acme;
@@ -38,6 +39,7 @@ mod binding;
 mod config;
 mod grants;
 mod intention;
+mod limits;
 mod login;
 mod method;
 mod names;

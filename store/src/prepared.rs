@@ -5,18 +5,28 @@
 //! `${name.prefix}`, `${name.suffix}` and `${match(1)}` stand for parts of the name that was asked
 //! for, and `$${` for `${`.
 
-use std::collections::BTreeMap;
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use regex::{Regex, RegexBuilder};
+use regex::bytes::Regex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::debug::shows;
+use crate::{
+    debug::shows,
+    limits::{MAX_NAME_BYTES, check_length},
+    text::pattern::Budget,
+};
 
 /// The only kind of template.
 pub(crate) const BY_PREFIX: &str = "name_prefix_match";
-/// Memory of a regular expression, in bytes.
-const PATTERN_BYTES: usize = 1 << 20;
+/// Memory for the compiled regular expressions of all templates, in bytes. Further ones are
+/// compiled for each use.
+const PATTERN_CACHE_BYTES: usize = 32 << 20;
+/// Maximum size of all that is inserted into a template, in bytes.
+const MAX_INSERTED_BYTES: usize = 64 << 10;
 
 /// A prepared query. Its JSON is that of Consul.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +119,14 @@ pub struct Dns {
     pub ttl: String,
 }
 
+/// The compiled regular expression of a template.
+#[derive(Debug)]
+pub(crate) struct Pattern {
+    regex: Regex,
+    /// Its memory.
+    bytes: usize,
+}
+
 // Without the token.
 shows!(Prepared { id, name });
 
@@ -136,15 +154,16 @@ impl Prepared {
         self.ruled_name().map(str::to_ascii_lowercase)
     }
 
-    pub(crate) fn pattern(&self) -> Result<Option<Regex>, regex::Error> {
+    pub(crate) fn pattern(&self, mut budget: Budget) -> Result<Option<Pattern>, String> {
         let text = Some(&self.template.regexp).filter(|text| !text.is_empty());
-        text.map(|text| RegexBuilder::new(text).size_limit(PATTERN_BYTES).build()).transpose()
+        let regex = text.map(|text| budget.compile(text)).transpose()?;
+        Ok(regex.map(|regex| Pattern { regex, bytes: budget.used() }))
     }
 
     /// What a template asks for if somebody uses this name.
-    pub(crate) fn filled(&self, name: &str, pattern: Option<&Regex>) -> Result<Self, String> {
-        let parts = pattern.and_then(|pattern| pattern.captures(name));
-        let read = |expression: &str| match expression {
+    pub(crate) fn filled(&self, name: &str, pattern: Option<&Pattern>) -> Result<Self, String> {
+        let parts = pattern.and_then(|pattern| pattern.regex.captures(name.as_bytes()));
+        let value = |expression: &str| match expression {
             "name.full" => Some(name),
             "name.prefix" => Some(self.name.as_str()),
             "name.suffix" => Some(name.get(self.name.len()..).unwrap_or_default()),
@@ -154,11 +173,23 @@ impl Prepared {
                 let number: i64 = number.strip_suffix(')')?.trim().parse().ok()?;
                 let part = parts.as_ref().zip(usize::try_from(number).ok());
                 let part = part.and_then(|(parts, number)| parts.get(number));
-                Some(part.map_or("", |part| part.as_str()))
+                Some(part.and_then(|part| name.get(part.range())).unwrap_or_default())
             }
+        };
+        let inserted = Cell::new(0);
+        let read = |expression: &str| {
+            let text: &str = value(expression)?;
+            inserted.set(inserted.get() + text.len());
+            Some(if inserted.get() > MAX_INSERTED_BYTES { "" } else { text })
         };
         let mut service = serde_json::to_value(&self.service).map_err(|e| e.to_string())?;
         fill(&mut service, "Service", &read)?;
+        if inserted.get() > MAX_INSERTED_BYTES {
+            return Err(format!(
+                "the template inserts {} bytes; the limit is {MAX_INSERTED_BYTES}",
+                inserted.get()
+            ));
+        }
         let mut service: Wanted = serde_json::from_value(service).map_err(|e| e.to_string())?;
         if self.template.remove_empty_tags {
             service.tags.iter_mut().for_each(|tags| tags.retain(|tag| !tag.is_empty()));
@@ -232,20 +263,34 @@ pub enum NotPrepared {
 /// All prepared queries of a cluster.
 #[derive(Debug, Default)]
 pub struct Queries {
-    all: BTreeMap<String, (Prepared, Option<Regex>)>,
+    all: BTreeMap<String, (Prepared, Option<Pattern>)>,
+    /// The memory of the patterns in `all`.
+    pattern_bytes: usize,
+    /// The [`reversed`] names of the queries that are no templates.
+    endings: BTreeSet<String>,
     /// The IDs by [`Prepared::place`].
     places: BTreeMap<String, String>,
 }
 
+/// A name in lower case from back to front, so that names with the same end sort together.
+fn reversed(name: &str) -> String {
+    name.to_ascii_lowercase().chars().rev().collect()
+}
+
 impl Queries {
     pub(crate) fn set(&mut self, id: &str, new: Option<Prepared>) {
-        if let Some(place) = self.all.remove(id).and_then(|(old, _)| old.place()) {
-            self.places.remove(&place);
+        let bytes = |pattern: &Option<Pattern>| pattern.as_ref().map_or(0, |p| p.bytes);
+        if let Some((old, pattern)) = self.all.remove(id) {
+            self.pattern_bytes -= bytes(&pattern);
+            self.endings.remove(&reversed(&old.name));
+            old.place().and_then(|place| self.places.remove(&place));
         }
         if let Some(new) = new {
             self.places.extend(new.place().map(|place| (place, id.to_owned())));
-            // It was read once when it was written.
-            let pattern = new.pattern().unwrap_or_default();
+            self.endings.extend((!new.is_template()).then(|| reversed(&new.name)));
+            let has_room = self.pattern_bytes < PATTERN_CACHE_BYTES;
+            let pattern = has_room.then(|| new.pattern(Budget::STORED).ok()?).flatten();
+            self.pattern_bytes += bytes(&pattern);
             self.all.insert(id.to_owned(), (new, pattern));
         }
     }
@@ -262,9 +307,8 @@ impl Queries {
     /// Whether names of queries end with a dot and this name.
     #[must_use]
     pub fn has_below(&self, name: &str) -> bool {
-        let end = format!(".{}", name.to_ascii_lowercase());
-        let mut queries = self.iter().filter(|query| !query.is_template());
-        queries.any(|query| query.name.to_ascii_lowercase().ends_with(&end))
+        let end = reversed(name) + ".";
+        self.endings.range(end.clone()..).next().is_some_and(|next| next.starts_with(&end))
     }
 
     /// The query with an ID or a name. Of several templates, the one with the longest name counts.
@@ -285,7 +329,12 @@ impl Queries {
             |(query, _): &&(Prepared, _)| query.is_template() || query.name.len() == name.len();
         match named.find(fits).ok_or(NotPrepared::Unknown)? {
             (query, pattern) if query.is_template() => {
-                query.filled(name, pattern.as_ref()).map_err(NotPrepared::Wrong)
+                let filled =
+                    check_length("the name", name, MAX_NAME_BYTES).and_then(|()| match pattern {
+                        Some(pattern) => query.filled(name, Some(pattern)),
+                        None => query.filled(name, query.pattern(Budget::STORED)?.as_ref()),
+                    });
+                filled.map_err(NotPrepared::Wrong)
             }
             (query, _) => Ok(query.clone()),
         }
@@ -327,7 +376,7 @@ mod tests {
             ("${name}", Err("Service.Tags[0]: \"name\" is unknown; use name.full, ")),
         ] {
             let query = template("Geo-", "^geo-(.)(.*)$", &[text]);
-            let found = query.filled("geo-abc", query.pattern().unwrap().as_ref());
+            let found = query.filled("geo-abc", query.pattern(Budget::NEW).unwrap().as_ref());
             match (found, want) {
                 (Ok(found), Ok(want)) => {
                     assert_eq!(found.service.tags, Some(vec![want.to_owned()]), "{text}");
@@ -340,6 +389,24 @@ mod tests {
         let mut query = template("", "", &["", "${match(0)}", "a"]);
         query.template.remove_empty_tags = true;
         assert_eq!(query.filled("x", None).unwrap().service.tags, Some(vec!["a".to_owned()]));
+    }
+
+    #[test]
+    fn templates_answer_when_their_patterns_do_not_fit_into_the_cache() {
+        let mut all = Queries::default();
+        // Only an earlier version accepts a pattern of this size.
+        let large = format!(r"^q\d+-([a-z]+){}$", "(x)?".repeat(200));
+        for n in 0..20 {
+            let query = template(&format!("q{n}-"), &large, &["${match(1)}"]);
+            assert!(query.pattern(Budget::NEW).is_err());
+            all.set(&n.to_string(), Some(query));
+        }
+        assert!(all.all["0"].1.is_some() && all.all["19"].1.is_none());
+        for name in ["q0-eu", "q19-eu"] {
+            assert_eq!(all.find(name).unwrap().service.tags, Some(vec!["eu".to_owned()]));
+        }
+        (0..20).for_each(|n| all.set(&n.to_string(), None));
+        assert_eq!(all.pattern_bytes, 0);
     }
 
     #[test]

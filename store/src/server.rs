@@ -8,10 +8,12 @@
 //! - `clients` answers requests. `waiting` has the queries that wait for a change.
 //! - `repeat` has writes that an agent sends again.
 //! - `access` says who may send them, and `ledger` has what it needs to know.
+//! - `answer_size` limits what a transaction reads.
 //! - `request` has the requests and their answers.
 //! - `members` has what membership says, and why there may be no leader.
 
 mod access;
+mod answer_size;
 mod clients;
 mod ledger;
 mod members;

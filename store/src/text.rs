@@ -3,7 +3,7 @@
 //! - [`hcl`] and [`json`] read configuration files and policies. Both return a [`Tree`], and share
 //!   the scanner.
 //! - [`fields`] reads what programs send.
-//! - [`filter`] is the language of their `?filter=`.
+//! - [`filter`] is the language of their `?filter=`, and [`pattern`] compiles regular expressions.
 //! - [`duration`] reads and writes times such as `1m30s`.
 //!
 //! Nothing here has files, sockets or clocks, or uses the rest of this package.
@@ -13,6 +13,7 @@ pub mod fields;
 pub mod filter;
 pub mod hcl;
 pub mod json;
+pub mod pattern;
 
 use serde_json::{Map, Value};
 

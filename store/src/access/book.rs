@@ -23,6 +23,7 @@ use crate::{
     authority::{Account, Root},
     debug::shows,
     intentions::Intentions,
+    limits::Usage,
     pairs::Pairs,
     prepared::Queries,
     state::own::{PLACE, key},
@@ -57,6 +58,7 @@ pub struct Book {
     seen: Arc<Seen>,
     /// Whether services may connect without a rule. `None`: access control decides.
     connects: Option<bool>,
+    pub(crate) usage: Usage,
 }
 
 /// What somebody may do.
@@ -133,6 +135,7 @@ impl Book {
         let Some((kind, id)) = key.strip_prefix(PLACE).and_then(|rest| rest.split_once('/')) else {
             return;
         };
+        self.usage.set(kind, id, value.len());
         match kind {
             "switch" => self.switch = serde_json::from_slice(value).unwrap_or_default(),
             "token" => return self.set_token(id, serde_json::from_slice(value).ok()),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use super::rules::Access;
-use crate::debug::shows;
+use crate::{debug::shows, limits::MAX_NAME_BYTES};
 
 /// Most that an agent remembers since it was started.
 const MOST: usize = 50_000;
@@ -50,10 +50,20 @@ impl Seen {
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if known.len() < MOST && known.insert(hash) {
-            let need =
-                Need { kind: kind.into(), name: name.into(), access: access.name().to_owned() };
+            // A rule for a prefix covers a name that is too long to keep.
+            let end = (0..=MAX_NAME_BYTES).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
+            let kind = match end < name.len() {
+                true => format!("{}_prefix", kind.trim_end_matches("_prefix")),
+                false => kind.to_owned(),
+            };
+            let need = Need { kind, name: name[..end].into(), access: access.name().to_owned() };
             self.add_all(vec![(accessor.to_owned(), need)]);
         }
+    }
+
+    /// Whether it remembers nothing more.
+    pub fn is_full(&self) -> bool {
+        self.known.read().unwrap_or_else(PoisonError::into_inner).len() >= MOST
     }
 
     /// Takes what is new, with the accessors of the tokens.
@@ -64,5 +74,22 @@ impl Seen {
     /// Gives back what could not be passed on.
     pub fn add_all(&self, again: Vec<(String, Need)>) {
         self.new.lock().unwrap_or_else(PoisonError::into_inner).extend(again);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_length_and_the_number_of_names_are_limited() {
+        let seen = Seen::default();
+        seen.add("a", "key", &"x".repeat(MAX_NAME_BYTES), Access::Read);
+        seen.add("a", "key", &"€".repeat(MAX_NAME_BYTES), Access::Read);
+        let kept = seen.take().into_iter().map(|(_, need)| (need.kind, need.name.len()));
+        assert_eq!(Vec::from_iter(kept), [("key".into(), 512), ("key_prefix".into(), 510)]);
+        assert!(!seen.is_full());
+        (0..MOST).for_each(|n| seen.add("a", "key", &n.to_string(), Access::Read));
+        assert_eq!((seen.take().len(), seen.is_full()), (MOST - 2, true));
     }
 }

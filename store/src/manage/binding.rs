@@ -19,6 +19,7 @@ use crate::{
     text::{
         fields::{self, from_object, parse},
         filter::Filter,
+        pattern::Budget,
     },
 };
 
@@ -72,7 +73,7 @@ impl Binding {
         somebody: &Identity,
     ) -> Result<Option<(Gift, String)>, String> {
         if !self.selector.is_empty() {
-            let filter = Filter::parse(&self.selector, method.fields())
+            let (filter, _) = Filter::parse_within(&self.selector, method.fields(), Budget::STORED)
                 .map_err(|e| format!("Selector is invalid: {e}"))?;
             if !filter.matches(&somebody.0) {
                 return Ok(None);

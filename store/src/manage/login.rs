@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     access::records::{Grants, NodeIdentity, ServiceIdentity, Token},
+    limits::{MAX_DESCRIPTION_BYTES, check_length},
     login::{self, Identity, Method},
     state::own::key,
     text::fields,
@@ -110,6 +111,8 @@ pub(super) fn login(around: &Around<'_>, request: &Manage) -> Planned {
     let mut description = "token created via login".to_owned();
     if !wanted.meta.is_empty() {
         description += &format!(": {}", Value::Object(wanted.meta));
+        check_length("the token's description with Meta", &description, MAX_DESCRIPTION_BYTES)
+            .map_err(Managed::wrong)?;
     }
     let token = Token {
         accessor: request.id(0),

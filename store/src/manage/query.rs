@@ -17,6 +17,7 @@ use crate::{
     text::{
         duration::parse_duration,
         fields::{self, from_object},
+        pattern::Budget,
     },
 };
 
@@ -83,7 +84,7 @@ fn problem(around: &Around<'_>, query: &Prepared) -> Result<(), String> {
             .map_err(|e| format!("Bad DNS TTL {:?}; write it like \"10s\": {e}", query.dns.ttl))?;
     }
     if query.is_template() {
-        let pattern = query.pattern().map_err(|e| format!("Bad Regexp: {e}"))?;
+        let pattern = query.pattern(Budget::NEW).map_err(|e| format!("Bad Regexp: {e}"))?;
         query.filled(&query.name, pattern.as_ref())?;
     }
     Ok(())

@@ -15,7 +15,7 @@ use crate::{
     login,
     state::{
         Attempt, Entry, Key, Op, SessionId, State, Verb,
-        own::{COPIED, PLACE, key},
+        own::{COPIED, key},
     },
     text::fields::{Fault, is_empty},
 };
@@ -239,8 +239,7 @@ impl<'a> Around<'a> {
 
     /// All entries of a kind.
     pub(super) fn entries(&self, kind: &str) -> impl Iterator<Item = &'a Entry> + use<'a> {
-        let (start, all) = (key(kind, ""), self.state.own().tree(PLACE));
-        all.filter(move |(key, _)| key.starts_with(&*start)).map(|(_, entry)| entry)
+        self.state.own().entries_below(key(kind, ""))
     }
 }
 

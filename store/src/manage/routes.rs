@@ -5,8 +5,8 @@ use quorate_core::NodeId;
 use serde_json::json;
 
 use super::{
-    acme, address, agent_ca, authority, autopilot, binding, config, intention, login, method,
-    names, old, pair, policy, primary, query,
+    acme, address, agent_ca, authority, autopilot, binding, config, intention, limits, login,
+    method, names, old, pair, policy, primary, query,
     request::{Around, Manage, Managed, Plan, Planned, Then, delete, done},
     role, suggest, token,
 };
@@ -80,7 +80,7 @@ impl Route {
             Operator(access) => around.who.check_whole(Whole::Operator, access),
         };
         allowed.map_err(|e: Denied| Managed::denied(e.to_string()))?;
-        (self.plan)(around, request)
+        limits::check(around, request, (self.plan)(around, request)?)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod acme;
 mod connections;
+mod limits;
 mod pairs;
 
 use serde_json::Value;

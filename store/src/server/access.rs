@@ -4,7 +4,10 @@ use std::{cell::Cell, sync::Arc};
 
 use siphasher::sip::SipHasher13;
 
-use super::{Call, Event, LEADERLESS, Request, Response, Server, UNKNOWN, ledger::Ledger};
+use super::{
+    Call, Event, LEADERLESS, Request, Response, Server, UNKNOWN, answer_size::excess,
+    ledger::Ledger,
+};
 use crate::{
     access::{
         Access, Caller, Denied, Kind, Seen, Switch, Who, Whole, initial,
@@ -128,6 +131,12 @@ impl<C> Server<C> {
     /// Who sends a request, if they may do that. Queries have [`Server::permit_query`].
     pub(super) fn permit(&self, call: &Call) -> Result<Who, Response> {
         let who = self.who(&call.caller)?;
+        if let Request::Write(Command::Keys(ops)) = &call.request
+            && let Some(state) = self.replica().map(Replica::state)
+            && let Some(excess) = excess(&who, state, ops)
+        {
+            return Err(Response::Written(state.index(), Outcome::Refused(vec![excess])));
+        }
         let Some(state) = self.replica().map(Replica::state).filter(|_| who.is_controlled()) else {
             return Ok(who);
         };
@@ -188,6 +197,10 @@ impl<C> Server<C> {
             Query::Names(start, separator) => {
                 Answer::Names(state.names(start, separator, |key| sees(Kind::Key, key)))
             }
+            Query::Ops(ops) => match excess(who, state, ops) {
+                Some(excess) => Answer::Refused(vec![excess]),
+                None => state.answer(query),
+            },
             _ => state.answer(query),
         };
         match (&mut answer, query) {

@@ -216,6 +216,12 @@ impl Table {
         within(&self.entries, prefix)
     }
 
+    /// The same without the keys, for a prefix that the caller does not keep.
+    pub(crate) fn entries_below(&self, prefix: Key) -> impl Iterator<Item = &Entry> {
+        let from = self.entries.range(Key::clone(&prefix)..);
+        from.take_while(move |(key, _)| key.starts_with(&*prefix)).map(|(_, entry)| entry)
+    }
+
     /// The index of the last change of a key, or of its deletion. At least 1.
     pub fn index_of(&self, key: &str) -> u64 {
         self.get(key).map_or_else(|| self.deleted(key).index, |e| e.modify_index).max(1)

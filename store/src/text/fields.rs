@@ -7,6 +7,9 @@ use serde_json::{Map, Number, Value};
 
 use super::duration::parse_duration;
 
+/// Maximum length of the place of a field in messages.
+const MAX_PATH_CHARS: usize = 128;
+
 /// A whole number, also if it is written as `80.0`.
 pub fn whole(n: &Number) -> Option<i64> {
     // Larger numbers with a fraction are not exact.
@@ -294,7 +297,8 @@ impl Field<'_> {
 
     /// The fields of an object, each with its name, its place for messages, and its value.
     pub fn members(self) -> Result<Vec<(String, String, Value)>, Fault> {
-        let parent = self.name;
+        // Each member gets a copy, and a client can make the name as long as the body.
+        let parent: String = self.name.chars().take(MAX_PATH_CHARS).collect();
         let member = |(name, value)| {
             let path = format!("{parent}.{name}");
             (name, path, value)

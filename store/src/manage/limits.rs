@@ -1,0 +1,89 @@
+//! The limits of what clients store through the leader: the length of fields, and a quota for each
+//! kind of record. Every agent keeps these records in memory.
+//!
+//! Only growth is refused. A record that an earlier version has stored above a limit can be read,
+//! changed and deleted.
+
+use serde_json::Value;
+
+use super::request::{Around, Manage, Managed, Plan, Planned, Question, content};
+use crate::{
+    limits::{MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_certificate_names, check_length},
+    state::{Op, Verb, own::PLACE},
+};
+
+/// A field of a record: its name in the Raft log and in the API, and its maximum length in bytes.
+type FieldLimit = (&'static str, &'static str, usize);
+
+const DESCRIPTION: FieldLimit = ("description", "Description", MAX_DESCRIPTION_BYTES);
+const DISPLAY_NAME: FieldLimit = ("display_name", "DisplayName", MAX_DESCRIPTION_BYTES);
+const BIND_NAME: FieldLimit = ("name", "BindName", MAX_NAME_BYTES);
+
+/// The kinds of records: the name in the Raft log and in errors, the quota in MiB, and the fields.
+const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
+    ("token", "tokens", 128, &[DESCRIPTION]),
+    ("policy", "policies", 64, &[DESCRIPTION]),
+    ("role", "roles", 16, &[DESCRIPTION]),
+    ("method", "auth methods", 16, &[DESCRIPTION, DISPLAY_NAME]),
+    ("binding", "binding rules", 16, &[DESCRIPTION, BIND_NAME]),
+    ("query", "prepared queries", 16, &[("Name", "Name", MAX_NAME_BYTES)]),
+    ("intention", "intentions", 128, &[]),
+    ("config", "config entries", 64, &[]),
+];
+
+/// The plan for a request, unless it exceeds a limit.
+pub(super) fn check(around: &Around<'_>, request: &Manage, plan: Plan) -> Planned {
+    let checked = match &plan {
+        // The primary datacenter has checked what is replicated from it. And an operator who has
+        // lost all tokens needs a new one to delete others.
+        Plan::Write(..) if request.news.is_some() || request.path == "/v1/acl/bootstrap" => Ok(()),
+        Plan::Write(ops, _) => check_write(around, ops),
+        Plan::Ask(question) => check_question(question),
+        _ => Ok(()),
+    };
+    checked.map(|()| plan).map_err(Managed::wrong)
+}
+
+fn check_question(question: &Question) -> Result<(), String> {
+    let Question::Sign(order) = question else { return Ok(()) };
+    let Some(leaf) = &order.leaf else { return Ok(()) };
+    check_certificate_names(&leaf.names)?;
+    check_length("the service name", &leaf.service, MAX_NAME_BYTES)
+}
+
+fn check_write(around: &Around<'_>, ops: &[Op]) -> Result<(), String> {
+    for (kind, plural, quota_mib, fields) in KINDS {
+        let prefix = format!("{PLACE}{kind}/");
+        let (mut added, mut removed) = (0, 0);
+        for op in ops.iter().filter(|op| op.key.starts_with(&prefix)) {
+            let old = around.state.own().get(&op.key);
+            match &op.verb {
+                Verb::Set(value, _) | Verb::Cas(value, ..) => {
+                    added += value.len();
+                    check_fields(fields, value, || old.map(content).unwrap_or_default())?;
+                }
+                Verb::Delete | Verb::DeleteCas(_) => {}
+                _ => continue,
+            }
+            removed += old.map_or(0, |entry| entry.value.len());
+        }
+        if added > removed && around.book.usage.of(kind) + (added - removed) > quota_mib << 20 {
+            return Err(format!(
+                "too many {plural}: the limit is {quota_mib} MiB for all of them; delete some first"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the fields of a record that differ from those of the `old` one.
+fn check_fields(fields: &[FieldLimit], new: &[u8], old: impl Fn() -> Value) -> Result<(), String> {
+    if fields.iter().all(|(.., limit)| new.len() <= *limit) {
+        return Ok(());
+    }
+    let (new, old) = (serde_json::from_slice::<Value>(new).unwrap_or_default(), old());
+    let mut changed = fields.iter().filter(|(field, ..)| new[*field] != old[*field]);
+    changed.try_for_each(|(field, name, limit)| {
+        check_length(name, new[*field].as_str().unwrap_or_default(), *limit)
+    })
+}

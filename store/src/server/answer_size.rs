@@ -1,0 +1,63 @@
+//! Limits what a transaction reads. The leader checks that before it writes to the Raft log,
+//! because every server computes the answer of an entry.
+
+use crate::{
+    access::{Access, Kind, Who},
+    state::{Op, Refused, State, Verb},
+};
+
+/// Maximum size of the keys and values in an answer, in bytes.
+const MAX_BYTES: usize = 64 << 20;
+/// What an entry counts besides its key and value.
+const ENTRY_BYTES: usize = 256;
+/// Maximum number of `get-tree` operations that cover one key. It bounds the work for keys that the
+/// client may not read. Those do not count towards the size: a refusal would tell about them.
+const MAX_OVERLAP: usize = 8;
+
+/// The operation with which a transaction reads too much, and why.
+pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refused)> {
+    // The name of a write is its last operation, and finds nothing.
+    let is_name = |op: &Op| op.verb == Verb::GetTree && op.key.starts_with('\0');
+    let ops = ops.split_last().filter(|(last, _)| is_name(last)).map_or(ops, |(_, rest)| rest);
+    let trees = || ops.iter().filter(|op| op.verb == Verb::GetTree);
+    let mut total = 0;
+    for (place, op) in (0..).zip(ops) {
+        let is_tree = match op.verb {
+            Verb::Get => false,
+            Verb::GetTree => true,
+            _ => continue,
+        };
+        if is_tree && trees().filter(|tree| op.key.starts_with(&*tree.key)).count() > MAX_OVERLAP {
+            let why = format!(
+                "too many get-tree operations read the same keys; the limit is {MAX_OVERLAP}"
+            );
+            return Some((place, Refused::Denied(why)));
+        }
+        let is_read = |key: &str| key == &*op.key || is_tree && key.starts_with(&*op.key);
+        let stored = state.keys().tree(&op.key).map(|(key, entry)| (&**key, entry.value.len()));
+        let stored = stored.take_while(|(key, _)| is_read(key));
+        let written = ops.iter().take(place as usize).filter_map(written);
+        let all = stored.chain(written.filter(|(key, _)| is_read(key)));
+        let visible = all.filter(|(key, _)| who.may(Kind::Key, key, Access::Read));
+        total += visible.map(|(key, bytes)| key.len() + bytes + ENTRY_BYTES).sum::<usize>();
+        if total > MAX_BYTES {
+            let why = format!(
+                "the answer is too large; the limit is {} MiB, so split the transaction, or use \
+                 GET /v1/kv/PREFIX?recurse",
+                MAX_BYTES >> 20
+            );
+            return Some((place, Refused::Denied(why)));
+        }
+    }
+    None
+}
+
+/// The key that an operation writes, and the size of the value.
+fn written(op: &Op) -> Option<(&str, usize)> {
+    match &op.verb {
+        Verb::Set(v, _) | Verb::Cas(v, ..) | Verb::Lock(v, ..) | Verb::Unlock(v, ..) => {
+            Some((&*op.key, v.len()))
+        }
+        _ => None,
+    }
+}
