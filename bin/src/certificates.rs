@@ -7,7 +7,7 @@ use std::{
 };
 
 use net_tokio::{
-    base::text::decode,
+    base::{input::read_file, text::decode},
     certificates::tls::{CaSigner, check_signed, for_agent, for_authority, new_key},
 };
 use rcgen::{ExtendedKeyUsagePurpose, GeneralSubtree, NameConstraints, PublicKeyData as _};
@@ -86,6 +86,7 @@ fn certificate(p: &Parsed) -> Result<String, String> {
         ip.parse::<IpAddr>().map_err(|_| format!("'{ip}' is not an IP address"))?;
         names.push(ip.to_owned());
     }
+    store::limits::check_certificate_names(&names)?;
     let mut params =
         for_agent(names, &name, days(p, 365)?).map_err(|e| format!("wrong name: {e}"))?;
     if kind == "cli" {
@@ -121,7 +122,7 @@ fn read(file: &str) -> Result<String, String> {
     let failed = |e: &dyn std::fmt::Display| {
         format!("cannot read {file}: {e}; make an authority with 'quorate tls ca create'")
     };
-    let bytes = std::fs::read(file).map_err(|e| failed(&e))?;
+    let bytes = read_file(file).map_err(|e| failed(&e))?;
     decode(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| failed(&e))
 }
 

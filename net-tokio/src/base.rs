@@ -10,13 +10,16 @@
 //! - [`sockets`] binds sockets and chooses source addresses.
 //! - [`connect`] connects to hosts by name, and [`listening`] lists the open ports of this host.
 //! - [`counters`] counts traffic that the node does not see, [`limit`] limits open connections.
+//! - [`input`] reads files up to a limit, and `cache` keeps answers up to one.
 //! - [`memory`] gives back what only the start needs.
 //! - [`text`] decodes text from files and requests. `program` and `task` end with their owners.
 
+pub(crate) mod cache;
 pub mod clock;
 pub mod connect;
 pub mod counters;
 pub(crate) mod forward;
+pub mod input;
 pub mod limit;
 pub mod listening;
 pub mod memory;

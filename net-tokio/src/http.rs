@@ -17,7 +17,7 @@
 //! - `ownership` has the permissions that a registration needs.
 //! - `admission` restricts read-only clients, and `browser` finds foreign web pages.
 //! - `filter` evaluates `?filter=`, and `fields` lists the names that can be used there.
-//! - `server`, `socket` and `io` handle connections and their limits.
+//! - `server`, `socket`, `io` and `memory` handle connections and their limits.
 //!
 //! A request never blocks the node. [`HttpConfig`] limits the memory that clients can use. Blocking
 //! queries end when the agent stops.
@@ -56,6 +56,7 @@ mod kv;
 mod leave;
 mod local;
 mod manage;
+mod memory;
 mod metrics;
 mod monitor;
 mod ownership;

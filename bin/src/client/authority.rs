@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use hyper::Method;
+use net_tokio::base::input::read_file;
 use serde_json::Value;
 
 use super::{
@@ -34,7 +35,7 @@ pub(super) async fn change(p: &Parsed, client: &Client) -> ExitCode {
     let Some(path) = p.one("config-file") else {
         return output::fail("The -config-file flag is required");
     };
-    let body = match std::fs::read(path) {
+    let body = match read_file(path) {
         Ok(body) => body.into(),
         Err(e) => return output::fail(&format!("Error reading config file: {path}: {e}")),
     };

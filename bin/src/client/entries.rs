@@ -1,8 +1,9 @@
 //! `config`: what operators say about services in one document, such as all intentions for one.
 
-use std::{io::Read as _, process::ExitCode};
+use std::{io, process::ExitCode};
 
 use hyper::Method;
+use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited, read_text};
 use serde_json::{Map, Value};
 use store::{mesh::ENTRY_LISTS, text::hcl};
 
@@ -99,10 +100,9 @@ async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> ExitCode {
 
 /// The entry in a file, in HCL or JSON. `-` is standard input.
 fn read(file: &str) -> Result<Map<String, Value>, String> {
-    let mut text = String::new();
-    match file {
-        "-" => std::io::stdin().read_to_string(&mut text).map(drop),
-        file => std::fs::read_to_string(file).map(|read| text = read),
+    let text = match file {
+        "-" => read_limited(io::stdin(), MAX_INPUT_BYTES).and_then(|b| io::read_to_string(&b[..])),
+        file => read_text(file),
     }
     .map_err(|e| format!("Failed to read file: {file}: {e}"))?;
     let tree = hcl::parse(text.trim_start_matches('\u{feff}')).map_err(|e| {

@@ -12,7 +12,7 @@ use store::text::fields::{take_field, unsigned};
 use super::{
     http::{Client, HttpError},
     keys::Keys,
-    kv::{data, decode},
+    kv::{data_up_to, decode},
     request::{CHANGE_TIMEOUT, with_query},
 };
 use crate::{cli::parse::Parsed, output};
@@ -22,6 +22,8 @@ const MAX_KEYS: usize = 64;
 /// Size of a transaction. Agents accept 512 KiB, unless `limits.kv_max_value_size` is set. A larger
 /// value is written by itself.
 const MAX_BYTES: usize = 256 << 10;
+/// Maximum size of an export. It is in memory as a whole.
+const MAX_EXPORT_BYTES: u64 = 1 << 30;
 
 /// A key to write.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub(super) struct Import {
 pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     let all = match p.operands().as_slice() {
         [] => Err("Error! Missing DATA argument".to_owned()),
-        [argument] => data(argument).and_then(|bytes| {
+        [argument] => data_up_to(argument, MAX_EXPORT_BYTES).and_then(|bytes| {
             let prefix = p.one("prefix").unwrap_or_default();
             read(&bytes, prefix).map_err(|e| format!("{e}{}", file_hint(argument)))
         }),

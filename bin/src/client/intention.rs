@@ -82,7 +82,8 @@ fn wanted(p: &Parsed) -> Result<Vec<Intention>, String> {
     let operands = p.operands();
     if p.switch("file") == Some(true) {
         let read = |path: &&str| {
-            let text = std::fs::read(path).map_err(|e| format!("{path}: {e}"))?;
+            let text =
+                net_tokio::base::input::read_file(path).map_err(|e| format!("{path}: {e}"))?;
             let rule = serde_json::from_slice(&text);
             rule.map_err(|e| format!("{path}: no intention in JSON: {e}"))
         };

@@ -1,13 +1,9 @@
 //! `kv delete`, `kv export`, `kv get` and `kv put`: the key/value store.
 
-use std::{
-    fmt::Write as _,
-    fs,
-    io::{self, Read as _},
-    process::ExitCode,
-};
+use std::{fmt::Write as _, fs::File, io, process::ExitCode};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited};
 use serde::Serialize;
 
 use super::{
@@ -19,6 +15,9 @@ use crate::{cli::parse::Parsed, output};
 
 const NO_KEY: &str = "Error! Missing KEY argument";
 const NO_TTL: &str = "this agent would keep the key for ever; upgrade it, or leave out -ttl";
+
+/// Maximum size of the input of `kv put`: the largest value fits in Base64.
+const MAX_VALUE_INPUT_BYTES: u64 = 2 * MAX_INPUT_BYTES;
 
 /// An entry in the format of `kv export`.
 #[derive(Debug, Serialize)]
@@ -48,13 +47,18 @@ async fn key(keys: Keys<'_>, is_tree: bool) -> Result<String, String> {
 
 /// The data of an argument: a text, `@` and the name of a file, or `-` for the standard input.
 pub(super) fn data(argument: &str) -> Result<Vec<u8>, String> {
+    data_up_to(argument, MAX_INPUT_BYTES)
+}
+
+/// The same with another limit, in bytes.
+pub(super) fn data_up_to(argument: &str, limit: u64) -> Result<Vec<u8>, String> {
     if argument == "-" {
-        let mut data = Vec::new();
-        let read = io::stdin().read_to_end(&mut data);
-        return read.map(|_| data).map_err(|e| format!("Error! Failed to read stdin: {e}"));
+        let read = read_limited(io::stdin(), limit);
+        return read.map_err(|e| format!("Error! Failed to read stdin: {e}"));
     }
     let Some(path) = argument.strip_prefix('@') else { return Ok(argument.into()) };
-    fs::read(path).map_err(|e| format!("Error! Failed to read file: {}", cannot_open(path, &e)))
+    let read = File::open(path).and_then(|file| read_limited(file, limit));
+    read.map_err(|e| format!("Error! Failed to read file: {}", cannot_open(path, &e)))
 }
 
 /// Decodes Base64, which can have line breaks.
@@ -170,7 +174,7 @@ impl<'a> Write<'a> {
         let (key, value) = match operands.as_slice() {
             [] => return Err(NO_KEY.to_owned()),
             [key] => (*key, Vec::new()),
-            [key, argument] => (*key, data(argument)?),
+            [key, argument] => (*key, data_up_to(argument, MAX_VALUE_INPUT_BYTES)?),
             more => {
                 let count = more.len();
                 return Err(format!("Error! Too many arguments (expected 1 or 2, got {count})"));

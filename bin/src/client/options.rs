@@ -1,7 +1,7 @@
 //! How to reach the agent: flags and environment variables. Flags win. `QUORATE_X` wins over
 //! `CONSUL_X`.
 
-use std::{fs, io, path::PathBuf};
+use std::{io, path::PathBuf};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::{
@@ -55,10 +55,11 @@ pub(crate) fn client(
     let is_socket = matches!(endpoint, Endpoint::Unix(_));
     let mut token = option("token", "TOKEN");
     if let Some(path) = filled("token-file", "TOKEN_FILE") {
-        let text = fs::read(&path).and_then(|bytes| match decode(&bytes) {
-            Ok(text) => Ok(text.trim().to_owned()),
-            Err(e) => Err(io::Error::new(io::ErrorKind::InvalidData, e)),
-        });
+        let text =
+            net_tokio::base::input::read_file(&path).and_then(|bytes| match decode(&bytes) {
+                Ok(text) => Ok(text.trim().to_owned()),
+                Err(e) => Err(io::Error::new(io::ErrorKind::InvalidData, e)),
+            });
         let text = text.map_err(|cause| OptionsError::TokenFile { path, cause })?;
         token = Some(text).filter(|text| !text.is_empty()).or(token);
     }
@@ -178,10 +179,10 @@ mod tests {
         assert!(e.starts_with("cannot read the token file /none/token: "), "{e}");
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");
-        fs::write(&file, "from-file\n").unwrap();
+        std::fs::write(&file, "from-file\n").unwrap();
         let text = made(&format!("-token=x -token-file={}", file.display()), &[]).unwrap();
         assert!(text.contains("\"from-file\")"), "{text}");
-        fs::write(&file, "\u{feff}from-windows\r\n").unwrap();
+        std::fs::write(&file, "\u{feff}from-windows\r\n").unwrap();
         let text = made("", &[("CONSUL_HTTP_TOKEN_FILE", &format!("{}\r", file.display()))]);
         assert!(text.unwrap().contains("\"from-windows\")"));
     }

@@ -8,10 +8,11 @@ use std::{
     borrow::Cow,
     collections::BTreeSet,
     fs,
-    io::Read,
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
+use net_tokio::base::input::read_limited;
 use store::text::{
     Entry, Tree, hcl,
     json::{self, LastComma},
@@ -103,13 +104,13 @@ impl Settings {
             ));
             return Ok(());
         };
-        let unreadable = |e| ConfigError::Read { path: path.to_owned(), cause: e };
-        // Limit the read instead of checking the size first: a device reports no size.
-        let mut bytes = Vec::new();
-        let mut file = fs::File::open(path).map_err(unreadable)?.take(MAX_FILE_BYTES + 1);
-        if file.read_to_end(&mut bytes).map_err(unreadable)? as u64 > MAX_FILE_BYTES {
-            return Err(ConfigError::TooLarge { path: path.to_owned(), most: MAX_FILE_BYTES });
-        }
+        let read = fs::File::open(path).and_then(|file| read_limited(file, MAX_FILE_BYTES));
+        let bytes = read.map_err(|cause| match cause.kind() {
+            ErrorKind::FileTooLarge => {
+                ConfigError::TooLarge { path: path.to_owned(), most: MAX_FILE_BYTES }
+            }
+            _ => ConfigError::Read { path: path.to_owned(), cause },
+        })?;
         self.add_text(path, format, &decode(path, &bytes)?)
     }
 

@@ -2,7 +2,7 @@
 //! of Nomad. From there, only the gRPC port of the agent can be reached, which answers proxies,
 //! too.
 
-use std::{env, fs, path::PathBuf};
+use std::{env, path::PathBuf};
 
 use net_tokio::{
     base::text::decode,
@@ -57,7 +57,8 @@ impl<'a> Arguments<'a> {
         let wrong = |e: String| {
             format!("cannot use {}: {e} (it must come from 'connect envoy -bootstrap')", self.file)
         };
-        let bytes = fs::read(self.file).map_err(|e| wrong(e.to_string()))?;
+        let bytes =
+            net_tokio::base::input::read_file(self.file).map_err(|e| wrong(e.to_string()))?;
         let text = decode(&bytes).map_err(|e| wrong(e.to_string()))?;
         let file: Value = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
         let id = file["node"]["id"].as_str().ok_or_else(|| wrong("node.id is missing".into()))?;

@@ -1,7 +1,6 @@
 //! Questions that other datacenters answer.
 
 use std::{
-    collections::BTreeMap,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -16,13 +15,20 @@ use tokio::time::{Instant, timeout};
 
 use super::{answer::Answer, responder::forwarded};
 use crate::{
+    base::cache::{BoundedCache, Capacity},
     handle::AgentHandle,
     line::message::{Asked, Replied},
     servers::StoreError,
 };
 
-/// Number of answers that are remembered.
-const KEPT: usize = 4096;
+/// The answers that are remembered. The size counts them as packets.
+const CAPACITY: Capacity = Capacity {
+    entries: 4096,
+    bytes: 16 << 20,
+    idle: Duration::from_secs(600),
+    what: "DNS answers of other datacenters",
+    consequence: "further names fail while their datacenter is unreachable",
+};
 
 /// A datacenter, the name in a question in lower case, and its type.
 type Key = (String, String, RecordType);
@@ -33,11 +39,17 @@ const NAMES: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// What is known of other datacenters.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Elsewhere {
     /// Their last answers, which count again while they cannot be reached.
-    answers: Mutex<BTreeMap<Key, (Instant, Answer)>>,
+    answers: Mutex<BoundedCache<Key, (Instant, Answer)>>,
     names: Mutex<Option<(Instant, Vec<String>)>>,
+}
+
+impl Default for Elsewhere {
+    fn default() -> Self {
+        Self { answers: Mutex::new(BoundedCache::new(&CAPACITY)), names: Mutex::default() }
+    }
 }
 
 impl Elsewhere {
@@ -80,11 +92,7 @@ impl Elsewhere {
                 let answer = Message::from_vec(&packet).ok().map(forwarded);
                 let answer = answer.unwrap_or_else(|| Answer::bare(ResponseCode::ServFail));
                 if answer.code != ResponseCode::ServFail && !max_age.is_zero() {
-                    let mut all = known();
-                    if all.len() >= KEPT && !all.contains_key(&key) {
-                        all.clear();
-                    }
-                    all.insert(key, (Instant::now(), answer.clone()));
+                    known().insert(key, (Instant::now(), answer.clone()), packet.len());
                 }
                 Some((answer, false))
             }

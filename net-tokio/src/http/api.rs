@@ -11,7 +11,7 @@ use std::{
 
 use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT};
 use quorate_core::Stats;
-use store::access::Who;
+use store::{access::Who, text::pattern::Budget};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -35,7 +35,9 @@ use crate::{
         filter::Filter,
         history,
         join::is_wan,
-        manage, path,
+        manage,
+        memory::RequestMemory,
+        path,
         permit::{self, Right},
         place,
         query::{self, Blocking, JITTER_DIVISOR},
@@ -61,6 +63,7 @@ pub(crate) struct Api {
     config: HttpConfig,
     pub(crate) counters: Arc<HttpCounters>,
     cache: Cache,
+    pub(super) memory: RequestMemory,
     started: Instant,
     stop: watch::Receiver<bool>,
     /// What ACME clients have ordered.
@@ -84,9 +87,9 @@ impl Api {
         stop: watch::Receiver<bool>,
     ) -> Self {
         let counters = Arc::clone(&config.metrics.http);
-        let cache = Cache::default();
+        let (cache, memory) = (Cache::default(), RequestMemory::new());
         let started = Instant::now();
-        Self { handle, config, counters, cache, started, stop, orders: Orders::default() }
+        Self { handle, config, counters, cache, memory, started, stop, orders: Orders::default() }
     }
 
     pub(super) const fn orders(&self) -> &Orders {
@@ -221,10 +224,10 @@ impl Api {
     /// Calls the handler of a route. What is in a box takes no memory while a blocking query waits.
     async fn follow(&self, route: &Route, path: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
         let at = route.filterable;
-        let filter = match (call.query.get("filter"), at) {
-            (Some(text), Some(at)) => Some(Filter::parse(text, at.fields)?),
-            _ => None,
-        };
+        let text = call.query.get("filter").zip(at);
+        let parsed = text.map(|(text, at)| Filter::parse_within(text, at.fields, Budget::NEW));
+        let (filter, bytes) = parsed.transpose()?.unzip();
+        let _memory = self.memory.reserve(bytes.unwrap_or(0))?;
         let place = at.and_then(|at| at.place);
         let call = &Call { filter: filter.as_ref().filter(|_| place.is_none()), ..*call };
         let filter = filter.as_ref().zip(place);

@@ -3,16 +3,24 @@
 //! Invariant: a cached reply is used only while its [`Version`] is the current one.
 
 use std::{
-    collections::HashMap,
     sync::{Mutex, PoisonError},
+    time::Duration,
 };
 
-use crate::{catalog::view::MembersVersion, http::reply::Reply};
+use crate::{
+    base::cache::{BoundedCache, Capacity},
+    catalog::view::MembersVersion,
+    http::reply::Reply,
+};
 
-/// Maximum number of cached replies.
-const MAX_ENTRIES: usize = 1024;
-/// Maximum size of all cached replies with their keys, in bytes.
-const MAX_BYTES: usize = 16 << 20;
+/// The size counts the replies with their keys.
+const CAPACITY: Capacity = Capacity {
+    entries: 1024,
+    bytes: 16 << 20,
+    idle: Duration::from_secs(10),
+    what: "HTTP replies",
+    consequence: "further ones are computed for each request",
+};
 
 /// What a reply was computed from: the member list, and the index of the last change that concerned
 /// the reply. Changes of other services do not matter.
@@ -22,18 +30,18 @@ pub(crate) struct Version {
     pub(crate) index: u64,
 }
 
-#[derive(Debug, Default)]
-struct Inner {
-    replies: HashMap<Key, (Version, Reply)>,
-    bytes: usize,
-}
-
 /// The rights of the one who has asked, and the path with its parameters.
 pub(crate) type Key = ((u64, u64), String);
 
 /// Cached replies.
-#[derive(Debug, Default)]
-pub(crate) struct Cache(Mutex<Inner>);
+#[derive(Debug)]
+pub(crate) struct Cache(Mutex<BoundedCache<Key, (Version, Reply)>>);
+
+impl Default for Cache {
+    fn default() -> Self {
+        Self(Mutex::new(BoundedCache::new(&CAPACITY)))
+    }
+}
 
 impl Cache {
     /// Returns the cached reply, or computes it with `make`.
@@ -49,26 +57,17 @@ impl Cache {
     }
 
     fn get(&self, key: &Key, version: &Version) -> Option<Reply> {
-        let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (at, reply) = inner.replies.get(key)?;
+        let mut replies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (at, reply) = replies.get(key)?;
         (at == version).then(|| reply.clone())
     }
 
     fn put(&self, key: Key, version: Version, reply: &Reply) {
-        let size = |key: &Key, reply: &Reply| key.1.len() + reply.body.len();
-        let more = size(&key, reply);
-        if !reply.status.is_success() || more > MAX_BYTES {
-            return;
+        if reply.status.is_success() {
+            let bytes = key.1.len() + reply.body.len();
+            let mut replies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            replies.insert(key, (version, reply.clone()), bytes);
         }
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, old)) = inner.replies.remove(&key) {
-            inner.bytes -= size(&key, &old);
-        }
-        if inner.replies.len() >= MAX_ENTRIES || inner.bytes + more > MAX_BYTES {
-            *inner = Inner::default();
-        }
-        inner.bytes += more;
-        inner.replies.insert(key, (version, reply.clone()));
     }
 }
 
@@ -109,16 +108,11 @@ mod tests {
     fn the_size_is_limited() {
         let cache = Cache::default();
         let version = Version { members: view().members_version(), index: 1 };
-        for i in 0..2 * MAX_ENTRIES {
-            cache.reply(key(&format!("/{i}")), version.clone(), || text("x"));
-            assert!(cache.0.lock().unwrap().replies.len() <= MAX_ENTRIES);
-        }
-        let big = "x".repeat(MAX_BYTES / 3);
-        for i in 0..10 {
-            cache.reply(key(&format!("/big{}", i % 5)), version.clone(), || text(&big));
-            let inner = cache.0.lock().unwrap();
-            let sizes = inner.replies.iter().map(|(k, (_, r))| k.1.len() + r.body.len());
-            assert!(inner.bytes == sizes.sum::<usize>() && inner.bytes <= MAX_BYTES);
-        }
+        let big = "x".repeat(CAPACITY.bytes / 3);
+        let is_cached = |path| {
+            cache.reply(key(path), version.clone(), || text(&big));
+            cache.get(&key(path), &version).is_some()
+        };
+        assert_eq!(["/a", "/b", "/c", "/a"].map(is_cached), [true, true, false, true]);
     }
 }

@@ -1,7 +1,7 @@
 //! Errors of HTTP requests, with their status codes.
 
 use hyper::StatusCode;
-use quorate_core::CommandError;
+use quorate_core::CommandError::{self, EventsBusy};
 use store::text::duration::DurationError;
 use store::{access::Denied, prepared::NotPrepared};
 
@@ -78,6 +78,12 @@ pub enum ApiError {
          limits.http_max_conns_per_client"
     )]
     Connections,
+    /// The open requests hold too much memory. The limit in MiB.
+    #[error(
+        "too many large bodies and filters in open requests; the limit is {0} MiB for all of \
+         them, so try again later"
+    )]
+    RequestMemory(usize),
     /// `filter` is invalid.
     #[error("invalid filter: {0}")]
     Filter(#[from] FilterError),
@@ -279,7 +285,7 @@ impl ApiError {
             | Self::BodyTooLarge(_)
             | Self::Event(CommandError::EventTooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::NeedsTls | Self::Event(CommandError::EventName(_)) => StatusCode::BAD_REQUEST,
-            Self::Connections | Self::Event(CommandError::EventsBusy(_)) => BUSY,
+            Self::Connections | Self::RequestMemory(_) | Self::Event(EventsBusy(_)) => BUSY,
             Self::UnknownSession(_)
             | Self::NotPrepared(NotPrepared::Unknown)
             | Self::NoToken(_)

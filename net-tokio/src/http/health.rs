@@ -3,14 +3,15 @@
 
 use std::borrow::Cow;
 
-use serde::Serialize;
+use quorate_core::catalog::Body;
+use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use store::text::duration::go_duration;
 
 use crate::{
     catalog::{
         history::History,
-        record::{CheckRecord, CheckStatus},
+        record::{CheckRecord, CheckStatus, ServiceRecord},
         view::{AgentInfo, Check, Instance, Member, View},
     },
     http::{
@@ -28,6 +29,25 @@ const STATES: [&str; 3] = ["passing", "warning", "critical"];
 /// Stands for all states.
 const ANY: &str = "any";
 
+/// The tags of a service. Each of its checks shows them, so they are not copied.
+#[derive(Debug)]
+enum Tags<'a> {
+    List(&'a [String]),
+    /// Those in this record.
+    Encoded(Body),
+}
+
+impl Serialize for Tags<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::List(tags) => tags.serialize(serializer),
+            Self::Encoded(body) => {
+                ServiceRecord::decode(body).unwrap_or_default().tags.serialize(serializer)
+            }
+        }
+    }
+}
+
 /// A check.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -42,7 +62,7 @@ pub(super) struct CheckJson<'a> {
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
     service_name: Cow<'a, str>,
-    service_tags: Option<Cow<'a, [String]>>,
+    service_tags: Option<Tags<'a>>,
     r#type: Cow<'a, str>,
     /// As in newer versions of Consul. Empty if the check does not run by itself. Other agents do
     /// not know it.
@@ -63,7 +83,9 @@ impl<'a> CheckJson<'a> {
     pub(super) fn new(m: &'a Member, check: &'a Check, service: Option<&Instance>) -> Self {
         let CheckRecord { name, notes, output, kind, definition, .. } = check.record();
         let owner = m.modify_index.max(service.map_or(0, |i| i.modify_index));
+        let body = service.map(|instance| Body::clone(&instance.body));
         let service = service.map(Instance::record).unwrap_or_default();
+        let tags = body.filter(|_| !service.tags.is_empty()).map_or(Tags::List(&[]), Tags::Encoded);
         Self {
             node: m.record.name.as_str(),
             id: check.id(),
@@ -73,7 +95,7 @@ impl<'a> CheckJson<'a> {
             output: output.into(),
             service_id: check.service_id(),
             service_name: service.name.into(),
-            service_tags: Some(service.tags.into()),
+            service_tags: Some(tags),
             r#type: kind.into(),
             definition: serde_json::from_str(&definition).unwrap_or_default(),
             create_index: check.create_index,
@@ -98,7 +120,7 @@ impl<'a> CheckJson<'a> {
             output: (&check.latest.output).into(),
             service_id: &definition.service_id,
             service_name: service.map_or("", |s| &s.name).into(),
-            service_tags: Some(service.map_or(&[][..], |s| &s.tags).into()),
+            service_tags: Some(Tags::List(service.map_or(&[][..], |s| &s.tags))),
             r#type: definition.probe.kind().into(),
             interval: Some(shown(definition.interval)),
             timeout: Some(shown(definition.timeout)),
@@ -112,7 +134,7 @@ impl<'a> CheckJson<'a> {
             "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s", "HTTP": "",
             "Header": null, "Method": "", "Body": "", "TLSSkipVerify": false, "TCP": "",
         });
-        let service_tags = self.service_tags.filter(|tags| !tags.is_empty());
+        let service_tags = self.service_tags.filter(|tags| !matches!(tags, Tags::List([])));
         let definition = definition.as_object().cloned().unwrap_or_default();
         Self { service_tags, r#type: "".into(), interval: None, timeout: None, definition, ..self }
     }
@@ -133,7 +155,7 @@ impl<'a> CheckJson<'a> {
             status: status.as_str(),
             notes: notes.unwrap_or_default().into(),
             output: output.into(),
-            service_tags: Some(Cow::default()),
+            service_tags: Some(Tags::List(&[])),
             create_index: m.create_index,
             modify_index: past.health_index(m),
             written: m.check_index.max(m.modify_index),

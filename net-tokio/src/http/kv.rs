@@ -1,6 +1,6 @@
 //! `/v1/kv`: keys and values.
 
-use std::sync::atomic::Ordering;
+use std::{collections::BTreeSet, sync::atomic::Ordering};
 
 use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
 use hyper::{StatusCode, body::Bytes};
@@ -18,10 +18,13 @@ use crate::{
         error::ApiError,
         history::time,
         query::Blocking,
-        reply::{Content, ReadMeta, Reply},
+        reply::{Content, LazyList, ReadMeta, Reply},
     },
     servers::{Reading, StoreError},
 };
+
+/// Maximum size of the answer to `?recurse`, in bytes. It is what `kv import` reads.
+const MAX_TREE_BYTES: usize = 1 << 30;
 
 /// An entry in Consul's format.
 #[derive(Debug, Serialize)]
@@ -98,7 +101,7 @@ pub(super) async fn get(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
     let reply = match &answer {
         Answer::Names(names) if !names.is_empty() || key.is_empty() => {
             let wanted = call.query.get("containing").unwrap_or_default().to_lowercase();
-            let words: Vec<&str> = wanted.split_whitespace().collect();
+            let words: BTreeSet<&str> = wanted.split_whitespace().collect();
             let has_all = |name: &&String| {
                 let name = name.to_lowercase();
                 words.iter().all(|word| name.contains(word))
@@ -117,7 +120,7 @@ pub(super) async fn get(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
             }
             _ => {
                 let entries = entries.iter().map(|(key, entry)| EntryJson::new(key, entry));
-                Reply::json(&entries.collect::<Vec<_>>(), call.layout())
+                Reply::json_up_to(&LazyList(entries), call.layout(), MAX_TREE_BYTES)
             }
         },
         _ => Reply::empty(StatusCode::NOT_FOUND),

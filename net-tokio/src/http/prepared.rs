@@ -14,7 +14,7 @@ use crate::{
         call::Call,
         elsewhere,
         error::ApiError,
-        reply::{ReadMeta, Reply},
+        reply::{Layout, LazyList, ReadMeta, Reply, to_json},
         service::ServiceEntry,
     },
     servers::StoreError,
@@ -22,6 +22,8 @@ use crate::{
 
 /// Where other datacenters answer for a query of this one.
 const GIVEN: &str = "/v1/query/execute";
+/// Maximum size of the instances in an answer, in bytes of JSON.
+const MAX_NODES_BYTES: usize = 32 << 20;
 
 /// The query with its name in the path, or in the body if there is none, and for whom it acts.
 async fn asked(handle: &AgentHandle, call: &Call<'_>) -> Result<(Prepared, Who), ApiError> {
@@ -71,8 +73,9 @@ pub(super) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
         found.sort_by_cached_key(|_| Reverse(getrandom::u64().unwrap_or_default()));
     }
     found.truncate(limit);
-    let nodes: Vec<_> =
-        found.iter().map(|(m, i)| ServiceEntry::new(&view, call.past, m, i)).collect();
+    let nodes = LazyList(found.iter().map(|(m, i)| ServiceEntry::new(&view, call.past, m, i)));
+    let nodes: Value = serde_json::from_slice(&to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?)
+        .map_err(|e| ApiError::Internal(e.to_string()))?;
     let known_leader = view.leader().is_some();
     let mut answer = json!({
         "Service": query.service.service,
@@ -85,7 +88,7 @@ pub(super) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
         "KnownLeader": known_leader,
         "ConsistencyLevel": "leader",
     });
-    if nodes.is_empty() && !call.param.is_empty() {
+    if found.is_empty() && !call.param.is_empty() {
         fall_back(handle, call, &query, &mut answer).await;
     }
     let meta = Some(ReadMeta { index: view.index, known_leader });

@@ -14,11 +14,15 @@ use hyper::{
         HeaderValue, X_CONTENT_TYPE_OPTIONS,
     },
 };
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, ser::PrettyFormatter};
 use tokio::sync::mpsc;
 
 use crate::http::{error::ApiError, filter::Filter};
+
+/// Maximum size of JSON in a reply, in bytes. Replies about health repeat the checks of a node for
+/// each instance, and the tags of an instance for each check, so they can outgrow the catalog.
+const MAX_JSON_BYTES: usize = 256 << 20;
 
 /// The layout of JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -133,10 +137,13 @@ impl Reply {
 
     /// A reply with status 200 and JSON.
     pub(crate) fn json<T: Serialize>(value: &T, layout: Layout) -> Self {
-        match to_json(value, layout) {
-            Ok(bytes) => Self::text(Content::Json, bytes),
-            Err(e) => ApiError::Internal(e.to_string()).into(),
-        }
+        Self::json_up_to(value, layout, MAX_JSON_BYTES)
+    }
+
+    /// The same with another limit, in bytes.
+    pub(crate) fn json_up_to<T: Serialize>(value: &T, layout: Layout, limit: usize) -> Self {
+        to_json(value, layout, limit)
+            .map_or_else(Self::from, |json| Self::text(Content::Json, json))
     }
 
     /// Keeps only the elements that match the filter, in the list or object at a JSON pointer.
@@ -171,16 +178,63 @@ impl From<ApiError> for Reply {
     }
 }
 
-fn to_json<T: Serialize>(value: &T, layout: Layout) -> Result<Vec<u8>, serde_json::Error> {
-    match layout {
-        Layout::Compact => serde_json::to_vec(value),
-        Layout::Pretty => {
-            let mut out = Vec::new();
-            let format = PrettyFormatter::with_indent(b"    ");
-            value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, format))?;
-            io::Write::write_all(&mut out, b"\n").map_err(serde_json::Error::io)?;
-            Ok(out)
+/// A list whose elements are computed while it is written, so that only one is in memory.
+pub(super) struct LazyList<I>(pub(super) I);
+
+impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazyList<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.clone())
+    }
+}
+
+/// A buffer that refuses to grow beyond a limit.
+struct LimitedBuffer {
+    bytes: Vec<u8>,
+    limit: usize,
+}
+
+impl io::Write for LimitedBuffer {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.write_all(data).map(|()| data.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, data: &[u8]) -> io::Result<()> {
+        if self.bytes.len() + data.len() > self.limit {
+            return Err(io::ErrorKind::FileTooLarge.into());
         }
+        self.bytes.extend_from_slice(data);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A value as JSON of up to `limit` bytes.
+pub(super) fn to_json<T: Serialize>(
+    value: &T,
+    layout: Layout,
+    limit: usize,
+) -> Result<Vec<u8>, ApiError> {
+    let mut out = LimitedBuffer { bytes: Vec::with_capacity(128), limit };
+    let written = match layout {
+        Layout::Compact => serde_json::to_writer(&mut out, value),
+        Layout::Pretty => {
+            let format = PrettyFormatter::with_indent(b"    ");
+            let written =
+                value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, format));
+            written.map(|()| out.bytes.push(b'\n'))
+        }
+    };
+    match written {
+        Ok(()) => Ok(out.bytes),
+        Err(e) if e.is_io() => Err(ApiError::Parameter(format!(
+            "the answer is too large; the limit is {} MiB, so ask for a part of it",
+            limit >> 20
+        ))),
+        Err(e) => Err(ApiError::Internal(e.to_string())),
     }
 }
 

@@ -36,6 +36,7 @@ use crate::{
         error::ApiError,
         gzip::compressed,
         io::ClientIo,
+        memory,
         monitor::StreamBody,
         path::without_empty_parts,
         query::without_secrets,
@@ -407,7 +408,15 @@ fn is_snapshot(uri: &Uri) -> bool {
 /// Answers a client.
 async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply {
     let config = api.config();
-    match collect(body, config.body_bytes, config.body_timeout).await {
+    let announced = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());
+    let bytes = announced.unwrap_or(usize::MAX).min(config.body_bytes);
+    let memory = match Box::pin(api.memory.wait_for(bytes)).await {
+        Ok(memory) => memory,
+        Err(e) => return api.refuse(e),
+    };
+    let body = collect(body, config.body_bytes, config.body_timeout).await;
+    let _memory = memory::shrink(memory, body.as_ref().map_or(0, Vec::len));
+    match body {
         Ok(body) => match admit(api, (from.ip, from.is_tls), head).await {
             Ok(_) if head.uri.path().starts_with(acme::PLACE) => {
                 Box::pin(acme::answer(api, from, head, &body)).await

@@ -17,7 +17,7 @@ use crate::{
         error::ApiError,
         filter::parse_bool,
         health::{CheckJson, checks_of},
-        reply::Reply,
+        reply::{LazyList, Reply},
     },
 };
 
@@ -292,7 +292,7 @@ pub(crate) fn secure_nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply
 fn catalog_reply(view: &View, call: &Call<'_>, found: &Found<'_>) -> Reply {
     let json =
         found.iter().map(|(m, i)| CatalogService::new(NodeJson::new(view, m), ServiceJson::new(i)));
-    Reply::json(&json.collect::<Vec<_>>(), call.layout())
+    Reply::json(&LazyList(json), call.layout())
 }
 
 /// `GET /v1/health/service/NAME`. With `?passing`, only healthy instances are returned.
@@ -313,7 +313,7 @@ fn health_reply(view: &View, call: &Call<'_>, mut found: Found<'_>) -> Reply {
     };
     found.retain(|(_, i)| !passing || view.health(i) == CheckStatus::Passing);
     let entries = found.iter().map(|(m, i)| ServiceEntry::new(view, call.past, m, i));
-    Reply::json(&entries.collect::<Vec<_>>(), call.layout())
+    Reply::json(&LazyList(entries), call.layout())
 }
 
 /// `GET /v1/health/checks/NAME`: the checks of all instances, without those of their nodes.

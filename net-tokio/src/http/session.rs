@@ -10,6 +10,7 @@ use store::text::{
 };
 use store::{
     access::{Access, Kind},
+    limits::{MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_length},
     state::{Answer, Behavior, Command, Query, Session, SessionId},
 };
 
@@ -30,6 +31,8 @@ use crate::{
 const SECONDS_BELOW: u64 = 1000;
 /// Length of an ID as text.
 const UUID_CHARS: usize = 36;
+/// Maximum number of health checks of a session. The leader watches each of them.
+const MAX_CHECKS: usize = 1024;
 /// Default lock delay.
 const LOCK_DELAY: Duration = Duration::from_secs(15);
 /// The shortest time to live, unless the leader has another one.
@@ -149,6 +152,13 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
         }
         Ok(true)
     })?;
+    check_length("Name", &s.name, MAX_DESCRIPTION_BYTES).map_err(ApiError::Body)?;
+    check_length("TTL", &s.ttl, MAX_NAME_BYTES).map_err(ApiError::Body)?;
+    let checks = s.checks.len() + s.node_checks.len() + s.service_checks.len();
+    if checks > MAX_CHECKS {
+        let what = format!("the session has {checks} checks; the limit is {MAX_CHECKS}");
+        return Err(ApiError::Body(what));
+    }
     let view = handle.view();
     let shortest = view.lead().and_then(|(_, lead)| lead.shortest_ttl_ms);
     s.ttl_ms = ttl(&s.ttl, shortest.map_or(SHORTEST_TTL, Duration::from_millis))?;

@@ -407,8 +407,15 @@ impl Gate {
     /// Tells the leader what clients do without a rule. The log keeps it, so that operators see
     /// what all agents have seen.
     async fn report(&self) {
+        let mut was_full = false;
         loop {
             sleep(REPORT).await;
+            if self.seen.is_full() && !std::mem::replace(&mut was_full, true) {
+                tracing::warn!(
+                    "too many requests without an ACL rule: 'acl suggest' misses further \
+                     ones (apply its policies, then restart this agent)"
+                );
+            }
             let new = self.seen.take();
             if new.is_empty() {
                 continue;

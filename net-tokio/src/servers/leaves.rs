@@ -2,6 +2,8 @@
 //!
 //! They are in a file, too. So an agent that restarts has them while no server can be reached.
 
+mod active;
+
 use std::{
     collections::BTreeMap,
     fmt,
@@ -28,6 +30,7 @@ use crate::{
     catalog::history::Expiring,
     certificates::tls::{IssuedAuthority, new_key, read_authority},
 };
+use active::{ActiveServices, MAX_CERTIFICATES};
 
 /// The file in the data directory.
 const FILE: &str = "service-certificates";
@@ -39,9 +42,6 @@ const PACE: usize = 40_000;
 /// Seconds between two certificates for a service, if clocks that differ make each one useless. For
 /// those that live for minutes, a third of their life is enough.
 const PAUSE: u64 = 60;
-/// Most certificates that an agent remembers. A service whose certificate is forgotten gets another
-/// one.
-const MOST: usize = 2000;
 /// Time until the leader is asked again, if it has given no certificate.
 const AGAIN: Duration = Duration::from_secs(5);
 /// Seconds for which a failure counts. Later, nobody seems to need the certificate any more.
@@ -101,6 +101,7 @@ struct Known {
     failures: BTreeMap<String, (u64, StoreError)>,
     /// Whether the file lacks some.
     has_news: bool,
+    active: ActiveServices,
 }
 
 /// The certificates of services.
@@ -138,7 +139,7 @@ impl Leaves {
         known.failures.remove(service);
         let leaves = &mut known.leaves;
         leaves.insert(service.to_owned(), Arc::clone(leaf));
-        if leaves.len() > MOST {
+        if leaves.len() > MAX_CERTIFICATES {
             let oldest = leaves.iter().min_by_key(|(_, leaf)| leaf.index);
             let oldest = oldest.map(|(service, _)| service.clone());
             oldest.and_then(|service| leaves.remove(&service));
@@ -225,9 +226,11 @@ impl Leaves {
         (service, root): (&str, &str),
         caller: &Caller,
     ) -> Result<Arc<Leaf>, StoreError> {
+        let admitted = self.known().active.admit(service);
         if let (Some(leaf), true) = self.find(service, root) {
             return Ok(leaf);
         }
+        admitted.or_else(|why| self.has(service).then_some(()).ok_or(StoreError::Denied(why)))?;
         let mut failed = self.asking.lock().await;
         let old = match self.find(service, root) {
             (Some(leaf), true) => return Ok(leaf),

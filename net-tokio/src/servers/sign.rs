@@ -142,6 +142,7 @@ impl Store {
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
     /// of all authorities. Without a key, only the authorities that this agent knows as a server.
     pub(crate) async fn certify(&self, application: &Application) -> Result<String, String> {
+        store::limits::check_certificate_names(&application.names)?;
         let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
         let known = match issuer {
             Some(issuer) => issuer.authorities(self).await?.unwrap_or_default(),

@@ -13,11 +13,14 @@ use crate::{
     catalog::record::{CheckStatus, NamedPort, ServiceRecord, TaggedAddress, Weights},
 };
 use serde::{Deserialize, Serialize};
+use store::limits::MAX_NAME_BYTES;
 
 /// Shortest time between two runs of a check. Shorter intervals are extended to it, as in Consul.
 pub const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Largest output that can be kept, in bytes.
 pub const OUTPUT_LIMIT: i64 = 1 << 20;
+/// Maximum number of tags of a service. Answers repeat them for each of its checks.
+const MAX_TAGS: i64 = 4096;
 /// Default timeout of a script.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default timeout of other checks.
@@ -279,8 +282,8 @@ impl ServiceDefinition {
     /// The service without its proxy.
     pub(super) fn alone(fields: ServiceFields) -> Result<Self, DefinitionError> {
         let (ports, number) = (fields.named_ports()?, fields.default_port());
-        let name = fields.name.ok_or(DefinitionError::ServiceName)?;
-        let id = fields.id.unwrap_or_else(|| name.clone());
+        let (name, id) = name_and_id(fields.name, fields.id)?;
+        range("the number of tags", i64::try_from(fields.tags.len()).ok(), 0, MAX_TAGS, 0)?;
         let port = |port: Option<i64>| range("port", port, 0, 65_535, 0);
         let weight = |key, value, least| range(key, value, least, 65_535, 1);
         let tagged = fields.tagged_addresses.into_iter().map(|(name, at)| {
@@ -344,6 +347,18 @@ impl ServiceDefinition {
         let checks = checks.collect::<Result<_, _>>()?;
         Ok(Self { id, record, checks, sidecar: None })
     }
+}
+
+/// The name and the ID of a service. They are limited early, because each check gets a copy.
+fn name_and_id(
+    name: Option<String>,
+    id: Option<String>,
+) -> Result<(String, String), DefinitionError> {
+    let name = name.ok_or(DefinitionError::ServiceName)?;
+    let id = id.unwrap_or_else(|| name.clone());
+    let bytes = i64::try_from(name.len().max(id.len())).ok();
+    range("the length of the name or ID", bytes, 0, MAX_NAME_BYTES as i64, 0)?;
+    Ok((name, id))
 }
 
 impl ServiceFields {

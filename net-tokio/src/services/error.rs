@@ -18,6 +18,12 @@ pub enum LocalError {
     /// The services and checks of all agents take too much memory.
     #[error("{}", CommandError::CatalogFull)]
     CatalogFull,
+    /// The checks of this agent take too much memory. The limit in MiB.
+    #[error(
+        "the checks of this agent are too large; the limit is {0} MiB for all of them, so reduce \
+         their Body, Header or OutputMaxSize"
+    )]
+    ChecksTooLarge(usize),
     /// All ports for proxies are taken.
     #[error(
         "no port is free for '{0}': all from {1} to {2} are taken; set its port, or more with \

@@ -40,6 +40,7 @@ pub(super) fn abridge(text: &mut String, max: usize) {
 /// Cuts a text to at most `max` bytes, between two characters.
 pub(super) fn shorten(text: &mut String, max: usize) {
     text.truncate(text.floor_char_boundary(max));
+    text.shrink_to(max);
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 
 mod checks;
 mod found;
+mod ports;
 mod room;
 mod terms;
 
@@ -28,6 +29,7 @@ use super::{
 };
 use checks::Checks;
 pub(crate) use found::Found;
+use ports::Ports;
 pub use terms::{CheckSettings, Scripts, Source};
 
 /// A service instance of this agent.
@@ -127,6 +129,7 @@ impl StatusChange {
 #[derive(Debug, Default)]
 pub struct Registry {
     services: BTreeMap<String, Service>,
+    ports: Ports,
     checks: Checks,
     pub(super) settings: CheckSettings,
     /// Bytes that the catalog has left for new services and checks. `None`: it does not matter.
@@ -214,7 +217,10 @@ impl Registry {
             self.unsaved.insert(key.clone());
         }
         self.unpublished.insert(key);
-        self.services.insert(id, service);
+        self.ports.add(service.record.port);
+        if let Some(old) = self.services.insert(id, service) {
+            self.ports.remove(old.record.port);
+        }
         checks.into_iter().for_each(|c| self.insert(c, source));
     }
 
@@ -313,7 +319,8 @@ impl Registry {
     /// Removes a service, its checks, and the proxy that was registered with it. Returns whether it
     /// existed.
     pub fn remove_service(&mut self, id: &str) -> bool {
-        let Some(_) = self.services.remove(id) else { return false };
+        let Some(old) = self.services.remove(id) else { return false };
+        self.ports.remove(old.record.port);
         RecordKey::service(id).into_iter().for_each(|key| self.touch(key));
         let checks = self.checks.of(id);
         let checks: Vec<_> = checks.map(|c| c.definition.id.clone()).collect();
@@ -482,9 +489,10 @@ impl Registry {
     ) -> Vec<LocalError> {
         let of_services = services.iter().flat_map(|s| &s.checks);
         let refused = of_services.chain(checks).filter_map(|c| self.admit(c, Source::File).err());
+        let ids: BTreeSet<&str> = services.iter().map(|s| s.id.as_str()).collect();
         let exists = |id: &str| {
             let old = self.services.get(id).is_some_and(|s| s.source != Source::File);
-            id.is_empty() || old || services.iter().any(|s| s.id == id)
+            id.is_empty() || old || ids.contains(id)
         };
         let alone = checks.iter().filter(move |c| !exists(&c.service_id));
         let long = services.iter().filter_map(|s| admit_service(&s.id, &s.record).err());

@@ -206,7 +206,7 @@ impl Requests<'_> {
             |flag| self.p.given(flag).ok_or_else(|| format!("Missing required '-{flag}' flag"));
         let method = needed("method")?;
         let (sink, from) = (needed("token-sink-file")?, needed("bearer-token-file")?);
-        let bearer = fs::read_to_string(from)
+        let bearer = net_tokio::base::input::read_text(from)
             .map_err(|e| format!("open {}: {}", printable(from, &[]), reason(&e)))?;
         if bearer.trim().is_empty() {
             return Err(format!("No bearer token found in {}", printable(from, &[])));

@@ -4,6 +4,7 @@ use std::{fs, io, path::Path};
 
 use super::Variables;
 use crate::{cli::parse::Parsed, client::addr::Endpoint};
+use net_tokio::base::input::{read_file, read_text};
 
 /// The address if the agent was not asked.
 const DEFAULT: &str = "127.0.0.1:8502";
@@ -71,19 +72,19 @@ impl Way {
 }
 
 fn pem(path: &str) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|e| format!("cannot read {path}: {e}"))
+    read_text(path).map_err(|e| format!("cannot read {path}: {e}"))
 }
 
 /// The certificates in a file, or in the files of a directory. Keys in them are left out.
 fn authorities(path: &str) -> Result<String, String> {
     let files = || -> io::Result<Vec<Vec<u8>>> {
         if !Path::new(path).is_dir() {
-            return Ok(vec![fs::read(path)?]);
+            return Ok(vec![read_file(path)?]);
         }
         let mut paths =
             fs::read_dir(path)?.map(|e| Ok(e?.path())).collect::<io::Result<Vec<_>>>()?;
         paths.sort();
-        paths.iter().filter(|path| path.is_file()).map(fs::read).collect()
+        paths.iter().filter(|path| path.is_file()).map(read_file).collect()
     };
     let files = files().map_err(|e| format!("cannot read {path}: {e}"))?;
     let all = files.iter().flat_map(|bytes| ::pem::parse_many(bytes).unwrap_or_default());

@@ -148,7 +148,8 @@ impl Expiry {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(path).map_err(|cause| TlsError::Read { path: path.to_owned(), cause })
+    crate::base::input::read_file(path)
+        .map_err(|cause| TlsError::Read { path: path.to_owned(), cause })
 }
 
 /// The certificates in a file.

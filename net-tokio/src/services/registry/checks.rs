@@ -5,7 +5,13 @@ use std::{
     ops::Deref,
 };
 
-use super::Check;
+use super::{Check, CheckDefinition};
+
+/// The memory that the definition of a check claims, in bytes: its own size, and that of the output
+/// if it sets one.
+pub(super) fn memory(check: &CheckDefinition) -> usize {
+    serde_json::to_vec(check).map_or(0, |json| json.len()) + check.output_max_size
+}
 
 /// The checks of an agent.
 #[derive(Debug, Default)]
@@ -13,6 +19,7 @@ pub(super) struct Checks {
     all: BTreeMap<String, Check>,
     /// IDs of checks by service. Those of the node have an empty one.
     of_service: BTreeMap<String, BTreeSet<String>>,
+    bytes: usize,
 }
 
 impl Deref for Checks {
@@ -24,9 +31,15 @@ impl Deref for Checks {
 }
 
 impl Checks {
+    /// The [`memory`] of all checks.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Adds a check. One with the same ID is replaced.
     pub(super) fn insert(&mut self, id: String, check: Check) {
         self.remove(&id);
+        self.bytes += memory(&check.definition);
         let service = check.definition.service_id.clone();
         self.of_service.entry(service).or_default().insert(id.clone());
         self.all.insert(id, check);
@@ -34,6 +47,7 @@ impl Checks {
 
     pub(super) fn remove(&mut self, id: &str) -> Option<Check> {
         let check = self.all.remove(id)?;
+        self.bytes -= memory(&check.definition);
         let service = &check.definition.service_id;
         if let Some(ids) = self.of_service.get_mut(service) {
             ids.remove(id);
@@ -44,7 +58,7 @@ impl Checks {
         Some(check)
     }
 
-    /// A check to change. It must keep its service.
+    /// A check to change. It must keep its definition.
     pub(super) fn get_mut(&mut self, id: &str) -> Option<&mut Check> {
         self.all.get_mut(id)
     }
@@ -64,7 +78,7 @@ impl Checks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::{CheckDefinition, Source};
+    use crate::services::Source;
 
     #[test]
     fn a_check_moves_with_its_service() {

@@ -1,13 +1,16 @@
 //! Whether there is room for more services and checks, and for the ports of their proxies.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::catalog::{Body, OWN_RECORDS, RESERVED_RECORDS, RecordKey, TooManyRecords};
 
-use super::{Outcome, Registry, Source, record};
+use super::{Outcome, Registry, Source, checks::memory, record};
 use crate::services::{
     CheckDefinition, LocalError, NODE_MAINTENANCE, SERVICE_MAINTENANCE, ServiceDefinition,
 };
+
+/// Maximum [`memory`] of all checks of an agent, in bytes.
+const MAX_CHECK_BYTES: usize = 256 << 20;
 
 /// Whether a check with this ID means a maintenance mode. Those have room of their own.
 fn is_maintenance(check: &str) -> bool {
@@ -23,12 +26,9 @@ impl Registry {
         services: Vec<ServiceDefinition>,
     ) -> Result<Vec<ServiceDefinition>, LocalError> {
         let (first, last) = self.settings.sidecar_ports;
-        let mut taken = BTreeSet::from([0]);
-        if services.iter().any(|s| s.sidecar.is_some()) {
-            let proxies = services.iter().filter_map(|s| s.sidecar.as_deref());
-            let new = services.iter().chain(proxies).map(|s| s.record.port);
-            taken.extend(self.services.values().map(|s| s.record.port).chain(new));
-        }
+        let proxies = services.iter().filter_map(|s| s.sidecar.as_deref());
+        let new: BTreeSet<u16> = services.iter().chain(proxies).map(|s| s.record.port).collect();
+        let mut free = self.ports.free(first.max(1), last).filter(|port| !new.contains(port));
         let mut all = Vec::with_capacity(services.len());
         for mut service in services {
             let Some(mut proxy) = service.sidecar.take() else {
@@ -39,9 +39,8 @@ impl Registry {
             if proxy.record.port == 0 {
                 let old = self.services.get(&proxy.id).map(|old| old.record.port);
                 let old = old.filter(|port| (first..=last).contains(port));
-                let port = old.or_else(|| (first..=last).find(|port| !taken.contains(port)));
+                let port = old.or_else(|| free.next());
                 let port = port.ok_or_else(|| LocalError::NoPort(proxy.id.clone(), first, last))?;
-                taken.insert(port);
                 proxy.set_port(port);
             }
             all.push(*proxy);
@@ -78,6 +77,10 @@ impl Registry {
         checks: &[CheckDefinition],
     ) -> Result<(), LocalError> {
         let checks = || services.iter().flat_map(|s| &s.checks).chain(checks);
+        // What an earlier run has saved is restored without a limit.
+        if self.room.is_some() {
+            self.check_memory(checks().filter(|check| !is_maintenance(&check.id)))?;
+        }
         // Counting takes long, and matters only near the limit.
         let most = (services.len() + checks().count()) * 2 * Body::MAX;
         let Some(room) = self.room.filter(|room| *room < most) else {
@@ -95,6 +98,22 @@ impl Registry {
             new += size(record(check, &first, 0).encode().ok());
         }
         if new > old + room { Err(LocalError::CatalogFull) } else { Ok(()) }
+    }
+
+    /// Whether this agent has memory for these checks.
+    fn check_memory<'a>(
+        &self,
+        checks: impl Iterator<Item = &'a CheckDefinition>,
+    ) -> Result<(), LocalError> {
+        // Of several with the same ID, the last one counts.
+        let checks: BTreeMap<_, _> = checks.map(|check| (&check.id, check)).collect();
+        let new: usize = checks.values().copied().map(memory).sum();
+        let old = checks.keys().filter_map(|id| self.checks.get(*id));
+        let old: usize = old.map(|check| memory(&check.definition)).sum();
+        if new > old && self.checks.bytes() + (new - old) > MAX_CHECK_BYTES {
+            return Err(LocalError::ChecksTooLarge(MAX_CHECK_BYTES >> 20));
+        }
+        Ok(())
     }
 
     /// Whether the node can take these definitions in addition to what does not come from files.
