@@ -229,11 +229,11 @@ fn an_open_cluster_is_closed_step_by_step() {
 }
 
 /// The public key of another system, and a token for the service `web` that ends in the year 2100.
-const KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
+pub(crate) const KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
     MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEyn/pE5sAkXJ1YYJNKMDZhEHg1Ons\n\
     AZJ7jbKvRbSTGo5NzJfX7/z0U50bptHVYvox1KQ/7NgZ6m2upb83dg7gMw==\n\
     -----END PUBLIC KEY-----\n\n";
-const WEB: &str = "\
+pub(crate) const WEB: &str = "\
     eyJhbGciOiJFUzI1NiIsInR5cCI6IkpXVCJ9.eyJpc3MiOiJzaG9wIiwiYXVkIjpbInF1b3JhdGUiXSwiaWF0Ijo\
     xNzAwMDAwMDAwLCJleHAiOjQxMDI0NDQ4MDAsInN1YiI6IjEiLCJuYW1lIjoid2ViIiwiZ3JvdXBzIjpbImRldiI\
     sIm9wcyJdLCJhZG1pbiI6dHJ1ZSwibnVtYmVyIjo1LCJpbm5lciI6eyJhIjoiYiJ9fQ.1iQNMxuBi-Gs5kmrYPJw\

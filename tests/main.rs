@@ -30,6 +30,7 @@ mod hostile;
 mod identity;
 mod keyring;
 mod keys;
+mod limits;
 mod live;
 mod locks;
 mod logs;
