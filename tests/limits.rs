@@ -286,6 +286,37 @@ fn records_in_the_raft_log() {
     }
 }
 
+fn intention(field: &str, value: Value) -> Request {
+    let mut intention = json!({"Action": "allow"});
+    intention[field] = value;
+    put("connect/intentions/exact?source=web&destination=db", &intention)
+}
+
+fn config_entry(name: &str, meta: &Value) -> Request {
+    put("config", &json!({"Kind": "service-defaults", "Name": name, "Meta": meta}))
+}
+
+const MESH: &[Input] = &[
+    ("Description", 512, "length 512", |n| intention("Description", text(n).into())),
+    ("Meta of an intention", 64, "count 64", |n| intention("Meta", pairs(n))),
+    ("name", 512, "length 512", |n| config_entry(&text(n), &json!({}))),
+    ("Meta keys", 64, "count 64", |n| config_entry("web", &pairs(n))),
+    ("Meta key", 128, "length 128", |n| config_entry("web", &json!({text(n): ""}))),
+    ("Meta value", 512, "length 512", |n| config_entry("web", &json!({"a": text(n)}))),
+    ("copies of 512 bytes of Meta", 2048, "1048576 bytes", |n| {
+        let source = |n| json!({"Name": format!("s{n}"), "Action": "allow"});
+        let (meta, sources) = (json!({"a": text(504)}), Value::from_iter((0..n).map(source)));
+        let kind = "service-intentions";
+        put("config", &json!({"Kind": kind, "Name": "api", "Meta": meta, "Sources": sources}))
+    }),
+];
+
+#[test]
+fn intentions_and_config_entries() {
+    let Some(lab) = lab!() else { return };
+    try_all(&capped_agent(&lab), MESH);
+}
+
 #[test]
 fn each_kind_of_record_has_a_quota() {
     let Some(lab) = lab!() else { return };
