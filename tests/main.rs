@@ -26,6 +26,8 @@ mod envoy;
 mod errors;
 mod events;
 mod history;
+#[cfg(target_os = "linux")]
+mod host_proxy;
 mod hostile;
 mod identity;
 mod keyring;

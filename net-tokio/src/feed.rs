@@ -6,17 +6,20 @@
 //! - `reach` has the instances of a service that a proxy connects to.
 //! - `sidecar` reads the registration of a proxy.
 //! - `elsewhere` asks other datacenters.
+//! - `token` tells a revoked token from one that cannot be checked.
 //! - `news` sends what has changed.
 //!
 //! A proxy gets nothing until everything is known, and keeps the last state while something is
-//! missing. So a restart of the agent, or a token that is not here yet, ends no connection. All
-//! rights are those of the proxy's own token. The one that has registered a service does not count.
+//! missing. So a restart of the agent, or an outage of the servers, ends no connection. A
+//! token that is refused does. All permissions are those of the proxy's own token. The one that has
+//! registered a service does not count.
 
 mod elsewhere;
 mod news;
 mod reach;
 mod setup;
 mod sidecar;
+mod token;
 
 pub(crate) use news::News;
 pub(crate) use reach::{local, reach, wait_for_instances};

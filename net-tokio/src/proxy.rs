@@ -4,9 +4,12 @@
 //! A module uses only those below it in this list:
 //!
 //! - `incoming` accepts connections of other services, and `outgoing` those of the own programs.
+//! - `revocation` stops connections that the token of the proxy does not cover.
 //! - `state` has the latest certificates and rules.
 //! - `callers` finds out to which service a program belongs.
-//! - [`kernel`] gives one socket all connections to virtual addresses.
+//! - `backend` connects to an instance on this host.
+//! - `port_owners` decides whether the process on a port is the service.
+//! - `accounts` knows units and users.
 //! - `ledger` has the open connections, and counts them.
 //! - `targets` chooses where a connection goes.
 //! - `balance` divides connections by weight.
@@ -16,10 +19,13 @@
 //! - `tls` encrypts them.
 //! - `socket` connects, and sets what every connection needs.
 //! - `delivery` knows whether the other host still answers.
+//! - [`kernel`] gives one socket all connections to virtual addresses.
 //! - [`plan`] has what an agent tells a proxy, and [`changes`] how.
 //!
 //! Nothing here listens, or talks to an agent. The program `quorate` does both.
 
+mod accounts;
+mod backend;
 mod balance;
 mod callers;
 pub mod changes;
@@ -32,6 +38,8 @@ mod ledger;
 mod outgoing;
 mod pipe;
 pub mod plan;
+mod port_owners;
+mod revocation;
 mod socket;
 mod state;
 mod targets;
@@ -39,9 +47,10 @@ mod targets;
 mod tests;
 mod tls;
 
-pub use callers::{Callers, Holders};
+pub use callers::{Caller, Callers, Holders};
 pub use delivery::Delivery;
 pub(crate) use delivery::PEER_KEEPALIVE;
+pub use port_owners::{PortOwner, PortOwners};
 pub use socket::{Network, Socket, Stream, System, prepare, watch};
 pub use state::Proxy;
 pub use targets::Targets;

@@ -31,6 +31,7 @@ use net_tokio::{
     },
     certificates::tls::Certificates,
     http::HttpStreams,
+    proxy::PortOwners,
 };
 use tokio::{
     io::duplex,
@@ -100,17 +101,24 @@ pub(crate) struct Client {
     /// For HTTPS: the certificates to trust, and the name that the agent must have one for, if it
     /// is not the host.
     tls: Option<(Arc<Certificates>, Option<String>)>,
+    /// For a process that outlives its agent: who had the agent's port first.
+    port_owners: Option<Arc<PortOwners>>,
 }
 
 impl Client {
     /// Creates a client that sends these headers with each request.
     pub(crate) fn new(endpoint: Endpoint, headers: Vec<(&'static str, String)>) -> Self {
-        Self { way: Way::Endpoint(endpoint), headers, tls: None }
+        Self { way: Way::Endpoint(endpoint), headers, tls: None, port_owners: None }
     }
 
     /// The same over HTTPS. `name`: the one in the agent's certificate, if it is not the host.
     pub(crate) fn with_tls(self, certificates: Arc<Certificates>, name: Option<String>) -> Self {
         Self { tls: Some((certificates, name)), ..self }
+    }
+
+    /// The same, but it sends nothing to another local user who takes the agent's port.
+    pub(crate) fn with_port_owners(self, owners: Arc<PortOwners>) -> Self {
+        Self { port_owners: Some(owners), ..self }
     }
 
     /// The token that it sends, or an empty text.
@@ -121,7 +129,7 @@ impl Client {
 
     /// Creates a client for the agent of this process.
     pub(crate) fn own(server: Arc<HttpStreams>, headers: Vec<(&'static str, String)>) -> Self {
-        Self { way: Way::Own(server), headers, tls: None }
+        Self { way: Way::Own(server), headers, tls: None, port_owners: None }
     }
 
     /// Sends a request without a body. Returns the body of the answer.
@@ -310,7 +318,13 @@ impl Client {
         let mut authority = self.way.authority();
         let stream: Box<dyn Duplex> = match &self.way {
             Way::Endpoint(Endpoint::Tcp { host, port }) => {
-                self.secure(connect(host, *port).await?, host).await?
+                let stream = connect(host, *port).await?;
+                if let (Some(owners), None) = (&self.port_owners, &self.tls) {
+                    let known = |end: io::Result<_>| end.map_err(|e| reason(&e));
+                    owners
+                        .confirm_agent(known(stream.local_addr())?, known(stream.peer_addr())?)?;
+                }
+                self.secure(stream, host).await?
             }
             Way::Endpoint(Endpoint::Unix(file)) => {
                 let failed = |e| format!("dial unix {}: connect: {}", file.display(), reason(&e));

@@ -9,7 +9,7 @@ use std::{
 
 use hyper::Method;
 use net_tokio::proxy::{
-    Proxy, Targets,
+    Caller, Proxy, Targets,
     changes::{HEARTBEAT, Line, apply},
     plan::{Count, Destination},
 };
@@ -28,8 +28,13 @@ const AGAIN: Duration = Duration::from_millis(200);
 /// Time for which the instances of a service are followed after its last connection. While the
 /// agent is down, only these services can be reached.
 const KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Most destinations at a time. A scan of the virtual addresses must not use up the memory.
-const MOST: usize = 2000;
+/// Most known destinations. A new one takes the place of the one that was unused the longest.
+const MAX_DESTINATIONS: usize = 2000;
+/// Most virtual addresses of one caller for which the agent has named no service. Each counts for
+/// [`SOON`], so a scan of the range stops nobody else.
+const MAX_UNKNOWN_PER_CALLER: usize = 64;
+/// The same for all programs of one service, or of the host. One user can have many IDs.
+const MAX_UNKNOWN_PER_SERVICE: usize = 1024;
 
 /// Calls `each` with the state at a path, and again after each change, or with the reason why it is
 /// not known. Never returns.
@@ -99,6 +104,14 @@ struct Followed {
     targets: Arc<Targets>,
     task: AbortHandle,
     used: Instant,
+    /// Who has connected to this virtual address first.
+    caller: Option<Caller>,
+}
+
+impl Drop for Followed {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 /// The instances of all that programs want to reach.
@@ -119,16 +132,40 @@ impl Destinations {
 
     /// The instances of a destination. They are followed from now on.
     pub(super) fn get(&self, to: &Destination) -> Arc<Targets> {
+        self.follow(to, None)
+    }
+
+    /// The same for a virtual address, which may belong to no service.
+    ///
+    /// # Errors
+    /// The caller has tried too many of those.
+    pub(super) fn get_for(&self, to: &Destination, who: &Caller) -> Result<Arc<Targets>, String> {
+        let all = self.all();
+        if !all.contains_key(to) {
+            let unknown = all.values().filter(|one| !one.targets.is_known());
+            let callers = unknown.filter_map(|one| one.caller.as_ref());
+            let same: Vec<_> = callers.filter(|other| other.name == who.name).collect();
+            let own = same.iter().filter(|other| other.about == who.about).count();
+            if own >= MAX_UNKNOWN_PER_CALLER || same.len() >= MAX_UNKNOWN_PER_SERVICE {
+                return Err(format!(
+                    "{} it has tried too many virtual addresses without a service (new ones work \
+                     again in {} seconds)",
+                    who.about,
+                    SOON.as_secs()
+                ));
+            }
+        }
+        drop(all);
+        Ok(self.follow(to, Some(who)))
+    }
+
+    fn follow(&self, to: &Destination, caller: Option<&Caller>) -> Arc<Targets> {
         let mut all = self.all();
         if let Some(known) = all.get_mut(to) {
             known.used = Instant::now();
             return Arc::clone(&known.targets);
         }
         let targets = Arc::new(Targets::new(to.name.clone()));
-        if all.len() >= MOST {
-            targets.set_problem("programs connect to too many addresses");
-            return targets;
-        }
         let kind = if to.is_query { "&prepared" } else { "" };
         let (name, datacenter) = (escape(&to.name), escape(&to.datacenter));
         let path = format!("/v1/quorate/proxy/reach/{name}?in={datacenter}{kind}");
@@ -138,13 +175,14 @@ impl Destinations {
         let task = tokio::spawn(async move {
             let each = |reach: Result<_, &str>| match (own.upgrade(), reach) {
                 (Some(targets), Ok(reach)) => proxy.set_reach(&targets, reach),
-                (Some(targets), Err(why)) => targets.set_problem(why),
+                (Some(targets), Err(why)) => proxy.set_reach_problem(&targets, why),
                 (None, _) => {}
             };
             follow(&client, ((&Method::GET, &path), &what), each).await;
         });
         let (task, used) = (task.abort_handle(), Instant::now());
-        all.insert(to.clone(), Followed { targets: Arc::clone(&targets), task, used });
+        let caller = caller.cloned();
+        all.insert(to.clone(), Followed { targets: Arc::clone(&targets), task, used, caller });
         targets
     }
 
@@ -159,15 +197,25 @@ impl Destinations {
 
     /// Forgets those that nobody uses.
     pub(super) fn tidy(&self) {
-        self.all().retain(|_, one| {
-            if Arc::strong_count(&one.targets) > 1 {
+        let mut all = self.all();
+        let is_used = |one: &Followed| Arc::strong_count(&one.targets) > 1;
+        all.retain(|_, one| {
+            if is_used(one) {
                 one.used = Instant::now();
             }
-            let stays = one.used.elapsed() < if one.targets.is_known() { KEPT } else { SOON };
-            if !stays {
-                one.task.abort();
-            }
-            stays
+            one.used.elapsed() < if one.targets.is_known() { KEPT } else { SOON }
         });
+        let known = all.iter().filter(|(_, one)| one.targets.is_known());
+        let Some(excess @ 1..) = known.clone().count().checked_sub(MAX_DESTINATIONS) else {
+            return;
+        };
+        let idle = known.filter(|(_, one)| !is_used(one));
+        let mut idle: Vec<_> = idle.map(|(to, one)| (one.used, to.clone())).collect();
+        idle.sort();
+        idle.iter().take(excess).for_each(|(_, to)| drop(all.remove(to)));
+        self.proxy.warn(format!(
+            "more than {MAX_DESTINATIONS} destinations: the longest unused ones cannot be reached \
+             while the agent is down"
+        ));
     }
 }

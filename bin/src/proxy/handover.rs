@@ -9,6 +9,7 @@
 //! The two can be of different versions, so this only gets new fields.
 
 use std::{
+    collections::BTreeMap,
     env,
     io::{self, IoSlice, IoSliceMut, Read as _, Write as _},
     mem::MaybeUninit,
@@ -21,7 +22,7 @@ use std::{
 };
 
 use net_tokio::proxy::{
-    Holders,
+    Holders, PortOwner,
     plan::{Address, Destination},
 };
 use rustix::net::{
@@ -46,6 +47,7 @@ pub(super) struct Legacy {
     pub(super) holders: Holders,
     /// Whether a proxy has prepared the host for virtual addresses, and has to take that back.
     pub(super) has_prepared: bool,
+    pub(super) port_owners: BTreeMap<String, PortOwner>,
 }
 
 /// How this process was started.

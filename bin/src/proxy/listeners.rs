@@ -17,7 +17,7 @@ use std::{
 };
 
 use net_tokio::proxy::{
-    Callers, Proxy, Stream, System, Targets, kernel,
+    Caller, Callers, Proxy, Socket as _, Stream, System, Targets, kernel,
     plan::{Address, Destination, PATIENCE_MS, Setup, Upstream, join},
     prepare, watch,
 };
@@ -26,7 +26,7 @@ use tokio::{
     io::{Interest, unix::AsyncFd},
     runtime::{Builder, Handle},
     task::AbortHandle,
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use super::feed::Destinations;
@@ -35,6 +35,8 @@ use super::feed::Destinations;
 const PAUSE: Duration = Duration::from_millis(100);
 /// The system may allow fewer connections to wait.
 const BACKLOG: i32 = 4096;
+/// Time between two looks at whether an interface has got an address in the virtual range.
+const RANGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Stands for the address of the socket that gets the connections to all virtual addresses.
 const VIRTUAL: &str = "virtual";
 
@@ -111,31 +113,43 @@ impl Shared {
     fn let_out(
         &self,
         (socket, is_tcp): (Socket, bool),
-        (source, about): (String, String),
+        caller: Caller,
         targets: Arc<Targets>,
         ms: u32,
     ) {
         self.pass(socket, is_tcp, move |proxy, stream| async move {
             let patience = Duration::from_millis(ms.into());
-            let done = Arc::clone(&proxy).let_out::<System>(stream, (&source, targets), patience);
-            if let Err(line) = done.await {
-                proxy.warn(format!("{line} {about}"));
+            let done = match proxy.screen(&caller, &targets, patience).await {
+                Ok(()) => {
+                    let source = (caller.name.as_str(), targets);
+                    Arc::clone(&proxy).let_out::<System>(stream, source, patience).await
+                }
+                refused => refused.inspect_err(|_| stream.reset()),
+            };
+            if let Err(line) = done {
+                proxy.warn(format!("{line} {}", caller.about));
             }
         });
     }
 
     /// A connection to a virtual address.
-    fn take_virtual(&self, socket: Socket, from: &SockAddr) -> Result<(), String> {
+    fn take_virtual(&self, socket: Socket, from: &SockAddr) {
         let to = socket.local_addr().ok().and_then(|to| to.as_socket_ipv4());
         let ends = from.as_socket_ipv4().zip(to).filter(|(_, to)| !to.ip().is_loopback());
-        let Some((from, to)) = ends else { return Ok(()) };
+        let Some((from, to)) = ends else { return };
         let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
-        let source = callers.name(&self.proxy.setup(), from, to);
-        let source =
-            source.map_err(|why| format!("connection refused: from={} {why}", from.ip()))?;
         let destination = Destination { name: to.ip().to_string(), ..Destination::default() };
-        self.let_out((socket, true), source, self.destinations.get(&destination), PATIENCE_MS);
-        Ok(())
+        let found = callers.identify(&self.proxy.setup(), from, to).and_then(|caller| {
+            self.destinations.get_for(&destination, &caller).map(|targets| (caller, targets))
+        });
+        match found {
+            Ok((caller, targets)) => self.let_out((socket, true), caller, targets, PATIENCE_MS),
+            Err(why) => {
+                // The program gets a reset, unless it is gone.
+                let _ = socket.set_linger(Some(Duration::ZERO));
+                self.proxy.warn(format!("connection refused: from={} {why}", from.ip()));
+            }
+        }
     }
 
     /// Accepts connections. Never returns.
@@ -163,18 +177,12 @@ impl Shared {
                     });
                 }
                 (Role::Outgoing(source, upstream), Some(targets)) => {
+                    let about = format!("upstream={}", join(&upstream.listen.0, upstream.listen.1));
+                    let caller = Caller { name: source.clone(), about, candidates: Vec::new() };
                     let accepted = (socket, ip.is_some());
-                    self.let_out(
-                        accepted,
-                        (
-                            source.clone(),
-                            format!("upstream={}", join(&upstream.listen.0, upstream.listen.1)),
-                        ),
-                        Arc::clone(targets),
-                        upstream.patience_ms,
-                    );
+                    self.let_out(accepted, caller, Arc::clone(targets), upstream.patience_ms);
                 }
-                _ => self.take_virtual(socket, &from).unwrap_or_else(|line| self.proxy.warn(line)),
+                _ => self.take_virtual(socket, &from),
             }
             // A flood of connections must not keep the news of the agent out.
             tokio::task::consume_budget().await;
@@ -233,6 +241,8 @@ pub(super) struct Listeners {
     problems: BTreeMap<Address, String>,
     /// Whether a proxy has prepared the host for virtual addresses.
     pub(super) has_prepared: bool,
+    /// When this process last checked the range of virtual addresses.
+    range_checked: Option<Instant>,
 }
 
 impl Listeners {
@@ -259,11 +269,35 @@ impl Listeners {
             if !self.open.contains_key(address) {
                 self.listen(address, role, &shared.proxy.setup());
             }
+            if *role == Role::Virtual && self.open.contains_key(address) {
+                self.check_host(address);
+            }
             let Some(Open { socket, task }) = self.open.get_mut(address) else { continue };
             if task.as_ref().is_none_or(|(old, _)| old != role) {
                 let new = tokio::spawn(Arc::clone(shared).accept(Arc::clone(socket), role.clone()));
                 task.replace((role.clone(), new.abort_handle())).inspect(|(_, old)| old.abort());
             }
+        }
+    }
+
+    /// Looks after a host whose virtual addresses this process has. It may have inherited them.
+    fn check_host(&mut self, address: &Address) {
+        if self.range_checked.is_none() && rustix::process::geteuid().is_root() {
+            kernel::prepare_extras().iter().for_each(|line| tracing::warn!("{line}"));
+        }
+        if self.range_checked.is_some_and(|at| at.elapsed() < RANGE_CHECK_INTERVAL) {
+            return;
+        }
+        self.range_checked = Some(Instant::now());
+        match kernel::check_addresses() {
+            Ok(()) => drop(self.problems.remove(address)),
+            Err(e) if self.problems.insert(address.clone(), e.to_string()).is_none() => {
+                tracing::error!(
+                    "virtual addresses hide a network: {e} (move that network, or stop the proxy \
+                     and run 'quorate connect prepare -remove')"
+                );
+            }
+            Err(_) => {}
         }
     }
 
@@ -300,9 +334,11 @@ impl Listeners {
         };
         let why = match e.kind() {
             io::ErrorKind::AlreadyExists => "another proxy on this host has them".to_owned(),
-            io::ErrorKind::NotFound => {
-                "run 'quorate connect prepare -user=NAME' as root first".into()
-            }
+            io::ErrorKind::AddrInUse => e.to_string(),
+            io::ErrorKind::NotFound => kernel::check_addresses().map_or_else(
+                |in_use| in_use.to_string(),
+                |()| "run 'quorate connect prepare -user=NAME' as root first".into(),
+            ),
             io::ErrorKind::PermissionDenied if !is_root => {
                 "this user may not use them; run 'quorate connect prepare -user=NAME' as root"
                     .into()

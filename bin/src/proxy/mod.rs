@@ -58,11 +58,17 @@ pub(crate) fn prepare(p: &Parsed) -> ExitCode {
         }
         (_, user) => {
             let done = kernel::prepare(user.and_then(|(_, id)| id));
-            (done.map(drop), "This host is prepared for virtual addresses.\n")
+            let warn = |line: String| eprintln!("Warning: {line}");
+            let done = done.map(|_| kernel::prepare_extras().into_iter().for_each(warn));
+            (done, "This host is prepared for virtual addresses.\n")
         }
     };
     match done {
         Ok(()) => output::print(what),
+        Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => output::fail(&format!(
+            "Error: cannot prepare this host for virtual addresses: {e} (move that network, or use \
+             upstreams; 'quorate connect prepare -remove' undoes an earlier preparation)"
+        )),
         Err(e) => output::fail(&format!(
             "Error: cannot change the virtual addresses of this host: {e} (this needs root, and \
              Linux \

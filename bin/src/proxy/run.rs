@@ -70,10 +70,11 @@ async fn serve(
 ) -> io::Result<()> {
     let (mut terminate, mut interrupt) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let (client, proxy) =
-        (Arc::new(options.client.clone()), Arc::new(Proxy::new(options.allows_plain_text)));
+    let proxy = Arc::new(Proxy::new(options.allows_plain_text));
+    let client = Arc::new(options.client.clone().with_port_owners(Arc::clone(proxy.port_owners())));
     let (mut listeners, mut callers) = (Listeners::default(), Callers::default());
     callers.containers.clone_from(&options.containers);
+    callers.port_owners = Arc::clone(proxy.port_owners());
     let destinations = Destinations::new(Arc::clone(&client), Arc::clone(&proxy));
     let mut old = None;
     if let Start::Heir(legacy, sockets, line) = start {
@@ -84,16 +85,16 @@ async fn serve(
             .try_for_each(|(at, one)| listeners.add(at, one))?;
         legacy.destinations.iter().for_each(|to| drop(destinations.get(to)));
         (callers.holders, listeners.has_prepared) = (legacy.holders, legacy.has_prepared);
+        *proxy.port_owners().all() = legacy.port_owners;
         old = Some((handover::drive(line)?, legacy.destinations));
     }
     let processors = || std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS);
     let threads = options.threads.unwrap_or_else(processors);
     let shared = Arc::new(Shared::new(Arc::clone(&proxy), destinations, callers, threads)?);
     let (ports, changes) = watch::channel(None);
-    let each = |setup: Result<Setup, &str>| {
-        if let Ok(setup) = setup {
-            ports.send_replace(Some(take(setup, &options, &proxy)));
-        }
+    let each = |setup: Result<Setup, &str>| match setup {
+        Ok(setup) => drop(ports.send_replace(Some(take(setup, &options, &proxy)))),
+        Err(why) => proxy.set_problem(why),
     };
     let reports = async {
         let mut waiting = Vec::new();
@@ -232,7 +233,8 @@ impl Running<'_> {
             self.shared.callers.lock().unwrap_or_else(PoisonError::into_inner).holders.clone();
         let (destinations, has_prepared) =
             (self.shared.destinations.known(), self.listeners.has_prepared);
-        let legacy = Legacy { addresses, destinations, holders, has_prepared };
+        let port_owners = self.shared.proxy.port_owners().all().clone();
+        let legacy = Legacy { addresses, destinations, holders, has_prepared, port_owners };
         Box::pin(handover::pass_on(self.program.into(), legacy, sockets))
     }
 

@@ -140,7 +140,7 @@ impl ServiceRecord {
     ) -> bool {
         let has = |id| covered.contains(&(self.name.to_ascii_lowercase(), id));
         let has_own = self.offers().is_some() || has(None) || has(Some(id.to_owned()));
-        self.port > 0 && self.is_ordinary() && !has_own
+        (self.port > 0 || self.extra("SocketPath").is_some()) && self.is_ordinary() && !has_own
     }
 
     /// The service to which clients with certificates connect here: that behind a proxy, or this

@@ -14,6 +14,7 @@ use super::{
     elsewhere,
     news::{News, Source, follow, rules},
     sidecar::{self, Defaults},
+    token,
 };
 use crate::{
     catalog::{
@@ -88,7 +89,7 @@ impl Source for Feed {
         }
         self.index = self.handle.changes().index(&Topic::Intentions);
         let gate = self.handle.access();
-        let who = gate.who(&self.caller).await.map_err(|e| e.to_string())?;
+        let who = token::resolve(&self.handle, &self.caller).await?;
         let roots = gate.roots().await.map_err(|e| e.to_string())?;
         let root = roots.last().ok_or("the servers have no authority for services yet")?;
         let mut setup = gate.with_book(|book| self.services(book))?;
@@ -188,7 +189,8 @@ impl Feed {
                 }
             }
         }
-        setup.services.retain(|name, _| !setup.problems.contains_key(name));
+        let left_out = setup.services.extract_if(.., |name, _| setup.problems.contains_key(name));
+        setup.left_out = left_out.map(|(name, service)| (name, service.instances)).collect();
     }
 
     /// Lets `quorate why` show on all hosts which services the proxy of this one leaves out.
@@ -265,15 +267,19 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
             setup.sidecars.insert(id.clone(), sidecar);
         }
     }
-    for (id, services::Service { record, .. }) in registry.services() {
+    for (id, services::Service { record, source, .. }) in registry.services() {
         let instance = (store::names::canonical(&record.name).into_owned(), id.clone());
         if !record.is_ordinary() || foreign.contains(&instance) {
             continue;
         }
         let connect = record.extra("Connect").unwrap_or_default();
         let text = |name: &str| connect[name].as_str().unwrap_or_default().to_owned();
+        // A service sees the proxy's user on a Unix socket, so no client of the API may name one.
+        let socket_path = record.extra("SocketPath").filter(|_| *source == services::Source::File);
+        let socket_path = socket_path.as_ref().and_then(Value::as_str).unwrap_or_default();
+        let listens = record.port > 0 || !socket_path.is_empty();
         let status = registry.checks_for(id).map(|c| c.shown.status).max();
-        let is_behind = record.needs_host_proxy(id, &covered);
+        let is_behind = listens && record.needs_host_proxy(id, &covered);
         let weight = match status {
             None | Some(CheckStatus::Passing) => record.weights.passing,
             Some(CheckStatus::Warning) => record.weights.warning,
@@ -286,6 +292,7 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
             weight: is_behind.then(|| u16::try_from(weight).unwrap_or(u16::MAX)),
             unit: text("Unit"),
             user: text("User"),
+            socket_path: socket_path.to_owned(),
         };
         add(setup, book, &record.name, &Value::Null).instances.insert(id.clone(), instance);
     }

@@ -3,34 +3,31 @@
 //! The kernel knows the user and the control group of its socket. The first of these that fits any
 //! service decides: the unit in a definition, the user in a definition, the unit that holds the
 //! port of a service, and the unit with its name. If it fits several services, or none fits, the
-//! program counts as the host itself. A container with a network of its own is known by its
-//! address.
+//! program counts as the host itself. If the kernel does not say enough to decide, it is refused. A
+//! container with a network of its own is known by its address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     net::{Ipv4Addr, SocketAddrV4},
-    os::unix::fs::DirEntryExt as _,
-    path::Path,
+    sync::Arc,
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use nix::{ifaddrs::getifaddrs, unistd::User};
+use nix::ifaddrs::getifaddrs;
 
 use super::{
+    accounts,
+    backend::Backend,
     kernel::{self, Owner},
-    plan::{Instance, Setup},
+    plan::{Instance, Setup, join},
+    port_owners::PortOwners,
 };
 
-/// Where the control groups of version 2 may be.
-const GROUPS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
-/// Most control groups that are remembered.
-const MOST: usize = 20_000;
-/// Units that run the programs of others.
-const SHARED: [&str; 9] =
-    ["atd", "containerd", "cron", "crond", "docker", "init", "nomad", "ssh", "sshd"];
 /// The beginnings of the names that container engines give their bridges.
 const BRIDGES: [&str; 7] = ["cni", "docker", "incusbr", "lxcbr", "lxdbr", "nomad", "podman"];
+/// Why a program is refused of which the kernel does not say enough.
+const UNIDENTIFIED: &str = "the program was gone before it could be identified (let it wait for an \
+                            answer, or see what 'quorate connect prepare' says)";
 
 /// The units that held the ports of instances when the proxy first saw them: the port and the unit,
 /// by the ID of the instance.
@@ -43,15 +40,25 @@ pub struct Callers {
     pub holders: Holders,
     /// Networks of containers beside those of known bridges.
     pub containers: Vec<IpNet>,
-    /// The units by the inodes of their control groups. Empty: it is none.
-    units: BTreeMap<u64, String>,
-    /// The users that definitions name.
-    users: BTreeMap<String, u32>,
+    /// Those of the proxy: only a process that gets the connections to a port holds it.
+    pub port_owners: Arc<PortOwners>,
+}
+
+/// A program that connects.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Caller {
+    /// The name under which it connects.
+    pub name: String,
+    /// What is known of it, for the log.
+    pub about: String,
+    /// The services that it fits, if these are several.
+    pub candidates: Vec<String>,
 }
 
 fn instances(setup: &Setup) -> impl Iterator<Item = (&String, &String, &Instance)> {
-    let all = setup.services.iter();
-    all.flat_map(|(name, service)| service.instances.iter().map(move |(id, one)| (name, id, one)))
+    let all = setup.services.iter().map(|(name, service)| (name, &service.instances));
+    let all = all.chain(&setup.left_out);
+    all.flat_map(|(name, all)| all.iter().map(move |(id, one)| (name, id, one)))
 }
 
 /// The services with an instance that fits.
@@ -61,33 +68,42 @@ fn services(setup: &Setup, fits: impl Fn(&str, &str, &Instance) -> bool) -> BTre
 
 impl Callers {
     /// Looks who holds the ports of instances. Call it after each change, and now and then. Returns
-    /// warnings about unknown users, and about ports that another unit holds now.
+    /// warnings about unknown users, and about ports that somebody else holds now.
     pub fn learn(&mut self, setup: &Setup) -> Vec<String> {
         let mut old = std::mem::take(&mut self.holders);
-        let mut warnings = Vec::new();
-        for (name, id, one) in instances(setup) {
-            if !one.user.is_empty() && !self.users.contains_key(&one.user) {
-                let named = || Some(User::from_name(&one.user).ok()??.uid.as_raw());
-                self.users
-                    .extend(one.user.parse().ok().or_else(named).map(|n| (one.user.clone(), n)));
+        let (mut warnings, mut keys) = (Vec::new(), BTreeSet::new());
+        // Returns the unit that listens.
+        let mut survey = |backend: Backend<'_>, warnings: &mut Vec<String>| {
+            let mut unit = None;
+            for ((host, port), listening) in backend.survey(&self.port_owners) {
+                match listening {
+                    Ok(owner) => unit = unit.or(owner.map(|owner| owner.unit)),
+                    Err(why) => warnings.push(format!(
+                        "port of a service held by another user: {} {}: {why}",
+                        backend.claim.service,
+                        join(host, *port)
+                    )),
+                }
             }
-            if !one.user.is_empty() && !self.users.contains_key(&one.user) {
+            keys.insert(backend.claim.key);
+            unit
+        };
+        for sidecar in setup.sidecars.values() {
+            survey(Backend::of_sidecar(setup, sidecar), &mut warnings);
+        }
+        for (name, id, one) in instances(setup) {
+            if !one.user.is_empty() && accounts::user(&one.user).is_none() {
                 warnings.push(format!(
                     "user does not exist: {} (no program connects as {name}; see its connect.user)",
                     one.user
                 ));
             }
+            let now =
+                survey(Backend::of_instance(name, one, (&setup.address, true)), &mut warnings);
             if one.port == 0 || !one.unit.is_empty() || !one.user.is_empty() {
                 continue;
             }
-            let hosts = [one.address.as_str(), "127.0.0.1", &setup.address];
-            let hosts = if one.address.is_empty() { &hosts[1..] } else { &hosts[..1] };
-            let anybody = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
-            let listener = |host: &&str| {
-                kernel::owner(SocketAddrV4::new(host.parse().ok()?, one.port), anybody)
-            };
-            let now = hosts.iter().find_map(listener).map(|owner| self.unit(owner.group));
-            let now = now.filter(|unit| !unit.is_empty() && !SHARED.contains(&stem(unit)));
+            let now = now.filter(|unit| accounts::is_dedicated(unit));
             let before = old.remove(id).filter(|(port, _)| *port == one.port).map(|(_, unit)| unit);
             let holder = match (before, now) {
                 // Anybody can take a port while its service restarts. Only containers get new
@@ -107,34 +123,55 @@ impl Callers {
             };
             self.holders.extend(holder.map(|unit| (id.clone(), (one.port, unit))));
         }
+        self.port_owners.keep(&keys);
         warnings
     }
 
-    /// The name under which a program connects, and what is known of it, for the log. Call it at
-    /// once: the kernel soon forgets a socket that was closed.
+    /// The name and the description of [`Callers::identify`].
     ///
     /// # Errors
-    /// The connection comes from another host.
+    /// The same.
     pub fn name(
         &mut self,
         setup: &Setup,
         from: SocketAddrV4,
         to: SocketAddrV4,
     ) -> Result<(String, String), String> {
+        self.identify(setup, from, to).map(|caller| (caller.name, caller.about))
+    }
+
+    /// Who has opened a connection to a virtual address. Call it at once: the control group of a
+    /// program ends with it.
+    ///
+    /// # Errors
+    /// The connection comes from another host, or the kernel does not say enough about it.
+    pub fn identify(
+        &mut self,
+        setup: &Setup,
+        from: SocketAddrV4,
+        to: SocketAddrV4,
+    ) -> Result<Caller, String> {
+        let socket = kernel::owner(from.into(), Some(to.into()), kernel::LOOPBACK);
+        let open = socket.filter(|owner| owner.user.is_some());
+        let closed = || kernel::opener(from, to).or(socket.filter(|owner| owner.group > 0));
         let mut about = format!("from={}", from.ip());
-        let found = match kernel::owner(from, to) {
+        let mut found = match open.or_else(closed) {
             Some(Owner { user, group }) => {
-                let unit = self.unit(group);
+                // The group of an open socket is only hidden: no unit can remove its own.
+                let known = accounts::unit(group).or(open.map(|_| String::new()));
+                let unit = known.as_deref().unwrap_or_default();
                 let number = user.map_or("unknown".into(), |user| user.to_string());
                 about =
-                    format!("uid={number} unit={}", if unit.is_empty() { "none" } else { &unit });
-                if !unit.is_empty() && self.of_program(setup, user, &unit).is_empty() {
+                    format!("uid={number} unit={}", if unit.is_empty() { "none" } else { unit });
+                if !unit.is_empty() && self.of_program(setup, user, unit).is_empty() {
                     // The service may have started a moment ago.
                     self.learn(setup);
                 }
-                self.of_program(setup, user, &unit)
+                self.decide(setup, user, known.as_deref()).ok_or(UNIDENTIFIED)?
             }
-            None if from.ip().is_loopback() => BTreeSet::new(),
+            None if kernel::local_interface((*from.ip()).into()).is_some() => {
+                return Err(UNIDENTIFIED.into());
+            }
             None if self.is_container(*from.ip()) => {
                 services(setup, |_, _, one| one.address.parse() == Ok(*from.ip()))
             }
@@ -144,8 +181,28 @@ impl Callers {
                     .into());
             }
         };
-        let name = found.first().filter(|_| found.len() == 1).map_or(&setup.host, |name| name);
-        Ok((name.clone(), about))
+        if found.iter().any(|name| setup.services.contains_key(*name)) {
+            found.retain(|name| setup.services.contains_key(*name));
+        }
+        let is_clear = found.len() == 1 || found.iter().any(|n| setup.left_out.contains_key(*n));
+        let name = found.first().filter(|_| is_clear).map_or(&setup.host, |name| name).clone();
+        let candidates = found.into_iter().filter(|_| !is_clear).cloned().collect();
+        Ok(Caller { name, about, candidates })
+    }
+
+    /// The services that a program fits. `None`: that depends on an unknown user or unit.
+    fn decide<'a>(
+        &self,
+        setup: &'a Setup,
+        user: Option<u32>,
+        unit: Option<&str>,
+    ) -> Option<BTreeSet<&'a String>> {
+        let found = self.of_program(setup, user, unit.unwrap_or_default());
+        let needs_user = || instances(setup).any(|(.., one)| !one.user.is_empty());
+        let needs_unit =
+            || found.is_empty() || instances(setup).any(|(.., one)| !one.unit.is_empty());
+        let is_open = user.is_none() && needs_user() || unit.is_none() && needs_unit();
+        (!is_open).then_some(found)
     }
 
     fn of_program<'a>(
@@ -154,38 +211,20 @@ impl Callers {
         user: Option<u32>,
         unit: &str,
     ) -> BTreeSet<&'a String> {
-        let is_unit = |name: &str| {
-            !name.is_empty() && (name == unit || Some(name) == unit.strip_suffix(".service"))
-        };
-        let is_user = |name: &str| user.is_some() && self.users.get(name).copied() == user;
+        let is_unit = |name: &str| accounts::is_called(unit, name);
+        let is_user = |name: &str| user.is_some() && accounts::user(name) == user;
         let is_open = |one: &Instance| one.unit.is_empty() && one.user.is_empty();
         let rank = |name: &str, id: &str, one: &Instance| {
             let all = [
                 is_unit(&one.unit) && (one.user.is_empty() || is_user(&one.user)),
                 one.unit.is_empty() && is_user(&one.user),
                 is_open(one) && self.holders.get(id).is_some_and(|(_, holder)| holder == unit),
-                is_open(one) && is_unit(name) && !SHARED.contains(&name),
+                is_open(one) && is_unit(name) && accounts::is_dedicated(unit),
             ];
             all.iter().position(|fits| *fits)
         };
         let best = instances(setup).filter_map(|(name, id, one)| rank(name, id, one)).min();
         services(setup, |name, id, one| best.is_some() && rank(name, id, one) == best)
-    }
-
-    /// The unit of a control group, or an empty text.
-    fn unit(&mut self, group: u64) -> String {
-        // Number 1 is the root, which some kernels say if they do not know.
-        if group > 1 && !self.units.contains_key(&group) {
-            if self.units.len() > MOST {
-                self.units.clear();
-            }
-            self.units.insert(group, String::new());
-            let mut roots = GROUPS.iter().map(Path::new);
-            if let Some(root) = roots.find(|root| root.join("cgroup.controllers").exists()) {
-                read_groups(root, "", &mut self.units);
-            }
-        }
-        self.units.get(&group).cloned().unwrap_or_default()
     }
 
     /// Whether an address is in a network of this host's containers. Neighbors can send packets for
@@ -210,51 +249,28 @@ fn is_bridge(name: &str) -> bool {
         || name.strip_prefix("br-").is_some_and(is_id)
 }
 
-/// The name of a unit without its kind and instance.
-fn stem(unit: &str) -> &str {
-    unit.split(['.', '@']).next().unwrap_or(unit)
-}
-
-/// Notes the unit of each control group below a directory. `unit`: that of the directory. Users can
-/// name their own groups as they like, so these do not count.
-fn read_groups(dir: &Path, unit: &str, to: &mut BTreeMap<u64, String>) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if !entry.file_type().is_ok_and(|kind| kind.is_dir()) || name == "user.slice" {
-            continue;
-        }
-        let is_unit =
-            name.ends_with(".service") || name.ends_with(".scope") || dir.ends_with("docker");
-        let unit = if unit.is_empty() && is_unit { &name } else { unit };
-        to.insert(entry.ino(), unit.to_owned());
-        read_groups(&entry.path(), unit, to);
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
-
     use super::*;
 
     #[test]
-    fn groups_belong_to_the_outermost_unit() {
-        let root = tempfile::tempdir().unwrap();
-        let all = [
-            ("system.slice/web.service", "web.service"),
-            ("system.slice/lxc.service/payload/system.slice/web.service", "lxc.service"),
-            ("system.slice/system-pg.slice/pg@15.service", "pg@15.service"),
-            ("nomad.slice/share.slice/1f.api.scope", "1f.api.scope"),
-            ("docker/3fa9", "3fa9"),
-            ("user.slice/user-1000.slice/user@1000.service/web.service", ""),
-            ("system.slice", ""),
-        ];
-        all.iter().for_each(|(path, _)| fs::create_dir_all(root.path().join(path)).unwrap());
-        let mut units = BTreeMap::new();
-        read_groups(root.path(), "", &mut units);
-        for (path, want) in all {
-            let inode = fs::metadata(root.path().join(path)).unwrap().ino();
-            assert_eq!(units.get(&inode).map_or("", String::as_str), want, "{path}");
+    fn what_is_unknown_must_not_matter() {
+        let with = |unit: &str, user: &str| {
+            let one = Instance { unit: unit.into(), user: user.into(), ..Instance::default() };
+            let left_out = [("job".into(), [("job".into(), one)].into())].into();
+            Setup { left_out, ..Setup::default() }
+        };
+        for (setup, user, unit, want) in [
+            (with("", "7"), None, Some(""), None),
+            (with("", "7"), Some(7), None, Some(1)),
+            (with("", "7"), Some(8), Some(""), Some(0)),
+            (with("", ""), Some(8), None, None),
+            (with("job", ""), Some(8), None, None),
+            (with("job", ""), None, Some("job.service"), Some(1)),
+            (with("job", ""), None, Some(""), Some(0)),
+        ] {
+            let found = Callers::default().decide(&setup, user, unit);
+            assert_eq!(found.map(|all| all.len()), want, "{user:?} {unit:?} {setup:?}");
         }
     }
 
@@ -263,8 +279,8 @@ mod tests {
         let mut setup = Setup::default();
         for (name, unit, user) in [
             ("shop", "php-fpm", ""),
-            ("jobs", "", "worker"),
-            ("both", "both.service", "worker"),
+            ("jobs", "", "7"),
+            ("both", "both.service", "7"),
             ("web", "", ""),
             ("git", "", ""),
             ("wiki", "", ""),
@@ -275,8 +291,7 @@ mod tests {
         }
         let held = [("web", "php-fpm.service"), ("git", "all.service"), ("wiki", "all.service")];
         let holders = held.map(|(id, unit)| (id.to_owned(), (80, unit.to_owned()))).into();
-        let callers =
-            Callers { holders, users: [("worker".into(), 7)].into(), ..Callers::default() };
+        let callers = Callers { holders, ..Callers::default() };
         for (user, unit, want) in [
             (Some(7), "php-fpm.service", &["shop"][..]),
             (Some(7), "all.service", &["jobs"]),

@@ -1,7 +1,7 @@
 //! Accepts connections of other services.
 
 use std::{
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -9,18 +9,19 @@ use std::{
 use tokio::time::timeout;
 
 use super::{
+    backend::Backend,
     handshake::{Opening, Verdict, hello},
     identity::owner,
     ledger::{Side, forbidden},
     pipe::Pipe,
-    plan::{Address, Instance, Service, Setup, join},
+    plan::Service,
+    port_owners::PortOwners,
     socket::{Network, Socket},
     state::{Own, Proxy, State},
 };
 
 /// Time for a handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-const LOOPBACK: &str = "127.0.0.1";
 
 impl Proxy {
     /// Lets another service in, or writes to the log why not. `sidecar`: the ID of the registration
@@ -84,7 +85,8 @@ impl Proxy {
         }
         let place = Arc::clone(&own.turn);
         let wanted = (sidecar, &opening.selectors[..]);
-        let local = match connect::<N>(&state, (service, own), wanted, &source).await {
+        let known = (&*state, &*self.port_owners);
+        let local = match connect::<N>(known, (name, service, own), wanted, &source).await {
             Ok(local) => local,
             Err(why) => {
                 pair.failed.fetch_add(1, Relaxed);
@@ -95,7 +97,8 @@ impl Proxy {
         opening.tell(Verdict::Accepted).await.map_err(|e| e.to_string())?;
         pair.carry(Pipe::new(local, opening), place);
         // The rules may have changed in the meantime.
-        if self.setup().services.get(name).is_some_and(|now| !now.rules.allow(&source)) {
+        let now = self.setup();
+        if now.is_denied(name) || now.services.get(name).is_some_and(|s| !s.rules.allow(&source)) {
             pair.end();
         }
         Ok(())
@@ -104,8 +107,8 @@ impl Proxy {
 
 /// Connects to the service itself: to the first instance on this host that answers.
 async fn connect<N: Network>(
-    state: &State,
-    (service, own): (&Service, &Own),
+    (state, owners): (&State, &PortOwners),
+    (name, service, own): (&str, &Service, &Own),
     (sidecar, selectors): (Option<&str>, &[String]),
     source: &str,
 ) -> Result<N::Socket, String> {
@@ -114,44 +117,18 @@ async fn connect<N: Network>(
     if service.most > 0 && Arc::strong_count(&own.turn) - 1 > service.most as usize {
         return Err(format!("it has {} connections (max_inbound_connections)", service.most));
     }
-    let addresses = match sidecar {
-        Some(id) => setup.sidecars.get(id).map(|one| one.local.clone()).into_iter().collect(),
-        None => instances(state, own.turn.instances(service, selectors)),
+    let of_instance = |one| Backend::of_instance(name, one, (&setup.address, state.has_address));
+    let backends: Vec<_> = match sidecar.map(|id| setup.sidecars.get(id)) {
+        Some(found) => found.map(|one| Backend::of_sidecar(setup, one)).into_iter().collect(),
+        None => own.turn.instances(service, selectors).into_iter().map(of_instance).collect(),
     };
+    let patience = Duration::from_millis(service.patience_ms.into());
     let mut why = "it has no healthy instance here".to_owned();
-    for address in &addresses {
-        let patience = Duration::from_millis(service.patience_ms.into());
-        let e = match timeout(patience, N::connect(address, origin(setup, address, source))).await {
-            Ok(Ok(socket)) => return Ok(socket),
-            Ok(Err(e)) => e.to_string(),
-            Err(_) => "no answer in time".to_owned(),
-        };
-        why = format!("{}: {e}", join(&address.0, address.1));
+    for backend in &backends {
+        match backend.connect::<N>((setup, owners), source, patience).await {
+            Ok(socket) => return Ok(socket),
+            Err(e) => why = e,
+        }
     }
     Err(why)
-}
-
-/// Where these instances on this host may listen.
-fn instances(state: &State, all: Vec<&Instance>) -> Vec<Address> {
-    let State { setup, has_address, .. } = state;
-    let each = all.into_iter().flat_map(|one| {
-        // A program that only proxies may reach listens on the loopback address.
-        let hosts = match one.address.as_str() {
-            "localhost" => vec![LOOPBACK],
-            own if !own.is_empty() && own != setup.address => vec![own],
-            _ if *has_address => vec![&setup.address, LOOPBACK],
-            _ => vec![LOOPBACK],
-        };
-        hosts.into_iter().map(|host| (host.to_owned(), one.port))
-    });
-    each.collect()
-}
-
-/// The address from which the proxy of a host connects to a program there: that of the client's
-/// service. Many programs trust 127.0.0.1, and would give every client all rights.
-fn origin(setup: &Setup, (host, _): &Address, source: &str) -> Option<Ipv4Addr> {
-    let is_here = *host == setup.address || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    let address =
-        || setup.moved.get(source).copied().unwrap_or_else(|| store::addresses::usual(source));
-    (is_here && !setup.host.is_empty()).then(address)
 }

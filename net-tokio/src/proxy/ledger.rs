@@ -123,6 +123,20 @@ impl Ledger {
         }
     }
 
+    /// Ends the connections from and to those services of this proxy that its token does not cover.
+    pub(super) fn revoke(&self, is_denied: impl Fn(&str) -> bool) {
+        for ((side, destination, source), pair) in self.pairs().iter() {
+            if is_denied(if *side == Side::Here { destination } else { source })
+                && let count @ 1.. = pair.end()
+            {
+                tracing::warn!(
+                    "connections ended: {source} to {destination} count={count} (the token of this \
+                     proxy does not allow them)"
+                );
+            }
+        }
+    }
+
     /// What has happened since the last call. Forgets the pairs without connections.
     pub(super) fn take(&self) -> Vec<Count> {
         let mut all = Vec::new();

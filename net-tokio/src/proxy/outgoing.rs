@@ -57,7 +57,7 @@ impl Proxy {
                 // Its rules are followed as long as somebody has it.
                 pair.carry(Pipe::new(socket, opening), Arc::clone(&targets));
                 // The rules may have changed in the meantime.
-                if !allows(&targets, source) {
+                if !allows(&targets, source) || self.setup().is_denied(source) {
                     pair.end();
                 }
                 return Ok(());

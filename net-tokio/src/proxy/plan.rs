@@ -41,6 +41,26 @@ pub struct Setup {
     pub sidecars: BTreeMap<String, Sidecar>,
     /// Why other services of the host are left out, by name.
     pub problems: BTreeMap<String, String>,
+    /// Their instances, so that their programs do not count as the host.
+    pub left_out: BTreeMap<String, BTreeMap<String, Instance>>,
+}
+
+impl Setup {
+    /// Whether a service is left out because of the proxy's token.
+    pub(crate) fn is_denied(&self, service: &str) -> bool {
+        self.problems.get(service).is_some_and(|why| is_denial(why))
+    }
+}
+
+/// Whether a problem is that the token does not exist, or lacks a permission. Agents of all
+/// versions say so in Consul's words.
+pub(crate) fn is_denial(why: &str) -> bool {
+    why.contains("ACL not found") || is_permission_denied(why)
+}
+
+/// Whether it is the latter. With other words behind it, the operating system has said it.
+pub(crate) fn is_permission_denied(why: &str) -> bool {
+    why.contains("Permission denied: ")
 }
 
 /// A service on this host.
@@ -88,6 +108,8 @@ pub struct Instance {
     pub unit: String,
     /// The same for a user, by name or number.
     pub user: String,
+    /// The Unix socket on which it listens if it has no port, or empty.
+    pub socket_path: String,
 }
 
 /// The registration of a proxy.

@@ -18,6 +18,7 @@ use tokio::{
 
 use super::{
     delivery::{self, Delivery},
+    kernel,
     plan::Address,
 };
 use crate::base::connect;
@@ -38,6 +39,11 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     /// What has become of the bytes that were written.
     fn delivery(&self) -> Delivery {
         Delivery::Complete
+    }
+
+    /// Its own address and that of the other end, if it is a TCP connection of this host.
+    fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+        None
     }
 }
 
@@ -101,6 +107,11 @@ impl Stream {
 }
 
 impl Socket for Stream {
+    fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
+        let Self::Tcp(stream) = self else { return None };
+        stream.local_addr().ok().zip(stream.peer_addr().ok())
+    }
+
     fn reset(&self) {
         if let Self::Tcp(stream) = self {
             // This fails only if the connection is gone already.
@@ -131,8 +142,8 @@ impl Network for System {
             (Ok(_), 0) => return Err(io::Error::other("it has no port")),
             (Ok(ip), port) => {
                 let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-                if let Some(from) = from.filter(|_| ip.is_ipv4()) {
-                    bind(&socket, from)?;
+                if let Some(from) = from.filter(|_| ip.is_ipv4() || ip.is_loopback()) {
+                    bind(&socket, from, ip.is_ipv4())?;
                 }
                 socket.connect(SocketAddr::new(ip, port)).await?
             }
@@ -147,12 +158,22 @@ impl Network for System {
 }
 
 /// Uses a virtual address. If the host does not have these, 127 takes the place of its first byte.
-fn bind(socket: &TcpSocket, from: Ipv4Addr) -> io::Result<()> {
+fn bind(socket: &TcpSocket, from: Ipv4Addr, is_ipv4: bool) -> io::Result<()> {
     // Otherwise ports are not used again for a minute, and run out.
     #[cfg(target_os = "linux")]
     nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::IpBindAddressNoPort, &true)?;
+    if !is_ipv4 {
+        let Some(from) = kernel::source_v6(from) else { return Ok(()) };
+        // IPv6 otherwise accepts only the addresses of interfaces.
+        #[cfg(target_os = "linux")]
+        nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::IpFreebind, &true)?;
+        return socket.bind((from, 0).into());
+    }
     let [_, b, c, d] = from.octets();
-    socket.bind((from, 0).into()).or_else(|_| socket.bind(([127, b, c, d], 0).into()))
+    match kernel::may_use_sources() && socket.bind((from, 0).into()).is_ok() {
+        true => Ok(()),
+        false => socket.bind(([127, b, c, d], 0).into()),
+    }
 }
 
 macro_rules! either {

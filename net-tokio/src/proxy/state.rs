@@ -13,6 +13,7 @@ use super::{
     identity::Identity,
     ledger::{Ledger, Side},
     plan::{Count, Reach, Setup},
+    port_owners::PortOwners,
     targets::Targets,
 };
 
@@ -38,6 +39,7 @@ pub(super) struct Own {
 pub struct Proxy {
     pub(super) state: ArcSwap<State>,
     pub(super) ledger: Ledger,
+    pub(super) port_owners: Arc<PortOwners>,
     /// Whether connections to hosts without a proxy are in plain text. Otherwise they fail.
     pub(super) allows_plain_text: bool,
 }
@@ -54,7 +56,12 @@ impl Proxy {
         Arc::clone(&self.state.load().setup)
     }
 
-    /// Replaces the setup. Connections that its rules forbid end at once.
+    /// Who has the ports of this host's services.
+    pub const fn port_owners(&self) -> &Arc<PortOwners> {
+        &self.port_owners
+    }
+
+    /// Replaces the setup. Connections that its rules or its token forbid end at once.
     pub fn set(&self, setup: Setup) {
         let old = self.state.load_full();
         let mut own = BTreeMap::new();
@@ -80,6 +87,7 @@ impl Proxy {
         for (name, service) in &setup.services {
             self.ledger.enforce(Side::Here, name, |source| service.rules.allow(source));
         }
+        self.ledger.revoke(|service| setup.is_denied(service));
     }
 
     /// Replaces the instances of a destination. Connections that its rules forbid end here, too,

@@ -13,7 +13,7 @@ use std::{
 use nix::libc;
 use store::addresses::NETWORK;
 
-use super::netlink::route;
+use super::routes::{check_range, route};
 
 /// Where both are pinned. Only root can open the usual place, `/sys/fs/bpf`.
 const PLACE: &str = "/run/quorate-proxy";
@@ -22,6 +22,7 @@ const FILE_SYSTEM: u32 = 0xcafe_4a11;
 
 // Commands, and kinds of things, from `linux/bpf.h`.
 const MAP_CREATE: i32 = 0;
+const MAP_LOOKUP_ELEM: i32 = 1;
 const MAP_UPDATE_ELEM: i32 = 2;
 const PROG_LOAD: i32 = 5;
 const OBJ_PIN: i32 = 6;
@@ -32,6 +33,9 @@ const MAP_TYPE_SOCKMAP: u32 = 15;
 const PROG_TYPE_SK_LOOKUP: u32 = 30;
 const ATTACH_SK_LOOKUP: u32 = 36;
 const NOEXIST: u64 = 1;
+
+/// Code, target and source registers, offset, and a number. A jump names the index where it leads.
+pub(super) type Instruction = (u8, u8, u8, i16, i32);
 
 /// Two fields of 32 bits.
 const fn two(first: u32, second: u32) -> u64 {
@@ -64,13 +68,13 @@ unsafe fn create(command: i32, attributes: &[u64]) -> io::Result<OwnedFd> {
     unsafe { call(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
-fn open(path: &str) -> io::Result<OwnedFd> {
+pub(super) fn open(path: &str) -> io::Result<OwnedFd> {
     let path = CString::new(path)?;
     // SAFETY: the path ends with a zero, and lives until the end of this function.
     unsafe { create(OBJ_GET, &[at(path.as_ptr())]) }
 }
 
-fn pin(fd: &OwnedFd, path: &str) -> io::Result<()> {
+pub(super) fn pin(fd: &OwnedFd, path: &str) -> io::Result<()> {
     let path = CString::new(path)?;
     // SAFETY: the path ends with a zero, and lives until the end of this function.
     unsafe { call(OBJ_PIN, &[at(path.as_ptr()), number(fd).into()]) }.map(drop)
@@ -85,13 +89,12 @@ fn is_attached(link: &OwnedFd) -> io::Result<bool> {
     Ok(info[4] != 0)
 }
 
-/// The instructions: code, target and source registers, offset, and a number.
-fn program(map: &OwnedFd) -> Vec<u64> {
-    // Jumps name where they lead.
+/// The `sk_lookup` program.
+#[rustfmt::skip]
+fn program(map: &OwnedFd) -> [Instruction; 26] {
     const REFUSE: i16 = 22;
     const PASS: i16 = 24;
-    #[rustfmt::skip]
-    let all: [(u8, u8, u8, i16, i32); 26] = [
+    [
         (0xbf, 6, 1, 0, 0),                   // r6 = the packet
         (0x61, 2, 6, 8, 0),
         (0x55, 2, 0, PASS, libc::AF_INET),    // not IPv4
@@ -118,34 +121,64 @@ fn program(map: &OwnedFd) -> Vec<u64> {
         (0x95, 0, 0, 0, 0),
         (0xb7, 0, 0, 0, 1),                   // PASS
         (0x95, 0, 0, 0, 0),
-    ];
-    let each = all.into_iter().zip(1..).map(|((code, target, source, offset, value), next)| {
-        let offset = if matches!(code, 0x15 | 0x55) { offset - next } else { offset };
+    ]
+}
+
+/// Creates a map whose keys and values have these sizes.
+pub(super) fn create_map(kind: u32, sizes: (usize, usize), entries: u32) -> io::Result<OwnedFd> {
+    // SAFETY: there is no address among the attributes.
+    unsafe { create(MAP_CREATE, &[two(kind, sizes.0 as u32), two(sizes.1 as u32, entries)]) }
+}
+
+/// Reads a value of a map.
+///
+/// # Safety
+/// Key and value have the sizes with which the map was created.
+pub(super) unsafe fn lookup(map: &OwnedFd, key: &[u8], value: &mut [u8]) -> io::Result<()> {
+    let attributes = [number(map).into(), at(key.as_ptr()), at(value.as_mut_ptr())];
+    // SAFETY: the caller answers for the sizes.
+    unsafe { call(MAP_LOOKUP_ELEM, &attributes) }.map(drop)
+}
+
+/// Loads a program of a kind, for a hook.
+pub(super) fn load_program((kind, hook): (u32, u32), all: &[Instruction]) -> io::Result<OwnedFd> {
+    let each = all.iter().zip(1..).map(|(&(code, target, source, offset, value), next)| {
+        let offset: i16 = if matches!(code, 0x15 | 0x55) { offset - next } else { offset };
         let [low, high] = offset.to_le_bytes();
         two(u32::from_le_bytes([code, target | source << 4, low, high]), value.cast_unsigned())
     });
-    each.collect()
+    let code: Vec<u64> = each.collect();
+    let kind = two(kind, code.len() as u32);
+    let (name, hook) = (u64::from_le_bytes(*b"quorate\0"), two(0, hook));
+    let attributes = [kind, at(code.as_ptr()), at(c"MIT".as_ptr()), 0, 0, 0, name, 0, hook];
+    // SAFETY: the number of instructions is that of the list, and the license ends with a zero.
+    unsafe { create(PROG_LOAD, &attributes) }
 }
 
 /// Loads the program for this network namespace. Returns its link, and the map.
 fn load() -> io::Result<(OwnedFd, OwnedFd)> {
-    // SAFETY: there is no address among the attributes.
-    let map = unsafe { create(MAP_CREATE, &[two(MAP_TYPE_SOCKMAP, 4), two(8, 1)]) }?;
-    let (code, namespace) = (program(&map), File::open(NAMESPACE)?);
-    let kind = two(PROG_TYPE_SK_LOOKUP, code.len() as u32);
-    let (name, hook) = (u64::from_le_bytes(*b"quorate\0"), two(0, ATTACH_SK_LOOKUP));
-    let attributes = [kind, at(code.as_ptr()), at(c"MIT".as_ptr()), 0, 0, 0, name, 0, hook];
-    // SAFETY: the number of instructions is that of the list, and the license ends with a zero.
-    let program = unsafe { create(PROG_LOAD, &attributes) }?;
+    let (map, namespace) = (create_map(MAP_TYPE_SOCKMAP, (4, 8), 1)?, File::open(NAMESPACE)?);
+    let program = load_program((PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP), &program(&map))?;
     let attributes = [two(number(&program), number(&namespace)), ATTACH_SK_LOOKUP.into()];
     // SAFETY: there is no address among the attributes.
     Ok((unsafe { create(LINK_CREATE, &attributes) }?, map))
 }
 
-/// The files of the link and of the map for this network namespace.
-fn pins() -> io::Result<[String; 2]> {
+/// The files for this network namespace: the link, its map, and the map of who opens connections.
+pub(super) fn pins() -> io::Result<[String; 3]> {
     let namespace = fs::metadata(NAMESPACE)?.ino();
-    Ok(["link", "map"].map(|name| format!("{PLACE}/{name}-{namespace}")))
+    Ok(["link", "map", "openers"].map(|name| format!("{PLACE}/{name}-{namespace}")))
+}
+
+/// The user for whom this network namespace is prepared.
+pub(super) fn proxy_user() -> io::Result<u32> {
+    Ok(fs::metadata(&pins()?[1])?.uid())
+}
+
+/// Whether this process may connect from the addresses of client services.
+pub(in crate::proxy) fn may_use_sources() -> bool {
+    let own = rustix::process::geteuid();
+    own.is_root() || proxy_user().is_ok_and(|user| user == own.as_raw())
 }
 
 fn is_mounted() -> bool {
@@ -169,8 +202,10 @@ fn unpin(files: &[String]) -> io::Result<()> {
 /// beside root. Returns whether it was not prepared before.
 ///
 /// # Errors
-/// This process is not root, or the kernel cannot do it.
+/// This process is not root, or the kernel cannot do it. [`io::ErrorKind::AddrInUse`]: an address
+/// or a route of this host is in the range.
 pub fn prepare(user: Option<u32>) -> io::Result<bool> {
+    check_range()?;
     let files = pins()?;
     // Another namespace may have had the same number.
     let is_new = !open(&files[0]).and_then(|link| is_attached(&link)).unwrap_or(false);
@@ -195,7 +230,7 @@ pub fn prepare(user: Option<u32>) -> io::Result<bool> {
 /// [`io::ErrorKind::NotFound`]: nobody has called [`prepare`]. [`io::ErrorKind::AlreadyExists`]:
 /// another listener has them.
 pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
-    let [_, file] = pins()?;
+    let [_, file, _] = pins()?;
     // The system call may be forbidden, which says less.
     fs::metadata(&file)?;
     let (map, key, value) = (open(&file)?, 0_u32, u64::from(number(&listener)));
@@ -209,7 +244,7 @@ pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
 ///
 /// # Errors
 /// This process is not root.
-pub fn remove() -> io::Result<()> {
+pub(super) fn remove() -> io::Result<()> {
     route(false)?;
     unpin(&pins()?)?;
     let is_pin = |entry: fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"link-");

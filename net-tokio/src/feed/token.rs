@@ -1,0 +1,33 @@
+//! The token of a proxy. A proxy ends its connections if it hears that its token is unknown.
+
+use store::{
+    access::{Caller, Who, is_uuid},
+    manage::Manage,
+};
+
+use crate::{handle::AgentHandle, servers::StoreError};
+
+/// What the token of a proxy may do.
+///
+/// # Errors
+/// It does not exist, or the agent cannot check it now.
+pub(super) async fn resolve(handle: &AgentHandle, caller: &Caller) -> Result<Who, String> {
+    let gate = handle.access();
+    let why = match gate.who(caller).await {
+        Ok(who) => return Ok(who),
+        Err(e) => e.to_string(),
+    };
+    let caller = gate.caller(caller);
+    if caller.secret().is_empty() || is_uuid(caller.secret()) {
+        return Err(why);
+    }
+    // Only the leader knows a secret that somebody has chosen, and its silence revokes nothing.
+    let request =
+        Manage { method: "GET".into(), path: "/v1/acl/token/self".into(), ..Manage::default() };
+    match handle.store().manage(&caller, request).await {
+        Err(StoreError::Denied(_)) => Err(why),
+        Ok((_, answer)) if answer.status == 403 => Err(why),
+        Ok(_) => Err("the agent has not received the token yet".into()),
+        Err(e) => Err(format!("only the leader can check this token: {e}")),
+    }
+}

@@ -1,0 +1,134 @@
+//! The systemd units of control groups, and the IDs of users. All threads share what was looked up.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::{DirEntryExt as _, MetadataExt as _},
+    path::Path,
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use nix::unistd::User;
+
+/// Where the control groups of version 2 may be.
+const GROUPS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
+/// Most control groups, and most users, that are remembered.
+const MAX_CACHED: usize = 20_000;
+/// Most control groups of users that are read. Users can create any number of them.
+const MAX_USER_GROUPS: usize = 2000;
+/// Time until a user that does not exist is looked up again.
+const USER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Units that run the programs of others.
+const SHARED: [&str; 9] =
+    ["atd", "containerd", "cron", "crond", "docker", "init", "nomad", "ssh", "sshd"];
+
+/// The units by the inodes of their control groups. See [`unit`].
+type Units = BTreeMap<u64, Option<String>>;
+
+/// The unit of a control group. Empty: it belongs to none. `None`: the group is gone, or hidden.
+pub(super) fn unit(group: u64) -> Option<String> {
+    static UNITS: Mutex<Units> = Mutex::new(BTreeMap::new());
+    // Number 1 is the root, which some kernels say if they do not know.
+    if group <= 1 {
+        return Some(String::new());
+    }
+    let mut units = UNITS.lock().unwrap_or_else(PoisonError::into_inner);
+    if !units.contains_key(&group) {
+        if units.len() > MAX_CACHED {
+            units.clear();
+        }
+        let root = GROUPS.iter().map(Path::new).find(|at| at.join("cgroup.controllers").exists());
+        units.insert(group, root.is_none().then(String::new));
+        if let Some(root) = root {
+            units.extend(fs::metadata(root).ok().map(|root| (root.ino(), Some(String::new()))));
+            let mut budget = MAX_USER_GROUPS;
+            read_groups(root, Some(""), &mut budget, &mut units);
+        }
+    }
+    units.get(&group).cloned().flatten()
+}
+
+/// Notes the unit of each control group below a directory. `unit`: that of the directory, or `None`
+/// among the groups of users, who can name them as they like. `budget`: how many of those to read.
+fn read_groups(dir: &Path, unit: Option<&str>, budget: &mut usize, to: &mut Units) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            continue;
+        }
+        if unit.is_none() {
+            let Some(rest) = budget.checked_sub(1) else { return };
+            *budget = rest;
+        }
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_unit =
+            name.ends_with(".service") || name.ends_with(".scope") || dir.ends_with("docker");
+        let unit = match unit.filter(|_| name != "user.slice") {
+            Some("") if is_unit => Some(name.as_str()),
+            outer => outer,
+        };
+        to.insert(entry.ino(), Some(unit.unwrap_or_default().to_owned()));
+        read_groups(&entry.path(), unit, budget, to);
+    }
+}
+
+/// Whether a unit has a name. `.service` may be left out.
+pub(super) fn is_called(unit: &str, name: &str) -> bool {
+    !name.is_empty() && (name == unit || Some(name) == unit.strip_suffix(".service"))
+}
+
+/// Whether a unit runs only what root has put into it.
+pub(super) fn is_dedicated(unit: &str) -> bool {
+    let stem = unit.split(['.', '@']).next().unwrap_or(unit);
+    !unit.is_empty() && !SHARED.contains(&stem)
+}
+
+/// The ID of the user with a name or number.
+pub(super) fn user(name: &str) -> Option<u32> {
+    static USERS: Mutex<BTreeMap<String, Result<u32, Instant>>> = Mutex::new(BTreeMap::new());
+    if name.is_empty() || name.parse::<u32>().is_ok() {
+        return name.parse().ok();
+    }
+    let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
+    match users.get(name) {
+        Some(Ok(id)) => return Some(*id),
+        Some(Err(at)) if at.elapsed() < USER_RETRY_INTERVAL => return None,
+        _ => {}
+    }
+    if users.len() > MAX_CACHED {
+        users.clear();
+    }
+    let id = User::from_name(name).ok().flatten().map(|user| user.uid.as_raw());
+    users.insert(name.to_owned(), id.ok_or_else(Instant::now));
+    id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_belong_to_the_outermost_unit() {
+        let root = tempfile::tempdir().unwrap();
+        let all = [
+            ("system.slice/web.service", "web.service"),
+            ("system.slice/lxc.service/payload/system.slice/web.service", "lxc.service"),
+            ("system.slice/system-pg.slice/pg@15.service", "pg@15.service"),
+            ("nomad.slice/share.slice/1f.api.scope", "1f.api.scope"),
+            ("docker/3fa9", "3fa9"),
+            ("user.slice/user-1000.slice/user@1000.service/web.service", ""),
+            ("system.slice", ""),
+        ];
+        all.iter().for_each(|(path, _)| fs::create_dir_all(root.path().join(path)).unwrap());
+        // Three groups of a user lead to that of `web`.
+        for (mut budget, is_enough) in [(3, true), (2, false)] {
+            let mut units = Units::new();
+            read_groups(root.path(), Some(""), &mut budget, &mut units);
+            for (path, want) in all {
+                let inode = fs::metadata(root.path().join(path)).unwrap().ino();
+                let want = (is_enough || !path.starts_with("user")).then_some(want);
+                assert_eq!(units.get(&inode).and_then(Option::as_deref), want, "{path}");
+            }
+        }
+    }
+}

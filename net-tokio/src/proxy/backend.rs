@@ -1,0 +1,134 @@
+//! The last hop: from the proxy to an instance on its host.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use tokio::time::timeout;
+
+use super::{
+    kernel,
+    plan::{Address, Instance, Setup, Sidecar, join},
+    port_owners::{Claim, PortOwner, PortOwners},
+    socket::{Network, Socket as _},
+};
+
+const LOOPBACK_V4: &str = "127.0.0.1";
+const LOOPBACK_V6: &str = "::1";
+
+/// Who listens at an address, if anybody does, or why it gets no connections.
+type Listening = Result<Option<PortOwner>, String>;
+
+/// An instance on this host.
+#[derive(Debug)]
+pub(super) struct Backend<'a> {
+    pub(super) claim: Claim<'a>,
+    /// Where it may listen, in the order in which to try.
+    addresses: Vec<Address>,
+}
+
+impl<'a> Backend<'a> {
+    fn new(service: &'a str, defined: Option<&'a Instance>, addresses: Vec<Address>) -> Self {
+        let (user, unit) = defined.map_or(("", ""), |one| (&one.user, &one.unit));
+        // The last address does not depend on that of the host.
+        let at = addresses.last().map(|(host, port)| join(host, *port)).unwrap_or_default();
+        let key = format!("{service} {at} user={user} unit={unit}");
+        Self { claim: Claim { key, service, user, unit }, addresses }
+    }
+
+    /// An instance behind the proxy of its host. `own`: the address of the host, and whether the
+    /// host has it. Behind NAT, it has not.
+    pub(super) fn of_instance(service: &'a str, one: &'a Instance, own: (&str, bool)) -> Self {
+        if one.port == 0 {
+            return Self::new(service, Some(one), vec![(one.socket_path.clone(), 0)]);
+        }
+        let is_any = |given: &str| given.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        // A program that only proxies may reach listens on a loopback address.
+        let hosts = match (one.address.as_str(), own) {
+            ("localhost", _) => vec![LOOPBACK_V4, LOOPBACK_V6],
+            (given, (own, _)) if !given.is_empty() && given != own && !is_any(given) => vec![given],
+            (_, (own, true)) => vec![own, LOOPBACK_V4, LOOPBACK_V6],
+            _ => vec![LOOPBACK_V4, LOOPBACK_V6],
+        };
+        let addresses = hosts.into_iter().map(|host| (host.to_owned(), one.port));
+        Self::new(service, Some(one), addresses.collect())
+    }
+
+    /// The instance behind a registered proxy.
+    pub(super) fn of_sidecar(setup: &'a Setup, sidecar: &'a Sidecar) -> Self {
+        let id = sidecar.settings["DestinationServiceID"].as_str().unwrap_or_default();
+        let defined = setup.services.get(&sidecar.service).and_then(|all| all.instances.get(id));
+        Self::new(&sidecar.service, defined, vec![sidecar.local.clone()])
+    }
+
+    /// Looks who listens at each of its addresses.
+    pub(super) fn survey(&self, owners: &PortOwners) -> Vec<(&Address, Listening)> {
+        let listener = |(host, port): &Address| {
+            PortOwner::at(SocketAddr::new(host.parse().ok().filter(|_| *port > 0)?, *port))
+        };
+        let found: Vec<_> = self.addresses.iter().map(listener).collect();
+        let all: Vec<_> = found.iter().flatten().collect();
+        let checked = found.iter().map(|one| match one {
+            Some(owner) => owners.check(&self.claim, owner, &all).map(|()| one.clone()),
+            None => Ok(None),
+        });
+        self.addresses.iter().zip(checked).collect()
+    }
+
+    /// Connects the service `source` to the first address that answers. `patience`: the time for
+    /// each address.
+    ///
+    /// # Errors
+    /// Why there is no connection.
+    pub(super) async fn connect<N: Network>(
+        &self,
+        (setup, owners): (&Setup, &PortOwners),
+        source: &str,
+        patience: Duration,
+    ) -> Result<N::Socket, String> {
+        let (mut failed, mut refused) = (String::new(), None);
+        for (address, listening) in self.survey(owners) {
+            let from = origin(setup, address, source);
+            let at = |why: String| format!("{}: {why}", join(&address.0, address.1));
+            let is_fallback = self.addresses.len() > 1 && address.0 == LOOPBACK_V6;
+            let before = match listening {
+                Ok(None) if is_fallback => continue,
+                Ok(_) if is_fallback && from.and_then(kernel::source_v6).is_none() => {
+                    Err("the service would take every client for a local one (run 'quorate \
+                         connect prepare' as root, or let it listen on 127.0.0.1)"
+                        .to_owned())
+                }
+                other => other,
+            };
+            let checked = match before {
+                Ok(before) => match timeout(patience, N::connect(address, from)).await {
+                    Ok(Ok(socket)) => {
+                        let confirm = |ends| owners.confirm(&self.claim, ends, before);
+                        socket.ends().map_or(Ok(()), confirm).map(|()| socket)
+                    }
+                    other => {
+                        let e = other.ok().and_then(Result::err).map(|e| e.to_string());
+                        failed = at(e.unwrap_or_else(|| "no answer in time".to_owned()));
+                        continue;
+                    }
+                },
+                Err(why) => Err(why),
+            };
+            match checked {
+                Ok(socket) => return Ok(socket),
+                Err(why) => refused = Some(at(why)),
+            }
+        }
+        Err(refused.unwrap_or(failed))
+    }
+}
+
+/// The address from which the proxy of a host connects to a program there: that of the client's
+/// service. Many programs trust 127.0.0.1, and would give every client all rights.
+fn origin(setup: &Setup, (host, _): &Address, source: &str) -> Option<Ipv4Addr> {
+    let is_here = *host == setup.address || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let address =
+        || setup.moved.get(source).copied().unwrap_or_else(|| store::addresses::usual(source));
+    (is_here && !setup.host.is_empty()).then(address)
+}

@@ -1,0 +1,53 @@
+//! The parts of a prepared host that need more of the kernel than virtual addresses themselves.
+
+use std::{
+    io,
+    net::{Ipv6Addr, UdpSocket},
+};
+
+use super::{bpf, nftables, openers, routes};
+
+/// Completes [`prepare`](bpf::prepare), and repairs what was removed since. Returns a warning for
+/// each part that the kernel refuses.
+pub fn prepare_extras() -> Vec<String> {
+    let user = bpf::proxy_user().unwrap_or(0);
+    let has_ipv6 = UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+    let ipv6 = || nftables::add_v6(user).and_then(|()| routes::route_v6(true));
+    let parts = [
+        (
+            nftables::add_v4(user),
+            "nftables rules for virtual addresses",
+            "a port that a container publishes takes their connections; load nft_chain_nat",
+        ),
+        (
+            openers::add(user),
+            "tc filter on lo",
+            "programs that close a connection at once are refused; load sch_ingress and cls_bpf",
+        ),
+        (
+            if has_ipv6 { ipv6() } else { Ok(()) },
+            "IPv6 source addresses",
+            "services that listen only on ::1 are not reached; let them listen on 127.0.0.1",
+        ),
+        (
+            routes::second_loopback(true),
+            "address 127.0.0.240",
+            "on an IPv6-only host, some programs do not find virtual names",
+        ),
+    ];
+    let failed = parts.into_iter().filter_map(|(done, what, effect)| {
+        done.err().map(|e| format!("{what} not added: {e} ({effect})"))
+    });
+    failed.collect()
+}
+
+/// Takes back what [`prepare`](bpf::prepare) and [`prepare_extras`] have done.
+///
+/// # Errors
+/// This process is not root.
+pub fn remove() -> io::Result<()> {
+    bpf::remove()?;
+    // Root can remove each of these if the kernel has let it be added.
+    let _ = (nftables::remove(), openers::remove(), routes::route_v6(false));
+    routes::second_loopback(false)
+}

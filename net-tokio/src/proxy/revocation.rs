@@ -1,0 +1,73 @@
+//! A proxy whose token is refused hears of no more intentions, so it carries no connections. One
+//! whose agent is down goes on: it gets no answer at all.
+
+use std::{mem::take, time::Duration};
+
+use super::{
+    callers::Caller,
+    plan::{Reach, Setup, is_denial, is_permission_denied},
+    state::Proxy,
+    targets::Targets,
+};
+
+impl Proxy {
+    /// Takes the reason why the agent sends no setup. If it refuses the token, all connections end,
+    /// and new ones are refused until the next setup. The ports stay, so that nobody takes them.
+    pub fn set_problem(&self, why: &str) {
+        let mut setup = Setup::clone(&self.setup());
+        if !is_denial(why) || setup.services.is_empty() {
+            return;
+        }
+        tracing::error!("all connections are refused until the token of this proxy is valid");
+        let services = take(&mut setup.services).into_iter();
+        setup.left_out.extend(services.map(|(name, service)| (name, service.instances)));
+        setup.problems = setup.left_out.keys().map(|name| (name.clone(), why.into())).collect();
+        self.set(setup);
+        // Those of services that were deregistered.
+        self.ledger.revoke(|_| true);
+    }
+
+    /// The same for the instances of a destination. A token that may not read it any more hears of
+    /// none of its intentions, either.
+    pub fn set_reach_problem(&self, targets: &Targets, why: &str) {
+        targets.set_problem(why);
+        if let Some(known) = targets.latest().ok().filter(|_| is_permission_denied(why)) {
+            let service = known.reach.service.clone();
+            self.set_reach(targets, Reach { service, ..Reach::default() });
+        }
+    }
+
+    /// Decides whether a program may connect under its name at all. `patience`: the time to learn
+    /// the intentions of its destination.
+    ///
+    /// # Errors
+    /// A line for the log.
+    pub async fn screen(
+        &self,
+        caller: &Caller,
+        targets: &Targets,
+        patience: Duration,
+    ) -> Result<(), String> {
+        let name = &caller.name;
+        if let Some(why) = self.setup().problems.get(name) {
+            return Err(format!("connection refused: the proxy leaves out {name}: {why}"));
+        }
+        if caller.candidates.is_empty() {
+            return Ok(());
+        }
+        // It counts as the host, which must not take it past an intention for one of its services.
+        targets.wait(patience).await;
+        let known = targets.latest().map_err(|why| format!("connection failed: {name}: {why}"))?;
+        let rules = known.reach.rules.as_ref();
+        let is_denied = |one| rules.is_none_or(|rules| rules.sources.get(one) == Some(&false));
+        match caller.candidates.iter().any(is_denied) {
+            true => Err(format!(
+                "connection refused: the program fits {}, and not all of them may connect to {} \
+                 (set connect.unit or connect.user for one)",
+                caller.candidates.join(" and "),
+                known.reach.service
+            )),
+            false => Ok(()),
+        }
+    }
+}

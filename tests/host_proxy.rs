@@ -1,0 +1,325 @@
+//! The proxy of a host beside other users, other networks, and a token that is revoked.
+
+use std::{
+    io::{Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
+    os::unix::net::UnixListener,
+    process::Command,
+    sync::mpsc::{Receiver, channel},
+    thread,
+    time::Duration,
+};
+
+use hickory_proto::rr::RecordType;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use socket2::{Domain, Socket, Type};
+
+use crate::support::{Agent, Lab, binary, eventually, http, lab, process::Process, quorate, skip};
+
+const SOON: Duration = Duration::from_secs(30);
+/// The virtual address of `db`.
+const DB: &str = "240.149.0.124:80";
+const SERVICES: &str = r#"services = [
+    { name = "db", port = 7000 }, { name = "shop", connect { user = "7001" } },
+]"#;
+const SHOP: u32 = 7001;
+const POSTGRES: u32 = 7002;
+const STRANGER: u32 = 7003;
+
+/// Runs a shell command, and returns its output if it succeeds.
+fn sh(command: &str) -> Option<String> {
+    let out = Command::new("sh").args(["-ec", command]).output().unwrap();
+    out.status.success().then(|| String::from_utf8_lossy(&out.stdout).into_owned())
+}
+
+/// Whether this test can have virtual addresses and several users.
+fn is_possible(lab: &Lab) -> bool {
+    let is_possible = lab.place.can_mount()
+        && sh(r#"grep -q 4294967295 /proc/self/uid_map; mount -t tmpfs none /run"#).is_some()
+        && ["-user=0", "-remove"].iter().all(|flag| {
+            let out = quorate(&["connect", "prepare", flag]);
+            out.code == Some(0) && out.stderr.is_empty()
+        });
+    if !is_possible {
+        skip("this needs root, and Linux 5.9 with nftables and tc");
+    }
+    is_possible
+}
+
+/// A TCP socket that belongs to a user.
+fn socket_of(user: u32, at: &str) -> (Socket, SocketAddr) {
+    let at = at.parse().unwrap();
+    let set_user = |user: u32| nix::unistd::seteuid(user.into()).unwrap();
+    set_user(user);
+    let socket = Socket::new(Domain::for_address(at), Type::STREAM, None);
+    set_user(0);
+    (socket.unwrap(), at)
+}
+
+fn connect(user: u32, to: &str) -> TcpStream {
+    let (socket, to) = socket_of(user, to);
+    socket.connect(&to.into()).unwrap();
+    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.into()
+}
+
+/// The greeting of a service. Empty: the connection is refused.
+fn ask(user: u32, to: &str) -> String {
+    let mut greeting = [0; 99];
+    let length = connect(user, to).read(&mut greeting).unwrap_or(0);
+    String::from_utf8_lossy(&greeting[..length]).into_owned()
+}
+
+/// Greets each client with its name and the client's address, and reports what the client sends.
+struct Server(Socket, Receiver<String>);
+
+impl Server {
+    fn start(user: u32, at: &str, name: &'static str) -> Self {
+        Self::on(socket_of(user, at), name)
+    }
+
+    fn on((socket, at): (Socket, SocketAddr), name: &'static str) -> Self {
+        socket.set_reuse_address(true).unwrap();
+        socket.bind(&at.into()).and_then(|()| socket.listen(99)).unwrap();
+        let (listener, (to, received)) =
+            (TcpListener::from(socket.try_clone().unwrap()), channel());
+        thread::spawn(move || {
+            while let Ok((mut stream, from)) = listener.accept() {
+                let to = to.clone();
+                thread::spawn(move || {
+                    let _ = stream.write_all(format!("{name} {}", from.ip()).as_bytes());
+                    let mut text = String::new();
+                    let _ = stream.read_to_string(&mut text);
+                    let _ = (!text.is_empty()).then(|| to.send(text));
+                });
+            }
+        });
+        Self(socket, received)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.0.shutdown(std::net::Shutdown::Both).unwrap();
+    }
+}
+
+fn agent(lab: &Lab, hcl: &str) -> Agent {
+    let file = lab.write("agent.hcl", hcl);
+    lab.agent("one", "127.0.0.11").server().arg(format!("-config-file={}", file.display())).start()
+}
+
+fn proxy(agent: &Agent, token: &str) -> Process {
+    let flags = [format!("-http-addr={}", agent.http()), format!("-token={token}")];
+    let proxy = Process::start(binary::path(), &["connect", "proxy", &flags[0], &flags[1]]);
+    proxy.line("listening on virtual addresses", SOON);
+    proxy
+}
+
+fn reaches_db(user: u32) {
+    eventually("db is reached", SOON, || ask(user, DB).starts_with("db "));
+}
+
+/// An address of a service, for connections.
+fn address_of(agent: &Agent, name: &str) -> String {
+    let found = || agent.dig(&format!("{name}.virtual.consul"), RecordType::A).answers().concat();
+    eventually("it has an address", SOON, || found().contains("240."));
+    format!("{}:80", found().split_whitespace().last().unwrap())
+}
+
+#[test]
+fn another_user_gets_no_connections_of_a_service() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let mut agent = agent(&lab, SERVICES);
+    let proxy = proxy(&agent, "");
+    reaches_db(SHOP);
+    let (hidden, at) = socket_of(STRANGER, "127.0.0.11:7000");
+    hidden.bind_device(Some(b"lo")).unwrap();
+    let _beside = Server::on((hidden, at), "stranger");
+    assert!(ask(SHOP, DB).starts_with("db "));
+    proxy.line("held by another user: db 127.0.0.11:7000: uid=7003", SOON);
+
+    drop(db);
+    let instead = Server::start(STRANGER, "127.0.0.1:7000", "stranger");
+    assert_eq!(ask(SHOP, DB), "", "while db restarts");
+    drop(instead);
+    let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let source = ask(SHOP, DB).strip_prefix("db ").unwrap().to_owned();
+
+    let (socket, to) = socket_of(STRANGER, "127.0.0.1:7000");
+    socket.bind(&SocketAddr::new(source.parse().unwrap(), 0).into()).unwrap();
+    assert!(socket.connect_timeout(&to.into(), Duration::from_millis(300)).is_err(), "as shop");
+
+    agent.kill();
+    let false_agent = Server::start(STRANGER, "127.0.0.11:8500", "stranger");
+    proxy.line("if that is the agent, restart the proxy", SOON);
+    assert!(ask(SHOP, DB).starts_with("db ") && false_agent.1.try_recv().is_err());
+}
+
+#[test]
+fn a_program_cannot_pass_for_its_host() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let both = r#"service { name = "a" connect { user = "7002" } }
+                  service { name = "b" connect { user = "7002" } }"#;
+    let agent = agent(&lab, &format!("{SERVICES}\n{both}"));
+    let mut proxy = proxy(&agent, "");
+    [SHOP, POSTGRES].into_iter().for_each(reaches_db);
+    for source in ["b", "shop"] {
+        assert_eq!(agent.run(&["intention", "create", "-deny", source, "db"]).code, Some(0));
+    }
+    eventually("the intentions count", SOON, || ask(SHOP, DB).is_empty());
+    eventually("also for one of two services", SOON, || ask(POSTGRES, DB).is_empty());
+
+    let (socket, to) = socket_of(SHOP, DB);
+    socket.bind_device(Some(b"lo")).and_then(|()| socket.connect(&to.into())).unwrap();
+    assert!(TcpStream::from(socket).read(&mut [0]).is_err(), "bound to an interface");
+
+    let mut send_and_close = |user: u32| {
+        proxy.signal(Signal::STOP);
+        connect(user, DB).write_all(user.to_string().as_bytes()).unwrap();
+        // State 04 is FIN_WAIT1. After it, the kernel has forgotten the owner.
+        let is_closing = || sh("grep -q ' 7C0095F0:0050 04 ' /proc/net/tcp").is_some();
+        eventually("the socket is closed", SOON, || !is_closing());
+        proxy.signal(Signal::CONT);
+    };
+    [SHOP, STRANGER].into_iter().for_each(&mut send_and_close);
+    assert_eq!(db.1.recv_timeout(SOON).unwrap(), STRANGER.to_string());
+    // On a kernel without the filter, nobody knows who it was.
+    sh("tc filter delete dev lo egress").unwrap();
+    send_and_close(SHOP);
+    proxy.line("gone before it could be identified", SOON);
+    assert!(db.1.try_recv().is_err());
+}
+
+#[test]
+fn a_revoked_token_ends_connections_and_a_stopped_agent_does_not() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let acl = r#"acl { enabled = true default_policy = "deny" tokens { master = "root" } }"#;
+    let hcl = format!("{SERVICES}\n{acl}");
+    let mut first = agent(&lab, &hcl);
+    let (id, secret) =
+        ("5b1f8c0e-7a52-4c1d-9e33-2f6a8d4b7c90", "5b1f8c0e-7a52-4c1d-9e33-2f6a8d4b7c91");
+    let send = |agent: &Agent, method: &str, path: &str, body: Value| {
+        let (path, body) = (format!("/v1/{path}?token=root"), body.to_string());
+        let status = || http::request_with(agent.http(), method, &path, body.as_bytes());
+        eventually(&path, SOON, || status().unwrap().status == 200);
+    };
+    let token = |services: &[&str]| {
+        let services = Vec::from_iter(services.iter().map(|name| json!({ "ServiceName": name })));
+        let nodes = json!([{ "NodeName": "one", "Datacenter": "dc1" }]);
+        json!({
+            "AccessorID": id, "SecretID": secret,
+            "ServiceIdentities": services, "NodeIdentities": nodes,
+        })
+    };
+    send(&first, "PUT", "acl/token", token(&["db", "shop"]));
+    let all = json!({ "SourceName": "*", "DestinationName": "db", "Action": "allow" });
+    send(&first, "POST", "connect/intentions", all);
+    let proxy = proxy(&first, secret);
+    let open = |user| {
+        reaches_db(user);
+        let mut stream = connect(user, DB);
+        assert!(stream.read(&mut [0; 99]).unwrap() > 0);
+        stream
+    };
+    let is_reset = |mut stream: TcpStream| {
+        stream.read(&mut [0]).is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset)
+    };
+    let (of_shop, of_host) = (open(SHOP), open(STRANGER));
+    first.kill();
+    proxy.line("cannot get the settings of this proxy", SOON);
+    assert!(ask(SHOP, DB).starts_with("db "), "while the agent is down");
+    let agent = agent(&lab, &hcl);
+    proxy.line("received the settings of this proxy", SOON);
+    assert!(proxy.lines_with("connections ended").is_empty(), "{}", proxy.tail());
+
+    let path = format!("acl/token/{id}");
+    send(&agent, "PUT", &path, token(&["db"]));
+    assert!(is_reset(of_shop));
+    assert_eq!(ask(SHOP, DB), "", "shop does not count as its host");
+    assert!(ask(STRANGER, DB).starts_with("db "));
+    send(&agent, "PUT", &path, token(&["db", "shop"]));
+    reaches_db(SHOP);
+    send(&agent, "DELETE", &path, Value::Null);
+    assert!(is_reset(of_host));
+    assert_eq!([SHOP, STRANGER].map(|user| ask(user, DB)), ["", ""]);
+}
+
+#[test]
+fn a_scan_of_virtual_addresses_stops_nobody_else() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let agent = agent(&lab, SERVICES);
+    let proxy = proxy(&agent, "");
+    assert_eq!(address_of(&agent, "db"), DB);
+    (0..2100).for_each(|n| drop(connect(STRANGER, &format!("240.1.{}.{}:80", n / 250, n % 250))));
+    assert!(ask(POSTGRES, DB).starts_with("db "), "{}", proxy.tail());
+    proxy.line("uid=7003 unit=none it has tried too many virtual addresses", SOON);
+}
+
+#[test]
+fn services_listen_on_ipv6_loopback_and_on_unix_sockets() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let _db = Server::start(POSTGRES, "[::1]:7000", "db");
+    let path = lab.path("cache.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    thread::spawn(move || listener.incoming().try_for_each(|stream| stream?.write_all(b"cache")));
+    let cache = format!("service {{ name = \"cache\" socket_path = {path:?} }}");
+    let agent = agent(&lab, &format!("{SERVICES}\n{cache}"));
+    let _proxy = proxy(&agent, "");
+    reaches_db(SHOP);
+    assert!(ask(SHOP, DB).starts_with("db fd71:756f:7261:7465::f0"), "not from ::1");
+    assert_eq!(ask(SHOP, &address_of(&agent, "cache")), "cache");
+
+    let body = json!({ "Name": "mine", "SocketPath": path }).to_string();
+    let reply =
+        http::request_with(agent.http(), "PUT", "/v1/agent/service/register", body.as_ref());
+    assert_eq!(reply.unwrap().status, 200);
+    assert_eq!(ask(SHOP, &address_of(&agent, "mine")), "", "only a file may name a socket");
+}
+
+#[test]
+fn a_published_port_takes_no_virtual_address() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let rules = "add table nat; add chain nat out { type nat hook output priority -100; };\
+                 add rule nat out fib daddr type local tcp dport 80 dnat to 127.0.0.5:8080";
+    if sh(&format!("nft '{rules}'")).is_none() {
+        return skip("nft is not installed");
+    }
+    let _container = Server::start(0, "127.0.0.5:8080", "container");
+    let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let web = r#"service { name = "web" port = 80 }"#;
+    let agent = agent(&lab, &format!("{SERVICES}\n{web}"));
+    let _proxy = proxy(&agent, "");
+    reaches_db(SHOP);
+    assert!(ask(SHOP, "127.0.0.11:80").starts_with("container"));
+    assert!(ask(SHOP, &address_of(&agent, "web")).starts_with("container 240."));
+}
+
+#[test]
+fn prepare_leaves_a_range_in_use_alone_and_can_be_undone() {
+    let Some(_lab) = lab!().filter(is_possible) else { return };
+    let state = || sh("ip -o address; ip route show table all; tc filter show dev lo egress");
+    let before = state();
+    assert_eq!(quorate(&["connect", "prepare"]).code, Some(0));
+    assert!(state().unwrap().contains("inet 127.0.0.240/8"), "glibc needs an IPv4 address");
+    assert_eq!(quorate(&["connect", "prepare", "-remove"]).code, Some(0));
+    assert_eq!(state(), before);
+    assert_eq!(sh("nft list ruleset").unwrap_or_default(), "");
+
+    sh("ip link add fan0 type bridge; ip link set fan0 up").unwrap();
+    for (what, want) in [
+        ("address @ 240.5.0.1/8", "the interface fan0 has the address 240.5.0.1"),
+        ("route @ 240.7.0.0/16", "there is a route to 240.7.0.0/16 through fan0"),
+    ] {
+        sh(&format!("ip {} dev fan0", what.replace('@', "add"))).unwrap();
+        let out = quorate(&["connect", "prepare"]);
+        assert!(out.code == Some(1) && out.stderr.contains(want), "{}", out.stderr);
+        assert!(!state().unwrap().contains("local 240.0.0.0/8"));
+        sh(&format!("ip {} dev fan0", what.replace('@', "delete"))).unwrap();
+    }
+}
