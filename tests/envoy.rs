@@ -81,8 +81,7 @@ impl Envoy {
         });
     }
 
-    /// The resources in the next answer, which must have this type.
-    fn next<T: Typed + Default>(&mut self) -> Vec<T> {
+    fn answer(&mut self) -> Response {
         let end = |bytes: &[u8]| {
             let length = u32::from_be_bytes(bytes.get(1..5)?.try_into().ok()?) as usize;
             Some(5 + length).filter(|end| *end <= bytes.len())
@@ -94,7 +93,12 @@ impl Envoy {
             self.unread.extend(data);
         }
         let bytes: Vec<u8> = self.unread.drain(..end(&self.unread).unwrap()).collect();
-        let answer = Response::decode(&bytes[5..]).unwrap();
+        Response::decode(&bytes[5..]).unwrap()
+    }
+
+    /// The resources in the next answer, which must have this type.
+    fn next<T: Typed + Default>(&mut self) -> Vec<T> {
+        let answer = self.answer();
         assert_eq!((&*answer.type_url, &answer.removed_resources[..]), (T::URL, &[][..]));
         let versions = self.versions.entry(answer.type_url).or_default();
         versions.extend(answer.resources.iter().map(|r| (r.name.clone(), r.version.clone())));
@@ -192,6 +196,16 @@ fn a_stream_waits_for_its_token() {
     let words = ["connect", "envoy", "-bootstrap", "-sidecar-for=web", "-token", own];
     let file = agent.run(&words).stdout;
     assert!([PROXY, own, "127.0.0.11", "8502"].iter().all(|part| file.contains(part)), "{file}");
+
+    // Without its token, Envoy loses its listeners, also one that comes back with them.
+    assert_eq!(envoy.get::<Listener>(&[]).len(), 2);
+    let id = agent.get(&format!("/v1/acl/token/self?token={own}")).json()["AccessorID"].take();
+    let path = format!("/v1/acl/token/{}{as_root}", id.as_str().unwrap());
+    assert_eq!(agent.request("DELETE", &path).status, 200);
+    assert_eq!(envoy.answer().removed_resources.len(), 2);
+    let mut envoy = Envoy { versions: envoy.versions, ..Envoy::connect(&agent, own) };
+    envoy.subscribe::<Listener>(&[]);
+    assert_eq!(envoy.answer().removed_resources.len(), 2);
 }
 
 #[test]

@@ -96,6 +96,12 @@ impl Delta {
         answers
     }
 
+    /// The answer that takes all listeners from Envoy, unless it has none.
+    pub(super) fn withdraw_listeners(&mut self) -> Option<Response> {
+        let gone = self.gone(Kind::Listener, &Resources::default());
+        (!gone.is_empty()).then(|| self.answer(Kind::Listener, Vec::new(), gone))
+    }
+
     fn changes(&mut self, kind: Kind, all: &Resources) -> Option<Response> {
         // In the same answer, because a new listener may need the port of an old one.
         let gone = if kind == Kind::Listener { self.gone(kind, all) } else { Vec::new() };

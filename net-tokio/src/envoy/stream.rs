@@ -2,7 +2,7 @@
 //!
 //! A stream is never refused because of its token or its registration. It stays open and silent
 //! until the agent knows them. After a refusal, Envoy would wait up to 30 seconds before it asks
-//! again.
+//! again. An Envoy whose token is refused loses its listeners: it would keep old intentions.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use super::{
 use crate::{
     feed::{self, News, Wanted},
     handle::AgentHandle,
-    proxy::plan::{Destination, Reach, Setup},
+    proxy::plan::{Destination, Reach, Setup, is_denial},
 };
 
 /// Time for the first request.
@@ -107,6 +107,10 @@ pub(super) async fn serve(
             for answer in stream.delta.answers(&stream.resources) {
                 call.write(&answer).await?;
             }
+        } else if is_denial(&stream.told)
+            && let Some(answer) = stream.delta.withdraw_listeners()
+        {
+            call.write(&answer).await?;
         }
     }
 }
