@@ -11,6 +11,7 @@ mod bootstrap;
 mod catalog;
 mod certificates;
 mod cli;
+mod clusters;
 mod commands;
 mod config_entries;
 mod connections;

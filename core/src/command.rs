@@ -19,7 +19,8 @@ pub struct JoinId(pub(crate) u64);
 /// A command for [`crate::Node::command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Contact `addr` and merge with its cluster. [`crate::Event::JoinFinished`] has the result.
+    /// Contact `addr` and merge with its cluster, whichever that is.
+    /// [`crate::Event::JoinFinished`] has the result.
     Join {
         /// The gossip address of any member.
         addr: SocketAddr,
@@ -74,6 +75,15 @@ pub enum Command {
     SetShared {
         /// The records.
         entries: Vec<(RecordKey, Option<Body>)>,
+    },
+    /// Like [`Command::Join`], for an address from the configuration or from discovery. It may be
+    /// stale, so the join can fail with [`crate::JoinError::OtherCluster`].
+    AutoJoin {
+        /// The gossip address of any member.
+        addr: SocketAddr,
+        /// Whether most join addresses have failed like that. A node that has left or has lost its
+        /// servers then follows them.
+        is_fallback: bool,
     },
 }
 

@@ -144,6 +144,12 @@ pub enum JoinError {
     /// This agent left in the meantime.
     #[error("the agent is leaving")]
     Leaving,
+    /// The other agent belongs to another cluster.
+    #[error(
+        "that agent belongs to another cluster; correct the address, or run 'quorate join' with it \
+         to merge the two clusters"
+    )]
+    OtherCluster,
 }
 
 const fn stream_error(e: StreamError) -> &'static str {

@@ -144,4 +144,10 @@ pub enum Event {
         /// Number of events that were dropped.
         count: u64,
     },
+    /// An agent of another cluster was contacted, or has contacted this node. This is reported once
+    /// a minute at most.
+    OtherCluster {
+        /// The address of the agent.
+        addr: SocketAddr,
+    },
 }

@@ -26,6 +26,7 @@ extern crate std;
 mod bootstrap;
 mod bounded;
 pub mod catalog;
+mod cluster;
 mod command;
 mod config;
 mod coordinate;
@@ -49,6 +50,7 @@ pub use bootstrap::{
     Memory, Outcome, Quorum, QuorumVoter, Stage, Voter,
 };
 pub use bounded::{BoundedBytes, BoundedString, BoundedVec, TooLong};
+pub use cluster::ClusterIdentity;
 pub use command::{Command, CommandOutcome, JoinId};
 pub use config::{Config, ConfigError, Limits, PROTOCOL_VERSIONS, TimeoutRange, Tuning};
 pub use coordinate::{Coordinate, DIMENSIONS, Place};

@@ -120,6 +120,8 @@ counters! {
     FlapsDamped = "flaps_damped",
     /// Members that became degraded.
     Degradations = "degradations",
+    /// Datagrams and streams of another cluster.
+    DropCluster = "drop_cluster",
 }
 
 /// All counters of a node since its start.

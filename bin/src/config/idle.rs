@@ -106,8 +106,11 @@ pub(crate) const IDLE: &[Idle] = &[
         "autopilot.upgrade_version_tag",
     ]),
     on("offer profiles of itself", &["enable_debug"]),
+    on("remove this agent sooner after a failure (set reconnect_timeout on all agents instead)", &[
+        "advertise_reconnect_timeout",
+    ]),
     on("tune the protocol between agents", &[
-        "advertise_reconnect_timeout", "ae_interval", "consul", "gossip_lan",
+        "ae_interval", "consul", "gossip_lan",
         "sync_coordinate_interval_min",
         "sync_coordinate_rate_target",
     ]),

@@ -1,8 +1,10 @@
 //! The state of one stream, and the part that owns it. `streams` has the rules.
 
+use alloc::boxed::Box;
 use core::net::SocketAddr;
 
 use crate::{
+    cluster::ClusterHello,
     identity::NodeId,
     stream::StreamId,
     wire::{Cookie, FrameReader, KeyId, Salt, StreamCipher},
@@ -42,6 +44,8 @@ pub(crate) struct Stream {
     pub(super) key: Option<(KeyId, Salt)>,
     pub(super) connected: bool,
     pub(super) hedges: u32,
+    /// What the side that opened the stream has said about its cluster.
+    pub(super) cluster: Option<Box<ClusterHello>>,
 }
 
 /// Progress with the heads that both sides begin with.
@@ -65,6 +69,7 @@ impl Stream {
             key: None,
             connected: false,
             hedges: 0,
+            cluster: None,
         }
     }
 

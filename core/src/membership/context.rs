@@ -13,6 +13,7 @@ use core::{net::SocketAddr, time::Duration};
 
 use super::{connection::Stream, random::Random, spread::Topic, timers::Timers, window::EventKey};
 use crate::{
+    cluster::ClusterStamp,
     config::Config,
     durable::{Durable, Persist, PersistToken},
     event::Event,
@@ -20,7 +21,7 @@ use crate::{
     stats::{Counter, Stats},
     stream::{StreamAction, StreamId},
     time::Instant,
-    wire::{Cookie, Envelope, Keyring, Message, Packed},
+    wire::{Cookie, Envelope, Keyring, Message, NotMe, Packed},
 };
 
 /// The stages of a node's life.
@@ -106,6 +107,22 @@ pub(crate) enum Outgoing {
     BootstrapReport { to: SocketAddr, id: NodeId, echo: Cookie },
     /// Updates only.
     Gossip { to: SocketAddr, id: NodeId, topic: Topic },
+    /// The answer to a ping of another cluster.
+    Refusal { to: SocketAddr, not_me: NotMe },
+}
+
+impl Outgoing {
+    /// The member that it is meant for, unless it goes to whoever has an address.
+    pub(super) const fn receiver(&self) -> Option<NodeId> {
+        match self {
+            Self::Ping { target: id, .. }
+            | Self::Heartbeat { id, .. }
+            | Self::BootstrapReport { id, .. }
+            | Self::Gossip { id, .. } => Some(*id),
+            Self::Message { piggyback, .. } => *piggyback,
+            Self::Claim { .. } | Self::Refusal { .. } => None,
+        }
+    }
 }
 
 /// Number of corrections per [`CORRECTIONS_PER`], so that a storm of old claims does not cause a
@@ -286,9 +303,12 @@ impl Context {
         self.envelope.encryptor().map(|e| e.ring())
     }
 
-    /// Size of a datagram in bytes, without what encryption appends.
+    /// Size of a datagram in bytes, without the cluster stamp and what encryption appends.
     pub(crate) fn datagram_room(&self) -> usize {
-        self.config.limits.datagram_bytes.saturating_sub(self.envelope.trailer())
+        self.config
+            .limits
+            .datagram_bytes
+            .saturating_sub(ClusterStamp::BYTES + self.envelope.trailer())
     }
 
     /// IDs of the streams that match.

@@ -5,6 +5,7 @@ use core::net::SocketAddr;
 
 use super::{
     Node,
+    admission::{self, Screened},
     connection::{Owner, Stream},
     context::{LocalState, Origin},
     exchange,
@@ -52,6 +53,17 @@ impl Node {
         };
         self.detect.check_delay(cx, &self.members, true);
         self.run_actions();
+        let (cx, members) = (&mut self.cx, &self.members);
+        let screened = self.admission.screen(cx, members, from, &body);
+        if screened != Screened::Admitted {
+            if let Screened::ForeignNotMe(n) = &screened {
+                self.detect.on_not_me(cx, members, n);
+            }
+            if screened != Screened::Foreign {
+                self.exchange.on_invitation(cx, members, from);
+            }
+            return self.finish();
+        }
         for message in wire::bodies(&body) {
             if !self.on_message(from, message) {
                 self.cx.count(Counter::DropMalformed);
@@ -107,6 +119,7 @@ impl Node {
                 Message::UserEvent(e) => self.events.on_event(cx, e),
                 Message::Records(r) => self.sharing.on_gossip(cx, members, from, r),
                 Message::CatalogDigest(d) => self.sharing.on_digest(cx, members, d),
+                Message::ClusterStamp(_) => {}
                 // The other messages belong on streams.
                 _ => return false,
             },
@@ -151,6 +164,7 @@ impl Node {
             Timer::Reconnect => {
                 self.life.on_reconnect_timer(cx, members);
                 self.sharing.catch_up(cx, members);
+                self.admission.on_tick(cx, members, self.bootstrap.status().quorum.is_some());
             }
             Timer::Reap => {
                 self.life.on_reap_timer(cx, members);
@@ -245,7 +259,10 @@ impl Node {
             Owner::Unknown | Owner::Hedge(_) => return,
         };
         let record = (**self.members.me()).clone();
-        let mut say = alloc::vec![Message::Hello(Hello { purpose, record })];
+        let intent = (owner == Owner::Exchange).then(|| self.exchange.intent(id));
+        let cluster = self.admission.greeting(&mut self.cx, &self.members, id, intent);
+        let mut say = Vec::from_iter(cluster);
+        say.push(Message::Hello(Hello { purpose, record }));
         say.extend(events);
         say.extend(rest);
         self.cx.say(id, &say);
@@ -275,6 +292,15 @@ impl Node {
         let Some(s) = cx.streams.get(&id) else { return Ok(false) };
         let (owner, remote) = (s.owner, s.remote);
         match (owner, m) {
+            (_, Message::ClusterHello(_)) if !admission::is_enabled(cx) => {}
+            (Owner::Unknown, Message::ClusterHello(theirs)) => {
+                if let Some(s) = cx.streams.get_mut(&id) {
+                    s.cluster = Some(theirs.into());
+                }
+            }
+            (Owner::Exchange, Message::ClusterHello(theirs)) if !id.is_accepted() => {
+                self.admission.on_admitted(cx, members, id, &theirs)?;
+            }
             (Owner::Unknown, Message::Hello(h)) => self.on_hello(id, h),
             (
                 Owner::Exchange,
@@ -301,6 +327,9 @@ impl Node {
     /// The first message of another member on a stream.
     fn on_hello(&mut self, id: StreamId, h: Hello) {
         let (cx, members) = (&mut self.cx, &mut self.members);
+        if !self.admission.admits(cx, members, id, &h, self.bootstrap.status().quorum.is_some()) {
+            return self.refuse_other_cluster(id, &h);
+        }
         if let Purpose::Probe { cookie, target } = h.purpose {
             if target == members.my_id() {
                 let root = members.digest().root().wrapping_add(self.events.digest());
@@ -318,6 +347,7 @@ impl Node {
             Purpose::Liveness { target } => {
                 let from = wire::Sender { id: h.record.id, version: h.record.version };
                 let Some(remote) = cx.streams.get(&id).map(|s| s.remote) else { return };
+                self.admission.on_accepted(cx, members, id);
                 exchange::introduce(cx, h.record, remote, true);
                 self.run_actions();
                 self.detect.on_liveness_hello(&mut self.cx, &self.members, id, from, target);
@@ -328,12 +358,29 @@ impl Node {
                 let promise = self.sharing.promise(cx, members, &h.record);
                 let Some(rest) = self.exchange.on_hello(cx, members, id, h) else { return };
                 let record = (**members.me()).clone();
-                let mut say = alloc::vec![Message::Welcome(Welcome { record })];
+                let mut say = Vec::from_iter(self.admission.on_accepted(cx, members, id));
+                say.push(Message::Welcome(Welcome { record }));
                 self.events.begin_exchange(exchange::is_full(purpose), &mut say);
                 say.extend(promise.filter(|_| exchange::is_full(purpose)));
                 say.extend(rest);
                 cx.say(id, &say);
             }
+        }
+    }
+
+    /// Only exchanges are reported. Other streams are also refused for a moment while a merge
+    /// spreads, and an exchange follows if the difference stays.
+    fn refuse_other_cluster(&mut self, id: StreamId, h: &Hello) {
+        match h.purpose {
+            Purpose::Join | Purpose::Sync | Purpose::Merge | Purpose::Referred => {
+                self.admission.report(&mut self.cx, h.record.addr);
+            }
+            _ => self.cx.count(Counter::DropCluster),
+        }
+        self.cx.say(id, &[Message::Reject(Reject::Cluster)]);
+        if let Some(s) = self.cx.close(id) {
+            // A join that had to wait has a session.
+            self.on_stream_end(id, &s, Err(JoinError::Unavailable));
         }
     }
 
@@ -347,6 +394,9 @@ impl Node {
 
     /// The other side belongs to another datacenter: it is told so, and nothing else.
     fn on_foreign_message(&mut self, id: StreamId, m: Message) {
+        if matches!(m, Message::ClusterHello(_)) {
+            return;
+        }
         self.cx.count(Counter::DropLabel);
         match m {
             Message::Hello(_) if id.is_accepted() => {
@@ -391,7 +441,11 @@ impl Node {
         let (cx, members) = (&mut self.cx, &mut self.members);
         match s.owner {
             Owner::Exchange => {
-                if result.is_err() && !s.connected && !id.is_accepted() {
+                let is_foreign = result == Err(JoinError::OtherCluster);
+                if is_foreign {
+                    self.admission.report(cx, s.remote);
+                }
+                if is_foreign || result.is_err() && !s.connected && !id.is_accepted() {
                     self.life.on_unreachable(cx, members, s.remote);
                 }
                 if self.exchange.on_end(cx, members, id, s, result) {

@@ -7,6 +7,7 @@
 //!
 //! | part | question that it answers |
 //! |---|---|
+//! | `admission` | Does a packet come from this cluster? |
 //! | `members` | Which claim about a member is believed? Who holds a name? |
 //! | `detect` | Which members work? |
 //! | `spread` | Which updates are sent to whom? |
@@ -18,6 +19,7 @@
 //! | `sharing` | How do services and checks reach other members? |
 //! | `life` | How does a node start, find its cluster again and leave? |
 
+mod admission;
 mod bootstrap;
 mod connection;
 mod context;
@@ -42,6 +44,7 @@ use alloc::sync::Arc;
 pub use context::LocalState;
 
 use self::{
+    admission::Admission,
     bootstrap::Bootstrap,
     context::{Action, Context, Origin, Outgoing},
     coordinates::Coordinates,
@@ -57,6 +60,7 @@ use self::{
 };
 use crate::{
     bootstrap::{BootstrapStatus, Memory},
+    cluster::{ClusterIdentity, Intent},
     command::{Command, CommandOutcome},
     config::{Config, ConfigError, is_reachable},
     coordinate::Coordinate,
@@ -111,6 +115,7 @@ pub struct Local {
 #[derive(Debug)]
 pub struct Node {
     cx: Context,
+    admission: Admission,
     members: Members,
     own: Own,
     detect: Detector,
@@ -160,6 +165,7 @@ impl Node {
         own.new_generation(&mut cx, 0);
         Ok(Self {
             cx,
+            admission: Admission::default(),
             members: Members::new(Packed::new(claim)),
             own,
             detect: Detector::default(),
@@ -181,7 +187,18 @@ impl Node {
         self.members.share(shared);
     }
 
+    /// Takes what [`Node::cluster`] was in an earlier run. Call it before the first input.
+    pub fn restore_cluster(&mut self, identity: ClusterIdentity) {
+        self.admission.restore(identity);
+    }
+
     // ---- reading ----
+
+    /// The cluster that this node belongs to. Save it with each [`Node::poll_persist`]. A node that
+    /// has lost it gets it back from the members that it knows.
+    pub const fn cluster(&self) -> &ClusterIdentity {
+        self.admission.identity()
+    }
 
     /// All members except this node, sorted by ID.
     pub fn members(&self) -> impl Iterator<Item = Member> + '_ {
@@ -325,7 +342,12 @@ impl Node {
         let queued = self.spread.queued_events();
         match c {
             Command::Join { addr } => {
-                return self.exchange.join(cx, members, addr).map(CommandOutcome::Joining);
+                let join = self.exchange.join(cx, members, addr, Intent::Join);
+                return join.map(CommandOutcome::Joining);
+            }
+            Command::AutoJoin { addr, is_fallback } => {
+                let intent = if is_fallback { Intent::Fallback } else { Intent::AutoJoin };
+                return self.exchange.join(cx, members, addr, intent).map(CommandOutcome::Joining);
             }
             Command::Leave => self.begin_leave(),
             Command::ForceLeave { name, prune } => {
@@ -517,6 +539,7 @@ impl Node {
         let (cx, members) = (&mut self.cx, &mut self.members);
         cx.state = LocalState::Running;
         publish(cx, members, version);
+        self.admission.start(cx);
         self.detect.start(cx);
         self.exchange.start(cx, members);
         self.life.start(cx, members);

@@ -22,9 +22,19 @@ impl Node {
         while let Some(next) = self.cx.datagrams.pop_front() {
             self.cx.envelope.begin(buf);
             let empty = buf.len();
+            let stamp = match next {
+                Outgoing::Refusal { .. } => Some(self.admission.refusal_stamp()),
+                _ => self.admission.stamp(&self.cx, &self.members, next.receiver()),
+            };
             let to = self.write(next, buf);
             if buf.len() == empty {
                 continue;
+            }
+            if let Some(stamp) = stamp
+                && buf.len() <= self.cx.datagram_room()
+                && wire::needs_stamp(&buf[empty..])
+            {
+                wire::append_message(&stamp, buf);
             }
             self.cx.envelope.finish(buf);
             self.cx.count(Counter::DatagramsOut);
@@ -41,7 +51,9 @@ impl Node {
                 let (from, mark) = (members.sender(), wire::Mark::new(cookie, target));
                 let ping = wire::Ping { cookie, from, target: mark, root: self.digest() };
                 wire::append_message(&Message::Ping(ping), buf);
-                if let Some(m) = members.get(target).filter(|m| m.state() != State::Alive) {
+                if let Some(m) = members.get(target).filter(|m| m.state() != State::Alive)
+                    && buf.len() + m.claim.message().len() <= cx.datagram_room()
+                {
                     buf.extend_from_slice(m.claim.message());
                     let own = members.my_claim().message();
                     if !m.is_live() && buf.len() + own.len() <= cx.datagram_room() {
@@ -67,6 +79,10 @@ impl Node {
                     self.piggyback(id, buf);
                     self.append_catalog_digest(id, buf);
                 }
+                to
+            }
+            Outgoing::Refusal { to, not_me } => {
+                wire::append_message(&Message::NotMe(not_me), buf);
                 to
             }
             Outgoing::Claim { to, about } => {

@@ -145,6 +145,8 @@ pub(super) struct World {
     pub(super) firewall: Option<(usize, usize)>,
     /// The catalog on the disk of each host, and its own records.
     pub(super) catalogs: BTreeMap<NodeId, (catalog::CatalogCopy, Vec<catalog::Entry>)>,
+    /// The cluster on the disk of each host.
+    pub(super) clusters: BTreeMap<NodeId, ClusterIdentity>,
     /// Sender, receiver and name of every message in a datagram, since the test cleared it.
     pub(super) sent: Vec<(usize, SocketAddr, &'static str)>,
 }
@@ -184,7 +186,9 @@ impl World {
 
     fn boot(&self, c: Config, seed: u8) -> Host {
         let disk = self.catalogs.get(&c.durable.id).cloned();
+        let cluster = self.clusters.get(&c.durable.id).cloned().unwrap_or_default();
         let mut node = Node::new(c, [seed; 32], self.now).unwrap();
+        node.restore_cluster(cluster);
         if let Some((copy, changes)) = disk {
             node.restore_catalog(copy);
             node.command(self.now, Command::SetRecords { changes, replace: true }).unwrap();

@@ -15,6 +15,7 @@ use crate::{
     bootstrap::Memory,
     bounded::{BoundedString, BoundedVec},
     catalog::{Records, Top},
+    cluster::{ClusterHello, ClusterStamp},
     coordinate::Place,
     identity::{Label, Name, NodeId, Version},
     record::{Claim, Record, State},
@@ -265,6 +266,8 @@ pub enum Reject {
     Other(BoundedString<256>),
     /// Only one side is encrypted, or there is no common key.
     Key,
+    /// The sender belongs to another cluster. Only answers a [`ClusterHello`].
+    Cluster,
 }
 
 /// Names the buckets that differ.
@@ -408,4 +411,6 @@ messages! {
     38 WantRecords(BoundedVec<(NodeId, u64), 64>) "asks for services and checks",
     39 Heartbeat(Heartbeat) "tells an observer that a member is alive",
     40 Refer(SocketAddr) "accepts a join, and names the member that will send the list",
+    41 ClusterStamp(ClusterStamp) "names the cluster of a datagram",
+    42 ClusterHello(ClusterHello) "names the cluster of a stream",
 }

@@ -22,6 +22,7 @@ mod keys;
 mod message;
 mod strict;
 
+pub use crate::cluster::{ClusterHello, ClusterStamp, Intent};
 pub use claims::{CLAIM, ClaimList, Packed, SharedClaims};
 pub use encryption::{
     DecryptError, Encryptor, Key, KeyError, KeyId, Keyring, SALT_BYTES, Salt, StreamCipher,
@@ -68,6 +69,23 @@ pub fn messages(body: &[u8]) -> impl Iterator<Item = Result<Option<Message>, Mes
         broken = m.is_err();
         Some(m)
     })
+}
+
+/// The tag of [`ClusterStamp`].
+const CLUSTER_STAMP: u8 = 41;
+/// The tags of `Ack`, `PlacedAck`, `CatalogDigest` and `Heartbeat`.
+const INERT: [u8; 4] = [2, 14, 36, 39];
+
+/// The stamp among the messages of a datagram.
+pub(crate) fn cluster_stamp(messages: &[u8]) -> Option<ClusterStamp> {
+    let (_, body) = bodies(messages).map_while(Result::ok).find(|m| m.0 == CLUSTER_STAMP)?;
+    strict::decode(body)
+}
+
+/// Whether these messages could affect an agent that does not know their sender. Most datagrams of
+/// a quiet cluster cannot.
+pub(crate) fn needs_stamp(messages: &[u8]) -> bool {
+    bodies(messages).map_while(Result::ok).any(|(tag, _)| !INERT.contains(&tag))
 }
 
 /// The names of the messages in a datagram, for traces. Empty if it is not a valid datagram.

@@ -90,6 +90,14 @@ pub(crate) fn samples() -> Vec<Message> {
     .chain([
         Message::Heartbeat(Heartbeat { from, root: 9, next_ms: 3000, steady: true }),
         Message::Refer(addr),
+        Message::ClusterStamp(ClusterStamp { cluster: 7, pair: u64::MAX }),
+        Message::ClusterHello(ClusterHello {
+            ids: BoundedVec::new(vec![7, u64::MAX]).unwrap(),
+            is_bootstrapped: true,
+            is_orphan: false,
+            intent: Intent::Fallback,
+            addressee: Some((id, record(1).name)),
+        }),
     ])
     .collect()
 }
@@ -132,8 +140,8 @@ fn an_event_fits_a_datagram_beside_a_ping() {
         target: Mark::new(u64::MAX, NodeId::from_bytes([3; 16])),
         root: u64::MAX,
     });
-    // The longest head, and what encryption adds.
-    let head = 4 + Label::MAX + 28 + TAG_BYTES;
+    // The longest head, what encryption adds, and the stamp.
+    let head = 4 + Label::MAX + 28 + TAG_BYTES + ClusterStamp::BYTES;
     let mut out = vec![];
     append_message(&ping, &mut out);
     append_message(&Message::UserEvent(user_event()), &mut out);

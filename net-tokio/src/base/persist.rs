@@ -25,6 +25,7 @@
 
 mod catalog;
 pub(crate) mod checksum;
+mod cluster;
 mod format;
 mod keyring;
 mod retry;

@@ -125,6 +125,8 @@ pub struct Driver<N: Net, C> {
     user_events: UserEvents,
     /// The local state that was logged last.
     logged_state: LocalState,
+    /// The cluster ID that was logged last.
+    logged_cluster: Option<u64>,
     /// When the driver stops, and the reason.
     ending: Option<(Instant, Stopped)>,
     incoming: Vec<u8>,
@@ -157,6 +159,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             ),
             publisher: parts.publisher,
             logged_state: LocalState::Starting,
+            logged_cluster: None,
             ending: None,
             incoming: vec![0; DATAGRAM_BYTES],
             receive_errors: 0,
@@ -306,11 +309,10 @@ impl<N: Net, C: Clock> Driver<N, C> {
         let now = self.clock.now();
         // Sending a reply fails if the requester has stopped waiting.
         match request {
-            Request::Join { addr, reply } => match self.node.command(now, Command::Join { addr }) {
-                Ok(CommandOutcome::Joining(id)) => self.joins.push((id, reply)),
-                Ok(_) => drop(reply.send(Ok(0))),
-                Err(e) => drop(reply.send(Err(e.into()))),
-            },
+            Request::Join { addr, reply } => self.join(now, Command::Join { addr }, reply),
+            Request::AutoJoin { addr, is_fallback, reply } => {
+                self.join(now, Command::AutoJoin { addr, is_fallback }, reply);
+            }
             Request::Leave { reply } => match self.node.command(now, Command::Leave) {
                 Ok(_) => self.leaves.push(reply),
                 Err(e) => drop(reply.send(Err(e.into()))),
@@ -372,6 +374,14 @@ impl<N: Net, C: Clock> Driver<N, C> {
         self.drain_streams(now);
     }
 
+    fn join(&mut self, now: Instant, join: Command, reply: Reply) {
+        match self.node.command(now, join) {
+            Ok(CommandOutcome::Joining(id)) => self.joins.push((id, reply)),
+            Ok(_) => drop(reply.send(Ok(0))),
+            Err(e) => drop(reply.send(Err(e.into()))),
+        }
+    }
+
     /// Publishes a change of the catalog before the requester gets the reply: to readers, and to
     /// the first members.
     fn tell_all(&mut self, now: Instant) {
@@ -406,7 +416,10 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 *state.lock().unwrap_or_else(PoisonError::into_inner) = p.state;
                 self.node.handle_persisted(now, p.token);
             }
-            Disk::Writer(writer) => writer.submit(p),
+            Disk::Writer(writer) => {
+                writer.set_cluster(self.node.cluster());
+                writer.submit(p);
+            }
         }
     }
 
@@ -494,9 +507,13 @@ impl<N: Net, C: Clock> Driver<N, C> {
         }
     }
 
-    /// Logs once when this agent is alive, and once when it has left. The node has no events for
-    /// its own state.
+    /// Logs once when this agent is alive, and once when it has left, and each new cluster ID. The
+    /// node has no events for its own state.
     fn log_local_state(&mut self) {
+        let id = self.node.cluster().id();
+        if std::mem::replace(&mut self.logged_cluster, id) != id && id.is_some() {
+            events::cluster(self.node.cluster(), self.publisher.pool());
+        }
         let local = self.node.local();
         if local.state == self.logged_state {
             return;

@@ -119,6 +119,15 @@ pub enum Request {
         /// A copy of the coordinates.
         reply: oneshot::Sender<Coordinates>,
     },
+    /// Join an address from the configuration or from discovery, unless another cluster has it.
+    AutoJoin {
+        /// The agent's gossip address.
+        addr: SocketAddr,
+        /// Whether most join addresses belong to another cluster.
+        is_fallback: bool,
+        /// Number of members learned.
+        reply: oneshot::Sender<Result<usize, RequestError>>,
+    },
 }
 
 /// Network coordinates of this agent and of the members that have sent theirs.
@@ -296,6 +305,17 @@ impl NodeHandle {
     /// [`RequestError::Join`], [`RequestError::Command`] or [`RequestError::Stopped`].
     pub async fn join(&self, addr: SocketAddr) -> Result<usize, RequestError> {
         self.request(|reply| Request::Join { addr, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// The same for an address that may be stale, see [`quorate_core::Command::AutoJoin`].
+    pub(crate) async fn auto_join(
+        &self,
+        addr: SocketAddr,
+        is_fallback: bool,
+    ) -> Result<usize, RequestError> {
+        self.request(|reply| Request::AutoJoin { addr, is_fallback, reply })
             .await
             .unwrap_or(Err(RequestError::Stopped))
     }

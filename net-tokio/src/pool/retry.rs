@@ -2,7 +2,10 @@
 //! `retry_join` is tried in rounds. Each round looks for addresses again and joins those that
 //! have not answered yet: behind one of them may be a part of the cluster that nobody else knows.
 //! Beside other members, the pauses between the rounds grow. When no other member is alive, all
-//! addresses are tried again.
+//! addresses are tried again, and so is the address of a member that has failed.
+//!
+//! An address that belongs to another cluster counts as failed. If most of them do, the servers may
+//! have been replaced, or this host moved: the node decides whether to follow them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -92,6 +95,15 @@ pub(crate) trait Join: Clone + Send + Sync + 'static {
     /// Joins the agent at `addr`. Returns the number of members learned.
     fn join(&self, addr: SocketAddr) -> impl Future<Output = Result<usize, RequestError>> + Send;
 
+    /// The same, after most addresses have turned out to belong to another cluster.
+    fn fall_back(
+        &self,
+        addr: SocketAddr,
+    ) -> impl Future<Output = Result<usize, RequestError>> + Send;
+
+    /// The addresses of failed members that no live one has.
+    fn lost(&self) -> BTreeSet<SocketAddr>;
+
     /// What the agent tells of itself.
     fn own(&self) -> Own;
 
@@ -145,13 +157,15 @@ struct Round {
     known: Known,
     /// The targets that failed, and why.
     failures: Vec<(String, String)>,
+    /// The addresses that belong to another cluster.
+    foreign: Vec<SocketAddr>,
 }
 
 /// Runs `start_join`, then `retry_join`. Returns a reason if the agent must stop.
 pub(crate) async fn run(
     agent: impl Join,
     start: Vec<Target>,
-    retry: Vec<Target>,
+    mut retry: Vec<Target>,
     policy: RetryPolicy,
 ) -> Option<Stopped> {
     if !start.is_empty() {
@@ -160,7 +174,10 @@ pub(crate) async fn run(
             return None;
         }
         log_round(&format!("start_join{}", agent.suffix()), &r);
-        if r.joined == 0 && !r.found_self {
+        if r.joined == 0 && !r.foreign.is_empty() {
+            // This agent has a cluster, and may find it again or follow new servers later.
+            retry.extend(start);
+        } else if r.joined == 0 && !r.found_self {
             return Some(Stopped::StartJoinFailed { failures: r.failures });
         }
     }
@@ -212,10 +229,12 @@ async fn retry_rounds(
         }
         sleep(policy.interval).await;
         let mut waited = 1;
-        while !agent.is_alone() && (r.failures.is_empty() || waited < pause) {
+        let is_done = || r.failures.is_empty() && agent.lost().is_disjoint(&known.answered);
+        while !agent.is_alone() && (waited < pause || is_done()) {
             sleep(policy.interval).await;
-            waited += 1;
+            waited = waited.saturating_add(1);
         }
+        known.answered = &known.answered - &agent.lost();
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
@@ -297,6 +316,15 @@ async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
             }
         }
     }
+    let answered = out.known.answered.iter().filter(|addr| **addr != agent.own().addr);
+    if !out.foreign.is_empty() && out.foreign.len() * 2 > answered.count() + out.failures.len() {
+        for addr in out.foreign.iter().take(CONCURRENT_JOINS) {
+            if agent.fall_back(*addr).await.is_ok() {
+                out.joined += 1;
+                break;
+            }
+        }
+    }
     out.failures.sort();
     if out.found_self && out.joined == 0 && out.failures.is_empty() {
         agent.found_only_itself();
@@ -373,6 +401,9 @@ fn add_results(out: &mut Round, text: &str, results: TargetResult) {
                 | RequestError::Join(JoinError::Leaving),
             )) => out.stopping = true,
             Some(Err(e)) => {
+                if e == RequestError::Join(JoinError::OtherCluster) {
+                    out.foreign.push(addr);
+                }
                 let addr = addr.to_string();
                 let why = if addr == text { e.to_string() } else { format!("{addr}: {e}") };
                 out.failures.push((text.to_owned(), why));
@@ -384,166 +415,4 @@ fn add_results(out: &mut Round, text: &str, results: TargetResult) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use quorate_core::StreamError;
-    use std::sync::{Arc, Mutex};
-
-    /// Port 1 is the agent itself. Port 2 answers from the third call on. All others refuse. At the
-    /// call number `last`, the agent has stopped.
-    #[derive(Clone)]
-    struct Fake {
-        calls: Arc<Mutex<Vec<u16>>>,
-        last: usize,
-        has_others: bool,
-    }
-
-    impl Fake {
-        fn until(last: usize) -> Self {
-            Self { calls: Arc::default(), last, has_others: false }
-        }
-
-        fn calls(&self) -> Vec<u16> {
-            self.calls.lock().unwrap().clone()
-        }
-    }
-
-    impl Join for Fake {
-        async fn join(&self, addr: SocketAddr) -> Result<usize, RequestError> {
-            let mut calls = self.calls.lock().unwrap();
-            calls.push(addr.port());
-            match addr.port() {
-                _ if calls.len() >= self.last => Err(RequestError::Stopped),
-                1 => Err(JoinError::Myself.into()),
-                2 if calls.len() > 2 => Ok(3),
-                _ => Err(JoinError::Stream(StreamError::Refused).into()),
-            }
-        }
-
-        fn own(&self) -> Own {
-            Own { addr: ([127, 0, 0, 1], 1).into(), clusters: Vec::new() }
-        }
-
-        fn others(&self) -> BTreeSet<SocketAddr> {
-            let other = ([127, 0, 0, 1], 2).into();
-            if self.has_others { BTreeSet::from([other]) } else { BTreeSet::new() }
-        }
-
-        fn is_alone(&self) -> bool {
-            !self.has_others
-        }
-
-        fn found_only_itself(&self) {}
-    }
-
-    fn targets(ports: &[u16]) -> Vec<Target> {
-        ports.iter().map(|p| Target::parse(&format!("127.0.0.1:{p}"), 8301).unwrap()).collect()
-    }
-
-    fn policy(max: u32) -> RetryPolicy {
-        RetryPolicy { interval: Duration::from_millis(1), max }
-    }
-
-    #[test]
-    fn the_log_has_no_secrets() {
-        let text = "provider=aws tag_key=a tag_value=b secret_access_key=c session_token=d";
-        let target = Target::parse(text, 8301).unwrap();
-        let want = "provider=aws tag_key=a tag_value=b secret_access_key=... session_token=...";
-        assert_eq!(target.text, want);
-        assert!(!awaits(&[], slice::from_ref(&target)));
-        assert!(awaits(&targets(&[1]), &[target]));
-    }
-
-    #[tokio::test]
-    async fn start_join_needs_one_success() {
-        let fake = Fake::until(99);
-        let ended = run(fake.clone(), targets(&[8, 9]), vec![], policy(0)).await;
-        let why = "connection refused".to_owned();
-        let failures =
-            vec![("127.0.0.1:8".to_owned(), why.clone()), ("127.0.0.1:9".to_owned(), why)];
-        assert_eq!(ended, Some(Stopped::StartJoinFailed { failures }));
-        // One success out of three targets is enough.
-        assert_eq!(run(fake, targets(&[8, 2, 9]), vec![], policy(0)).await, None);
-    }
-
-    #[tokio::test]
-    async fn retry_join_is_tried_until_a_join_succeeds_and_again_when_alone() {
-        let fake = Fake::until(6);
-        assert_eq!(run(fake.clone(), vec![], targets(&[2]), policy(3)).await, None);
-        // Two failures, three successes, and the end. The limit counts until the first success.
-        assert_eq!(fake.calls(), [2; 6]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn addresses_that_have_not_answered_are_tried_again_beside_other_members() {
-        let (fake, began) = (Fake { has_others: true, ..Fake::until(10) }, Instant::now());
-        let policy = RetryPolicy { interval: Duration::from_secs(1), max: 0 };
-        assert_eq!(run(fake.clone(), vec![], targets(&[2, 9]), policy).await, None);
-        let mut calls = fake.calls();
-        calls[..2].sort_unstable();
-        assert_eq!(calls[..2], [2, 9]);
-        calls[2..4].sort_unstable();
-        assert_eq!(calls[2..], [2, 9, 9, 9, 9, 9, 9, 9]);
-        // The pauses grow to 8 intervals.
-        assert_eq!(began.elapsed().as_secs(), 1 + 2 + 4 + 8 + 8 + 8 + 8);
-    }
-
-    #[tokio::test]
-    async fn programs_run_again_only_if_the_agent_is_alone() {
-        let dir = tempfile::tempdir().unwrap();
-        let (program, runs) = (dir.path().join("program"), dir.path().join("runs"));
-        let text = format!("echo >>{}; echo 127.0.0.1:2 127.0.0.1:9", runs.display());
-        std::fs::write(&program, text).unwrap();
-        let target = Target::parse(&format!("exec:/bin/sh {}", program.display()), 8301).unwrap();
-        for (has_others, want) in [(true, 1), (false, 4)] {
-            let fake = Fake { has_others, ..Fake::until(8) };
-            assert_eq!(run(fake.clone(), vec![], vec![target.clone()], policy(0)).await, None);
-            assert_eq!(fake.calls().len(), 8);
-            assert_eq!(std::fs::read(&runs).unwrap().len(), want, "{has_others}");
-            std::fs::remove_file(&runs).unwrap();
-        }
-    }
-
-    #[tokio::test]
-    async fn many_addresses_are_tried_in_turn() {
-        let fake = Fake::until(9999);
-        let addrs = (3..2003).map(|port| ([127, 0, 0, 1], port).into()).collect();
-        assert_eq!(contact(&fake, addrs, &BTreeSet::new()).await.len(), 2000);
-        let mut calls = fake.calls();
-        assert!(!calls.is_sorted());
-        calls.sort_unstable();
-        assert_eq!(calls, (3..2003).collect::<Vec<_>>());
-        // After the first success, the others are known.
-        let fake = Fake { has_others: true, ..Fake::until(9999) };
-        let addrs: Vec<_> = (0..2000).map(|_| ([127, 0, 0, 1], 2).into()).collect();
-        let results = contact(&fake, addrs, &BTreeSet::new()).await;
-        assert_eq!(results.len(), 2000);
-        assert!(fake.calls().len() < 30, "{}", fake.calls().len());
-    }
-
-    #[tokio::test]
-    async fn retry_join_stops_the_agent_after_the_last_round() {
-        let fake = Fake::until(99);
-        let ended = run(fake.clone(), vec![], targets(&[9]), policy(4)).await;
-        assert_eq!(ended, Some(Stopped::RetryJoinExhausted { attempts: 4 }));
-        assert_eq!(fake.calls(), [9; 4]);
-    }
-
-    #[tokio::test]
-    async fn an_agent_that_lists_itself_is_not_stopped() {
-        // It does not count as a failure that nobody else is there.
-        let fake = Fake::until(5);
-        assert_eq!(run(fake.clone(), targets(&[1]), targets(&[1]), policy(1)).await, None);
-        assert_eq!(fake.calls().len(), 5);
-        // It tries the other targets until the limit, and then keeps running.
-        let fake = Fake::until(99);
-        assert_eq!(run(fake.clone(), vec![], targets(&[1, 9]), policy(3)).await, None);
-        assert_eq!(fake.calls().len(), 6);
-    }
-
-    #[tokio::test]
-    async fn a_stopped_agent_does_not_try_again() {
-        let fake = Fake::until(1);
-        assert_eq!(run(fake, targets(&[3]), targets(&[9]), policy(1)).await, None);
-    }
-}
+mod tests;

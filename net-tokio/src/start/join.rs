@@ -29,7 +29,20 @@ pub(super) struct Joiner {
 
 impl Join for Joiner {
     async fn join(&self, addr: SocketAddr) -> Result<usize, RequestError> {
-        self.node.join(addr).await
+        self.node.auto_join(addr, false).await
+    }
+
+    async fn fall_back(&self, addr: SocketAddr) -> Result<usize, RequestError> {
+        self.node.auto_join(addr, true).await
+    }
+
+    fn lost(&self) -> BTreeSet<SocketAddr> {
+        let view = self.node.view();
+        let addrs = |status: Status| -> BTreeSet<SocketAddr> {
+            view.members().filter(|m| m.status == status).map(|m| m.record.addr).collect()
+        };
+        let failed = addrs(Status::Failed);
+        if failed.is_empty() { failed } else { &failed - &addrs(Status::Alive) }
     }
 
     fn own(&self) -> Own {

@@ -10,8 +10,8 @@ use std::{
 
 use ipnet::IpNet;
 use quorate_core::{
-    Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning, catalog::CatalogCopy,
-    wire::Keyring,
+    ClusterIdentity, Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning,
+    catalog::CatalogCopy, wire::Keyring,
 };
 use tokio::{
     sync::oneshot,
@@ -117,6 +117,7 @@ impl PoolSockets {
 pub(super) struct Stored {
     pub(super) dir: Option<DataDir>,
     pub(super) durable: Durable,
+    cluster: ClusterIdentity,
     catalog: Option<CatalogCopy>,
 }
 
@@ -129,14 +130,16 @@ impl Stored {
     ) -> Result<Self, StartError> {
         let Some(path) = path else {
             let id = node_id.map_or_else(random_id, Ok)?;
-            return Ok(Self { dir: None, durable: Durable::new(id), catalog: None });
+            let (durable, cluster) = (Durable::new(id), ClusterIdentity::default());
+            return Ok(Self { dir: None, durable, cluster, catalog: None });
         };
         let open = move || {
             let (mut dir, durable) = DataDir::open(&path, node_id)?;
             if forgets_keys {
                 dir.forget_keys();
             }
-            Ok(Self { dir: Some(dir), durable, catalog: load_catalog(&path) })
+            let cluster = dir.load_cluster(&durable);
+            Ok(Self { dir: Some(dir), durable, cluster, catalog: load_catalog(&path) })
         };
         Ok(blocking(open).await?)
     }
@@ -223,6 +226,7 @@ impl Pool {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(StartError::Random)?;
         let mut node = Node::new(own, seed, clock.now())?;
+        node.restore_cluster(stored.cluster);
         let disk = first_save(&mut node, stored.dir, &clock).await?;
         if let Some(copy) = stored.catalog {
             node.restore_catalog(copy);

@@ -1,6 +1,7 @@
 //! The kinds of scenarios that a sweep can generate.
 
 mod bootstrap;
+mod clusters;
 mod datacenters;
 mod keys;
 mod large;
@@ -21,6 +22,8 @@ pub enum Aim {
     Datacenters,
     /// More than 500 hosts: faults while they join, lost racks, and crowds of new hosts.
     Large,
+    /// Two clusters whose hosts take each other's addresses.
+    Clusters,
 }
 
 /// Goals that a sweep of [`Aim::meets_all_within`] seeds must meet. A sweep that misses one tests
@@ -52,6 +55,7 @@ impl Aim {
             Self::Keys => keys::keys(seed),
             Self::Datacenters => datacenters::datacenters(seed),
             Self::Large => large::large(seed),
+            Self::Clusters => clusters::clusters(seed),
         }
     }
 
@@ -63,6 +67,7 @@ impl Aim {
             Self::Keys => " --aim keys",
             Self::Datacenters => " --aim datacenters",
             Self::Large => " --aim large",
+            Self::Clusters => " --aim clusters",
         }
     }
 
@@ -70,7 +75,7 @@ impl Aim {
     /// [`Aim::Bootstrap`], one in ten misses a goal.
     pub const fn meets_all_within(self) -> u64 {
         match self {
-            Self::Everything | Self::Keys | Self::Datacenters | Self::Large => 100,
+            Self::Everything | Self::Keys | Self::Datacenters | Self::Large | Self::Clusters => 100,
             Self::Bootstrap => 300,
         }
     }
@@ -83,6 +88,7 @@ impl Aim {
             Self::Keys => keys::REQUIRED,
             Self::Datacenters => datacenters::REQUIRED,
             Self::Large => large::REQUIRED,
+            Self::Clusters => clusters::REQUIRED,
         }
     }
 }

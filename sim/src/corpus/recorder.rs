@@ -155,7 +155,9 @@ impl Recorder {
     pub(crate) fn command(&mut self, h: usize, world: u64, now: Instant, c: &Command) {
         let Some(node) = self.node(h, world, now) else { return };
         match c {
-            Command::Join { addr } => node.tape.add(Step::Join(host(*addr))),
+            Command::Join { addr } | Command::AutoJoin { addr, .. } => {
+                node.tape.add(Step::Join(host(*addr)));
+            }
             Command::Leave => node.tape.add(Step::Leave),
             Command::ForceLeave { name, prune } => {
                 let number = name.as_str().trim_start_matches('n').parse().unwrap_or(0);

@@ -49,6 +49,8 @@ pub enum Invariant {
     S12,
     /// A catalog has only services that their owners have registered.
     S13,
+    /// No node lists a member of another cluster.
+    S14,
     /// All members see a join in time.
     L1,
     /// All members notice a failure in time.
@@ -82,6 +84,7 @@ impl Invariant {
             Self::S11 => "S11-quorum",
             Self::S12 => "S12-events-told",
             Self::S13 => "S13-foreign-service",
+            Self::S14 => "S14-foreign-member",
             Self::L1 => "L1-join",
             Self::L2 => "L2-detection",
             Self::L3 => "L3-merge",

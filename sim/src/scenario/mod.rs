@@ -194,6 +194,9 @@ pub struct StartOptions {
     pub new_address: bool,
     /// With another node's name.
     pub name: Option<NodeNo>,
+    /// As a member of a second cluster, named `x3` on host 3. It needs an empty disk, and lasts
+    /// until the next one.
+    pub foreign: bool,
     /// Protocol versions of the program: oldest and newest.
     pub protocol: Option<(u8, u8)>,
     /// Nodes to join.

@@ -182,6 +182,9 @@ impl fmt::Display for StartOptions {
         if self.new_address {
             f.write_str(" at new-address")?;
         }
+        if self.foreign {
+            f.write_str(" foreign")?;
+        }
         if let Some((min, max)) = self.protocol {
             write!(f, " protocol {min}..{max}")?;
         }

@@ -124,6 +124,7 @@ fn options(w: &mut Words<'_>, restart: bool) -> Result<StartOptions, ParseError>
             o.new_address = true;
         }
     }
+    o.foreign = w.take("foreign");
     if w.take("protocol") {
         o.protocol = Some(parse::versions(w)?);
     }
@@ -136,7 +137,7 @@ fn options(w: &mut Words<'_>, restart: bool) -> Result<StartOptions, ParseError>
     if w.take("keys") {
         o.keys = keys::keys(w)?;
     }
-    let order = ["fresh", "at", "protocol", "as", "join", "keys"];
+    let order = ["fresh", "at", "foreign", "protocol", "as", "join", "keys"];
     w.in_order(first, if restart { &order } else { &order[2..] })?;
     Ok(o)
 }

@@ -43,6 +43,7 @@ pub const VOCABULARY: &[(&str, &str)] = &[
     ("at 33s leave n5", "a graceful leave"),
     ("at 34s force-leave n4 on n1", "by an operator at n1; without `on`, at any running node"),
     ("at 35s start n6 as n2 join n1", "a new node"),
+    ("at 35s restart n2 fresh foreign join n6", "or start: a host of a second cluster, named x2"),
     ("at 36s replay n1 10s", "datagrams and streams of n1 from the last 10 s arrive again"),
     ("at 37s garbage n2 100", "100 random datagrams arrive"),
     ("at 37s event deploy on n1", "an application at n1 sends an event to all members"),

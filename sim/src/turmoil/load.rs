@@ -167,6 +167,9 @@ fn action(a: &Action) -> Result<(), &'static str> {
         Action::Disk { .. } => Err("the disk has no faults"),
         Action::Key { .. } => Err("keys cannot be changed"),
         Action::Forge { .. } => Err("packets cannot be forged"),
+        Action::Restart { options, .. } | Action::Start { options, .. } if options.foreign => {
+            Err("there is only one cluster")
+        }
         Action::Restart { options, .. } | Action::Start { options, .. }
             if !options.keys.is_empty() =>
         {

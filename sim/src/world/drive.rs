@@ -65,7 +65,13 @@ impl World {
         }
         let durable = match self.hosts[h].disk.load() {
             Found::State(d) => d,
-            Found::Empty => Durable::new(self.new_identity(number).1),
+            Found::Empty => {
+                // A process that ended before its first write stays in its cluster.
+                let stays = self.hosts[h].is_foreign && !options.fresh;
+                let foreign = options.foreign || stays;
+                self.starts_anew(h, &StartOptions { foreign, ..options.clone() });
+                Durable::new(self.new_identity(number).1)
+            }
             Found::Unreadable => {
                 self.hosts[h].process = Process::Ended;
                 self.say(h, Kind::StartRefused, || "the disk is unreadable".into());
@@ -87,6 +93,8 @@ impl World {
         let mut node = Node::new(config, seed, now)
             .map_err(|e| LoadError::Config { node: number, reason: e.to_string() })?;
         node.share_claims(Arc::clone(&self.claims) as _);
+        host.clusters_asked.clear();
+        node.restore_cluster(host.cluster.clone());
         host.services.start(&mut node, now);
         host.process = Process::Up;
         (host.well_since, host.started_at) = (self.now, self.now);
@@ -308,6 +316,7 @@ impl World {
         let now = self.hosts[h].clock_shows(self.now);
         let (mut datagrams, mut largest) = (0, 0);
         while let Some(persist) = node.poll_persist() {
+            self.hosts[h].clusters_asked.push((persist.token, node.cluster().clone()));
             self.persists(h, persist);
         }
         let mut buffer = self.packets.buffer();
@@ -419,6 +428,7 @@ impl World {
         }
         let Some(token) = token else { return };
         self.keys_written(h, token);
+        self.cluster_written(h, token);
         self.cause = self.say(h, Kind::Persisted, String::new);
         let cause = self.cause;
         let input = Input::Persisted { token, cause };
@@ -477,7 +487,7 @@ impl World {
                     return;
                 };
                 joining.next += 1;
-                Command::Join { addr: self.hosts[n as usize].addr }
+                self.join_command(h, n)
             }
         };
         let now = self.hosts[h].clock_shows(self.now);

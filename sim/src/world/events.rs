@@ -72,7 +72,11 @@ impl World {
             }
             Event::JoinFinished { id, result, .. } => {
                 let joined = result.is_ok();
-                self.join_finished(h, self.hosts[h].joining.id == Some(*id), joined);
+                let is_ours = self.hosts[h].joining.id == Some(*id);
+                if is_ours {
+                    self.notes_join(h, result);
+                }
+                self.join_finished(h, is_ours, joined);
                 (Kind::JoinFinished, if joined { "" } else { "join-refused" })
             }
             Event::LeaveFinished { .. } => {
@@ -154,6 +158,7 @@ impl World {
                 format!("{} never existed", record.id),
             );
         };
+        self.checks_cluster(h, subject, record);
         if told == Told::Suspected {
             self.suspicions.insert((h as u32, subject), seq);
         }

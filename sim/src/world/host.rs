@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_core::{
-    Instant, JoinId, Memory, Name, Node, PersistToken, StreamError, Version,
+    ClusterIdentity, Instant, JoinId, Memory, Name, Node, PersistToken, StreamError, Version,
     catalog::{Body, RecordKey},
     wire::{KeyOp, Keyring},
 };
@@ -92,6 +92,8 @@ pub(super) struct Joining {
     pub id: Option<JoinId>,
     /// Targets that need no further attempt while another member is alive.
     pub answered: BTreeSet<u32>,
+    /// Targets whose last answer was that they belong to another cluster.
+    pub foreign: BTreeSet<u32>,
 }
 
 /// A node that is isolated and connected in turns.
@@ -164,6 +166,11 @@ pub(super) struct Host {
     pub delivered: BTreeSet<u64>,
     /// The keyring on its disk.
     pub keys: Option<Keyring>,
+    /// The cluster identity on its disk, and those that are being written.
+    pub cluster: ClusterIdentity,
+    pub clusters_asked: Vec<(PersistToken, ClusterIdentity)>,
+    /// It belongs to the second cluster.
+    pub is_foreign: bool,
     pub services: Services,
     pub joining: Joining,
     pub flapping: Option<Flapping>,
@@ -216,6 +223,9 @@ impl Host {
             delivered: BTreeSet::new(),
             keys: None,
             keys_asked: Vec::new(),
+            cluster: ClusterIdentity::default(),
+            clusters_asked: Vec::new(),
+            is_foreign: false,
             services: Services::default(),
             joining: Joining::default(),
             flapping: None,

@@ -383,7 +383,7 @@ impl World {
         Ok(())
     }
 
-    /// Do both have a protocol version in common and can decrypt each other's packets?
+    /// Are both in one cluster, with a common protocol version, and can they decrypt each other?
     fn can_communicate(&self, a: &Viewer, b: &Viewer) -> bool {
         let (a, b) = (a.node as usize, b.node as usize);
         let ((old, new), (from, to)) = (self.hosts[a].speaks, self.hosts[b].speaks);
@@ -396,7 +396,7 @@ impl World {
             }
             _ => false,
         };
-        opens && old <= to && from <= new
+        opens && old <= to && from <= new && self.hosts[a].is_foreign == self.hosts[b].is_foreign
     }
 
     /// The running nodes and their lists.

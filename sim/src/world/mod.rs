@@ -6,6 +6,7 @@
 
 mod bootstrap;
 mod catalog;
+mod clusters;
 mod coordinates;
 mod datagram;
 mod drive;
@@ -205,6 +206,8 @@ pub struct World {
     hosts: Vec<Host>,
     /// All members so far: ID and host.
     identities: Vec<(NodeId, u32)>,
+    /// The indexes of those that belong to the second cluster.
+    foreign: BTreeSet<u32>,
     claims: Arc<shared::Claims>,
     /// The record of each member that was checked last, and its hash.
     contents: Vec<Option<(Arc<Record>, u64)>>,
@@ -274,6 +277,7 @@ impl World {
             network: Network::default(),
             hosts: (0..=highest).map(|n| Host::new(n, name(n))).collect(),
             identities: Vec::new(),
+            foreign: BTreeSet::new(),
             claims: Arc::default(),
             contents: Vec::new(),
             packets: datagram::Slab::default(),

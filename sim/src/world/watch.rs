@@ -304,10 +304,10 @@ impl World {
         wrong(format!("{} of {count} running members listed", found + 1))
     }
 
-    /// Running nodes in groups that can reach each other, directly or through others.
+    /// Running nodes in groups of one cluster that can reach each other, directly or through others.
     pub(super) fn groups(&self) -> Vec<Vec<usize>> {
         let mut left: Vec<usize> = (1..self.hosts.len()).filter(|h| self.takes_part(*h)).collect();
-        if self.network.is_whole() {
+        if self.network.is_whole() && self.foreign.is_empty() {
             return vec![left];
         }
         let mut groups = Vec::new();
@@ -315,7 +315,10 @@ impl World {
             let mut group = vec![start];
             let mut at = 0;
             while let Some(&a) = group.get(at) {
-                let near = |b: &usize| self.network.connects(a as u32, *b as u32);
+                let near = |b: &usize| {
+                    self.network.connects(a as u32, *b as u32)
+                        && self.hosts[a].is_foreign == self.hosts[*b].is_foreign
+                };
                 let (reached, rest): (Vec<_>, Vec<_>) = left.into_iter().partition(near);
                 group.extend(reached);
                 left = rest;

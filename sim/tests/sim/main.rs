@@ -6,6 +6,7 @@ use std::{
 };
 
 mod bootstrap;
+mod clusters;
 mod command_line;
 mod datacenters;
 mod detection;

@@ -9,6 +9,7 @@ use core::{net::SocketAddr, time::Duration};
 
 use super::Exchange;
 use crate::{
+    cluster::Intent,
     command::JoinId,
     error::{CommandError, JoinError},
     event::Event,
@@ -18,7 +19,7 @@ use crate::{
         members::Members,
         timers::Timer,
     },
-    stream::StreamError,
+    stream::{StreamError, StreamId},
 };
 
 /// Longest time before the second attempt.
@@ -29,6 +30,7 @@ const REPEATS: u32 = 5;
 #[derive(Debug)]
 struct Join {
     addr: SocketAddr,
+    intent: Intent,
     repeats: u32,
 }
 
@@ -90,6 +92,7 @@ impl Exchange {
         cx: &mut Context,
         members: &Members,
         addr: SocketAddr,
+        intent: Intent,
     ) -> Result<JoinId, CommandError> {
         let joins = &mut self.joins;
         if joins.running.len() >= cx.config.limits.joins {
@@ -97,13 +100,19 @@ impl Exchange {
         }
         joins.count += 1;
         let id = JoinId(joins.count);
-        joins.running.insert(id, Join { addr, repeats: 0 });
+        joins.running.insert(id, Join { addr, intent, repeats: 0 });
         if addr == members.me().addr {
             joins.finish(cx, id, Err(JoinError::Myself));
         } else if cx.state != LocalState::Starting {
             self.contact(cx, members, addr, Some(id));
         }
         Ok(id)
+    }
+
+    /// Why this node has opened the stream of an exchange.
+    pub(crate) fn intent(&self, id: StreamId) -> Intent {
+        let join = self.sessions.get(&id).and_then(|s| self.joins.running.get(&s.join?));
+        join.map_or(Intent::Member, |join| join.intent)
     }
 
     /// Begins the joins that were asked for while this node started.

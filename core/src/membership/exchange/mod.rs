@@ -119,6 +119,7 @@ impl Exchange {
 
     /// This node knows nobody, but hears of others: its address is that of a failed member. It
     /// joins, and does not just believe what it hears: it may have the ID of another live member.
+    /// An agent with another cluster ID is contacted in the same way, and then admits it or not.
     pub(crate) fn on_invitation(&mut self, cx: &mut Context, members: &Members, by: SocketAddr) {
         if self.sessions.is_empty() && cx.is_running() && cx.now >= self.last_sync + INVITATION {
             self.last_sync = cx.now;
@@ -421,6 +422,7 @@ pub(crate) fn rejected(members: &Members, r: Reject) -> JoinError {
         }
         Reject::Incompatible { min, max } => JoinError::Incompatible { min, max },
         Reject::Key => JoinError::Key,
+        Reject::Cluster => JoinError::OtherCluster,
         Reject::Unavailable | Reject::Other(_) => JoinError::Unavailable,
     }
 }

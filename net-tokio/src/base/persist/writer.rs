@@ -3,7 +3,9 @@
 
 use std::{sync::Arc, sync::Mutex, time::Duration};
 
-use quorate_core::{Durable, Instant, Persist, PersistToken, catalog::Catalog, wire::Keyring};
+use quorate_core::{
+    ClusterIdentity, Durable, Instant, Persist, PersistToken, catalog::Catalog, wire::Keyring,
+};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -19,6 +21,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Writer {
     queue: watch::Sender<Option<Persist>>,
+    cluster: watch::Sender<ClusterIdentity>,
     done: mpsc::Receiver<PersistToken>,
     task: JoinHandle<()>,
     catalog: CatalogFile,
@@ -32,8 +35,14 @@ impl Writer {
         let path = dir.path().to_owned();
         let dir = Arc::new(Mutex::new(dir));
         let catalog = CatalogFile::new(path, Arc::clone(&dir));
-        let task = tokio::spawn(run(dir, queued, done_tx));
-        Self { queue, done, task, catalog }
+        let (cluster, clusters) = watch::channel(ClusterIdentity::default());
+        let task = tokio::spawn(run(dir, queued, clusters, done_tx));
+        Self { queue, cluster, done, task, catalog }
+    }
+
+    /// Saves the identity of the cluster with the next state, if it has changed.
+    pub(crate) fn set_cluster(&self, identity: &ClusterIdentity) {
+        self.cluster.send_replace(identity.clone());
     }
 
     /// Saves `p` soon; one that still waits is replaced.
@@ -62,7 +71,7 @@ impl Writer {
 
     /// Writes what waits and the catalog, for at most `limit`, then ends and unlocks the directory.
     pub async fn finish(self, limit: Duration, catalog: Option<&Catalog>) {
-        let Self { queue, mut done, mut task, catalog: file } = self;
+        let Self { queue, mut done, mut task, catalog: file, .. } = self;
         drop(queue);
         let drained = async {
             while done.recv().await.is_some() {}
@@ -79,14 +88,19 @@ impl Writer {
 async fn run(
     dir: Arc<Mutex<DataDir>>,
     mut queue: watch::Receiver<Option<Persist>>,
+    cluster: watch::Receiver<ClusterIdentity>,
     done: mpsc::Sender<PersistToken>,
 ) {
-    let mut pause = FIRST_PAUSE;
+    let (mut pause, mut saved_cluster) = (FIRST_PAUSE, None);
     // An error of `changed` means that the sender is gone and everything was seen.
     while queue.changed().await.is_ok() {
         loop {
             let next = queue.borrow_and_update().clone();
             let Some(p) = next else { break };
+            let identity = cluster.borrow().clone();
+            if saved_cluster.as_ref() != Some(&identity) {
+                saved_cluster = save_cluster(&dir, identity).await;
+            }
             match save(&dir, p.state, p.keys).await {
                 Ok(()) => {
                     pause = FIRST_PAUSE;
@@ -103,6 +117,21 @@ async fn run(
             }
         }
     }
+}
+
+/// Returns what is on disk. A failure does not hold up the state, which a full disk still takes:
+/// the next save tries again.
+async fn save_cluster(
+    dir: &Arc<Mutex<DataDir>>,
+    identity: ClusterIdentity,
+) -> Option<ClusterIdentity> {
+    let dir = Arc::clone(dir);
+    let saved = tokio::task::spawn_blocking(move || {
+        let dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let failed = |e: &PersistError| tracing::warn!("the cluster ID is not saved: {e}");
+        dir.save_cluster(&identity).inspect_err(failed).ok().map(|()| identity)
+    });
+    saved.await.ok().flatten()
 }
 
 /// One save on a thread that may block.

@@ -6,7 +6,7 @@ mod bootstrap;
 
 use std::{borrow::Cow, net::SocketAddr, sync::Arc};
 
-use quorate_core::{Event, KeyringReport, Node, NodeId, Record};
+use quorate_core::{ClusterIdentity, Event, KeyringReport, Node, NodeId, Record};
 use tracing::Level;
 
 /// `member alive: NAME ADDR`
@@ -17,6 +17,14 @@ pub(super) fn alive(record: &Record, pool: Option<&str>) {
 /// `member left: NAME`
 pub(super) fn left(record: &Record, pool: Option<&str>) {
     emit(Level::INFO, &left_line(record), pool);
+}
+
+/// `cluster ID: ID`
+pub(super) fn cluster(identity: &ClusterIdentity, pool: Option<&str>) {
+    match pool {
+        None => tracing::info!("cluster ID: {identity}"),
+        Some(_) => tracing::debug!("ID of the WAN pool: {identity}"),
+    }
 }
 
 /// Logs an event of the node. The driver logs the state of this agent itself.
@@ -133,6 +141,9 @@ fn describe(event: &Event, local: NodeId) -> Option<(Level, String)> {
         Event::KeysDiffer { addr } => {
             Some((Level::WARN, format!("encryption keys differ: {addr} ({OTHER_KEY})")))
         }
+        Event::OtherCluster { addr } => {
+            Some((Level::WARN, format!("agent of another cluster ignored: {addr} ({REUSED})")))
+        }
         Event::Paused { gap_ms } => {
             let line = format!(
                 "process paused: gap_ms={gap_ms} (stopped or short of CPU; timeouts extended)"
@@ -174,6 +185,10 @@ const OTHER_KEY: &str = "that agent and this one encrypt with different keys; on
 const OTHER_POOL_KEY: &str = "that datacenter and this one encrypt with different keys; run \
                               'keyring -install' and 'keyring -use' with the current key on an \
                               agent of the one that lacks it";
+
+/// What to do about an agent of another cluster.
+const REUSED: &str = "if an address was reused, remove its former member with 'quorate force-leave \
+                      -prune' and correct retry_join; 'quorate join' would merge the two clusters";
 
 /// What to do with a copied host.
 const COPY: &str = "if one host is a copy of the other, start it with an empty data directory";

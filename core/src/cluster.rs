@@ -1,0 +1,116 @@
+//! The identity of a cluster, and what agents tell each other about it.
+//!
+//! `membership/admission.rs` has the rules that keep clusters apart.
+
+use alloc::vec::Vec;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    bounded::BoundedVec,
+    identity::{Name, NodeId},
+};
+
+/// Maximum number of IDs that a cluster keeps. The highest ones are dropped.
+const MAX_IDS: usize = 8;
+
+/// The cluster that a node belongs to. The driver keeps it on disk, see [`crate::Node::cluster`].
+///
+/// A cluster gets a random ID when its first two agents meet. Clusters that merge keep the IDs of
+/// both, so that a member that was down in the meantime is still recognized.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterIdentity {
+    /// Sorted. The first one is the cluster ID. Empty until the node has met another one.
+    pub(crate) ids: BoundedVec<u64, MAX_IDS>,
+    /// Whether servers of the cluster have formed a bootstrap quorum.
+    pub(crate) is_bootstrapped: bool,
+    /// Whether this node has created the cluster, as the first one that another one joined.
+    pub(crate) is_founder: bool,
+}
+
+impl ClusterIdentity {
+    /// The cluster ID, once the node has met another one.
+    pub fn id(&self) -> Option<u64> {
+        self.ids.first().copied()
+    }
+
+    /// Whether the cluster has, or once had, one of these IDs.
+    pub(crate) fn has_any(&self, ids: &[u64]) -> bool {
+        ids.iter().any(|id| self.ids.contains(id))
+    }
+
+    /// Adds IDs. The order of such calls does not change the result.
+    pub(crate) fn add(&mut self, ids: &[u64]) {
+        let mut all: Vec<u64> = self.ids.iter().chain(ids).copied().filter(|id| *id != 0).collect();
+        all.sort_unstable();
+        all.dedup();
+        self.ids = BoundedVec::truncated(all);
+    }
+}
+
+impl fmt::Display for ClusterIdentity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.id() {
+            Some(id) => write!(f, "{id:016x}"),
+            None => f.write_str("none"),
+        }
+    }
+}
+
+/// Names the cluster of a datagram's sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterStamp {
+    /// The cluster ID. 0: the sender has none.
+    #[serde(with = "postcard::fixint::le")]
+    pub cluster: u64,
+    /// A hash of the node IDs of the sender and the intended receiver. 0 in a reply to an address.
+    #[serde(with = "postcard::fixint::le")]
+    pub pair: u64,
+}
+
+impl ClusterStamp {
+    /// Size in a datagram, with tag and length.
+    pub(crate) const BYTES: usize = 3 + 16;
+}
+
+/// Why an agent opens a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Intent {
+    /// It expects a member of its cluster at that address.
+    Member,
+    /// The address is one of its join addresses: `retry_join`, `start_join` or discovery.
+    AutoJoin,
+    /// The same, and most of its join addresses belong to another cluster.
+    Fallback,
+    /// An operator has asked for the join.
+    Join,
+}
+
+/// Names the cluster of one side of a stream. It precedes `Hello` and `Welcome`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterHello {
+    /// The IDs of the sender's cluster. Empty: it has none.
+    pub ids: BoundedVec<u64, MAX_IDS>,
+    /// Whether servers of that cluster have formed a bootstrap quorum.
+    pub is_bootstrapped: bool,
+    /// Whether the sender is a client whose servers are all gone.
+    pub is_orphan: bool,
+    /// Why the stream was opened.
+    pub intent: Intent,
+    /// The member that the sender knows at the address to which the stream was opened.
+    pub addressee: Option<(NodeId, Name)>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_ids_stay_in_whatever_order_clusters_merge() {
+        let (mut up, mut down) = (ClusterIdentity::default(), ClusterIdentity::default());
+        (0..20).for_each(|id| up.add(&[id, id]));
+        (0..20).rev().for_each(|id| down.add(&[id]));
+        assert_eq!(up, down);
+        assert_eq!((up.id(), &up.ids[..]), (Some(1), &[1, 2, 3, 4, 5, 6, 7, 8][..]));
+    }
+}

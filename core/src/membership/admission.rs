@@ -1,0 +1,367 @@
+//! Keeps clusters apart: decides whether a datagram or a stream comes from this node's cluster.
+//!
+//! Splitting one cluster would be worse than merging two. So agents with different cluster IDs are
+//! admitted, and their IDs merge, whenever there is evidence that they belong together:
+//!
+//! - Each lists the other under its node ID. Parts of one cluster get different IDs if they are
+//!   upgraded from a version without IDs at the same time.
+//! - An operator has asked for the join.
+//! - One has the other as a join address. Parts of a forming cluster meet like this. That is no
+//!   evidence if both have bootstrapped servers, or if the address was that of another member.
+//! - One replaces a member that the other has lost, see [`Admission::is_successor`].
+//!
+//! Agents before protocol version 5 name no cluster, and are always admitted.
+
+use alloc::{boxed::Box, sync::Arc};
+use core::{net::SocketAddr, time::Duration};
+
+use super::{
+    context::{Context, Outgoing},
+    members::{Member, Members},
+};
+use crate::{
+    cluster::{ClusterHello, ClusterIdentity, ClusterStamp, Intent},
+    error::JoinError,
+    event::Event,
+    identity::NodeId,
+    record::Record,
+    stats::Counter,
+    stream::StreamId,
+    time::Instant,
+    wire::{self, Hello, Mark, Message, NotMe, Purpose},
+};
+
+/// Agents name their cluster from this protocol version on.
+const CLUSTER_IDS: u8 = 5;
+/// Time for a node that has started to find its own cluster.
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
+/// Minimum time between two reports of other clusters.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What to do with a datagram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Screened {
+    /// Handle its messages.
+    Admitted,
+    /// Drop it.
+    Foreign,
+    /// Drop it. It pings this node, so an exchange should find out whether they belong together.
+    ForeignPing,
+    /// Drop it. It answers a probe: an exchange should find out who has taken that address.
+    ForeignNotMe(NotMe),
+}
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Admission {
+    identity: ClusterIdentity,
+    started: Instant,
+    /// Whether this node had members but no cluster ID at the last tick.
+    lacked_id: bool,
+    reported: Option<Instant>,
+}
+
+impl Admission {
+    pub(crate) const fn identity(&self) -> &ClusterIdentity {
+        &self.identity
+    }
+
+    pub(crate) fn restore(&mut self, identity: ClusterIdentity) {
+        self.identity = identity;
+    }
+
+    /// This node takes part from now on.
+    pub(crate) const fn start(&mut self, cx: &Context) {
+        self.started = cx.now;
+    }
+
+    /// Runs every few seconds. The delays are intended: a node that has met only older agents
+    /// waits for an ID that others may have, and servers that start together can still merge.
+    pub(crate) fn on_tick(&mut self, cx: &mut Context, members: &Members, has_quorum: bool) {
+        let lacks_id = is_enabled(cx) && self.identity.id().is_none() && !members.is_empty();
+        if core::mem::replace(&mut self.lacked_id, lacks_id) && lacks_id {
+            let id = cx.rng.u64();
+            self.merge(cx, &[id], false);
+        }
+        if is_enabled(cx) && has_quorum {
+            self.merge(cx, &[], true);
+        }
+    }
+
+    fn merge(&mut self, cx: &mut Context, ids: &[u64], is_bootstrapped: bool) {
+        let before = self.identity.clone();
+        self.identity.add(ids);
+        self.identity.is_bootstrapped |= is_bootstrapped;
+        if self.identity != before && self.identity.id().is_some() {
+            cx.persist();
+        }
+    }
+
+    /// A node that has left may join any cluster. It must not take its old ID there, because the
+    /// two clusters would then admit each other.
+    fn forget_if_departed(&mut self, cx: &mut Context, members: &Members) {
+        if has_departed(cx, members) && self.identity.id().is_some() {
+            self.identity = ClusterIdentity::default();
+            cx.durable.peers = Arc::default();
+            cx.persist();
+        }
+    }
+
+    /// A stream with the agent at `addr` was refused because it belongs to another cluster.
+    pub(crate) fn report(&mut self, cx: &mut Context, addr: SocketAddr) {
+        cx.count(Counter::DropCluster);
+        if self.reported.is_none_or(|at| cx.now.since(at) >= REPORT_INTERVAL) {
+            self.reported = Some(cx.now);
+            cx.event(Event::OtherCluster { addr });
+        }
+    }
+
+    // ---- datagrams ----
+
+    /// The stamp for a datagram to this member, or to an address.
+    pub(crate) fn stamp(
+        &self,
+        cx: &Context,
+        members: &Members,
+        to: Option<NodeId>,
+    ) -> Option<Message> {
+        // An agent of any version may have the address of a member that is gone.
+        let is_old = |id| members.is_live(id) && members.version_with(cx, id) < Some(CLUSTER_IDS);
+        let cluster = self.identity.id().filter(|_| is_enabled(cx) && !to.is_some_and(is_old))?;
+        let pair = to.map_or(0, |to| pair(members.my_id(), to));
+        Some(Message::ClusterStamp(ClusterStamp { cluster, pair }))
+    }
+
+    /// The stamp for the answer to a ping of another cluster.
+    pub(crate) fn refusal_stamp(&self) -> Message {
+        Message::ClusterStamp(ClusterStamp { cluster: self.identity.id().unwrap_or(0), pair: 0 })
+    }
+
+    /// Looks at the stamp of a datagram. A ping of another cluster for another member is answered.
+    pub(crate) fn screen(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        from: SocketAddr,
+        body: &[u8],
+    ) -> Screened {
+        let Some(stamp) = wire::cluster_stamp(body).filter(|_| is_enabled(cx)) else {
+            return Screened::Admitted;
+        };
+        if self.identity.has_any(&[stamp.cluster]) {
+            return Screened::Admitted;
+        }
+        let me = members.my_id();
+        if stamp.pair != 0 && known(cx, members).any(|r| pair(r.id, me) == stamp.pair) {
+            self.merge(cx, &[stamp.cluster], false);
+            return Screened::Admitted;
+        }
+        let screened = match wire::messages(body).next() {
+            Some(Ok(Some(Message::Ping(p)))) if p.target != Mark::new(p.cookie, me) => {
+                let not_me = NotMe { cookie: p.cookie, from: members.sender() };
+                cx.send(Outgoing::Refusal { to: from, not_me });
+                Screened::Foreign
+            }
+            Some(Ok(Some(Message::Ping(_)))) if self.identity.id().is_none() => {
+                return Screened::Admitted;
+            }
+            Some(Ok(Some(Message::Ping(_)))) => Screened::ForeignPing,
+            Some(Ok(Some(Message::NotMe(n)))) => Screened::ForeignNotMe(n),
+            _ => Screened::Foreign,
+        };
+        cx.count(Counter::DropCluster);
+        screened
+    }
+
+    // ---- streams that this node opens ----
+
+    /// What precedes the `Hello`. `intent`: that of an exchange, or `None` for other streams.
+    pub(crate) fn greeting(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        id: StreamId,
+        intent: Option<Intent>,
+    ) -> Option<Message> {
+        let to = cx.streams.get(&id).filter(|_| is_enabled(cx))?.remote;
+        if matches!(intent, Some(Intent::Join | Intent::Fallback)) {
+            self.forget_if_departed(cx, members);
+        }
+        // Clients leave at each shutdown. One that restarts looks for its own cluster first.
+        let is_returning = has_departed(cx, members) && self.identity.id().is_some();
+        let addressee = intent.and_then(|_| known_at(cx, members, to));
+        let hello = ClusterHello {
+            is_orphan: intent.is_some() && self.is_orphan(cx, members),
+            ..self.hello(intent.filter(|_| !is_returning).unwrap_or(Intent::Member), addressee)
+        };
+        cx.streams.get_mut(&id)?.cluster = Some(Box::new(hello.clone()));
+        Some(Message::ClusterHello(hello))
+    }
+
+    fn hello(&self, intent: Intent, addressee: Option<&Record>) -> ClusterHello {
+        ClusterHello {
+            ids: self.identity.ids.clone(),
+            // A server that has never met another agent may join any cluster.
+            is_bootstrapped: self.identity.is_bootstrapped && self.identity.id().is_some(),
+            is_orphan: false,
+            intent,
+            addressee: addressee.map(|r| (r.id, r.name.clone())),
+        }
+    }
+
+    fn is_orphan(&self, cx: &Context, members: &Members) -> bool {
+        let is_server = |m: &Member| m.claim.record.role.is_server();
+        let had_servers =
+            self.identity.is_bootstrapped || known(cx, members).any(|r| r.role.is_server());
+        had_servers
+            && !members.me().role.is_server()
+            && !members.iter().any(|m| m.is_live() && is_server(m))
+            && cx.now.since(self.started) >= STARTUP_GRACE
+    }
+
+    /// The other side has admitted this node. A new agent joins several addresses at once, and may
+    /// have entered another cluster since it has greeted this one.
+    pub(crate) fn on_admitted(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        id: StreamId,
+        theirs: &ClusterHello,
+    ) -> Result<(), JoinError> {
+        let Some(s) = cx.streams.get(&id) else { return Ok(()) };
+        let Some(sent) = &s.cluster else { return Ok(()) };
+        let has_entered = sent.ids.is_empty() && self.identity.id().is_some();
+        let is_automatic = matches!(sent.intent, Intent::AutoJoin | Intent::Fallback);
+        if has_entered && is_automatic && !self.identity.has_any(&theirs.ids) {
+            let Some((id, name)) = &theirs.addressee else { return Err(JoinError::NotQuorate) };
+            let is_reused = known_at(cx, members, s.remote).is_some_and(|r| r.name != *name);
+            let has_two_quorums = self.identity.is_bootstrapped && theirs.is_bootstrapped;
+            if (is_reused || has_two_quorums) && !is_known(cx, members, *id) {
+                return Err(JoinError::OtherCluster);
+            }
+        }
+        self.merge(cx, &theirs.ids, theirs.is_bootstrapped);
+        Ok(())
+    }
+
+    // ---- streams that others open ----
+
+    /// Whether the sender of a `Hello` may go on. `has_quorum`: this node knows a bootstrap quorum.
+    pub(crate) fn admits(
+        &self,
+        cx: &Context,
+        members: &Members,
+        id: StreamId,
+        h: &Hello,
+        has_quorum: bool,
+    ) -> bool {
+        let Some(theirs) = cx.streams.get(&id).and_then(|s| s.cluster.as_deref()) else {
+            return true;
+        };
+        if self.identity.has_any(&theirs.ids) {
+            return true;
+        }
+        let me = members.me();
+        let is_listed = is_known(cx, members, h.record.id);
+        let is_for_me = match h.purpose {
+            Purpose::Probe { target, .. }
+            | Purpose::Liveness { target }
+            | Purpose::Keys { target } => target == me.id,
+            Purpose::Catalog => is_listed,
+            _ => theirs.addressee.as_ref().is_some_and(|a| a.0 == me.id),
+        };
+        // One side's memory is not enough between two clusters: a host may have been moved.
+        let belongs = match (self.identity.id(), theirs.ids.first()) {
+            (Some(_), Some(_)) => is_for_me && is_listed,
+            (None, Some(_)) => is_for_me,
+            (_, None) => is_for_me || is_listed,
+        };
+        let is_reused = theirs.addressee.as_ref().is_some_and(|a| a.1 != me.name);
+        let has_two_quorums = self.identity.is_bootstrapped && theirs.is_bootstrapped;
+        let may_join = match theirs.intent {
+            Intent::Join => true,
+            Intent::AutoJoin | Intent::Fallback => !is_reused && !has_two_quorums,
+            Intent::Member => false,
+        };
+        belongs || may_join || self.is_successor(cx, me, theirs, has_quorum)
+    }
+
+    /// Whether this node replaces a member that the other side has lost, with an empty disk.
+    ///
+    /// It must have that member's name, or answer for most join addresses. That alone proves
+    /// little: clouds derive names from addresses. So it must not have joined an existing cluster,
+    /// and bootstrapped servers take over only the clients that have no server left.
+    fn is_successor(
+        &self,
+        cx: &Context,
+        me: &Record,
+        theirs: &ClusterHello,
+        has_quorum: bool,
+    ) -> bool {
+        let has_name = theirs.addressee.as_ref().is_some_and(|a| a.1 == me.name);
+        let is_waiting =
+            self.identity.id().is_none() && cx.now.since(self.started) >= STARTUP_GRACE;
+        let takes_over = if has_quorum || self.identity.is_bootstrapped {
+            theirs.is_orphan && me.role.is_server()
+        } else {
+            is_waiting || self.identity.is_founder
+        };
+        has_name && is_waiting || (has_name || theirs.intent == Intent::Fallback) && takes_over
+    }
+
+    /// The other side was admitted and is served: both belong to one cluster from now on. Returns
+    /// what precedes the `Welcome`.
+    pub(crate) fn on_accepted(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        id: StreamId,
+    ) -> Option<Message> {
+        let theirs = cx.streams.get_mut(&id)?.cluster.take()?;
+        if !self.identity.has_any(&theirs.ids) {
+            self.forget_if_departed(cx, members);
+        }
+        let is_first = self.identity.id().is_none() && theirs.ids.is_empty();
+        if is_first && theirs.intent != Intent::Member && cx.durable.peers.is_empty() {
+            self.identity.is_founder = true;
+            let id = cx.rng.u64();
+            self.merge(cx, &[id], false);
+        }
+        self.merge(cx, &theirs.ids, theirs.is_bootstrapped);
+        Some(Message::ClusterHello(self.hello(theirs.intent, Some(members.me()))))
+    }
+}
+
+/// Whether this node speaks a protocol version with cluster IDs.
+pub(crate) fn is_enabled(cx: &Context) -> bool {
+    cx.config.tuning.protocol.1 >= CLUSTER_IDS
+}
+
+/// Whether this node has left in an earlier run, and waits for a join.
+fn has_departed(cx: &Context, members: &Members) -> bool {
+    cx.is_running() && cx.durable.left && !cx.config.rejoin_after_leave && members.is_empty()
+}
+
+/// The members in any state, and the peers of an earlier run.
+fn known<'a>(cx: &'a Context, members: &'a Members) -> impl Iterator<Item = &'a Record> {
+    members.iter().map(|m| &*m.claim.record).chain(cx.durable.peers.iter().map(|p| &**p))
+}
+
+fn is_known(cx: &Context, members: &Members, id: NodeId) -> bool {
+    members.get(id).is_some() || cx.durable.peers.iter().any(|p| p.id == id)
+}
+
+/// The member that has an address, or had it last.
+fn known_at<'a>(cx: &'a Context, members: &'a Members, addr: SocketAddr) -> Option<&'a Record> {
+    let listed = members.iter().filter(|m| m.addr() == addr).max_by_key(|m| (m.is_live(), m.since));
+    let saved = || cx.durable.peers.iter().find(|p| p.addr == addr).map(|p| &**p);
+    listed.map(|m| &*m.claim.record).or_else(saved)
+}
+
+/// See [`ClusterStamp::pair`].
+fn pair(from: NodeId, to: NodeId) -> u64 {
+    xxhash_rust::xxh3::xxh3_64([*from.as_bytes(), *to.as_bytes()].as_flattened())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,103 @@
+//! Two clusters in one network: who belongs to which, how hosts join, and that they stay apart.
+
+use quorate_core::{Command, JoinError, Name, PersistToken, Record, Role};
+
+use super::{World, name};
+use crate::{
+    invariants::{Invariant, Violation},
+    scenario::StartOptions,
+};
+
+impl World {
+    /// Host `h` starts with an empty disk, in the cluster that the step names.
+    pub(super) fn starts_anew(&mut self, h: usize, options: &StartOptions) {
+        let host = &mut self.hosts[h];
+        host.cluster = Default::default();
+        if host.is_foreign != options.foreign && options.name.is_none() {
+            let foreign = Name::new(format!("x{h}")).ok().filter(|_| options.foreign);
+            host.name = foreign.unwrap_or_else(|| name(host.number));
+        }
+        host.is_foreign = options.foreign;
+        if options.foreign {
+            self.foreign.insert(self.identities.len() as u32);
+        }
+    }
+
+    /// The identities that `h` asked to write up to this token are on its disk.
+    pub(super) fn cluster_written(&mut self, h: usize, token: PersistToken) {
+        let host = &mut self.hosts[h];
+        if let Some((_, last)) = host.clusters_asked.extract_if(.., |(t, _)| *t <= token).last() {
+            host.cluster = last;
+        }
+    }
+
+    /// S14: `h` reports an event about a member.
+    pub(super) fn checks_cluster(&mut self, h: usize, subject: u32, record: &Record) {
+        if self.foreign.contains(&subject) != self.hosts[h].is_foreign {
+            let message = format!("{} belongs to another cluster", record.name);
+            self.check(h, Err(Violation { invariant: Invariant::S14, message }));
+        }
+    }
+
+    /// The join of host `n` by `h`, as `retry_join` does it. If the servers of one cluster were set
+    /// up to form two quorums, and a join was refused, an operator merges them.
+    pub(super) fn join_command(&self, h: usize, n: u32) -> Command {
+        let (host, other) = (&self.hosts[h], &self.hosts[n as usize]);
+        let (joining, addr) = (&host.joining, other.addr);
+        let was_refused = joining.foreign.contains(&n);
+        if was_refused && host.is_foreign == other.is_foreign && self.may_have_two_quorums(h) {
+            return Command::Join { addr };
+        }
+        let is_fallback = was_refused && joining.foreign.len() * 2 > joining.targets.len();
+        Command::AutoJoin { addr, is_fallback }
+    }
+
+    /// Whether the cluster of `h` has more servers than one of them expects.
+    fn may_have_two_quorums(&self, h: usize) -> bool {
+        let own = self.hosts[1..].iter().filter(|o| o.is_foreign == self.hosts[h].is_foreign);
+        let expects: Vec<usize> = own
+            .filter_map(|o| match self.role(o.number) {
+                Role::Server { bootstrap: true, .. } => Some(1),
+                Role::Server { expect, .. } => Some(usize::from(expect)),
+                Role::Client => None,
+            })
+            .collect();
+        expects.iter().any(|expect| (1..expects.len()).contains(expect))
+    }
+
+    /// Notes whether the join that `h` has begun last was refused by another cluster.
+    pub(super) fn notes_join(&mut self, h: usize, result: &Result<usize, JoinError>) {
+        let joining = &mut self.hosts[h].joining;
+        let Some(&n) = joining.next.checked_sub(1).and_then(|i| joining.targets.get(i)) else {
+            return;
+        };
+        if *result == Err(JoinError::OtherCluster) {
+            joining.foreign.insert(n);
+        } else {
+            joining.foreign.remove(&n);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        Scenario,
+        world::{Options, run},
+    };
+
+    #[test]
+    fn agents_without_cluster_ids_break_the_invariant() {
+        let checks = |setup: &str| {
+            let text = format!(
+                "cluster 2 seed 1\n{setup}at 0s join n2 via n1\nat 0s start n3 foreign\n\
+                 at 20s restart n2 fresh foreign join n3\nat 60s heal\n"
+            );
+            let failures =
+                run(Scenario::parse(&text).unwrap(), Options::default()).unwrap().failures;
+            failures.into_iter().map(|f| f.check).next()
+        };
+        assert_eq!(checks(""), None);
+        assert_eq!(checks("protocol all 1..4\n").as_deref(), Some("S14-foreign-member"));
+    }
+}
