@@ -228,7 +228,7 @@ async fn retry_rounds(
             tracing::info!("retry_join: trying again: wait={:?}", policy.interval);
         }
         sleep(policy.interval).await;
-        let mut waited = 1;
+        let mut waited = 1_u32;
         let is_done = || r.failures.is_empty() && agent.lost().is_disjoint(&known.answered);
         while !agent.is_alone() && (waited < pause || is_done()) {
             sleep(policy.interval).await;

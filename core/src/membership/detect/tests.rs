@@ -293,6 +293,8 @@ fn an_idle_member_sends_a_heartbeat_per_second_and_half_as_many_pings() {
         let heartbeats = if observers.contains(&id(i)) { 22 } else { 0 };
         assert_eq!((w.sent(0, i, "Heartbeat"), w.sent(0, i, "Ping")), (heartbeats, 3), "to n{i}");
     }
+    // Of these, only pings name the cluster.
+    assert_eq!(w.sent.extract_if(.., |s| s.2 == "ClusterStamp").count(), 12 * 33);
     assert_eq!(w.sent.len(), 12 * 66 * 2, "with the acks, each sends two packets per second");
 }
 

@@ -16,6 +16,7 @@ fn agents_with_different_keys_refuse_each_other_with_the_reason() {
 fn replayed(w: &World, c: &Config) -> (usize, usize) {
     let teaches = |((by, stream), bytes): (&End, &Vec<u8>)| {
         let mut node = Node::new(c.clone(), [9; 32], w.now).unwrap();
+        node.restore_cluster(w.hosts[0].node.cluster().clone());
         let token = node.poll_persist().unwrap().token;
         node.handle_persisted(w.now, token);
         let before = node.revision();
