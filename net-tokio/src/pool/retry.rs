@@ -161,6 +161,14 @@ struct Round {
     foreign: Vec<SocketAddr>,
 }
 
+impl Round {
+    /// Whether more than half of the addresses, not counting the `own`, belong to another cluster.
+    fn is_mostly_foreign(&self, own: SocketAddr) -> bool {
+        let answered = self.known.answered.iter().filter(|addr| **addr != own).count();
+        self.foreign.len() * 2 > answered + self.failures.len()
+    }
+}
+
 /// Runs `start_join`, then `retry_join`. Returns a reason if the agent must stop.
 pub(crate) async fn run(
     agent: impl Join,
@@ -316,8 +324,7 @@ async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
             }
         }
     }
-    let answered = out.known.answered.iter().filter(|addr| **addr != agent.own().addr);
-    if !out.foreign.is_empty() && out.foreign.len() * 2 > answered.count() + out.failures.len() {
+    if out.is_mostly_foreign(agent.own().addr) {
         for addr in out.foreign.iter().take(CONCURRENT_JOINS) {
             if agent.fall_back(*addr).await.is_ok() {
                 out.joined += 1;

@@ -304,7 +304,7 @@ impl World {
         wrong(format!("{} of {count} running members listed", found + 1))
     }
 
-    /// Running nodes in groups of one cluster that can reach each other, directly or through others.
+    /// Running nodes of one cluster, in groups that reach each other directly or through others.
     pub(super) fn groups(&self) -> Vec<Vec<usize>> {
         let mut left: Vec<usize> = (1..self.hosts.len()).filter(|h| self.takes_part(*h)).collect();
         if self.network.is_whole() && self.foreign.is_empty() {
