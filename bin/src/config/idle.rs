@@ -106,7 +106,7 @@ pub(crate) const IDLE: &[Idle] = &[
         "autopilot.upgrade_version_tag",
     ]),
     on("offer profiles of itself", &["enable_debug"]),
-    on("remove this agent sooner after a failure (set reconnect_timeout on all agents instead)", &[
+    on("remove this agent sooner after a failure; set reconnect_timeout on all agents instead", &[
         "advertise_reconnect_timeout",
     ]),
     on("tune the protocol between agents", &[
