@@ -82,3 +82,15 @@ async fn a_reset_during_an_upload_is_not_a_regular_end() {
     drop(service);
     assert_reset(program).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_program_that_never_reads_does_not_keep_a_broken_connection() {
+    let ([mut near, mut far], [mut program, mut service]) = sides_of([100; 3]).await;
+    let counts = pipe::Bytes::default();
+    service.write_all(&[0; 100]).await.unwrap();
+    let stalled = async { tokio::join!(far.run(&counts), service.write_all(&[0; 500])) };
+    assert!(timeout(SOON, stalled).await.is_err());
+    drop(far);
+    program.write_all(b"more").await.unwrap();
+    assert!(timeout(SOON, near.run(&counts)).await.unwrap().is_err());
+}
