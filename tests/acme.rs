@@ -214,6 +214,9 @@ fn an_order_is_fulfilled_as_it_is_or_refused() {
     assert_eq!(outcome(&order_with("identifiers", ip)), "400 unsupportedIdentifier");
     assert_eq!(client.post("order", &identifiers(&[WEB; 100])).status, 201);
     assert_eq!(client.post("order", &identifiers(&[WEB; 101])).status, 400);
+    let long: Vec<_> = (0..100).map(|n| format!("{}{n}.{WEB}", "tag.".repeat(50))).collect();
+    let long: Vec<_> = long.iter().map(String::as_str).collect();
+    assert_eq!(outcome(&client.post("order", &identifiers(&long))), "403 rejectedIdentifier");
     let order = order_with("replaces", json!("AA.AA")).json();
     let request = |options: &str| {
         openssl(&lab, &format!("req -new -nodes -keyout k -outform DER -out csr {options}"));

@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 use store::{
     access::{Access, Kind},
     authority::AcmeLeaf,
+    limits::check_certificate_names,
+    names::same,
 };
 
 use super::{
@@ -48,11 +50,13 @@ fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
             names.push(name);
         }
     }
+    // An order promises a certificate, so it has the limits of one.
+    check_certificate_names(&names).map_err(|e| Problem::new("rejectedIdentifier", &e))?;
     Ok(names)
 }
 
 impl Server<'_> {
-    /// The services and nodes to which names belong, without keys: see [`AcmeLeaf`].
+    /// The services and nodes to which names belong.
     pub(super) fn owners(&self, names: &[String]) -> Result<AcmeLeaf, Problem> {
         let (info, view) = (&self.api.info, self.api.view());
         let zone = Zone::new(info, DnsConfig::default());
@@ -109,9 +113,9 @@ impl Server<'_> {
         let (info, registry) = (&self.api.info, self.api.local().registry());
         let runs = |name: &&String| {
             *name == "consul" && info.role.is_server()
-                || registry.services().values().any(|s| s.record.name.eq_ignore_ascii_case(name))
+                || registry.services().values().any(|s| same(&s.record.name, name))
         };
-        let node = leaf.nodes.iter().find(|node| !node.eq_ignore_ascii_case(info.name.as_str()));
+        let node = leaf.nodes.iter().find(|node| !same(node, info.name.as_str()));
         let what = match (leaf.services.iter().find(|name| !runs(name)), node) {
             (Some(service), _) => format!("{service} does not run on this host; register it first"),
             (_, Some(node)) => format!("this host is {}, not {node}", info.name),
