@@ -447,14 +447,18 @@ async fn grpc_health() {
         let (code, status) = match &body[..] {
             [0, 0, 0, 0, 4, 0x0a, 2, b'u', b'p'] => ("0", 1),
             [0, 0, 0, 0, 6, 0x0a, 4, b'd', b'o', b'w', b'n'] => ("0", 2),
+            [.., b'f', b'u', b'l', b'l'] | [.., b'o', b'v', b'e', b'r'] => ("0", 1),
             _ => ("5", 0),
         };
         let trailers = hyper::HeaderMap::from_iter([(
             hyper::header::HeaderName::from_static("grpc-status"),
             hyper::header::HeaderValue::from_static(code),
         )]);
-        let message = Bytes::copy_from_slice(&[0, 0, 0, 0, 2, 0x08, status]);
-        let body = Full::from(message).map_err(|e| match e {});
+        let mut message = vec![0, 0, 0, 0, 2, 0x08, status];
+        if body.ends_with(b"full") || body.ends_with(b"over") {
+            message.resize((64 << 10) + usize::from(body.ends_with(b"over")), 0);
+        }
+        let body = Full::<Bytes>::from(message).map_err(|e| match e {});
         Ok(Response::new(body.with_trailers(async { Some(Ok(trailers)) })))
     }
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -475,6 +479,8 @@ async fn grpc_health() {
     assert_eq!(ask("down").await, ("critical", down.into()));
     let unknown = r#"the service "other" is unknown there (gRPC error 5: not found)"#;
     assert_eq!(ask("other").await, ("critical", unknown.into()));
+    assert_eq!(ask("full").await.0, "passing");
+    assert_eq!(ask("over").await, ("critical", "length limit exceeded".into()));
     let ping = |h2ping_use_tls| {
         let h2ping = Some(address.to_string());
         status_of(CheckFields { h2ping, h2ping_use_tls, ..CheckFields::default() })
