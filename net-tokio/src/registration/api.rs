@@ -9,7 +9,7 @@ use hyper::{
     header::{HOST, HeaderValue},
 };
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
-use tokio::net::UnixStream;
+use tokio::{net::UnixStream, time::sleep};
 
 use super::config::Address;
 use crate::{
@@ -23,6 +23,8 @@ use crate::{
 
 /// Time for a request that does not wait for a change.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two attempts to connect to a Unix socket whose accept queue is full.
+const BACKLOG_RETRY: Duration = Duration::from_millis(50);
 /// Largest answer, in bytes. Nomad repeats the whole job for each allocation.
 const ANSWER_BYTES: usize = 64 << 20;
 /// Number of characters of an error's text that are shown.
@@ -162,9 +164,14 @@ fn broken(e: hyper::Error) -> String {
 impl Api {
     async fn connect(&self, limit: Limit) -> Result<Box<dyn Duplex>, String> {
         let target = match &self.address {
-            Address::Unix(path) => {
-                return Ok(Box::new(UnixStream::connect(path).await.map_err(no_socket)?));
-            }
+            // A slow engine can have a full accept queue. The caller limits the time.
+            Address::Unix(path) => loop {
+                match UnixStream::connect(path).await {
+                    Ok(stream) => return Ok(Box::new(stream)),
+                    Err(e) if e.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY).await,
+                    Err(e) => return Err(no_socket(e)),
+                }
+            },
             Address::Tcp(target) | Address::Tls(target) => target,
         };
         let stream = dial(target, limit).await?;
