@@ -80,10 +80,11 @@ fn keys(fewest: usize) -> impl Strategy<Value = Vec<KeyNo>> {
 fn options(restart: bool) -> impl Strategy<Value = StartOptions> {
     let name = option::of((1u32..=9).prop_map(NodeNo));
     let protocol = option::of(range());
-    (any::<bool>(), any::<bool>(), protocol, name, option::of(set()), keys(0)).prop_map(
-        move |(fresh, new_address, protocol, name, join, keys)| StartOptions {
+    (any::<[bool; 3]>(), protocol, name, option::of(set()), keys(0)).prop_map(
+        move |([fresh, new_address, foreign], protocol, name, join, keys)| StartOptions {
             fresh: fresh && restart,
             new_address: new_address && restart,
+            foreign,
             protocol,
             name,
             join,
