@@ -3,9 +3,12 @@
 use super::*;
 
 /// Each line is the tag of a message and its body in hexadecimal digits. Version 0.3.0 sends the
-/// same as 0.2.0.
-const RELEASES: [(&str, &str); 2] =
-    [("0.1.0", include_str!("0.1.0.txt")), ("0.2.0", include_str!("0.2.0.txt"))];
+/// same as 0.2.0, and 0.4.0 adds to them.
+const RELEASES: [(&str, &str); 3] = [
+    ("0.1.0", include_str!("0.1.0.txt")),
+    ("0.2.0", include_str!("0.2.0.txt")),
+    ("0.4.0", include_str!("0.4.0.txt")),
+];
 
 /// Messages with the variants that [`samples`] lacks.
 fn variants() -> Vec<Message> {
