@@ -16,6 +16,11 @@ pub fn canonical(name: &str) -> Cow<'_, str> {
     }
 }
 
+/// The [`canonical`] spelling, to keep it in a map.
+pub fn key(name: &str) -> String {
+    canonical(name).into_owned()
+}
+
 /// Whether two names have the same [`canonical`] spelling.
 pub fn same(a: &str, b: &str) -> bool {
     a.eq_ignore_ascii_case(b)

@@ -241,7 +241,7 @@ fn cluster_name(to: &Destination) -> String {
 fn cluster(setup: &Setup, to: &Destination, reach: Option<&Reach>, patience_ms: u32) -> Cluster {
     let (service, datacenter) = match reach {
         Some(reach) => (reach.service.clone(), &reach.datacenter),
-        None => (to.name.to_ascii_lowercase(), &to.datacenter),
+        None => (store::names::key(&to.name), &to.datacenter),
     };
     let datacenter = if datacenter.is_empty() { &setup.datacenter } else { datacenter };
     let name = if datacenter.eq_ignore_ascii_case(&setup.datacenter) {

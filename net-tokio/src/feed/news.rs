@@ -58,7 +58,7 @@ pub(super) fn rules(book: &Book, service: &str) -> Rules {
     let default = book.may_connect(ALL, service);
     let named = [service, ALL].into_iter().flat_map(|name| book.intentions().to(name));
     let sources = named.filter(|rule| book.may_connect(&rule.source, service) != default);
-    let sources = sources.map(|rule| (rule.source.to_ascii_lowercase(), !default)).collect();
+    let sources = sources.map(|rule| (store::names::key(&rule.source), !default)).collect();
     Rules { sources, default }
 }
 

@@ -99,7 +99,7 @@ impl Feed {
     /// The name of the service, in lower case.
     async fn service(&self) -> Result<String, String> {
         let Ok(address) = self.to.name.parse() else {
-            return Ok(self.to.name.to_ascii_lowercase());
+            return Ok(store::names::key(&self.to.name));
         };
         let gate = self.handle.access();
         let read = || gate.with_book(|book| book.addresses().name(address).map(str::to_owned));
@@ -265,7 +265,7 @@ fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> (Reach, BTreeMap<S
             && Some(rank(one)) == if one.way == Way::Plain { any } else { best }
     });
     let mut reach = Reach {
-        service: wanted.service.to_ascii_lowercase(),
+        service: store::names::key(&wanted.service),
         datacenter: view.label.as_str().to_owned(),
         is_last_resort: !is_healthy && !all.is_empty(),
         ..Reach::default()
@@ -307,10 +307,7 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
     for proxy in proxies {
         let Some(settings) = proxy.record().extra("Proxy") else { continue };
         let behind = settings["DestinationServiceID"].as_str().map(str::to_owned);
-        covered
-            .entry(proxy.node)
-            .or_default()
-            .insert((wanted.service.to_ascii_lowercase(), behind));
+        covered.entry(proxy.node).or_default().insert((store::names::key(&wanted.service), behind));
     }
     let (mut all, none) = (Vec::new(), BTreeSet::new());
     for connect in [true, false] {

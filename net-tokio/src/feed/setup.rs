@@ -157,7 +157,7 @@ impl Feed {
                 let name = format!("{}.node", info.name);
                 add(&mut setup, book, &name, &Value::Null);
                 (setup.host, setup.moved) =
-                    (name.to_ascii_lowercase(), book.addresses().moved().clone());
+                    (store::names::key(&name), book.addresses().moved().clone());
                 add_host(&mut setup, book, &registry, &self.claims.borrow());
             }
         }
@@ -240,7 +240,7 @@ fn given_name(sidecar: &Sidecar) -> &str {
 
 /// Adds a service, unless it is there. `settings`: those of its proxy.
 fn add<'a>(setup: &'a mut Setup, book: &Book, name: &str, settings: &Value) -> &'a mut Service {
-    setup.services.entry(name.to_ascii_lowercase()).or_insert_with(|| {
+    setup.services.entry(store::names::key(name)).or_insert_with(|| {
         let defaults = Defaults::of(book, name);
         Service {
             name: name.to_owned(),
@@ -268,7 +268,7 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
         }
     }
     for (id, services::Service { record, source, .. }) in registry.services() {
-        let instance = (store::names::canonical(&record.name).into_owned(), id.clone());
+        let instance = (store::names::key(&record.name), id.clone());
         if !record.is_ordinary() || foreign.contains(&instance) {
             continue;
         }

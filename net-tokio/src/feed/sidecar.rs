@@ -108,7 +108,7 @@ pub(super) fn read(book: &Book, record: &ServiceRecord) -> Option<Sidecar> {
         Some(Upstream { listen, destination, patience_ms: defaults.patience(one) })
     });
     Some(Sidecar {
-        service: service.to_ascii_lowercase(),
+        service: store::names::key(&service),
         listen: port.map(|port| (host, port)),
         local: local.unwrap_or_else(|| ("127.0.0.1".into(), 0)),
         upstreams: upstreams.collect(),

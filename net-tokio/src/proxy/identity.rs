@@ -212,7 +212,7 @@ pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     let (Some(uri), None) = (uris.next(), uris.next()) else { return None };
     match uri.split('/').collect::<Vec<_>>()[..] {
         [_, "ns", _, "dc", _, "svc", service] if !service.is_empty() => {
-            Some(service.to_ascii_lowercase())
+            Some(store::names::key(service))
         }
         _ => None,
     }
@@ -245,7 +245,7 @@ impl ServerCertVerifier for Verifier {
             algorithms,
         )?;
         match owner(certificate) {
-            Some(name) if name.eq_ignore_ascii_case(&self.service) => {
+            Some(name) if store::names::same(&name, &self.service) => {
                 Ok(ServerCertVerified::assertion())
             }
             _ => Err(CertificateError::NotValidForName.into()),

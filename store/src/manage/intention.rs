@@ -289,7 +289,7 @@ pub(super) fn replace_all(
             ("Meta".to_owned(), meta.clone()),
         ]);
         let rule = read(around, Value::Object(source).to_string().as_bytes())?;
-        if !kept.insert(rule.source.to_lowercase()) {
+        if !kept.insert(crate::names::key(&rule.source)) {
             let what = format!("Sources has {:?} more than once", rule.source);
             return Err(Managed::wrong(what));
         }
@@ -298,7 +298,7 @@ pub(super) fn replace_all(
         ops.extend(replace(around, old, Intention { id, position: n as u64 + 1, ..rule }));
     }
     let others = around.book.intentions().to(destination);
-    let others = others.filter(|rule| !kept.contains(&rule.source.to_lowercase()));
+    let others = others.filter(|rule| !kept.contains(&crate::names::key(&rule.source)));
     ops.extend(others.flat_map(delete_ops));
     Ok(ops)
 }
