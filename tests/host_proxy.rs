@@ -249,6 +249,65 @@ fn a_revoked_token_ends_connections_and_a_stopped_agent_does_not() {
     assert_eq!([SHOP, STRANGER].map(|user| ask(user, DB)), ["", ""]);
 }
 
+/// Registers a service and its sidecar over HTTP.
+fn register(agent: &Agent, name: &str, port: u16, user: u32) {
+    let connect = json!({ "User": user.to_string(), "SidecarService": {} });
+    let body = json!({ "Name": name, "Port": port, "Connect": connect }).to_string();
+    let path = "/v1/agent/service/register";
+    assert_eq!(http::request_with(agent.http(), "PUT", path, body.as_ref()).unwrap().status, 200);
+}
+
+#[test]
+fn a_service_with_its_own_sidecar_does_not_count_as_the_host() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let agent = agent(&lab, r#"service { name = "db" port = 7000 }"#);
+    register(&agent, "shop", 7005, SHOP);
+    let _proxy = proxy(&agent, "");
+    reaches_db(SHOP);
+    assert_eq!(agent.run(&["intention", "create", "-deny", "shop", "db"]).code, Some(0));
+    eventually("the intention counts", SOON, || ask(SHOP, DB).is_empty());
+    assert!(ask(STRANGER, DB).starts_with("db "));
+}
+
+#[test]
+fn a_sidecar_checks_the_owner_and_keeps_no_old_intentions_when_it_is_deregistered() {
+    let Some(lab) = lab!().filter(is_possible) else { return };
+    let stranger = Server::start(STRANGER, "127.0.0.1:7000", "stranger");
+    let mut first = agent(&lab, "");
+    register(&first, "db", 7000, POSTGRES);
+    let flags = ["connect", "proxy", &format!("-http-addr={}", first.http()), "-sidecar-for=db"];
+    let sidecar = Process::start(binary::path(), &flags);
+    sidecar.line("uid=7003 listens there, but the definition names somebody else", SOON);
+    drop(stranger);
+    let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    // Clients still find the port, through another registration.
+    let body = json!({
+        "Name": "again", "Kind": "connect-proxy", "Port": 21_000,
+        "Proxy": { "DestinationServiceName": "db" },
+    });
+    let (path, body) = ("/v1/agent/service/register", body.to_string());
+    assert_eq!(http::request_with(first.http(), "PUT", path, body.as_ref()).unwrap().status, 200);
+    let flags = [flags[0], flags[1], flags[2], "-service=shop", "-upstream=db:5000"];
+    let client = Process::start(binary::path(), &flags);
+    client.line("listening on 127.0.0.1:5000", SOON);
+    let is_open = || ask(SHOP, "127.0.0.1:5000").starts_with("db ");
+    eventually("db is reached", SOON, is_open);
+
+    assert_eq!(first.run(&["services", "deregister", "-id=db"]).code, Some(0));
+    assert_eq!(first.run(&["intention", "create", "-deny", "shop", "db"]).code, Some(0));
+    eventually("the sidecar refuses it", SOON, || {
+        !is_open() && !sidecar.lines_with("shop may not connect to db").is_empty()
+    });
+    assert_eq!(first.run(&["intention", "delete", "shop", "db"]).code, Some(0));
+    eventually("db is reached again", SOON, is_open);
+
+    first.kill();
+    let _agent = agent(&lab, "");
+    sidecar.line("incoming connections are refused until this proxy is registered", SOON);
+    eventually("nobody gets in", SOON, || !is_open());
+}
+
 #[test]
 fn a_scan_of_virtual_addresses_stops_nobody_else() {
     let Some(lab) = lab!().filter(is_possible) else { return };

@@ -2,7 +2,8 @@
 //!
 //! A stream is never refused because of its token or its registration. It stays open and silent
 //! until the agent knows them. After a refusal, Envoy would wait up to 30 seconds before it asks
-//! again. An Envoy whose token is refused loses its listeners: it would keep old intentions.
+//! again. An Envoy whose token is refused, or whose registration the agent has never seen, loses
+//! its listeners: it would keep old intentions.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +25,7 @@ use super::{
 use crate::{
     feed::{self, News, Wanted},
     handle::AgentHandle,
-    proxy::plan::{Destination, Reach, Setup, is_denial},
+    proxy::plan::{Destination, Reach, Setup, is_denial, is_unregistered},
 };
 
 /// Time for the first request.
@@ -107,7 +108,7 @@ pub(super) async fn serve(
             for answer in stream.delta.answers(&stream.resources) {
                 call.write(&answer).await?;
             }
-        } else if is_denial(&stream.told)
+        } else if (is_denial(&stream.told) || is_unregistered(&stream.told))
             && let Some(answer) = stream.delta.withdraw_listeners()
         {
             call.write(&answer).await?;

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     catalog::{
         changes::Topic,
-        record::{CheckStatus, HOST_PROXY, ServiceRecord},
+        record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
     },
     handle::AgentHandle,
     proxy::plan::{Instance, PATIENCE_MS, Service, Setup, Sidecar},
@@ -34,6 +34,9 @@ const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
 /// the proxy runs.
 const COMPLETE: &str = "quorate-proxy:services";
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// What the IDs of Nomad's services begin with.
+const NOMAD: &str = "_nomad-task-";
 
 /// What a proxy is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +59,7 @@ pub(crate) fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> Ne
         wanted,
         index: 0,
         record: None,
+        as_proxy: None,
         has_begun: false,
         told: None,
     })
@@ -71,6 +75,9 @@ struct Feed {
     index: u64,
     /// The registration of a sidecar at the last look.
     record: Option<ServiceRecord>,
+    /// The last one that was that of a proxy. A sidecar that is deregistered goes on with it, and
+    /// with current intentions: its service may need a while to shut down.
+    as_proxy: Option<ServiceRecord>,
     /// Whether the agent knows that this proxy runs.
     has_begun: bool,
     /// What the check of a host's proxy has got last.
@@ -86,13 +93,17 @@ impl Source for Feed {
         if let Wanted::Sidecar(id) = &self.wanted {
             self.record =
                 self.handle.local().registry().services().get(id).map(|s| s.record.clone());
+            let kind = self.record.as_ref().and_then(|record| record.extra("Kind"));
+            if kind.is_some_and(|kind| kind == PROXY) {
+                self.as_proxy.clone_from(&self.record);
+            }
         }
         self.index = self.handle.changes().index(&Topic::Intentions);
         let gate = self.handle.access();
         let who = token::resolve(&self.handle, &self.caller).await?;
         let roots = gate.roots().await.map_err(|e| e.to_string())?;
         let root = roots.last().ok_or("the servers have no authority for services yet")?;
-        let mut setup = gate.with_book(|book| self.services(book))?;
+        let (mut setup, optional) = gate.with_book(|book| self.services(book))?;
         setup.trust_domain.clone_from(&root.domain);
         setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
         setup.authorities += &elsewhere::authorities(&self.handle).await;
@@ -108,7 +119,7 @@ impl Source for Feed {
             self.has_begun = true;
         }
         if !setup.host.is_empty() {
-            self.tell(&setup).await;
+            self.tell(&setup, &optional).await;
         }
         Ok(Arc::new(setup))
     }
@@ -134,23 +145,28 @@ impl Source for Feed {
 }
 
 impl Feed {
-    /// Everything except the certificates.
-    fn services(&self, book: &Book) -> Result<Setup, String> {
+    /// Everything except the certificates, and what [`add_host`] returns.
+    fn services(&self, book: &Book) -> Result<(Setup, BTreeSet<String>), String> {
         let (info, registry) = (&self.handle.info, self.handle.local().registry());
         let mut setup = Setup {
             datacenter: info.label.as_str().to_owned(),
             address: info.advertise.ip().to_string(),
             ..Setup::default()
         };
+        let mut optional = BTreeSet::new();
         match &self.wanted {
             Wanted::Service(name) => drop(add(&mut setup, book, name, &Value::Null)),
             Wanted::Sidecar(id) => {
-                let found = registry.services().get(id);
+                let found = self.as_proxy.as_ref().or(self.record.as_ref());
                 let found = found.ok_or_else(|| format!("no service has the ID {id:?} here"))?;
-                let sidecar = sidecar::read(book, &found.record);
+                let sidecar = sidecar::read(book, found);
                 let sidecar =
                     sidecar.ok_or_else(|| format!("the service {id:?} is not a proxy"))?;
-                add(&mut setup, book, given_name(&sidecar), &sidecar.settings);
+                let service = add(&mut setup, book, given_name(&sidecar), &sidecar.settings);
+                let behind = sidecar.settings["DestinationServiceID"].as_str().unwrap_or_default();
+                if let Some(known) = registry.services().get(behind) {
+                    service.instances.insert(behind.to_owned(), owned(&known.record));
+                }
                 setup.sidecars.insert(id.clone(), sidecar);
             }
             Wanted::Host(_) => {
@@ -158,10 +174,10 @@ impl Feed {
                 add(&mut setup, book, &name, &Value::Null);
                 (setup.host, setup.moved) =
                     (store::names::key(&name), book.addresses().moved().clone());
-                add_host(&mut setup, book, &registry, &self.claims.borrow());
+                optional = add_host(&mut setup, book, &registry, &self.claims.borrow());
             }
         }
-        Ok(setup)
+        Ok((setup, optional))
     }
 
     /// Adds the certificates. Services that get none move to the problems.
@@ -193,11 +209,14 @@ impl Feed {
         setup.left_out = left_out.map(|(name, service)| (name, service.instances)).collect();
     }
 
-    /// Lets `quorate why` show on all hosts which services the proxy of this one leaves out.
-    async fn tell(&mut self, setup: &Setup) {
-        let output = match setup.problems.first_key_value() {
+    /// Lets `quorate why` show on all hosts which services the proxy of this one leaves out,
+    /// except the `optional` ones.
+    async fn tell(&mut self, setup: &Setup, optional: &BTreeSet<String>) {
+        let missing: Vec<_> =
+            setup.problems.iter().filter(|(name, _)| !optional.contains(*name)).collect();
+        let output = match missing.first() {
             Some((_, why)) => {
-                let names: Vec<&str> = setup.problems.keys().map(String::as_str).collect();
+                let names: Vec<&str> = missing.iter().map(|(name, _)| name.as_str()).collect();
                 format!("the proxy leaves out {}: {why}", names.join(", "))
             }
             None => String::new(),
@@ -252,9 +271,23 @@ fn add<'a>(setup: &'a mut Setup, book: &Book, name: &str, settings: &Value) -> &
     })
 }
 
+/// An instance with only the unit and the user that its definition names.
+fn owned(record: &ServiceRecord) -> Instance {
+    let connect = record.extra("Connect").unwrap_or_default();
+    let text = |name: &str| connect[name].as_str().unwrap_or_default().to_owned();
+    Instance { unit: text("Unit"), user: text("User"), ..Instance::default() }
+}
+
 /// Adds the services of the whole host. A proxy that was registered over HTTP belongs to whoever
 /// has done that, and one in a file to the process that asks for it by its ID (`claims`).
-fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeMap<String, usize>) {
+/// Returns the services that have only proxies of the first kind. They are added so that their
+/// programs do not count as the host, and need this proxy for nothing but virtual addresses.
+fn add_host(
+    setup: &mut Setup,
+    book: &Book,
+    registry: &Registry,
+    claims: &BTreeMap<String, usize>,
+) -> BTreeSet<String> {
     let (mut covered, mut foreign) = (BTreeSet::new(), BTreeSet::new());
     for (id, known) in registry.services() {
         let Some(sidecar) = sidecar::read(book, &known.record) else { continue };
@@ -267,13 +300,18 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
             setup.sidecars.insert(id.clone(), sidecar);
         }
     }
+    let mut needed: BTreeSet<String> = setup.services.keys().cloned().collect();
     for (id, services::Service { record, source, .. }) in registry.services() {
-        let instance = (store::names::key(&record.name), id.clone());
-        if !record.is_ordinary() || foreign.contains(&instance) {
+        if !record.is_ordinary() {
             continue;
         }
-        let connect = record.extra("Connect").unwrap_or_default();
-        let text = |name: &str| connect[name].as_str().unwrap_or_default().to_owned();
+        let name = store::names::key(&record.name);
+        let is_foreign = foreign.contains(&(name.clone(), id.clone()));
+        if !is_foreign {
+            needed.insert(name);
+        }
+        // Such a port is in the network of an allocation. On the host, somebody else may have it.
+        let port = if is_foreign && id.starts_with(NOMAD) { 0 } else { record.port };
         // A service sees the proxy's user on a Unix socket, so no client of the API may name one.
         let socket_path = record.extra("SocketPath").filter(|_| *source == services::Source::File);
         let socket_path = socket_path.as_ref().and_then(Value::as_str).unwrap_or_default();
@@ -287,15 +325,15 @@ fn add_host(setup: &mut Setup, book: &Book, registry: &Registry, claims: &BTreeM
         };
         let instance = Instance {
             address: record.address.clone(),
-            port: record.port,
+            port,
             is_offered: is_behind && status != Some(CheckStatus::Critical),
             weight: is_behind.then(|| u16::try_from(weight).unwrap_or(u16::MAX)),
-            unit: text("Unit"),
-            user: text("User"),
             socket_path: socket_path.to_owned(),
+            ..owned(record)
         };
         add(setup, book, &record.name, &Value::Null).instances.insert(id.clone(), instance);
     }
+    setup.services.keys().filter(|name| !needed.contains(*name)).cloned().collect()
 }
 
 /// Tells other hosts where the proxy of this one listens. That stays while the proxy is restarted:

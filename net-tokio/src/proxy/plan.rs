@@ -63,6 +63,11 @@ pub(crate) fn is_permission_denied(why: &str) -> bool {
     why.contains("Permission denied: ")
 }
 
+/// Whether a problem is that the agent does not know the registration of a sidecar.
+pub(crate) fn is_unregistered(why: &str) -> bool {
+    why.starts_with("no service has the ID ") || why.ends_with(" is not a proxy")
+}
+
 /// A service on this host.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -79,7 +84,7 @@ pub struct Service {
     pub most: u32,
     /// Longest time in milliseconds until it accepts a connection.
     pub patience_ms: u32,
-    /// Its instances on this host, by ID. Only the proxy of a whole host gets them.
+    /// Its instances on this host, by ID. A sidecar gets only the unit and the user of its own.
     pub instances: BTreeMap<String, Instance>,
 }
 

@@ -5,7 +5,7 @@ use std::{mem::take, time::Duration};
 
 use super::{
     callers::Caller,
-    plan::{Reach, Setup, is_denial, is_permission_denied},
+    plan::{Reach, Rules, Setup, is_denial, is_permission_denied, is_unregistered},
     state::Proxy,
     targets::Targets,
 };
@@ -13,8 +13,15 @@ use super::{
 impl Proxy {
     /// Takes the reason why the agent sends no setup. If it refuses the token, all connections end,
     /// and new ones are refused until the next setup. The ports stay, so that nobody takes them.
+    /// If it does not know this sidecar, the same holds for incoming connections.
     pub fn set_problem(&self, why: &str) {
         let mut setup = Setup::clone(&self.setup());
+        if is_unregistered(why) && !setup.services.is_empty() {
+            tracing::error!("incoming connections are refused until this proxy is registered");
+            setup.services.values_mut().for_each(|service| service.rules = Rules::default());
+            self.set(setup);
+            return;
+        }
         if !is_denial(why) || setup.services.is_empty() {
             return;
         }
