@@ -61,6 +61,9 @@ fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     assert_eq!(ask(&one, "GET", path, ""), (200, "[]".into()));
     let found = ask(&one, "GET", &format!("{path}&fallback_datacenters=dc9,dc2"), "");
     assert!(found.0 == 200 && found.1.contains(r#""Datacenter":"dc2""#), "{found:?}");
+    // The other datacenter does not get the list, so it does not ask back.
+    let encoded = "/v1/health/service/none?%66allback_datacenters=dc2,dc1";
+    assert_eq!(ask(&one, "GET", encoded, ""), (200, "[]".into()));
 
     // The process does not run, as if the line was cut: nothing ends its connections.
     other.process.signal(Signal::STOP);

@@ -111,6 +111,9 @@ const REQUESTS: &[Input] = &[
         ("PUT /v1/session/create".into(), format!(r#"{{"Other": {lists}}}"#))
     }),
     ("parameters", 64, "limit is 64", |n| get(&format!("catalog/nodes?{}", "a&".repeat(n)))),
+    ("fallback datacenters", 256, "limit is 256", |n| {
+        get(&format!("health/service/a?fallback_datacenters={}", vec!["far"; n].join(",")))
+    }),
     ("nesting", 64, "64 levels", |n| filter(&("not ".repeat(n - 1) + "Node==a"))),
     ("regular expressions", 910, COMPLEX, |n| filter(&any_of(n, &matches("^web-1$")))),
     ("length of one", 32 * KIB, "limit is 32768", |n| {
@@ -266,6 +269,10 @@ const RECORDS: &[Input] = &[
     ("comparisons", 8192, COMPLEX, |n| binding_rule("Selector", &any_of(n, "value.a == b"))),
     ("query name", 512, "limit is 512", |n| {
         post("query", &json!({"Name": "q".repeat(n), "Service": {"Service": "web"}}))
+    }),
+    ("failover datacenters", 256, "limit is 256", |n| {
+        let service = json!({"Service": "web", "Failover": {"Datacenters": vec!["far"; n]}});
+        post("query", &json!({"Name": format!("failover-{n}"), "Service": service}))
     }),
     ("what a template inserts", 64 * KIB, "limit is 65536", |n| {
         template(&format!("{n:08}"), "", &"${name.full}".repeat(n.div_ceil(8)))

@@ -8,6 +8,8 @@ use siphasher::sip::SipHasher13;
 pub const MAX_DESCRIPTION_BYTES: usize = 4096;
 /// Maximum length of the name of a service or a prepared query, in bytes.
 pub const MAX_NAME_BYTES: usize = 512;
+/// Maximum number of datacenters that one request or prepared query can fail over to.
+pub const MAX_FAILOVER_DATACENTERS: usize = 256;
 /// Maximum length of a DNS name (RFC 1035).
 const MAX_DNS_NAME_BYTES: usize = 253;
 /// Maximum length of all names in a certificate. TLS libraries refuse large handshakes.
@@ -22,6 +24,18 @@ pub fn check_length(what: &str, text: &str, limit: usize) -> Result<(), String> 
         bytes if bytes > limit => Err(format!("{what} has {bytes} bytes; the limit is {limit}")),
         _ => Ok(()),
     }
+}
+
+/// Checks the length of a list of failover datacenters. `what` names it in the error.
+///
+/// # Errors
+/// It has too many.
+pub fn check_failover(what: &str, count: usize) -> Result<(), String> {
+    if count > MAX_FAILOVER_DATACENTERS {
+        let limit = MAX_FAILOVER_DATACENTERS;
+        return Err(format!("{what} has {count} datacenters; the limit is {limit}"));
+    }
+    Ok(())
 }
 
 /// Checks the DNS names and IP addresses of a certificate.

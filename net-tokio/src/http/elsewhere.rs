@@ -10,7 +10,10 @@ use hyper::{
     },
 };
 use serde_json::Value;
-use store::access::{Caller, NOBODY};
+use store::{
+    access::{Caller, NOBODY},
+    limits::check_failover,
+};
 
 use crate::{
     handle::AgentHandle,
@@ -18,7 +21,7 @@ use crate::{
         call::Call,
         error::ApiError,
         path,
-        query::Query,
+        query::{Query, percent_decode},
         reply::Reply,
         router::{Trait, has},
     },
@@ -94,9 +97,16 @@ pub(super) async fn pass(
 pub(super) fn target(uri: &Uri) -> String {
     let path = path::escaped(uri.path());
     let Some(query) = uri.query() else { return path };
-    let is_token = |pair: &&str| pair.split('=').next() == Some("token");
-    let others: Vec<&str> = query.split('&').filter(|pair| !is_token(pair)).collect();
-    format!("{path}?{}", others.join("&"))
+    format!("{path}?{}", without(query, &["token"]))
+}
+
+/// A query string without some parameters, however their names are encoded.
+fn without(query: &str, names: &[&str]) -> String {
+    let is_kept = |pair: &&str| {
+        let name = percent_decode(pair.split('=').next().unwrap_or_default());
+        name.is_none_or(|name| !names.contains(&&*name))
+    };
+    query.split('&').filter(is_kept).collect::<Vec<_>>().join("&")
 }
 
 /// The datacenters that may answer if no instance here is healthy.
@@ -114,13 +124,13 @@ pub(super) async fn fall_back(
         call.query.all(FALLBACK).flat_map(|names| names.split(',')).map(str::to_owned).collect();
     let is_about_service =
         uri.path().starts_with("/v1/health/service/") && reply.status.is_success();
+    check_failover(FALLBACK, named.len()).map_err(ApiError::Parameter)?;
     if named.is_empty() || !is_about_service || has_healthy(&reply.body) {
         return Ok(reply);
     }
+    // With the list, two datacenters would ask each other without end.
     let neutral = ["dc", "datacenter", "index", "wait", "token", FALLBACK];
-    let is_passed = |pair: &&str| !neutral.contains(&pair.split('=').next().unwrap_or_default());
-    let query: Vec<_> = uri.query().unwrap_or_default().split('&').filter(is_passed).collect();
-    let uri = format!("{}?{}", uri.path(), query.join("&"));
+    let uri = format!("{}?{}", uri.path(), without(uri.query().unwrap_or_default(), &neutral));
     let Ok(uri) = uri.parse::<Uri>() else { return Ok(reply) };
     for datacenter in handle.store().nearest_first(&named).await {
         let request = (&Method::GET, &uri, &HeaderMap::new(), &[][..]);

@@ -14,7 +14,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_core::{Coordinate, NodeId};
-use store::{access::Caller, prepared::Failover, server};
+use store::{access::Caller, limits::MAX_FAILOVER_DATACENTERS, prepared::Failover, server};
 use tokio::{
     io::DuplexStream,
     time::{Instant, sleep, timeout},
@@ -333,7 +333,7 @@ impl Store {
         let others = nearest.iter().filter(|name| !name.eq_ignore_ascii_case(&own));
         let nearest = others.take(failover.nearest_n as usize).map(String::as_str);
         let mut all: Vec<String> = Vec::new();
-        for name in nearest.chain(failover.listed()) {
+        for name in nearest.chain(failover.listed().take(MAX_FAILOVER_DATACENTERS)) {
             let is_known = |known: &String| known.eq_ignore_ascii_case(name);
             if !name.is_empty() && !is_known(&own) && !all.iter().any(is_known) {
                 all.push(name.to_owned());

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     access::{Access, Denied, Kind, Whole, is_uuid},
+    limits::check_failover,
     prepared::{BY_PREFIX, Dns, Failover, FailoverTarget, NotPrepared, Prepared, Template, Wanted},
     state::own::key,
     state::{Entry, Op, State},
@@ -79,6 +80,7 @@ fn problem(around: &Around<'_>, query: &Prepared) -> Result<(), String> {
     if query.service.service.is_empty() {
         return Err("Must provide a Service name to query".into());
     }
+    check_failover("Failover", query.service.failover.listed().count())?;
     if !query.dns.ttl.is_empty() {
         parse_duration(&query.dns.ttl)
             .map_err(|e| format!("Bad DNS TTL {:?}; write it like \"10s\": {e}", query.dns.ttl))?;
