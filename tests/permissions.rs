@@ -282,6 +282,40 @@ fn open_requests_end_with_their_token() {
 }
 
 #[test]
+fn a_blocking_query_is_filtered_by_the_permissions_at_its_end() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab, "one", "deny").start();
+    let rules = r#"service_prefix "" { policy = "read" intentions = "read" }"#;
+    let (secret, accessor) = token(&agent, "reader", rules);
+    let deny = |source: &str| {
+        let path = format!("/v1/connect/intentions/exact?source={source}&destination=db");
+        done(&agent, MANAGEMENT, &path, &json!({ "Action": "deny" }));
+    };
+    deny("earlier");
+    let path = format!("/v1/connect/intentions?token={secret}");
+    let index = agent.get(&path).header("x-consul-index").unwrap().to_owned();
+    let waiting = send(&agent, &format!("GET {path}&index={index}"), "Host: a");
+    done(&agent, MANAGEMENT, &format!("/v1/acl/token/{accessor}"), &json!({ "Policies": [] }));
+    deny("later");
+    let reply = http::read_reply(waiting).unwrap();
+    assert!(reply.status == 200 && !reply.body.contains("later"), "{reply:?}");
+}
+
+#[test]
+fn a_proxy_can_follow_an_instance_that_comes_later() {
+    let Some(lab) = lab!() else { return };
+    let (agent, _) = with_db(&lab);
+    let (web, _) = token(&agent, "web", r#"service "web" { policy = "write" }"#);
+    let proxy = |id: &str| {
+        json!({ "Name": "web", "ID": "proxy", "Kind": "connect-proxy", "Port": 1,
+            "Proxy": { "DestinationServiceName": "web", "DestinationServiceID": id },
+            "Check": { "AliasService": id } })
+    };
+    done(&agent, &web, REGISTER, &proxy("later"));
+    lacks(&agent, &web, REGISTER, &proxy("db-1"), DB);
+}
+
+#[test]
 fn no_route_gives_a_read_only_client_a_secret() {
     let Some(lab) = lab!() else { return };
     let key = quorate(&["keygen"]).stdout.trim().to_owned();
@@ -350,6 +384,9 @@ fn a_foreign_web_page_only_reads() {
     let reply = http::read_reply(send(&agent, "PUT /v1/acl/bootstrap", &guessed)).unwrap();
     assert!(reply.body.contains("DNS rebinding"), "{reply:?}");
     assert_eq!(agent.get("/v1/kv/a").status, 404);
+    // Deno and Qt send a language, as browsers do, but no origin.
+    let library = "Host: agent.example:8500\r\nAccept-Language: *";
+    assert_eq!(statuses(library), [200, 403, 200]);
     for headers in [
         "Host: agent.example:8500",
         "Host: 127.0.0.11:8500\r\nOrigin: http://127.0.0.11:8500",

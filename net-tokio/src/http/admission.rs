@@ -6,7 +6,7 @@ use std::{borrow::Cow, net::IpAddr};
 
 use hyper::{Method, http::request::Parts};
 use serde_json::Value;
-use store::access::NOBODY;
+use store::{access::NOBODY, text::fields::plain_name};
 
 use crate::http::{
     HttpConfig,
@@ -33,8 +33,10 @@ const REBINDABLE: &str = "Access is restricted: a browser may only read under th
     http://HOST:PORT as Access-Control-Allow-Origin in http_config.response_headers";
 
 /// Where answers with [`Trait::Tokens`] have secrets, as JSON pointers.
-const SECRET_FIELDS: [&str; 4] =
-    ["/SecretID", "/Token", "/Query/Token", "/Config/ServiceAccountJWT"];
+const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
+/// The secret in the `Config` of an auth method, whose keys keep the spelling of their author.
+const SECRET_SETTING: &str = "serviceaccountjwt";
+const HIDDEN: &str = "<hidden>";
 
 /// What a client gets of the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +70,7 @@ pub(super) async fn admit(
     let restriction = match page(api, is_tls, head) {
         Page::Trusted => None,
         Page::CrossOrigin => Some(CROSS_ORIGIN),
+        Page::Rebindable if writes_without_origin(head) => None,
         Page::Rebindable if Box::pin(has_own_token(api, head)).await => None,
         Page::Rebindable => Some(REBINDABLE),
     };
@@ -109,6 +112,12 @@ fn page(api: &Api, is_tls: bool, head: &Parts) -> Page {
     site.page(&head.headers)
 }
 
+/// No browser does that. Some HTTP libraries look like one in their other headers.
+fn writes_without_origin(head: &Parts) -> bool {
+    ![Method::GET, Method::HEAD].contains(&head.method)
+        && !["origin", "sec-fetch-site"].iter().any(|name| head.headers.contains_key(*name))
+}
+
 /// Whether the request has a valid token. A foreign page has only what everybody has.
 async fn has_own_token(api: &Api, head: &Parts) -> bool {
     let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else { return false };
@@ -131,7 +140,13 @@ impl Admitted {
         for item in items {
             for field in SECRET_FIELDS {
                 if let Some(secret) = item.pointer_mut(field).filter(|secret| **secret != "") {
-                    *secret = "<hidden>".into();
+                    *secret = HIDDEN.into();
+                }
+            }
+            let config = item.get_mut("Config").and_then(Value::as_object_mut);
+            for (name, value) in config.into_iter().flatten() {
+                if plain_name(name) == SECRET_SETTING {
+                    *value = HIDDEN.into();
                 }
             }
         }
@@ -143,6 +158,16 @@ impl Admitted {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_secret_of_an_auth_method_is_hidden_in_any_spelling() {
+        for key in ["ServiceAccountJWT", "serviceaccountjwt", "service_account_jwt"] {
+            let method = |jwt: &str| serde_json::json!({ "Config": { "Host": "a", key: jwt } });
+            let reply = Reply::json(&method("secret"), Layout::Compact);
+            let shown = Admitted::WithoutSecrets.apply(reply).body;
+            assert_eq!(serde_json::from_slice::<Value>(&shown).unwrap(), method(HIDDEN));
+        }
+    }
 
     #[test]
     fn some_paths_are_blocked_and_some_clients_only_read() {

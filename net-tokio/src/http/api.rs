@@ -191,8 +191,7 @@ impl Api {
         let param = query::percent_decode(raw).ok_or_else(|| ApiError::Encoding(raw.to_owned()))?;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
         place::check(path, &query, headers)?;
-        let own = self.handle.info.label.as_str();
-        if let Some(datacenter) = elsewhere::wanted(own, path, &query, body) {
+        if let Some(datacenter) = elsewhere::wanted(self.info.label.as_str(), path, &query, body) {
             let caller = &self.handle.access().caller(&permit::caller(&query, headers));
             let request = (method, uri, headers, body);
             let pass = snapshot::pass(&self.handle, caller, &datacenter, request, upload);
@@ -211,13 +210,16 @@ impl Api {
             Call { param, query, body, upload, accepted, caller, who, past, filter, has_hidden };
         permit::permit(route.right, &self.handle, &call)?;
         // In a box, because the compiler limits how deeply futures are nested.
-        let reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
+        let mut reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
         if method == Method::GET && !matches!(route.handler, Handler::Blocking(..)) {
-            Box::pin(permit::permit_again(route.right, &self.handle, &call)).await?;
+            let changed = Box::pin(permit::permit_again(route.right, &self.handle, &call)).await?;
+            if let Some(who) = &changed {
+                let again = Call { who, query: &query.without_index(), ..call };
+                reply = Box::pin(self.follow(route, path, &again)).await?;
+            }
         }
         // As in Consul, nobody learns without a token that there is more.
-        let is_filtered = reply.is_filtered && !caller.secret().is_empty();
-        let reply = Reply { is_filtered, ..reply };
+        reply.is_filtered &= !caller.secret().is_empty();
         Box::pin(elsewhere::fall_back(&self.handle, uri, &call, reply)).await
     }
 

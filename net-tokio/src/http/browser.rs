@@ -50,6 +50,7 @@ impl Site<'_> {
             let parts = origin.and_then(|origin| origin.split_once("://"));
             parts.is_some_and(|(_, authority)| names::same(authority, host))
         };
+        let proof = |name: &str| get(name).filter(|_| !self.lets_every_page_set(name));
         let is_same_origin = match get("sec-fetch-site") {
             Some(site) => matches!(site, "same-origin" | "none"),
             // Browsers send that header only over HTTPS and to the loopback address. A reverse
@@ -57,8 +58,8 @@ impl Site<'_> {
             None => {
                 origin.is_none()
                     || is_at(host)
-                    || get("x-forwarded-host").is_some_and(is_at)
-                    || get(UI_HEADER).is_some()
+                    || proof("x-forwarded-host").is_some_and(is_at)
+                    || proof(UI_HEADER).is_some()
             }
         };
         if !is_same_origin {
@@ -87,6 +88,14 @@ impl Site<'_> {
             "*" => get("access-control-allow-methods").split(',').any(is_write),
             allowed => !allowed.is_empty() && names::same(allowed, origin),
         }
+    }
+
+    /// Whether the preflight for a header succeeds for every origin, so that it proves nothing.
+    fn lets_every_page_set(&self, name: &str) -> bool {
+        let get = |name: &str| header(self.response_headers, name).unwrap_or_default();
+        let mut allowed = get("access-control-allow-headers").split(',').map(str::trim);
+        get("access-control-allow-origin") == "*"
+            && allowed.any(|allowed| allowed == "*" || allowed.eq_ignore_ascii_case(name))
     }
 
     /// Whether a stranger's DNS server can lead a browser here with this `Host`. A page cannot
@@ -172,6 +181,21 @@ mod tests {
         for host in ["10.0.0.1", "[::1]", "localhost", "One.example.com", "consul.service.consul"] {
             let request = format!("host={host}:8500 origin=http://{host}:8500");
             assert_eq!(page("", &request), Trusted, "{host}");
+        }
+    }
+
+    #[test]
+    fn a_header_that_every_page_may_set_proves_nothing() {
+        for (allowed, sent, want) in [
+            ("Content-Type,X-Requested-With", "x-requested-with=quorate", CrossOrigin),
+            ("*", "x-requested-with=quorate", CrossOrigin),
+            ("*", "x-forwarded-host=page.example", CrossOrigin),
+            ("Content-Type", "x-requested-with=quorate", Trusted),
+        ] {
+            let cors = format!("access-control-allow-headers={allowed}");
+            let request = format!("host=10.0.0.1:8500 origin=http://page.example {sent}");
+            let found = page(&format!("access-control-allow-origin=* {cors}"), &request);
+            assert_eq!(found, want, "{allowed} {sent}");
         }
     }
 

@@ -117,7 +117,10 @@ impl Ownership<'_> {
     /// Fails if the caller may not register this service at the agent, with its checks and sidecar.
     pub(super) fn register_service(&self, service: &ServiceDefinition) -> Result<(), Denied> {
         let all = || [service].into_iter().chain(service.sidecar.as_deref());
-        let own: Vec<&str> = all().map(|one| one.id.as_str()).collect();
+        let mut own: Vec<&str> = all().map(|one| one.id.as_str()).collect();
+        // A proxy can be registered before the instance that it follows.
+        let proxy = service.record.extra("Proxy").unwrap_or_default();
+        own.extend(text(&proxy["DestinationServiceID"]));
         for one in all() {
             self.register_record(&one.id, &one.record)?;
             self.claim_programs(&one.record)?;

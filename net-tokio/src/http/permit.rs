@@ -1,7 +1,7 @@
 //! Who sends a request, and whether that is enough for its route.
 
 use hyper::{HeaderMap, StatusCode, header::AUTHORIZATION};
-use store::access::{Access, Caller, Denied, Kind, Whole};
+use store::access::{Access, Caller, Denied, Kind, Who, Whole};
 
 use crate::{
     handle::AgentHandle,
@@ -70,16 +70,19 @@ pub(super) fn permit(right: Right, handle: &AgentHandle, call: &Call<'_>) -> Res
 }
 
 /// The same after a blocking query has waited: its token may have been deleted meanwhile.
+/// Returns the caller if the answer was filtered by permissions that may have changed.
 pub(super) async fn permit_again(
     right: Right,
     handle: &AgentHandle,
     call: &Call<'_>,
-) -> Result<(), ApiError> {
+) -> Result<Option<Who>, ApiError> {
     if matches!(right, Right::Public) || !call.query.has("index") && !call.query.has("hash") {
-        return Ok(());
+        return Ok(None);
     }
-    let who = &handle.access().who(call.caller).await?;
-    Ok(permit(right, handle, &Call { who, ..*call })?)
+    let who = handle.access().who(call.caller).await?;
+    permit(right, handle, &Call { who: &who, ..*call })?;
+    let is_stale = matches!(right, Right::Shown) && who.rights_id() != call.who.rights_id();
+    Ok(is_stale.then_some(who))
 }
 
 /// `PUT /v1/agent/token/NAME`: a token that this agent uses itself, until it stops.

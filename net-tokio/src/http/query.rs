@@ -84,6 +84,11 @@ impl Query {
         &self.pairs
     }
 
+    /// The same query, but it does not block.
+    pub(crate) fn without_index(&self) -> Self {
+        Self { pairs: self.pairs.iter().filter(|(key, _)| key != "index").cloned().collect() }
+    }
+
     /// Whether the key exists, with or without a value.
     pub(crate) fn has(&self, key: &str) -> bool {
         self.pairs.iter().any(|(k, _)| k == key)
