@@ -211,6 +211,20 @@ fn a_proxy_waits_for_its_token_and_gets_only_what_that_allows() {
 }
 
 #[test]
+fn a_name_that_fits_no_certificate_stops_no_other_service() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", "127.0.0.11").server().start();
+    for (id, name) in ["a/b", "a%", "bär", "db"].into_iter().enumerate() {
+        register(&agent, &json!({ "ID": id.to_string(), "Name": name, "Port": 7000 }));
+    }
+    let host = proxy(&agent, &["-virtual=false"]);
+    host.line("listening on 127.0.0.11:20999", SOON);
+    let left_out = host.lines_with("service left out");
+    assert_eq!(left_out.len(), 3, "{}", host.tail());
+    assert!(left_out.iter().all(|line| line.text.contains("a certificate cannot have")));
+}
+
+#[test]
 fn upstreams_reach_other_datacenters() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("one", "127.0.0.11").server().start();

@@ -187,8 +187,9 @@ impl Feed {
         let mut trouble: Option<StoreError> = None;
         let mut gives_addresses = store.trouble().is_none();
         for (name, service) in &mut setup.services {
-            let leaf = match (who.check_identity(&service.name), &trouble) {
-                (Err(denied), _) => Err(StoreError::Denied(denied.to_string())),
+            let allowed = who.check_identity(&service.name).map_err(|e| e.to_string());
+            let leaf = match (allowed.and_then(|()| fits_certificate(name)), &trouble) {
+                (Err(why), _) => Err(StoreError::Denied(why)),
                 (_, Some(why)) if !store.leaves.has(&service.name) => Err(why.clone()),
                 _ => store.leaves.get(store, (&service.name, root), &self.caller).await,
             };
@@ -250,6 +251,14 @@ impl Drop for Feed {
             all.entry(id.clone()).and_modify(|count| *count -= 1);
             all.retain(|_, count| *count > 0);
         });
+    }
+}
+
+/// The leader's refusal of such a name would count as a failure for all other services, too.
+fn fits_certificate(name: &str) -> Result<(), String> {
+    match store::names::uri_delimiter(name).or_else(|| name.chars().find(|c| !c.is_ascii())) {
+        Some(c) => Err(format!("a certificate cannot have {c:?} in its name; use another name")),
+        None => Ok(()),
     }
 }
 
