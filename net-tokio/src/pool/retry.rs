@@ -2,7 +2,8 @@
 //! `retry_join` is tried in rounds. Each round looks for addresses again and joins those that
 //! have not answered yet: behind one of them may be a part of the cluster that nobody else knows.
 //! Beside other members, the pauses between the rounds grow. When no other member is alive, all
-//! addresses are tried again, and so is the address of a member that has failed.
+//! addresses are tried again, and so is the address of a member that has failed. A client that has
+//! lost all its servers looks for their replacements in every interval.
 //!
 //! An address that belongs to another cluster counts as failed. If most of them do, the servers may
 //! have been replaced, or this host moved: the node decides whether to follow them.
@@ -104,6 +105,9 @@ pub(crate) trait Join: Clone + Send + Sync + 'static {
     /// The addresses of failed members that no live one has.
     fn lost(&self) -> BTreeSet<SocketAddr>;
 
+    /// The addresses of the servers, if none of them is alive.
+    fn lost_servers(&self) -> BTreeSet<SocketAddr>;
+
     /// What the agent tells of itself.
     fn own(&self) -> Own;
 
@@ -140,8 +144,24 @@ struct Known {
     /// Addresses that have answered.
     answered: BTreeSet<SocketAddr>,
     /// What programs have printed, by the text of their target. They may ask a cloud, which limits
-    /// such questions, so they run again only if this agent is alone.
+    /// such questions, so they run again only if this agent is alone or has lost its servers.
     printed: BTreeMap<String, Vec<SocketAddr>>,
+    /// Number of rounds since the last server was lost.
+    serverless_rounds: u32,
+}
+
+impl Known {
+    /// Forgets what has become stale. Programs run again in the rounds 1, 2, 4, 8, 16, 24 and so on
+    /// without a server, because all clients of the cluster run them at that time.
+    fn expire(&mut self, agent: &impl Join) {
+        let servers = agent.lost_servers();
+        self.answered = &(&self.answered - &agent.lost()) - &servers;
+        let rounds = if servers.is_empty() { 0 } else { self.serverless_rounds.saturating_add(1) };
+        if rounds.is_power_of_two() || (rounds > 0 && rounds.is_multiple_of(LONGEST_PAUSE)) {
+            self.printed.clear();
+        }
+        self.serverless_rounds = rounds;
+    }
 }
 
 /// The results of one round.
@@ -162,10 +182,16 @@ struct Round {
 }
 
 impl Round {
-    /// Whether more than half of the addresses, not counting the `own`, belong to another cluster.
-    fn is_mostly_foreign(&self, own: SocketAddr) -> bool {
+    /// The addresses of another cluster, if it has more than half of all, not counting the `own`.
+    /// Otherwise, those of the `lost_servers`, if it has more than half of these.
+    fn fallbacks(&self, own: SocketAddr, lost_servers: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
         let answered = self.known.answered.iter().filter(|addr| **addr != own).count();
-        self.foreign.len() * 2 > answered + self.failures.len()
+        if self.foreign.len() * 2 > answered + self.failures.len() {
+            return self.foreign.clone();
+        }
+        let taken: Vec<SocketAddr> =
+            lost_servers.iter().copied().filter(|addr| self.foreign.contains(addr)).collect();
+        if taken.len() * 2 > lost_servers.len() { taken } else { Vec::new() }
     }
 }
 
@@ -238,11 +264,12 @@ async fn retry_rounds(
         sleep(policy.interval).await;
         let mut waited = 1_u32;
         let is_done = || r.failures.is_empty() && agent.lost().is_disjoint(&known.answered);
-        while !agent.is_alone() && (waited < pause || is_done()) {
+        while !agent.is_alone() && agent.lost_servers().is_empty() && (waited < pause || is_done())
+        {
             sleep(policy.interval).await;
             waited = waited.saturating_add(1);
         }
-        known.answered = &known.answered - &agent.lost();
+        known.expire(agent);
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
@@ -300,6 +327,7 @@ fn log_round(setting: &str, r: &Round) {
 /// its addresses is tried.
 async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
     let mut out = Round::default();
+    out.known.serverless_rounds = known.serverless_rounds;
     for some in targets.chunks(CONCURRENT_JOINS) {
         let mut tasks = JoinSet::new();
         for target in some {
@@ -324,12 +352,11 @@ async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
             }
         }
     }
-    if out.is_mostly_foreign(agent.own().addr) {
-        for addr in out.foreign.iter().take(CONCURRENT_JOINS) {
-            if agent.fall_back(*addr).await.is_ok() {
-                out.joined += 1;
-                break;
-            }
+    let fallbacks = out.fallbacks(agent.own().addr, &agent.lost_servers());
+    for addr in fallbacks.into_iter().take(CONCURRENT_JOINS) {
+        if agent.fall_back(addr).await.is_ok() {
+            out.joined += 1;
+            break;
         }
     }
     out.failures.sort();

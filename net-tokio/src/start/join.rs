@@ -45,6 +45,15 @@ impl Join for Joiner {
         if failed.is_empty() { failed } else { &failed - &addrs(Status::Alive) }
     }
 
+    fn lost_servers(&self) -> BTreeSet<SocketAddr> {
+        let view = self.node.view();
+        let servers = || view.members().filter(|m| m.record.role.is_server());
+        if servers().any(|m| !matches!(m.status, Status::Failed | Status::Left)) {
+            return BTreeSet::new();
+        }
+        servers().map(|m| m.record.addr).collect()
+    }
+
     fn own(&self) -> Own {
         let info = &self.node.info;
         let addr = self.node.view().local().map_or(info.advertise, |m| m.record.addr);

@@ -13,11 +13,13 @@ struct Fake {
     has_others: bool,
     /// Whether the member at port 2 is gone.
     has_lost: bool,
+    /// The ports of the servers, if all of them are gone.
+    lost_servers: &'static [u16],
 }
 
 impl Fake {
     fn until(last: usize) -> Self {
-        Self { calls: Arc::default(), last, has_others: false, has_lost: false }
+        Self { calls: Arc::default(), last, has_others: false, has_lost: false, lost_servers: &[] }
     }
 
     fn calls(&self) -> Vec<u16> {
@@ -44,6 +46,10 @@ impl Join for Fake {
 
     fn lost(&self) -> BTreeSet<SocketAddr> {
         if self.has_lost { self.others() } else { BTreeSet::new() }
+    }
+
+    fn lost_servers(&self) -> BTreeSet<SocketAddr> {
+        self.lost_servers.iter().map(|port| SocketAddr::from(([127, 0, 0, 1], *port))).collect()
     }
 
     fn own(&self) -> Own {
@@ -192,4 +198,37 @@ async fn the_address_of_a_lost_member_is_tried_again() {
     let fake = Fake { has_others: true, has_lost: true, ..Fake::until(6) };
     assert_eq!(run(fake.clone(), vec![], targets(&[2]), policy(0)).await, None);
     assert_eq!(fake.calls(), [2; 6]);
+}
+
+#[tokio::test]
+async fn another_cluster_is_followed_if_it_has_most_addresses_of_the_lost_servers() {
+    let cases: [(&'static [u16], usize); 3] = [(&[4000], 1), (&[4000, 8], 0), (&[8], 0)];
+    for (lost_servers, joined) in cases {
+        let fake = Fake { lost_servers, ..Fake::until(99) };
+        let r = round(&fake, &targets(&[4000, 8, 9]), &Known::default()).await;
+        assert_eq!(r.joined, joined, "{lost_servers:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pauses_do_not_grow_without_servers() {
+    let fake = Fake { has_others: true, lost_servers: &[9], ..Fake::until(7) };
+    let (policy, began) =
+        (RetryPolicy { interval: Duration::from_secs(1), max: 0 }, Instant::now());
+    assert_eq!(run(fake, vec![], targets(&[9]), policy).await, None);
+    assert_eq!(began.elapsed().as_secs(), 6);
+}
+
+#[test]
+fn programs_run_again_at_growing_intervals_without_servers() {
+    let fake = Fake { has_others: true, lost_servers: &[9], ..Fake::until(99) };
+    let (mut known, mut runs) = (Known::default(), Vec::new());
+    for number in 1..=30 {
+        known.printed.insert("exec:find".to_owned(), Vec::new());
+        known.expire(&fake);
+        if known.printed.is_empty() {
+            runs.push(number);
+        }
+    }
+    assert_eq!(runs, [1, 2, 4, 8, 16, 24]);
 }
