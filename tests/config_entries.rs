@@ -52,11 +52,15 @@ fn what_a_client_writes_comes_back() {
     let file = lab.write(
         "web.hcl",
         r#"kind = "service-defaults" name = "web" upstream_config {
-            overrides { name = "a" connect_timeout_ms = 1 } overrides { name = "b" } }"#,
+            overrides { name = "a" connect_timeout_ms = 1 } overrides { name = "b" } }
+            meta { version = 2 beta = true } expose { checks = "true" }"#,
     );
     assert_eq!(agent.run(&["config", "write", file.to_str().unwrap()]).code, Some(0));
     let want = json!({"Overrides": [{"Name": "a", "ConnectTimeoutMs": 1}, {"Name": "b"}]});
-    assert_eq!(get(&agent, WEB).1["UpstreamConfig"], want);
+    let read = get(&agent, WEB).1;
+    assert_eq!(read["UpstreamConfig"], want);
+    assert_eq!(read["Meta"], json!({"version": "2", "beta": "true"}));
+    assert_eq!(read["Expose"], json!({"Checks": true}));
 
     let sources = ["web", "*", "api", "cron"].map(|name| json!({"Name": name, "Action": "allow"}));
     assert_eq!(write(&agent, "service-intentions", "db", json!({"Sources": sources})).0, 200);

@@ -228,15 +228,25 @@ impl Shape {
         let lacks = |feature: Unsupported| Err(format!("{name}: {feature}"));
         match self {
             Opaque => Ok(field.value),
-            Flag => Ok(field.flag()?.into()),
+            Flag => {
+                // Templates write flags and numbers as strings.
+                let written: Option<bool> = field.value.as_str().and_then(|text| text.parse().ok());
+                Ok(Value::from(if written.is_some() { written } else { field.flag()? }))
+            }
             Number(max) => {
-                // Templates write numbers as strings.
                 let written = field.value.as_str().and_then(|text| text.parse().ok());
                 let number = written.or_else(|| unsigned(field.value.as_number()?));
                 let number = number.filter(|number| *number <= max).map(Value::from);
                 number.ok_or_else(|| format!("{name} must be a whole number from 0 to {max}"))
             }
-            Pairs => Ok(block(field).pairs()?.into_iter().collect()),
+            Pairs => {
+                let mut pairs = block(field).object()?;
+                // Files leave the quotes out, as in `version = 2`.
+                for value in pairs.values_mut().filter(|v| v.is_number() || v.is_boolean()) {
+                    *value = Value::String(value.to_string());
+                }
+                Ok(Field { name, value: Value::Object(pairs) }.pairs()?.into_iter().collect())
+            }
             ProxyConfig => {
                 let config = block(field).object()?;
                 let is_set = |key: &&str| config.get(*key).is_some_and(|value| !is_empty(value));
