@@ -42,6 +42,11 @@ pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
+/// Whether this host can bind an address.
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    std::net::UdpSocket::bind((ip, 0)).is_ok()
+}
+
 /// Waits until no other program uses the port, and binds a socket.
 pub(crate) async fn bind_when_free<S>(bind: impl Fn() -> io::Result<S>) -> S {
     loop {

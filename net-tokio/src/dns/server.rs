@@ -38,7 +38,7 @@ use crate::{
         counters::{DnsCounters, count},
         limit::ConnectionLimit,
         relay::{self, Relay},
-        sockets::{DatagramSocket, Received, bind_tcp, bind_when_free},
+        sockets::{DatagramSocket, Received, bind_tcp, bind_when_free, is_local},
     },
     handle::AgentHandle,
 };
@@ -147,7 +147,6 @@ impl DnsServer {
 
 /// The recursor that is the server on this socket.
 fn own_recursor(listen: SocketAddr, recursors: &[SocketAddr]) -> Option<SocketAddr> {
-    let is_local = |ip| std::net::UdpSocket::bind((ip, 0)).is_ok();
     let is_own = |r: &&SocketAddr| {
         r.port() == listen.port()
             && (r.ip() == listen.ip() || listen.ip().is_unspecified() && is_local(r.ip()))

@@ -1,10 +1,6 @@
 //! What a proxy knows. New connections use the latest state, and open ones go on as they are.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, UdpSocket},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
 
@@ -16,6 +12,7 @@ use super::{
     port_owners::PortOwners,
     targets::Targets,
 };
+use crate::base::sockets::is_local;
 
 /// A [`Setup`], and what follows from it.
 #[derive(Debug, Default)]
@@ -80,8 +77,7 @@ impl Proxy {
                 }
             }
         }
-        let has_address =
-            setup.address.parse().is_ok_and(|ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok());
+        let has_address = setup.address.parse().is_ok_and(is_local);
         let setup = Arc::new(setup);
         self.state.store(Arc::new(State { setup: Arc::clone(&setup), own, has_address }));
         for (name, service) in &setup.services {

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr},
 };
 
 use super::{
@@ -11,6 +11,7 @@ use super::{
     labels::{Labels, PortLabels},
 };
 use crate::{
+    base::sockets::is_local,
     catalog::record::CheckStatus,
     registration::{config::DockerConfig, keeper::Group},
     services::{Found, Outcome, ServiceDefinition, ServiceFields},
@@ -160,11 +161,6 @@ fn best(bindings: &[Binding], host: &Host<'_>) -> Place {
         Some((rank, SocketAddr::new(ip, binding.host_port.parse().ok()?)))
     });
     ranked.min().map(|(_, place)| place)
-}
-
-/// Whether this host has an address.
-fn is_local(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Makes the services of one container.
