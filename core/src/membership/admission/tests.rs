@@ -90,6 +90,15 @@ fn a_lone_agent_at_a_reused_address_is_invited_only_under_the_old_name() {
 }
 
 #[test]
+fn a_lone_bootstrapped_server_with_the_name_of_a_dead_client_stays_alone() {
+    let mut w = two_clusters(true);
+    w.kill(2);
+    w.restart(2, newcomer(2, Config { name: name(2), ..server(9) }));
+    w.run(secs(50));
+    assert_eq!((w.alive(0), w.alive(2)), (1, 0));
+}
+
+#[test]
 fn saved_peers_and_join_addresses_do_not_lead_into_another_cluster() {
     for servers in [false, true] {
         let mut w = two_clusters(servers);
