@@ -273,7 +273,8 @@ fn a_client_behind_nat_uses_the_servers() {
     let server = lab.agent("server", "127.0.0.11").server().start();
     let client = lab.agent("client", "127.0.0.12").arg("-advertise=192.0.2.20:31234");
     let client = client.arg("-retry-join=127.0.0.11").start();
-    eventually("a key is written", SOON, || client.run(&["kv", "put", "a", "b"]).code == Some(0));
+    let write = || http::request(client.http(), "PUT", "/v1/kv/a").is_ok_and(|r| r.body == "true");
+    eventually("a key is written", SOON, write);
     assert!(shown(&server.http().to_string()).contains(&"192.0.2.20:31234".to_owned()));
     let refused = quorate(&["agent", "-dev", "-advertise=192.0.2.20:65536"]);
     assert!((refused.stdout + &refused.stderr).contains("a port from 1 to 65535"));

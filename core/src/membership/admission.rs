@@ -306,7 +306,8 @@ impl Admission {
         } else {
             is_waiting || self.identity.is_founder
         };
-        has_name && is_waiting && !has_quorum || (has_name || theirs.intent == Intent::Fallback) && takes_over
+        has_name && is_waiting && !has_quorum
+            || (has_name || theirs.intent == Intent::Fallback) && takes_over
     }
 
     /// The other side was admitted and is served: both belong to one cluster from now on. Returns
