@@ -264,7 +264,9 @@ impl Content {
 
 impl Truth {
     pub(super) fn of(state: &State) -> Self {
-        let own = state.own().tree(PLACE).map(|(key, entry)| (key.clone(), read(&entry.value)));
+        // Only servers know which initial management tokens were used.
+        let own = state.own().tree(PLACE).filter(|(key, _)| !key.starts_with("acl/initial/"));
+        let own = own.map(|(key, entry)| (key.clone(), read(&entry.value)));
         let mut entries: Vec<_> = own.collect();
         // A book always has a switch.
         for (key, value) in Book::default().entries() {
