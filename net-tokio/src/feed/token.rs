@@ -5,7 +5,10 @@ use store::{
     manage::Manage,
 };
 
-use crate::{handle::AgentHandle, servers::StoreError};
+use crate::{
+    handle::AgentHandle,
+    servers::{StoreError, access::AccessError},
+};
 
 /// What the token of a proxy may do.
 ///
@@ -13,15 +16,18 @@ use crate::{handle::AgentHandle, servers::StoreError};
 /// It does not exist, or the agent cannot check it now.
 pub(super) async fn resolve(handle: &AgentHandle, caller: &Caller) -> Result<Who, String> {
     let gate = handle.access();
+    let is_current = gate.is_confirmed();
     let why = match gate.who(caller).await {
         Ok(who) => return Ok(who),
+        Err(e @ AccessError::NoCopy(_)) => return Err(e.to_string()),
         Err(e) => e.to_string(),
     };
     let caller = gate.caller(caller);
-    if caller.secret().is_empty() || is_uuid(caller.secret()) {
+    if caller.secret().is_empty() || is_current && is_uuid(caller.secret()) {
         return Err(why);
     }
-    // Only the leader knows a secret that somebody has chosen, and its silence revokes nothing.
+    // Only the leader knows a secret that somebody has chosen, or a token that is newer than the
+    // saved copy. Its silence revokes nothing.
     let request =
         Manage { method: "GET".into(), path: "/v1/acl/token/self".into(), ..Manage::default() };
     match handle.store().manage(&caller, request).await {

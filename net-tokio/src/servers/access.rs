@@ -14,7 +14,10 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard},
+    sync::{
+        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -74,6 +77,8 @@ pub(crate) struct Gate {
     published: Published,
     store: Arc<Store>,
     copy: RwLock<Copy>,
+    /// Whether the leader has confirmed the copy since this agent started.
+    is_confirmed: AtomicBool,
     /// What clients do without a rule.
     seen: Arc<Seen>,
     /// What the proxies of this host have reported.
@@ -121,6 +126,7 @@ impl Gate {
             published,
             store,
             copy: RwLock::new(copy),
+            is_confirmed: AtomicBool::new(false),
             seen,
             traffic: Mutex::default(),
             chosen: Mutex::default(),
@@ -140,6 +146,11 @@ impl Gate {
     /// Whether requests need tokens.
     pub(crate) fn is_controlled(&self) -> bool {
         self.is_on(&self.copy())
+    }
+
+    /// Whether the leader has confirmed the copy in this run. A saved one may lack new tokens.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Acquire)
     }
 
     /// The time since the leader has last confirmed the copy. `None`: there is none.
@@ -434,19 +445,18 @@ impl Gate {
     }
 
     async fn ask_leader(&self) {
-        // The first answer must not wait for a change: it confirms the copy of an earlier run.
-        let mut is_confirmed = false;
         loop {
             // Also without ACLs: intentions and prepared queries must be here before an outage.
             let has_leader = self.published.view.load().lead().is_some();
             if has_leader {
                 let known = self.copy().index;
-                let blocking = is_confirmed.then_some((known, WAIT));
+                // The first answer must not wait: it confirms the copy of an earlier run.
+                let blocking = self.is_confirmed().then_some((known, WAIT));
                 let reading = Reading { is_stale: false, blocking };
                 let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading).await;
                 if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
-                    is_confirmed = true;
                     self.update(index, is_whole, records);
+                    self.is_confirmed.store(true, Ordering::Release);
                 }
             }
             sleep(PAUSE).await;
