@@ -152,7 +152,8 @@ fn open_requests_share_a_limit() {
     let agent = capped_agent(&lab);
     let large = filter(&any_of(900, &matches("a")));
     let mut waiting = Vec::new();
-    eventually("the memory is used up", SOON, || {
+    // The agent compiles more than 100,000 expressions for that.
+    eventually("the memory is used up", 5 * SOON, || {
         let index = agent.get("/v1/catalog/nodes").index();
         for _ in 0..10 {
             let mut stream = TcpStream::connect(agent.http()).unwrap();
