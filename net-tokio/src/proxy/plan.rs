@@ -176,7 +176,7 @@ pub struct Reach {
     /// The weights of the targets, where they are not 1. The proxy of a host has the sum of its
     /// instances.
     pub weights: BTreeMap<String, u32>,
-    /// For targets that are the proxy of a host: the [`selector`] of each instance that a prepared
+    /// For targets that are the proxy of a host: the `selector` of each instance that a prepared
     /// query has found there. Without an entry, that proxy chooses among all healthy ones.
     pub selectors: BTreeMap<String, Vec<String>>,
     /// Whether no instance is healthy, and the targets are those on failed nodes.
