@@ -274,7 +274,7 @@ mod tests {
             std::fs::write(dir.path().join(name), "domain = \"example\"").unwrap();
         }
         let mut listed = Vec::new();
-        for row in compatibility::rows("Flags of agent") {
+        for row in compatibility::rows("Agent command-line flags") {
             for name in row.names.iter().map(|name| name.trim_start_matches('-')) {
                 let flag = find("agent").unwrap().flag(name);
                 let flag = flag.unwrap_or_else(|| panic!("there is no flag -{name}"));

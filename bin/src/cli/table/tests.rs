@@ -17,7 +17,7 @@ fn names_are_unique_and_commands_sorted() {
 #[test]
 fn the_documented_commands() {
     let (mut works, mut missing) = (BTreeSet::new(), BTreeSet::new());
-    for row in compatibility::rows("Commands") {
+    for row in compatibility::rows("CLI commands") {
         let names = row.names.into_iter();
         if row.works {
             works.extend(names);
@@ -36,7 +36,7 @@ fn the_documented_flags() {
     let names = |spec: &'static Spec| spec.flags().map(|f| format!("{} -{}", spec.name, f.name));
     let mut rest: BTreeSet<String> = specs.flat_map(names).collect();
     rest.retain(|name| !name.ends_with(UNTIL_STDIN_ENDS));
-    for row in compatibility::rows("Flags of other commands") {
+    for row in compatibility::rows("CLI flags") {
         for name in row.names {
             // A flag without a command belongs to all commands that ask an agent.
             let end = format!(" {name}");

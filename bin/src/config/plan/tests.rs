@@ -500,7 +500,7 @@ fn other_datacenters_reach_a_server_at_its_bind_address() {
 #[test]
 fn the_documented_keys() {
     let mut listed = Vec::new();
-    for row in compatibility::rows("Configuration keys") {
+    for row in compatibility::rows("Agent configuration reference") {
         for name in &row.names {
             let key = keys::find(name).unwrap_or_else(|| panic!("there is no key {name}"));
             let is_used =
