@@ -1,4 +1,4 @@
-//! The DNS server. It answers from the view and never waits for the node.
+//! The DNS server. It answers lookups of local nodes and services from the view, without waiting.
 //!
 //! - [`answer`](answer()) is a pure function: it computes a reply from zone, view and question.
 //! - [`Responder`] forwards queries for other domains, and limits the size of replies.
