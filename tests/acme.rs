@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::{
     connections::ask,
-    service_ca::{has_openssl, openssl},
-    support::{Agent, Lab, eventually, http, lab},
+    service_ca::openssl,
+    support::{Agent, Lab, eventually, http, lab, require},
 };
 use client::{Client, csr, encode, identifiers, outcome};
 
@@ -48,8 +48,10 @@ fn token(agent: &Agent, services: &[&str]) -> [String; 2] {
 
 /// Caddy creates another account by itself if it hears that there is none.
 #[test]
+#[ignore = "needs openssl"]
 fn without_its_token_an_account_counts_as_gone() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
     let agent = server_with_acls(&lab);
     let [secret, accessor] = token(&agent, &["web"]);
     let mut client = Client::new(&agent);
@@ -71,8 +73,10 @@ fn without_its_token_an_account_counts_as_gone() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_name_needs_permission_for_every_service_that_it_can_lead_to() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
     let agent = server_with_acls(&lab);
     for name in ["v1.web", "v2.web"] {
         manage(&agent, "PUT", "agent/service/register", &json!({ "Name": name }));
@@ -200,8 +204,10 @@ fn an_account_gets_another_key_and_is_deactivated() {
 
 /// Sections 7.4 and 7.5.
 #[test]
+#[ignore = "needs openssl"]
 fn an_order_is_fulfilled_as_it_is_or_refused() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
     let agent = server(&lab, "one", "");
     let (client, other) = (Client::registered(&agent), Client::registered(&agent));
     let order_with = |name: &str, value: Value| {
@@ -260,8 +266,10 @@ fn der(lab: &Lab, chain: &str) -> String {
 
 /// Section 7.6, and RFC 9773.
 #[test]
+#[ignore = "needs openssl"]
 fn a_revoked_certificate_is_due_for_renewal() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
     let agent = server(&lab, "one", "");
     let (client, holder) = (Client::registered(&agent), Client::new(&agent));
     for by in [&client, &holder] {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::support::{
-    Agent, Lab, Process, binary, dns, eventually, http, lab, place::Place, quorate, skip, until,
+    Agent, Lab, Process, binary, dns, eventually, http, lab, quorate, require, until,
 };
 use hickory_proto::rr::RecordType;
 
@@ -34,8 +34,9 @@ fn shown(http_at: &str) -> Vec<String> {
 
 /// The host gets the second address while the agent runs.
 #[test]
+#[ignore = "needs namespaces"]
 fn certificates_of_the_cluster_are_for_all_addresses_of_a_host() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     let key = quorate(&["keygen"]).stdout;
     let settings = "auto_encrypt { allow_tls = true } ports { https = 8501 } \
                     addresses { https = \"0.0.0.0\" }";
@@ -53,12 +54,9 @@ fn certificates_of_the_cluster_are_for_all_addresses_of_a_host() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn dev_mode_needs_no_other_flags() {
-    let Some(lab) = lab!() else { return };
-    if !matches!(lab.place, Place::Private) {
-        skip("other programs may use the default ports of 127.0.0.1");
-        return;
-    }
+    let Some(_lab) = lab!(private) else { return };
     let mut dev = started(&["agent", "-dev", "-node=dev"], "127.0.0.1:8500");
     let out = quorate(&["members"]);
     assert_eq!(out.code, Some(0), "{}", out.stderr);
@@ -91,12 +89,9 @@ fn two_agents_share_one_address_with_other_ports() {
 }
 
 #[test]
+#[ignore = "needs IPv6"]
 fn ipv6() {
     let Some(lab) = lab!() else { return };
-    if std::net::TcpListener::bind("[::1]:8301").is_err() {
-        skip("this host has no IPv6");
-        return;
-    }
     let (data_one, data_two) = (lab.path("one"), lab.path("two"));
     let data_one = format!("-data-dir={}", data_one.display());
     let data_two = format!("-data-dir={}", data_two.display());
@@ -165,19 +160,10 @@ fn interface(name: &str, addr: &str, state: &str) {
     ip(&format!("addr add {addr} dev {name}"));
 }
 
-/// The environment of a test that changes the network. `None` without namespaces.
-pub(crate) fn private(lab: Option<Lab>) -> Option<Lab> {
-    let lab = lab?;
-    if !matches!(lab.place, Place::Private) {
-        skip("the test needs its own network");
-        return None;
-    }
-    Some(lab)
-}
-
 #[test]
+#[ignore = "needs namespaces"]
 fn the_advertised_address_is_chosen_as_in_consul() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     let advertised = |case: &str, flags: &[&str]| {
         let data = format!("-data-dir={}", lab.path(case).display());
         let _agent = started(&[&["agent", "-node=a", &data][..], flags].concat(), "127.0.0.1:8500");
@@ -201,8 +187,9 @@ fn the_advertised_address_is_chosen_as_in_consul() {
 
 /// As on a laptop, or when a DHCP server gives out another address.
 #[test]
+#[ignore = "needs namespaces"]
 fn the_address_of_the_host_changes_while_the_agent_runs() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     let one = lab.agent("agent-one", "127.0.0.10").start();
     let two = |flags: &[&str]| {
         let data = format!("-data-dir={}", lab.path("two").display());
@@ -239,8 +226,9 @@ fn the_address_of_the_host_changes_while_the_agent_runs() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn docker_does_not_change_the_address() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     let data = format!("-data-dir={}", lab.path("a").display());
     let is_at = |want: &str| {
         eventually(want, SOON, || shown("127.0.0.1:8500") == [format!("{want}:8301")]);
@@ -262,14 +250,14 @@ fn docker_does_not_change_the_address() {
 
 /// Its gossip port is published at another address, and its connections come from 127.0.0.12.
 #[test]
+#[ignore = "needs namespaces, nft and NAT in the kernel"]
 fn a_client_behind_nat_uses_the_servers() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     ip("route add 192.0.2.20 dev lo src 127.0.0.1");
     let rules = "add table ip t; add chain ip t c { type nat hook output priority -100; }; \
         add rule ip t c ip daddr 192.0.2.20 meta l4proto { tcp, udp } dnat to 127.0.0.12:8301";
-    if !std::process::Command::new("nft").arg(rules).status().is_ok_and(|s| s.success()) {
-        return skip("nft is not installed, or this kernel has no NAT");
-    }
+    require(&["nft"]);
+    assert!(std::process::Command::new("nft").arg(rules).status().unwrap().success());
     let server = lab.agent("server", "127.0.0.11").server().start();
     let client = lab.agent("client", "127.0.0.12").arg("-advertise=192.0.2.20:31234");
     let client = client.arg("-retry-join=127.0.0.11").start();
@@ -289,8 +277,9 @@ fn a_server_without_the_wan_port_names_the_setting() {
 }
 
 #[test]
+#[ignore = "needs namespaces and IPv6"]
 fn dns_answers_from_the_address_that_was_asked() {
-    let Some(_lab) = private(lab!()) else { return };
+    let Some(_lab) = lab!(private) else { return };
     interface("eth0", "10.1.0.7/16", "up");
     let _agent = started(&["agent", "-dev", "-node=a", "-client=0.0.0.0"], "127.0.0.1:8500");
     for asked in ["127.0.0.1", "127.0.0.2", "10.1.0.7", "::1"] {
@@ -303,8 +292,9 @@ fn dns_answers_from_the_address_that_was_asked() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn gossip_leaves_from_the_advertised_address() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     // Without a rule for it, packets to the loopback addresses leave from 127.0.0.1.
     let one =
         lab.agent("agent-one", "127.0.0.10").arg("-bind=0.0.0.0").arg("-advertise=127.0.0.10");
@@ -321,8 +311,9 @@ fn gossip_leaves_from_the_advertised_address() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn one_host_with_many_connections_keeps_nobody_out() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     // A connection to one of these comes from the same address, which is no loopback address.
     for n in 1..=3 {
         interface(&format!("eth{n}"), &format!("10.9.0.{n}/24"), "up");

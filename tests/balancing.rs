@@ -12,7 +12,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::support::{Agent, Process, binary, eventually, http, lab, skip};
+use crate::support::{Agent, Process, binary, eventually, http, lab};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -140,11 +140,9 @@ fn a_query_prefers_another_datacenter_to_a_failed_node() {
 
 /// The programs use Unix sockets, so only the proxies need the network.
 #[test]
+#[ignore = "needs namespaces"]
 fn connections_outlive_a_failed_agent_but_not_a_dead_host() {
-    let Some(lab) = lab!() else { return };
-    if !lab.place.can_mount() {
-        return skip("it takes the network down, so it needs one of its own");
-    }
+    let Some(lab) = lab!(private) else { return };
     let one = lab.agent("one", "127.0.0.11").server().start();
     let mut two = lab.agent("two", "127.0.0.12").arg("-retry-join=127.0.0.11").start();
     let (inner, outer) = (lab.path("db.sock"), lab.path("upstream.sock"));

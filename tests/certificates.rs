@@ -134,9 +134,10 @@ fn why_names_the_rules_in_the_way() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_shows_rules_and_certificates() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let agent = lab.agent("one", "127.0.0.11").server().arg("-ui").start();
     assert_eq!(agent.run(&["services", "register", "-name=db"]).code, Some(0));
     eventually("a rule is written", SOON, || {

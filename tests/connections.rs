@@ -7,10 +7,8 @@ use rcgen::KeyIdMethod;
 use serde_json::{Value, json};
 
 use crate::{
-    addresses::{ip, private},
-    support::{
-        Agent, Lab, binary, eventually, http, lab, place::find, process::resident_kib, skip, until,
-    },
+    addresses::ip,
+    support::{Agent, Lab, binary, eventually, http, lab, process::resident_kib, require, until},
 };
 
 const SOON: Duration = Duration::from_secs(30);
@@ -42,7 +40,7 @@ pub(crate) fn is_accepted(lab: &Lab, certificate: &str, authorities: &str) -> bo
     std::fs::write(&known, authorities).unwrap();
     let mut verify = Command::new("openssl");
     verify.arg("verify").arg("-CAfile").arg(&known).arg("-untrusted").arg(&chain).arg(&chain);
-    verify.output().is_ok_and(|out| out.status.success())
+    verify.output().expect("openssl starts").status.success()
 }
 
 #[test]
@@ -104,11 +102,10 @@ fn many_rules_and_services_take_little_memory() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_new_authority_ends_no_connection() {
     let Some(lab) = lab!() else { return };
-    if find(&["openssl"]).is_none() {
-        return skip("openssl is not installed");
-    }
+    require(&["openssl"]);
     let (server, client) = cluster(&lab, "");
     eventually("the cluster signs", SOON, || {
         get(&client, "/v1/agent/connect/ca/leaf/web").0 == 200
@@ -183,9 +180,6 @@ fn a_program_gets_its_certificate_in_files() {
     let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
     let (certificate, key) = (read("web.crt"), read("web.key"));
     assert_eq!(read("web.pem"), key + &certificate);
-    if find(&["openssl"]).is_some() {
-        assert!(is_accepted(&lab, &certificate, &read("ca.crt")));
-    }
     let again = agent.run(&["certificate", "web", &out, "-once", "-reload=exit 3"]);
     assert!(again.stderr.contains("'exit 3' has failed: exit status 3"), "{again:?}");
     let hidden = std::fs::read_dir(&dir).unwrap().flatten();
@@ -193,6 +187,37 @@ fn a_program_gets_its_certificate_in_files() {
     assert_eq!(versions.count(), 1, "older ones are removed");
     let wrong = agent.run(&["certificate", "web"]);
     assert!(wrong.stderr.contains("-out"), "{wrong:?}");
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn openssl_accepts_the_files_of_a_program() {
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
+    let agent = lab.agent("one", "127.0.0.11").server().start();
+    let out = format!("-out={}", lab.path("tls").display());
+    eventually("the files are there", SOON, || {
+        agent.run(&["certificate", "web", &out, "-once"]).code == Some(0)
+    });
+    let read = |name: &str| std::fs::read_to_string(lab.path(name)).unwrap();
+    assert!(is_accepted(&lab, &read("tls/web.crt"), &read("tls/ca.crt")));
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn a_secondary_datacenter_signs_under_the_root_of_the_primary_while_that_is_down() {
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
+    let (one, two) = datacenters(&lab, ["", ""]);
+    let root = |agent: &Agent| get(agent, "/v1/connect/ca/roots").1["ActiveRootID"].clone();
+    eventually("they have the same CA", SOON, || {
+        root(&two).is_string() && root(&two) == root(&one)
+    });
+    let roots = get(&one, "/v1/connect/ca/roots?pem=true").1;
+    drop(one);
+    let (status, leaf) = get(&two, "/v1/agent/connect/ca/leaf/web");
+    assert_eq!(status, 200, "{leaf}");
+    assert!(is_accepted(&lab, leaf["CertPEM"].as_str().unwrap(), roots.as_str().unwrap()));
 }
 
 /// Servers of two datacenters that know each other. The first one keeps the rules of both.
@@ -236,7 +261,6 @@ fn rules_and_certificates_count_in_all_datacenters() {
         assert_eq!(get(agent, &path("config/service-defaults/web")).1["Protocol"], "http");
     }
 
-    let roots = get(&one, &path("connect/ca/roots?pem=true")).1;
     let shows_key = |agent: &Agent| {
         let all = ["connect/ca/roots", "connect/ca/configuration", "agent/self"];
         all.iter().any(|name| get(agent, &path(name)).1.to_string().contains("PRIVATE KEY"))
@@ -251,10 +275,6 @@ fn rules_and_certificates_count_in_all_datacenters() {
     let (status, leaf) = get(&two, &path("agent/connect/ca/leaf/web"));
     assert_eq!(status, 200, "{leaf}");
     assert!(leaf["ServiceURI"].as_str().unwrap().ends_with("/dc/dc2/svc/web"), "{leaf}");
-    if find(&["openssl"]).is_some() {
-        let certificate = leaf["CertPEM"].as_str().unwrap();
-        assert!(is_accepted(&lab, certificate, roots.as_str().unwrap()));
-    }
 }
 
 #[test]
@@ -376,8 +396,9 @@ fn why_knows_refusals_and_dependents_without_servers() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn why_says_that_a_port_is_open_beside_the_proxy() {
-    let Some(lab) = private(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
     ip("addr add 10.9.0.7/32 dev lo");
     let agent = lab.agent("one", "127.0.0.11").server().start();
     let db = json!({ "Name": "db", "Address": "10.9.0.7", "Port": 5432 });

@@ -2,25 +2,17 @@
 
 use std::{path::Path, process::Command};
 
-use crate::support::{binary, skip};
-
-/// Exit code of the script if this host cannot run it.
-const IMPOSSIBLE: i32 = 77;
+use crate::support::{binary, require};
 
 #[test]
+#[ignore = "needs namespaces, Python, and the client libraries of `scripts/setup programs`"]
 fn the_answers_are_those_of_consul() {
+    require(&["python3"]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/compare-with-consul");
-    let out =
-        match Command::new("python3").arg(script).arg("--quorate").arg(binary::path()).output() {
-            Ok(out) => out,
-            Err(e) => return skip(&format!("python3 does not start ({e})")),
-        };
+    let mut python = Command::new("python3");
+    let out = python.arg(script).arg("--quorate").arg(binary::path()).output().unwrap();
     let shown = String::from_utf8_lossy(&out.stdout);
     println!("{shown}{}", String::from_utf8_lossy(&out.stderr));
-    // Requests for client libraries that are not installed.
-    shown.lines().filter(|line| line.contains("SKIPPED")).for_each(skip);
-    match out.status.code() {
-        Some(IMPOSSIBLE) => skip("this host cannot run the comparison"),
-        code => assert_eq!(code, Some(0), "there are differences that are not explained"),
-    }
+    assert!(out.status.success(), "the comparison has failed ({})", out.status);
+    assert!(!shown.contains("SKIPPED"), "some files were not compared");
 }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::support::{Agent, Lab, Random, Spec, lab, skip};
+use crate::support::{Agent, Lab, Random, Spec, lab};
 use net_tokio::base::persist::DataDir;
 use quorate_core::Durable;
 
@@ -141,20 +141,12 @@ fn refused(mut agent: Agent) -> String {
     said[0].text.clone()
 }
 
-/// A small file system of its own at `path`; `false` (printed) where that cannot be had.
-pub(crate) fn mounted(lab: &Lab, path: &Path, options: &str) -> bool {
+/// Mounts a small file system at `path`. The test must have `lab!(private)`.
+pub(crate) fn mount_tmpfs(path: &Path, options: &str) {
     fs::create_dir(path).expect("a folder");
-    if !lab.place.can_mount() {
-        skip("no mount namespace here");
-        return false;
-    }
     let mut mount = Command::new("mount");
     mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(path);
-    let done = mount.status().is_ok_and(|s| s.success());
-    if !done {
-        skip("a tmpfs cannot be mounted here");
-    }
-    done
+    assert!(mount.status().expect("mount starts").success(), "cannot mount a tmpfs");
 }
 
 pub(crate) fn fill(dir: &Path) {
@@ -164,12 +156,11 @@ pub(crate) fn fill(dir: &Path) {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_full_disk() {
-    let Some(lab) = lab!() else { return };
+    let Some(lab) = lab!(private) else { return };
     let disk = lab.path("disk");
-    if !mounted(&lab, &disk, "size=64k") {
-        return;
-    }
+    mount_tmpfs(&disk, "size=64k");
     fill(&disk);
     let spec = lab.agent("agent-one", "127.0.0.10");
     let data = disk.join("data");
@@ -198,12 +189,11 @@ fn a_full_disk() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_disk_that_fills_up_while_the_agent_runs() {
-    let Some(lab) = lab!() else { return };
+    let Some(lab) = lab!(private) else { return };
     let disk = lab.path("disk");
-    if !mounted(&lab, &disk, "size=64k") {
-        return;
-    }
+    mount_tmpfs(&disk, "size=64k");
     let data = disk.join("data");
     let one = lab.agent("agent-one", "127.0.0.10").arg(format!("-data-dir={}", data.display()));
     let one = one.start();
@@ -225,12 +215,11 @@ fn a_disk_that_fills_up_while_the_agent_runs() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_read_only_disk() {
-    let Some(lab) = lab!() else { return };
+    let Some(lab) = lab!(private) else { return };
     let disk = lab.path("disk");
-    if !mounted(&lab, &disk, "size=64k,ro") {
-        return;
-    }
+    mount_tmpfs(&disk, "size=64k,ro");
     let spec = lab.agent("agent-one", "127.0.0.10").arg(format!("-data-dir={}", disk.display()));
     let said = refused(spec.spawn());
     for part in ["Read-only file system", "-data-dir", &disk.display().to_string()] {

@@ -4,7 +4,7 @@ use std::{
     fs::Permissions, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration,
 };
 
-use crate::support::{Agent, Lab, Spec, lab, skip};
+use crate::support::{Agent, Lab, Spec, lab};
 
 /// Timeout for each step. It is generous for busy machines.
 const SOON: Duration = Duration::from_secs(60);
@@ -52,13 +52,10 @@ fn amazons_program_finds_agents_with_a_tag() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn srv_records_contain_names_and_ports() {
-    let Some(lab) = lab!() else { return };
+    let Some(lab) = lab!(private) else { return };
     let config = Path::new("/etc/resolv.conf");
-    if !lab.place.can_mount() || !config.exists() {
-        skip(&format!("this system does not allow namespaces, or has no {}", config.display()));
-        return;
-    }
     let servers = lab.write("resolv.conf", "nameserver 127.0.0.10\n");
     let mount = Command::new("mount").arg("--bind").arg(&servers).arg(config).status();
     assert!(mount.is_ok_and(|s| s.success()), "cannot replace {}", config.display());
@@ -72,12 +69,9 @@ fn srv_records_contain_names_and_ports() {
 
 /// All hosts of a network hear each other, so clusters differ by datacenter and key.
 #[test]
+#[ignore = "needs namespaces"]
 fn clusters_on_one_network_stay_apart() {
-    let Some(lab) = lab!() else { return };
-    if !lab.place.can_mount() {
-        skip("this system does not allow namespaces");
-        return;
-    }
+    let Some(lab) = lab!(private) else { return };
     let flags = ["-datacenter=dc1", "-datacenter=dc2", "-encrypt=6mJxhf0Ovmkn9Bbhyu+HpA=="];
     let mut agents = Vec::new();
     for (i, name) in ["a", "b", "c", "d", "e", "f"].into_iter().enumerate() {

@@ -15,7 +15,9 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 
-use crate::support::{Agent, Lab, binary, eventually, http, lab, process::Process, quorate, skip};
+use crate::support::{
+    Agent, Lab, binary, eventually, http, lab, process::Process, quorate, require,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 /// The virtual address of `db`.
@@ -33,18 +35,15 @@ fn sh(command: &str) -> Option<String> {
     out.status.success().then(|| String::from_utf8_lossy(&out.stdout).into_owned())
 }
 
-/// Whether this test can have virtual addresses and several users.
-fn is_possible(lab: &Lab) -> bool {
-    let is_possible = lab.place.can_mount()
-        && sh(r#"grep -q 4294967295 /proc/self/uid_map; mount -t tmpfs none /run"#).is_some()
-        && ["-user=0", "-remove"].iter().all(|flag| {
-            let out = quorate(&["connect", "prepare", flag]);
-            out.code == Some(0) && out.stderr.is_empty()
-        });
-    if !is_possible {
-        skip("this needs root, and Linux 5.9 with nftables and tc");
+/// Fails the test unless it can have virtual addresses and several users.
+fn require_virtual_addresses() {
+    require(&["nft", "tc"]);
+    assert!(sh("grep -q 4294967295 /proc/self/uid_map").is_some(), "this test needs root");
+    sh("mount -t tmpfs none /run").expect("a tmpfs on /run");
+    for flag in ["-user=0", "-remove"] {
+        let out = quorate(&["connect", "prepare", flag]);
+        assert_eq!((out.code, out.stderr.as_str()), (Some(0), ""), "connect prepare {flag}");
     }
-    is_possible
 }
 
 /// A TCP socket that belongs to a user.
@@ -129,8 +128,10 @@ fn address_of(agent: &Agent, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn another_user_gets_no_connections_of_a_service() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
     let mut agent = agent(&lab, SERVICES);
     let proxy = proxy(&agent, "");
@@ -159,8 +160,10 @@ fn another_user_gets_no_connections_of_a_service() {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_program_cannot_pass_for_its_host() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
     let both = r#"service { name = "a" connect { user = "7002" } }
                   service { name = "b" connect { user = "7002" } }"#;
@@ -195,8 +198,10 @@ fn a_program_cannot_pass_for_its_host() {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_revoked_token_ends_connections_and_a_stopped_agent_does_not() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
     let acl = r#"acl { enabled = true default_policy = "deny" tokens { master = "root" } }"#;
     let hcl = format!("{SERVICES}\n{acl}");
@@ -258,8 +263,10 @@ fn register(agent: &Agent, name: &str, port: u16, user: u32) {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_service_with_its_own_sidecar_does_not_count_as_the_host() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
     let agent = agent(&lab, r#"service { name = "db" port = 7000 }"#);
     register(&agent, "shop", 7005, SHOP);
@@ -271,8 +278,10 @@ fn a_service_with_its_own_sidecar_does_not_count_as_the_host() {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_sidecar_checks_the_owner_and_keeps_no_old_intentions_when_it_is_deregistered() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let stranger = Server::start(STRANGER, "127.0.0.1:7000", "stranger");
     let mut first = agent(&lab, "");
     register(&first, "db", 7000, POSTGRES);
@@ -309,8 +318,10 @@ fn a_sidecar_checks_the_owner_and_keeps_no_old_intentions_when_it_is_deregistere
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_scan_of_virtual_addresses_stops_nobody_else() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
     let agent = agent(&lab, SERVICES);
     let proxy = proxy(&agent, "");
@@ -321,8 +332,10 @@ fn a_scan_of_virtual_addresses_stops_nobody_else() {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn services_listen_on_ipv6_loopback_and_on_unix_sockets() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let _db = Server::start(POSTGRES, "[::1]:7000", "db");
     let path = lab.path("cache.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -342,13 +355,13 @@ fn services_listen_on_ipv6_loopback_and_on_unix_sockets() {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_published_port_takes_no_virtual_address() {
-    let Some(lab) = lab!().filter(is_possible) else { return };
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let rules = "add table nat; add chain nat out { type nat hook output priority -100; };\
                  add rule nat out fib daddr type local tcp dport 80 dnat to 127.0.0.5:8080";
-    if sh(&format!("nft '{rules}'")).is_none() {
-        return skip("nft is not installed");
-    }
+    sh(&format!("nft '{rules}'")).expect("NAT in the kernel");
     let _container = Server::start(0, "127.0.0.5:8080", "container");
     let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
     let web = r#"service { name = "web" port = 80 }"#;
@@ -360,8 +373,10 @@ fn a_published_port_takes_no_virtual_address() {
 }
 
 #[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn prepare_leaves_a_range_in_use_alone_and_can_be_undone() {
-    let Some(_lab) = lab!().filter(is_possible) else { return };
+    let Some(_lab) = lab!(private) else { return };
+    require_virtual_addresses();
     let state = || sh("ip -o address; ip route show table all; tc filter show dev lo egress");
     let before = state();
     assert_eq!(quorate(&["connect", "prepare"]).code, Some(0));

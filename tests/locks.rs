@@ -4,9 +4,7 @@ use std::{fs, path::Path, process::Command, time::Duration};
 
 use rustix::process::Signal;
 
-use crate::support::{
-    Agent, Process, binary, http, lab, place::find, process::exists, skip, until,
-};
+use crate::support::{Agent, Process, binary, http, lab, process::exists, require, until};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -89,11 +87,10 @@ fn a_program_stops_with_its_lock() {
 
 /// A firewall forgets the client's connections to its server, and lets new ones through.
 #[test]
+#[ignore = "needs namespaces, nft and ss"]
 fn a_session_is_renewed_on_a_new_connection_before_the_dead_one_ends() {
-    let Some(lab) = lab!() else { return };
-    let (Some(nft), Some(ss), true) = (find(&["nft"]), find(&["ss"]), lab.place.can_mount()) else {
-        return skip("it needs nft, ss and namespaces");
-    };
+    let Some(lab) = lab!(private) else { return };
+    require(&["nft", "ss"]);
     let _server = lab.agent("server", "127.0.0.11").server().start();
     let client = lab.agent("client", "127.0.0.12").arg("-retry-join=127.0.0.11").start();
     let (session, _) = until("a session", SOON, || {
@@ -103,7 +100,7 @@ fn a_session_is_renewed_on_a_new_connection_before_the_dead_one_ends() {
     });
     let ports = || -> Vec<String> {
         let filter = ["-tnH", "state", "established", "dst", "127.0.0.11:8300"];
-        let listed = Command::new(&ss).args(filter).output().unwrap().stdout;
+        let listed = Command::new("ss").args(filter).output().unwrap().stdout;
         let listed = String::from_utf8_lossy(&listed);
         let sources = listed.split_whitespace().filter_map(|at| at.strip_prefix("127.0.0.12:"));
         sources.map(String::from).collect()
@@ -113,7 +110,7 @@ fn a_session_is_renewed_on_a_new_connection_before_the_dead_one_ends() {
         "add table ip t; add chain ip t c {{ type filter hook input priority 0; }}; \
          add rule ip t c tcp sport {{ {dead} }} drop; add rule ip t c tcp dport {{ {dead} }} drop"
     );
-    assert!(Command::new(nft).arg(rules).status().unwrap().success());
+    assert!(Command::new("nft").arg(rules).status().unwrap().success());
     assert_eq!(client.put(&format!("/v1/session/renew/{}", session.as_str().unwrap())).status, 200);
     assert!(ports().iter().any(|port| dead.contains(port)), "it has waited for the kernel");
 }

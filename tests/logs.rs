@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{binary, eventually, http, lab, skip};
+use crate::support::{binary, eventually, http, lab};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -22,12 +22,9 @@ const OWN_DEV: &str = "set -e
     mount --rbind dev /dev";
 
 #[test]
+#[ignore = "needs namespaces"]
 fn lines_go_to_syslog_and_to_files_that_are_rotated() {
-    let Some(lab) = lab!() else { return };
-    if !lab.place.can_mount() {
-        skip("this system does not allow namespaces");
-        return;
-    }
+    let Some(lab) = lab!(private) else { return };
     let dev = Command::new("sh").args(["-c", OWN_DEV]).current_dir(lab.path("")).status();
     assert!(dev.expect("a shell").success());
     let logs = lab.path("new/logs");

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::{
     access::{MANAGEMENT, ask, token},
-    support::{Agent, Lab, Spec, eventually, http, lab, quorate},
+    support::{Agent, Lab, Spec, eventually, http, lab, quorate, require, until},
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -191,19 +191,30 @@ fn no_spelling_gives_the_identity_of_another_service_or_of_a_host() {
         let (status, why) = leaf(&web, name);
         assert!(status != 200 && why.contains("the name has"), "{name}: {why}");
     }
-    // With a DNS name in the certificate, no client takes the common name for one.
-    let found: Value = serde_json::from_str(&leaf(&web, "db.service.consul").1).unwrap();
-    let file = lab.write("leaf.pem", found["CertPEM"].as_str().unwrap());
-    let mut openssl = std::process::Command::new("openssl");
-    openssl.args(["x509", "-noout", "-checkhost", "db.service.consul", "-in"]).arg(file);
-    match openssl.output() {
-        Ok(out) => assert!(String::from_utf8_lossy(&out.stdout).contains("NOT match"), "{out:?}"),
-        Err(e) => crate::support::skip(&format!("openssl does not start ({e})")),
-    }
     let path = "/v1/connect/intentions/exact?source=web&destination=Db";
     lacks(&agent, &web, path, &json!({ "Action": "allow" }), ("intention:write", "Db"));
     let entry = json!({ "Kind": "service-defaults", "Name": "Db" });
     lacks(&agent, &web, "/v1/config", &entry, ("service:write", "Db"));
+}
+
+/// With a DNS name in the certificate, no client takes the common name for one.
+#[test]
+#[ignore = "needs openssl"]
+fn a_service_named_like_a_host_name_gets_no_certificate_for_that_name() {
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
+    let (agent, web) = with_db(&lab);
+    let (found, _) = until("the CA signs", SOON, || {
+        let path = "/v1/agent/connect/ca/leaf/db.service.consul";
+        let (status, body) = ask(&agent, &web, "GET", path, "");
+        if status == 200 { Ok(body) } else { Err(body) }
+    });
+    let found: Value = serde_json::from_str(&found).unwrap();
+    let file = lab.write("leaf.pem", found["CertPEM"].as_str().unwrap());
+    let mut openssl = std::process::Command::new("openssl");
+    openssl.args(["x509", "-noout", "-checkhost", "db.service.consul", "-in"]).arg(file);
+    let out = openssl.output().unwrap();
+    assert!(String::from_utf8_lossy(&out.stdout).contains("NOT match"), "{out:?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Makes the picture of the web interface in README.md. `scripts/screenshot` runs it.
 
-use std::{path::Path, process::Command, thread, time::Duration};
+use std::{env, path::PathBuf, process::Command, thread, time::Duration};
 
 use serde_json::json;
 
@@ -38,13 +38,12 @@ fn send(agent: &Agent, path: &str, body: &serde_json::Value) {
 }
 
 #[test]
-#[ignore = "changes docs/ui.png"]
+#[ignore = "needs Chromium and namespaces"]
 fn of_a_small_cluster() {
-    let Some(lab) = lab!() else { return };
-    assert!(lab.place.can_mount(), "the addresses of the nodes need a network namespace");
+    let Some(lab) = lab!(private) else { return };
     let route = ["route", "add", "local", "10.0.0.0/24", "dev", "lo"];
     assert!(Command::new("ip").args(route).status().expect("ip starts").success());
-    let mut browser = Browser::start().expect("Chromium is installed");
+    let mut browser = Browser::start();
     let start = |(i, (name, ip)): (usize, &(&str, u8))| {
         let agent = lab.agent(name, &format!("10.0.0.{ip}")).arg("-retry-join=10.0.0.11");
         let is_server = i < 3;
@@ -83,6 +82,6 @@ fn of_a_small_cluster() {
     send(&agents[6], reason, &json!(null));
     browser.shows(&["503 Service Unavailable", "new disk"]);
     wait(15);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the repository");
-    browser.picture(&root.join("docs/ui.png"));
+    let file = env::var_os("QUORATE_SCREENSHOT").map_or_else(|| lab.path("ui.png"), PathBuf::from);
+    browser.picture(&file);
 }

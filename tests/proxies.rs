@@ -11,7 +11,7 @@ use hickory_proto::{op::ResponseCode, rr::RecordType};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::support::{Agent, binary, eventually, http, lab, process::Process, skip};
+use crate::support::{Agent, binary, eventually, http, lab, process::Process};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -154,10 +154,9 @@ fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
 }
 
 #[test]
-fn a_virtual_name_leads_to_a_service_on_any_port() {
+fn a_service_has_a_virtual_name() {
     let Some(lab) = lab!() else { return };
     let agent = lab.agent("one", "127.0.0.11").server().start();
-    echo("127.0.0.1:7000");
     register(&agent, &json!({ "Name": "db", "Port": 7000 }));
     let found = |name: &str, kind| agent.dig(name, kind);
     eventually("db has an address", SOON, || {
@@ -172,13 +171,21 @@ fn a_virtual_name_leads_to_a_service_on_any_port() {
         let answer = found(name, kind);
         assert_eq!((answer.code(), answer.answers().len()), (code, 0), "{name}");
     }
-    if !lab.place.can_mount() {
-        return skip("virtual addresses need a network of their own");
-    }
+}
+
+#[test]
+#[ignore = "needs root, namespaces and Linux 5.9"]
+fn a_virtual_address_leads_to_a_service_on_any_port() {
+    let Some(lab) = lab!(private) else { return };
+    let agent = lab.agent("one", "127.0.0.11").server().start();
+    echo("127.0.0.1:7000");
+    register(&agent, &json!({ "Name": "db", "Port": 7000 }));
+    eventually("db has an address", SOON, || {
+        !agent.dig("db.virtual.consul", RecordType::A).answers().is_empty()
+    });
     let mut host = proxy(&agent, &[]);
-    if host.line("on virtual addresses", SOON).text.contains("cannot") {
-        return skip("virtual addresses need root, and Linux 5.9");
-    }
+    let line = host.line("on virtual addresses", SOON).text;
+    assert!(!line.contains("cannot"), "{line}");
     for port in [1, 7000] {
         assert_eq!(ask(&format!("240.149.0.124:{port}"), "hello").as_deref(), Ok("hello"));
     }

@@ -2,7 +2,7 @@
 
 use std::{process::Command, time::Duration};
 
-use crate::support::{Agent, lab, quorate, skip};
+use crate::support::{Agent, lab, quorate};
 
 const SOON: Duration = Duration::from_secs(40);
 
@@ -32,12 +32,9 @@ fn after_a_power_cut_a_host_that_does_not_come_back_is_listed_as_failed() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn clients_find_servers_that_were_all_replaced() {
-    let Some(lab) = lab!() else { return };
-    if !lab.place.can_mount() {
-        skip("this system does not allow namespaces");
-        return;
-    }
+    let Some(lab) = lab!(private) else { return };
     let names = lab.write("hosts", "127.0.0.11 servers\n");
     let mount = Command::new("mount").arg("--bind").arg(&names).arg("/etc/hosts").status();
     assert!(mount.is_ok_and(|s| s.success()), "cannot replace /etc/hosts");

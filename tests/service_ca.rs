@@ -11,21 +11,12 @@ use serde_json::{Value, json};
 
 use crate::{
     connections::{ask, get, is_accepted},
-    support::{Agent, Lab, eventually, lab, place::find, quorate, skip},
+    support::{Agent, Lab, eventually, lab, quorate, require},
 };
 
 const SOON: Duration = Duration::from_secs(30);
 const CA: &str = "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=keyCertSign";
 const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
-
-pub(crate) fn has_openssl() -> bool {
-    find(&["openssl"])
-        .or_else(|| {
-            skip("openssl is not installed");
-            None
-        })
-        .is_some()
-}
 
 /// Runs openssl in the directory of the test.
 pub(crate) fn openssl(lab: &Lab, words: &str) -> String {
@@ -77,8 +68,10 @@ fn rotate(lab: &Lab, agent: &Agent, certificate: &str, key: &str) -> (String, St
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn every_form_of_key_signs_for_services_and_agents() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
     let agent = server(&lab, "");
     let curve = |name| format!("-newkey ec -pkeyopt ec_paramgen_curve:{name}");
     for (options, subject, conversion, bits) in [
@@ -126,8 +119,10 @@ fn every_form_of_key_signs_for_services_and_agents() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_ca_that_clients_would_refuse_is_refused() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
     let agent = server(&lab, "");
     let make = |options: &str| make_ca(&lab, "ca", &format!("-subj /CN=ca {options}"));
     let [good, _] = make(&format!("{P256} {CA}"));
@@ -152,16 +147,18 @@ fn a_ca_that_clients_would_refuse_is_refused() {
     assert_eq!(get(&agent, "/v1/connect/ca/roots"), before);
 }
 
-/// The chain that Java sends with the key in `web.p12`. `None`: there is no Java.
-fn java_chain(lab: &Lab) -> Option<String> {
-    let mut list = Command::new(find(&["keytool"])?);
+/// The chain that Java sends with the key in `web.p12`.
+fn java_chain(lab: &Lab) -> String {
+    let mut list = Command::new("keytool");
     list.args(["-list", "-rfc", "-alias", "web", "-storepass", "changeit", "-keystore"]);
-    Some(String::from_utf8(list.arg(lab.path("tls/web.p12")).output().unwrap().stdout).unwrap())
+    String::from_utf8(list.arg(lab.path("tls/web.p12")).output().unwrap().stdout).unwrap()
 }
 
 #[test]
+#[ignore = "needs openssl and Java's keytool"]
 fn clients_of_the_old_ca_and_of_the_company_accept_a_rotated_chain() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl", "keytool"]);
     let agent = server(&lab, "");
     let make = |name: &str, parent: &str| {
         let parent = match parent {
@@ -179,7 +176,7 @@ fn clients_of_the_old_ca_and_of_the_company_accept_a_rotated_chain() {
         (format!("{second}{middle}{root}"), second_key, &root),
     ] {
         let (old_cas, leaf) = rotate(&lab, &agent, &bundle, &key);
-        for chain in std::iter::once(leaf).chain(java_chain(&lab)) {
+        for chain in [leaf, java_chain(&lab)] {
             for known in [&old_cas, anchor, &read(&lab, "tls/ca.crt")] {
                 assert!(is_accepted(&lab, &chain, known), "{chain}\n{known}");
             }
@@ -188,8 +185,10 @@ fn clients_of_the_old_ca_and_of_the_company_accept_a_rotated_chain() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn no_agent_passes_for_a_service() {
-    let Some(lab) = lab!().filter(|_| has_openssl()) else { return };
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
     let key = quorate(&["keygen"]).stdout.trim().to_owned();
     let names = r#"dns_san = ["db.service.consul", "db.service.other", "one.example.com"]"#;
     let settings = format!("auto_encrypt {{ allow_tls = true {names} }} alt_domain = \"other\"");
@@ -236,15 +235,22 @@ fn links_in_the_directory_make_the_command_touch_nothing_else() {
     assert_eq!(write_files(&lab, &agent, "own"), "");
     link("loop", "loop");
     assert!(write_files(&lab, &agent, "loop").contains("cannot write to"));
-    link("other", "foreign");
-    // Only root can give a link away.
-    if lchown(lab.path("foreign"), Some(1001), None).is_ok() {
-        for dir in ["foreign", "foreign/below"] {
-            assert!(write_files(&lab, &agent, dir).contains("user 1001 controls"), "{dir}");
-        }
-    }
     assert_eq!(
         (kept.map(|name| read(&lab, name)), count("other")),
         (["data"; 4].map(String::from), 1)
     );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_files_are_written_through_a_link_of_another_user() {
+    let Some(lab) = lab!() else { return };
+    fs::create_dir(lab.path("other")).unwrap();
+    symlink("other", lab.path("foreign")).unwrap();
+    lchown(lab.path("foreign"), Some(1001), None).expect("only root can give a link away");
+    let agent = server(&lab, "");
+    for dir in ["foreign", "foreign/below"] {
+        assert!(write_files(&lab, &agent, dir).contains("user 1001 controls"), "{dir}");
+    }
+    assert_eq!(fs::read_dir(lab.path("other")).unwrap().count(), 0);
 }

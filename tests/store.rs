@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    data_dir::{fill, mounted},
+    data_dir::{fill, mount_tmpfs},
     support::{Agent, Lab, Spec, eventually, http, lab, until},
 };
 
@@ -94,12 +94,11 @@ fn large() -> String {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_leader_with_a_full_disk_hands_over() {
-    let Some(lab) = lab!() else { return };
+    let Some(lab) = lab!(private) else { return };
     let specs: Vec<Spec> = (11..=13).map(|n| server(&lab, n)).collect();
-    if !specs.iter().all(|spec| mounted(&lab, spec.data(), "size=32m")) {
-        return;
-    }
+    specs.iter().for_each(|spec| mount_tmpfs(spec.data(), "size=32m"));
     let servers: Vec<Agent> = specs.iter().map(Spec::start).collect();
     write(&servers[0], "a", "1");
     let full = leader(&servers);
@@ -115,12 +114,11 @@ fn a_leader_with_a_full_disk_hands_over() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_single_server_with_a_full_disk_says_so_and_can_be_restarted() {
-    let Some(lab) = lab!() else { return };
+    let Some(lab) = lab!(private) else { return };
     let spec = lab.agent("n11", "127.0.0.11").server();
-    if !mounted(&lab, spec.data(), "size=16m") {
-        return;
-    }
+    mount_tmpfs(spec.data(), "size=16m");
     let mut agent = spec.start();
     write(&agent, "a", "1");
     fill(spec.data());

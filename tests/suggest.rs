@@ -17,7 +17,7 @@ use std::{
 use serde_json::{Value, json};
 use socket2::SockRef;
 
-use crate::support::{Agent, Lab, Output, Process, binary, http, lab, skip, until};
+use crate::support::{Agent, Lab, Output, Process, binary, http, lab, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
@@ -61,17 +61,13 @@ fn untouchable(address: &str) -> TcpListener {
 }
 
 impl Host {
-    fn new(lab: Option<Lab>) -> Option<Self> {
-        let lab = lab?;
-        if !lab.place.can_mount() {
-            skip("without a network of its own, the command would ask the programs of this host");
-            return None;
-        }
+    /// Without a network of its own, the command would ask the programs of this machine.
+    fn new(lab: Lab) -> Self {
         let added = Process::start(Path::new("ip"), &["address", "add", "10.0.0.7", "dev", "lo"]);
         assert_eq!(added.finish(SOON).code, Some(0));
         fs::write("/proc/self/comm", "systemd").unwrap();
         fs::create_dir(lab.path("config")).unwrap();
-        Some(Self { lab, programs: Vec::new() })
+        Self { lab, programs: Vec::new() }
     }
 
     /// Starts a process with this name that has these sockets.
@@ -166,8 +162,10 @@ fn left_out(out: &Output, port: &str, why: &str) {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn an_agent_starts_with_the_output_and_all_checks_pass() {
-    let Some(mut host) = Host::new(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
+    let mut host = Host::new(lab);
     let postgres = host.server("postgres", "0.0.0.0:5432", false, b"N");
     let other = host.server("redis-server", "10.0.0.7:6300", false, b"-NOAUTH\r\n");
     let _redis = host.server("redis-server", "0.0.0.0:6379", false, b"+PONG\r\n");
@@ -224,8 +222,10 @@ fn an_agent_starts_with_the_output_and_all_checks_pass() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn each_port_that_is_left_out_has_a_reason() {
-    let Some(mut host) = Host::new(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
+    let mut host = Host::new(lab);
     let ports = [7001, 7002, 7003, 7004, 7005, 40_000];
     let ports = ports.map(|port| untouchable(&format!("0.0.0.0:{port}")));
     let (local, client) =
@@ -284,8 +284,10 @@ fn each_port_that_is_left_out_has_a_reason() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_range_of_ports_does_not_become_more_services_with_each_run() {
-    let Some(mut host) = Host::new(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
+    let mut host = Host::new(lab);
     let ports: Vec<_> = (7001..=7020).map(|port| untouchable(&format!("0.0.0.0:{port}"))).collect();
     host.program("relay", &ports.iter().map(TcpListener::as_fd).collect::<Vec<_>>());
     let first = host.suggest(&[]);
@@ -297,8 +299,10 @@ fn a_range_of_ports_does_not_become_more_services_with_each_run() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn published_ports_belong_to_their_containers() {
-    let Some(mut host) = Host::new(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
+    let mut host = Host::new(lab);
     let _redis = host.server("docker-proxy", "0.0.0.0:7000", false, b"+PONG\r\n");
     let (mysql, hidden) = (untouchable("0.0.0.0:3306"), untouchable("0.0.0.0:7002"));
     host.program("docker-proxy", &[mysql.as_fd(), hidden.as_fd()]);
@@ -332,8 +336,10 @@ fn published_ports_belong_to_their_containers() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn labels_count_as_for_the_agent_and_replicas_share_a_name() {
-    let Some(host) = Host::new(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
+    let host = Host::new(lab);
     let _web = serve("0.0.0.0:8001", false, OK);
     let port = |at: u16, inner: u16| json!({"PublicPort": at, "PrivatePort": inner, "Type": "tcp"});
     let replica = |project: &str, public: u16| {
@@ -381,8 +387,10 @@ fn labels_count_as_for_the_agent_and_replicas_share_a_name() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_check_sees_whether_a_port_is_open_without_a_connection() {
-    let Some(host) = Host::new(lab!()) else { return };
+    let Some(lab) = lab!(private) else { return };
+    let host = Host::new(lab);
     let check =
         |at| format!("check {{ id = \"{at}\", listening = \"{at}\", interval = \"1s\" }}\n");
     let agent = host.agent(&["10.0.0.7:7000", "0.0.0.0:7001/udp"].map(check).concat());

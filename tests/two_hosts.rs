@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, fs, path::Path, time::Duration};
 
-use crate::support::{Lab, Process, binary, lab, place::find, skip};
+use crate::support::{Process, binary, lab, require};
 
 /// Timeout for all steps on all hosts. It is generous for busy machines.
 const DONE: Duration = Duration::from_secs(120);
@@ -108,17 +108,6 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.trim_end().replace('\'', r"'\''"))
 }
 
-/// Whether this system can run several hosts, and has the programs for the commands on them.
-fn possible(lab: &Lab, programs: &[&str]) -> bool {
-    let missing = programs.iter().find(|program| find(&[program]).is_none());
-    if let Some(program) = missing {
-        skip(&format!("{program} is not installed"));
-    } else if !lab.place.can_mount() {
-        skip("this system does not allow namespaces");
-    }
-    missing.is_none() && lab.place.can_mount()
-}
-
 /// Runs `scripts/two-hosts`.
 fn run(arguments: impl IntoIterator<Item = String>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -137,11 +126,10 @@ fn on_two_hosts(scripts: &[String; 2]) {
 /// The first `agent` command runs on the first host, and the second one on the second host. All
 /// other commands run on both.
 #[test]
+#[ignore = "needs namespaces, dig and curl"]
 fn the_tour_of_the_readme() {
-    let Some(lab) = lab!() else { return };
-    if !possible(&lab, &["dig", "curl"]) {
-        return;
-    }
+    let Some(_lab) = lab!(private) else { return };
+    require(&["dig", "curl"]);
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let readme = fs::read_to_string(root.join("README.md")).expect("the README");
     let from = readme.find("## Run it on your hosts").expect("the start of the tour");
@@ -169,11 +157,10 @@ fn the_tour_of_the_readme() {
 
 /// The commands of Consul's own tutorial, with the program called `consul`.
 #[test]
+#[ignore = "needs namespaces, dig and curl"]
 fn consuls_tutorial() {
-    let Some(lab) = lab!() else { return };
-    if !possible(&lab, &["dig", "curl"]) {
-        return;
-    }
+    let Some(_lab) = lab!(private) else { return };
+    require(&["dig", "curl"]);
     // The hosts share /mnt.
     let start = "ln -sf quorate /mnt/bin/consul\nmkdir /etc/consul.d\n";
     let both = "check 'consul members | wc -l' 3
@@ -204,32 +191,28 @@ fn consuls_tutorial() {
 
 /// The commands of Consul's tutorial on datacenters.
 #[test]
+#[ignore = "needs namespaces, dig and curl"]
 fn consuls_tutorial_on_datacenters() {
-    let Some(lab) = lab!() else { return };
-    if !possible(&lab, &["dig", "curl"]) {
-        return;
-    }
+    let Some(_lab) = lab!(private) else { return };
+    require(&["dig", "curl"]);
     let script = format!("{CHECK}{TWO_DATACENTERS}{JOIN}{ASK}");
     run(["--datacenters".to_owned(), script]);
 }
 
 /// The same tutorial has another way to join them.
 #[test]
+#[ignore = "needs namespaces, dig and curl"]
 fn datacenters_join_when_they_start() {
-    let Some(lab) = lab!() else { return };
-    if !possible(&lab, &["dig", "curl"]) {
-        return;
-    }
+    let Some(_lab) = lab!(private) else { return };
+    require(&["dig", "curl"]);
     let script = format!("{CHECK}{JOIN_AT_START}{TWO_DATACENTERS}{ASK}");
     run(["--datacenters".to_owned(), script]);
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn agents_on_one_network_need_no_address() {
-    let Some(lab) = lab!() else { return };
-    if !possible(&lab, &[]) {
-        return;
-    }
+    let Some(_lab) = lab!(private) else { return };
     let script = "quorate agent -data-dir=data -retry-join=mdns -retry-interval=1s > agent.log &
         check 'quorate members | cut -d \" \" -f 1 | tail -n +2 | xargs' 'host-one host-two'\n";
     on_two_hosts(&[script.to_owned(), script.to_owned()]);
@@ -238,11 +221,10 @@ fn agents_on_one_network_need_no_address() {
 /// The first host is the DNS server of the second one, where `packaging/names` lets the agent
 /// answer.
 #[test]
+#[ignore = "needs namespaces, getent and awk"]
 fn all_programs_find_names_of_the_cluster_and_all_others() {
-    let Some(lab) = lab!() else { return };
-    if !possible(&lab, &["getent", "unshare", "awk"]) {
-        return;
-    }
+    let Some(_lab) = lab!(private) else { return };
+    require(&["getent", "awk"]);
     let names = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/names");
     let site = "quorate agent -dev -node=site -domain=company -bind=172.20.20.10 -client=0.0.0.0 \
          -dns-port=53 > agent.log &

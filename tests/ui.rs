@@ -55,9 +55,10 @@ fn is_clean(browser: &Browser, agent: &Agent) {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_says_why_an_instance_is_not_in_dns() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     let two = lab.agent("two", "127.0.0.11").arg("-retry-join=127.0.0.10").start();
     register(&one, "web", "web-1");
@@ -97,9 +98,10 @@ fn the_page_says_why_an_instance_is_not_in_dns() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_shows_who_talks_to_whom() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     for name in ["db", "api", "web", "cron", "backup"] {
         register(&one, name, name);
@@ -132,9 +134,10 @@ fn the_page_shows_who_talks_to_whom() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn everything_can_be_done_with_the_keyboard() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     register(&one, "web", "web-1");
     open(&mut browser, &one, "");
@@ -177,9 +180,10 @@ fn everything_can_be_done_with_the_keyboard() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn text_that_is_not_saved_stays_whatever_others_do_to_the_key() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     let path = "/v1/kv/app/a?raw";
     until("the server accepts keys", SOON, || {
@@ -223,9 +227,10 @@ fn text_that_is_not_saved_stays_whatever_others_do_to_the_key() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn values_that_are_not_text_are_shown_and_replaced() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     until("the server accepts keys", SOON, || {
         let put = http::request_with(one.http(), "PUT", "/v1/kv/logo", b"\xffP\0\n");
@@ -242,9 +247,10 @@ fn values_that_are_not_text_are_shown_and_replaced() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn text_from_members_is_never_markup() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     let check = json!({"CheckID": MARKUP, "Name": MARKUP, "Output": MARKUP, "Notes": MARKUP,
         "Status": "critical", "ServiceID": MARKUP});
@@ -281,9 +287,10 @@ fn text_from_members_is_never_markup() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_works_without_servers() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let mut one = lab.agent("one", "127.0.0.10").server().start();
     let spec = lab.agent("two", "127.0.0.11").arg("-retry-join=127.0.0.10").arg("-ui");
     let mut two = spec.start();
@@ -306,9 +313,10 @@ fn the_page_works_without_servers() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_shows_other_datacenters() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     let two = lab.agent("two", "127.0.0.11").server().arg("-datacenter=dc2").start();
     register(&two, "far", "far-1");
@@ -331,9 +339,10 @@ fn the_page_shows_other_datacenters() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_shows_what_was_down_and_why() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     takes_notes(&one);
     // Events of the same second have no order.
@@ -372,9 +381,10 @@ fn the_page_shows_what_was_down_and_why() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_asks_before_it_breaks_a_value() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     until("there is a leader", SOON, || {
         let body = br#"{"Name": "worker"}"#;
@@ -405,9 +415,10 @@ fn the_page_asks_before_it_breaks_a_value() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_shows_who_is_unusually_far() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").start();
     for n in 1..=4 {
         let node = format!("db-{n}");
@@ -426,10 +437,11 @@ fn the_page_shows_who_is_unusually_far() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_page_takes_a_token() {
     const SECRET: &str = "11111111-2222-4333-8444-555555555555";
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let acl = format!("enabled = true tokens {{ initial_management = \"{SECRET}\" }}");
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui");
     let one = one.arg(format!("-hcl=acl {{ {acl} }}")).start();
@@ -455,10 +467,11 @@ fn the_page_takes_a_token() {
 
 /// Consul's page needs no more than that.
 #[test]
+#[ignore = "needs Chromium"]
 fn a_token_for_nodes_and_services_is_enough_for_the_page() {
     const SECRET: &str = "11111111-2222-4333-8444-555555555555";
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let acl = format!("tokens {{ initial_management = \"{SECRET}\" }}");
     let acl = format!("-hcl=acl {{ enabled = true, default_policy = \"deny\", {acl} }}");
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").arg(acl).start();
@@ -485,9 +498,10 @@ fn a_token_for_nodes_and_services_is_enough_for_the_page() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_thousand_nodes_do_not_make_the_page_large() {
     let Some(lab) = lab!() else { return };
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     let one = lab.agent("one", "127.0.0.10").arg("-ui").start();
     for n in 0..10 {
         register(&one, &format!("service-{n}"), &format!("id-{n}"));

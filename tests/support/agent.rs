@@ -27,16 +27,21 @@ pub(crate) const COMMAND: Duration = Duration::from_secs(90);
 #[derive(Debug)]
 pub(crate) struct Lab {
     /// The network that the test uses.
-    pub(crate) place: Place,
+    _place: Place,
     dir: TempDir,
 }
 
 /// Creates the environment of the calling test. `None` means that the test has to return: it has
-/// already run in its own namespaces, or cannot run on this host.
+/// already run in its own namespaces. `lab!(private)` is for tests that change the network or mount
+/// file systems: it fails if the system does not allow namespaces.
 macro_rules! lab {
     () => {{
         fn here() {}
-        $crate::support::Lab::open(std::any::type_name_of_val(&here))
+        $crate::support::Lab::open(std::any::type_name_of_val(&here), false)
+    }};
+    (private) => {{
+        fn here() {}
+        $crate::support::Lab::open(std::any::type_name_of_val(&here), true)
     }};
 }
 pub(crate) use lab;
@@ -46,9 +51,9 @@ impl Lab {
     ///
     /// # Panics
     /// If the test failed in its namespaces, or no temporary directory can be created.
-    pub(crate) fn open(marker: &str) -> Option<Self> {
-        let place = super::place::enter(marker)?;
-        Some(Self { place, dir: tempfile::tempdir().expect("a temporary directory") })
+    pub(crate) fn open(marker: &str, needs_namespaces: bool) -> Option<Self> {
+        let place = super::place::enter(marker, needs_namespaces)?;
+        Some(Self { _place: place, dir: tempfile::tempdir().expect("a temporary directory") })
     }
 
     /// A path in the test's temporary directory.

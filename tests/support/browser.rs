@@ -17,10 +17,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{
-    place::{self, skip},
-    wait::until,
-};
+use super::{place, wait::until};
 
 /// Environment variable with the path of Chromium or Chrome.
 const VARIABLE: &str = "QUORATE_BROWSER";
@@ -69,19 +66,14 @@ fn find() -> Option<PathBuf> {
 }
 
 impl Browser {
-    /// Starts the browser. `None` if there is none on this host.
+    /// Starts the browser.
     ///
     /// # Panics
-    /// If it does not start.
-    pub(crate) fn start() -> Option<Self> {
+    /// If it is not installed, or does not start.
+    pub(crate) fn start() -> Self {
         let Some(path) = find() else {
-            skip(&format!("no Chromium; run scripts/setup, or set {VARIABLE} to its path"));
-            return None;
+            panic!("Chromium is not in PATH; run scripts/setup, or set {VARIABLE} to its path");
         };
-        Some(Self::start_program(&path))
-    }
-
-    fn start_program(path: &Path) -> Self {
         let profile = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT]).arg(path).args(FLAGS);

@@ -5,6 +5,9 @@
 //! and a temporary directory. Agents ([`Spec`], [`Agent`]) listen on 127.0.0.x with the default
 //! ports.
 //!
+//! No test skips itself. One that needs more than Rust and a C linker is
+//! `#[ignore = "needs ..."]`, and fails without it: see `lab!(private)` and [`require`].
+//!
 //! All processes end with the test, even if it panics or is killed: agents exit when their standard
 //! input is closed. Use [`wait`] instead of fixed delays.
 
@@ -20,7 +23,7 @@ pub(crate) mod wait;
 
 pub(crate) use agent::{Agent, Lab, Spec, lab, quorate};
 pub(crate) use browser::Browser;
-pub(crate) use place::skip;
+pub(crate) use place::require;
 pub(crate) use process::{Output, Process};
 pub(crate) use random::Random;
 pub(crate) use wait::{eventually, until};

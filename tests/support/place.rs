@@ -7,12 +7,10 @@
 use std::{
     env,
     fs::{File, OpenOptions},
-    io::{self, Write as _},
     net::{IpAddr, Ipv4Addr, TcpListener},
     path::PathBuf,
     process::{Command, Stdio},
     sync::OnceLock,
-    thread,
 };
 
 /// Environment variable of a test that runs inside its namespaces. Its value is the test's name.
@@ -23,29 +21,19 @@ const SCRIPT: &str = r#"ip link set lo up && exec "$0" "$@""#;
 const WAYS: [&[&str]; 2] =
     [&["--net", "--mount"], &["--user", "--map-root-user", "--net", "--mount"]];
 
-/// What the lines about skipped tests begin with.
-const SKIPPED: &str = "SKIPPED";
-
-/// Says on the terminal that the current test is skipped, or a part of it, and why.
-///
-/// The test runner hides the output of `println!` if a test passes.
-pub(crate) fn skip(reason: &str) {
-    let inside = env::var(INSIDE).ok();
-    let current = thread::current();
-    let name = inside.as_deref().or(current.name()).unwrap_or_default();
-    show(&format!("{SKIPPED} {name}: {reason}"));
-}
-
-fn show(line: &str) {
-    // A test does not fail because its output is closed.
-    let _ = writeln!(io::stderr(), "{line}");
-}
-
 /// The path of the first of these programs that is installed.
 pub(crate) fn find(names: &[&str]) -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
     let dirs: Vec<PathBuf> = env::split_paths(&path).collect();
     names.iter().find_map(|name| dirs.iter().map(|d| d.join(name)).find(|p| p.is_file()))
+}
+
+/// Fails the test unless all of these programs are installed.
+#[track_caller]
+pub(crate) fn require(programs: &[&str]) {
+    for program in programs {
+        assert!(find(&[program]).is_some(), "{program} is not in PATH; run scripts/setup");
+    }
 }
 
 /// The network that a test uses.
@@ -60,21 +48,13 @@ pub(crate) enum Place {
     },
 }
 
-impl Place {
-    /// Whether the test can mount file systems without affecting the host.
-    pub(crate) const fn can_mount(&self) -> bool {
-        matches!(self, Self::Private)
-    }
-}
-
 /// Isolates a test. `marker` is the name of a function inside it.
 ///
-/// Returns `None` if the test has already passed in its own namespaces, or if it cannot run on this
-/// host.
+/// Returns `None` if the test has already passed in its own namespaces.
 ///
 /// # Panics
-/// If the test has failed in its own namespaces.
-pub(crate) fn enter(marker: &str) -> Option<Place> {
+/// If the test has failed in its own namespaces, or needs them and the system does not allow them.
+pub(crate) fn enter(marker: &str, needs_namespaces: bool) -> Option<Place> {
     if env::var_os(INSIDE).is_some() {
         return Some(Place::Private);
     }
@@ -83,7 +63,10 @@ pub(crate) fn enter(marker: &str) -> Option<Place> {
             run_inside(way, &test_name(marker));
             None
         }
-        None => shared(),
+        None if needs_namespaces => {
+            panic!("this test needs unshare, ip, and root or unprivileged user namespaces")
+        }
+        None => Some(shared()),
     }
 }
 
@@ -123,24 +106,22 @@ fn run_inside(way: &[&str], name: &str) {
     // The test runner captures only the output of these macros.
     print!("{stdout}");
     eprint!("{stderr}");
-    stderr.lines().filter(|line| line.starts_with(SKIPPED)).for_each(show);
     // If the name were wrong, no test would run and the exit code would still be 0.
     let passed = out.status.success() && stdout.contains("test result: ok. 1 passed");
     assert!(passed, "{name} has failed in its namespace ({}), see the output above", out.status);
 }
 
-fn shared() -> Option<Place> {
+fn shared() -> Place {
     // Some systems, such as macOS, have only the address 127.0.0.1.
     if let Err(e) = TcpListener::bind((IpAddr::V4(Ipv4Addr::new(127, 0, 0, 10)), 0)) {
-        skip(&format!("this host has no address 127.0.0.10 ({e})"));
-        return None;
+        panic!("cannot listen on 127.0.0.10 ({e}); run the end-to-end tests on Linux");
     }
     println!("namespaces are not available: waiting for the lock to use the host's 127.0.0.x");
     let path = env::temp_dir().join("quorate-tests.lock");
     let open = || OpenOptions::new().write(true).create(true).truncate(false).open(&path);
     let lock = open().expect("the lock file opens");
     lock.lock().expect("the lock can be waited for");
-    Some(Place::Shared { _lock: lock })
+    Place::Shared { _lock: lock }
 }
 
 #[cfg(test)]

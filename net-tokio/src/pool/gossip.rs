@@ -350,9 +350,10 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs IPv6"]
     async fn an_ipv6_socket_exchanges_datagrams_with_ipv4() {
         let any = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 0);
-        let Ok(gossip) = Gossip::bind(any, LOCALHOST, Allowed::default()) else { return };
+        let gossip = Gossip::bind(any, LOCALHOST, Allowed::default()).unwrap();
         let other = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
         let from = other.local_addr().unwrap();
         other.send_to(b"hi", addr(&gossip)).await.unwrap();

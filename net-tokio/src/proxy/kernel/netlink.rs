@@ -164,12 +164,12 @@ mod tests {
     use super::{super::LOOPBACK, *};
 
     #[test]
+    #[ignore = "needs IPv6, and sock_diag in the kernel"]
     fn the_kernel_knows_who_connects() {
         for (at, nobody) in [("127.0.0.1:0", "127.0.0.9:9"), ("[::1]:0", "[::9]:9")] {
-            // Some sandboxes have no IPv6, or do not answer such questions.
-            let Ok(listener) = TcpListener::bind(at) else { return };
+            let listener = TcpListener::bind(at).unwrap();
             let to = listener.local_addr().unwrap();
-            let Some(holder) = owner(to, None, LOOPBACK) else { return };
+            let holder = owner(to, None, LOOPBACK).expect("sock_diag finds the listener");
             let client = TcpStream::connect(to).unwrap();
             let from = client.local_addr().unwrap();
             assert_eq!(holder.user, Some(rustix::process::geteuid().as_raw()));
