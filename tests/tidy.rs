@@ -1,6 +1,8 @@
 //! Checks the project's code rules: sizes, module documentation, leftovers, and the dependencies of
 //! the deterministic crates.
 
+mod ci;
+
 use std::{
     fmt::Write as _,
     fs,
@@ -334,42 +336,6 @@ fn dependencies_between_packages() {
             assert!(!wrong, "{package}/Cargo.toml: {line}");
         }
     }
-}
-
-/// The files and original lines of all hunks of a patch.
-fn expected(patch: &str) -> Vec<(String, Vec<String>)> {
-    let (mut file, mut hunks) = (String::new(), Vec::<(String, Vec<String>)>::new());
-    for line in patch.lines() {
-        if let Some(path) = line.strip_prefix("+++ b/") {
-            file = path.to_owned();
-        } else if line.starts_with("@@") {
-            hunks.push((file.clone(), Vec::new()));
-        } else if let Some((_, lines)) = hunks.last_mut()
-            && !line.starts_with("---")
-            && let Some(old) = line.strip_prefix([' ', '-'])
-        {
-            lines.push(old.to_owned());
-        }
-    }
-    hunks
-}
-
-#[test]
-fn the_patches_in_fuzz_bugs_can_be_applied() {
-    let mut patches = 0;
-    for entry in fs::read_dir(root().join("fuzz/bugs")).unwrap() {
-        let path = entry.unwrap().path();
-        let hunks = expected(&fs::read_to_string(&path).unwrap());
-        assert!(!hunks.is_empty(), "{} changes nothing", path.display());
-        for (file, lines) in hunks {
-            let code = fs::read_to_string(root().join(&file)).unwrap();
-            let code: Vec<&str> = code.lines().collect();
-            let fits = code.windows(lines.len()).any(|w| w == lines);
-            assert!(fits, "{} cannot be applied to {file}; update the patch", path.display());
-        }
-        patches += 1;
-    }
-    assert!(patches > 0);
 }
 
 #[test]
