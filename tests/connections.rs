@@ -208,14 +208,10 @@ fn openssl_accepts_the_files_of_a_program() {
 fn a_secondary_datacenter_signs_under_the_root_of_the_primary_while_that_is_down() {
     let Some(lab) = lab!() else { return };
     require(&["openssl"]);
-    let (one, two) = datacenters(&lab, ["", ""]);
-    let root = |agent: &Agent| get(agent, "/v1/connect/ca/roots").1["ActiveRootID"].clone();
-    eventually("they have the same CA", SOON, || {
-        root(&two).is_string() && root(&two) == root(&one)
-    });
-    let roots = get(&one, "/v1/connect/ca/roots?pem=true").1;
+    let (one, two) = datacenters_with_one_ca(&lab);
+    let roots = get(&one, &managed("connect/ca/roots?pem=true")).1;
     drop(one);
-    let (status, leaf) = get(&two, "/v1/agent/connect/ca/leaf/web");
+    let (status, leaf) = get(&two, &managed("agent/connect/ca/leaf/web"));
     assert_eq!(status, 200, "{leaf}");
     assert!(is_accepted(&lab, leaf["CertPEM"].as_str().unwrap(), roots.as_str().unwrap()));
 }
@@ -233,46 +229,54 @@ fn datacenters(lab: &Lab, acl: [&str; 2]) -> (Agent, Agent) {
 
 const MANAGEMENT: &str = "aaaaaaaa-1111-4222-8333-444444444444";
 
-#[test]
-fn rules_and_certificates_count_in_all_datacenters() {
-    let Some(lab) = lab!() else { return };
+/// An API path with the management token.
+fn managed(path: &str) -> String {
+    let sign = if path.contains('?') { '&' } else { '?' };
+    format!("/v1/{path}{sign}token={MANAGEMENT}")
+}
+
+/// With ACLs and a replication token, the secondary datacenter takes the CA of the primary.
+fn datacenters_with_one_ca(lab: &Lab) -> (Agent, Agent) {
     let acl = |token: &str| {
         let tokens = format!(r#"tokens {{ {token} = "{MANAGEMENT}" }}"#);
         format!(r#"acl {{ enabled = true default_policy = "deny" {tokens} }}"#)
     };
-    let (one, two) = datacenters(&lab, [&acl("initial_management"), &acl("replication")]);
-    let path = |path: &str| {
-        let sign = if path.contains('?') { '&' } else { '?' };
-        format!("/v1/{path}{sign}token={MANAGEMENT}")
-    };
-    let root = |agent: &Agent| get(agent, &path("connect/ca/roots")).1["ActiveRootID"].clone();
+    let (one, two) = datacenters(lab, [&acl("initial_management"), &acl("replication")]);
+    let root = |agent: &Agent| get(agent, &managed("connect/ca/roots")).1["ActiveRootID"].clone();
     eventually("they have the same authority", SOON, || {
         root(&two).is_string() && root(&two) == root(&one)
     });
+    (one, two)
+}
+
+#[test]
+fn rules_and_certificates_count_in_all_datacenters() {
+    let Some(lab) = lab!() else { return };
+    let (one, two) = datacenters_with_one_ca(&lab);
     // What somebody writes in one of them counts at once there, and in the other one.
     let rule = json!({ "SourceName": "web", "DestinationName": "db", "Action": "allow" });
-    let (status, created) = ask(&two, "POST", &path("connect/intentions"), &rule);
+    let (status, created) = ask(&two, "POST", &managed("connect/intentions"), &rule);
     assert_eq!(status, 200, "{created}");
     let entry = json!({ "Kind": "service-defaults", "Name": "web", "Protocol": "http" });
-    assert_eq!(ask(&two, "PUT", &path("config"), &entry).0, 200);
-    let check = path("connect/intentions/check?source=web&destination=db");
+    assert_eq!(ask(&two, "PUT", &managed("config"), &entry).0, 200);
+    let check = managed("connect/intentions/check?source=web&destination=db");
     for agent in [&one, &two] {
         assert_eq!(get(agent, &check).1, json!({ "Allowed": true }));
-        assert_eq!(get(agent, &path("config/service-defaults/web")).1["Protocol"], "http");
+        assert_eq!(get(agent, &managed("config/service-defaults/web")).1["Protocol"], "http");
     }
 
     let shows_key = |agent: &Agent| {
         let all = ["connect/ca/roots", "connect/ca/configuration", "agent/self"];
-        all.iter().any(|name| get(agent, &path(name)).1.to_string().contains("PRIVATE KEY"))
+        all.iter().any(|name| get(agent, &managed(name)).1.to_string().contains("PRIVATE KEY"))
     };
     assert!(!shows_key(&one) && !shows_key(&two));
     drop(one);
     eventually("the line is cut", SOON, || {
-        let (status, why) = ask(&two, "POST", &path("connect/intentions"), &rule);
+        let (status, why) = ask(&two, "POST", &managed("connect/intentions"), &rule);
         status == 500 && why.to_string().contains("dc1 keeps the rules for connections, but: ")
     });
     assert_eq!(get(&two, &check).1, json!({ "Allowed": true }));
-    let (status, leaf) = get(&two, &path("agent/connect/ca/leaf/web"));
+    let (status, leaf) = get(&two, &managed("agent/connect/ca/leaf/web"));
     assert_eq!(status, 200, "{leaf}");
     assert!(leaf["ServiceURI"].as_str().unwrap().ends_with("/dc/dc2/svc/web"), "{leaf}");
 }
