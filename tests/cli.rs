@@ -50,6 +50,7 @@ fn missing_and_unknown_commands_print_the_usage_and_exit_with_127() {
         assert!(err.contains("Usage: quorate") && err.contains("force-leave"), "{err}");
     }
     assert!(run(&["membrs"]).2.contains("did you mean members?"));
+    assert!(run(&["catalgo"]).2.contains("did you mean catalog?"));
     let missing = "'exec' exists in Consul, but not in this version of quorate\n";
     assert_eq!(run(&["exec", "-node=web"]), (Some(127), String::new(), missing.to_owned()));
 }
@@ -77,6 +78,32 @@ fn help_and_version_exit_with_0() {
     }
     let json = run(&["version", "-format=json"]).1;
     assert!(json.contains(concat!("\"Version\": \"", env!("CARGO_PKG_VERSION"), "\"")), "{json}");
+}
+
+/// Follows the completions from the top to every command, as somebody does who explores the CLI.
+#[test]
+fn every_group_and_command_has_help_with_an_example() {
+    let mut groups = vec![Vec::<String>::new()];
+    let mut commands = 0;
+    while let Some(words) = groups.pop() {
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let (code, help, _) = run(&[&words[..], &["-help"]].concat());
+        assert_eq!(code, Some(0), "{words:?}");
+        assert!(help.lines().all(|line| line.len() <= 80), "{help}");
+        assert!(words.is_empty() || help.contains("\nExamples:\n    "), "{help}");
+        if !help.contains(" <command> [flags]\n") {
+            commands += 1;
+            continue;
+        }
+        // A terminal has 24 lines. "Unknown command" takes two, and the prompt one.
+        assert!(help.lines().count() <= 21, "{help}");
+        for line in run(&[&["completion", "next"], &words[..], &[""]].concat()).1.lines() {
+            let (word, summary) = line.split_once('\t').expect("a word and its summary");
+            assert!(help.contains(&format!(" {word}")) && !summary.is_empty(), "{line}: {help}");
+            groups.push(words.iter().chain([&word]).map(ToString::to_string).collect());
+        }
+    }
+    assert!(commands > 80, "{commands}");
 }
 
 #[test]

@@ -13,7 +13,8 @@ use crate::{
         help::{help, usage},
         man,
         parse::{ParseError, Parsed, parse},
-        table::{self, Action, COMMANDS, MISSING, Operands},
+        table::{self, Action, MISSING, Operands},
+        topics,
     },
     client,
     config::{addr::Host, validate},
@@ -33,7 +34,7 @@ pub(crate) fn run(words: &[String]) -> ExitCode {
         return code;
     }
     let Some((first, rest)) = words.split_first() else {
-        eprint!("{}", usage(COMMANDS));
+        eprint!("{}", usage(&[]));
         return ExitCode::from(EXIT_NO_COMMAND);
     };
     match first.trim_start_matches('-') {
@@ -45,7 +46,7 @@ pub(crate) fn run(words: &[String]) -> ExitCode {
     }
     let ordered = flags_last(words);
     let Some((spec, rest)) = table::select(&ordered) else {
-        if let (_, 0) = table::group(words)
+        if table::group(words).is_empty()
             && let Err(error) = image::start_other(words)
         {
             return fail(&format!("cannot start {first}: {error}"));
@@ -72,16 +73,11 @@ fn flags_last(words: &[String]) -> Vec<String> {
 
 /// The help for a command, a group of commands, or the program.
 fn help_for(words: &[String]) -> String {
-    match (table::select(words), table::group(words)) {
-        (Some((spec, _)), _) => help(spec),
-        (None, (_, 0)) => usage(COMMANDS),
-        (None, (group, _)) => usage(group),
-    }
+    table::select(words).map_or_else(|| usage(table::group(words)), |(spec, _)| help(spec))
 }
 
 /// Reports that there is no such command.
 fn unknown(words: &[String]) -> ExitCode {
-    let first = words[0].as_str();
     let given = words.join(" ") + " ";
     if let Some(name) = MISSING.iter().find(|name| given.starts_with(&format!("{name} "))) {
         let why = match *name {
@@ -92,30 +88,17 @@ fn unknown(words: &[String]) -> ExitCode {
         fail(&format!("'{name}' exists in Consul, but not in this version of quorate{why}"));
         return ExitCode::from(EXIT_NO_COMMAND);
     }
-    let hint = |given: &str, names: &mut dyn Iterator<Item = &'static str>| {
-        let near = closest(given, names);
-        let near = near.map(|n| format!(" (did you mean {n}?)")).unwrap_or_default();
-        format!("Unknown command: {given}{near}\n\n")
-    };
-    let (group, known) = table::group(words);
-    if known > 0 {
-        let text = usage(group.iter().copied());
-        return match words.get(known).map(|w| w.trim_start_matches('-')) {
-            Some("h" | "help") => print(&text),
-            Some(_) => {
-                let given = words[..=known].join(" ");
-                fail(&(hint(&given, &mut group.iter().map(|c| c.name)) + &text))
-            }
-            None => fail(&text),
-        };
+    let group = table::group(words);
+    let text = usage(group);
+    let Some(next) = words.get(group.len()) else { return fail(&text) };
+    if matches!(next.trim_start_matches('-'), "h" | "help") {
+        return print(&text);
     }
-    let hint = hint(first, &mut COMMANDS.iter().map(|c| c.name));
-    eprint!("{hint}{}", usage(COMMANDS));
-    if hint.contains("did you mean") {
-        // The beginning of the usage may have left the screen.
-        eprint!("\n{}\n", hint.trim_end());
-    }
-    ExitCode::from(EXIT_NO_COMMAND)
+    let (given, group) = (words[..=group.len()].join(" "), group.join(" "));
+    let names = topics::all().map(|t| t.name).filter(|n| n.starts_with(&group) && *n != group);
+    let near = closest(&given, names).map(|n| format!(" (did you mean {n}?)")).unwrap_or_default();
+    let code = fail(&format!("Unknown command: {given}{near}\n\n{text}"));
+    if group.is_empty() { ExitCode::from(EXIT_NO_COMMAND) } else { code }
 }
 
 fn dispatch(p: &Parsed) -> ExitCode {

@@ -5,7 +5,8 @@ use std::{env, fmt::Write as _, fs, io, path::Path, process::ExitCode};
 
 use super::{
     parse::Parsed,
-    table::{self, COMMANDS, Operands, Spec},
+    table::{self, Operands, Spec},
+    topics,
 };
 use crate::{
     flag::Takes,
@@ -118,18 +119,8 @@ fn next(words: &[&str]) -> String {
 
 /// The next words of the commands that begin with some words.
 fn commands(before: &[&str]) -> Vec<(String, &'static str)> {
-    let mut found: Vec<(String, &str)> = Vec::new();
-    for spec in COMMANDS {
-        let mut words = spec.name.split(' ');
-        if before.iter().all(|word| words.next() == Some(word)) {
-            let Some(word) = words.next() else { continue };
-            match found.last_mut().filter(|(last, _)| last == word) {
-                Some((_, about)) => *about = "",
-                None => found.push((word.to_owned(), spec.about)),
-            }
-        }
-    }
-    found
+    let last_word = |name: &str| name.rsplit(' ').next().unwrap_or(name).to_owned();
+    topics::children(&before.join(" ")).map(|t| (last_word(t.name), t.summary)).collect()
 }
 
 /// The flags of a command, with as many dashes as the current word has.
@@ -167,6 +158,7 @@ mod tests {
         assert_eq!(words("operator raft r"), ["recover", "remove-peer"]);
         assert_eq!(words("agent -dev -config-d"), ["-config-dir"]);
         assert_eq!(words("agent --config-d"), ["--config-dir"]);
+        assert_eq!(next(&["acl", "to"]), "token\tManage ACL tokens\n");
         assert!(words("members ").contains(&"-detailed".to_owned()));
     }
 

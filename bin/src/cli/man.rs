@@ -2,29 +2,36 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use super::{help::usage_line, table::COMMANDS};
+use super::{
+    help::usage_line,
+    table::COMMANDS,
+    topics::{self, SECTIONS, Topic},
+};
 use crate::flag::Flag;
 
 /// Flags that at least this many commands have are described once.
 const COMMON: usize = 10;
 
 const DESCRIPTION: &str = "\
-quorate keeps a live list of the hosts and services in a cluster, on every one of them. Run an \
-agent on each host and join it to any other. The other commands ask the agent on the same host. \
-Flags can have one or two dashes.";
+quorate is service discovery, health checking, a KV store and an mTLS service mesh in one binary. \
+It is compatible with Consul. Run an agent on each host, and join it to any other. Most other \
+commands call the HTTP API of the local agent. Flags can have one or two dashes.";
 
 const REST: &str = "\
 .SH ENVIRONMENT
 .TP
 .BR QUORATE_HTTP_ADDR \", \" CONSUL_HTTP_ADDR
 HTTP address of the agent, as in \\fB\\-http\\-addr\\fR.
+.TP
+.BR QUORATE_HTTP_TOKEN \", \" CONSUL_HTTP_TOKEN
+ACL token, as in \\fB\\-token\\fR.
 .SH FILES
 .TP
 .I /etc/quorate.d
 Configuration of the agent that systemd starts.
 .TP
 .I /var/lib/quorate
-Its data directory.
+Data directory of that agent.
 .SH EXIT STATUS
 0: success, or the agent left the cluster. 1: an error, or the agent exited without leaving. 2: no \
 result. 127: the command is missing or unknown.
@@ -40,20 +47,33 @@ pub(crate) fn page() -> String {
 
     let version = env!("CARGO_PKG_VERSION");
     let mut out = format!(".TH QUORATE 1 \"\" \"quorate {version}\"\n.SH NAME\n");
-    out.push_str("quorate \\- cluster membership, service discovery and key/value agent\n");
+    out.push_str("quorate \\- service discovery, health checks, KV store and service mesh\n");
     out.push_str(".SH SYNOPSIS\n\\fBquorate\\fR \\fIcommand\\fR [flags]\n");
-    let _ = writeln!(out, ".SH DESCRIPTION\n{}\n.SH COMMANDS", escape(DESCRIPTION));
-    for spec in COMMANDS {
-        let usage = usage_line(spec);
-        let usage = usage.trim_start_matches("Usage: ").trim_end();
-        let _ = writeln!(out, ".SS \"{}\"\n{}.", escape(usage), escape(spec.about));
-        let own =
-            |flag: &&Flag| !flag.help.is_empty() && !uses.contains_key(&(flag.name, flag.help));
-        spec.flags().filter(own).for_each(|flag| describe(&mut out, flag));
+    let _ = writeln!(out, ".SH DESCRIPTION\n{}", escape(DESCRIPTION));
+    for (title, names) in SECTIONS {
+        let _ = writeln!(out, ".TP\n.B {title}\n{}", escape(&names.join(", ")));
     }
-    out.push_str(".SH COMMON FLAGS\nMost commands that ask an agent have these flags.\n");
+    let is_own =
+        |flag: &&Flag| !flag.help.is_empty() && !uses.contains_key(&(flag.name, flag.help));
+    for (title, names) in SECTIONS {
+        let _ = writeln!(out, ".SH {}", title.to_uppercase());
+        let within = |&name| topics::all().filter(move |t| t.name.split(' ').next() == Some(name));
+        for topic in names.iter().flat_map(within) {
+            let spec = COMMANDS.iter().find(|spec| spec.name == topic.name);
+            let usage = spec.map_or(format!("quorate {} <command>", topic.name), usage_line);
+            introduce(&mut out, usage.trim_start_matches("Usage: ").trim_end(), topic);
+            let flags = spec.into_iter().flat_map(|spec| spec.flags());
+            flags.filter(is_own).for_each(|flag| describe(&mut out, flag));
+        }
+    }
+    out.push_str(".SH COMMON FLAGS\nMany commands have these flags. See their \\-help.\n");
     uses.values().for_each(|(_, flag)| describe(&mut out, flag));
     out + REST
+}
+
+fn introduce(out: &mut String, usage: &str, topic: Topic) {
+    let _ = writeln!(out, ".SS \"{}\"\n{}.", escape(usage), escape(topic.summary));
+    let _ = writeln!(out, ".PP\n.RS 2\n.nf\n{}\n.fi\n.RE", escape(topic.examples.trim_end()));
 }
 
 fn describe(out: &mut String, flag: &Flag) {
@@ -61,10 +81,11 @@ fn describe(out: &mut String, flag: &Flag) {
     let _ = writeln!(out, ".TP\n\\fB\\-{}\\fR{value}\n{}", escape(flag.name), escape(flag.help));
 }
 
-/// Text as `man` prints it unchanged. A dot or quote at the start of a line would be a request.
+/// Text as `man` prints it unchanged, so that a shell takes it. A dot at the start of a line would
+/// be a request.
 fn escape(text: &str) -> String {
-    let text = text.replace('\\', "\\e").replace('-', "\\-");
-    if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }
+    let text = text.replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq");
+    if text.starts_with('.') { format!("\\&{text}") } else { text }
 }
 
 #[cfg(test)]
@@ -72,11 +93,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_has_all_public_flags() {
+    fn the_page_has_all_examples_and_public_flags() {
         let page = page();
         for flag in COMMANDS.iter().flat_map(|spec| spec.flags()).filter(|f| !f.help.is_empty()) {
             let head = format!(".TP\n\\fB\\-{}\\fR", escape(flag.name));
             assert!(page.contains(&head) && page.contains(&escape(flag.help)), "{}", flag.name);
+        }
+        for topic in topics::all() {
+            assert!(page.contains(&format!(".SS \"quorate {}", escape(topic.name))), "{topic:?}");
+            assert!(page.contains(&escape(topic.examples.trim_end())), "{topic:?}");
         }
         assert!(page.lines().all(|line| !line.starts_with('\'')));
     }

@@ -3,7 +3,8 @@
 //! A module uses only those below it in this list:
 //!
 //! - `complete` and `man` are completions of shells, and the manual page.
-//! - `help` has the help texts.
+//! - `help` prints the help.
+//! - `topics` has the summaries and examples.
 //! - `parse` reads what somebody has typed.
 //! - `table` lists the commands with their flags.
 
@@ -12,3 +13,4 @@ pub(crate) mod help;
 pub(crate) mod man;
 pub(crate) mod parse;
 pub(crate) mod table;
+pub(crate) mod topics;

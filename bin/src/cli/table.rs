@@ -153,15 +153,13 @@ pub(crate) enum Ask {
     Why,
 }
 
-/// One command.
+/// One command. Its summary and examples are in `topics.txt`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spec {
     /// The name on the command line, in one or several words.
     pub(crate) name: &'static str,
     /// The action that it runs.
     pub(crate) action: Action,
-    /// One line of help, without a full stop.
-    pub(crate) about: &'static str,
     /// The arguments after the flags.
     pub(crate) operands: Operands,
     /// The flags in groups, in the order of the help. Those for settings of `agent` are in the
@@ -186,10 +184,7 @@ pub(crate) const UNTIL_STDIN_ENDS: &str = "until-stdin-ends";
 
 /// The flags of `agent` that are no settings.
 const AGENT: &[Flag] = &[
-    switch(
-        "dev",
-        "Development mode: a single server on the loopback address that stores nothing on disk.",
-    ),
+    switch("dev", "Development mode: a single in-memory server on the loopback address."),
     many("config-file", "file", "Configuration file: *.json or *.hcl. May be repeated."),
     many(
         "config-dir",
@@ -198,7 +193,7 @@ const AGENT: &[Flag] = &[
          order. May be repeated.",
     ),
     CONFIG_FORMAT,
-    many("hcl", "text", "Settings in HCL. They replace those of files and flags. May be repeated."),
+    many("hcl", "text", "Configuration in HCL. It overrides files and flags. May be repeated."),
     switch(UNTIL_STDIN_ENDS, ""),
 ];
 
@@ -235,32 +230,23 @@ pub(crate) const COMMANDS: &[Spec] = &[
     access::TOKEN_UPDATE,
     access::TRANSLATE_RULES,
     connect::ACME,
-    Spec {
-        name: "agent",
-        action: Action::Agent,
-        operands: Operands::None,
-        about: "Run an agent",
-        flags: &[AGENT],
-    },
+    Spec { name: "agent", action: Action::Agent, operands: Operands::None, flags: &[AGENT] },
     Spec {
         name: "catalog datacenters",
         action: Action::Ask(Ask::CatalogDatacenters),
         operands: Operands::None,
-        about: "List the datacenters",
         flags: &[READ, CLIENT],
     },
     Spec {
         name: "catalog nodes",
         action: Action::Ask(Ask::CatalogNodes),
         operands: Operands::None,
-        about: "List the nodes, or those that offer a service",
         flags: &[CATALOG_NODES, READ, CLIENT],
     },
     Spec {
         name: "catalog services",
         action: Action::Ask(Ask::CatalogServices),
         operands: Operands::None,
-        about: "List the services",
         flags: &[CATALOG_SERVICES, READ, CLIENT],
     },
     connect::CERTIFICATE,
@@ -268,7 +254,6 @@ pub(crate) const COMMANDS: &[Spec] = &[
         name: "completion",
         action: Action::Completion,
         operands: Operands::Verbatim("<bash|zsh|fish>"),
-        about: "Print shell completions",
         flags: &[],
     },
     connect::CONFIG_DELETE,
@@ -280,39 +265,29 @@ pub(crate) const COMMANDS: &[Spec] = &[
     envoy::ENVOY,
     connect::PREPARE,
     connect::PROXY,
-    Spec {
-        name: "demo",
-        action: Action::Demo,
-        operands: Operands::None,
-        about: "Start three agents on this machine and show their member list",
-        flags: &[DEMO],
-    },
+    Spec { name: "demo", action: Action::Demo, operands: Operands::None, flags: &[DEMO] },
     Spec {
         name: "event",
         action: Action::Ask(Ask::Event),
         operands: Operands::Any("[payload]"),
-        about: "Send an event to all members",
         flags: &[EVENT, CLIENT],
     },
     Spec {
         name: "force-leave",
         action: Action::Ask(Ask::ForceLeave),
         operands: Operands::Any("<name>"),
-        about: "Mark a failed member as left",
         flags: &[PRUNE, CLIENT],
     },
     Spec {
         name: "history",
         action: Action::Ask(Ask::History),
         operands: Operands::Any("[service]"),
-        about: "Show what has changed: nodes, services, checks and events",
         flags: &[HISTORY, READ, CLIENT],
     },
     Spec {
         name: "info",
         action: Action::Ask(Ask::Info),
         operands: Operands::None,
-        about: "Show the agent's internal state, for troubleshooting",
         flags: &[CLIENT],
     },
     connect::CHECK,
@@ -326,70 +301,55 @@ pub(crate) const COMMANDS: &[Spec] = &[
         name: "join",
         action: Action::Ask(Ask::Join),
         operands: Operands::Any("<address...>"),
-        about: "Join a cluster",
         flags: &[&[WAN], CLIENT],
     },
-    Spec {
-        name: "keygen",
-        action: Action::Keygen,
-        operands: Operands::None,
-        about: "Create a random encryption key",
-        flags: &[],
-    },
+    Spec { name: "keygen", action: Action::Keygen, operands: Operands::None, flags: &[] },
     Spec {
         name: "keyring",
         action: Action::Ask(Ask::Keyring),
         operands: Operands::None,
-        about: "List or change the cluster's encryption keys",
         flags: &[KEYRING, CLIENT],
     },
     Spec {
         name: "kv delete",
         action: Action::Ask(Ask::KvDelete),
         operands: Operands::Any("<key>"),
-        about: "Delete a key, or all keys with a prefix",
         flags: &[KV_DELETE, READ, CLIENT],
     },
     Spec {
         name: "kv export",
         action: Action::Ask(Ask::KvExport),
         operands: Operands::Any("[prefix]"),
-        about: "Print keys and values as JSON",
         flags: &[READ, CLIENT],
     },
     Spec {
         name: "kv get",
         action: Action::Ask(Ask::KvGet),
         operands: Operands::Any("[key]"),
-        about: "Print the value of a key, or list keys",
         flags: &[KV_GET, READ, CLIENT],
     },
     Spec {
         name: "kv import",
         action: Action::Ask(Ask::KvImport),
         operands: Operands::Verbatim("<json|@file|->"),
-        about: "Write the keys of 'kv export'",
         flags: &[KV_IMPORT, READ, CLIENT],
     },
     Spec {
         name: "kv put",
         action: Action::Ask(Ask::KvPut),
         operands: Operands::Verbatim("<key> [data|@file|-]"),
-        about: "Write a key",
         flags: &[KV_PUT, READ, CLIENT],
     },
     Spec {
         name: "leave",
         action: Action::Ask(Ask::Leave),
         operands: Operands::None,
-        about: "Leave the cluster and stop the agent",
         flags: &[CLIENT],
     },
     Spec {
         name: "lock",
         action: Action::Ask(Ask::Lock),
         operands: Operands::Verbatim("<prefix> <program...>"),
-        about: "Run a program while it holds a lock",
         flags: &[LOCK, READ, CLIENT],
     },
     access::LOG_IN,
@@ -398,91 +358,73 @@ pub(crate) const COMMANDS: &[Spec] = &[
         name: "maint",
         action: Action::Ask(Ask::Maint),
         operands: Operands::None,
-        about: "Show or change the maintenance mode of a node or service",
         flags: &[MAINT, CLIENT],
     },
-    Spec {
-        name: "man",
-        action: Action::Man,
-        operands: Operands::None,
-        about: "Print the manual page, for 'man -l -'",
-        flags: &[],
-    },
+    Spec { name: "man", action: Action::Man, operands: Operands::None, flags: &[] },
     Spec {
         name: "members",
         action: Action::Ask(Ask::Members),
         operands: Operands::None,
-        about: "List the members of the cluster",
         flags: &[MEMBERS, CLIENT],
     },
     Spec {
         name: "monitor",
         action: Action::Ask(Ask::Monitor),
         operands: Operands::None,
-        about: "Show the log of the agent as it is written",
         flags: &[MONITOR, CLIENT],
     },
     Spec {
         name: "operator autopilot get-config",
         action: Action::Ask(Ask::AutopilotShow),
         operands: Operands::None,
-        about: "Show how servers replace each other",
         flags: &[READ, CLIENT],
     },
     Spec {
         name: "operator autopilot set-config",
         action: Action::Ask(Ask::AutopilotChange),
         operands: Operands::None,
-        about: "Change how servers replace each other",
         flags: &[AUTOPILOT, READ, CLIENT],
     },
     Spec {
         name: "operator bootstrap status",
         action: Action::Ask(Ask::Operator),
         operands: Operands::None,
-        about: "Show the bootstrap quorum (exit code 2 if there is none yet)",
         flags: &[CLIENT],
     },
     Spec {
         name: "operator raft list-peers",
         action: Action::Ask(Ask::RaftPeers),
         operands: Operands::None,
-        about: "List the servers that keep the data",
         flags: &[READ, CLIENT],
     },
     Spec {
         name: "operator raft recover",
         action: Action::Ask(Ask::RaftRecover),
         operands: Operands::None,
-        about: "Continue after most servers are lost for good",
         flags: &[RECOVER, CLIENT],
     },
     Spec {
         name: "operator raft remove-peer",
         action: Action::Ask(Ask::RaftRemove),
         operands: Operands::None,
-        about: "Remove a lost server",
         flags: &[REMOVE_PEER, READ, CLIENT],
     },
     Spec {
         name: "operator raft transfer-leader",
         action: Action::Ask(Ask::RaftTransfer),
         operands: Operands::None,
-        about: "Let another server lead",
         flags: &[TRANSFER, READ, CLIENT],
     },
     Spec {
         name: "reload",
         action: Action::Ask(Ask::Reload),
         operands: Operands::None,
-        about: "Reload the agent's configuration",
         flags: &[CLIENT],
     },
     Spec {
         name: "rtt",
         action: Action::Ask(Ask::Rtt),
         operands: Operands::Any("<node1> [node2]"),
-        about: "Estimate the round-trip time between two nodes, or from the agent to a node",
         flags: &[&[WAN], CLIENT],
     },
     services::DEREGISTER,
@@ -492,63 +434,49 @@ pub(crate) const COMMANDS: &[Spec] = &[
         name: "snapshot inspect",
         action: Action::SnapshotInspect,
         operands: Operands::Any("<file>"),
-        about: "Show what a snapshot contains",
         flags: &[],
     },
     Spec {
         name: "snapshot restore",
         action: Action::Ask(Ask::SnapshotRestore),
         operands: Operands::Any("<file>"),
-        about: "Replace everything that servers keep with a snapshot",
         flags: &[READ, CLIENT],
     },
     Spec {
         name: "snapshot save",
         action: Action::Ask(Ask::SnapshotSave),
         operands: Operands::Any("<file>"),
-        about: "Save everything that servers keep in a file",
         flags: &[READ, CLIENT],
     },
     Spec {
         name: "tls ca create",
         action: Action::CreateAuthority,
         operands: Operands::None,
-        about: "Create an authority for certificates",
         flags: &[AUTHORITY],
     },
     Spec {
         name: "tls cert create",
         action: Action::CreateCertificate,
         operands: Operands::None,
-        about: "Create a certificate for an agent or for commands",
         flags: &[CERTIFICATE],
     },
     Spec {
         name: "validate",
         action: Action::Validate,
         operands: Operands::Any("<path...>"),
-        about: "Check configuration files and directories",
         flags: &[VALIDATE],
     },
-    Spec {
-        name: "version",
-        action: Action::Version,
-        operands: Operands::None,
-        about: "Print the version",
-        flags: &[VERSION],
-    },
+    Spec { name: "version", action: Action::Version, operands: Operands::None, flags: &[VERSION] },
     Spec {
         name: "watch",
         action: Action::Ask(Ask::Watch),
         operands: Operands::Verbatim("[program...]"),
-        about: "Run a program for each change of keys, nodes, services, checks or events",
         flags: &[WATCH, READ, CLIENT],
     },
     Spec {
         name: "why",
         action: Action::Ask(Ask::Why),
         operands: Operands::Any("[service]"),
-        about: "Show what is not in DNS, since when and why: everything, or one service",
         flags: &[WHY, READ, CLIENT],
     },
 ];
@@ -571,15 +499,13 @@ pub(crate) fn select(words: &[String]) -> Option<(&'static Spec, &[String])> {
     })
 }
 
-/// The commands that the first words begin, such as those of `acl token`, and the number of these
-/// words. None and 0 if no command has more words than these.
-pub(crate) fn group(words: &[String]) -> (Vec<&'static Spec>, usize) {
-    let begun = |count: usize| {
-        let start = words[..count].join(" ") + " ";
-        let group: Vec<_> = COMMANDS.iter().filter(|c| c.name.starts_with(&start)).collect();
-        (!group.is_empty()).then_some((group, count))
+/// The first words, as far as they name a group of commands such as `acl token`.
+pub(crate) fn group(words: &[String]) -> &[String] {
+    let is_group = |count: &usize| {
+        let start = words[..*count].join(" ") + " ";
+        COMMANDS.iter().any(|c| c.name.starts_with(&start))
     };
-    (1..=words.len()).map_while(begun).last().unwrap_or_default()
+    &words[..(1..=words.len()).take_while(is_group).count()]
 }
 
 #[cfg(test)]

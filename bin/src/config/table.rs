@@ -30,14 +30,13 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .flag(switch("server", "Run as a server instead of a client.")),
     setting("bootstrap", One(|s| &mut s.bootstrap)).flag(switch(
         "bootstrap",
-        "Make this server the only initial voter, without waiting for others. Set it on one \
-         server only.",
+        "Bootstrap Raft with this server as the only voter. Set it on one server only.",
     )),
     setting("bootstrap_expect", One(|s| &mut s.bootstrap_expect)).flag(one(
         "bootstrap-expect",
         "count",
-        "Number of servers to wait for before choosing the initial voters, at most 16. Use 1 for \
-         a single server.",
+        "Number of servers to wait for before Raft is bootstrapped, at most 16. Use 1 for a \
+         single server.",
     )),
     setting(
         "autopilot.cleanup_dead_servers",
@@ -61,7 +60,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("data_dir", One(|s| &mut s.data_dir)).flag(one(
         "data-dir",
         "dir",
-        "Directory for the agent's state. Required unless -dev is set.",
+        "Data directory for the agent's state. Required unless -dev is set.",
     )),
     setting("node_name", One(|s| &mut s.node_name)).flag(one(
         "node",
@@ -87,22 +86,22 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("bind_addr", One(|s| &mut s.bind_addr)).flag(one(
         "bind",
         "address",
-        "Address to listen on for other agents: an IP or a template such as {{ GetPrivateIP }}. \
-         Default: all addresses. Set it, or -advertise, if the host has several private IPv4 \
-         addresses or none.",
+        "Bind address for cluster traffic: an IP or a go-sockaddr template such as {{ \
+         GetPrivateIP }}. Default: all addresses. Set it, or -advertise, if the host has several \
+         private IPv4 addresses or none.",
     )),
     setting("advertise_addr", One(|s| &mut s.advertise_addr)).flag(one(
         "advertise",
         "address",
-        "Address at which other agents reach this one, and behind NAT its gossip port. Default: \
-         the address of -bind, or the host's private IPv4 address.",
+        "Address to advertise to other agents. Behind NAT, it can include the gossip port. \
+         Default: the address of -bind, or the host's private IPv4 address.",
     )),
     setting("advertise_addr_ipv4", One(|s| &mut s.advertise_addr_ipv4)),
     setting("advertise_addr_ipv6", One(|s| &mut s.advertise_addr_ipv6)),
     setting("client_addr", One(|s| &mut s.client_addr)).flag(one(
         "client",
         "addresses",
-        "Addresses to listen on for HTTP and DNS, separated by spaces. Default 127.0.0.1.",
+        "Bind addresses for the HTTP API and DNS, separated by spaces. Default 127.0.0.1.",
     )),
     setting("addresses.dns", One(|s| &mut s.dns_addr)),
     setting("addresses.grpc", One(|s| &mut s.grpc_addr)),
@@ -135,37 +134,38 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("serf_lan", One(|s| &mut s.serf_lan)).flag(one(
         "serf-lan-bind",
         "address",
-        "Address to listen on for gossip. Default: that of -bind.",
+        "Bind address for LAN gossip. Default: that of -bind.",
     )),
     setting("ports.serf_lan", One(|s| &mut s.serf_lan_port)).flag(one(
         "serf-lan-port",
         "port",
-        "Gossip port, UDP and TCP. Default 8301.",
+        "LAN gossip port, UDP and TCP. Default 8301.",
     )),
     setting("ports.server", One(|s| &mut s.server_port)).flag(one(
         "server-port",
         "port",
-        "Port on which this server takes requests of other agents, TCP. Default 8300.",
+        "Server RPC port, TCP. Default 8300.",
     )),
     setting("ports.http", One(|s| &mut s.http_port)).flag(one(
         "http-port",
         "port",
-        "HTTP port, or -1 to disable it. Default 8500.",
+        "HTTP API port, or -1 to disable it. Default 8500.",
     )),
     setting("ports.https", One(|s| &mut s.https_port)).flag(one(
         "https-port",
         "port",
-        "HTTPS port, or -1 to disable it. It needs cert_file and key_file. Default -1.",
+        "HTTPS API port, or -1 to disable it. It needs cert_file and key_file. Default -1.",
     )),
     setting("ports.grpc", One(|s| &mut s.grpc_port)).flag(one(
         "grpc-port",
         "port",
-        "Port for Envoy, usually 8502, or -1 to disable it. Default -1, with -dev 8502.",
+        "gRPC (xDS) port for Envoy, usually 8502, or -1 to disable it. Default -1, with -dev \
+         8502.",
     )),
     setting("ports.grpc_tls", One(|s| &mut s.grpc_tls_port)).flag(one(
         "grpc-tls-port",
         "port",
-        "The same with TLS, usually 8503. It needs cert_file and key_file. Default -1.",
+        "gRPC port with TLS, usually 8503. It needs cert_file and key_file. Default -1.",
     )),
     setting("tls.grpc.use_auto_cert", One(|s| &mut s.grpc_has_issued)),
     setting("ports.dns", One(|s| &mut s.dns_port)).flag(one(
@@ -177,17 +177,17 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("domain", One(|s| &mut s.domain)).flag(one(
         "domain",
         "name",
-        "Domain of the cluster in DNS. Default consul.",
+        "DNS domain for service discovery. Default consul.",
     )),
     setting("alt_domain", One(|s| &mut s.alt_domain)).flag(one(
         "alt-domain",
         "name",
-        "Second domain of the cluster in DNS.",
+        "Alternative DNS domain.",
     )),
     setting("recursors", List(|s| &mut s.recursors)).flag(many(
         "recursor",
         "address",
-        "DNS server to which queries for other domains are forwarded. May be repeated.",
+        "Upstream DNS server for queries outside the domain. May be repeated.",
     )),
     setting("dns_config.a_record_limit", One(|s| &mut s.agent.dns.a_record_limit)),
     setting("dns_config.enable_additional_node_meta_txt", One(|s| &mut s.agent.dns.node_meta_txt)),
@@ -208,8 +208,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("http_config.allow_write_http_from", List(|s| &mut s.writers)).flag(many(
         "allow-write-http-from",
         "network",
-        "Network such as 10.0.0.0/8. Only clients in it may write over HTTP, others read. May be \
-         repeated. Default: all clients may write.",
+        "Allow HTTP API writes only from this CIDR, such as 10.0.0.0/8. Other clients can only \
+         read. May be repeated. Default: all clients may write.",
     )),
     setting("http_config.block_endpoints", List(|s| &mut s.agent.http.blocked)),
     setting("http_config.response_headers", Map(|s| &mut s.response_headers)),
@@ -220,7 +220,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("telemetry.dogstatsd_tags", List(|s| &mut s.agent.telemetry.tags)),
     setting("telemetry.statsd_address", One(|s| &mut s.agent.telemetry.statsd)),
     setting("ui", One(|s| &mut s.ui))
-        .flag(switch("ui", "Serve the web interface at /ui/. Always on with -dev.")),
+        .flag(switch("ui", "Serve the web UI at /ui/. Always on with -dev.")),
     // Other agents.
     setting("start_join", List(|s| &mut s.agent.pool.start_join)).flag(many(
         "join",
@@ -231,9 +231,9 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("retry_join", List(|s| &mut s.agent.pool.retry_join)).flag(many(
         "retry-join",
         "address",
-        "Agents to join: an address, mdns for all on the same network, a name with SRV records, \
-         or exec:PROGRAM, which prints addresses. The agent tries again until a join succeeds. \
-         May be repeated.",
+        "Agents to join, with retries until a join succeeds: an address, mdns for the local \
+         network, a name with SRV records, or exec:PROGRAM, which prints addresses. May be \
+         repeated.",
     )),
     setting("retry_interval", One(|s| &mut s.agent.pool.retry_interval)).flag(one(
         "retry-interval",
@@ -248,31 +248,30 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("serf_lan_allowed_cidrs", List(|s| &mut s.allowed_lan)).flag(many(
         "serf-lan-allowed-cidrs",
         "network",
-        "Network such as 10.0.0.0/8. Hosts outside it cannot be members. Set it on all agents. \
-         May be repeated. Default: all hosts may join.",
+        "Allow only hosts in this CIDR, such as 10.0.0.0/8, in the LAN gossip pool. Set it on all \
+         agents. May be repeated. Default: all hosts.",
     )),
     // Other datacenters.
     setting("ports.serf_wan", One(|s| &mut s.serf_wan_port)).flag(one(
         "serf-wan-port",
         "port",
-        "Port for gossip with servers in other datacenters, UDP and TCP, or -1 to disable it. \
-         Default 8302.",
+        "WAN gossip port, UDP and TCP, or -1 to disable WAN federation. Default 8302.",
     )),
     setting("serf_wan", One(|s| &mut s.serf_wan)).flag(one(
         "serf-wan-bind",
         "address",
-        "Address to listen on for gossip with other datacenters. Default: that of -bind.",
+        "Bind address for WAN gossip. Default: that of -bind.",
     )),
     setting("advertise_addr_wan", One(|s| &mut s.advertise_addr_wan)).flag(one(
         "advertise-wan",
         "address",
-        "Address at which servers in other datacenters reach this one. Default: that of \
-         -advertise.",
+        "Address to advertise to servers in other datacenters. Default: that of -advertise.",
     )),
     setting("serf_wan_allowed_cidrs", List(|s| &mut s.allowed_wan)).flag(many(
         "serf-wan-allowed-cidrs",
         "network",
-        "The same for servers in other datacenters. Set it on all servers.",
+        "Allow only servers in this CIDR in the WAN gossip pool. Set it on all servers. May be \
+         repeated.",
     )),
     setting("start_join_wan", List(|s| &mut s.wan().start_join)).flag(many(
         "join-wan",
@@ -282,7 +281,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("retry_join_wan", List(|s| &mut s.wan().retry_join)).flag(many(
         "retry-join-wan",
         "address",
-        "Servers in other datacenters to join, until a join succeeds. May be repeated.",
+        "Servers in other datacenters to join for WAN federation, with retries until a join \
+         succeeds. May be repeated.",
     )),
     setting("retry_interval_wan", One(|s| &mut s.wan().retry_interval)).flag(one(
         "retry-interval-wan",
@@ -303,8 +303,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .flag(switch("rejoin", "Rejoin the cluster at startup, even after a leave.")),
     setting("rendezvous", One(|s| &mut s.rendezvous)).flag(switch(
         "rendezvous",
-        "Let agents with -atlas-join find each other through this one, on UDP port 7223. It need \
-         not be in their cluster.",
+        "Act as the rendezvous point for agents with -atlas-join, on UDP port 7223. This agent \
+         need not be in their cluster.",
     )),
     setting("ports.rendezvous", One(|s| &mut s.rendezvous_port)),
     // Older versions of Consul have the keys of Atlas.
@@ -313,7 +313,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("atlas_infrastructure", One(|s| &mut s.atlas_infrastructure)).flag(one(
         "atlas",
         "name",
-        "Name for -atlas-join, such as me/web.",
+        "Infrastructure name for -atlas-join, such as me/web.",
     )),
     setting("atlas_token", One(|s| &mut s.atlas_token)).flag(one(
         "atlas-token",
@@ -328,12 +328,12 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("encrypt", One(|s| &mut s.encrypt)).flag(one(
         "encrypt",
         "key",
-        "Encryption key that all agents share: 16, 24 or 32 bytes in base64. Create one with \
-         'quorate keygen'.",
+        "Gossip encryption key, the same on all agents: 16, 24 or 32 bytes in Base64. Generate \
+         one with 'quorate keygen'.",
     )),
     setting("disable_keyring_file", One(|s| &mut s.agent.forgets_keys)).flag(switch(
         "disable-keyring-file",
-        "Do not write encryption keys to disk. After a restart, the agent has only the one of \
+        "Do not persist the gossip keyring. After a restart, the agent has only the key of \
          -encrypt.",
     )),
     setting("protocol", One(|s| &mut s.protocol)).flag(one(
@@ -349,7 +349,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("log_level", One(|s| &mut s.log_level)).at_once().flag(one(
         "log-level",
         "level",
-        "trace, debug, info, warn or err. Default info.",
+        "Log level: trace, debug, info, warn or err. Default info.",
     )),
     setting("log_json", One(|s| &mut s.log_json))
         .flag(switch("log-json", "Write each log line as a JSON object.")),
@@ -361,25 +361,25 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("log_rotate_bytes", One(|s| &mut s.log_rotate_bytes)).flag(one(
         "log-rotate-bytes",
         "bytes",
-        "Start a new log file when the current one has this size. Default: no limit.",
+        "Rotate the log file at this size. Default: no limit.",
     )),
     setting("log_rotate_duration", One(|s| &mut s.log_rotate_duration)).flag(one(
         "log-rotate-duration",
         "duration",
-        "Start a new log file when the current one has this age. Default 24h.",
+        "Rotate the log file at this age. Default 24h.",
     )),
     setting("log_rotate_max_files", One(|s| &mut s.log_rotate_max_files)).flag(one(
         "log-rotate-max-files",
         "count",
-        "Number of old log files to keep. 0 means all, -1 none. Default 0.",
+        "Number of rotated log files to keep. 0 means all, -1 none. Default 0.",
     )),
     setting("enable_syslog", One(|s| &mut s.enable_syslog))
-        .flag(switch("syslog", "Write the log to the system's syslog as well.")),
+        .flag(switch("syslog", "Write the log to syslog as well.")),
     setting("syslog_facility", One(|s| &mut s.syslog_facility)),
     setting("pid_file", One(|s| &mut s.pid_file)).flag(one(
         "pid-file",
         "path",
-        "File for the process ID. It is removed when the agent exits.",
+        "PID file. The agent removes it when it exits.",
     )),
     setting("auto_reload_config", One(|s| &mut s.reloads_itself))
         .flag(switch("auto-reload-config", "Reload configuration files when they change.")),
@@ -390,19 +390,19 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("checks", Objects(services::add_checks)).at_once(),
     setting("enable_script_checks", One(|s| &mut s.enable_script_checks)).at_once().flag(switch(
         "enable-script-checks",
-        "Run scripts as health checks, also those that are registered over HTTP. Anyone who can \
-         reach the HTTP API can then run commands on this host.",
+        "Enable script health checks, even those registered over HTTP. Anyone who can reach the \
+         HTTP API can then run commands on this host.",
     )),
     setting("enable_local_script_checks", One(|s| &mut s.enable_local_script_checks))
         .at_once()
         .flag(switch(
             "enable-local-script-checks",
-            "Run scripts as health checks if they are defined in configuration files.",
+            "Enable script health checks from configuration files only.",
         )),
     setting("check_output_max_size", One(|s| &mut s.check_output_max_size)).at_once().flag(one(
         "check_output_max_size",
         "bytes",
-        "Size of the output that is kept of each health check. Default 4096.",
+        "Maximum size of a health check's stored output. Default 4096.",
     )),
     setting("docker.enabled", One(|s| &mut s.agent.registration.docker.enabled)),
     setting("docker.address", One(|s| &mut s.agent.registration.docker.address)),

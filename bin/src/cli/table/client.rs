@@ -9,51 +9,43 @@ pub(super) const CLIENT: &[Flag] = &[
         "HTTP address of the agent: host:port, http://host:port or unix:///path. Can also be set \
          with QUORATE_HTTP_ADDR or CONSUL_HTTP_ADDR. Default http://127.0.0.1:8500.",
     ),
-    one(
-        "token",
-        "token",
-        "Token to send with each request. Can also be set with CONSUL_HTTP_TOKEN.",
-    ),
+    one("token", "token", "ACL token. Can also be set with CONSUL_HTTP_TOKEN."),
     one(
         "ca-file",
         "path",
-        "With https://: the certificate of the authority to trust. Can also be set with \
-         CONSUL_CACERT. Default: the authorities of this host.",
+        "CA certificate to trust for HTTPS. Can also be set with CONSUL_CACERT. Default: the \
+         system's CAs.",
     ),
-    one("ca-path", "dir", "With https://: a directory with such files, or CONSUL_CAPATH."),
-    one(
-        "client-cert",
-        "path",
-        "With https://: the certificate to show to the agent, or CONSUL_CLIENT_CERT.",
-    ),
-    one("client-key", "path", "Its private key, or CONSUL_CLIENT_KEY."),
+    one("ca-path", "dir", "Directory of CA certificates for HTTPS, or CONSUL_CAPATH."),
+    one("client-cert", "path", "Client certificate for HTTPS, or CONSUL_CLIENT_CERT."),
+    one("client-key", "path", "Private key of -client-cert, or CONSUL_CLIENT_KEY."),
     one(
         "tls-server-name",
         "name",
-        "With https://: the name in the agent's certificate, or CONSUL_TLS_SERVER_NAME. Default: \
-         the host in the address.",
+        "Name to verify in the agent's TLS certificate, or CONSUL_TLS_SERVER_NAME. Default: the \
+         host of -http-addr.",
     ),
-    one("token-file", "path", "File with the token. It replaces -token."),
+    one("token-file", "path", "File with the ACL token. It overrides -token."),
 ];
 
 /// Flags of commands that read the catalog.
 pub(super) const READ: &[Flag] = &[
-    one("datacenter", "name", "Datacenter to ask. Default: that of the agent."),
+    one("datacenter", "name", "Datacenter to query. Default: that of the agent."),
     switch(
         "stale",
-        "Read keys and snapshots from any server, also without a leader. No effect on other \
-         answers, which come from the agent's own copy.",
+        "Allow stale reads of the KV store and snapshots: any server answers, even without a \
+         leader. Other reads always use the agent's local replica.",
     ),
     one("namespace", "name", ""),
     one("partition", "name", ""),
 ];
 
 pub(super) const CATALOG_NODES: &[Flag] = &[
-    switch("detailed", "Show whole node IDs, all addresses and the metadata."),
-    one("filter", "expression", "List the nodes that match, such as 'Meta.rack == a1'."),
-    one("near", "node", "Sort by distance from this node. _agent is the node of the agent."),
+    switch("detailed", "Show full node IDs, tagged addresses and node metadata."),
+    one("filter", "expression", "Filter expression, such as 'Meta.rack == a1'."),
+    one("near", "node", "Sort by round-trip time from this node. _agent is the local node."),
     many("node-meta", "key=value", "List the nodes with this metadata. May be repeated."),
-    one("service", "name", "List the nodes that offer this service."),
+    one("service", "name", "List the nodes that provide this service."),
 ];
 
 pub(super) const CATALOG_SERVICES: &[Flag] = &[
@@ -72,7 +64,7 @@ pub(super) const CATALOG_SERVICES: &[Flag] = &[
 
 pub(super) const REGISTER: &[Flag] = &[
     one("name", "name", "Name of the service. Required unless files are given."),
-    one("id", "id", "ID of the instance, unique on its node. Default: the name."),
+    one("id", "id", "Service ID, unique on its node. Default: the name."),
     one("address", "address", "Address of the instance. Default: that of the node."),
     one("port", "port", "Port of the instance."),
     many("tag", "tag", "Tag of the instance. May be repeated."),
@@ -80,39 +72,47 @@ pub(super) const REGISTER: &[Flag] = &[
     many(
         "tagged-address",
         "name=address",
-        "Another address of the instance, such as lan=10.0.0.7:80. May be repeated.",
+        "Tagged address of the instance, such as lan=10.0.0.7:80. May be repeated.",
     ),
     one("kind", "kind", ""),
 ];
 
-pub(super) const DEREGISTER: &[Flag] = &[one("id", "id", "ID of the instance.")];
+pub(super) const DEREGISTER: &[Flag] = &[one("id", "id", "Service ID of the instance.")];
 
 pub(super) const MAINT: &[Flag] = &[
-    switch("enable", "Take the node or service out of DNS and health queries."),
-    switch("disable", "End the maintenance mode."),
+    switch("enable", "Enable maintenance mode. DNS and health queries omit the node or service."),
+    switch("disable", "Disable maintenance mode."),
     one("service", "id", "ID of a service instance. Default: the whole node."),
-    one("reason", "text", "Reason to show to others. Only with -enable."),
+    one("reason", "text", "Reason for the maintenance. Only with -enable."),
 ];
 
 pub(super) const MONITOR: &[Flag] = &[
-    one("log-level", "level", "trace, debug, info, warn or err. Default info."),
+    one("log-level", "level", "Log level: trace, debug, info, warn or err. Default info."),
     switch("log-json", "Print each line as a JSON object."),
 ];
 
 pub(super) const WATCH: &[Flag] = &[
-    one("type", "type", "key, keyprefix, nodes, services, service, checks or event. Required."),
+    one(
+        "type",
+        "type",
+        "Watch type: key, keyprefix, nodes, services, service, checks or event. Required.",
+    ),
     one("service", "name", "Name of the service, for the types service and checks."),
     many("tag", "tag", "Watch instances with this tag, for the type service. May be repeated."),
-    one("passingonly", "true|false", "Watch healthy instances only, for the type service."),
-    one("state", "state", "passing, warning, critical or any, for the type checks."),
+    one("passingonly", "true|false", "Watch passing instances only, for the type service."),
+    one(
+        "state",
+        "state",
+        "Health check status, for the type checks: passing, warning, critical or any.",
+    ),
     one("name", "name", "Name of the event, for the type event."),
-    switch("shell", "Run the program with $SHELL or /bin/sh. Default true."),
-    one("key", "key", "The key, for the type key."),
-    one("prefix", "prefix", "The beginning of the keys, for the type keyprefix."),
+    switch("shell", "Run the handler with $SHELL or /bin/sh. Default true."),
+    one("key", "key", "KV key, for the type key."),
+    one("prefix", "prefix", "KV prefix, for the type keyprefix."),
 ];
 
 pub(super) const WAN: Flag =
-    switch("wan", "Use the servers of all datacenters. Only servers know them.");
+    switch("wan", "Use the WAN gossip pool: the servers of all datacenters. Only on a server.");
 
 pub(super) const CONFIG_FORMAT: Flag = one(
     "config-format",
@@ -127,7 +127,7 @@ pub(super) const MEMBERS: &[Flag] = &[
          degraded=true.",
     ),
     one("status", "regexp", "List members whose status matches. Exit code 2 if none does."),
-    one("filter", "expression", "List the members that match, such as 'Tags.role == node'."),
+    one("filter", "expression", "Filter expression, such as 'Tags.role == node'."),
     WAN,
     switch("watch", "Show the list again after each change."),
 ];
@@ -152,103 +152,123 @@ pub(super) const HISTORY: &[Flag] = &[
          '2026-12-24 18:00'.",
     ),
     one("until", "time", "Show earlier changes only."),
-    one("node", "name", "Show only what has changed on this node."),
+    one("node", "name", "Show only the changes on this node."),
 ];
 
 pub(super) const WHY: &[Flag] = &[one(
     "at",
     "time",
-    "Show it as it was at this time, such as 10m (ten minutes ago), 03:12, or '2026-12-24 18:00'.",
+    "Show the state at this time, such as 10m (ten minutes ago), 03:12, or '2026-12-24 \
+         18:00'.",
 )];
 
-pub(super) const PRUNE: &[Flag] = &[switch("prune", "Remove the member from the list at once.")];
+pub(super) const PRUNE: &[Flag] =
+    &[switch("prune", "Remove the member from the member list at once.")];
 
 pub(super) const KEYRING: &[Flag] = &[
-    switch("list", "List the keys, with the number of members that have each."),
-    switch("list-primary", "List only the keys that members encrypt with."),
+    switch("list", "List the gossip keys, with the number of members that have each."),
+    switch("list-primary", "List only the primary keys, which encrypt gossip."),
     one(
         "install",
         "key",
-        "Add this key on all members. They keep encrypting with the current one.",
+        "Install this gossip key on all members. The primary key stays the same.",
     ),
-    one("use", "key", "Encrypt with this key on all members. Install it first."),
-    one("remove", "key", "Remove this key on all members. It must not be in use for encryption."),
+    one("use", "key", "Make this the primary key on all members. Install it first."),
+    one(
+        "remove",
+        "key",
+        "Remove this gossip key from all members. It must not be the primary key.",
+    ),
     one("relay-factor", "count", "No effect: the agent contacts each member directly."),
     switch("local-only", "With -list or -list-primary: show only the keys of this datacenter."),
 ];
 
-pub(super) const VERSION: &[Flag] = &[one("format", "format", "pretty or json. Default pretty.")];
+pub(super) const VERSION: &[Flag] =
+    &[one("format", "format", "Output format: pretty or json. Default pretty.")];
 
 pub(super) const KV_DELETE: &[Flag] = &[
-    switch("recurse", "Delete all keys that begin with the argument."),
-    switch("cas", "Delete the key only if it has not changed since -modify-index."),
+    switch("recurse", "Delete all keys with this prefix."),
+    switch("cas", "Check-and-set: delete only if the key's ModifyIndex is -modify-index."),
     one("modify-index", "index", "The ModifyIndex of the key, for -cas."),
 ];
 
 pub(super) const KV_GET: &[Flag] = &[
     switch("base64", "Print values in Base64."),
-    switch("detailed", "Show flags, indexes and the session as well."),
-    switch("keys", "List the keys that begin with the argument, without values."),
-    switch("recurse", "Show all keys that begin with the argument."),
+    switch("detailed", "Also show the flags, Raft indexes and session."),
+    switch("keys", "List the keys with this prefix, without values."),
+    switch("recurse", "Show all keys with this prefix, with their values."),
     one(
         "separator",
         "text",
-        "With -keys, list keys up to this text only, like the entries of a directory. Default /.",
+        "With -keys: list keys only up to this separator, like a directory. Default /.",
     ),
 ];
 
 pub(super) const KV_PUT: &[Flag] = &[
     switch("base64", "The data is in Base64: decode it first."),
     one("flags", "number", "A number to store with the value. Its meaning is up to you."),
-    switch("cas", "Write only if the key has not changed since -modify-index."),
+    switch("cas", "Check-and-set: write only if the key's ModifyIndex is -modify-index."),
     one(
         "modify-index",
         "index",
         "The ModifyIndex of the key, for -cas. 0 means that the key must not exist.",
     ),
-    switch("acquire", "Lock the key for -session, and write it if that succeeds."),
-    switch("release", "Write the key, and release the lock that -session has on it."),
+    switch("acquire", "Acquire the key's lock for -session, and write the key if that succeeds."),
+    switch("release", "Write the key, and release the lock of -session."),
     one("session", "id", "ID of a session, for -acquire and -release."),
-    one("ttl", "duration", "Delete the key after this time, such as 30s. Default: it stays."),
+    one("ttl", "duration", "TTL after which the key is deleted, such as 30s. Default: none."),
 ];
 
 pub(super) const KV_IMPORT: &[Flag] =
-    &[one("prefix", "text", "Import the keys below this one, such as copies/web.")];
+    &[one("prefix", "text", "Import the keys under this prefix, such as copies/web.")];
 
 pub(super) const LOCK: &[Flag] = &[
-    one("n", "count", "Number of holders at the same time. Default 1."),
-    one("timeout", "duration", "Give up if there is no lock after this time, such as 30s."),
-    one("try", "duration", "The old name of -timeout."),
+    one("n", "count", "Number of concurrent holders. Above 1, the lock is a semaphore. Default 1."),
+    one("timeout", "duration", "Maximum time to wait for the lock, such as 30s."),
+    one("try", "duration", "Alias of -timeout."),
     one("name", "text", "Name of the session that holds the lock. Default: the command."),
     switch("child-exit-code", "Exit with code 2 if the command fails. Otherwise, the code is 0."),
     switch("shell", "Run the command with $SHELL or /bin/sh. Default true."),
-    switch("pass-stdin", "Pass the standard input on to the command."),
+    switch("pass-stdin", "Pass stdin to the command."),
     one(
         "monitor-retry",
         "count",
-        "Failed requests in a row after which the lock counts as lost. There is one per second. \
+        "Consecutive failed requests, one per second, after which the lock counts as lost. \
          Default 3.",
     ),
     switch("verbose", "Print what happens to the lock."),
 ];
 
 pub(super) const REMOVE_PEER: &[Flag] = &[
-    one("address", "address", "Address of the server, as in 'operator raft list-peers'."),
-    one("id", "id", "ID of the server."),
+    one("address", "address", "Raft address of the server, as in 'operator raft list-peers'."),
+    one("id", "id", "Raft ID of the server."),
 ];
 
 pub(super) const TRANSFER: &[Flag] =
-    &[one("id", "id", "ID of the server that is to lead. Default: the next one.")];
+    &[one("id", "id", "Raft ID of the new leader. Default: the next server.")];
 
 pub(super) const AUTOPILOT: &[Flag] = &[
-    switch(
-        "cleanup-dead-servers",
-        "Whether a server that has failed is removed when another one has taken its place.",
+    switch("cleanup-dead-servers", "Remove a failed server once another server has replaced it."),
+    one(
+        "last-contact-threshold",
+        "time",
+        "Maximum time since a healthy server's last contact with the leader.",
     ),
-    one("last-contact-threshold", "time", "A server that answers later is not healthy."),
-    one("max-trailing-logs", "number", "Nor is one that lacks more entries of the log."),
-    one("min-quorum", "number", "Remove no failed server while this number or fewer vote."),
-    one("server-stabilization-time", "time", "How long a new server keeps up before it votes."),
+    one(
+        "max-trailing-logs",
+        "number",
+        "Maximum number of Raft log entries that a healthy server lags behind.",
+    ),
+    one(
+        "min-quorum",
+        "number",
+        "Autopilot removes no failed server at or below this number of voters.",
+    ),
+    one(
+        "server-stabilization-time",
+        "time",
+        "Time that a new server must be healthy before it becomes a voter.",
+    ),
     // They have no effect in the free edition of Consul, either.
     one("redundancy-zone-tag", "name", ""),
     switch("disable-upgrade-migration", ""),
@@ -258,26 +278,26 @@ pub(super) const AUTOPILOT: &[Flag] = &[
 pub(super) const RECOVER: &[Flag] = &[switch("yes", "Do not ask for confirmation.")];
 
 pub(super) const AUTHORITY: &[Flag] = &[
-    one("days", "days", "How long the certificate is valid. Default 1825, which is 5 years."),
+    one("days", "days", "Lifetime of the CA certificate. Default 1825 (5 years)."),
     one("domain", "name", "Domain of the cluster, for the names of the files. Default consul."),
     switch(
         "name-constraint",
-        "Let the authority sign only names in -domain, localhost, and those of \
+        "Add X.509 name constraints: the CA signs only for -domain, localhost and \
          -additional-name-constraint.",
     ),
     many("additional-name-constraint", "name", "Another domain for -name-constraint."),
 ];
 
 pub(super) const CERTIFICATE: &[Flag] = &[
-    switch("server", "For a server: it has the name server.DATACENTER.DOMAIN."),
-    switch("client", "For a client."),
-    switch("cli", "For commands."),
-    one("ca", "path", "Certificate of the authority. Default DOMAIN-agent-ca.pem."),
-    one("key", "path", "Its private key. Default DOMAIN-agent-ca-key.pem."),
-    one("days", "days", "How long the certificate is valid. Default 365."),
+    switch("server", "Create a server certificate, for server.DATACENTER.DOMAIN."),
+    switch("client", "Create a certificate for a client agent."),
+    switch("cli", "Create a certificate for the CLI."),
+    one("ca", "path", "CA certificate. Default DOMAIN-agent-ca.pem."),
+    one("key", "path", "Private key of the CA. Default DOMAIN-agent-ca-key.pem."),
+    one("days", "days", "Lifetime of the certificate. Default 365."),
     one("dc", "name", "Datacenter. Default dc1."),
     one("domain", "name", "Domain of the cluster. Default consul."),
     one("node", "name", "With -server: also the name NODE.server.DATACENTER.DOMAIN."),
-    many("additional-dnsname", "name", "Another host name. localhost is always included."),
-    many("additional-ipaddress", "address", "Another address. 127.0.0.1 is always included."),
+    many("additional-dnsname", "name", "Additional DNS SAN. localhost is always included."),
+    many("additional-ipaddress", "address", "Additional IP SAN. 127.0.0.1 is always included."),
 ];

@@ -4,39 +4,46 @@ use super::{Action, Ask, Operands, Spec, client::CLIENT};
 use crate::flag::{Flag, many, one, switch};
 
 const FLAGS: &[Flag] = &[
-    one("sidecar-for", "id", "The service for which this proxy is registered on the local agent."),
-    one("proxy-id", "id", "The ID of this proxy on the local agent."),
-    switch("bootstrap", "Print Envoy's bootstrap file, and do not start it."),
-    one("envoy-binary", "path", "The program to start. Default: envoy in PATH."),
+    one("sidecar-for", "id", "Run as the registered sidecar proxy of this service instance."),
+    one("proxy-id", "id", "Service ID of this proxy on the local agent."),
+    switch("bootstrap", "Print Envoy's bootstrap configuration, and do not start Envoy."),
+    one("envoy-binary", "path", "Path of the Envoy binary. Default: envoy in PATH."),
     one(
         "admin-bind",
         "address:port",
-        "Where Envoy's admin interface listens. Anybody who reaches it controls the proxy. \
-         Default localhost:19000.",
+        "Address of Envoy's admin API. Anybody who reaches it controls the proxy. Default \
+         localhost:19000.",
     ),
-    one("admin-access-log-path", "path", "File for the log of the admin interface."),
+    one("admin-access-log-path", "path", "Access log of Envoy's admin API."),
     one(
         "grpc-addr",
         "address",
-        "Where Envoy reaches the agent: host:port, https://host:port or unix:///path. Can also be \
-         set with CONSUL_GRPC_ADDR. Default: what the agent says.",
+        "The agent's gRPC (xDS) address: host:port, https://host:port or unix:///path. Can also \
+         be set with CONSUL_GRPC_ADDR. Default: the address that the agent reports.",
     ),
     one(
         "grpc-ca-file",
         "path",
-        "The authority of the agent's gRPC port, or CONSUL_GRPC_CACERT. Default: -ca-file.",
+        "CA certificate for the agent's gRPC port, or CONSUL_GRPC_CACERT. Default: -ca-file.",
     ),
-    one("grpc-ca-path", "dir", "A directory with such files, or CONSUL_GRPC_CAPATH."),
-    one("grpc-client-cert", "path", "The certificate that Envoy shows to the agent."),
-    one("grpc-client-key", "path", "Its private key."),
-    one("envoy-ready-bind-address", "address", "Where Envoy answers /ready. Default 127.0.0.1."),
-    one("envoy-ready-bind-port", "port", "The port for /ready. Default: none."),
+    one("grpc-ca-path", "dir", "Directory of CA certificates for gRPC, or CONSUL_GRPC_CAPATH."),
+    one("grpc-client-cert", "path", "Client certificate that Envoy presents to the agent."),
+    one("grpc-client-key", "path", "Private key of -grpc-client-cert."),
+    one(
+        "envoy-ready-bind-address",
+        "address",
+        "Address of Envoy's readiness endpoint, /ready. Default 127.0.0.1.",
+    ),
+    one("envoy-ready-bind-port", "port", "Port of the readiness endpoint. Default: none."),
     one(
         "prometheus-scrape-path",
         "path",
-        "The path of the metrics at envoy_prometheus_bind_addr. Default /metrics.",
+        "Path of the Prometheus metrics at envoy_prometheus_bind_addr. Default /metrics.",
     ),
-    switch("no-central-config", "Do not ask the agent for settings. It needs -proxy-id."),
+    switch(
+        "no-central-config",
+        "Do not fetch the proxy's configuration from the agent. It needs -proxy-id.",
+    ),
     // Without effect: the bootstrap file is the same for all versions.
     one("envoy-version", "version", ""),
     switch("ignore-envoy-compatibility", ""),
@@ -60,6 +67,5 @@ pub(super) const ENVOY: Spec = Spec {
     name: "connect envoy",
     action: Action::Ask(Ask::Envoy),
     operands: Operands::Any("[-- arguments of Envoy]"),
-    about: "Start Envoy as the proxy of a service",
     flags: &[FLAGS, CLIENT],
 };

@@ -10,7 +10,6 @@ pub(super) const DEREGISTER: Spec = Spec {
     name: "services deregister",
     action: Action::Ask(Ask::Deregister),
     operands: Operands::Any("[file...]"),
-    about: "Remove services from the agent",
     flags: &[DEREGISTER_FLAGS, READ, CLIENT],
 };
 
@@ -18,7 +17,6 @@ pub(super) const REGISTER: Spec = Spec {
     name: "services register",
     action: Action::Ask(Ask::Register),
     operands: Operands::Any("[file...]"),
-    about: "Register services with the agent",
     flags: &[REGISTER_FLAGS, READ, CLIENT],
 };
 
@@ -26,16 +24,15 @@ const SUGGEST_FLAGS: &[Flag] = &[
     many(
         "config-dir",
         "path",
-        "Leave out the services that this directory or file defines. May be repeated. Default \
+        "Skip the services that this directory or file defines. May be repeated. Default \
          /etc/quorate.d, if it exists.",
     ),
-    switch("loopback", "Also describe programs that only this host can reach, for its proxy."),
+    switch("loopback", "Include ports on the loopback address, for the host proxy."),
 ];
 
 pub(super) const SUGGEST: Spec = Spec {
     name: "services suggest",
     action: Action::Ask(Ask::Suggest),
     operands: Operands::None,
-    about: "Print definitions for the programs that listen on this host",
     flags: &[SUGGEST_FLAGS, CLIENT],
 };
