@@ -144,10 +144,12 @@ fn the_page_shows_rules_and_certificates() {
         agent.run(&["intention", "create", "-deny", "*", "db"]).code == Some(0)
     });
     browser.open(&format!("http://{}/ui/#/services/db", agent.http()));
-    browser
-        .shows(&["1 instance", "Rules: no service may connect to db, because of * => db (deny)."]);
+    browser.shows(&[
+        "1 instance",
+        "Intentions: no service may connect to db, because of * => db (deny).",
+    ]);
     assert_eq!(agent.run(&["intention", "create", "web", "db"]).code, Some(0));
-    browser.shows(&["Rules: only web may connect to db"]);
+    browser.shows(&["Intentions: only web may connect to db"]);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     // Real ones live for days.
     let problem = json!([{

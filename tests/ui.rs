@@ -75,7 +75,7 @@ fn the_page_says_why_an_instance_is_not_in_dns() {
     browser.value("window.isSamePage = true");
     let output = r#"{"Status": "critical", "Output": "503 Service Unavailable"}"#;
     send(&two, "/v1/agent/check/update/web-2", output);
-    browser.shows(&["Not in DNS", "Check “HTTP” is critical", "503 Service Unavailable"]);
+    browser.shows(&["Not in DNS", "Health check “HTTP” is critical", "503 Service Unavailable"]);
     let in_dns = one.dig("web.service.consul.", RecordType::A).answers();
     assert!(in_dns.len() == 1 && in_dns[0].ends_with("127.0.0.10"), "{in_dns:?}");
     // What changes back within a second is no change.
@@ -111,25 +111,25 @@ fn the_page_shows_who_talks_to_whom() {
         if out.code == Some(0) { Ok(()) } else { Err(out.stderr) }
     });
     open(&mut browser, &one, "services/db");
-    browser.shows(&["1 instance", "Rules: cron may not connect to db"]);
-    assert!(!browser.text().contains("Who connects"));
+    browser.shows(&["1 instance", "Intentions: cron may not connect to db"]);
+    assert!(!browser.text().contains("Downstreams"));
     let allowed = [("api", "db"), ("web", "api"), ("one.node", "db"), ("db", "backup")];
     report(&one, "", &allowed.map(|(source, destination)| (source, destination, "connections")));
     report(&one, "", &[("cron", "db", "refused")]);
     browser.shows(&[
-        "Who connects to db",
+        "Downstreams of db",
         "programs on",
-        "refused in the last 24 hours",
+        "denied in the last 24 hours",
         "Because of rule cron => db (deny)",
-        "What db connects to",
+        "Upstreams of db",
         "backup",
     ]);
-    assert!(!browser.text().contains("depends"));
+    assert!(!browser.text().contains("Dependents"));
     send(&one, "/v1/agent/check/fail/db", "");
-    browser.shows(&["What depends on db (3)", "through api"]);
+    browser.shows(&["Dependents of db (3)", "through api"]);
     browser.tab_to("web");
     browser.press(&["Enter"]);
-    browser.shows(&["What web connects to", "No proxy has seen anybody."]);
+    browser.shows(&["Upstreams of web", "No inbound connections observed."]);
     is_clean(&browser, &one);
 }
 
@@ -150,7 +150,7 @@ fn everything_can_be_done_with_the_keyboard() {
     browser.shows(&["Search: web"]);
     browser.tab_to("web");
     browser.press(&["Enter"]);
-    browser.shows(&["1 instance", "Checks (2)"]);
+    browser.shows(&["1 instance", "Health checks (2)"]);
 
     open(&mut browser, &one, "keys/");
     browser.shows(&["There are no keys here yet."]);
@@ -297,7 +297,7 @@ fn the_page_works_without_servers() {
     open(&mut browser, &two, "");
     browser.shows(&["leader", "2 alive"]);
     one.kill();
-    let state = "No other agent answers, and keys cannot be changed.";
+    let state = "No other agent answers, and the KV store is read-only.";
     browser.shows(&[state, "1 failed", "The node has failed"]);
     register(&two, "web", "web-1");
     open(&mut browser, &two, "services");
@@ -411,7 +411,7 @@ fn the_page_asks_before_it_breaks_a_value() {
     assert!(asked.as_str().unwrap().contains("your text is not"), "{asked}");
     assert_eq!(one.get("/v1/kv/app/config?raw").body, r#"{"a": 1}"#);
     open(&mut browser, &one, "search/CONF%20app");
-    browser.shows(&["Keys (1)", "app/config"]);
+    browser.shows(&["KV keys (1)", "app/config"]);
 }
 
 #[test]
@@ -446,9 +446,9 @@ fn the_page_takes_a_token() {
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui");
     let one = one.arg(format!("-hcl=acl {{ {acl} }}")).start();
     open(&mut browser, &one, "");
-    browser.shows(&["leader", "Access"]);
+    browser.shows(&["leader", "ACLs"]);
     open(&mut browser, &one, "access");
-    browser.shows(&["This agent decides with its own copy", "can be entered above"]);
+    browser.shows(&["This agent enforces ACLs", "Enter an ACL token with the permission"]);
     // The page itself has read nodes without a token.
     let path = format!("/v1/acl/suggestions?token={SECRET}");
     until("a policy is suggested", SOON, || {
@@ -461,7 +461,7 @@ fn the_page_takes_a_token() {
          setTimeout(() => document.getElementById('access').requestSubmit(), 50) && 0"
     );
     browser.value(&enter);
-    browser.shows(&["requests without a token", "node"]);
+    browser.shows(&["anonymous token", "node"]);
     assert!(!browser.text().contains(SECRET));
 }
 
@@ -476,7 +476,7 @@ fn a_token_for_nodes_and_services_is_enough_for_the_page() {
     let acl = format!("-hcl=acl {{ enabled = true, default_policy = \"deny\", {acl} }}");
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").arg(acl).start();
     open(&mut browser, &one, "");
-    browser.shows(&["Enter a token that allows to read nodes and services."]);
+    browser.shows(&["Enter an ACL token that may read nodes and services."]);
     let rules = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
     let create = |path: &str, body: &Value| {
         let path = format!("{path}?token={SECRET}");
@@ -524,7 +524,7 @@ fn a_thousand_nodes_do_not_make_the_page_large() {
         ("services/service-3", "1,000 instances"),
         ("nodes", "1,000 nodes"),
         ("nodes/node-999", "service-9 (id-9)"),
-        ("checks", "11,000 checks"),
+        ("checks", "11,000 health checks"),
         ("events", "Changes and events"),
         ("search/id", "Instances (10,000)"),
     ];

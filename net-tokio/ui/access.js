@@ -9,19 +9,19 @@ const ANONYMOUS = '00000000-0000-0000-0000-000000000002';
 
 const row = s => h('li', { 'data-key': s.AccessorID },
   h('div', { class: 'line' }, h('b', {}, s.Name), h('span', { class: 'end quiet' },
-    s.AccessorID === ANONYMOUS ? 'requests without a token' : s.Description || s.AccessorID)),
+    s.AccessorID === ANONYMOUS ? 'anonymous token' : s.Description || s.AccessorID)),
   h('pre', {}, s.Rules));
 
 const missing = page => page.error
-  ? `${page.error} A token with the right “acl:read” can be entered above.` : 'Loading …';
+  ? `${page.error} Enter an ACL token with the permission “acl:read” above.` : 'Loading …';
 
-export const access = (_, page) => ['Access', [
-  h('h1', { tabindex: -1 }, 'Access'),
+export const access = (_, page) => ['ACLs', [
+  h('h1', { tabindex: -1 }, 'Access control (ACLs)'),
   store.self?.copyAge && h('p', { class: 'quiet' },
-    `This agent decides with its own copy of tokens and policies. Its age is ${store.self.copyAge}.`),
-  h('section', { class: 'card' }, h('h2', {}, 'Suggested policies'),
-    h('p', { class: 'quiet' }, 'They allow what programs have done without a rule while ',
+    `This agent enforces ACLs from its local replica (age: ${store.self.copyAge}).`),
+  h('section', { class: 'card' }, h('h2', {}, 'Suggested ACL policies'),
+    h('p', { class: 'quiet' }, 'They allow the requests that no ACL rule covered while ',
       'acl.default_policy is “allow”. The command “quorate acl suggest” writes them to files.'),
     page.data === undefined ? h('p', { class: page.error ? 'critical' : 'quiet' }, missing(page))
-      : list('policies', page.data, row, 'Nobody has done anything without a rule.')),
+      : list('policies', page.data, row, 'No request without an ACL rule was observed.')),
 ]];

@@ -52,8 +52,8 @@ export const hasNoAnswer = error => error.name === 'AbortError' || error instanc
 // The message of an error that the page makes itself, if the agent hides all nodes and services.
 export const NOTHING_TO_READ = 'nothing to read';
 const MEANINGS = new Map([
-  ['ACL not found', 'The agent does not know your token: enter another one.'],
-  [NOTHING_TO_READ, 'Enter a token that allows to read nodes and services.'],
+  ['ACL not found', 'The agent does not know your ACL token: enter another one.'],
+  [NOTHING_TO_READ, 'Enter an ACL token that may read nodes and services.'],
 ]);
 
 // What a failed request means for the reader.

@@ -57,11 +57,11 @@ const readAddress = () => {
 const stateText = () => {
   if (store.problem) return `${store.problem} Trying again …`;
   if (store.isLoaded && store.isAlone) {
-    const keys = store.hasServers && !store.leader ? ', and keys cannot be changed' : '';
+    const keys = store.hasServers && !store.leader ? ', and the KV store is read-only' : '';
     return `No other agent answers${keys}. Nodes and services may have changed since.`;
   }
   if (store.isLoaded && store.hasServers && !store.leader) {
-    return 'No leader: keys cannot be changed. Nodes and services are up to date.';
+    return 'No Raft leader: the KV store is read-only. Nodes and services are up to date.';
   }
   if (page.data !== undefined && page.error) return `${page.error} Trying again …`;
   return store.self?.warning ? `${store.self.name}: ${store.self.warning}` : '';
@@ -216,7 +216,7 @@ const act = async element => {
     if (result.say !== undefined) at.data = (await send(keys.query(at.rest))).data;
   } catch (error) {
     result = { isBad: true, say: hasNoAnswer(error)
-      ? 'There is no answer from the agent. It may have done this all the same.'
+      ? 'No answer from the agent. The change may still have been applied.'
       : `That did not work: ${error.message}` };
   }
   at.isSaving = false;

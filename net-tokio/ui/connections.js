@@ -28,10 +28,10 @@ const end = name => {
 const state = p => {
   if (p.IsAllowed) {
     return h('span', { class: 'end quiet' },
-      p.Allowed ? `seen ${when(p.Allowed)}` : `refused ${when(p.Refused)}, allowed now`);
+      p.Allowed ? `seen ${when(p.Allowed)}` : `denied ${when(p.Refused)}, allowed now`);
   }
   return h('span', { class: 'end badge critical' },
-    p.Refused ? `refused ${when(p.Refused)}` : `seen ${when(p.Allowed)}, forbidden now`);
+    p.Refused ? `denied ${when(p.Refused)}` : `seen ${when(p.Allowed)}, denied now`);
 };
 
 const row = p => h('li', { 'data-key': p.Name },
@@ -43,10 +43,10 @@ const side = (title, id, all, empty) => h('section', { class: 'card' }, h('h2', 
   list(id, [...all].sort((a, b) => a.IsAllowed - b.IsAllowed), row, empty, ROWS));
 
 export const connections = (name, { Rules: rules, Sources: from, Destinations: to }) => [
-  rules !== '' && h('p', { class: 'quiet' }, `Rules: ${rules}.`),
+  rules !== '' && h('p', { class: 'quiet' }, `Intentions: ${rules}.`),
   from.length + to.length > 0 && h('div', { class: 'columns', 'data-key': 'connections' },
-    side(`Who connects to ${name}`, `sources ${name}`, from, 'No proxy has seen anybody.'),
-    side(`What ${name} connects to`, `destinations ${name}`, to, 'No proxy has seen anything.')),
+    side(`Downstreams of ${name}`, `sources ${name}`, from, 'No inbound connections observed.'),
+    side(`Upstreams of ${name}`, `destinations ${name}`, to, 'No outbound connections observed.')),
 ];
 
 const dependent = d => h('li', { 'data-key': d.Name }, h('div', { class: 'line' }, end(d.Name),
@@ -55,6 +55,6 @@ const dependent = d => h('li', { 'data-key': d.Name }, h('div', { class: 'line' 
 // What a service without a healthy instance takes with it.
 export const dependents = (name, { Dependents: all }) => all.length > 0 &&
   h('section', { class: 'card', 'data-key': 'dependents' },
-    h('h2', {}, `What depends on ${name} (${all.length.toLocaleString('en')})`),
+    h('h2', {}, `Dependents of ${name} (${all.length.toLocaleString('en')})`),
     h('p', { class: 'critical' }, `${name} has no healthy instance, so these may fail as well.`),
     list(`dependents ${name}`, all, dependent, '', ROWS));

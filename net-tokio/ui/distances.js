@@ -88,7 +88,7 @@ const rings = (zones, self) => {
     return { cx: Math.sin(angle) * scale(far) * RADIUS, cy: -Math.cos(angle) * scale(far) * RADIUS };
   };
   return h('svg', { class: 'rings', viewBox: '-104 -108 208 212', role: 'img',
-    'aria-label': 'The distances from this agent to the other nodes' },
+    'aria-label': 'The round-trip times from this agent to the other nodes' },
   shown.map(r => [h('circle', { class: 'ring', r: scale(r) * RADIUS }),
     h('text', { y: -scale(r) * RADIUS - 1 }, `${r} ms`)]),
   h('circle', { class: 'passing', r: 3 }),
@@ -120,10 +120,10 @@ const content = all => {
   ];
 };
 
-export const distances = (_, page) => ['Distances', [
+export const distances = (_, page) => ['Round-trip times', [
   link('#/nodes', 'Nodes', { class: 'back' }),
-  h('h1', { tabindex: -1 }, 'Distances'),
-  page.data ? [h('p', { class: 'quiet' }, 'Estimated round-trip times between ',
+  h('h1', { tabindex: -1 }, 'Round-trip times'),
+  page.data ? [h('p', { class: 'quiet' }, 'Estimated from the network coordinates of ',
     `${count(page.data.length, 'node')}. The table has the median.`), content(page.data)]
     : h('p', { class: 'quiet' }, page.error ?? 'Loading …'),
 ]];

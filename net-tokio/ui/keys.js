@@ -83,7 +83,7 @@ const path = key => {
   const parts = key.split('/');
   const name = parts.pop() || `${parts.pop() ?? ''}/`;
   const above = parts.map((part, i) => [part, parts.slice(0, i + 1).join('/') + '/']);
-  return h('nav', { 'aria-label': 'Folders', class: 'path' }, link('#/keys/', 'Keys'),
+  return h('nav', { 'aria-label': 'Folders', class: 'path' }, link('#/keys/', 'KV store'),
     above.map(([part, prefix]) => [' / ', link(linkTo.key(prefix), part || '(empty)')]),
     key && [' / ', h('span', { 'aria-current': 'page' }, name)]);
 };
@@ -184,7 +184,7 @@ const missingView = key => [
   createForm(key, true)];
 
 export const keys = (key, page) => {
-  const title = key === '' ? 'Keys' : key;
+  const title = key === '' ? 'KV store' : key;
   const content = () => {
     if (page.data === undefined) return h('p', { class: 'quiet' }, page.error ?? 'Loading …');
     if (isFolder(key)) return folderView(key, page.data ?? []);
@@ -250,7 +250,7 @@ export const actions = {
     const { file, value } = form.elements;
     const text = value?.value;
     const question = doubt(form.dataset, text);
-    if (question && !confirm(`${question}\n\nSave it all the same?`)) return { say: '' };
+    if (question && !confirm(`${question}\n\nSave it anyway?`)) return { say: '' };
     const body = file?.files[0] ?? (crlf === undefined ? text : text.replaceAll('\n', '\r\n'));
     const isSaved = await change(keyName, { cas: index, flags }, 'PUT', body);
     if (!isSaved) throw new Error(CHANGED);

@@ -59,7 +59,7 @@ const reason = check => {
     return ['In maintenance mode', check.Notes];
   }
   const where = isNode ? ' of the node' : '';
-  return [`Check “${check.Name}”${where} is ${check.Status}`, gist(check.Output)];
+  return [`Health check “${check.Name}”${where} is ${check.Status}`, gist(check.Output)];
 };
 
 export const reasons = checks => {
@@ -112,7 +112,7 @@ export const instanceRow = (i, isOnNode) => h('li', { 'data-key': `${i.node} ${i
   // The page of a node begins with its own problems.
   isOnNode && !hasOwnProblem(i) ? [] : reasons(i.checks),
   !isOnNode && i.checks.length > 0 && h('details', {},
-    h('summary', {}, `Checks (${i.checks.length})`),
+    h('summary', {}, `Health checks (${i.checks.length})`),
     h('ul', { class: 'list inner' }, i.checks.map(c => checkRow(c)))));
 
 // The shares of healthy and other instances.

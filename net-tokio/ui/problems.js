@@ -15,7 +15,7 @@ const state = p => {
   if (p.Kind === 'gone') return 'no instance is left';
   if (p.Kind === 'agent') return 'has no contact with its cluster';
   if (p.Kind === 'datacenter') return 'does not answer';
-  if (p.Kind === 'store') return 'cannot be changed';
+  if (p.Kind === 'store') return 'read-only';
   if (p.Kind === 'certificate') {
     const rest = p.Expires - Date.now() / 1000;
     return rest > 0 ? `expires in ${duration(rest)}` : 'has expired';
@@ -39,7 +39,7 @@ const reasons = p => {
 const title = p => {
   if (p.Kind === 'agent') return 'This agent';
   if (p.Kind === 'datacenter') return `Datacenter ${p.Name}`;
-  if (p.Kind === 'store') return link(linkTo.key(''), 'Keys, sessions and locks');
+  if (p.Kind === 'store') return link(linkTo.key(''), 'KV store, sessions and locks');
   if (!p.Service) return link(linkTo.node(p.Node), p.Node);
   if (p.Kind === 'certificate') {
     return [h('span', {}, 'Certificate of ', link(linkTo.service(p.Service), p.Service)),

@@ -53,7 +53,7 @@ const serverRow = s => {
   const [role, style] = state === 'failed' ? [state, 'badge critical']
     : s.Leader ? ['leader', 'badge passing']
       : [!store.leader || s.Voter === undefined ? 'alive'
-        : s.Voter ? 'follower' : 'not yet a voter', 'quiet'];
+        : s.Voter ? 'follower' : 'non-voter', 'quiet'];
   return h('li', { 'data-key': s.ID },
     h('div', { class: 'line' }, dot(node?.status ?? 'critical'),
       node ? link(linkTo.node(s.Node), s.Node) : h('b', {}, s.Node || s.ID),
@@ -64,20 +64,20 @@ const serverRow = s => {
 // What the servers can do now, and how it is shown.
 const serverState = () => {
   if (!store.hasServers) {
-    return ['This cluster has none. To keep keys and values, start one.', 'quiet'];
+    return ['This cluster has no servers. The KV store needs one.', 'quiet'];
   }
   if (!store.leader) {
-    return ['No leader. Keys cannot be changed until most servers are back.', 'critical'];
+    return ['No Raft leader. Writes fail until a quorum of servers is back.', 'critical'];
   }
-  if (!store.seesRoles) return ['Your token may not read who leads and votes.', 'quiet'];
+  if (!store.seesRoles) return ['Your ACL token may not read the Raft peers.', 'quiet'];
   const voters = store.servers.filter(s => s.Voter);
-  if (voters.length < 2) return ['Keys can be changed while this server works.', 'quiet'];
+  if (voters.length < 2) return ['One voter: writes fail if this server fails.', 'quiet'];
   const needed = Math.floor(voters.length / 2) + 1;
   const works = s => store.nodes.some(n => n.name === s.Node && n.state !== 'failed');
   const alive = voters.filter(works).length;
   return alive > needed
-    ? [`Keys can be changed while ${needed} of ${voters.length} servers work.`, 'quiet']
-    : [`${alive} of ${voters.length} servers work. If one more fails, keys cannot be changed.`,
+    ? [`Writes need a quorum: ${needed} of ${voters.length} servers.`, 'quiet']
+    : [`${alive} of ${voters.length} servers are alive. One more failure loses the quorum.`,
       'warning'];
 };
 
@@ -105,7 +105,7 @@ export const overview = (_, page) => ['Overview', [
   h('div', { class: 'numbers' },
     card('#/services', 'Services', store.services, counts => tally(counts, OF_SERVICES)),
     card('#/nodes', 'Nodes', store.nodes, () => tallyNodes(store.nodes)),
-    card('#/checks', 'Checks', store.checks.filter(c => !c.isOld))),
+    card('#/checks', 'Health checks', store.checks.filter(c => !c.isOld))),
   h('div', { class: 'columns' }, servers(),
     h('section', { class: 'card' }, h('h2', {}, 'Latest changes'), changes('latest'),
       h('p', {}, link('#/events', 'All changes and events')))),
@@ -135,7 +135,7 @@ export const service = (name, page) => {
         tags(s.tags, Infinity), tally(s.counts), bar(s.counts)),
       list(`service ${name}`, s.instances, i => instanceRow(i, false), ''),
     ]
-    : h('p', { class: 'quiet' }, 'No node offers this service now. To offer it, run “quorate ' +
+    : h('p', { class: 'quiet' }, 'This service has no instances. To register one, run “quorate ' +
       'services register” on its host.');
   return [name, [link('#/services', 'Services', { class: 'back' }), heading(name), content,
     page.data && [(!s || s.status === 'critical') && dependents(name, page.data),
@@ -146,7 +146,7 @@ export const service = (name, page) => {
 export const nodes = () => ['Nodes', [
   heading('Nodes'),
   h('p', { class: 'quiet' }, `${count(store.nodes.length, 'node')}, those with problems first. `,
-    link('#/distances', 'Distances')),
+    link('#/distances', 'Round-trip times')),
   list('nodes', store.nodes, nodeRow, 'There are no nodes yet.'),
 ]];
 
@@ -164,11 +164,11 @@ export const node = name => {
     back, heading(name), reasons(n.checks),
     facts([['Address', n.address], ['Role', n.role], ['Version', n.version], ['ID', n.id],
       ...Object.entries(n.meta ?? {})]),
-    h('h2', {}, 'Instances'),
+    h('h2', {}, 'Service instances'),
     list(`node ${name}`, n.instances, i => instanceRow(i, true), 'No services on this node.'),
-    h('h2', {}, 'Checks'),
+    h('h2', {}, 'Health checks'),
     list(`checks ${name}`, store.checks.filter(c => c.Node === name),
-      c => checkRow(c, c.ServiceID && h('span', {}, 'of ', c.ServiceID)), 'No checks.'),
+      c => checkRow(c, c.ServiceID && h('span', {}, 'of ', c.ServiceID)), 'No health checks.'),
     latest(name),
   ]];
 };
@@ -177,10 +177,11 @@ const placed = c => checkRow(c, h('span', {},
   c.ServiceID && ['of ', link(linkTo.service(c.ServiceName), c.ServiceID), ' '],
   'on ', link(linkTo.node(c.Node), c.Node)));
 
-export const checks = () => ['Checks', [
-  heading('Checks'),
-  h('p', { class: 'quiet' }, `${count(store.checks.length, 'check')}, those with problems first`),
-  list('checks', store.checks, placed, 'There are no checks yet.'),
+export const checks = () => ['Health checks', [
+  heading('Health checks'),
+  h('p', { class: 'quiet' },
+    `${count(store.checks.length, 'health check')}, those with problems first`),
+  list('checks', store.checks, placed, 'There are no health checks yet.'),
 ]];
 
 export const events = () => ['Events', [heading('Changes and events'), changes('events')]];
@@ -194,7 +195,7 @@ const matcher = text => {
   };
 };
 
-const keySearch = page => page.error ? 'Keys cannot be searched now.' : 'Searching for keys …';
+const keySearch = page => page.error ? 'KV search is unavailable.' : 'Searching the KV store …';
 
 export const search = (text, page) => {
   const has = matcher(text);
@@ -204,8 +205,9 @@ export const search = (text, page) => {
       nodeRow],
     ['Instances', store.instances.filter(i => has(i.name, i.node, i.address, ...i.tags, ...i.meta)),
       linkedRow],
-    ['Checks', store.checks.filter(c => has(c.Name, c.Output, c.Notes, c.Status)), placed],
-    ['Keys', page.data ?? [], key => h('li', { 'data-key': key },
+    ['Health checks', store.checks.filter(c => has(c.Name, c.Output, c.Notes, c.Status)),
+      placed],
+    ['KV keys', page.data ?? [], key => h('li', { 'data-key': key },
       link(linkTo.key(key), key))],
   ].filter(([, items]) => items.length > 0);
   return [`Search: ${text}`, [
