@@ -46,7 +46,7 @@ pub(crate) fn page() -> String {
     uses.retain(|_, (count, _)| *count >= COMMON);
 
     let version = env!("CARGO_PKG_VERSION");
-    let mut out = format!(".TH QUORATE 1 \"\" \"quorate {version}\"\n.SH NAME\n");
+    let mut out = format!(".TH QUORATE 1 \"\" \"quorate {version}\"\n.nh\n.SH NAME\n");
     out.push_str("quorate \\- service discovery, health checks, KV store and service mesh\n");
     out.push_str(".SH SYNOPSIS\n\\fBquorate\\fR \\fIcommand\\fR [flags]\n");
     let _ = writeln!(out, ".SH DESCRIPTION\n{}", escape(DESCRIPTION));
