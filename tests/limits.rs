@@ -1,6 +1,9 @@
 //! Tries each input of `docs/limits.md` at its limit and just past it. The agent runs under a cap
 //! on memory, so an input that is multiplied on its way ends it.
 
+mod network;
+mod quotas;
+
 use std::{fs::File, io::Write as _, net::TcpStream, time::Duration};
 
 use net_tokio::base::text::escape;
@@ -8,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::{
     access::{KEY, WEB},
-    support::{Agent, Lab, eventually, http, lab, quorate},
+    support::{Agent, Lab, Spec, eventually, http, lab, quorate},
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -66,10 +69,14 @@ fn try_all(agent: &Agent, inputs: &[Input]) {
     }
 }
 
-/// A server with ACLs, on which every request may do everything.
 fn capped_agent(lab: &Lab) -> Agent {
+    capped(lab.agent("one", "127.0.0.10"))
+}
+
+/// A server with ACLs, on which every request may do everything.
+fn capped(spec: Spec) -> Agent {
     let acl = r#"-hcl=acl { enabled = true tokens { initial_management = "m" default = "m" } }"#;
-    let agent = lab.agent("one", "127.0.0.10").server().arg(acl).start();
+    let agent = spec.server().arg(acl).start();
     eventually("the token exists", SOON, || agent.get("/v1/acl/tokens").status == 200);
     #[cfg(target_os = "linux")]
     cap_memory(agent.process.pid());
@@ -125,6 +132,9 @@ const REQUESTS: &[Input] = &[
     ("session checks", 1024, "limit is 1024", |n| {
         put("session/create", &json!({"NodeChecks": vec!["serfHealth"; n]}))
     }),
+    ("session TTL", 86_400, "Session TTL", |n| {
+        put("session/create", &json!({"TTL": format!("{n}s")}))
+    }),
     ("name in a certificate", 512, "limit is 512", |n| {
         get(&format!("agent/connect/ca/leaf/{}", text(n)))
     }),
@@ -144,6 +154,36 @@ fn requests() {
     }
     let event = (format!("PUT /v1/event/fire/a?node={}", escape("(a{400}){400}")), String::new());
     refused(&agent, "event filter", &event, "limit");
+}
+
+#[test]
+fn the_time_of_a_filter_is_limited() {
+    let Some(lab) = lab!() else { return };
+    let agent = capped_agent(&lab);
+    let slow = |count: usize, field: &str| {
+        let filter = any_of(count, &format!("{field} matches {}", escape("`[a-w][a-x]`")));
+        filter.replace(' ', "+")
+    };
+    let why = "the filter is too slow";
+    // 512 comparisons with the smallest regular expression count 1,152 KiB.
+    let longest = (16 << 20) / 1152;
+    for (bytes, is_refused) in [(longest, false), (longest + 1, true)] {
+        let tag = format!("ab{}", text(bytes - 2));
+        accepted(&agent, "service", &service(&json!({"Check": {"TTL": "1h", "Notes": tag}})));
+        let reply = agent.get(&format!("/v1/agent/checks?filter={}", slow(512, "Notes")));
+        assert_eq!(reply.body.contains(why), is_refused, "{bytes}: {:.300}", reply.body);
+    }
+    // It would search 6 GB.
+    for n in 0..40 {
+        let checks = vec![json!({"TTL": "1h", "Notes": text(8 * KIB)}); 25];
+        accepted(&agent, "checks", &service(&json!({"ID": format!("s{n}"), "Checks": checks})));
+    }
+    refused(
+        &agent,
+        "time",
+        &get(&format!("prometheus/sd?filter={}", slow(800, "Checks.Notes"))),
+        why,
+    );
 }
 
 #[test]
@@ -219,6 +259,25 @@ fn registrations() {
 }
 
 #[test]
+fn sidecar_ports_and_check_output() {
+    let Some(lab) = lab!() else { return };
+    let agent = capped_agent(&lab);
+    accepted(&agent, "check", &put("agent/check/register", &json!({"Name": "c", "TTL": "1h"})));
+    for bytes in [4 * KIB, 4 * KIB + 1] {
+        let update = json!({"Status": "passing", "Output": text(bytes)});
+        accepted(&agent, "output", &put("agent/check/update/c", &update));
+        let checks = agent.get("/v1/agent/checks").body;
+        assert!(checks.contains(&text(4 * KIB)) && !checks.contains(&text(4 * KIB + 1)));
+    }
+    let with_sidecar = |n: usize| {
+        let sidecar = json!({"SidecarService": {"Check": {"TTL": "1h"}}});
+        service(&json!({"ID": format!("web-{n}"), "Port": 80, "Connect": sidecar}))
+    };
+    (0..256).for_each(|n| drop(accepted(&agent, "sidecar", &with_sidecar(n))));
+    refused(&agent, "sidecar", &with_sidecar(256), "port");
+}
+
+#[test]
 fn an_answer_that_repeats_records_is_limited() {
     let Some(lab) = lab!() else { return };
     let agent = capped_agent(&lab);
@@ -229,7 +288,8 @@ fn an_answer_that_repeats_records_is_limited() {
 }
 
 fn method(name: &str, field: &str, bytes: usize) -> Request {
-    let config = json!({"JWTValidationPubKeys": [KEY], "BoundAudiences": ["quorate"]});
+    let config = json!({"JWTValidationPubKeys": [KEY], "BoundAudiences": ["quorate"],
+        "ClaimMappings": {"sub": "a"}});
     let method = json!({"Name": name, "Type": "jwt", "Config": config, field: text(bytes)});
     put("acl/auth-method", &method)
 }
@@ -262,12 +322,24 @@ const RECORDS: &[Input] = &[
     ("DisplayName", 4096, DESCRIPTION, |n| method("m", "DisplayName", n)),
     ("auth method name", 128, "invalid Name", |n| method(&text(n), "Description", 0)),
     ("binding rule", 4096, DESCRIPTION, |n| binding_rule("Description", &text(n))),
+    ("token TTL", 86_400, "more than 24h", |n| {
+        put("acl/token", &json!({"ExpirationTTL": format!("{n}s")}))
+    }),
+    ("service identity", 256, "invalid name", |n| {
+        put("acl/token", &json!({"ServiceIdentities": [{"ServiceName": text(n)}]}))
+    }),
+    ("node identity", 256, "invalid name", |n| {
+        put("acl/token", &json!({"NodeIdentities": [{"NodeName": text(n), "Datacenter": "dc1"}]}))
+    }),
     ("login", 4096, DESCRIPTION, |n| {
         let meta = json!({"a": text(n - r#"token created via login: {"a":""}"#.len())});
         post("acl/login", &json!({"AuthMethod": "m", "BearerToken": WEB, "Meta": meta}))
     }),
     ("Selector", 910, COMPLEX, |n| binding_rule("Selector", &any_of(n, "value.a matches b"))),
     ("comparisons", 8192, COMPLEX, |n| binding_rule("Selector", &any_of(n, "value.a == b"))),
+    ("BindName", 512, "limit is 512", |n| {
+        binding_rule("BindName", &("${value.a}".repeat(n / 10) + &text(n % 10)))
+    }),
     ("query name", 512, "limit is 512", |n| {
         post("query", &json!({"Name": "q".repeat(n), "Service": {"Service": "web"}}))
     }),
@@ -289,6 +361,9 @@ fn records_in_the_raft_log() {
     let agent = capped_agent(&lab);
     accepted(&agent, "a template", &template("t-", r"^t-(\w+)$", "${match(1)}"));
     try_all(&agent, RECORDS);
+    let login = |n| post("acl/login", &json!({"AuthMethod": "m", "BearerToken": text(n)}));
+    refused(&agent, "bearer token", &login(64 * KIB), "must have three parts");
+    refused(&agent, "bearer token", &login(64 * KIB + 1), "more than 65536 bytes");
     for regexp in ["(a{400}){400}", &"()".repeat(5000)] {
         refused(&agent, "Regexp", &template("r", regexp, "web"), COMPLEX);
     }
@@ -322,7 +397,14 @@ const MESH: &[Input] = &[
 #[test]
 fn intentions_and_config_entries() {
     let Some(lab) = lab!() else { return };
-    try_all(&capped_agent(&lab), MESH);
+    let agent = capped_agent(&lab);
+    try_all(&agent, MESH);
+    let ca = |n| {
+        let config = json!({"Provider": "consul", "Config": {"RootCert": text(n)}});
+        put("connect/ca/configuration", &config)
+    };
+    refused(&agent, "RootCert", &ca(64 * KIB), "set both RootCert and PrivateKey");
+    refused(&agent, "RootCert", &ca(64 * KIB + 1), "more than 65536 bytes");
 }
 
 #[test]
@@ -349,6 +431,7 @@ fn txn(ops: &[(usize, &str, &str)]) -> Request {
 
 const TRANSACTIONS: &[Input] = &[
     ("operations", 128, "(129 > 128)", |n| txn(&[(n, "set", "a")])),
+    ("key", 64 * KIB, "limit is 65536", |n| txn(&[(1, "set", &"z".repeat(n))])),
     ("overlap", 8, "limit is 8", |n| txn(&[(n, "get-tree", "a")])),
     ("overlap with a write", 8, "limit is 8", |n| txn(&[(1, "set", "a"), (n, "get-tree", "")])),
 ];
@@ -421,4 +504,39 @@ fn files_that_commands_read() {
     assert!(error(&names(254), &sink).contains("limit is 253"));
     let many = names(250) + &format!(" -additional-dnsname={}", text(250)).repeat(65);
     assert!(error(&many, &sink).contains("limit is 16384"));
+}
+
+#[test]
+fn configuration_files() {
+    let Some(lab) = lab!() else { return };
+    let error = |args: &[&str]| {
+        let output = quorate(&[&["validate"], args].concat());
+        output.stdout + &output.stderr
+    };
+    let large = lab.write("large.json", &" ".repeat(4 * MIB));
+    let dir = lab.path("conf.d");
+    std::fs::create_dir(&dir).unwrap();
+    (0..16).for_each(|n| std::fs::hard_link(&large, dir.join(format!("{n}.json"))).unwrap());
+    let (dir, why) = (dir.to_str().unwrap(), "the limit is 67108864 bytes for all files");
+    assert!(!error(&[dir]).contains(why));
+    lab.write("conf.d/more.json", " ");
+    assert!(error(&[dir]).contains(why));
+
+    let nested = |n| format!("a = {}{}", "[".repeat(n), "]".repeat(n));
+    let datacenter = |n| format!("data_dir = \"/tmp\" datacenter = \"{}\"", text(n));
+    let servers = |n| format!("data_dir = \"/tmp\" server = true bootstrap_expect = {n}");
+    let values = |n| format!("data_dir = \"/tmp\" limits {{ kv_max_value_size = {n} }}");
+    type File<'a> = &'a dyn Fn(usize) -> String;
+    let settings: [(usize, &str, File<'_>); 4] = [
+        (100, "the limit is 100 levels", &nested),
+        (64, "use 1 to 64 letters", &datacenter),
+        (16, "the limit is 16 servers", &servers),
+        (16 * MIB, "1 to 16777216 bytes", &values),
+    ];
+    for (limit, why, hcl) in settings {
+        for size in [limit, limit + 1] {
+            let said = error(&[lab.write("a.hcl", &hcl(size)).to_str().unwrap()]);
+            assert_eq!(said.contains(why), size > limit, "{why}: {size}: {said}");
+        }
+    }
 }

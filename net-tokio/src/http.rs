@@ -16,7 +16,7 @@
 //! - `permit` says who sends a request, and whether that is enough. `place` refuses namespaces.
 //! - `ownership` has the permissions that a registration needs.
 //! - `admission` restricts read-only clients, and `browser` finds foreign web pages.
-//! - `filter` evaluates `?filter=`, and `fields` lists the names that can be used there.
+//! - `timed_filter` evaluates `?filter=`, and `fields` lists the names that can be used there.
 //! - `server`, `socket`, `io` and `memory` handle connections and their limits.
 //!
 //! A request never blocks the node. [`HttpConfig`] limits the memory that clients can use. Blocking
@@ -81,6 +81,7 @@ mod snapshot;
 mod socket;
 #[cfg(test)]
 pub(crate) mod tests;
+mod timed_filter;
 mod txn;
 mod ui;
 

@@ -445,7 +445,7 @@ impl Replica {
         self.raft.as_ref().map_or(0, |r| r.raft.raft_log.committed)
     }
 
-    fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.raft.as_ref().is_some_and(|r| r.raft.state == StateRole::Leader)
     }
 

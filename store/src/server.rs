@@ -8,7 +8,7 @@
 //! - `clients` answers requests. `waiting` has the queries that wait for a change.
 //! - `repeat` has writes that an agent sends again.
 //! - `access` says who may send them, and `ledger` has what it needs to know.
-//! - `answer_size` limits what a transaction reads.
+//! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
 //! - `request` has the requests and their answers.
 //! - `members` has what membership says, and why there may be no leader.
 
@@ -17,6 +17,7 @@ mod answer_size;
 mod clients;
 mod ledger;
 mod members;
+mod quota;
 mod repeat;
 mod request;
 #[cfg(test)]
@@ -34,6 +35,7 @@ use siphasher::sip::SipHasher13;
 pub use crate::state::Attempt;
 pub use access::Control;
 pub use members::{Lead, Leads, Member, Members, Obstacle, is_counted, leader, voters};
+pub use quota::Quotas;
 pub use request::{Call, Elsewhere, Request, Response};
 
 use crate::{

@@ -10,6 +10,7 @@
 //! - `expiry` has the times at which keys are deleted.
 //! - `sessions` hold locks.
 //! - `servers` keep the log.
+//! - `sized` counts the bytes of keys and sessions.
 //! - `own` has the names of what the cluster keeps for itself.
 
 mod expiry;
@@ -21,10 +22,12 @@ mod parts;
 mod query;
 mod servers;
 mod sessions;
+mod sized;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use expiry::Expiry;
+pub(crate) use keys::entry_bytes;
 pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
 pub use machine::{Changes, Command, State};
 pub use named::{Answered, Attempt, Known, Name, Named};
@@ -33,3 +36,4 @@ pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
 pub use servers::{Server, ServerChange, Servers};
 pub use sessions::{Behavior, Session, SessionId, Sessions};
+pub(crate) use sized::QuotaSize;

@@ -42,6 +42,13 @@ pub(crate) enum ConfigError {
     /// A file exceeds the size limit.
     #[error("{}: the file is too large; the limit is {most} bytes", path.display())]
     TooLarge { path: PathBuf, most: u64 },
+    /// All files together exceed the size limit.
+    #[error(
+        "{}: the configuration is too large with this file; the limit is {limit} bytes for all \
+         files, so move other files out of the directory",
+        path.display()
+    )]
+    TotalTooLarge { path: PathBuf, limit: usize },
     /// Invalid JSON or HCL.
     #[error("{place}: {what}")]
     Syntax { place: Place, what: String },

@@ -28,6 +28,8 @@ use super::{
 
 /// Largest accepted configuration file.
 const MAX_FILE_BYTES: u64 = 4 << 20;
+/// Maximum size of all configuration files together.
+const MAX_TOTAL_BYTES: usize = 64 << 20;
 
 /// The format of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,6 +113,13 @@ impl Settings {
             }
             _ => ConfigError::Read { path: path.to_owned(), cause },
         })?;
+        self.file_bytes += bytes.len();
+        if self.file_bytes > MAX_TOTAL_BYTES {
+            return Err(ConfigError::TotalTooLarge {
+                path: path.to_owned(),
+                limit: MAX_TOTAL_BYTES,
+            });
+        }
         self.add_text(path, format, &decode(path, &bytes)?)
     }
 

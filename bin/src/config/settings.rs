@@ -133,6 +133,8 @@ pub(crate) struct Settings {
     pub(crate) idle: Vec<(&'static str, Vec<String>)>,
     /// The files and directories that were given.
     pub(crate) paths: Vec<Given>,
+    /// Size of the files that were read, in bytes.
+    pub(crate) file_bytes: usize,
     /// Files that were not read because of their names.
     pub(crate) skipped: Vec<String>,
     /// Warnings about the files.

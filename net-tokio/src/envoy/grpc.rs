@@ -168,4 +168,12 @@ mod tests {
             assert!(matches!(end, End::Refused(status, _) if status == want), "{end:?}");
         }
     }
+
+    #[test]
+    fn a_request_of_more_than_1_mib_is_refused_before_it_arrives() {
+        let announce = |bytes: u32| {
+            take::<()>(&mut BytesMut::from(&[&[0][..], &bytes.to_be_bytes()].concat()[..]))
+        };
+        assert!(announce(1 << 20).is_ok() && announce((1 << 20) + 1).is_err());
+    }
 }

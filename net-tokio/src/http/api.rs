@@ -45,6 +45,7 @@ use crate::{
         router::{Answer, Handler, Route, Show, Target, Trait, find, has},
         server::until_stopped,
         snapshot::{self, Upload},
+        timed_filter::TimedFilter,
         ui,
     },
 };
@@ -228,7 +229,8 @@ impl Api {
         let at = route.filterable;
         let text = call.query.get("filter").zip(at);
         let parsed = text.map(|(text, at)| Filter::parse_within(text, at.fields, Budget::NEW));
-        let (filter, bytes) = parsed.transpose()?.unzip();
+        let timed = parsed.transpose()?.map(|(f, bytes)| (TimedFilter::new(f, bytes), bytes));
+        let (filter, bytes) = timed.unzip();
         let _memory = self.memory.reserve(bytes.unwrap_or(0))?;
         let place = at.and_then(|at| at.place);
         let call = &Call { filter: filter.as_ref().filter(|_| place.is_none()), ..*call };
@@ -326,6 +328,9 @@ impl Api {
         let make = || {
             call.has_hidden.store(false, Ordering::Relaxed);
             let reply = read(view, &self.handle.info, call);
+            if let Some(Err(e)) = call.filter.map(TimedFilter::check) {
+                return e.into();
+            }
             Reply { is_filtered: call.has_hidden.load(Ordering::Relaxed), ..reply }
         };
         // Distances change all the time, and nobody asks twice about the past.

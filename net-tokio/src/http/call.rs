@@ -6,7 +6,7 @@ use store::access::{Access, Caller, Denied, Kind, Who};
 
 use crate::{
     catalog::history::History,
-    http::{filter::Filter, query::Query, reply::Layout, snapshot::Upload},
+    http::{query::Query, reply::Layout, snapshot::Upload, timed_filter::TimedFilter},
 };
 
 /// The parts of a request that a handler needs.
@@ -28,7 +28,7 @@ pub(crate) struct Call<'a> {
     /// What has changed in the cluster.
     pub(crate) past: &'a History,
     /// The filter, if the handler applies it.
-    pub(crate) filter: Option<&'a Filter>,
+    pub(crate) filter: Option<&'a TimedFilter>,
     /// Becomes true when something is left out because of the caller's rights.
     pub(crate) has_hidden: &'a AtomicBool,
 }

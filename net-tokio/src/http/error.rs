@@ -80,8 +80,8 @@ pub enum ApiError {
     Connections,
     /// The open requests hold too much memory. The limit in MiB.
     #[error(
-        "too many large bodies and filters in open requests; the limit is {0} MiB for all of \
-         them, so try again later"
+        "too many large heads, bodies and filters in open requests; the limit is {0} MiB for all \
+         of them, so try again later"
     )]
     RequestMemory(usize),
     /// `filter` is invalid.

@@ -11,9 +11,11 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
     time::{Sleep, sleep},
 };
+
+use crate::http::memory::HeadMemory;
 
 /// Time for the answer to a client that has closed its sending half. hyper takes that for a
 /// disconnect, so it is reported after this time. A client that has really gone keeps its place for
@@ -25,9 +27,10 @@ const INTERIM: &[u8] = b"HTTP/1.1 100";
 
 /// A client's connection. A write fails if it makes no progress for `limit`.
 #[derive(Debug)]
-pub(crate) struct ClientIo<T> {
+pub(super) struct ClientIo<'a, T> {
     io: T,
     limit: Duration,
+    head: Option<&'a HeadMemory<'a>>,
     /// Runs while the client does not read.
     stalled: Option<Pin<Box<Sleep>>>,
     /// Whether data has arrived since the last write.
@@ -55,9 +58,15 @@ fn escaped(request: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-impl<T> ClientIo<T> {
-    pub(crate) fn new(io: T, limit: Duration) -> Self {
-        Self { io, limit, stalled: None, unanswered: false, half_closed: None, rest: Vec::new() }
+impl<'a, T> ClientIo<'a, T> {
+    pub(super) fn new(io: T, limit: Duration) -> Self {
+        let (head, stalled, half_closed) = (None, None, None);
+        Self { io, limit, head, stalled, unanswered: false, half_closed, rest: Vec::new() }
+    }
+
+    /// Lets reads fail if there is no memory for a large request head.
+    pub(super) fn limited_by(self, head: &'a HeadMemory<'a>) -> Self {
+        Self { head: Some(head), ..self }
     }
 
     /// `is_interim`: the client has not sent its whole request yet (status 100).
@@ -79,7 +88,7 @@ impl<T> ClientIo<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<'_, T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -92,7 +101,12 @@ impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<T> {
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
-        ready!(Pin::new(&mut self.io).poll_read(cx, buf))?;
+        let allowed = self.head.map_or(Some(usize::MAX), HeadMemory::next_read);
+        let allowed = allowed.ok_or(io::ErrorKind::OutOfMemory)?;
+        ready!(Pin::new(&mut (&mut self.io).take(allowed as u64)).poll_read(cx, buf))?;
+        if let Some(head) = self.head {
+            head.count_read(buf.filled().len() - before);
+        }
         if buf.filled().len() > before {
             let is_new = !std::mem::replace(&mut self.unanswered, true);
             if let Some(mut all) = escaped(&buf.filled()[before..]).filter(|_| is_new) {
@@ -108,7 +122,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for ClientIo<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for ClientIo<'_, T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -18,7 +18,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, ser::PrettyFormatter};
 use tokio::sync::mpsc;
 
-use crate::http::{error::ApiError, filter::Filter};
+use crate::http::{error::ApiError, filter::retain, timed_filter::TimedFilter};
 
 /// Maximum size of JSON in a reply, in bytes. Replies about health repeat the checks of a node for
 /// each instance, and the tags of an instance for each check, so they can outgrow the catalog.
@@ -147,12 +147,15 @@ impl Reply {
     }
 
     /// Keeps only the elements that match the filter, in the list or object at a JSON pointer.
-    pub(crate) fn filtered(self, filter: Option<(&Filter, &str)>, layout: Layout) -> Self {
+    pub(crate) fn filtered(self, filter: Option<(&TimedFilter, &str)>, layout: Layout) -> Self {
         let (Some((filter, place)), Content::Json) = (filter, self.content) else { return self };
         match serde_json::from_slice::<Value>(&self.body) {
             Ok(mut all) => {
                 if let Some(elements) = all.pointer_mut(place) {
-                    filter.retain(elements);
+                    retain(elements, &|element| filter.matches(element));
+                }
+                if let Err(e) = filter.check() {
+                    return e.into();
                 }
                 let Self { meta, is_filtered, .. } = self;
                 Self { meta, is_filtered, ..Self::json(&all, layout) }

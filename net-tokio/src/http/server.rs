@@ -36,7 +36,7 @@ use crate::{
         error::ApiError,
         gzip::compressed,
         io::ClientIo,
-        memory,
+        memory::{self, HeadMemory},
         monitor::StreamBody,
         path::without_empty_parts,
         query::without_secrets,
@@ -327,30 +327,41 @@ async fn send_refusal<S: AsyncRead + AsyncWrite + Unpin>(
     copy(&mut stream, &mut sink()).await
 }
 
-async fn serve_stream<S>(stream: S, from: Sender, api: &Api, mut stop: watch::Receiver<bool>)
+async fn serve_stream<S>(mut stream: S, from: Sender, api: &Api, mut stop: watch::Receiver<bool>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let config = api.config();
     let head_bytes = config.head_bytes.max(MIN_HEAD_BYTES);
-    let io = TokioIo::new(ClientIo::new(stream, config.write_timeout));
-    let service = service_fn(|request| respond(api, from, request));
-    let connection = http1::Builder::new()
-        // Some clients look for `X-Consul-Index` as Consul writes it.
-        .title_case_headers(true)
-        .timer(TokioTimer::new())
-        .header_read_timeout(config.head_timeout)
-        .max_header_size(head_bytes)
-        .max_buf_size(head_bytes)
-        .serve_connection(io, service);
-    let mut connection = std::pin::pin!(connection);
-    let result = tokio::select! {
-        result = connection.as_mut() => result,
-        () = until_stopped(&mut stop) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+    let head = HeadMemory::new(&api.memory, head_bytes);
+    let io = TokioIo::new(ClientIo::new(&mut stream, config.write_timeout).limited_by(&head));
+    let service = service_fn(|request| {
+        // Not in the future: hyper goes on reading before it polls that.
+        head.set_complete(true);
+        respond(api, from, &head, request)
+    });
+    let result = {
+        let connection = http1::Builder::new()
+            // Some clients look for `X-Consul-Index` as Consul writes it.
+            .title_case_headers(true)
+            .timer(TokioTimer::new())
+            .header_read_timeout(config.head_timeout)
+            .max_header_size(head_bytes)
+            .max_buf_size(head_bytes)
+            .serve_connection(io, service);
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            result = connection.as_mut() => result,
+            () = until_stopped(&mut stop) => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
         }
     };
+    if let Some(why) = head.refusal() {
+        // The client may have gone already.
+        let _ = Box::pin(timeout(DISCARD_TIME, send_refusal(stream, why))).await;
+    }
     if let Err(e) = result {
         count(&api.counters.http_connections_broken);
         tracing::debug!("http: connection failed: {e}");
@@ -366,6 +377,7 @@ pub(crate) async fn until_stopped(stop: &mut watch::Receiver<bool>) {
 async fn respond(
     api: &Api,
     from: Sender,
+    head_memory: &HeadMemory<'_>,
     request: Request<Incoming>,
 ) -> Result<Response<ReplyBody>, Infallible> {
     let (start, (head, body)) = (Instant::now(), request.into_parts());
@@ -398,6 +410,7 @@ async fn respond(
     if let Some(small) = compressed(&mut response, &whole, &head.headers) {
         *response.body_mut() = Either::Left(Full::new(small));
     }
+    head_memory.set_complete(false);
     Ok(response)
 }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_core::{Label, Limits, Name, NodeId, Pairs, Role, Tuning, wire::Keyring};
-use store::replica::Autopilot;
+use store::{replica::Autopilot, server::Quotas};
 
 use super::{pool::PoolConfig, tls::TlsConfig};
 use crate::{
@@ -102,6 +102,8 @@ pub struct ServerConfig {
     /// Config entries in JSON, for a cluster that has none with their names
     /// (`config_entries.bootstrap`).
     pub entries: Vec<Vec<u8>>,
+    /// How large the KV store and the sessions may grow. Those of the leader count.
+    pub quotas: Quotas,
 }
 
 impl AgentConfig {
@@ -136,6 +138,7 @@ impl AgentConfig {
                 autopilot: Autopilot::default(),
                 session_ttl_min: SHORTEST_TTL,
                 entries: Vec::new(),
+                quotas: Quotas::default(),
             },
             telemetry: Telemetry::default(),
             services: LocalConfig::default(),

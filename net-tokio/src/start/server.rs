@@ -39,6 +39,7 @@ pub(super) async fn start(
         autopilot: config.server.autopilot,
         shortest_ttl_ms: u64::try_from(shortest_ttl).unwrap_or(u64::MAX),
         entries: config.server.entries.clone(),
+        quotas: config.server.quotas,
     };
     let mut store = servers::start(StoreParts {
         node: handle.node().clone(),

@@ -2,7 +2,9 @@
 //! have a copy, which also contains the prepared queries.
 
 mod connections;
+mod expired;
 mod pairs;
+mod rights_cache;
 
 use std::{
     collections::BTreeMap,
@@ -28,6 +30,8 @@ use crate::{
     prepared::Queries,
     state::own::{PLACE, key},
 };
+use expired::ExpiredTokens;
+use rights_cache::RightsCache;
 
 /// Everything that agents and servers know about access.
 #[derive(Debug, Default)]
@@ -36,6 +40,7 @@ pub struct Book {
     switch: Switch,
     /// By accessor.
     tokens: BTreeMap<String, Token>,
+    expired: ExpiredTokens,
     /// The accessors by the hash of the secret.
     secrets: BTreeMap<String, String>,
     policies: BTreeMap<String, (Policy, Arc<Rules>)>,
@@ -51,7 +56,7 @@ pub struct Book {
     /// Config entries other than intentions, by `KIND/NAME`.
     configs: BTreeMap<String, serde_json::Value>,
     /// What was computed since the last change of policies and roles. Many tokens may do the same.
-    rights: Mutex<BTreeMap<Vec<String>, Arc<Rights>>>,
+    rights: Mutex<RightsCache>,
     /// Number of changes of policies and roles.
     version: u64,
     /// What is allowed only by default.
@@ -108,7 +113,8 @@ impl Book {
     /// Forgets all entries.
     pub(super) fn clear(&mut self, datacenter: &str) {
         let (seen, connects) = (Arc::clone(&self.seen), self.connects);
-        *self = Self { seen, connects, ..Self::new(datacenter) };
+        let (expired, version) = (self.expired.of(|id| self.has_token(id)), self.version + 1);
+        *self = Self { seen, connects, expired, version, ..Self::new(datacenter) };
     }
 
     /// Lets `seen` remember what is allowed only by default.
@@ -161,7 +167,7 @@ impl Book {
             _ => return,
         }
         self.version += 1;
-        self.rights.get_mut().unwrap_or_else(PoisonError::into_inner).clear();
+        self.rights = Mutex::default();
     }
 
     fn set_token(&mut self, accessor: &str, token: Option<Token>) {
@@ -171,6 +177,9 @@ impl Book {
         };
         if let Some(old) = self.tokens.remove(accessor) {
             self.secrets.remove(&hashed(&old));
+            if token.as_ref().is_none_or(|new| new.expires != old.expires) {
+                self.expired.forget(accessor, &old);
+            }
         }
         if let Some(token) = token {
             let hash = hashed(&token);
@@ -197,7 +206,8 @@ impl Book {
 
     /// The one whose token has this accessor.
     pub fn owner(&self, accessor: &str, now: u64) -> Option<Who> {
-        let token = self.tokens.get(accessor).filter(|token| !token.is_expired(now))?;
+        let token =
+            self.tokens.get(accessor).filter(|t| !self.expired.refuses(accessor, t, now))?;
         Some(Who {
             rights: self.rights(token),
             accessor: accessor.to_owned(),
@@ -313,22 +323,23 @@ impl Book {
         names.dedup();
         let mut known = self.rights.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(rights) = known.get(&names) {
-            return Arc::clone(rights);
+            return rights;
         }
-        let mut rules = Rules::default();
+        let (mut rules, mut policy_bytes) = (Rules::default(), 0);
         for name in &names {
             match name.split_once('/') {
                 Some(("policy", id)) => {
                     let policy = self.policies.get(id).filter(|(p, _)| is_here(&p.datacenters));
                     policy.into_iter().for_each(|(_, more)| rules.add(more));
+                    policy_bytes += policy.map_or(0, |(p, _)| p.rules.len());
                 }
                 Some((kind, name)) => rules.add(&own_rules(kind, name)),
                 None => {}
             }
         }
-        let id = (self.version + 1, known.len() as u64);
+        let id = (self.version + 1, known.inserted);
         let rights = Arc::new(Rights { id, rules, switch: Some(self.switch) });
-        known.insert(names, Arc::clone(&rights));
+        known.insert(names, Arc::clone(&rights), policy_bytes);
         rights
     }
 }
@@ -394,7 +405,7 @@ impl Who {
     }
 
     /// Whether it is allowed if no rule speaks of it.
-    fn by_default(&self) -> bool {
+    pub fn by_default(&self) -> bool {
         self.rights.switch.is_none_or(|switch| !switch.denies)
     }
 
@@ -493,103 +504,4 @@ impl Who {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::{super::records::for_agents, *};
-    use crate::state::Entry;
-
-    const SECRET: &str = "11111111-1111-4111-8111-111111111111";
-
-    fn entry(value: &[u8]) -> Entry {
-        Entry { value: value.to_vec().into(), ..Entry::default() }
-    }
-
-    /// A book in which one token has this role and these policies.
-    fn book(switch: &str, policies: &[&str]) -> Book {
-        let mut book = Book::new("dc1");
-        book.set("acl/switch/", switch.as_bytes());
-        let ids: Vec<String> = (0..policies.len()).map(|n| n.to_string()).collect();
-        for (id, rules) in ids.iter().zip(policies) {
-            let policy = Policy { id: id.clone(), rules: (*rules).into(), ..Policy::default() };
-            book.set(&format!("acl/policy/{id}"), &serde_json::to_vec(&policy).unwrap());
-        }
-        let grants = Grants { policies: ids, ..Grants::default() };
-        let token = Token {
-            accessor: "a".into(),
-            secret: SECRET.into(),
-            expires: Some(1000),
-            grants,
-            ..Token::default()
-        };
-        // As an agent gets it.
-        let token = serde_json::to_vec(&token).unwrap();
-        let token = for_agents("acl/token/a", &entry(&token), |_| None);
-        assert!(!String::from_utf8(token.clone()).unwrap().contains(SECRET));
-        book.set("acl/token/a", &token);
-        let anonymous = Token { accessor: ANONYMOUS.into(), ..Token::default() };
-        book.set(&format!("acl/token/{ANONYMOUS}"), &serde_json::to_vec(&anonymous).unwrap());
-        book
-    }
-
-    #[test]
-    fn a_token_has_the_rights_of_its_policies_until_it_ends() {
-        let closed = r#"{"is_on": true, "denies": true}"#;
-        let rules =
-            [r#"key_prefix "a/" { policy = "write" }"#, r#"service "web" { policy = "read" }"#];
-        let mut book = book(closed, &rules);
-        let who = book.who(SECRET, 999).unwrap();
-        assert!(who.may(Kind::Key, "a/b", Access::Write) && who.may_change_tree("a/"));
-        assert!(who.may(Kind::Service, "web", Access::Read));
-        assert!(!who.may(Kind::Service, "web", Access::Write));
-        assert!(
-            !who.may(Kind::Key, "b", Access::Read) && !who.may_whole(Whole::Operator, Access::Read)
-        );
-        let e = who.check(Kind::Key, "b", Access::Write).unwrap_err().to_string();
-        assert_eq!(
-            e,
-            "Permission denied: token with AccessorID 'a' lacks permission 'key:write' on \"b\"; \
-             this rule gives it: key \"b\" { policy = \"write\" }"
-        );
-        let nobody = book.who("", 0).unwrap();
-        assert!(!nobody.may(Kind::Key, "a/b", Access::Read));
-        assert_ne!(nobody.rights_id(), who.rights_id());
-        assert!(book.who(SECRET, 1000).is_none() && book.who("x", 0).is_none());
-        // A policy that is changed counts at once, and a deleted token is unknown.
-        book.set("acl/policy/1", b"");
-        let later = book.who(SECRET, 0).unwrap();
-        assert!(!later.may(Kind::Service, "web", Access::Read));
-        assert_ne!(later.rights_id(), who.rights_id());
-        book.set("acl/token/a", b"");
-        assert!(book.who(SECRET, 0).is_none());
-    }
-
-    #[test]
-    fn agents_get_no_secret_of_a_prepared_query() {
-        let text = format!(r#"{{"ID": "q", "Name": "shop", "Token": "{SECRET}"}}"#);
-        for (accessor, want) in [(Some("a"), "a"), (None, "unknown")] {
-            let sent = for_agents("acl/query/q", &entry(text.as_bytes()), |secret| {
-                accessor.filter(|_| secret == SECRET).map(str::to_owned)
-            });
-            let mut book = Book::new("dc1");
-            book.set("acl/query/q", &sent);
-            assert_eq!(book.queries().find("shop").unwrap().token, want);
-        }
-    }
-
-    #[test]
-    fn by_default_everything_but_tokens_is_allowed() {
-        let open = book(r#"{"is_on": true}"#, &[r#"key "x" { policy = "deny" }"#]);
-        let who = open.who(SECRET, 0).unwrap();
-        assert!(who.may(Kind::Key, "a", Access::Write) && !who.may(Kind::Key, "x", Access::Read));
-        assert!(who.may_whole(Whole::Operator, Access::Write));
-        assert!(!who.may_whole(Whole::Acl, Access::Read));
-        // Without access control, every secret is good.
-        let off = book("{}", &[]);
-        assert!(off.who("x", 0).unwrap().may_whole(Whole::Acl, Access::Write));
-        let closed = book(r#"{"is_on": true, "denies": true}"#, &[]);
-        let all = [&open, &off, &closed].map(|book| book.may_connect("web", "db"));
-        assert_eq!(all, [true, true, false], "a connection without a rule");
-        let mut book = closed;
-        book.set_default_for_connections(Some(true));
-        assert!(book.may_connect("web", "db"));
-    }
-}
+mod tests;

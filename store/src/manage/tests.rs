@@ -331,7 +331,7 @@ fn a_login_gives_what_the_binding_rules_say() {
     );
     let about = c.get(web, "GET", "token/self", "", "Description");
     assert_eq!(about, r#"token created via login: {"a":"1","b":"2"}"#);
-    assert!(c.book.who(web, NOW + 299_999).is_some() && c.book.who(web, NOW + 300_000).is_none());
+    assert_eq!([299_999, 300_000].map(|ms| c.book.expired(NOW + ms).count()), [0, 1]);
     assert_eq!(c.ask("", "POST", "login", &login("db", &["ops"])).0, 403);
     // A name that no service can have.
     let (status, why) = c.ask("", "POST", "login", &login("A B", &["dev"]));

@@ -5,7 +5,7 @@ use std::{cell::Cell, sync::Arc};
 use siphasher::sip::SipHasher13;
 
 use super::{
-    Call, Event, LEADERLESS, Request, Response, Server, UNKNOWN, answer_size::excess,
+    Call, Event, LEADERLESS, Quotas, Request, Response, Server, UNKNOWN, answer_size::excess,
     ledger::Ledger,
 };
 use crate::{
@@ -63,6 +63,8 @@ pub struct Control {
     pub shortest_ttl_ms: u64,
     /// Config entries in JSON. They are written once, unless there are others with their names.
     pub entries: Vec<Vec<u8>>,
+    /// How large the KV store and the sessions may grow while this server leads.
+    pub quotas: Quotas,
 }
 
 // Without the secret.

@@ -53,7 +53,7 @@ pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refus
 }
 
 /// The key that an operation writes, and the size of the value.
-fn written(op: &Op) -> Option<(&str, usize)> {
+pub(super) fn written(op: &Op) -> Option<(&str, usize)> {
     match &op.verb {
         Verb::Set(v, _) | Verb::Cas(v, ..) | Verb::Lock(v, ..) | Verb::Unlock(v, ..) => {
             Some((&*op.key, v.len()))

@@ -52,9 +52,18 @@ impl<C> Server<C> {
     }
 
     fn carry_out_if(&mut self, permitted: Result<Who, Response>, call: Call, client: C) {
-        match permitted {
+        match permitted.and_then(|who| self.check_quotas(&call.request).map(|()| who)) {
             Ok(who) => self.carry_out_request(call, who, client),
             Err(refusal) => self.reply(client, refusal),
+        }
+    }
+
+    fn check_quotas(&self, request: &Request) -> Result<(), Response> {
+        match (request, self.replica().filter(|replica| replica.is_leader())) {
+            (Request::Write(command), Some(leader)) => {
+                self.control.quotas.check(leader.state(), command).map_err(Response::Denied)
+            }
+            _ => Ok(()),
         }
     }
 

@@ -266,3 +266,13 @@ fn a_token_outlives_a_clock_step_that_is_taken_back() {
     assert_eq!(tokens_at(START, 0, Some(-7_200_000)), all);
     assert_eq!(tokens_at(START + 2 * HOUR, 2 * HOUR, None), all - 1);
 }
+
+#[test]
+fn writes_that_are_not_committed_have_up_to_32_mib() {
+    let mut cluster = Cluster::alone();
+    cluster.slow = Some(node(1));
+    let value = Bytes::from(vec![0; (1 << 20) - 100]);
+    let clients = (1..=33).map(|n| cluster.send(op("a", Verb::Set(value.clone(), 0)), n, 0));
+    let last = clients.max().unwrap();
+    assert_eq!(cluster.replies, BTreeMap::from([(last, Response::Busy)]));
+}

@@ -12,6 +12,7 @@ use super::{
     expiry::Expiry,
     own::Key,
     sessions::{Behavior, Session, SessionId, Sessions},
+    sized::{QuotaSize, SizedMap},
 };
 use crate::versions::{NAMES, RELEASED};
 
@@ -19,6 +20,8 @@ use crate::versions::{NAMES, RELEASED};
 const DELETED: usize = 8192;
 /// Number of keys that one entry of the log deletes because their time is over.
 const EXPIRED: usize = 4096;
+/// What an entry counts towards the quota besides its key and value.
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// A value with its lock and its history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +43,17 @@ pub struct Entry {
 impl Entry {
     fn without_value(&self) -> Self {
         Self { value: Bytes::new(), ..self.clone() }
+    }
+}
+
+/// What a key with a value of this size counts towards the quota, in bytes.
+pub(crate) const fn entry_bytes(key: &str, value_bytes: usize) -> u64 {
+    (key.len() + value_bytes + ENTRY_OVERHEAD_BYTES) as u64
+}
+
+impl QuotaSize<Key> for Entry {
+    fn quota_bytes(&self, key: &Key) -> u64 {
+        entry_bytes(key, self.value.len())
     }
 }
 
@@ -161,7 +175,7 @@ pub enum Outcome {
 /// Keys with their entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
-    entries: BTreeMap<Key, Entry>,
+    entries: SizedMap<Key, Entry>,
     /// The locked keys of each session.
     locks: BTreeSet<(SessionId, Key)>,
     deleted: BTreeMap<Key, Deleted>,
@@ -199,6 +213,11 @@ impl Table {
     /// Size of all keys and values in bytes.
     pub fn size(&self) -> usize {
         self.entries.iter().map(|(key, e)| key.len() + e.value.len() + 64).sum()
+    }
+
+    /// What all entries count towards the quota, in bytes.
+    pub(crate) const fn quota_bytes(&self) -> u64 {
+        self.entries.bytes()
     }
 
     /// The entry of a key.
@@ -451,7 +470,8 @@ impl Table {
     /// The entries with some of the keys, without their history.
     pub(super) fn part(&self, is_meant: fn(&str) -> bool) -> Self {
         let entries = self.entries.iter().filter(|(key, _)| is_meant(key));
-        Self { entries: entries.map(|(k, e)| (k.clone(), e.clone())).collect(), ..Self::default() }
+        let entries: BTreeMap<_, _> = entries.map(|(k, e)| (k.clone(), e.clone())).collect();
+        Self { entries: entries.into(), ..Self::default() }
     }
 
     /// What turns the entries with some of the keys into those of a snapshot.
@@ -468,7 +488,7 @@ impl Table {
 
     /// Drops what [`Table::replace`] does not need.
     pub(super) fn drop_values(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.value = Bytes::new());
+        self.entries.change_all(|_, entry| entry.value = Bytes::new());
     }
 
     /// Takes the entries of a snapshot. All of them count as changed, and no lock gets a number
@@ -476,13 +496,13 @@ impl Table {
     pub(super) fn replace(&mut self, index: u64, old: Self) {
         let before = std::mem::take(&mut self.entries);
         let mut entries = old.entries;
-        for (key, entry) in &mut entries {
+        entries.change_all(|key, entry| {
             (entry.create_index, entry.modify_index) = (index, index);
             let last =
                 before.get(key).map_or_else(|| self.deleted(key).lock_index, |e| e.lock_index);
             entry.lock_index = entry.lock_index.max(last + u64::from(last > 0));
-        }
-        let locks = before.into_iter().map(|(key, e)| (key, e.lock_index));
+        });
+        let locks = before.iter().map(|(key, e)| (key.clone(), e.lock_index));
         let deleted = locks.map(|(key, lock_index)| (key, Deleted { index, lock_index }));
         self.deleted.extend(deleted);
         self.forgotten.index = index;

@@ -5,10 +5,16 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use quorate_core::{NodeId, NodeIdError};
 use serde::{Deserialize, Serialize};
 
-use super::own::Key;
+use super::{
+    own::Key,
+    sized::{QuotaSize, SizedMap},
+};
 
 /// Shorter lock delays are none. The leader could not measure them.
 const SHORTEST_DELAY_NS: u64 = 100_000_000;
+/// What a session counts towards the quota besides its texts, and what each of its checks does.
+const SESSION_OVERHEAD_BYTES: usize = 512;
+const CHECK_OVERHEAD_BYTES: usize = 32;
 
 /// The ID of a session: a UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,6 +80,15 @@ pub struct Session {
     pub create_index: u64,
 }
 
+impl QuotaSize<SessionId> for Session {
+    fn quota_bytes(&self, _: &SessionId) -> u64 {
+        let checks = self.checks.iter().chain(&self.node_checks).chain(&self.service_checks);
+        let checks: usize = checks.map(|id| id.len() + CHECK_OVERHEAD_BYTES).sum();
+        let texts = self.name.len() + self.node.len() + self.ttl.len();
+        (SESSION_OVERHEAD_BYTES + texts + checks) as u64
+    }
+}
+
 /// A lock that nobody gets for a while, because its last holder may not know yet that it has lost
 /// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +101,7 @@ pub(crate) struct Delay {
 /// All sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sessions {
-    all: BTreeMap<SessionId, Session>,
+    all: SizedMap<SessionId, Session>,
     delays: BTreeMap<Key, Delay>,
     /// The index at which a session was last created or ended.
     changed: u64,
@@ -106,6 +121,11 @@ impl Sessions {
     /// The index at which a session was last created or ended. At least 1.
     pub fn index(&self) -> u64 {
         self.changed.max(1)
+    }
+
+    /// What all sessions count towards the quota, in bytes.
+    pub(crate) const fn quota_bytes(&self) -> u64 {
+        self.all.bytes()
     }
 
     /// Whether nobody can lock the key yet.
@@ -149,9 +169,7 @@ impl Sessions {
     /// Takes the sessions of a snapshot.
     pub(super) fn replace(&mut self, index: u64, old: Self) {
         *self = Self { changed: index, ..old };
-        for session in self.all.values_mut() {
-            session.create_index = index;
-        }
+        self.all.change_all(|_, session| session.create_index = index);
         for delay in self.delays.values_mut() {
             delay.since = index;
         }

@@ -125,12 +125,19 @@ impl Filter {
 
     /// Whether an element matches.
     pub fn matches(&self, element: &Value) -> bool {
+        self.try_match(element, &|_| true) == Some(true)
+    }
+
+    /// The same, or `None` as soon as `may_compare` returns false. It is called before each
+    /// comparison, with the number of bytes that a regular expression is about to search, or 0.
+    pub fn try_match(&self, element: &Value, may_compare: &dyn Fn(usize) -> bool) -> Option<bool> {
+        let result = |filter: &Self| filter.try_match(element, may_compare);
         match self {
-            Self::Or(all) => all.iter().any(|f| f.matches(element)),
-            Self::And(all) => all.iter().all(|f| f.matches(element)),
-            Self::Not(f) => !f.matches(element),
+            Self::Or(all) => any_is(true, all.iter().map(result)),
+            Self::And(all) => any_is(false, all.iter().map(result)).map(|fails| !fails),
+            Self::Not(f) => result(f).map(|matches| !matches),
             Self::Match { path, missing, test, negated } => {
-                test.at(path, element, missing.as_ref(), *negated)
+                test.at(path, element, (missing.as_ref(), *negated), may_compare)
             }
         }
     }
@@ -142,24 +149,45 @@ impl Filter {
 
     /// Removes the elements of a list, or the values of an object, that do not match.
     pub fn retain(&self, all: &mut Value) {
-        match all {
-            Value::Array(list) => list.retain(|element| self.matches(element)),
-            Value::Object(map) => map.retain(|_, element| self.matches(element)),
-            _ => {}
-        }
+        retain(all, &|element| self.matches(element));
     }
 }
 
+/// Removes the elements of a list, or the values of an object, for which `keeps` returns false.
+pub fn retain(all: &mut Value, keeps: &dyn Fn(&Value) -> bool) {
+    match all {
+        Value::Array(list) => list.retain(keeps),
+        Value::Object(map) => map.retain(|_, element| keeps(element)),
+        _ => {}
+    }
+}
+
+/// Whether one of the results is `wanted`. `None`: an earlier one is missing.
+fn any_is(wanted: bool, mut results: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+    results.find(|result| *result != Some(!wanted)).map_or(Some(false), |found| found.map(|_| true))
+}
+
 impl Test {
-    fn at(&self, path: &[String], value: &Value, missing: Option<&Value>, negated: bool) -> bool {
+    fn at(
+        &self,
+        path: &[String],
+        value: &Value,
+        (missing, negated): (Option<&Value>, bool),
+        may_compare: &dyn Fn(usize) -> bool,
+    ) -> Option<bool> {
+        let at = |path: &[String], v: &Value| self.at(path, v, (missing, negated), may_compare);
+        let searched = match (self, value) {
+            (Self::Matches(_), Value::String(text)) => text.len(),
+            _ => 0,
+        };
         match (path, value) {
-            ([], _) => self.holds(value) != negated,
-            (_, Value::Array(list)) => list.iter().any(|v| self.at(path, v, missing, negated)),
+            ([], _) => may_compare(searched).then(|| self.holds(value) != negated),
+            (_, Value::Array(list)) => any_is(true, list.iter().map(|v| at(path, v))),
             ([key, rest @ ..], _) => match (value.get(key), missing) {
-                (Some(v), _) => self.at(rest, v, missing, negated),
-                (None, Some(missing)) => self.holds(missing) != negated,
+                (Some(v), _) => at(rest, v),
+                (None, Some(missing)) => at(&[], missing),
                 // Nothing equals or contains a value that does not exist.
-                (None, None) => matches!(self, Self::Empty) != negated,
+                (None, None) => may_compare(0).then_some(matches!(self, Self::Empty) != negated),
             },
         }
     }

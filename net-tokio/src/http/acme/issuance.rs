@@ -272,3 +272,17 @@ impl Server<'_> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_order_has_up_to_100_names() {
+        let order = |count: usize| {
+            let name = |n| json!({"type": "dns", "value": format!("s{n}.service.consul")});
+            names_in(&json!({"identifiers": Vec::from_iter((0..count).map(name))}))
+        };
+        assert!(order(100).is_ok() && order(101).is_err());
+    }
+}

@@ -90,4 +90,11 @@ mod tests {
         assert!(e.starts_with("cannot run '/no/such/program': No such file"), "{e}");
         assert!(Source::parse("exec: ", 1).is_err());
     }
+
+    #[tokio::test]
+    async fn the_output_has_up_to_4_mib() {
+        let output = vec![b' '; (4 << 20) + 1];
+        assert!(super::read(Some(&output[1..])).await.is_ok());
+        assert!(super::read(Some(&output[..])).await.is_err());
+    }
 }

@@ -125,6 +125,7 @@ fn networks_and_settings() {
     let range: Vec<_> = (1..=200).map(|port| format!("{port}/tcp 0.0.0.0 {port}")).collect();
     let many = group(&["SERVICE_7_NAME=echo"], &range.join(", "));
     assert!(shown(&many) == ["host:one:7 echo :7"] && warns(&many, "more than 100 ports"));
+    assert_eq!([100, 101].map(|n| group(&[], &range[..n].join(", ")).services.len()), [100, 0]);
 }
 
 #[test]

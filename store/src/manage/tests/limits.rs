@@ -1,9 +1,13 @@
-//! What an earlier version has stored above a limit.
+//! Quotas and full tables, and what an earlier version has stored above a limit.
 
 use serde_json::json;
 
 use super::{Cluster, key, put};
-use crate::access::records::Role;
+use crate::{
+    access::{Who, initial, records::Role},
+    manage::{Manage, Plan, agent_ca, limits::check, request::done},
+    state::AGENT_CAS,
+};
 
 const ID: &str = "11111111-1111-1111-1111-111111111111";
 
@@ -28,4 +32,68 @@ fn a_record_above_a_limit_can_be_changed_but_cannot_grow() {
     assert!(e.starts_with("too many roles: the limit is 16 MiB"), "{e}");
     assert_eq!(write(&path, "o", "short"), Ok(()));
     assert_eq!(write("role", "new", ""), Ok(()));
+}
+
+#[test]
+fn each_quota_is_exact() {
+    let (mut cluster, who) = (Cluster::new(), Who::default());
+    for (kind, mib) in [
+        ("token", 128),
+        ("policy", 64),
+        ("role", 16),
+        ("method", 16),
+        ("binding", 16),
+        ("query", 16),
+        ("intention", 128),
+        ("config", 64),
+    ] {
+        let usage = &mut cluster.book.usage;
+        usage.set(kind, "others", (mib << 20) - usage.of(kind) - "100".len());
+        let write = |record: u32| {
+            let plan = done(vec![put(key(kind, "new"), &record, None)]).unwrap();
+            check(&cluster.around(&who, ""), &Manage::default(), plan).err().map(|e| e.body)
+        };
+        assert_eq!(write(100), None, "{kind}");
+        assert!(write(1000).unwrap().contains(&format!("the limit is {mib} MiB")), "{kind}");
+    }
+}
+
+#[test]
+fn a_snapshot_has_a_limited_number_and_size_of_agent_cas() {
+    let (cluster, who) = (Cluster::new(), Who::default());
+    for (count, bytes, fits) in
+        [(256, 1 << 20, true), (257, 1 << 20, false), (1, 1 << 20 | 1, false)]
+    {
+        let cas = (1000..1000 + count).map(|n| (format!("{AGENT_CAS}{n}"), n.to_string()));
+        let mut body = serde_json::to_vec(&Vec::from_iter(cas)).unwrap();
+        body.resize(bytes, b' ');
+        let planned =
+            agent_ca::restore(&cluster.around(&who, ""), &Manage { body, ..Manage::default() });
+        assert_eq!(matches!(planned, Ok(Plan::Write(..))), fits, "{count} in {bytes} bytes");
+    }
+}
+
+#[test]
+fn the_oldest_of_1001_initial_management_tokens_is_forgotten() {
+    let mut cluster = Cluster::new();
+    let hashes = Vec::from_iter((0..999).map(|n| crate::access::records::hash(&n.to_string())));
+    cluster.apply(vec![put(key("initial", ""), &hashes, None)]);
+    for (secret, is_forgotten) in [("999", false), ("1000", true)] {
+        cluster.apply(Vec::from_iter(initial::record_use(&cluster.state, secret)));
+        assert_eq!(initial::record_use(&cluster.state, "0").is_some(), is_forgotten);
+    }
+}
+
+#[test]
+fn the_oldest_of_20001_virtual_addresses_is_released() {
+    let (mut cluster, who) = (Cluster::new(), Who::default());
+    let mut give = |item: String| {
+        let request = Manage { item, ..Manage::default() };
+        let planned = crate::manage::address::give(&cluster.around(&who, ""), &request);
+        let Ok(Plan::Write(ops, _)) = planned else { panic!("{planned:?}") };
+        cluster.apply(ops);
+        cluster.book.addresses().of("s0").is_some()
+    };
+    assert!((0..20_000).all(|n| give(format!("s{n}"))));
+    assert!(!give("one-more".into()));
 }

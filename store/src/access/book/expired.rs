@@ -1,0 +1,42 @@
+//! Tokens expire by the wall clock, as certificates do. A token that was refused as expired stays
+//! refused after the clock steps back. Other tokens are not affected by a step that is taken back.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use crate::access::records::Token;
+
+/// The accessor and the expiration time of each token that was refused as expired.
+#[derive(Debug, Default)]
+pub(super) struct ExpiredTokens(Mutex<BTreeSet<(String, u64)>>);
+
+impl ExpiredTokens {
+    fn all(&self) -> MutexGuard<'_, BTreeSet<(String, u64)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a token has expired, now or at an earlier call.
+    pub(super) fn refuses(&self, accessor: &str, token: &Token, now: u64) -> bool {
+        let Some(end) = token.expires else { return false };
+        let entry = (accessor.to_owned(), end);
+        if token.is_expired(now) {
+            self.all().insert(entry);
+            return true;
+        }
+        self.all().contains(&entry)
+    }
+
+    /// A token was deleted.
+    pub(super) fn forget(&self, accessor: &str, token: &Token) {
+        if let Some(end) = token.expires {
+            self.all().remove(&(accessor.to_owned(), end));
+        }
+    }
+
+    /// The entries of the tokens that exist.
+    pub(super) fn of(&self, exists: impl Fn(&str) -> bool) -> Self {
+        Self(Mutex::new(self.all().iter().filter(|(id, _)| exists(id)).cloned().collect()))
+    }
+}

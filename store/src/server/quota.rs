@@ -1,0 +1,71 @@
+//! The quotas of the KV store and of sessions. The leader checks them before it writes to the Raft
+//! log, so applying an entry does not depend on them.
+//!
+//! Only growth is refused, and a restore never is. Writes that are not applied yet do not count.
+
+use std::collections::BTreeMap;
+
+use super::answer_size::written;
+use crate::state::{Command, Op, QuotaSize, State, Table, Verb, entry_bytes};
+
+/// Maximum length of a new KV key, in bytes. No longer one fits into a URL. The state keeps the
+/// keys of the latest tombstones outside the quota.
+const MAX_KEY_BYTES: usize = 64 << 10;
+
+/// Maximum sizes in bytes. 0: no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Quotas {
+    /// All KV keys with their values (`limits.kv_max_total_size`).
+    pub kv_bytes: u64,
+    /// All sessions (`limits.session_max_total_size`).
+    pub session_bytes: u64,
+}
+
+impl Default for Quotas {
+    fn default() -> Self {
+        Self { kv_bytes: 2 << 30, session_bytes: 256 << 20 }
+    }
+}
+
+impl Quotas {
+    /// Fails with the reason if a command exceeds a quota.
+    pub(super) fn check(self, state: &State, command: &Command) -> Result<(), String> {
+        let (what, setting, limit, used, growth) = match command {
+            Command::Keys(ops) => {
+                let (used, growth) = (state.keys().quota_bytes(), growth(state.keys(), ops)?);
+                ("KV keys", "kv_max_total_size", self.kv_bytes, used, growth)
+            }
+            // A session that exists is created again if the first reply was lost.
+            Command::CreateSession(new) if state.sessions().get(new.id).is_none() => {
+                let (used, growth) = (state.sessions().quota_bytes(), new.quota_bytes(&new.id));
+                ("sessions", "session_max_total_size", self.session_bytes, used, growth)
+            }
+            _ => return Ok(()),
+        };
+        if limit == 0 || growth == 0 || used + growth <= limit {
+            return Ok(());
+        }
+        Err(format!(
+            "quota exceeded: all {what} take {used} bytes, this write needs {growth} more, and the \
+             limit is {limit}; delete some, or raise limits.{setting} on the servers"
+        ))
+    }
+}
+
+/// By how many bytes operations enlarge the table. `delete-tree` does not count: to measure it
+/// would take a time that grows with the table.
+fn growth(table: &Table, ops: &[Op]) -> Result<u64, String> {
+    let mut sizes = BTreeMap::new();
+    for op in ops {
+        if let Some((key, value_bytes)) = written(op) {
+            if key.len() > MAX_KEY_BYTES && table.get(key).is_none() {
+                return Err(format!("a key has {} bytes; the limit is {MAX_KEY_BYTES}", key.len()));
+            }
+            sizes.insert(key, entry_bytes(key, value_bytes));
+        } else if matches!(op.verb, Verb::Delete | Verb::DeleteCas(_)) {
+            sizes.insert(&*op.key, 0);
+        }
+    }
+    let stored = sizes.keys().filter_map(|key| Some(entry_bytes(key, table.get(key)?.value.len())));
+    Ok(sizes.values().sum::<u64>().saturating_sub(stored.sum()))
+}

@@ -1,0 +1,80 @@
+//! A map that knows the size of its entries, for quotas. It is encoded as a plain map.
+
+use std::{collections::BTreeMap, ops::Deref};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// A value that counts towards a quota.
+pub(crate) trait QuotaSize<K> {
+    /// Approximate memory of the value with its key, in bytes.
+    fn quota_bytes(&self, key: &K) -> u64;
+}
+
+/// Invariant: `bytes` is the sum of [`QuotaSize::quota_bytes`] of all entries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SizedMap<K, V> {
+    map: BTreeMap<K, V>,
+    bytes: u64,
+}
+
+impl<K: Ord, V: QuotaSize<K>> SizedMap<K, V> {
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn insert(&mut self, key: K, value: V) {
+        self.remove(&key);
+        self.bytes += value.quota_bytes(&key);
+        self.map.insert(key, value);
+    }
+
+    pub(super) fn remove(&mut self, key: &K) -> Option<V> {
+        let value = self.map.remove(key)?;
+        self.bytes -= value.quota_bytes(key);
+        Some(value)
+    }
+
+    pub(super) fn change_all(&mut self, mut change: impl FnMut(&K, &mut V)) {
+        self.bytes = 0;
+        for (key, value) in &mut self.map {
+            change(key, value);
+            self.bytes += value.quota_bytes(key);
+        }
+    }
+}
+
+impl<K, V> Default for SizedMap<K, V> {
+    fn default() -> Self {
+        Self { map: BTreeMap::new(), bytes: 0 }
+    }
+}
+
+impl<K, V> Deref for SizedMap<K, V> {
+    type Target = BTreeMap<K, V>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.map
+    }
+}
+
+impl<K, V: QuotaSize<K>> From<BTreeMap<K, V>> for SizedMap<K, V> {
+    fn from(map: BTreeMap<K, V>) -> Self {
+        Self { bytes: map.iter().map(|(key, value)| value.quota_bytes(key)).sum(), map }
+    }
+}
+
+impl<K: Serialize, V: Serialize> Serialize for SizedMap<K, V> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        self.map.serialize(out)
+    }
+}
+
+impl<'de, K, V> Deserialize<'de> for SizedMap<K, V>
+where
+    K: Deserialize<'de> + Ord,
+    V: Deserialize<'de> + QuotaSize<K>,
+{
+    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        BTreeMap::<K, V>::deserialize(source).map(Self::from)
+    }
+}
