@@ -373,38 +373,69 @@ fn no_route_gives_a_read_only_client_a_secret() {
     assert_eq!(agent.request("POST", "/acme/account").status, 403);
 }
 
+/// The statuses of a write, of a read of a private key, and of another read.
+fn statuses(agent: &Agent, headers: &str) -> [u16; 3] {
+    ["PUT /v1/kv/a", "GET /v1/agent/connect/ca/leaf/web", "GET /v1/kv/?keys"]
+        .map(|request| http::read_reply(send(agent, request, headers)).unwrap().status)
+}
+
+/// What a browser sends with a `GET` over plain HTTP.
+const BROWSER: &str = "User-Agent: Mozilla/5.0 (X11; Linux x86_64)\r\nAccept-Language: en";
+
+fn page_at(host: &str) -> String {
+    format!("Host: {host}\r\nOrigin: http://{host}")
+}
+
 #[test]
-fn a_foreign_web_page_only_reads() {
+fn a_foreign_web_page_cannot_write_and_sees_no_reply() {
     let Some(lab) = lab!() else { return };
-    let agent = server(&lab, "one", "allow").start();
-    let (secret, _) = token(&agent, "page", "");
-    let statuses = |headers: &str| {
-        ["PUT /v1/kv/a", "GET /v1/agent/connect/ca/leaf/web", "GET /v1/catalog/nodes"]
-            .map(|request| http::read_reply(send(&agent, request, headers)).unwrap().status)
-    };
-    let rebound = "Host: page.example:8500\r\nOrigin: http://page.example:8500";
-    for headers in [
-        "Host: 127.0.0.11:8500\r\nOrigin: http://page.example",
-        "Host: 127.0.0.11:8500\r\nSec-Fetch-Site: cross-site",
-        rebound,
-        &format!("{rebound}\r\nX-Consul-Token: anonymous"),
+    let allowed = r#"-hcl=http_config { allowed_hosts = ["ui.example"] }"#;
+    let agent = lab.agent("one", "127.0.0.11").server().arg(allowed).start();
+    eventually("there is a leader", SOON, || agent.get("/v1/kv/?keys").status == 200);
+    let library = "Host: agent.example:8500\r\nAccept-Language: en,*";
+    for (headers, want) in [
+        ("Host: 127.0.0.11:8500\r\nOrigin: http://page.example", [403, 403, 200]),
+        ("Host: 127.0.0.11:8500\r\nSec-Fetch-Site: cross-site", [403, 403, 200]),
+        (&page_at("page.example:8500"), [403; 3]),
+        (&page_at("page.example:18500"), [403; 3]),
+        (&(page_at("page.example") + "\r\nX-Consul-Token: guessed"), [403; 3]),
+        ("Host: agent.example:8500", [200; 3]),
+        (library, [200; 3]),
+        (&format!("{library}\r\nUser-Agent: Mozilla/5.0"), [200; 3]),
+        (&page_at("127.0.0.11:18500"), [200; 3]),
+        (&page_at("ui.example"), [200; 3]),
+        (&format!("Host: ui.example:8080\r\n{BROWSER}"), [200; 3]),
+        (&format!("Host: consul.service.consul\r\n{BROWSER}"), [200; 3]),
+        // A reverse proxy with HTTPS.
+        (&format!("Host: a.example\r\n{BROWSER}\r\nSec-Fetch-Mode: cors"), [200; 3]),
     ] {
-        assert_eq!(statuses(headers), [403, 403, 200], "{headers}");
+        assert_eq!(statuses(&agent, headers), want, "{headers}");
     }
-    let guessed = format!("{rebound}\r\nX-Consul-Token: guessed");
-    let reply = http::read_reply(send(&agent, "PUT /v1/acl/bootstrap", &guessed)).unwrap();
-    assert!(reply.body.contains("DNS rebinding"), "{reply:?}");
-    assert_eq!(agent.get("/v1/kv/a").status, 404);
-    // Deno and Qt send a language, as browsers do, but no origin.
-    let library = "Host: agent.example:8500\r\nAccept-Language: *";
-    assert_eq!(statuses(library), [200, 403, 200]);
-    for headers in [
-        "Host: agent.example:8500",
-        "Host: 127.0.0.11:8500\r\nOrigin: http://127.0.0.11:8500",
-        "Host: ui.example\r\nOrigin: http://ui.example",
-        &format!("{rebound}\r\nX-Consul-Token: {secret}"),
-    ] {
-        assert_eq!(statuses(headers), [200; 3], "{headers}");
+    let rebound = format!("Host: page.example:18500\r\n{BROWSER}");
+    for request in ["GET /v1/kv/a", "GET /ui/"] {
+        let reply = http::read_reply(send(&agent, request, &rebound)).unwrap();
+        assert!(reply.body.contains("http_config.allowed_hosts"), "{reply:?}");
+    }
+    let wrong = lab.write("a.hcl", r#"data_dir = "/tmp" http_config { allowed_hosts = ["a:80"] }"#);
+    let said = quorate(&["validate", wrong.to_str().unwrap()]);
+    assert!((said.stdout + &said.stderr).contains("without scheme and port"));
+}
+
+#[test]
+fn under_any_host_name_the_web_ui_can_ask_for_a_token() {
+    for (policy, anonymous_read) in [("allow", 403), ("deny", 200)] {
+        let Some(lab) = lab!() else { return };
+        let agent = server(&lab, "one", policy).arg("-ui").start();
+        token(&agent, "page", "");
+        let page = page_at("page.example:18500");
+        for headers in [&page, &format!("{page}\r\nX-Consul-Token: anonymous")] {
+            assert_eq!(statuses(&agent, headers), [403, 403, anonymous_read], "{policy}");
+        }
+        assert_eq!(http::read_reply(send(&agent, "GET /ui/", &page)).unwrap().status, 200);
+        let guessed = format!("{page}\r\nX-Consul-Token: guessed");
+        let reply = http::read_reply(send(&agent, "PUT /v1/acl/bootstrap", &guessed)).unwrap();
+        assert!(reply.body.contains("DNS rebinding"), "{reply:?}");
+        assert_eq!(statuses(&agent, &format!("{page}\r\nX-Consul-Token: {MANAGEMENT}")), [200; 3]);
     }
 }
 

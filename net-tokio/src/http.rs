@@ -138,6 +138,9 @@ pub struct HttpConfig {
     pub blocked: Vec<String>,
     /// Only clients in these networks may write (`http_config.allow_write_http_from`). Empty: all.
     pub writers: Vec<IpNet>,
+    /// More host names under which browsers may use plain HTTP (`http_config.allowed_hosts`). A
+    /// leading `*` stands for any text.
+    pub allowed_hosts: Vec<String>,
     /// Whether to serve the web interface at `/ui/`.
     pub ui: bool,
     /// Maximum size of a request's head in bytes, at least 8192.
@@ -173,6 +176,7 @@ impl Default for HttpConfig {
             headers: HeaderMap::new(),
             blocked: Vec::new(),
             writers: Vec::new(),
+            allowed_hosts: Vec::new(),
             ui: false,
             // Some proxies send large tokens.
             head_bytes: 128 << 10,

@@ -211,6 +211,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         "Allow HTTP API writes only from this CIDR, such as 10.0.0.0/8. Other clients can only \
          read. May be repeated. Default: all clients may write.",
     )),
+    setting("http_config.allowed_hosts", List(|s| &mut s.agent.http.allowed_hosts)),
     setting("http_config.block_endpoints", List(|s| &mut s.agent.http.blocked)),
     setting("http_config.response_headers", Map(|s| &mut s.response_headers)),
     setting("limits.http_max_conns_per_client", One(|s| &mut s.max_per_address)),

@@ -18,6 +18,7 @@ use crate::http::{
     query::{Query, percent_decode},
     reply::{Layout, Reply},
     router::{Trait, has},
+    ui,
 };
 
 /// The answer for a path in `http_config.block_endpoints`, as in Consul.
@@ -28,9 +29,9 @@ pub(crate) const READ_ONLY: &str = "Access is restricted: this client may only r
     (http_config.allow_write_http_from), and gets no keys";
 const CROSS_ORIGIN: &str = "Access is restricted: a web page of another origin may only read; to \
     allow it, set its origin as Access-Control-Allow-Origin in http_config.response_headers";
-const REBINDABLE: &str = "Access is restricted: a browser may only read under this host name, \
-    because of DNS rebinding; use the agent's IP address, HTTPS or an ACL token, or set \
-    http://HOST:PORT as Access-Control-Allow-Origin in http_config.response_headers";
+const REBINDABLE: &str = "Access is restricted: a foreign web page could use this host name for \
+    DNS rebinding; add it to http_config.allowed_hosts, or use the agent's IP address, HTTPS or an \
+    ACL token";
 
 /// Where answers with [`Trait::Tokens`] have secrets, as JSON pointers.
 const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
@@ -59,22 +60,22 @@ pub(super) async fn admit(
     (from, is_tls): (Option<IpAddr>, bool),
     head: &Parts,
 ) -> Result<Admitted, ApiError> {
-    let (config, path) = (api.config(), head.uri.path());
-    let as_reader = match decide(config, Some(READ_ONLY), &head.method, path) {
-        Ok(Admitted::Fully) => return Ok(Admitted::Fully),
-        other => other,
+    let (config, info) = (api.config(), &api.info);
+    let site = Site {
+        response_headers: &config.headers,
+        allowed_hosts: &config.allowed_hosts,
+        is_tls,
+        node: info.name.as_str(),
+        domains: &[&info.domain, info.alt_domain.as_deref().unwrap_or(&info.domain)],
     };
-    if !config.may_write(from) {
-        return as_reader;
-    }
-    let restriction = match page(api, is_tls, head) {
+    let restriction = match site.page(&head.headers) {
         Page::Trusted => None,
         Page::CrossOrigin => Some(CROSS_ORIGIN),
         Page::Rebindable if writes_without_origin(head) => None,
-        Page::Rebindable if Box::pin(has_own_token(api, head)).await => None,
-        Page::Rebindable => Some(REBINDABLE),
+        Page::Rebindable => Box::pin(restrict_rebindable(api, &site, head)).await?,
     };
-    decide(config, restriction, &head.method, path)
+    let restriction = if config.may_write(from) { restriction } else { Some(READ_ONLY) };
+    decide(config, restriction, &head.method, head.uri.path())
 }
 
 /// `restriction`: why the client may only read.
@@ -98,32 +99,32 @@ fn decide(
     }
 }
 
-fn page(api: &Api, is_tls: bool, head: &Parts) -> Page {
-    let info = &api.info;
-    let plain = info.http_addrs.iter().chain(&info.grpc.addrs).filter(|_| !is_tls);
-    let plain_ports: Vec<u16> = plain.map(|addr| addr.port()).collect();
-    let domains = [info.domain.as_str(), info.alt_domain.as_deref().unwrap_or(&info.domain)];
-    let site = Site {
-        response_headers: &api.config().headers,
-        plain_ports: &plain_ports,
-        node: info.name.as_str(),
-        domains: &domains,
-    };
-    site.page(&head.headers)
-}
-
 /// No browser does that. Some HTTP libraries look like one in their other headers.
 fn writes_without_origin(head: &Parts) -> bool {
     ![Method::GET, Method::HEAD].contains(&head.method)
         && !["origin", "sec-fetch-site"].iter().any(|name| head.headers.contains_key(*name))
 }
 
-/// Whether the request has a valid token. A foreign page has only what everybody has.
-async fn has_own_token(api: &Api, head: &Parts) -> bool {
-    let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else { return false };
+/// Why a page that may be foreign only reads, unless it has a valid token. Fails if no policy
+/// limits what it reads: unlike a page of another origin, it sees the replies.
+async fn restrict_rebindable(
+    api: &Api,
+    site: &Site<'_>,
+    head: &Parts,
+) -> Result<Option<&'static str>, ApiError> {
+    let query = Query::parse(head.uri.query().unwrap_or_default())?;
     let caller = permit::caller(&query, &head.headers);
-    !["", NOBODY].contains(&caller.secret())
-        && api.access().who(&caller).await.is_ok_and(|who| !who.accessor().is_empty())
+    // The router refuses an unknown token.
+    let Ok(who) = api.access().who(&caller).await else { return Ok(Some(REBINDABLE)) };
+    if !["", NOBODY].contains(&caller.secret()) && !who.accessor().is_empty() {
+        return Ok(None);
+    }
+    // The web UI has to load before it can ask for a token.
+    let is_login = who.is_controlled() && ui::answer(&head.method, head.uri.path()).is_some();
+    match !who.by_default() || is_login || site.lets_every_page_read() {
+        true => Ok(Some(REBINDABLE)),
+        false => Err(ApiError::Closed(REBINDABLE)),
+    }
 }
 
 impl Admitted {

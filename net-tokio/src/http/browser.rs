@@ -1,15 +1,37 @@
 //! Which web page has made a browser send a request: protection against cross-site request forgery
 //! and DNS rebinding. Other clients send none of the headers that count here.
 
-use std::net::IpAddr;
+use std::{fs, net::IpAddr, sync::LazyLock};
 
 use hyper::{HeaderMap, http::uri::Authority};
 use store::names;
 
+use crate::base::relay::SERVERS;
+
 /// The header with which the web UI marks its requests. Another origin needs a preflight for it.
 const UI_HEADER: &str = "x-requested-with";
 /// Domains in which nobody on the internet can create a name.
-const PRIVATE_DOMAINS: [&str; 4] = ["localhost", "local", "internal", "home.arpa"];
+const PRIVATE_DOMAINS: [&str; 9] =
+    ["localhost", "local", "localdomain", "internal", "home.arpa", "home", "corp", "lan", "test"];
+
+/// The names of this host. They are read when a browser first uses a public name.
+static HOST_NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    host_names(&name, &read("/etc/hosts"), &read(SERVERS))
+});
+
+/// A host name, its aliases in `/etc/hosts`, and the name in each search domain of `resolv.conf`.
+fn host_names(name: &str, hosts: &str, resolv_conf: &str) -> Vec<String> {
+    fn lines(text: &str) -> impl Iterator<Item = Vec<&str>> {
+        text.lines().map(|l| l.split_whitespace().take_while(|w| !w.starts_with('#')).collect())
+    }
+    let aliases = lines(hosts).filter(|words| words.iter().any(|word| names::same(word, name)));
+    let search = lines(resolv_conf).filter(|l| matches!(l[..], ["search" | "domain", ..]));
+    let domains = search.flat_map(|words| words.into_iter().skip(1));
+    let qualified = domains.map(|domain| format!("{name}.{}", domain.trim_matches('.')));
+    aliases.flatten().chain([name]).map(str::to_owned).chain(qualified).collect()
+}
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,8 +49,10 @@ pub(super) enum Page {
 pub(super) struct Site<'a> {
     /// `http_config.response_headers`
     pub(super) response_headers: &'a HeaderMap,
-    /// Its ports without TLS. With TLS, the certificate proves the host name.
-    pub(super) plain_ports: &'a [u16],
+    /// `http_config.allowed_hosts`
+    pub(super) allowed_hosts: &'a [String],
+    /// With TLS, the certificate proves the host name.
+    pub(super) is_tls: bool,
     pub(super) node: &'a str,
     /// Its DNS domains.
     pub(super) domains: &'a [&'a str],
@@ -36,6 +60,18 @@ pub(super) struct Site<'a> {
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("null"))
+}
+
+/// Whether a browser has sent a `GET` over plain HTTP, where it names no origin. Over HTTPS it adds
+/// `Sec-Fetch-Mode`, which no page can set. Some HTTP libraries send a language, too, but they lack
+/// the other two signs. A page cannot remove the language, nor change `Connection`; the user agent
+/// passes reverse proxies.
+fn is_plain_browser_get(headers: &HeaderMap) -> bool {
+    let get = |name: &str| header(headers, name);
+    get("accept-language").is_some()
+        && get("sec-fetch-mode").is_none()
+        && (get("connection") == Some("keep-alive")
+            || get("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/5.0 (")))
 }
 
 impl Site<'_> {
@@ -68,13 +104,9 @@ impl Site<'_> {
         let own = || format!("http://{host}");
         let is_page_of_host = match origin {
             Some(origin) => origin == "null" || names::same(origin, &own()),
-            // A GET has no origin. `fetch` of Node.js sends a language, too, and only this mode.
-            None => {
-                get("sec-fetch-site").is_some()
-                    || get("accept-language").is_some() && get("sec-fetch-mode").is_none()
-            }
+            None => is_plain_browser_get(headers),
         };
-        match is_page_of_host && self.is_rebindable(host) && !self.allows(&own()) {
+        match is_page_of_host && !self.is_tls && self.is_rebindable(host) && !self.allows(&own()) {
             true => Page::Rebindable,
             false => Page::Trusted,
         }
@@ -90,28 +122,39 @@ impl Site<'_> {
         }
     }
 
+    /// Whether the CORS headers of the configuration let every origin read.
+    pub(super) fn lets_every_page_read(&self) -> bool {
+        header(self.response_headers, "access-control-allow-origin") == Some("*")
+    }
+
     /// Whether the preflight for a header succeeds for every origin, so that it proves nothing.
     fn lets_every_page_set(&self, name: &str) -> bool {
         let get = |name: &str| header(self.response_headers, name).unwrap_or_default();
         let mut allowed = get("access-control-allow-headers").split(',').map(str::trim);
-        get("access-control-allow-origin") == "*"
+        self.lets_every_page_read()
             && allowed.any(|allowed| allowed == "*" || allowed.eq_ignore_ascii_case(name))
     }
 
-    /// Whether a stranger's DNS server can lead a browser here with this `Host`. A page cannot
-    /// change its port, so another one is that of a reverse proxy.
+    /// Whether a stranger's DNS server can lead a browser here with this `Host`. The port proves
+    /// nothing, because it may be forwarded.
     fn is_rebindable(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return true };
         let name = names::canonical(authority.host());
-        let is_below = |domain: &&str| {
-            name.trim_end_matches('.').ends_with(&format!(".{}", domain.trim_matches('.')))
+        // A dot at the end makes a single label a top-level domain.
+        let (is_single_label, name) = (!name.contains('.'), name.trim_end_matches('.'));
+        let is_below = |domain: &&str| name.ends_with(&format!(".{}", domain.trim_matches('.')));
+        let is_allowed = |pattern: &String| match pattern.strip_prefix('*') {
+            Some(end) => name.ends_with(&*names::canonical(end)),
+            None => names::same(name, pattern),
         };
-        let is_own = !name.contains('.')
+        let is_own = is_single_label
             || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-            || names::same(&name, self.node)
+            || names::same(name, self.node)
             || PRIVATE_DOMAINS.iter().any(is_below)
-            || self.domains.iter().any(is_below);
-        !is_own && self.plain_ports.contains(&authority.port_u16().unwrap_or(80))
+            || self.domains.iter().any(is_below)
+            || self.allowed_hosts.iter().any(is_allowed)
+            || HOST_NAMES.iter().any(|own| names::same(name, own));
+        !is_own
     }
 }
 
@@ -129,7 +172,9 @@ mod tests {
     fn page(configured: &str, request: &str) -> Page {
         let response_headers = &headers(configured);
         let (node, domains) = ("one.example.com", &["consul"]);
-        Site { response_headers, plain_ports: &[8500], node, domains }.page(&headers(request))
+        let allowed_hosts = &["ui.example.com".to_owned(), "*.Example.org".to_owned()];
+        Site { response_headers, allowed_hosts, is_tls: false, node, domains }
+            .page(&headers(request))
     }
 
     #[test]
@@ -153,11 +198,18 @@ mod tests {
             "origin=http://page.example:8500 sec-fetch-site=same-origin",
             "origin=http://page.example:8500 x-forwarded-host=localhost x-forwarded-for=::1",
             "origin=null x-requested-with=quorate",
-            "accept-language=*",
+            "accept-language=* connection=keep-alive",
         ] {
             assert_eq!(page("", &format!("host=page.example:8500 {more}")), Rebindable, "{more}");
         }
-        for host in ["127.0.0.1.page.example", "consul.page.example", "page.example.", "a.xlocal"] {
+        for host in [
+            "127.0.0.1.page.example",
+            "consul.page.example",
+            "page.example.",
+            "a.xlocal",
+            "xui.example.com",
+            "xexample.org",
+        ] {
             let request = format!("host={host}:8500 origin=http://{host}:8500");
             assert_eq!(page("", &request), Rebindable, "{host}");
         }
@@ -169,9 +221,11 @@ mod tests {
             "",
             "host=agent.example.com:8500",
             "host=agent.example.com:8500 accept-language=* sec-fetch-mode=cors",
-            "host=ui.example.com origin=http://ui.example.com",
+            "host=agent.example.com:8500 accept-language=en,* connection=Keep-Alive",
+            "host=a.example accept-language=en connection=keep-alive sec-fetch-mode=navigate",
+            "host=a.b.example.org origin=http://a.b.example.org",
             "host=ui.example.com:8080 origin=http://ui.example.com:8080",
-            "host=ui.example.com:8500 origin=https://ui.example.com:8500",
+            "host=a.example:8500 origin=https://a.example:8500",
             "host=127.0.0.1:8500 origin=https://ui.example.com sec-fetch-site=same-origin",
             "host=127.0.0.1:8500 origin=http://ui.example.com x-forwarded-host=ui.example.com",
             "host=agent.example.com:8500 origin=http://ui.example.com x-requested-with=quorate",
@@ -202,7 +256,7 @@ mod tests {
     #[test]
     fn the_configuration_allows_an_origin() {
         let other = "host=127.0.0.1:8500 origin=http://a.example:8500 sec-fetch-site=cross-site";
-        let named = "host=a.example:8500 accept-language=en";
+        let named = "host=a.example:8500 accept-language=en connection=keep-alive";
         for (allowed, want) in [
             ("http://a.example:8500", [Trusted, Trusted]),
             ("http://b.example:8500", [CrossOrigin, Rebindable]),
@@ -213,5 +267,12 @@ mod tests {
             let configured = format!("access-control-allow-origin={allowed}");
             assert_eq!([other, named].map(|request| page(&configured, request)), want, "{allowed}");
         }
+    }
+
+    #[test]
+    fn a_host_has_its_aliases_and_its_name_in_the_search_domains() {
+        let hosts = "0.0.0.0 ads.example # one\n10.0.0.1 one.a.example one";
+        let found = host_names("one", hosts, "nameserver ::1\nsearch b.example. # c.example");
+        assert_eq!(found, ["10.0.0.1", "one.a.example", "one", "one", "one.b.example"]);
     }
 }

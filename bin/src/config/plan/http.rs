@@ -40,6 +40,13 @@ pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Resul
             allowed: "1 to 16777216 bytes",
         });
     }
+    if let Some(wrong) = http.allowed_hosts.iter().find(|host| !is_host_pattern(host)) {
+        return Err(ConfigError::Value {
+            key: "http_config.allowed_hosts",
+            value: wrong.escape_debug().to_string(),
+            allowed: "a host name without scheme and port, such as ui.example.com or *.example.com",
+        });
+    }
     http.headers = headers(&s.response_headers)?;
     http.writers = networks("http_config.allow_write_http_from", &s.writers)?;
     http.ui = s.ui.unwrap_or(mode == Mode::Dev);
@@ -49,6 +56,12 @@ pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Resul
         http.max_per_address = max.unwrap_or(usize::MAX);
     }
     Ok(())
+}
+
+fn is_host_pattern(text: &str) -> bool {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    let mut labels = text.strip_prefix("*.").unwrap_or(text).split('.');
+    text == "*" || labels.all(|label| !label.is_empty() && label.chars().all(is_valid))
 }
 
 /// The Unix sockets for these words of a setting, which begin with [`UNIX`].
