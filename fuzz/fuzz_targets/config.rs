@@ -3,30 +3,10 @@
 #![no_main]
 #![allow(dead_code, unused_imports)]
 
-#[path = "../../bin/src/agent/mod.rs"]
-mod agent;
-#[path = "../../bin/src/certificates.rs"]
-mod certificates;
-#[path = "../../bin/src/cli/mod.rs"]
-mod cli;
-#[path = "../../bin/src/client/mod.rs"]
-mod client;
 #[path = "../../bin/src/config/mod.rs"]
 mod config;
-#[path = "../../bin/src/demo/mod.rs"]
-mod demo;
 #[path = "../../bin/src/flag.rs"]
 mod flag;
-#[path = "../../bin/src/output.rs"]
-mod output;
-#[path = "../../bin/src/pem.rs"]
-mod pem;
-#[path = "../../bin/src/program.rs"]
-mod program;
-#[path = "../../bin/src/proxy/mod.rs"]
-mod proxy;
-#[path = "../../bin/src/run.rs"]
-mod run;
 #[path = "../../bin/src/text.rs"]
 mod text;
 

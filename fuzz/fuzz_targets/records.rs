@@ -12,6 +12,7 @@ use std::{
 
 use libfuzzer_sys::fuzz_target;
 use net_tokio::{
+    catalog::view::View,
     dns::{DnsConfig, Responder, Transport, Zone, reply_to_packet},
     handle::AgentHandle,
     http::{HttpConfig, HttpStreams},
@@ -82,7 +83,8 @@ fuzz_target!(|data: &[u8]| {
         };
         node.command(Instant::ZERO, command).expect("a command that is accepted");
     }
-    let (_, view) = Publisher::new(&mut node, label(), Duration::ZERO);
+    let publisher = Publisher::new(&mut node, label(), Duration::ZERO);
+    let view = View::clone(&publisher.published().view.load());
     let handle = AgentHandle::new(agent::info(), view, AccessConfig::default()).0;
     let zone = Zone::new(&agent::info(), DnsConfig::default()).expect("a domain");
     let responder = Arc::new(Responder::new(handle.clone(), zone, 1));

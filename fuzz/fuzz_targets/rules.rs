@@ -54,8 +54,8 @@ fn lines(text: &str) -> Vec<Line> {
             }
         } else if KINDS.iter().any(|(name, _)| *name == word.trim_end_matches("_prefix")) {
             for item in settings(rule.value) {
-                let policies = settings(item.value).into_iter();
-                let last = policies.filter(|s| s.key.eq_ignore_ascii_case("policy")).last();
+                let mut policies = settings(item.value).into_iter();
+                let last = policies.rfind(|s| s.key.eq_ignore_ascii_case("policy"));
                 let last = last.expect("a rule without a policy was accepted");
                 lines.push((word.clone(), item.key, access(last.value)));
             }

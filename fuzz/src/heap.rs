@@ -8,13 +8,14 @@ use std::{
 
 static COUNTING: AtomicBool = AtomicBool::new(false);
 static HELD: AtomicI64 = AtomicI64::new(0);
+static PEAK: AtomicI64 = AtomicI64::new(0);
 
 /// Counts, and passes every call to the system's allocator.
 pub struct Counting;
 
 fn add(bytes: i64) {
     if COUNTING.load(Relaxed) {
-        HELD.fetch_add(bytes, Relaxed);
+        PEAK.fetch_max(HELD.fetch_add(bytes, Relaxed) + bytes, Relaxed);
     }
 }
 
@@ -46,7 +47,13 @@ pub fn held() -> i64 {
     HELD.load(Relaxed)
 }
 
-/// Sets the count to zero.
+/// The highest number of bytes that were allocated at once.
+pub fn peak() -> i64 {
+    PEAK.load(Relaxed)
+}
+
+/// Sets the counts to zero.
 pub fn reset() {
+    PEAK.store(0, Relaxed);
     HELD.store(0, Relaxed);
 }

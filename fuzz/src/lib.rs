@@ -1,19 +1,22 @@
 //! Code that the fuzz targets share: [`frames`] adds valid heads and checksums to arbitrary bytes,
 //! [`heap`] measures a node's memory, [`watched`] is a node whose outputs are all checked, and
-//! [`player`] passes recorded steps to it.
+//! [`player`] passes recorded steps to it. [`parsers`] runs the parsers of one target.
+#![cfg(feature = "wire")]
 
 #[cfg(feature = "whole")]
 pub mod agent;
 pub mod frames;
-#[cfg(feature = "whole")]
+#[cfg(feature = "sim")]
 pub mod heap;
 #[cfg(feature = "whole")]
 pub mod http;
-#[cfg(feature = "whole")]
+#[cfg(feature = "sim")]
 pub mod network;
 #[cfg(feature = "whole")]
+pub mod parsers;
+#[cfg(feature = "sim")]
 pub mod player;
-#[cfg(feature = "whole")]
+#[cfg(feature = "sim")]
 pub mod watched;
 
 use quorate_core::{

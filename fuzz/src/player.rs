@@ -56,7 +56,7 @@ fn config(head: &Head, durable: Durable) -> Config {
         tags: Pairs::default(),
         meta: Pairs::default(),
         durable,
-        rejoin_after_leave: head.host % 2 == 0,
+        rejoin_after_leave: head.host.is_multiple_of(2),
         tuning: std::sync::Arc::default(),
         limits: std::sync::Arc::new(limits()),
     }

@@ -14,6 +14,8 @@
 //! - `message` has the messages, in Protocol Buffers.
 
 mod delta;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
 mod grpc;
 pub mod message;
 mod resources;

@@ -22,7 +22,7 @@
 //! A request never blocks the node. [`HttpConfig`] limits the memory that clients can use. Blocking
 //! queries end when the agent stops.
 
-mod acme;
+pub(crate) mod acme;
 mod admission;
 mod after;
 mod agent;

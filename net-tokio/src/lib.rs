@@ -3,6 +3,7 @@
 //!
 //! A room uses only those below it in this list:
 //!
+//! - `fuzzing` offers private parsers to the fuzz targets. The agent is built without it.
 //! - [`start`] binds all sockets and starts everything.
 //! - [`envoy`] tells Envoy what to do, over gRPC.
 //! - [`http`] is the HTTP server. It computes most replies with pure functions.
@@ -26,6 +27,9 @@ pub mod certificates;
 pub mod dns;
 pub mod envoy;
 mod feed;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod handle;
 pub mod http;
 mod line;

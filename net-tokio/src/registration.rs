@@ -12,9 +12,9 @@
 
 mod api;
 mod config;
-mod docker;
+pub(crate) mod docker;
 mod keeper;
-mod nomad;
+pub(crate) mod nomad;
 
 use std::{path::Path, sync::Arc};
 

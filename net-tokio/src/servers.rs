@@ -21,6 +21,8 @@ pub mod access;
 mod ask;
 mod datacenters;
 mod disk;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
 mod hand_over;
 mod history;
 pub(crate) mod leaves;

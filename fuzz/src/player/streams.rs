@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use crate::{RECORDED, frames, key, label};
 
 /// A [`StreamEvent`] that owns its bytes.
-pub enum Event {
+pub(super) enum Event {
     /// Another host connects.
     Accepted(SocketAddr),
     /// Connected.
@@ -25,7 +25,7 @@ pub enum Event {
 
 impl Event {
     /// The event for the node.
-    pub fn as_event(&self) -> StreamEvent<'_> {
+    pub(super) fn as_event(&self) -> StreamEvent<'_> {
         match self {
             Self::Accepted(from) => StreamEvent::Accepted { from: *from },
             Self::Connected => StreamEvent::Connected,
@@ -52,7 +52,7 @@ struct Peer {
 
 /// All open streams of a node, and all streams in the order in which they were opened.
 #[derive(Default)]
-pub struct Streams {
+pub(super) struct Streams {
     peers: BTreeMap<StreamId, Peer>,
     accepted: Vec<StreamId>,
     opened: Vec<StreamId>,
@@ -60,17 +60,17 @@ pub struct Streams {
 
 impl Streams {
     /// Number of open streams.
-    pub fn open(&self) -> usize {
+    pub(super) fn open(&self) -> usize {
         self.peers.len()
     }
 
     /// Number of bytes sent on open streams. The node may still hold them.
-    pub fn waiting_bytes(&self) -> usize {
+    pub(super) fn waiting_bytes(&self) -> usize {
         self.peers.values().map(|p| p.bytes).sum()
     }
 
     /// Carries out an action of the node and reads its messages.
-    pub fn obey(&mut self, action: StreamAction, sealed: bool) {
+    pub(super) fn obey(&mut self, action: StreamAction, sealed: bool) {
         match action {
             StreamAction::Open { id, .. } => {
                 self.opened.push(id);
@@ -100,7 +100,7 @@ impl Streams {
     }
 
     /// The events for the node in this step.
-    pub fn step(&mut self, step: Step<'_>, sealed: bool) -> Option<Vec<(StreamId, Event)>> {
+    pub(super) fn step(&mut self, step: Step<'_>, sealed: bool) -> Option<Vec<(StreamId, Event)>> {
         let one = |id, event| Some(vec![(id, event)]);
         match step {
             Step::Accepted { from } => {
@@ -147,7 +147,12 @@ impl Streams {
     }
 
     /// A message on an encrypted stream once both sides have the key.
-    pub fn say_sealed(&mut self, on: Stream, tag: u8, body: &[u8]) -> Option<(StreamId, Event)> {
+    pub(super) fn say_sealed(
+        &mut self,
+        on: Stream,
+        tag: u8,
+        body: &[u8],
+    ) -> Option<(StreamId, Event)> {
         let id = self.find(on)?;
         let p = self.peers.get_mut(&id)?;
         let (tag, body) = p.with_right_cookie(tag, body);

@@ -6,6 +6,8 @@
 mod authority;
 mod direct;
 mod files;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
 mod keys;
 pub(crate) mod pem;
 pub(crate) mod signer;

@@ -106,7 +106,7 @@ impl Call {
     }
 }
 
-fn framed(message: &impl Message) -> Bytes {
+pub(super) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(HEAD + length);
     bytes.put_u8(0);
@@ -117,7 +117,7 @@ fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Removes the first message, if it is complete.
-fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option<M>, End> {
+pub(super) fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option<M>, End> {
     let Some(&[is_compressed, a, b, c, d]) = unread.first_chunk::<HEAD>() else { return Ok(None) };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if is_compressed != 0 {

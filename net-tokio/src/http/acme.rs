@@ -14,6 +14,8 @@
 
 mod accounts;
 mod csr;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
 mod issuance;
 mod message;
 mod orders;

@@ -11,6 +11,8 @@
 
 mod check;
 mod container;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
 mod labels;
 mod services;
 #[cfg(test)]

@@ -11,6 +11,8 @@
 //! - `job` knows which check belongs to which service.
 //! - `md5` is the digest in the IDs of checks.
 
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
 mod job;
 mod md5;
 mod services;

@@ -31,7 +31,7 @@ const MAX_NAMES: usize = 100;
 const MAX_REPLACES_BYTES: usize = 256;
 
 /// The names in a new order, in lower case and each once.
-fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
+pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
     let all = payload["identifiers"].as_array().filter(|all| (1..=MAX_NAMES).contains(&all.len()));
     let all =
         all.ok_or_else(|| malformed(&format!("an order needs 1 to {MAX_NAMES} DNS names")))?;
