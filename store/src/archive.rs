@@ -202,7 +202,8 @@ pub fn unpack_with(
     }
     let mut archive = Archive::new(GzDecoder::new(start.as_slice().chain(input)));
     let (mut meta, mut sums, mut state) = (Vec::new(), Vec::new(), None);
-    for file in archive.entries().map_err(|e| broken(&e))? {
+    // Unless it is raw, the library reads long names and PAX headers into memory, without a limit.
+    for file in archive.entries().map_err(|e| broken(&e))?.raw(true) {
         let mut file = file.map_err(|e| broken(&e))?;
         let name = file.path_bytes().into_owned();
         let (target, limit) = match &name[..] {
@@ -401,6 +402,19 @@ mod tests {
         let half = vec![b' '; MAX_SUMS_BYTES as usize / 2 + 1];
         let refused = read(&archive(&[(SUMS, &half), (SUMS, &half)])).unwrap_err();
         assert!(refused.to_string().ends_with("SHA256SUMS has more than 1 MiB"), "{refused}");
+    }
+
+    #[test]
+    fn extension_headers_are_skipped_instead_of_being_kept_in_memory() {
+        let mut file = Vec::new();
+        pack(42, &State::default(), &mut file).unwrap();
+        let mut long_name = head("name", 2 << 20).unwrap();
+        long_name.set_entry_type(tar::EntryType::GNULongName);
+        long_name.set_cksum();
+        let mut out = GzEncoder::new(Vec::new(), Compression::fast());
+        out.write_all(&[&long_name.as_bytes()[..], &vec![b'a'; 2 << 20]].concat()).unwrap();
+        io::copy(&mut GzDecoder::new(&file[..]), &mut out).unwrap();
+        assert_eq!(read(&out.finish().unwrap()).map(|(index, _)| index), Ok(42));
     }
 
     #[test]
