@@ -382,7 +382,7 @@ impl Table {
                 match new.session {
                     Some(holder) if holder != session => return Err(Refused::Held),
                     Some(_) => {}
-                    None => new.lock_index += 1,
+                    None => new.lock_index = new.lock_index.saturating_add(1),
                 }
                 (new.value, new.flags, new.session) = (value, flags, Some(session));
             }
@@ -415,7 +415,7 @@ impl Table {
         Ok(Found::Changed(key, new.without_value()))
     }
 
-    fn put(&mut self, key: Key, entry: Entry) {
+    pub(super) fn put(&mut self, key: Key, entry: Entry) {
         self.take(&key);
         if let Some(session) = entry.session {
             self.locks.insert((session, key.clone()));
@@ -500,7 +500,7 @@ impl Table {
             (entry.create_index, entry.modify_index) = (index, index);
             let last =
                 before.get(key).map_or_else(|| self.deleted(key).lock_index, |e| e.lock_index);
-            entry.lock_index = entry.lock_index.max(last + u64::from(last > 0));
+            entry.lock_index = entry.lock_index.max(last.saturating_add(u64::from(last > 0)));
         });
         let locks = before.iter().map(|(key, e)| (key.clone(), e.lock_index));
         let deleted = locks.map(|(key, lock_index)| (key, Deleted { index, lock_index }));

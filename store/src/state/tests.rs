@@ -276,3 +276,15 @@ fn snapshots_for_clients_bring_tokens_back() {
     assert_eq!(log.apply(restore(plain)).0, Outcome::Done);
     assert_eq!(all(&log), before);
 }
+
+#[test]
+fn the_highest_lock_index_in_a_snapshot_does_not_wrap_around() {
+    let entry = Entry { lock_index: u64::MAX, ..Entry::default() };
+    let mut log = Log::new();
+    log.state.keys.put("a".into(), entry);
+    let part = log.state.to_bytes().into();
+    assert_eq!(log.apply(Command::Restore { offset: 0, part, is_last: true }).0, Outcome::Done);
+    let id = log.create(session(1));
+    assert_eq!(log.op("a", Verb::Lock(text("v"), 0, id)), Ok(()));
+    assert_eq!(log.entry("a").lock_index, u64::MAX);
+}
