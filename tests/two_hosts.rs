@@ -1,4 +1,4 @@
-//! Runs the tour of the README, and Consul's tutorials, on hosts made by `scripts/two-hosts`.
+//! Runs the README's tour, our tutorial and Consul's on hosts made by `scripts/two-hosts`.
 
 use std::{fmt::Write as _, fs, path::Path, time::Duration};
 
@@ -123,36 +123,32 @@ fn on_two_hosts(scripts: &[String; 2]) {
     run(scripts.iter().map(|script| format!("{CHECK}{script}")));
 }
 
-/// The first `agent` command runs on the first host, and the second one on the second host. All
-/// other commands run on both.
+/// Runs the commands of a page between two headings. The first `agent` command runs on the first
+/// host, and the last one on the second host. All other commands run on both.
+fn follow(page: &str, from: &str, to: &str) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let text = fs::read_to_string(root.join(page)).expect("the page");
+    let (from, to) = (text.find(from).expect(from), text.find(to).expect(to));
+    let (agents, others): (Vec<Step>, Vec<Step>) = steps(&text[from..to])
+        .into_iter()
+        .partition(|step| step.command.starts_with("quorate agent "));
+    assert!(others.len() >= 4, "{page} has only {} commands", others.len());
+    let mut checks = String::new();
+    for Step { command, output } in others {
+        // Writing to a string cannot fail.
+        let _ = writeln!(checks, "check {} {}", quoted(&command), quoted(&output));
+    }
+    let script = |agent: Option<&Step>| format!("{}\n{checks}", agent.expect("an agent").command);
+    on_two_hosts(&[agents.first(), agents.last()].map(script));
+}
+
 #[test]
 #[ignore = "needs namespaces, dig and curl"]
-fn the_tour_of_the_readme() {
+fn the_tour_of_the_readme_and_the_tutorial() {
     let Some(_lab) = lab!(private) else { return };
     require(&["dig", "curl"]);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let readme = fs::read_to_string(root.join("README.md")).expect("the README");
-    let from = readme.find("## Run it on your hosts").expect("the start of the tour");
-    let to = readme.find("## Configure it").expect("the end of the tour");
-    let mut scripts = [String::new(), String::new()];
-    let mut agents = 0;
-    for Step { command, output } in steps(&readme[from..to]) {
-        if command.starts_with("cargo ") {
-            continue;
-        }
-        if command.starts_with("quorate agent ") {
-            scripts[agents] += &format!("{command}\n");
-            agents += 1;
-            continue;
-        }
-        for script in &mut scripts {
-            // Writing to a string cannot fail.
-            let _ = writeln!(script, "check {} {}", quoted(&command), quoted(&output));
-        }
-    }
-    assert_eq!(agents, 2);
-    assert!(scripts[0].matches("check ").count() >= 4, "{}", scripts[0]);
-    on_two_hosts(&scripts);
+    follow("README.md", "## Quick tour", "## Documentation");
+    follow("docs/tutorial.md", "## Start a cluster", "## Add a health check");
 }
 
 /// The commands of Consul's own tutorial, with the program called `consul`.
