@@ -65,7 +65,8 @@ impl Envoy {
     }
 
     fn send(&mut self, request: Request) {
-        let body = Request { node: Some(Node { id: PROXY.into() }), ..request }.encode_to_vec();
+        let body = Request { node: Some(Node { id: PROXY.into(), metadata: None }), ..request }
+            .encode_to_vec();
         let length = u32::try_from(body.len()).unwrap().to_be_bytes();
         self.to.send_data([&[0][..], &length, &body].concat().into(), false).unwrap();
         // The connection is served only inside the runtime.
@@ -154,7 +155,13 @@ fn envoy_gets_changes_and_nothing_else_also_after_a_restart() {
     let instance = envoy.next::<Assignment>().remove(0).endpoints.remove(0).lb_endpoints.remove(0);
     let at = instance.endpoint.unwrap().address.unwrap().socket_address.unwrap();
     assert_eq!((&*at.address, at.port_value), ("127.0.0.11", 5432));
+    let clients = |mut all: Vec<Secret>| {
+        let mut names = all.remove(0).validation_context.unwrap().match_typed_subject_alt_names;
+        names.remove(0).matcher.unwrap()
+    };
+    assert!(clients(envoy.get(&["clients"])).safe_regex.is_some());
     assert_eq!(agent.run(&["intention", "create", "-deny", "*", "web"]).code, Some(0));
+    assert_eq!(clients(envoy.next()).exact, "nobody");
     let filter = envoy.next::<Extension>().remove(0).typed_config.unwrap();
     assert_eq!(RbacFilter::decode(filter.value).unwrap().rules, Some(Default::default()));
 

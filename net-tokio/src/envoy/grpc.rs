@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn messages_may_arrive_in_any_parts() {
-        let sent = ["web", "", "db"].map(|id| Node { id: id.into() });
+        let sent = ["web", "", "db"].map(|id| Node { id: id.into(), metadata: None });
         let bytes: Vec<u8> = sent.iter().flat_map(framed).collect();
         for size in 1..=bytes.len() {
             let (mut unread, mut got) = (BytesMut::new(), Vec::new());

@@ -9,6 +9,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
+/// The key in Envoy's `node.metadata` that says that its kernel has the socket option
+/// `TCP_RTO_MAX_MS` (Linux 6.15). Envoy fails on every socket with an option that it cannot set.
+pub const HAS_RTO_MAX: &str = "has_tcp_rto_max_ms";
+
 /// A message that can be inside an [`Any`].
 pub trait Typed: Message + Sized {
     /// The URL of its type.
@@ -103,6 +107,7 @@ messages! {
     }
     Node {
         1 id: String [string],
+        3 metadata: Option<Struct> [message],
     }
     Response {
         2 resources: Vec<Resource> [message, repeated],
@@ -125,11 +130,15 @@ messages! {
         3 eds_cluster_config: Option<EdsClusterConfig> [message],
         4 connect_timeout: Option<Duration> [message],
         10 circuit_breakers: Option<CircuitBreakers> [message],
+        21 upstream_bind_config: Option<BindConfig> [message],
         24 transport_socket: Option<TransportSocket> [message],
         30 upstream_connection_options: Option<ConnectionOptions> [message],
         33 load_assignment: Option<Assignment> [message],
         36 protocol_options: BTreeMap<String, Any> [btree_map = "string, message"],
         43 transport_socket_matches: Vec<TransportSocketMatch> [message, repeated],
+    }
+    BindConfig {
+        3 socket_options: Vec<SocketOption> [message, repeated],
     }
     TransportSocketMatch {
         1 name: String [string],
@@ -190,7 +199,11 @@ messages! {
         3 name: i64 [int64],
         4 int_value: i64 [int64],
     }
+    FilterChainMatch {
+        9 transport_protocol: String [string],
+    }
     FilterChain {
+        1 filter_chain_match: Option<FilterChainMatch> [message],
         3 filters: Vec<Filter> [message, repeated],
         6 transport_socket: Option<TransportSocket> [message],
     }

@@ -5,6 +5,7 @@
 //! to the next.
 
 mod expose;
+mod intentions;
 mod parts;
 #[cfg(test)]
 pub(super) mod tests;
@@ -18,10 +19,10 @@ use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 use super::message::{
-    Any, Assignment, Cluster, CommonTls, ConnectionOptions, DataSource, DownstreamTls,
-    EdsClusterConfig, Extension, ExtensionSource, Filter, FilterChain, LbEndpoint, Listener,
-    RbacFilter, Secret, SocketOption, StringMatcher, TcpKeepalive, TlsCertificate,
-    TransportSocketMatch, Typed, UpstreamTls, Validation,
+    Any, Assignment, BindConfig, Cluster, CommonTls, ConnectionOptions, DataSource, DownstreamTls,
+    EdsClusterConfig, Extension, ExtensionSource, Filter, FilterChain, FilterChainMatch,
+    LbEndpoint, Listener, RbacFilter, Secret, SocketOption, StringMatcher, TcpKeepalive,
+    TlsCertificate, TransportSocketMatch, Typed, UpstreamTls,
 };
 use crate::{
     certificates::service::uri,
@@ -31,15 +32,21 @@ use crate::{
     },
     services::missing_feature,
 };
-use parts::{AUTHORITIES, CERTIFICATE, ads, assignment, listener, tcp_proxy, tls, transport};
+use parts::{
+    AUTHORITIES, CERTIFICATE, CLIENTS, ads, assignment, listener, tcp_proxy, tls, transport,
+};
 
 /// The cluster of the service behind the proxy.
 const LOCAL: &str = "local_app";
 /// The filter with the rules for incoming connections.
 const RULES: &str = "intentions";
-/// Keepalive of incoming connections, in the form of [`PEER_KEEPALIVE`]. It is part of a listener,
-/// so it cannot change.
+/// Keepalive of incoming connections without [`RTO_MAX`], in the form of [`PEER_KEEPALIVE`]. Both
+/// are part of a listener, so they cannot change.
 const KEEPALIVE: (u32, u32, u32) = (60, 10, 6);
+/// Level, name and value of `TCP_RTO_MAX_MS`. With it, Linux's 15 retransmissions to a dead host
+/// take about 20 seconds instead of 15 minutes. `TCP_USER_TIMEOUT` would also end connections whose
+/// receiver is alive and does not read.
+const RTO_MAX: (i64, i64, u32) = (6, 44, 1500);
 /// The type of a cluster whose instances are a resource of their own.
 const EDS: i32 = 3;
 
@@ -94,6 +101,8 @@ pub(super) struct Own<'a> {
     setup: &'a Setup,
     pub(super) sidecar: &'a Sidecar,
     service: &'a Service,
+    /// See [`super::message::HAS_RTO_MAX`]. It stays the same while an Envoy runs.
+    has_rto_max: bool,
 }
 
 impl<'a> Own<'a> {
@@ -101,12 +110,12 @@ impl<'a> Own<'a> {
     ///
     /// # Errors
     /// Why it cannot get resources.
-    pub(super) fn new(setup: &'a Setup, id: &str) -> Result<Self, String> {
+    pub(super) fn new(setup: &'a Setup, id: &str, has_rto_max: bool) -> Result<Self, String> {
         let sidecar = setup.sidecars.get(id).ok_or("it is not registered")?;
         let service = setup.services.get(&sidecar.service).ok_or("there is no certificate yet")?;
         match missing_feature("", &sidecar.settings) {
             Some(why) => Err(why),
-            None => Ok(Self { setup, sidecar, service }),
+            None => Ok(Self { setup, sidecar, service, has_rto_max }),
         }
     }
 }
@@ -144,10 +153,12 @@ impl Resources {
         });
         let secret = Secret { name: CERTIFICATE.into(), tls_certificate, ..Secret::default() };
         self.add(CERTIFICATE, &secret, false);
-        let trusted_ca = text(&own.setup.authorities);
-        let validation_context = Some(Validation { trusted_ca, ..Validation::default() });
-        let secret = Secret { name: AUTHORITIES.into(), validation_context, ..Secret::default() };
-        self.add(AUTHORITIES, &secret, false);
+        let clients = intentions::allowed_clients(&own.service.rules);
+        for (name, names) in [(AUTHORITIES, Vec::new()), (CLIENTS, clients)] {
+            let validation_context = Some(parts::validation(text(&own.setup.authorities), names));
+            let secret = Secret { name: name.into(), validation_context, ..Secret::default() };
+            self.add(name, &secret, false);
+        }
     }
 
     /// Adds what other services connect to.
@@ -161,24 +172,29 @@ impl Resources {
             ExtensionSource { config_source: ads(), type_urls: vec![RbacFilter::URL.into()] };
         let rules =
             Filter { name: RULES.into(), typed_config: None, config_discovery: Some(source) };
-        let context = DownstreamTls {
-            common_tls_context: tls(parts::any_service()),
-            require_client_certificate: Some(true),
+        let filters = vec![rules, tcp_proxy(LOCAL, "public_listener")];
+        let chain = |common_tls_context, filter_chain_match| FilterChain {
+            filter_chain_match,
+            filters: filters.clone(),
+            transport_socket: transport(&DownstreamTls {
+                common_tls_context,
+                require_client_certificate: Some(true),
+            }),
         };
-        let chain = FilterChain {
-            filters: vec![rules, tcp_proxy(LOCAL, "public_listener")],
-            transport_socket: transport(&context),
-        };
+        // Without a TLS inspector, this matches every connection.
+        let all = FilterChainMatch { transport_protocol: "raw_buffer".into() };
+        let current = chain(parts::tls_with(CLIENTS, Vec::new()), Some(all));
+        // The chain of version 0.4 gets no new connections. Removing it would end its open ones.
+        let former = chain(tls(parts::any_service()), None);
         // The numbers of Linux: SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT.
-        let (idle, interval, probes) = KEEPALIVE;
-        let options = [(1, 9, 1), (6, 4, idle), (6, 5, interval), (6, 6, probes)];
-        let option =
-            |(level, name, value)| SocketOption { level, name, int_value: i64::from(value) };
-        let is_tcp = address.1 != 0 && cfg!(target_os = "linux");
+        let (idle, interval, probes) = if own.has_rto_max { PEER_KEEPALIVE } else { KEEPALIVE };
+        let mut options = vec![(1, 9, 1), (6, 4, idle), (6, 5, interval), (6, 6, probes)];
+        options.extend(own.has_rto_max.then_some(RTO_MAX));
+        options.retain(|_| address.1 != 0 && cfg!(target_os = "linux"));
         for at in parts::dual_stack(own.sidecar, address) {
-            let socket_options = if is_tcp { options.map(option).into() } else { Vec::new() };
-            let public =
-                Listener { socket_options, ..listener("public_listener", &at, chain.clone()) };
+            let mut public = listener("public_listener", &at, former.clone());
+            public.filter_chains.push(current.clone());
+            public.socket_options = options.iter().copied().map(socket_option).collect();
             self.add(&public.name, &public, false);
         }
     }
@@ -194,7 +210,10 @@ impl Resources {
         let upstreams = own.sidecar.upstreams.iter().filter(|upstream| upstream.destination == *to);
         let Some(patience_ms) = upstreams.clone().map(|u| u.patience_ms).max() else { return };
         let found = reach.filter(|reach| !reach.service.is_empty());
-        self.add(&name, &cluster(own.setup, to, found, patience_ms), is_guess);
+        let mut cluster = cluster(own.setup, to, found, patience_ms);
+        cluster.upstream_bind_config =
+            own.has_rto_max.then(|| BindConfig { socket_options: vec![socket_option(RTO_MAX)] });
+        self.add(&name, &cluster, is_guess);
 
         let targets = found.into_iter().flat_map(endpoints);
         self.add(&name, &assignment(&name, targets), reach.is_none_or(|reach| reach.is_unseen));
@@ -206,7 +225,7 @@ impl Resources {
         for upstream in upstreams {
             let refusal = is_forbidden.then(|| parts::filter(&parts::rules(&Rules::default())));
             let filters = refusal.into_iter().chain([tcp_proxy(&name, &name)]).collect();
-            let chain = FilterChain { filters, transport_socket: None };
+            let chain = FilterChain { filters, ..FilterChain::default() };
             for at in parts::dual_stack(own.sidecar, &upstream.listen) {
                 let mut listener = listener("upstream", &at, chain.clone());
                 if let Some(pipe) = listener.address.as_mut().and_then(|at| at.pipe.as_mut()) {
@@ -216,6 +235,10 @@ impl Resources {
             }
         }
     }
+}
+
+fn socket_option((level, name, value): (i64, i64, u32)) -> SocketOption {
+    SocketOption { level, name, int_value: value.into() }
 }
 
 /// The targets that Envoy can connect to.

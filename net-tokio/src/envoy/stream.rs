@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::{
     delta::Delta,
     grpc::{Call, End},
-    message::Request,
+    message::{HAS_RTO_MAX, Request},
     resources::{Kind, Own, Resources},
 };
 use crate::{
@@ -52,6 +52,8 @@ struct Stream<'a> {
     caller: Caller,
     /// The ID of the proxy.
     id: String,
+    /// See [`HAS_RTO_MAX`].
+    has_rto_max: bool,
     /// `None`: Envoy must get nothing now.
     setup: Option<Arc<Setup>>,
     followed: BTreeMap<Destination, Followed>,
@@ -79,11 +81,14 @@ pub(super) async fn serve(
     let id = first.node.as_ref().map(|node| node.id.clone()).filter(|id| !id.is_empty());
     let id = id.ok_or(End::invalid("node.id is missing; set it to the ID of the proxy"))?;
     tracing::debug!("envoy connected: {}", shown(&id));
+    let metadata = first.node.as_ref().and_then(|node| node.metadata.as_ref());
+    let has_rto_max = metadata.is_some_and(|all| all.fields.contains_key(HAS_RTO_MAX));
     let mut setups = feed::setup(handle, &caller, Wanted::Sidecar(id.clone()));
     let mut stream = Stream {
         handle,
         caller,
         id,
+        has_rto_max,
         setup: None,
         followed: BTreeMap::new(),
         resources: Resources::default(),
@@ -149,7 +154,7 @@ impl Stream<'_> {
 
     /// Computes all resources again, and follows the destinations of the upstreams.
     fn rebuild(&mut self, setup: &Setup) -> Result<(), String> {
-        let own = Own::new(setup, &self.id)?;
+        let own = Own::new(setup, &self.id, self.has_rto_max)?;
         self.resources = Resources::new(own);
         let mut old = std::mem::take(&mut self.followed);
         for to in own.sidecar.upstreams.iter().map(|upstream| &upstream.destination) {
@@ -179,7 +184,9 @@ impl Stream<'_> {
         let Some(followed) = self.followed.get_mut(to) else { return };
         match reach {
             Ok(reach) => {
-                if let Some(Ok(own)) = self.setup.as_ref().map(|setup| Own::new(setup, &self.id)) {
+                if let Some(setup) = &self.setup
+                    && let Ok(own) = Own::new(setup, &self.id, self.has_rto_max)
+                {
                     self.resources.set_destination(own, to, Some(&reach));
                 }
                 (followed.latest, followed.told) = (Some(reach), String::new());

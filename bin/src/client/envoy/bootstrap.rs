@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
+use net_tokio::envoy::message::HAS_RTO_MAX;
 use serde_json::{Value, json};
 
 use super::{Proxy, way::Way};
@@ -71,6 +72,10 @@ pub(super) fn file(p: &Parsed, proxy: &Proxy, way: &Way, token: &str) -> Result<
         "stats_sinks": sinks(proxy)?,
         "stats_config": proxy.objects("envoy_stats_config_json")?.pop().unwrap_or(tags(proxy)),
     });
+    // Linux has got this setting together with the socket option.
+    if std::path::Path::new("/proc/sys/net/ipv4/tcp_rto_max_ms").exists() {
+        file["node"]["metadata"] = json!({ HAS_RTO_MAX: "true" });
+    }
     if let Some(path) = p.given("admin-access-log-path").filter(|path| *path != "/dev/null") {
         let log = typed("extensions.access_loggers.file.v3.FileAccessLog", json!({ "path": path }));
         file["admin"]["access_log"] = json!([{ "name": "file", "typed_config": log }]);

@@ -42,7 +42,7 @@ fn the_flags_of_nomad() {
                 -token secret -namespace default";
     let config = json!({ "envoy_stats_tags": ["nomad.job=a", "nomad.job=b", "empty=", "canary"] });
     let file = made(line, &[PLAIN], &config).unwrap();
-    assert_eq!(file["node"], json!({ "id": "web-sidecar-proxy", "cluster": "web" }));
+    assert_eq!([&file["node"]["id"], &file["node"]["cluster"]], ["web-sidecar-proxy", "web"]);
     let admin = json!({ "address": "127.0.0.2", "port_value": 19_001 });
     assert_eq!(file["admin"]["address"]["socket_address"], admin);
     let service = &file["dynamic_resources"]["ads_config"]["grpc_services"][0];

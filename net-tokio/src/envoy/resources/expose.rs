@@ -57,7 +57,8 @@ pub(super) fn add(all: &mut Resources, sidecar: &Sidecar) {
             route_config: Some(Routes { virtual_hosts: hosts, validate_clusters: Some(false) }),
             http_filters: vec![parts::filter(&Router {})],
         };
-        let chain = FilterChain { filters: vec![parts::filter(&manager)], transport_socket: None };
+        let chain =
+            FilterChain { filters: vec![parts::filter(&manager)], ..FilterChain::default() };
         for at in parts::dual_stack(sidecar, &(host.to_owned(), port)) {
             let listener = parts::listener("exposed", &at, chain.clone());
             all.add(&listener.name, &listener, false);

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use crate::{
     envoy::message::{
         Address, Assignment, Authenticated, CircuitBreakers, Cluster, CombinedValidation,
-        CommonTls, ConfigSource, Duration, Empty, Endpoint, Filter, FilterChain, LbEndpoint,
-        Listener, Locality, Metadata, NameMatcher, Permission, Pipe, Policy, Principal, Principals,
-        Rbac, RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, Struct, StructValue,
-        TcpProxy, Thresholds, TlsParameters, TransportSocket, Typed, Validation,
+        CommonTls, ConfigSource, DataSource, Duration, Empty, Endpoint, Filter, FilterChain,
+        LbEndpoint, Listener, Locality, Metadata, NameMatcher, Permission, Pipe, Policy, Principal,
+        Principals, Rbac, RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, Struct,
+        StructValue, TcpProxy, Thresholds, TlsParameters, TransportSocket, Typed, Validation,
     },
     proxy::plan::{self, Rules},
 };
@@ -17,6 +17,8 @@ use crate::{
 pub(super) const CERTIFICATE: &str = "certificate";
 /// The secret with the certificates of the authorities.
 pub(super) const AUTHORITIES: &str = "authorities";
+/// The secret with the same certificates, and the names of the clients that intentions allow.
+pub(super) const CLIENTS: &str = "clients";
 /// Number of connections of a cluster without a limit. Envoy's default is 1,024.
 const MANY: u32 = 1_000_000;
 /// Number of instances that are tried for one connection.
@@ -141,9 +143,18 @@ pub(super) fn tcp_proxy(cluster: &str, stat_prefix: &str) -> Filter {
 
 /// TLS with the certificate of the service. `other`: the name that the other side needs in its one.
 pub(super) fn tls(other: StringMatcher) -> Option<CommonTls> {
+    tls_with(AUTHORITIES, vec![other])
+}
+
+/// Accepts a certificate with a URI that fits one of the matchers.
+pub(super) fn validation(trusted_ca: Option<DataSource>, names: Vec<StringMatcher>) -> Validation {
+    let names = names.into_iter().map(|name| NameMatcher { san_type: URI, matcher: Some(name) });
+    Validation { trusted_ca, match_typed_subject_alt_names: names.collect() }
+}
+
+/// TLS in which the secret `trusted` validates the other side. Envoy adds `names` to its matchers.
+pub(super) fn tls_with(trusted: &str, names: Vec<StringMatcher>) -> Option<CommonTls> {
     let secret = |name: &str| SecretSource { name: name.to_owned(), sds_config: ads() };
-    let names = vec![NameMatcher { san_type: URI, matcher: Some(other) }];
-    let validation = Validation { trusted_ca: None, match_typed_subject_alt_names: names };
     Some(CommonTls {
         tls_params: Some(TlsParameters {
             tls_minimum_protocol_version: TLS_1_2,
@@ -152,8 +163,8 @@ pub(super) fn tls(other: StringMatcher) -> Option<CommonTls> {
         alpn_protocols: Vec::new(),
         tls_certificate_sds_secret_configs: vec![secret(CERTIFICATE)],
         combined_validation_context: Some(CombinedValidation {
-            default_validation_context: Some(validation),
-            validation_context_sds_secret_config: Some(secret(AUTHORITIES)),
+            default_validation_context: Some(validation(None, names)),
+            validation_context_sds_secret_config: Some(secret(trusted)),
         }),
     })
 }

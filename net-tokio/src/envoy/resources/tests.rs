@@ -41,7 +41,7 @@ pub(in crate::envoy) fn reach(targets: &[(&str, Way)]) -> Reach {
 }
 
 pub(in crate::envoy) fn resources(setup: &Setup, reach: Option<&Reach>) -> Resources {
-    let own = Own::new(setup, ID).unwrap();
+    let own = Own::new(setup, ID, false).unwrap();
     let mut all = Resources::new(own);
     all.set_destination(own, &db(), reach);
     all
@@ -65,7 +65,8 @@ fn sidecar(setup: &mut Setup) -> &mut Sidecar {
     setup.sidecars.get_mut(ID).unwrap()
 }
 
-/// If this fails, an upgrade of the agent would end all connections through Envoy.
+/// If this fails, an upgrade of the agent would end all connections through Envoy. Adding a filter
+/// chain ends none.
 #[test]
 #[cfg(target_os = "linux")]
 fn listeners_are_those_of_earlier_versions() {
@@ -73,7 +74,11 @@ fn listeners_are_those_of_earlier_versions() {
         "public_listener:0.0.0.0:21000 6c06c24e57410e8bea5f545a",
         "upstream:127.0.0.1:5000 d815655d054295fc1339e8d3",
     ];
-    assert_eq!(versions(&resources(&setup(), None), Kind::Listener), want);
+    let mut all = resources(&setup(), None);
+    let mut public: Listener = get(&all, "public_listener:0.0.0.0:21000");
+    public.filter_chains.truncate(1);
+    all.add(&public.name, &public, false);
+    assert_eq!(versions(&all, Kind::Listener), want);
 }
 
 #[test]
@@ -207,6 +212,27 @@ fn the_filter_decides_as_the_rules() {
     }
 }
 
+#[test]
+fn the_handshake_decides_as_the_rules() {
+    let long = "w".repeat(40);
+    let named = ["w", "web", "web-2", "x]^\\.", &long, "\u{e9}"];
+    for bits in (0..128).step_by(7) {
+        let default = bits >= 64;
+        let sources = named.iter().enumerate().filter(|(at, _)| bits >> at & 1 == 1);
+        let mut rules = Rules { default, ..Rules::default() };
+        rules.sources.extend(sources.map(|(_, name)| ((*name).to_owned(), !default)));
+        let all: Vec<_> = intentions::allowed_clients(&rules).into_iter().map(Some).collect();
+        assert!(!all.is_empty(), "without matchers, Envoy lets everybody in");
+        let admits = |source| all.iter().any(|one| matches(one, &uri("t.consul", "dc2", source)));
+        for source in
+            named[..5].iter().copied().chain(["WEB", "we", "web-", "web-22", &long[1..], "a"])
+        {
+            assert_eq!(admits(source), rules.allow(&source.to_lowercase()), "{source}: {rules:?}");
+        }
+        assert!(!admits("shop/svc/web"), "{rules:?}");
+    }
+}
+
 /// Rules look at the end of a name, so the handshake has to refuse these.
 #[test]
 fn a_name_with_slashes_is_no_service() {
@@ -270,5 +296,5 @@ fn exposed_paths_get_listeners_without_tls() {
 fn a_proxy_that_needs_a_missing_feature_gets_nothing() {
     let mut setup = setup();
     sidecar(&mut setup).settings = json!({ "Upstreams": [{ "DestinationPeer": "other" }] });
-    assert!(Own::new(&setup, ID).is_err_and(|why| why.contains("cluster peering")));
+    assert!(Own::new(&setup, ID, false).is_err_and(|why| why.contains("cluster peering")));
 }

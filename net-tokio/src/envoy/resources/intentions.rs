@@ -1,0 +1,78 @@
+//! Intentions as SAN matchers, which Envoy checks in the TLS handshake.
+//!
+//! Envoy's RBAC filter decides only at the client's first byte. Until then, the client would read
+//! what the service sends unasked.
+
+use std::collections::BTreeMap;
+
+use regex::escape;
+
+use super::parts::matching;
+use crate::{certificates::service::uri, envoy::message::StringMatcher, proxy::plan::Rules};
+
+/// The rest of a name: printable ASCII without a slash.
+const REST: &str = "[ -.0-~]*";
+/// Longest name in a certificate.
+const MAX_NAME_BYTES: usize = 512;
+/// Most nodes of the trie in one regular expression. Envoy refuses large ones.
+const MAX_NODES: usize = 32;
+
+/// Matchers of which one fits the certificate of each allowed service, from any datacenter.
+pub(super) fn allowed_clients(rules: &Rules) -> Vec<StringMatcher> {
+    let exceptions = rules.sources.iter().filter(|(_, is_allowed)| **is_allowed != rules.default);
+    // No certificate has another name.
+    let exceptions = exceptions.map(|(name, _)| name.as_str());
+    let exceptions = exceptions.filter(|name| name.is_ascii() && name.len() <= MAX_NAME_BYTES);
+    let names: Vec<_> = match rules.default {
+        true => all_but(&exceptions.collect::<Vec<_>>()),
+        false => exceptions.map(escape).collect(),
+    };
+    if names.is_empty() {
+        // Without matchers, Envoy accepts every certificate.
+        return vec![StringMatcher { exact: "nobody".into(), ..StringMatcher::default() }];
+    }
+    names.iter().map(|name| matching(format!("(?i){}", uri("[^/]+", "[^/]+", name)))).collect()
+}
+
+/// Regular expressions that together match every name except those in `denied`, which is sorted.
+///
+/// RE2 has no negation, so they follow the trie of these names: an allowed name leaves it, or ends
+/// where no denied one does. Each denied name has expressions for the nodes that it adds.
+fn all_but(denied: &[&str]) -> Vec<String> {
+    if denied.is_empty() {
+        return vec![REST.into()];
+    }
+    // The characters that follow each prefix.
+    let mut trie = BTreeMap::<&str, String>::new();
+    for name in denied {
+        for at in 0..=name.len() {
+            let (node, next) = (trie.entry(&name[..at]).or_default(), character(name, at));
+            if !node.ends_with(&next) {
+                node.push_str(&next);
+            }
+        }
+    }
+    let mut all = Vec::new();
+    for name in denied {
+        let mut deeper = String::new();
+        for at in (0..=name.len()).rev() {
+            let prefix = &name[..at];
+            let Some(next) = trie.remove(prefix) else { break };
+            let follows = if deeper.is_empty() { "" } else { "|" };
+            let ends = if denied.binary_search(&prefix).is_ok() { "" } else { "?" };
+            let node = format!("(?:[^/{next}[:^print:]]{REST}{follows}{deeper}){ends}");
+            if at % MAX_NODES == 0 || !trie.contains_key(&name[..at - 1]) {
+                all.push(escape(prefix) + &node);
+                deeper.clear();
+            } else {
+                deeper = character(name, at - 1) + &node;
+            }
+        }
+    }
+    all
+}
+
+/// A character of a name, escaped. Empty: the name has ended.
+fn character(name: &str, at: usize) -> String {
+    name.as_bytes().get(at).map(|byte| format!("\\x{byte:02x}")).unwrap_or_default()
+}
