@@ -161,6 +161,41 @@ fn another_user_gets_no_connections_of_a_service() {
 
 #[test]
 #[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
+fn a_proxy_that_starts_without_its_agent_keeps_its_token() {
+    let Some(_lab) = lab!(private) else { return };
+    require_virtual_addresses();
+    let other = Server::start(STRANGER, "127.0.0.11:8500", "stranger");
+    let start = |variable: &str, purpose: &str| {
+        let program = binary::path().to_str().unwrap();
+        let flags = ["-http-addr=127.0.0.11:8500", "-token=secret", purpose];
+        let words = [&["-uSUDO_UID", variable, program, "connect", "proxy"][..], &flags].concat();
+        Process::start("/usr/bin/env".as_ref(), &words)
+    };
+    for purpose in ["-virtual=false", "-sidecar-for=db"] {
+        start("QUORATE_AGENT_USER=7002", purpose).line("uid=7003 listens there", SOON);
+    }
+    assert!(other.1.try_recv().is_err());
+    let _proxy = start("QUORATE_AGENT_USER=7003", "-virtual=false");
+    assert!(other.1.recv_timeout(SOON).unwrap().contains("secret"));
+}
+
+#[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
+fn root_on_ipv6_loopback_does_not_replace_a_service_on_ipv4() {
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
+    let db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let agent = agent(&lab, SERVICES);
+    let _proxy = proxy(&agent, "");
+    reaches_db(SHOP);
+    let _other = Server::start(0, "[::1]:7000", "other");
+    assert!(ask(SHOP, DB).starts_with("db "));
+    drop(db);
+    assert_eq!(ask(SHOP, DB), "", "while db restarts");
+}
+
+#[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_program_cannot_pass_for_its_host() {
     let Some(lab) = lab!(private) else { return };
     require_virtual_addresses();

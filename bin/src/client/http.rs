@@ -321,8 +321,8 @@ impl Client {
                 let stream = connect(host, *port).await?;
                 if let (Some(owners), None) = (&self.port_owners, &self.tls) {
                     let known = |end: io::Result<_>| end.map_err(|e| reason(&e));
-                    owners
-                        .confirm_agent(known(stream.local_addr())?, known(stream.peer_addr())?)?;
+                    let (own, other) = (known(stream.local_addr())?, known(stream.peer_addr())?);
+                    owners.confirm_agent(own, other, !self.token().is_empty())?;
                 }
                 self.secure(stream, host).await?
             }

@@ -55,7 +55,8 @@ pub(super) fn run(options: Options) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| format!("cannot start the event loop: {e}"))?;
     let done = runtime.block_on(async {
-        let request = options.purpose.begin(&options.client).await;
+        let client = options.client.clone().with_port_owners(Arc::default());
+        let request = options.purpose.begin(&client).await;
         let (method, path) = request.map_err(|e| format!("cannot prepare the proxy: {e}"))?;
         serve(options, (&method, &path), (&program, start)).await.map_err(|e| e.to_string())
     });

@@ -34,7 +34,7 @@ impl<'a> Backend<'a> {
         // The last address does not depend on that of the host.
         let at = addresses.last().map(|(host, port)| join(host, *port)).unwrap_or_default();
         let key = format!("{service} {at} user={user} unit={unit}");
-        Self { claim: Claim { key, service, user, unit }, addresses }
+        Self { claim: Claim { key, service, user, unit, is_contested: false }, addresses }
     }
 
     /// An instance behind the proxy of its host. `own`: the address of the host, and whether the
@@ -69,8 +69,12 @@ impl<'a> Backend<'a> {
         };
         let found: Vec<_> = self.addresses.iter().map(listener).collect();
         let all: Vec<_> = found.iter().flatten().collect();
+        // Of several addresses, the last one is `::1`.
+        let is_contested = matches!(&found[..], [ipv4 @ .., Some(ipv6)]
+            if !ipv4.is_empty() && owners.is_contested(&self.claim, ipv4, ipv6));
+        let claim = Claim { is_contested, ..self.claim.clone() };
         let checked = found.iter().map(|one| match one {
-            Some(owner) => owners.check(&self.claim, owner, &all).map(|()| one.clone()),
+            Some(owner) => owners.check(&claim, owner, &all).map(|()| one.clone()),
             None => Ok(None),
         });
         self.addresses.iter().zip(checked).collect()

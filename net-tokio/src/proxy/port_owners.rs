@@ -2,7 +2,7 @@
 //!
 //! Any user can listen on a port above 1023: at another address than the service, or while the
 //! service restarts. Root, the proxy's own user and whoever the definition names are trusted.
-//! Otherwise it is the user who listened first.
+//! Otherwise it is the user who listened first, who never gets the proxy's token for that.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +22,9 @@ use super::{
 const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
 /// The key of the agent's HTTP port.
 const AGENT: &str = "agent";
+/// The users and units that agents run as, and the variables that name further ones.
+const AGENT_OWNERS: [&str; 2] = ["quorate", "consul"];
+const AGENT_OWNER_VARIABLES: [&str; 2] = ["QUORATE_AGENT_USER", "SUDO_UID"];
 
 /// Who listens on a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,8 +41,37 @@ impl PortOwner {
     }
 
     /// Who would get a connection to an address of this host.
-    pub(super) fn at(address: SocketAddr) -> Option<Self> {
+    pub(crate) fn at(address: SocketAddr) -> Option<Self> {
         Self::of(kernel::owner(address, None, kernel::local_interface(address.ip())?)?)
+    }
+
+    /// Who has got a connection, with its own and the other address. `before`: who listened a
+    /// moment ago. `None`: it is not a process of this host.
+    fn of_peer(
+        ends: (SocketAddr, SocketAddr),
+        before: Option<Self>,
+    ) -> Result<Option<Self>, String> {
+        let [own, other] = [ends.0, ends.1].map(|at| (at.ip().to_canonical(), at.port()).into());
+        let other: SocketAddr = other;
+        let Some(interface) = kernel::local_interface(other.ip()) else { return Ok(None) };
+        // The listener comes first: a worker of another user may accept its connections.
+        let found = kernel::owner(other, None, interface);
+        let found = found.or_else(|| kernel::owner(other, Some(own), interface));
+        match found.and_then(Self::of).or(before) {
+            None if found.is_some() => Err("whoever listened there is gone".into()),
+            // Without one, NAT has sent it to a container, and only root can arrange that.
+            owner => Ok(owner),
+        }
+    }
+
+    /// Whether it runs as this user, or in this unit. Both may be empty.
+    pub(crate) fn runs_as(&self, user: &str, unit: &str) -> bool {
+        accounts::user(user) == Some(self.user) || accounts::is_called(&self.unit, unit)
+    }
+
+    /// Whether it is root, or the proxy's own user.
+    fn is_privileged(&self) -> bool {
+        [0, rustix::process::geteuid().as_raw()].contains(&self.user)
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -49,28 +81,32 @@ impl PortOwner {
 }
 
 /// What a definition says about the owner of a port.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Claim<'a> {
     /// Identifies the port. With another definition, the proxy learns its owner again.
     pub(super) key: String,
     pub(super) service: &'a str,
     pub(super) user: &'a str,
     pub(super) unit: &'a str,
+    /// Whether root and the proxy's user count like others. See [`PortOwners::is_contested`].
+    pub(super) is_contested: bool,
 }
 
 impl Claim<'_> {
     fn names(&self, owner: &PortOwner) -> bool {
-        let is_unit = |name| accounts::is_called(&owner.unit, name);
-        [0, rustix::process::geteuid().as_raw()].contains(&owner.user)
-            || accounts::user(self.user) == Some(owner.user)
-            || is_unit(self.unit)
-            || is_unit(self.service) && accounts::is_dedicated(&owner.unit)
+        owner.is_privileged() && !self.is_contested
+            || owner.runs_as(self.user, self.unit)
+            || accounts::is_called(&owner.unit, self.service) && accounts::is_dedicated(&owner.unit)
+    }
+
+    fn is_open(&self) -> bool {
+        self.user.is_empty() && self.unit.is_empty()
     }
 
     /// Which of the first listeners is the service. `None`: none, or nobody can tell.
     fn choose<'a>(&self, all: &[&'a PortOwner]) -> Option<&'a PortOwner> {
         // A definition names the programs that connect. Another unit may listen for them.
-        let is_open = self.user.is_empty() && self.unit.is_empty();
+        let is_open = self.is_open();
         let rank = |owner: &PortOwner| {
             let fits = [self.names(owner), accounts::is_dedicated(&owner.unit), is_open];
             fits.iter().position(|fits| *fits)
@@ -95,6 +131,23 @@ impl PortOwners {
     /// Forgets the ports of services, except those with these keys.
     pub(super) fn keep(&self, keys: &BTreeSet<String>) {
         self.all().retain(|key, _| key == AGENT || keys.contains(key));
+    }
+
+    /// Whether the listener on `::1` may be another program with the same port number as a service
+    /// on IPv4. Being root does not make it the service then. In a unit of its own, it still wins
+    /// over users without one.
+    pub(super) fn is_contested(
+        &self,
+        claim: &Claim<'_>,
+        ipv4: &[Option<PortOwner>],
+        ipv6: &PortOwner,
+    ) -> bool {
+        let has_unit = |owner: &PortOwner| accounts::is_dedicated(&owner.unit);
+        let is_rival =
+            |other: &PortOwner| !other.is_privileged() && (has_unit(other) || !has_unit(ipv6));
+        claim.is_open()
+            && !ipv4.iter().flatten().any(PortOwner::is_privileged)
+            && ipv4.iter().flatten().chain(self.all().get(&claim.key)).any(is_rival)
     }
 
     /// Checks one of the processes that listen on the addresses of an instance (`all`).
@@ -139,27 +192,35 @@ impl PortOwners {
         ends: (SocketAddr, SocketAddr),
         before: Option<PortOwner>,
     ) -> Result<(), String> {
-        let [own, other] = [ends.0, ends.1].map(|at| (at.ip().to_canonical(), at.port()).into());
-        let other: SocketAddr = other;
-        let Some(interface) = kernel::local_interface(other.ip()) else { return Ok(()) };
-        // The listener comes first: a worker of another user may accept its connections.
-        let found = kernel::owner(other, None, interface);
-        let found = found.or_else(|| kernel::owner(other, Some(own), interface));
-        match found.and_then(PortOwner::of).or(before) {
-            Some(owner) => self.check(claim, &owner, &[&owner]),
-            None if found.is_some() => Err("whoever listened there is gone".into()),
-            // NAT has sent it to a container, and only root can arrange that.
-            None => Ok(()),
-        }
+        PortOwner::of_peer(ends, before)?
+            .map_or(Ok(()), |owner| self.check(claim, &owner, &[&owner]))
     }
 
     /// The same for a connection to the agent, with its own and the other address. Whoever answers
-    /// there gets the token, and decides where connections go.
+    /// there decides where connections go, and gets the token, if the proxy has one.
     ///
     /// # Errors
     /// Another user has taken the agent's port.
-    pub fn confirm_agent(&self, own: SocketAddr, other: SocketAddr) -> Result<(), String> {
-        self.confirm(&Claim { key: AGENT.into(), ..Claim::default() }, (own, other), None)
+    pub fn confirm_agent(
+        &self,
+        own: SocketAddr,
+        other: SocketAddr,
+        has_token: bool,
+    ) -> Result<(), String> {
+        let Some(owner) = PortOwner::of_peer((own, other), None)? else { return Ok(()) };
+        if !has_token {
+            return self.check(&Claim { key: AGENT.into(), ..Claim::default() }, &owner, &[&owner]);
+        }
+        let given = AGENT_OWNER_VARIABLES.map(|name| std::env::var(name).unwrap_or_default());
+        let mut names = given.iter().map(String::as_str).chain(AGENT_OWNERS);
+        if owner.is_privileged() || names.any(|name| owner.runs_as(name, name)) {
+            return Ok(());
+        }
+        Err(format!(
+            "uid={0} listens there, and gets no token (if that is the agent, set \
+             QUORATE_AGENT_USER={0} for the proxy)",
+            owner.user
+        ))
     }
 }
 
@@ -171,7 +232,7 @@ mod tests {
     type Step<'a> = &'a [(u32, &'a str, bool)];
 
     fn run((user, unit): (&str, &str), steps: &[Step<'_>]) {
-        let claim = Claim { key: "db".into(), service: "db", user, unit };
+        let claim = Claim { key: "db".into(), service: "db", user, unit, is_contested: false };
         let ports = PortOwners::default();
         for step in steps {
             let all = step.iter().map(|&(user, unit, _)| PortOwner { user, unit: unit.into() });
