@@ -119,6 +119,31 @@ fn no_field_of_a_service_reaches_another_one() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn the_port_of_a_service_and_its_listener_belong_to_it() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab, "one", "deny").start();
+    let (web, _) = token(&agent, "others", ALL_BUT_DB);
+    done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "db", "Port": 5432 }));
+    let at = |name: &str, address: &str| json!({ "Name": name, "Port": 5432, "Address": address });
+    // Only the host's proxy gives ports a meaning, and what is registered can stay.
+    done(&agent, &web, REGISTER, &at("early", ""));
+    done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "quorate-proxy", "Port": 20_999 }));
+    done(&agent, &web, REGISTER, &at("early", ""));
+    for address in ["", "127.0.0.2", "::ffff:127.0.0.1", "localhost", "any.example"] {
+        lacks(&agent, &web, REGISTER, &at("web", address), DB);
+    }
+    done(&agent, &web, REGISTER, &at("web", "192.0.2.1"));
+    done(&agent, MANAGEMENT, REGISTER, &at("alias", ""));
+
+    let _db = std::net::TcpListener::bind("127.0.0.1:5432").unwrap();
+    let uid = rustix::process::geteuid().as_raw();
+    let with_user = |uid: u32| json!({ "Name": "web", "Connect": { "User": uid.to_string() } });
+    lacks(&agent, &web, REGISTER, &with_user(uid), DB);
+    done(&agent, &web, REGISTER, &with_user(uid + 1));
+}
+
+#[test]
 fn no_check_replaces_or_shows_that_of_another_service() {
     let Some(lab) = lab!() else { return };
     let (agent, web) = with_db(&lab);

@@ -29,7 +29,7 @@ use crate::{
         error::ApiError,
         filter::parse_bool,
         health::CheckJson,
-        ownership::Ownership,
+        ownership::{NOMAD, Ownership},
         reply::{Content, Reply},
         service::{AddressJson, WeightsJson, proxy},
     },
@@ -38,9 +38,6 @@ use crate::{
         SERVICE_MAINTENANCE, Service, ServiceDefinition,
     },
 };
-
-/// The beginning of the IDs of services in jobs of Nomad.
-const NOMAD: &str = "_nomad-task-";
 
 /// The answer after a change.
 fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {

@@ -3,6 +3,8 @@
 //! A registration names more than its own service: a proxy's destination, the instances and checks
 //! whose IDs it takes, and what an alias check follows. The token needs a permission for each.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
 use nix::unistd::User;
 use serde_json::Value;
 use store::{
@@ -11,16 +13,23 @@ use store::{
 };
 
 use crate::{
+    base::sockets::is_local,
     catalog::{
         record::{HOST_PROXY, ServiceRecord},
         view::{OfNode, SERVER_SERVICE, View},
     },
     http::catalog::registered_by_name,
+    proxy::PortOwner,
     servers::NODE_CHECK,
     services::{
         CheckDefinition, NODE_MAINTENANCE, Probe, Registry, SERVICE_MAINTENANCE, ServiceDefinition,
     },
 };
+
+/// The beginning of the IDs of services in jobs of Nomad.
+pub(super) const NOMAD: &str = "_nomad-task-";
+/// Stands for all addresses of this host.
+const THIS_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// A caller, and the node whose services and checks it wants to change.
 #[derive(Clone, Copy)]
@@ -124,6 +133,8 @@ impl Ownership<'_> {
         for one in all() {
             self.register_record(&one.id, &one.record)?;
             self.claim_programs(&one.record)?;
+            self.claim_listeners(&one.id, &one.record)?;
+            self.claim_port(&one.id, &one.record)?;
             for check in &one.checks {
                 self.take_check_id(&check.id, &one.id)?;
                 self.follow_alias(check, &own)?;
@@ -170,6 +181,73 @@ impl Ownership<'_> {
             user.is_some() && user == other_user || unit.as_ref().is_some_and(is_theirs)
         });
         claimed.try_for_each(|other| self.who.check(Kind::Service, &other.name, Access::Write))
+    }
+
+    /// A service that names neither has the user and the unit that listen on its port.
+    fn claim_listeners(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+        let wanted = programs(record);
+        if wanted == (None, None) || self.instance(id).is_some_and(|old| programs(&old) == wanted) {
+            return Ok(());
+        }
+        let (user, unit) = (wanted.0.unwrap_or_default(), wanted.1.unwrap_or_default());
+        self.refuse_if(|_, other| {
+            let ips = [THIS_HOST, Ipv6Addr::LOCALHOST.into()].into_iter();
+            let ips = ips.chain(self.node_ip()).chain(other.address.parse().ok());
+            let mut listeners = ips.filter_map(|ip| PortOwner::at((ip, other.port).into()));
+            programs(other) == (None, None)
+                && self.host(other).is_none_or(|host| host == THIS_HOST)
+                && listeners.any(|owner| owner.runs_as(&user, &unit))
+        })
+    }
+
+    /// The host's proxy leads the clients of an instance to its port, past the intentions of
+    /// another service with that port. It also knows programs by the ports that they hold.
+    fn claim_port(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+        let is_known = |old: ServiceRecord| {
+            old.is_ordinary()
+                && (&old.name, &old.address, old.port)
+                    == (&record.name, &record.address, record.port)
+        };
+        if !record.is_ordinary()
+            || self.instance(HOST_PROXY).is_none()
+            || self.instance(id).is_some_and(is_known)
+        {
+            return Ok(());
+        }
+        self.refuse_if(|other_id, other| {
+            other.port == record.port
+                // Nomad has a token for each service, and equal ports in different allocations.
+                && !(id.starts_with(NOMAD) && other_id.starts_with(NOMAD))
+                && match (self.host(record), self.host(other)) {
+                    (Some(own), Some(theirs)) => own == theirs,
+                    (None, None) => names::same(&record.address, &other.address),
+                    // A name can resolve to any address.
+                    _ => true,
+                }
+        })
+    }
+
+    /// Fails if an instance with a port on this agent fits, and the caller may not change it.
+    fn refuse_if(&self, fits: impl Fn(&str, &ServiceRecord) -> bool) -> Result<(), Denied> {
+        let all = self.registry.into_iter().flat_map(|registry| registry.services());
+        let mut all = all.filter(|(_, one)| one.record.port > 0 && one.record.is_ordinary());
+        all.try_for_each(|(id, one)| {
+            let checked = self.who.check(Kind::Service, &one.record.name, Access::Write);
+            if checked.is_err() && fits(id, &one.record) { checked } else { Ok(()) }
+        })
+    }
+
+    fn node_ip(&self) -> Option<IpAddr> {
+        Some(self.view.by_name(self.node)?.record.addr.ip())
+    }
+
+    /// Where an instance listens. `None`: at a host name.
+    fn host(&self, record: &ServiceRecord) -> Option<IpAddr> {
+        let ip = match record.address.as_str() {
+            "" | "localhost" => THIS_HOST,
+            given => given.parse::<IpAddr>().ok()?.to_canonical(),
+        };
+        Some(if Some(ip) == self.node_ip() || is_local(ip) { THIS_HOST } else { ip })
     }
 }
 
