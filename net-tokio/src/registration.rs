@@ -42,13 +42,15 @@ impl Registration {
         dir: Option<&Path>,
         settings: CheckSettings,
     ) -> Self {
-        let keeper = |name, enabled: Option<bool>, has_scripts| {
+        let keeper = |name, enabled: Option<bool>, has_scripts, allowed: &[String]| {
             (enabled == Some(true))
-                .then(|| Keeper::restore(name, local, dir, settings, has_scripts))
+                .then(|| Keeper::restore(name, local, dir, settings, has_scripts, allowed))
         };
+        let RegistrationConfig { docker, nomad } = config;
+        let has_scripts = docker.enable_script_checks;
         Self {
-            docker: keeper("docker", config.docker.enabled, config.docker.enable_script_checks),
-            nomad: keeper("nomad", config.nomad.enabled, false),
+            docker: keeper("docker", docker.enabled, has_scripts, &docker.allowed_services),
+            nomad: keeper("nomad", nomad.enabled, false, &nomad.allowed_services),
         }
     }
 

@@ -13,7 +13,7 @@ use super::{
     docker::{FILE, container, engine, event, run, settings},
     has, ports, saves,
 };
-use crate::support::{Agent, http, lab};
+use crate::support::{Agent, eventually, http, lab};
 
 fn port_of(agent: &Agent, id: &str) -> Option<u64> {
     agent.get("/v1/agent/services").json()[id]["Port"].as_u64()
@@ -50,6 +50,27 @@ fn the_first_container_keeps_a_service_id_also_across_restarts() {
     run(&mock, &[&first, &second]);
     event(&mock, "start", "z", "");
     one.line("service registered: pay id=one:z:80", SOON);
+}
+
+#[test]
+fn allowed_services_limits_names_and_ids_also_of_saved_services() {
+    let Some(lab) = lab!() else { return };
+    let (mock, spec) = engine(&lab, "");
+    let db = container("a", 8001, &["SERVICE_NAME=db"]);
+    let shop = container("b", 8002, &["SERVICE_NAME=Shop-eu", "SERVICE_ID=db"]);
+    let web = container("c", 8003, &["SERVICE_ID=web-1"]);
+    run(&mock, &[&db, &shop, &web]);
+    let mut one = spec.start();
+    has(&one, "db", &[8001]);
+    saves(&spec, FILE, "one:a:80");
+    one.kill();
+
+    let one = spec.arg(r#"-hcl=docker { allowed_services = ["web", "shop-*"] }"#).start();
+    assert_eq!(port_of(&one, "one:a:80"), None);
+    one.line("service not registered: db id=one:a:80 (docker.allowed_services", SOON);
+    one.line("docker connected", SOON);
+    let ports = || ["one:a:80", "db", "one:b:80", "web-1"].map(|id| port_of(&one, id));
+    eventually("the rest stays", SOON, || ports() == [None, None, Some(8002), Some(8003)]);
 }
 
 #[test]

@@ -409,6 +409,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     )),
     setting("docker.enabled", One(|s| &mut s.agent.registration.docker.enabled)),
     setting("docker.address", One(|s| &mut s.agent.registration.docker.address)),
+    setting("docker.allowed_services", List(|s| &mut s.agent.registration.docker.allowed_services)),
     setting(
         "docker.enable_script_checks",
         One(|s| &mut s.agent.registration.docker.enable_script_checks),
@@ -420,6 +421,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("docker.tags", List(|s| &mut s.agent.registration.docker.tags)),
     setting("nomad.enabled", One(|s| &mut s.agent.registration.nomad.enabled)),
     setting("nomad.address", One(|s| &mut s.agent.registration.nomad.address)),
+    setting("nomad.allowed_services", List(|s| &mut s.agent.registration.nomad.allowed_services)),
     setting("nomad.ca_file", One(|s| &mut s.agent.registration.nomad.ca_file)),
     setting("nomad.cert_file", One(|s| &mut s.agent.registration.nomad.cert_file)),
     setting("nomad.key_file", One(|s| &mut s.agent.registration.nomad.key_file)),

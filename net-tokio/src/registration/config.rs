@@ -20,6 +20,8 @@ pub struct DockerConfig {
     pub enabled: Option<bool>,
     /// The engine. `None`: the first of the usual sockets that exists.
     pub address: Option<Address>,
+    /// The names that services may have. A `*` at the end stands for any rest. Empty: all.
+    pub allowed_services: Vec<String>,
     /// Whether labels and variables may define checks that run a command.
     pub enable_script_checks: bool,
     /// The keys of the variables that become metadata, such as `region` for `SERVICE_REGION`.
@@ -41,6 +43,8 @@ pub struct NomadConfig {
     pub enabled: Option<bool>,
     /// The Nomad client of this host. `None`: port 4646 of the loopback address.
     pub address: Option<Address>,
+    /// The names that services may have. A `*` at the end stands for any rest. Empty: all.
+    pub allowed_services: Vec<String>,
     /// The authorities that sign Nomad's certificate, in PEM. `None`: those of the host.
     pub ca_file: Option<PathBuf>,
     /// The certificate that the agent shows to Nomad, in PEM.

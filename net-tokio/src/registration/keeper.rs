@@ -68,6 +68,8 @@ pub(super) struct Keeper {
     /// The name of the source, as in the configuration.
     name: &'static str,
     local: Arc<Local>,
+    /// The setting `allowed_services`.
+    allowed: Vec<String>,
     state: State,
     /// When the registry has to be compared with `state`.
     due: Instant,
@@ -91,13 +93,16 @@ impl Keeper {
         dir: Option<&Path>,
         settings: CheckSettings,
         has_scripts: bool,
+        allowed: &[String],
     ) -> Self {
         let file = format!("{name}-services.json");
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let saved = dir.and_then(|dir| load(&dir.join(&file))).filter(|saved| saved.boot == boot);
         let mut state = saved.unwrap_or_else(|| State { boot, ..State::default() });
-        for group in state.groups.values_mut().filter(|_| !has_scripts) {
-            group.services.retain(|found| !found.checks.iter().any(|c| c.probe.is_script()));
+        for group in state.groups.values_mut() {
+            let may_run =
+                |found: &Found| has_scripts || !found.checks.iter().any(|c| c.probe.is_script());
+            group.services.retain(|found| may_run(found) && is_allowed(allowed, found));
         }
         let saver = dir.map(|dir| {
             let (sender, receiver) = watch::channel(Vec::new());
@@ -106,6 +111,7 @@ impl Keeper {
         let keeper = Self {
             name,
             local: Arc::clone(local),
+            allowed: allowed.to_vec(),
             due: Instant::now(),
             refused: Vec::new(),
             is_connected: false,
@@ -135,7 +141,13 @@ impl Keeper {
     }
 
     /// Replaces what a container or allocation has. It takes effect with [`Keeper::apply`].
-    pub(super) fn set(&mut self, owner: &str, group: Group) {
+    pub(super) fn set(&mut self, owner: &str, mut group: Group) {
+        for found in group.services.extract_if(.., |found| !is_allowed(&self.allowed, found)) {
+            group.warnings.insert(format!(
+                "service not registered: {} id={} ({}.allowed_services does not have its name)",
+                found.record.name, found.id, self.name
+            ));
+        }
         let none = Group::default();
         let old = self.state.groups.get(owner).unwrap_or(&none);
         if *old == group {
@@ -242,6 +254,15 @@ impl Keeper {
         }
         closed
     }
+}
+
+fn is_allowed(allowed: &[String], found: &Found) -> bool {
+    let name = store::names::key(&found.record.name);
+    let fits = |pattern: &String| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(&store::names::key(prefix)),
+        None => store::names::same(pattern, &name),
+    };
+    allowed.is_empty() || allowed.iter().any(fits)
 }
 
 /// Logs a line that contains what strangers have written.

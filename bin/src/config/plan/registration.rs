@@ -24,6 +24,15 @@ pub(super) fn check(agent: &AgentConfig) -> Result {
         let allowed = "keys of metadata, such as \"region\" for the variable SERVICE_REGION";
         return wrong("docker.env_meta", key.clone(), allowed);
     }
+    for (key, names) in [
+        ("docker.allowed_services", &docker.allowed_services),
+        ("nomad.allowed_services", &nomad.allowed_services),
+    ] {
+        let is_wrong = |name: &&String| name.strip_suffix('*').unwrap_or(name).contains('*');
+        if let Some(name) = names.iter().find(is_wrong) {
+            return wrong(key, name.clone(), "names of services, with * only at the end");
+        }
+    }
     if docker.enable_script_checks && agent.services.settings.scripts == Scripts::Never {
         let allowed = "it together with enable_local_script_checks";
         return wrong("docker.enable_script_checks", true.to_string(), allowed);

@@ -207,9 +207,10 @@ impl Maker<'_> {
             locate: &|other, is_for_port| self.check_address((port, at), other, is_for_port),
         };
         let check = check::of(&mut labels, &subject);
+        let name = labels.service_name(container.default_name(), self.ports.len() > 1);
         let service = ServiceDefinition::new(ServiceFields {
-            id: Some(self.id(port, labels.id, others, warn)),
-            name: Some(labels.service_name(container.default_name(), self.ports.len() > 1)),
+            id: Some(self.id(port, (&name, labels.id), others, warn)),
+            name: Some(name),
             tags,
             address: address.map(|ip| ip.to_string()),
             port: Some(at.port().into()),
@@ -254,7 +255,7 @@ impl Maker<'_> {
     fn id(
         &self,
         port: Port,
-        wanted: Option<&str>,
+        (service, wanted): (&str, Option<&str>),
         others: &[Found],
         warn: &mut dyn FnMut(String),
     ) -> String {
@@ -276,6 +277,8 @@ impl Maker<'_> {
             "IDs of this form belong to other containers, or to Nomad"
         } else if CHECK_SUFFIXES.iter().any(|suffix| id.ends_with(suffix)) {
             "IDs with this end belong to checks"
+        } else if !self.host.config.allowed_services.is_empty() && !id.starts_with(service) {
+            "with docker.allowed_services, it must begin with the name of its service"
         } else if (self.host.is_taken)(&id) {
             "the service of another container has this ID"
         } else {
