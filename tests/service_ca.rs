@@ -120,6 +120,71 @@ fn every_form_of_key_signs_for_services_and_agents() {
 
 #[test]
 #[ignore = "needs openssl"]
+fn the_command_reads_der_and_pkcs12_and_errors_name_other_forms() {
+    let Some(lab) = lab!() else { return };
+    require(&["openssl"]);
+    let agent = server(&lab, "");
+    let hours = json!({ "Config": { "LeafCertTTL": "5h" } });
+    assert_eq!(ask(&agent, "PUT", "/v1/connect/ca/configuration", &hours).0, 200);
+    lab.write("password", "s3cret\r\n");
+    let make = || {
+        let [certificate, _] = make_ca(&lab, "ca", &format!("-subj /CN=ca {P256} {CA}"));
+        let export = "pkcs12 -export -in ca.crt -inkey ca.key -passout";
+        for words in [
+            "pkey -in ca.key -outform DER -out key.der",
+            "x509 -in ca.crt -outform DER -out ca.der",
+            "pkcs8 -topk8 -in ca.key -passout pass:s3cret -outform DER -out locked.der",
+            "crl2pkcs7 -nocrl -certfile ca.crt -outform DER -out ca.p7b",
+            &format!("{export} pass:s3cret -keypbe aes-256-cbc -certpbe aes-256-cbc -out ca.p12"),
+            &format!("{export} pass: -keypbe PBE-SHA1-3DES -certpbe PBE-SHA1-3DES -out old.p12"),
+            "base64 -in ca.p12 -out p12.txt",
+            "base64 -in key.der -out key.txt",
+        ] {
+            openssl(&lab, words);
+        }
+        certificate
+    };
+    let set = |flags: &str| {
+        let flags = flags.replace('=', &format!("={}/", lab.path(".").display()));
+        let words = ["connect", "ca", "set-config"].into_iter().chain(flags.split(' '));
+        agent.run(&words.collect::<Vec<_>>())
+    };
+    let mut certificate = String::new();
+    for flags in [
+        "-private-key=ca.key -root-cert=ca.crt",
+        "-private-key=key.der -root-cert=ca.der",
+        "-private-key=ca.p12 -password-file=password",
+        "-private-key=p12.txt -password-file=password",
+    ] {
+        certificate = make();
+        assert_eq!(set(flags).stderr, "", "{flags}");
+        eventually(flags, SOON, || {
+            let roots = get(&agent, "/v1/connect/ca/roots").1;
+            roots["Roots"].as_array().unwrap().last().unwrap()["RootCert"] == certificate
+        });
+    }
+    let config = get(&agent, "/v1/connect/ca/configuration").1;
+    assert!(config["Config"]["LeafCertTTL"] == "5h" && !config.to_string().contains("PRIVATE"));
+    for (flags, want) in [
+        ("-private-key=ca.p12", "with another password"),
+        ("-private-key=old.p12", "openssl pkcs12 -legacy"),
+        ("-private-key=locked.der -root-cert=ca.crt", "decrypt it with 'openssl pkey"),
+        ("-private-key=ca.key -root-cert=ca.p7b", "is PKCS#7; convert it with 'openssl pkcs7"),
+        ("-private-key=password", "is not PEM, DER or PKCS#12"),
+        ("-root-cert=ca.crt", "need -private-key"),
+    ] {
+        let out = set(flags);
+        assert!(out.code == Some(1) && out.stderr.contains(want), "{flags}: {}", out.stderr);
+    }
+    for (file, want) in [("p12.txt", "is PKCS#12"), ("key.txt", "base64"), ("key.der", "binary")] {
+        let key = String::from_utf8_lossy(&fs::read(lab.path(file)).unwrap()).into_owned();
+        let (status, why) = set_ca(&agent, &certificate, &key);
+        assert!(status >= 400 && why.to_string().contains(want), "{file}: {why}");
+    }
+}
+
+#[test]
+#[ignore = "needs openssl"]
 fn a_ca_that_clients_would_refuse_is_refused() {
     let Some(lab) = lab!() else { return };
     require(&["openssl"]);

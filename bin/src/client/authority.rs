@@ -4,9 +4,10 @@ use std::process::ExitCode;
 
 use hyper::Method;
 use net_tokio::base::input::read_file;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::{
+    ca_files,
     http::Client,
     request::{CHANGE_TIMEOUT, get_raw, with_query},
 };
@@ -30,14 +31,43 @@ pub(super) async fn show(p: &Parsed, client: &Client) -> ExitCode {
     }
 }
 
-/// Replaces the settings by those in a file.
-pub(super) async fn change(p: &Parsed, client: &Client) -> ExitCode {
-    let Some(path) = p.one("config-file") else {
-        return output::fail("The -config-file flag is required");
+/// The settings in the file, or else the current ones, with the CA that the flags name.
+async fn settings(p: &Parsed, client: &Client) -> Result<Vec<u8>, String> {
+    let read =
+        |path| read_file(path).map_err(|e| format!("Error reading config file: {path}: {e}"));
+    let file = p.one("config-file").map(read).transpose()?;
+    let (certificate, password) = (p.one("root-cert"), p.one("password-file"));
+    let Some(key) = p.one("private-key") else {
+        if certificate.or(password).is_some() {
+            return Err("-root-cert and -password-file need -private-key".into());
+        }
+        return file.ok_or_else(|| "The -config-file flag is required".into());
     };
-    let body = match read_file(path) {
+    let (certificate, key) = ca_files::read(certificate.unwrap_or(key), key, password)
+        .map_err(|e| format!("Error reading the CA: {e}"))?;
+    let mut all: Map<String, Value> = match file {
+        Some(file) => {
+            serde_json::from_slice(&file).map_err(|e| format!("Error parsing config file: {e}"))?
+        }
+        None => get_raw(client, PATH)
+            .await
+            .map_err(|e| format!("Error querying CA configuration: {e}"))?,
+    };
+    let name = all.keys().find(|name| name.eq_ignore_ascii_case("config")).cloned();
+    let config = all.entry(name.unwrap_or_else(|| "Config".into())).or_insert(Map::new().into());
+    let config = config.as_object_mut().ok_or("Error parsing config file: Config is no object")?;
+    for (field, value) in [("RootCert", certificate), ("PrivateKey", key)] {
+        config.retain(|name, _| !name.replace('_', "").eq_ignore_ascii_case(field));
+        config.insert(field.into(), value.into());
+    }
+    Ok(Value::Object(all).to_string().into_bytes())
+}
+
+/// Replaces the settings.
+pub(super) async fn change(p: &Parsed, client: &Client) -> ExitCode {
+    let body = match settings(p, client).await {
         Ok(body) => body.into(),
-        Err(e) => return output::fail(&format!("Error reading config file: {path}: {e}")),
+        Err(why) => return output::fail(&why),
     };
     match client.send_body(Method::PUT, PATH, body, CHANGE_TIMEOUT).await {
         Ok(_) => output::print("Configuration updated!\n"),

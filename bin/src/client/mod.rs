@@ -8,6 +8,7 @@
 //!   `history`, `intention`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`, `rtt`,
 //!   `services`, `snapshot` and `suggest` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
+//! - `ca_files` reads the files of a CA.
 //! - `watch` waits for changes.
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share.
@@ -19,6 +20,7 @@ pub(crate) mod addr;
 mod authority;
 mod autopilot;
 mod bootstrap;
+mod ca_files;
 mod catalog;
 pub(crate) mod certificate;
 mod entries;

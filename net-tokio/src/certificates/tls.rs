@@ -42,6 +42,7 @@ use files::{Expiry, Files, ForCheck, client, is_valid, server};
 use crate::base::transport::Duplex;
 pub use files::{TlsError, check_signed};
 pub(crate) use keys::{is_signed_by, key_type, provider, verify_es512};
+pub use pem::{PKCS12, armor};
 pub use signer::{CaSigner, is_same_ca};
 pub(crate) use verifier::{Anybody, lenient};
 pub(crate) use words::{CLOSED, UNKNOWN_CA, words};

@@ -120,7 +120,15 @@ pub(super) const AUTHORITY_CHANGE: Spec = Spec {
     name: "connect ca set-config",
     action: Action::Ask(Ask::AuthorityChange),
     operands: Operands::None,
-    flags: &[&[one("config-file", "file", "The new CA configuration, in JSON.")], CLIENT],
+    flags: &[
+        &[
+            one("config-file", "file", "The new CA configuration, in JSON."),
+            one("private-key", "file", "The private key of your own CA: PEM, DER or PKCS#12."),
+            one("root-cert", "file", "Its certificates, if they are not in the same file."),
+            one("password-file", "file", "The password of a PKCS#12 file."),
+        ],
+        CLIENT,
+    ],
 };
 const PROXY_FLAGS: &[Flag] = &[
     one("sidecar-for", "id", "Run as the registered sidecar proxy of this service instance."),

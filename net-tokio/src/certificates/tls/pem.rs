@@ -6,6 +6,9 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+/// The label that [`armor`] gives to a PKCS#12 file.
+pub const PKCS12: &str = "PKCS12";
+
 /// Why a text has no usable certificate or key.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PemError {
@@ -56,6 +59,59 @@ pub(crate) fn private_key(text: &str) -> Result<PrivateKeyDer<'static>, PemError
         return Err(PemError::Encrypted);
     }
     PrivateKeyDer::try_from(decode(body)?).map_err(|_| PemError::NoKey)
+}
+
+/// A file as PEM. DER and Java's keystores get a label by their structure. Secret stores add a
+/// layer of base64, which is removed. `None`: it is something else.
+pub fn armor(file: &[u8]) -> Option<String> {
+    let armored = |bytes: &[u8]| match crate::base::text::decode(bytes) {
+        Ok(text) if text.contains("-----BEGIN ") => Some(text.into_owned()),
+        _ => Some(encode(label(bytes)?, bytes)),
+    };
+    let unwrapped = || decode(Some(crate::base::text::decode(file).ok()?.into_owned())).ok();
+    armored(&unwrapped().unwrap_or_else(|| file.to_vec()))
+}
+
+fn label(der: &[u8]) -> Option<&'static str> {
+    /// What follows the tag and the length of a `SEQUENCE`.
+    fn inside(der: &[u8]) -> Option<&[u8]> {
+        let [0x30, length, rest @ ..] = der else { return None };
+        rest.get(usize::from(length.saturating_sub(0x80))..)
+    }
+    if der.starts_with(&[0xfe, 0xed, 0xfe, 0xed]) {
+        return Some("JKS");
+    }
+    // The tag 2 is that of a version, and 6 that of an object identifier.
+    Some(match inside(der)? {
+        [2, 1, 3, ..] => PKCS12,
+        [2, ..] => "PRIVATE KEY",
+        [6, ..] => "PKCS7",
+        first if inside(first)?.starts_with(&[6]) => "ENCRYPTED PRIVATE KEY",
+        _ => "CERTIFICATE",
+    })
+}
+
+/// The error for a text, with the name of its form and the command that converts it.
+pub(crate) fn explain(text: &str, error: &PemError) -> String {
+    let armored = armor(text.as_bytes()).unwrap_or_default();
+    let label = blocks(&armored).into_iter().next().unwrap_or_default().0;
+    let is_bare = !text.contains("-----BEGIN ");
+    let (form, command) = match label.as_str() {
+        // JSON has replaced its bytes.
+        _ if is_bare && text.contains(['\0', '\u{fffd}']) => {
+            return "is binary, such as DER or PKCS#12; convert it to PEM with 'openssl pkey', \
+                    'openssl x509' or 'openssl pkcs12 -nodes'"
+                .into();
+        }
+        PKCS12 => ("PKCS#12 in base64", "base64 -d OLD | openssl pkcs12 -nodes -out NEW"),
+        "PKCS7" => ("PKCS#7", "openssl pkcs7 -print_certs -in OLD -out NEW [-inform DER]"),
+        "JKS" => ("a Java keystore", "keytool -importkeystore -srckeystore OLD -destkeystore NEW"),
+        "OPENSSH PRIVATE KEY" => ("an OpenSSH key", "ssh-keygen -p -m PKCS8 -f COPY"),
+        "CERTIFICATE" if is_bare => ("in base64", "base64 -d OLD | openssl x509 -out NEW"),
+        _ if is_bare && !label.is_empty() => ("in base64", "base64 -d OLD | openssl pkey -out NEW"),
+        _ => return error.to_string(),
+    };
+    format!("is {form}; convert it with '{command}'")
 }
 
 /// One block in the strict form of RFC 7468.

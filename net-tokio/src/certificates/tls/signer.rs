@@ -98,8 +98,10 @@ impl CaSigner {
     /// # Errors
     /// What is wrong with them, and what to do.
     pub fn from_pem(certificates: &str, key: &str) -> Result<Self, String> {
-        let mut all = pem::certificates(certificates).map_err(|e| format!("the CA {e}"))?;
-        let secret = pem::private_key(key).map_err(|e| format!("the CA's key {e}"))?;
+        let mut all = pem::certificates(certificates)
+            .map_err(|e| format!("the CA {}", pem::explain(certificates, &e)))?;
+        let secret =
+            pem::private_key(key).map_err(|e| format!("the CA's key {}", pem::explain(key, &e)))?;
         all.iter().try_for_each(|der| parse(der).map(drop))?;
         let with_key = |(at, der): (usize, &CertificateDer<'static>)| {
             Some((at, certified(vec![der.clone()], &secret).ok()?.key))
