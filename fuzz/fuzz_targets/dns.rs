@@ -4,15 +4,13 @@
 
 use std::{
     net::SocketAddr,
-    pin::pin,
     sync::{Arc, LazyLock},
-    task::{Context, Poll, Waker},
 };
 
 use hickory_proto::op::Message;
 use libfuzzer_sys::fuzz_target;
 use net_tokio::dns::{DnsConfig, Responder, Transport, Zone, reply_to_packet};
-use quorate_fuzz::agent;
+use quorate_fuzz::{agent, http::block_on};
 
 static RESPONDER: LazyLock<Arc<Responder>> = LazyLock::new(|| {
     let zone = Zone::new(&agent::info(), DnsConfig::default()).expect("a domain");
@@ -21,12 +19,8 @@ static RESPONDER: LazyLock<Arc<Responder>> = LazyLock::new(|| {
 
 fn ask(packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
     let from = SocketAddr::from(([10, 0, 0, 9], 4000));
-    let mut reply = pin!(reply_to_packet(&RESPONDER, packet, from, transport));
-    // Without recursors, nothing blocks.
-    match reply.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(bytes) => bytes,
-        Poll::Pending => panic!("a query of our own zone waits"),
-    }
+    // A query for another datacenter needs timers.
+    block_on(reply_to_packet(&RESPONDER, packet, from, transport))
 }
 
 fuzz_target!(|data: &[u8]| {

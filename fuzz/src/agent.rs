@@ -49,7 +49,8 @@ pub fn info() -> AgentInfo {
     }
 }
 
-/// A handle to an agent that has stopped: reads work, commands fail.
+/// A handle to an agent that has stopped: reads work, commands fail. The servers speak only
+/// protocol version 1, so it passes no queries on to them.
 pub fn handle() -> AgentHandle {
     let mut all = vec![
         member(1, "agent-one", "10.0.0.1", SERVER, Status::Alive),

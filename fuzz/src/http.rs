@@ -16,9 +16,14 @@ thread_local! {
     );
 }
 
+/// Runs a future in virtual time.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    RUNTIME.with_borrow_mut(|r| r.block_on(future))
+}
+
 /// Everything that the server answers to the bytes of a connection.
 pub fn ask(server: &HttpStreams, data: &[u8]) -> Vec<u8> {
-    RUNTIME.with_borrow_mut(|r| r.block_on(connection(server, data)))
+    block_on(connection(server, data))
 }
 
 async fn connection(server: &HttpStreams, data: &[u8]) -> Vec<u8> {
