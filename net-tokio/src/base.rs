@@ -11,7 +11,6 @@
 //! - [`connect`] connects to hosts by name, and [`listening`] lists the open ports of this host.
 //! - [`counters`] counts traffic that the node does not see, [`limit`] limits open connections.
 //! - [`input`] reads files up to a limit, and `cache` keeps answers up to one.
-//! - [`memory`] gives back what only the start needs.
 //! - [`text`] decodes text from files and requests. `program` and `task` end with their owners.
 
 pub(crate) mod cache;
@@ -22,7 +21,6 @@ pub(crate) mod forward;
 pub mod input;
 pub mod limit;
 pub mod listening;
-pub mod memory;
 pub mod persist;
 pub(crate) mod program;
 pub(crate) mod relay;
@@ -31,3 +29,11 @@ pub mod sockets;
 pub(crate) mod task;
 pub mod text;
 pub mod transport;
+
+/// Only for programs that were written for version 0.4.
+#[doc(hidden)]
+pub mod memory {
+    /// Does nothing.
+    #[deprecated(note = "the kernel reclaims unused pages of code by itself")]
+    pub fn release_code() {}
+}

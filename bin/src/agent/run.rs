@@ -3,7 +3,6 @@
 use std::{future, io, path::PathBuf, pin::pin, process::ExitCode, thread, time::Duration};
 
 use net_tokio::{
-    base::memory::release_code,
     catalog::view::AgentInfo,
     http::ReloadSender,
     pool::node::Stopped,
@@ -14,7 +13,7 @@ use sd_notify::NotifyState;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot},
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tracing::{error, info, warn};
 
@@ -232,7 +231,6 @@ pub(super) async fn run(
         output::print(&banner(&agent.handle().info));
         notify(&[NotifyState::Ready]);
         tokio::spawn(feed_watchdog());
-        tokio::spawn(shrink());
         tokio::spawn(follow::reload_on_change(plan.followed.unwrap_or_default(), reloads));
         tokio::select! {
             biased;
@@ -253,12 +251,6 @@ pub(super) async fn run(
     }
     info!("leaving the cluster: cause={request:?} (a second signal exits at once)");
     leave(agent, requests, handlers, &mut reloader).await
-}
-
-/// Gives back the code that was needed only to start and to join.
-async fn shrink() {
-    sleep(Duration::from_secs(5)).await;
-    release_code();
 }
 
 /// Starts the agent. If a request to exit comes in the meantime, the agent may be a member already.

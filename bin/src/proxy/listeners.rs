@@ -86,11 +86,6 @@ impl Shared {
         })
     }
 
-    /// Number of connections. Each has a task.
-    pub(super) fn busy(&self) -> usize {
-        self.threads.iter().map(|thread| thread.metrics().num_alive_tasks()).sum()
-    }
-
     /// Lets the next thread do something with a connection.
     fn pass<F>(
         &self,
@@ -102,7 +97,10 @@ impl Shared {
     {
         let thread = &self.threads[self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len()];
         let proxy = Arc::clone(&self.proxy);
+        let counted = proxy.connections().add();
         thread.spawn(async move {
+            // Once the connection is open, its own task counts it.
+            let _counted = counted;
             match socket.set_nonblocking(true).and_then(|()| Stream::new(socket.into(), is_tcp)) {
                 Ok(stream) => work(proxy, stream).await,
                 Err(e) => proxy.warn(format!("connection not accepted: {e}")),

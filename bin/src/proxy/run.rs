@@ -8,12 +8,11 @@ use std::{
     num::NonZero,
     path::Path,
     pin::Pin,
-    sync::{Arc, Once, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use hyper::Method;
-use net_tokio::base::memory::release_code;
 use net_tokio::proxy::{
     Callers, Proxy, kernel,
     plan::{Address, Destination, Setup},
@@ -220,8 +219,6 @@ impl Running<'_> {
             self.shared.proxy.warn(line);
         }
         self.listeners.set(wanted, &self.shared);
-        static STARTED: Once = Once::new();
-        STARTED.call_once(release_code);
     }
 
     fn start_heir(&self) -> Handover {
@@ -243,7 +240,7 @@ impl Running<'_> {
     async fn drain(&self) {
         loop {
             sleep(TICK / 5).await;
-            if self.shared.busy() == 0 {
+            if self.shared.proxy.connections().get() == 0 {
                 return;
             }
         }

@@ -4,7 +4,10 @@
 use std::{
     collections::HashMap,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
 };
 
 /// Maximum number of connections from one remote address, as in Consul. Loopback addresses have no
@@ -77,6 +80,39 @@ impl Drop for Permit {
 
 fn lock(open: &Mutex<Open>) -> MutexGuard<'_, Open> {
     open.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The number of open connections, wherever they come from. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionCount(Arc<AtomicUsize>);
+
+/// One connection of a [`ConnectionCount`]. It counts until it is dropped.
+#[derive(Debug)]
+pub struct CountedConnection(Arc<AtomicUsize>);
+
+impl ConnectionCount {
+    /// The number.
+    pub fn get(&self) -> usize {
+        self.0.load(SeqCst)
+    }
+
+    /// Counts a connection.
+    pub fn add(&self) -> CountedConnection {
+        self.0.fetch_add(1, SeqCst);
+        CountedConnection(Arc::clone(&self.0))
+    }
+
+    /// Counts a connection, unless there are `max` already.
+    pub fn add_up_to(&self, max: usize) -> Option<CountedConnection> {
+        self.0.fetch_update(SeqCst, SeqCst, |open| (open < max).then_some(open + 1)).ok()?;
+        Some(CountedConnection(Arc::clone(&self.0)))
+    }
+}
+
+impl Drop for CountedConnection {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
 }
 
 #[cfg(test)]

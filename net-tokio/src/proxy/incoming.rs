@@ -19,6 +19,7 @@ use super::{
     socket::{Network, Socket},
     state::{Own, Proxy, State},
 };
+use crate::base::limit::CountedConnection;
 
 /// Time for a handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -83,11 +84,12 @@ impl Proxy {
             let _ = opening.tell(Verdict::Forbidden).await;
             return Err(forbidden(&source, name));
         }
-        let place = Arc::clone(&own.turn);
         let wanted = (sidecar, &opening.selectors[..]);
         let known = (&*state, &*self.port_owners);
-        let local = match connect::<N>(known, (name, service, own), wanted, &source).await {
-            Ok(local) => local,
+        let (local, inbound) = match connect::<N>(known, (name, service, own), wanted, &source)
+            .await
+        {
+            Ok(connected) => connected,
             Err(why) => {
                 pair.failed.fetch_add(1, Relaxed);
                 let _ = opening.tell(Verdict::Unavailable).await;
@@ -95,7 +97,7 @@ impl Proxy {
             }
         };
         opening.tell(Verdict::Accepted).await.map_err(|e| e.to_string())?;
-        pair.carry(Pipe::new(local, opening), place);
+        pair.carry(Pipe::new(local, opening), (inbound, self.connections().add()));
         // The rules may have changed in the meantime.
         let now = self.setup();
         if now.is_denied(name) || now.services.get(name).is_some_and(|s| !s.rules.allow(&source)) {
@@ -111,12 +113,11 @@ async fn connect<N: Network>(
     (name, service, own): (&str, &Service, &Own),
     (sidecar, selectors): (Option<&str>, &[String]),
     source: &str,
-) -> Result<N::Socket, String> {
+) -> Result<(N::Socket, CountedConnection), String> {
     let setup = &state.setup;
-    // The state has one clone, and this connection another.
-    if service.most > 0 && Arc::strong_count(&own.turn) - 1 > service.most as usize {
-        return Err(format!("it has {} connections (max_inbound_connections)", service.most));
-    }
+    let max = if service.most == 0 { usize::MAX } else { service.most as usize };
+    let full = || format!("it has {max} connections (max_inbound_connections)");
+    let counted = own.inbound.add_up_to(max).ok_or_else(full)?;
     let of_instance = |one| Backend::of_instance(name, one, (&setup.address, state.has_address));
     let backends: Vec<_> = match sidecar.map(|id| setup.sidecars.get(id)) {
         Some(found) => found.map(|one| Backend::of_sidecar(setup, one)).into_iter().collect(),
@@ -126,7 +127,7 @@ async fn connect<N: Network>(
     let mut why = "it has no healthy instance here".to_owned();
     for backend in &backends {
         match backend.connect::<N>((setup, owners), source, patience).await {
-            Ok(socket) => return Ok(socket),
+            Ok(socket) => return Ok((socket, counted)),
             Err(e) => why = e,
         }
     }

@@ -55,7 +55,10 @@ impl Proxy {
         let line = match self.find::<N>(source, (&targets, &known), patience).await {
             Ok(opening) if allows(&targets, source) => {
                 // Its rules are followed as long as somebody has it.
-                pair.carry(Pipe::new(socket, opening), Arc::clone(&targets));
+                pair.carry(
+                    Pipe::new(socket, opening),
+                    (Arc::clone(&targets), self.connections().add()),
+                );
                 // The rules may have changed in the meantime.
                 if !allows(&targets, source) || self.setup().is_denied(source) {
                     pair.end();

@@ -12,7 +12,7 @@ use super::{
     port_owners::PortOwners,
     targets::Targets,
 };
-use crate::base::sockets::is_local;
+use crate::base::{limit::ConnectionCount, sockets::is_local};
 
 /// A [`Setup`], and what follows from it.
 #[derive(Debug, Default)]
@@ -27,8 +27,10 @@ pub(super) struct State {
 #[derive(Clone, Debug)]
 pub(super) struct Own {
     pub(super) identity: Arc<Identity>,
-    /// Each connection to the service has a clone of it. It says which instance is next.
+    /// Which instance is next.
     pub(super) turn: Arc<Turns>,
+    /// The connections to the service.
+    pub(super) inbound: ConnectionCount,
 }
 
 /// Carries connections in both directions. All threads of a process share one.
@@ -36,6 +38,7 @@ pub(super) struct Own {
 pub struct Proxy {
     pub(super) state: ArcSwap<State>,
     pub(super) ledger: Ledger,
+    connections: ConnectionCount,
     pub(super) port_owners: Arc<PortOwners>,
     /// Whether connections to hosts without a proxy are in plain text. Otherwise they fail.
     pub(super) allows_plain_text: bool,
@@ -51,6 +54,11 @@ impl Proxy {
     /// The latest setup.
     pub fn setup(&self) -> Arc<Setup> {
         Arc::clone(&self.state.load().setup)
+    }
+
+    /// The connections that it carries. A caller adds those that it is about to pass in.
+    pub const fn connections(&self) -> &ConnectionCount {
+        &self.connections
     }
 
     /// Who has the ports of this host's services.
@@ -69,7 +77,8 @@ impl Proxy {
             match Identity::renew(identity, [key, certificate, &setup.authorities]) {
                 Ok(identity) => {
                     let turn = before.map(|own| Arc::clone(&own.turn)).unwrap_or_default();
-                    own.insert(name.clone(), Own { identity, turn });
+                    let inbound = before.map(|own| own.inbound.clone()).unwrap_or_default();
+                    own.insert(name.clone(), Own { identity, turn, inbound });
                 }
                 Err(e) => {
                     tracing::error!("certificate not used: {name}: {e}");

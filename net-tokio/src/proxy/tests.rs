@@ -315,9 +315,23 @@ async fn a_service_has_a_limit_of_connections() {
     let (web, mut db) =
         (proxy(authority.setup("web", &[])), authority.setup("db", &[echo().await]));
     db.services.get_mut("db").unwrap().most = 2;
-    let to_db = targets(&web, reach("db", &[listen(&proxy(db)).await]));
-    let _both = [ask(&web, &to_db).await.unwrap(), ask(&web, &to_db).await.unwrap()];
+    let (setup, db) = (db.clone(), proxy(db));
+    let to_db = targets(&web, reach("db", &[listen(&db).await]));
+    let [first, _second] = [ask(&web, &to_db).await.unwrap(), ask(&web, &to_db).await.unwrap()];
+    // A new setup keeps the count, and an old one that is still in use is no connection.
+    let _old = db.state.load_full();
+    db.set(setup);
     assert!(ask(&web, &to_db).await.is_err());
+    let counts = || [web.connections().get(), db.connections().get()];
+    assert_eq!(counts(), [2, 2]);
+    drop(first);
+    let ended = async {
+        while counts() != [1, 1] {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(SOON, ended).await.unwrap();
+    ask(&web, &to_db).await.unwrap();
 }
 
 #[tokio::test]
