@@ -38,7 +38,10 @@ use tokio::{
 
 pub use crate::certificates::renewal::AutoEncrypt;
 use crate::{
-    base::{sockets::DatagramSocket, task::Task},
+    base::{
+        sockets::DatagramSocket,
+        task::{BoxFuture, Task},
+    },
     dns::DnsServer,
     envoy,
     handle::{AgentHandle, HandleConfig},
@@ -86,7 +89,7 @@ pub struct Agent {
 
 /// What is left to do for each part at a shutdown. Dropping it drops the parts.
 #[derive(Default)]
-struct Ends(Vec<Pin<Box<dyn Future<Output = ()> + Send>>>);
+struct Ends(Vec<BoxFuture<'static, ()>>);
 
 impl Ends {
     /// Adds a part, if the agent has it. `end` runs at the shutdown.
@@ -114,7 +117,17 @@ impl Agent {
     ///
     /// # Errors
     /// As [`Agent::start`].
-    pub async fn begin(mut config: AgentConfig) -> Result<Self, StartError> {
+    pub async fn begin(config: AgentConfig) -> Result<Self, StartError> {
+        Self::begin_boxed(config).await
+    }
+
+    /// Keeps the whole agent from being compiled again in the calling package.
+    #[inline(never)]
+    fn begin_boxed(config: AgentConfig) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_parts(config))
+    }
+
+    async fn start_parts(mut config: AgentConfig) -> Result<Self, StartError> {
         let dir = config.data_dir.clone();
         let stored = Stored::open(dir.clone(), config.node_id, config.forgets_keys).await?;
         wan::forget_keys(stored.dir.as_ref());

@@ -9,6 +9,7 @@ use store::access::{Caller, NOBODY};
 use tokio::time::{Instant, timeout};
 
 use crate::{
+    base::task,
     handle::AgentHandle,
     line::message::{Asked, Replied},
 };
@@ -58,7 +59,7 @@ pub(super) async fn authorities(handle: &AgentHandle) -> String {
         is_due
     });
     if is_due {
-        let asking = tokio::spawn(ask_all(handle.clone()));
+        let asking = task::spawn(ask_all(handle.clone()));
         if before.is_none() {
             let _ = timeout(FIRST, asking).await;
         }

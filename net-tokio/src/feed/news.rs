@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use store::{access::Book, intentions::ALL};
 use tokio::{sync::mpsc, time::sleep};
 
+use crate::base::task;
 use crate::proxy::plan::Rules;
 
 /// Shortest time between two looks at a state. Changes in between come together.
@@ -28,7 +29,7 @@ pub(super) trait Source: Send + 'static {
 /// Follows a source in a task of its own.
 pub(super) fn follow<S: Source>(mut source: S) -> News<S::State> {
     let (to, news) = mpsc::channel(1);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut last = None;
         let each = async {
             loop {

@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use crate::{
+    base::task,
     catalog::{
         record::{CheckStatus, ServiceRecord},
         view::GrpcInfo,
@@ -167,7 +168,7 @@ fn hold(held: Held) -> Reply {
     let (parts, body) = mpsc::channel(1);
     // There is room for one part.
     let _ = parts.try_send(Bytes::from_static(b"true\n"));
-    tokio::spawn(async move {
+    task::spawn(async move {
         tokio::select! {
             () = parts.closed() => {}
             () = held.replaced() => {}

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::Level;
 
 use crate::{
+    base::task,
     handle::AgentHandle,
     http::{api::Api, call::Call, error::ApiError, reply::Reply, server::until_stopped},
 };
@@ -49,7 +50,7 @@ pub(super) async fn follow(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError
     let mut lines = log.follow(LogRequest { level, json });
     let (handle, caller) = (AgentHandle::clone(api), call.caller.clone());
     let (parts, body) = mpsc::channel(1);
-    tokio::spawn(async move {
+    task::spawn(async move {
         // The stream ends when its token does.
         let may_read = |who: Who| who.may(Kind::Agent, handle.info.name.as_str(), Access::Read);
         let pass = async {

@@ -14,6 +14,7 @@ use store::{
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
+    base::task,
     feed::{self, News, Wanted},
     http::{
         api::Api,
@@ -29,7 +30,7 @@ use crate::{
 
 fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
     let (parts, body) = mpsc::channel(1);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut known = Value::Null;
         loop {
             let next = tokio::select! {

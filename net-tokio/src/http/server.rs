@@ -23,6 +23,7 @@ use crate::{
     base::{
         counters::{HttpCounters, count},
         limit::{ConnectionLimit, Permit},
+        task,
         transport::Duplex,
     },
     certificates::tls::{Certificates, is_tls},
@@ -87,7 +88,7 @@ impl HttpServer {
             ConnectionLimit::new(config.max_connections).per_address(config.max_per_address);
         let api = Arc::new(Api::new(handle, config, stopped.clone()));
         let listeners = listeners.into_iter().map(|listener| {
-            tokio::spawn(listen(listener, Arc::clone(&api), limit.clone(), stopped.clone()))
+            task::spawn(listen(listener, Arc::clone(&api), limit.clone(), stopped.clone()))
         });
         let tasks = listeners.collect();
         Self { streams: HttpStreams { api, _stop: stop.clone(), stopped }, stop, tasks }

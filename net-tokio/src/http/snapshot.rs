@@ -22,6 +22,7 @@ use store::{
 use tokio::{io::DuplexStream, sync::mpsc, task::spawn_blocking, time::timeout};
 
 use crate::{
+    base::task,
     catalog::view::external,
     handle::AgentHandle,
     http::{
@@ -308,7 +309,7 @@ async fn ask(
         return Ok(Reply { status: head.status, headers, ..Reply::text(Content::Empty, text) });
     }
     let (to, parts) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             let part = match body.frame().await {
                 Some(Ok(frame)) => frame.into_data().unwrap_or_default(),

@@ -22,6 +22,7 @@ use tokio::{
 };
 
 use crate::{
+    base::task,
     catalog::view::View,
     certificates::issuer::Application,
     line::{
@@ -203,7 +204,7 @@ impl Links {
                     Ok(()) = closed => {}
                 }
             };
-            tokio::spawn(run(rd, wr, rx, outdated));
+            task::spawn(run(rd, wr, rx, outdated));
             Link { requests, opened: Instant::now(), close }
         });
         Some(link.requests.clone())
@@ -282,7 +283,7 @@ impl Peers {
     pub(crate) fn send(&mut self, to: NodeId, packet: Box<Packet>) {
         let link = self.links.entry(to).or_insert_with(|| {
             let (tx, rx) = mpsc::channel(PACKETS);
-            tokio::spawn(feed(Arc::clone(&self.view), self.keys.clone(), to, rx));
+            task::spawn(feed(Arc::clone(&self.view), self.keys.clone(), to, rx));
             tx
         });
         let _ = link.try_send(packet);

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{LOOK, Store};
 use crate::{
-    base::clock::now_ms,
+    base::{clock::now_ms, task},
     catalog::{
         changes::changed_at,
         view::{Member, Status, View},
@@ -45,7 +45,7 @@ impl Store {
     /// Asks an older server to let another one lead.
     pub(super) fn relieve(self: &Arc<Self>, leader: NodeId) {
         let store = Arc::clone(self);
-        tokio::spawn(async move {
+        task::spawn(async move {
             // To a leader that is to remove itself, this means just that.
             store.attempt(leader, Request::Remove(leader).into(), RETIRE_TIME, true).await;
         });

@@ -26,7 +26,7 @@ use tokio::{
 
 use super::{Answers, Store, WRITE_TIME, stream};
 use crate::{
-    base::{limit::ConnectionLimit, sockets::bind_tcp},
+    base::{limit::ConnectionLimit, sockets::bind_tcp, task},
     line::{
         link::{self, Circle, Purpose, Reader, Writer, invalid},
         message::{Received, Request, Response, decode_message, encode_response},
@@ -78,7 +78,7 @@ pub(super) async fn listen(port: Port, mut listener: TcpListener) {
         };
         let Some(permit) = limit.admit(from.ip()) else { continue };
         let port = Arc::clone(&port);
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(e) = serve(&port, stream, from).await
                 && e.kind() != io::ErrorKind::UnexpectedEof
             {
@@ -194,7 +194,7 @@ async fn serve(port: &Arc<Port>, stream: TcpStream, from: SocketAddr) -> io::Res
             }
             Received::Request(number, request) => {
                 let (port, answers) = (Arc::clone(port), answers.clone());
-                tokio::spawn(async move {
+                task::spawn(async move {
                     // If the other side is gone, nobody waits any more.
                     tokio::select! {
                         response = respond(&port, from, request, is_near) => {

@@ -31,7 +31,11 @@ use super::{
     listener::{Port, listen},
 };
 use crate::{
-    base::{clock::now_ms, counters::count, task::Task},
+    base::{
+        clock::now_ms,
+        counters::count,
+        task::{self, Task},
+    },
     catalog::{
         changes::changed_at,
         lead,
@@ -144,7 +148,7 @@ pub(crate) fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let driven = (node.clone(), Arc::clone(&store));
     let (stop, mut stopped) = oneshot::channel();
     let (opened_tx, opened) = oneshot::channel();
-    let server = tokio::spawn(async move {
+    let server = task::spawn(async move {
         let found = tokio::select! {
             biased;
             _ = &mut stopped => return,
@@ -307,7 +311,7 @@ impl Driver {
             let (node, store) = (self.node.clone(), Arc::clone(&self.store));
             let name = member.record.name.clone();
             tracing::info!("store: another server has replaced {name}, which is removed");
-            tokio::spawn(async move {
+            task::spawn(async move {
                 if let Some(all) = store.datacenters() {
                     all.force_leave(name.as_str(), node.info.label.as_str(), false).await;
                 }
@@ -371,7 +375,7 @@ impl Driver {
             return;
         }
         let node = self.node.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             // If it fails, a later tick repeats it.
             if let Err(RequestError::Command(e)) = node.set_records(vec![record], false).await
                 && e != CommandError::Leaving

@@ -15,6 +15,7 @@ use tokio::{
 
 use super::{Answers, LEADER_TIME, LOOK, Store, StoreError};
 use crate::{
+    base::task,
     catalog::{lead::obstacle, view::View},
     line::{
         link::{Purpose, Reader, Writer},
@@ -86,7 +87,7 @@ impl Links {
         let route = Route::of(&view.load(), server)?;
         let (rd, wr) = route.connect(view, keys, Purpose::Stream).await.ok()?;
         let (own, other) = duplex(PART_BYTES);
-        tokio::spawn(pump(rd, wr, other));
+        task::spawn(pump(rd, wr, other));
         Some(own)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::{Node, NodeId};
 use tokio::time::{sleep, timeout};
 
-use crate::{catalog::view::View, handle::AgentHandle, pool::retry::is_whole};
+use crate::{base::task, catalog::view::View, handle::AgentHandle, pool::retry::is_whole};
 
 /// Maximum time after a restart to wait for other agents that were restarted as well.
 const RETURN_TIME: Duration = Duration::from_secs(2);
@@ -22,7 +22,7 @@ pub(super) fn known_others(
     handle.history().expect_cluster(is_to_join && others.is_empty());
     if is_whole(handle.info.role) {
         let handle = handle.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             sleep(RETURN_TIME).await;
             handle.history().expect_cluster(false);
         });

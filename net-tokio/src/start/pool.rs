@@ -29,7 +29,7 @@ use crate::{
         clock::{Clock, TokioClock},
         counters::IoCounters,
         persist::{DataDir, KEYRING, PersistError, Writer, load_catalog, random_id},
-        task::Task,
+        task::{self, Task},
     },
     catalog::view::AgentInfo,
     line::keys::Keys,
@@ -277,7 +277,7 @@ impl Pool {
         // A task of its own, so that a panic has a reason as well.
         let node = tokio::spawn(driver.run(stopping));
         let abort = node.abort_handle();
-        let driver = tokio::spawn(async move {
+        let driver = task::spawn(async move {
             hear(node.await.unwrap_or_else(|e| Stopped::Fatal {
                 reason: format!("internal error in the agent's main task: {e}"),
             }));

@@ -13,6 +13,7 @@ use tokio::{
 };
 
 use super::{DataDir, PersistError, catalog::CatalogFile};
+use crate::base::task;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
@@ -36,7 +37,7 @@ impl Writer {
         let dir = Arc::new(Mutex::new(dir));
         let catalog = CatalogFile::new(path, Arc::clone(&dir));
         let (cluster, clusters) = watch::channel(ClusterIdentity::default());
-        let task = tokio::spawn(run(dir, queued, clusters, done_tx));
+        let task = task::spawn(run(dir, queued, clusters, done_tx));
         Self { queue, cluster, done, task, catalog }
     }
 
