@@ -1,6 +1,6 @@
 //! Datagrams with any content. Wrong lengths cause no panic, decoded messages encode to the same
 //! bytes, and the checksum detects every changed byte.
-#![no_main]
+#![cfg_attr(any(fuzzing, feature = "link"), no_main)]
 
 use libfuzzer_sys::fuzz_target;
 use quorate_core::wire::{self, HeadError};
@@ -39,3 +39,5 @@ fuzz_target!(|data: &[u8]| {
         assert!(matches!(opened, Err(HeadError::Checksum | HeadError::NotOurs | HeadError::Key)));
     }
 });
+
+quorate_fuzz::main_without_libfuzzer!();

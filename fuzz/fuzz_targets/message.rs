@@ -3,7 +3,7 @@
 //!
 //! One mutation in eight writes a list with about as many elements as a limit allows. Mutations of
 //! single bytes do not get there, because the length and the elements must fit together.
-#![no_main]
+#![cfg_attr(any(fuzzing, feature = "link"), no_main)]
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use quorate_core::{
@@ -87,3 +87,5 @@ fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
     data[at..at + all.len()].copy_from_slice(&all);
     at + all.len()
 });
+
+quorate_fuzz::main_without_libfuzzer!();

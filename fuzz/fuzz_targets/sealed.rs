@@ -2,7 +2,7 @@
 //! accepted once, unless they are older than the window. A changed frame ends an encrypted stream.
 //!
 //! The target compares the window to a set of all accepted packets.
-#![no_main]
+#![cfg_attr(any(fuzzing, feature = "link"), no_main)]
 
 use std::collections::BTreeSet;
 
@@ -124,3 +124,5 @@ fuzz_target!(|data: &[u8]| {
         _ => recorded(rest, at, *change),
     }
 });
+
+quorate_fuzz::main_without_libfuzzer!();

@@ -2,7 +2,7 @@
 //!
 //! The input: number of pieces, their lengths (2 bytes each), then the stream. In half of the
 //! inputs, the checksums of the frames are corrected first.
-#![no_main]
+#![cfg_attr(any(fuzzing, feature = "link"), no_main)]
 
 use libfuzzer_sys::fuzz_target;
 use quorate_core::wire::{self, FrameReader, Message};
@@ -63,3 +63,5 @@ fuzz_target!(|data: &[u8]| {
         assert!(sealed || stream.windows(again.len()).any(|w| w == again), "{m:?} was not said");
     }
 });
+
+quorate_fuzz::main_without_libfuzzer!();

@@ -1,7 +1,6 @@
 //! Code that the fuzz targets share: [`frames`] adds valid heads and checksums to arbitrary bytes,
 //! [`heap`] measures a node's memory, [`watched`] is a node whose outputs are all checked, and
 //! [`player`] passes recorded steps to it. [`parsers`] runs the parsers of one target.
-#![cfg(feature = "wire")]
 
 #[cfg(feature = "whole")]
 pub mod agent;
@@ -23,6 +22,18 @@ use quorate_core::{
     Label, Limits,
     wire::{Key, Keyring},
 };
+
+/// Gives a target of the wire protocol a `main` if libFuzzer does not, so that
+/// `cargo build --workspace` needs no C++ compiler.
+#[macro_export]
+macro_rules! main_without_libfuzzer {
+    () => {
+        #[cfg(not(any(fuzzing, feature = "link")))]
+        fn main() -> Result<(), &'static str> {
+            Err("this build has no libFuzzer: run the target with `cargo +nightly fuzz run`")
+        }
+    };
+}
 
 /// The datacenter of all nodes, as in the simulator.
 pub fn label() -> Label {
