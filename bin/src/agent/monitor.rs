@@ -72,3 +72,30 @@ impl<S: Subscriber> Layer<S> for Monitor {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_client_misses_the_lines_after_512_and_delays_nobody() {
+        let (_filter, handle) = reload::Layer::new(Targets::new());
+        let monitor = Monitor::new(handle);
+        let [mut slow, mut quick] =
+            [(); 2].map(|()| monitor.follow(LogRequest { level: Level::INFO, json: false }));
+        let _log = tracing::subscriber::set_default(Registry::default().with(monitor));
+        let is_next = |client: &mut mpsc::Receiver<Bytes>, n: u32| {
+            client.try_recv().is_ok_and(|line| line.ends_with(format!(" line {n}\n").as_bytes()))
+        };
+        for n in 1..=513 {
+            tracing::info!("line {n}");
+            assert!(is_next(&mut quick, n), "{n}");
+        }
+        assert!((1..=512).all(|n| is_next(&mut slow, n)));
+        tracing::info!("line 514");
+        assert!(is_next(&mut slow, 514));
+    }
+}

@@ -37,10 +37,7 @@ pub(super) struct Import {
 pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     let all = match p.operands().as_slice() {
         [] => Err("Error! Missing DATA argument".to_owned()),
-        [argument] => data_up_to(argument, MAX_EXPORT_BYTES).and_then(|bytes| {
-            let prefix = p.one("prefix").unwrap_or_default();
-            read(&bytes, prefix).map_err(|e| format!("{e}{}", file_hint(argument)))
-        }),
+        [argument] => load(argument, p.one("prefix").unwrap_or_default(), MAX_EXPORT_BYTES),
         more => Err(format!("Error! Too many arguments (expected 1, got {})", more.len())),
     };
     let all = match all {
@@ -66,6 +63,11 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         rest = later;
     }
     ExitCode::SUCCESS
+}
+
+/// Reads the keys of the export that an argument names, which has up to `limit` bytes.
+fn load(argument: &str, prefix: &str, limit: u64) -> Result<Vec<Import>, String> {
+    read(&data_up_to(argument, limit)?, prefix).map_err(|e| format!("{e}{}", file_hint(argument)))
 }
 
 /// Says what to do if the `@` before the name of a file is missing.
@@ -317,5 +319,17 @@ mod tests {
         let large: Vec<_> = (0..9).map(|_| import("a", 0, &[0; 60_000])).collect();
         assert_eq!(fitting(&large), 3);
         assert_eq!(fitting(&[import("a", 0, &[0; 600_000]), import("b", 0, b"")]), 1);
+    }
+
+    #[test]
+    fn an_export_above_the_limit_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let load_of = |bytes: usize| {
+            std::fs::write(&file, format!("{:bytes$}", r#"[{"key": "a", "value": ""}]"#)).unwrap();
+            load(&format!("@{}", file.path().display()), "", 100)
+        };
+        assert_eq!(load_of(100), Ok(vec![import("a", 0, b"")]));
+        let refused = load_of(101).unwrap_err();
+        assert!(refused.contains("the limit is 100 bytes"), "{refused}");
     }
 }

@@ -219,3 +219,62 @@ impl Destinations {
         ));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use net_tokio::proxy::plan::Reach;
+
+    use super::*;
+    use crate::client::addr::Endpoint;
+
+    /// The tests never wait, so no task gets to ask an agent.
+    fn destinations() -> Destinations {
+        let client = Client::new(Endpoint::Unix("".into()), Vec::new());
+        Destinations::new(Arc::new(client), Arc::new(Proxy::new(false)))
+    }
+
+    fn to(n: usize) -> Destination {
+        Destination { name: n.to_string(), ..Destination::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn above_2000_destinations_the_longest_unused_one_goes_with_a_warning() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let lines = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+        let _log = tracing::subscriber::set_default(lines);
+        let is_told =
+            || std::fs::read_to_string(&log).unwrap().contains("more than 2000 destinations");
+        let all = destinations();
+        let add = |n| all.proxy.set_reach(&all.get(&to(n)), Reach::default());
+        (0..2000).for_each(add);
+        let _in_use = all.get(&to(7));
+        for (n, seconds) in [(7, 3), (8, 2), (9, 1)] {
+            all.all().get_mut(&to(n)).unwrap().used -= Duration::from_secs(seconds);
+        }
+        all.tidy();
+        assert_eq!((all.known().len(), is_told()), (2000, false));
+        add(2000);
+        all.tidy();
+        assert_eq!((all.known().len(), is_told()), (2000, true));
+        assert!(!all.known().contains(&to(8)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_may_try_64_unknown_addresses_and_a_service_1024() {
+        let all = destinations();
+        let ask = |n: usize, name: &str, user: usize| {
+            let who =
+                Caller { name: name.into(), about: format!("user {user}"), candidates: Vec::new() };
+            all.get_for(&to(n), &who).map(drop)
+        };
+        assert!((0..64).all(|n| ask(n, "web", 0).is_ok()));
+        assert!(ask(64, "web", 0).unwrap_err().contains("too many virtual addresses"));
+        assert!((64..1024).all(|n| ask(n, "web", n / 64).is_ok()));
+        assert!(ask(1024, "web", 99).is_err());
+        assert!(ask(0, "web", 99).is_ok(), "it is no new address");
+        assert!(ask(2000, "db", 0).is_ok(), "it is another service");
+        all.all().values_mut().for_each(|one| one.used -= SOON);
+        all.tidy();
+        assert!(ask(1024, "web", 0).is_ok());
+    }
+}
