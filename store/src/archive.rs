@@ -425,4 +425,15 @@ mod tests {
         assert_eq!(read(&archive(&files)), Err(ArchiveError::Foreign));
         assert_eq!(read(&archive(&files[..2])), Err(ArchiveError::Hash(META)));
     }
+
+    #[test]
+    fn meta_json_above_384_mib_is_refused_before_it_is_read() {
+        let is_too_large = |bytes: u64| {
+            let mut out = GzEncoder::new(Vec::new(), Compression::fast());
+            out.write_all(head(META, bytes).unwrap().as_bytes()).unwrap();
+            let refused = read(&out.finish().unwrap()).unwrap_err();
+            refused.to_string().ends_with("meta.json has more than 384 MiB")
+        };
+        assert!(!is_too_large(384 << 20) && is_too_large((384 << 20) + 1));
+    }
 }

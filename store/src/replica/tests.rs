@@ -516,3 +516,31 @@ fn half_a_snapshot_is_dropped_after_some_time() {
     cluster.run(2000);
     assert_eq!(cluster.replicas[&node(1)].state().restoring(), 0);
 }
+
+#[test]
+fn a_clock_step_rewrites_the_deadlines_of_up_to_16_mib_of_keys() {
+    const START: u64 = 1_800_000_000_000;
+    const STEP: u64 = 3_600_000;
+    const TTL: u64 = 600_000;
+    for (excess, deadline) in [(0, START + STEP + TTL), (1, START + TTL)] {
+        let mut cluster = Cluster::of(1);
+        cluster.know(&alive(1));
+        cluster.at(node(1)).set_clocks(START, 0);
+        cluster.run(60);
+        for n in 0..256 {
+            // A key counts 24 bytes more.
+            let bytes = (64 << 10) - 24 + if n == 0 { excess } else { 0 };
+            let key = format!("{n:03}{}", "k".repeat(bytes - 3));
+            let verbs = [Verb::Set(Bytes::new(), 0), Verb::Expire { after_ms: TTL, now_ms: START }];
+            let ops = verbs.map(|verb| Op { key: key.as_str().into(), verb });
+            cluster.leader().propose(Ticket::NONE, &Command::Keys(ops.into()));
+            cluster.settle();
+        }
+        cluster.leader().set_clocks(START + STEP, 0);
+        cluster.run(20);
+        let deadlines = cluster.leader().state().keys().expiry().iter().map(|(_, end)| end);
+        assert_eq!(Vec::from_iter(deadlines), [deadline; 256]);
+        let left = deadline - cluster.leader().set_clocks(START + STEP, 0);
+        assert_eq!(left, TTL, "the TTL holds");
+    }
+}

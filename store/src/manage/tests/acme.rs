@@ -115,3 +115,21 @@ fn the_next_certificate_retires_a_ca_whose_certificates_have_expired() {
         assert_eq!((roots.len(), &*roots[roots.len() - 1].id), (want, "second"));
     }
 }
+
+#[test]
+fn a_token_revokes_more_than_10000_certificates_only_in_place_of_its_own() {
+    let mut c = Cluster::new();
+    for created in 1..10_000 {
+        let record = Account::revocation(format!("token-{}", created / 100), NOW + 1);
+        let id = format!("revoked.{created}");
+        c.apply(vec![put(key("acme", &id), &Account { created, ..record }, None)]);
+    }
+    for (serial, by, status, has_oldest) in
+        [("a", "token-0", 200, true), ("b", "newcomer", 429, true), ("b", "token-0", 200, false)]
+    {
+        let body = serde_json::to_string(&Account::revocation(by.into(), NOW + 1)).unwrap();
+        assert_eq!(c.send("", "PUT", "/v1/acme/revocation/{}", serial, &body).0, status);
+        let all = c.book.accounts();
+        assert_eq!((all.len(), all.contains_key("revoked.1")), (10_000, has_oldest));
+    }
+}
