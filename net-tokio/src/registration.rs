@@ -61,3 +61,34 @@ impl Registration {
         self.docker.map(docker).map(Task::start).into_iter().chain(self.nomad.map(nomad)).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        handle::AgentHandle,
+        http::tests::{info, view},
+        servers::access::AccessConfig,
+        services::{Found, ServiceDefinition, ServiceFields},
+    };
+
+    #[tokio::test]
+    async fn nomad_registers_only_allowed_services() {
+        let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
+        let mut config = RegistrationConfig::default();
+        config.nomad.enabled = Some(true);
+        config.nomad.allowed_services = vec!["web".into(), "shop-*".into()];
+        config.docker.allowed_services = vec!["db".into()];
+        let keepers =
+            Registration::restore(&config, handle.local(), None, CheckSettings::default());
+        let found = ["db", "shop", "shop-cart", "web", "web2"].map(|name| {
+            let fields = ServiceFields { name: Some(name.into()), ..ServiceFields::default() };
+            Found::new(ServiceDefinition::new(fields).unwrap(), None, false)
+        });
+        let mut nomad = keepers.nomad.unwrap();
+        nomad.set("allocation", keeper::Group { services: found.into(), ..Default::default() });
+        nomad.apply();
+        let registry = handle.local().registry();
+        assert_eq!(Vec::from_iter(registry.services().keys()), ["shop-cart", "web"]);
+    }
+}

@@ -203,3 +203,45 @@ where
 {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::UnixListener,
+    };
+
+    use super::*;
+
+    /// Answers one request with so many bytes.
+    async fn answer(listener: &UnixListener, bytes: usize) {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        while stream.read_line(&mut String::new()).await.unwrap() > "\r\n".len() {}
+        let head =
+            format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {bytes}\r\n\r\n");
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let part = vec![0; 1 << 20];
+        for at in (0..bytes).step_by(part.len()) {
+            stream.write_all(&part[..part.len().min(bytes - at)]).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn an_answer_has_up_to_64_mib() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("socket");
+        let listener = UnixListener::bind(&path).unwrap();
+        let api = Arc::new(Api { address: Address::Unix(path), tls: None, token: None });
+        // Zeros are no JSON, which is noticed after all of them have arrived.
+        for (bytes, want) in [
+            (64 << 20, "unexpected answer to /"),
+            ((64 << 20) + 1, "the answer has more than 67108864 bytes"),
+        ] {
+            let mut client = Client::new(Arc::clone(&api));
+            let ask = client.get_indexed::<()>("/", Duration::from_secs(600));
+            let (got, ()) = tokio::join!(ask, answer(&listener, bytes));
+            let said = got.unwrap_err().text;
+            assert!(said.starts_with(want), "{said}");
+        }
+    }
+}

@@ -115,6 +115,12 @@ fn open(config: &NomadConfig, address: Address) -> Result<Api, String> {
         Some(path) => {
             let missing = || format!("nomad.token_file {} does not exist", path.display());
             let bytes = read_file(path, TOKEN_BYTES).map_err(|e| e.to_string())?;
+            if bytes.as_ref().is_some_and(|bytes| bytes.len() > TOKEN_BYTES) {
+                return Err(format!(
+                    "nomad.token_file {} is too large; the limit is {TOKEN_BYTES} bytes",
+                    path.display()
+                ));
+            }
             Some(bytes.ok_or_else(missing)?)
         }
         None => config.token.clone().map(String::into_bytes),

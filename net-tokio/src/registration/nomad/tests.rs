@@ -4,7 +4,10 @@ use serde_json::{Value, from_value, json};
 
 use super::services::{self, Allocation, Entry};
 use crate::{
-    registration::{config::NomadConfig, keeper::Group},
+    registration::{
+        config::{Address, NomadConfig},
+        keeper::Group,
+    },
     services::Probe,
 };
 
@@ -109,4 +112,19 @@ fn of_equal_checks_nomad_runs_only_the_first() {
     let group = group(job, &instances, json!({"1": failed("", "shop", "up")}));
     assert_eq!(checks(&group), ["1", "10.0.0.1:2", "1"]);
     assert!(group.warnings.first().unwrap().contains("give each check a name of its own"));
+}
+
+#[test]
+fn a_token_file_has_up_to_64_kib() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("token");
+    let config = NomadConfig { token_file: Some(path.clone()), ..NomadConfig::default() };
+    let token = || {
+        super::open(&config, Address::Unix(dir.path().into())).map(|api| api.token.unwrap().len())
+    };
+    assert!(token().unwrap_err().ends_with("does not exist"));
+    std::fs::write(&path, "x".repeat(64 << 10)).unwrap();
+    assert_eq!(token(), Ok(64 << 10));
+    std::fs::write(&path, "x".repeat((64 << 10) + 1)).unwrap();
+    assert!(token().unwrap_err().ends_with("the limit is 65536 bytes"));
 }
