@@ -352,13 +352,17 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 impl<R: AsyncRead + Unpin> Reader<R> {
     /// Receives the next message. Not cancel safe.
     pub(crate) async fn receive(&mut self) -> io::Result<Vec<u8>> {
+        self.receive_up_to(MAX_BYTES).await
+    }
+
+    async fn receive_up_to(&mut self, limit: usize) -> io::Result<Vec<u8>> {
         let mut message = Vec::new();
         loop {
             let mut length = [0; 4];
             self.io.read_exact(&mut length).await?;
             let number = u32::from_le_bytes(length);
             let size = (number & !MORE) as usize;
-            if size > FRAME_BYTES || message.len() + size > MAX_BYTES {
+            if size > FRAME_BYTES || message.len() + size > limit {
                 return Err(invalid("a frame is too large"));
             }
             let at = message.len();
@@ -382,6 +386,39 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if number & MORE == 0 {
                 return Ok(message);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_limit_of_a_message_holds_for_all_its_frames() {
+        let limit = 2 * FRAME_BYTES;
+        let mut writer = Writer { io: BufWriter::new(Vec::new()), cipher: None };
+        for bytes in [limit, limit + 1] {
+            writer.send(vec![7; bytes]).await.unwrap();
+        }
+        writer.flush().await.unwrap();
+        let mut reader = Reader { io: BufReader::new(&writer.io.get_ref()[..]), cipher: None };
+        assert_eq!(reader.receive_up_to(limit).await.unwrap().len(), limit);
+        assert_eq!(
+            reader.receive_up_to(limit).await.unwrap_err().to_string(),
+            "a frame is too large"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_frame_above_1_mib_is_refused_before_it_arrives() {
+        for (bytes, want) in [
+            (1_u32 << 20, io::ErrorKind::UnexpectedEof),
+            ((1 << 20) + 1, io::ErrorKind::InvalidData),
+        ] {
+            let length = bytes.to_le_bytes();
+            let mut reader = Reader { io: BufReader::new(&length[..]), cipher: None };
+            assert_eq!(reader.receive().await.unwrap_err().kind(), want);
         }
     }
 }

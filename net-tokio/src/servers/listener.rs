@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Number of connections from all agents.
-const CONNECTIONS: usize = 16_384;
+pub(super) const CONNECTIONS: usize = 16_384;
 /// Time between two looks at this host's address.
 const LOOK: Duration = Duration::from_secs(1);
 /// Time after which an agent has to know who connects to it.
@@ -51,10 +51,10 @@ pub(super) struct Port {
     pub(super) answers: Weak<dyn Answers>,
 }
 
-/// Accepts connections. If the agent moves to another address, so does a port that listens only on
-/// its address.
-pub(super) async fn listen(port: Port, mut listener: TcpListener) {
-    let (port, limit) = (Arc::new(port), ConnectionLimit::new(CONNECTIONS));
+/// Accepts up to `most` connections at a time. If the agent moves to another address, so does a
+/// port that listens only on its address.
+pub(super) async fn listen(port: Port, mut listener: TcpListener, most: usize) {
+    let (port, limit) = (Arc::new(port), ConnectionLimit::new(most));
     let bound = listener.local_addr().map(|addr| addr.ip());
     let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
     let follows = bound.is_ok_and(is_own);
@@ -76,7 +76,11 @@ pub(super) async fn listen(port: Port, mut listener: TcpListener) {
                 continue;
             }
         };
-        let Some(permit) = limit.admit(from.ip()) else { continue };
+        let Some(permit) = limit.admit(from.ip()) else {
+            let why = invalid("too many connections are open");
+            port.store.keys().failures.add("connection from agent", from, &why);
+            continue;
+        };
         let port = Arc::clone(&port);
         task::spawn(async move {
             if let Err(e) = serve(&port, stream, from).await
@@ -297,4 +301,61 @@ async fn answer(mut wr: Writer, mut waiting: mpsc::Receiver<(u64, Response)>) ->
         wr.flush().await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+
+    use store::access::Caller;
+    use tokio::io::DuplexStream;
+
+    use super::*;
+    use crate::{
+        base::task::Task,
+        handle::AgentHandle,
+        http::tests::{info, view},
+        line::{
+            link::Connection,
+            message::{Asked, Replied},
+        },
+        servers::access::AccessConfig,
+    };
+
+    #[derive(Debug)]
+    enum Nobody {}
+
+    impl Answers for Nobody {
+        fn answer<'a>(
+            &'a self,
+            _: &'a Caller,
+            _: Asked,
+        ) -> Pin<Box<dyn Future<Output = Replied> + Send + 'a>> {
+            match *self {}
+        }
+
+        fn serve(&self, _: DuplexStream, _: bool) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+            match *self {}
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_above_the_limit_is_closed_with_a_reason() {
+        let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
+        let (node, store) = (handle.node().clone(), Arc::clone(handle.store()));
+        let (packets, _received) = mpsc::channel(1);
+        let port = Port { node, store, packets, answers: Weak::<Nobody>::new() };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = listener.local_addr().unwrap();
+        let _server = Task::start(listen(port, listener, 2));
+        let connect = async || {
+            let connection = Connection::Plain(TcpStream::connect(to).await.unwrap());
+            let member = Some(NodeId::from_bytes([11; 16]));
+            link::begin(connection, &handle.info.label, None, Purpose::Everything, member).await
+        };
+        let _open = [connect().await.unwrap(), connect().await.unwrap()];
+        assert!(connect().await.is_err());
+        let why = handle.store().keys().failures.with(to.ip());
+        assert_eq!(why.as_deref(), Some("too many connections are open"));
+    }
 }

@@ -28,7 +28,7 @@ use super::{
     Answers, LocalRequest, Store,
     disk::{Found, Writer},
     hand_over::older_leader,
-    listener::{Port, listen},
+    listener::{CONNECTIONS, Port, listen},
 };
 use crate::{
     base::{
@@ -166,7 +166,7 @@ pub(crate) fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
         }
     });
     let port = Port { node, store, packets: packet_tx, answers: Arc::downgrade(&answers) };
-    let listener = Task::start(listen(port, listener));
+    let listener = Task::start(listen(port, listener, CONNECTIONS));
     let opened = Some(opened);
     Ok(StoreServer { opened, stop, server, _listener: listener, _answers: answers })
 }
