@@ -150,7 +150,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut builder = h2::server::Builder::new();
-    builder.max_concurrent_streams(STREAMS).max_header_list_size(HEADER_BYTES);
+    // The library refuses headers of exactly the size that it is given.
+    builder.max_concurrent_streams(STREAMS).max_header_list_size(HEADER_BYTES + 1);
     let Ok(connection) = timeout(IDLE, builder.handshake(stream)).await else { return Ok(()) };
     let (mut connection, mut calls) = (connection?, JoinSet::new());
     loop {
@@ -182,4 +183,60 @@ async fn answer(
         false => Some(End::Refused(UNIMPLEMENTED, OTHER_METHOD)),
     };
     call.finish(&end.unwrap_or(End::Closed));
+}
+
+#[cfg(test)]
+mod tests {
+    use h2::Reason;
+    use tokio::io::duplex;
+
+    use super::*;
+    use crate::{
+        http::{
+            HttpConfig, HttpServer,
+            tests::{info, view},
+        },
+        servers::access::AccessConfig,
+    };
+
+    /// Opens streams with headers of these sizes, before the server has told its limits. Returns
+    /// their statuses.
+    async fn open(sizes: &[usize]) -> Vec<Result<u16, Option<Reason>>> {
+        let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
+        let http = HttpServer::start(handle.clone(), Vec::new(), HttpConfig::default());
+        let server =
+            Arc::new(Server { handle, http: http.streams(), limit: ConnectionLimit::new(1) });
+        let (own, other) = duplex(1 << 20);
+        let (mut client, connection) = h2::client::handshake(own).await.unwrap();
+        let fields =
+            [":method", "POST", ":scheme", "http", ":authority", "a", ":path", METHOD, "x"];
+        // HTTP/2 counts 32 bytes more for each of the five.
+        let least = fields.concat().len() + 5 * 32;
+        let streams = Vec::from_iter(sizes.iter().map(|bytes| {
+            let request =
+                Request::post(format!("http://a{METHOD}")).header("x", "0".repeat(bytes - least));
+            client.send_request(request.body(()).unwrap(), false).unwrap()
+        }));
+        let _client = Task::start(async { drop(connection.await) });
+        let _server = Task::start(async move { drop(serve_http2(&server, other, None).await) });
+        let (mut statuses, mut bodies) = (Vec::new(), Vec::new());
+        for (response, body) in streams {
+            statuses
+                .push(response.await.map(|head| head.status().as_u16()).map_err(|e| e.reason()));
+            bodies.push(body);
+        }
+        statuses
+    }
+
+    #[tokio::test]
+    async fn a_connection_has_up_to_4_streams() {
+        let refused = Err(Some(Reason::REFUSED_STREAM));
+        assert_eq!(open(&[1000; 5]).await, [Ok(200), Ok(200), Ok(200), Ok(200), refused]);
+    }
+
+    #[tokio::test]
+    async fn the_headers_of_a_stream_have_up_to_64_kib() {
+        assert_eq!(open(&[64 << 10]).await, [Ok(200)]);
+        assert_eq!(open(&[(64 << 10) + 1]).await, [Ok(431)]);
+    }
 }

@@ -1,7 +1,7 @@
 //! HTTP replies: status, body and headers.
 
 use std::{
-    io,
+    io::{self, Write as _},
     sync::{Arc, Mutex, PoisonError},
 };
 
@@ -228,7 +228,7 @@ pub(super) fn to_json<T: Serialize>(
             let format = PrettyFormatter::with_indent(b"    ");
             let written =
                 value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, format));
-            written.map(|()| out.bytes.push(b'\n'))
+            written.and_then(|()| out.write_all(b"\n").map_err(serde_json::Error::io))
         }
     };
     match written {
@@ -302,5 +302,24 @@ impl From<Reply> for Response<Full<Bytes>> {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_above_the_limit_is_refused() {
+        const LIMIT: usize = 1 << 20;
+        // Two quotes, and a newline.
+        for (layout, around) in [(Layout::Compact, 2), (Layout::Pretty, 3)] {
+            let reply =
+                |bytes: usize| Reply::json_up_to(&"x".repeat(bytes - around), layout, LIMIT);
+            let (full, over) = (reply(LIMIT), reply(LIMIT + 1));
+            assert_eq!((full.status, full.body.len()), (StatusCode::OK, LIMIT));
+            assert_eq!(over.status, StatusCode::BAD_REQUEST, "{layout:?}");
+            assert!(String::from_utf8_lossy(&over.body).contains("the limit is 1 MiB"));
+        }
     }
 }

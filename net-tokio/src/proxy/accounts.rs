@@ -25,6 +25,8 @@ const SHARED: [&str; 9] =
 
 /// The units by the inodes of their control groups. See [`unit`].
 type Units = BTreeMap<u64, Option<String>>;
+/// The IDs of users by their names, or when they were not found.
+type Users = BTreeMap<String, Result<u32, Instant>>;
 
 /// The unit of a control group. Empty: it belongs to none. `None`: the group is gone, or hidden.
 pub(super) fn unit(group: u64) -> Option<String> {
@@ -33,17 +35,20 @@ pub(super) fn unit(group: u64) -> Option<String> {
     if group <= 1 {
         return Some(String::new());
     }
-    let mut units = UNITS.lock().unwrap_or_else(PoisonError::into_inner);
+    unit_in(&mut UNITS.lock().unwrap_or_else(PoisonError::into_inner), &GROUPS, group)
+}
+
+fn unit_in(units: &mut Units, roots: &[&str], group: u64) -> Option<String> {
     if !units.contains_key(&group) {
-        if units.len() > MAX_CACHED {
+        if units.len() >= MAX_CACHED {
             units.clear();
         }
-        let root = GROUPS.iter().map(Path::new).find(|at| at.join("cgroup.controllers").exists());
+        let root = roots.iter().map(Path::new).find(|at| at.join("cgroup.controllers").exists());
         units.insert(group, root.is_none().then(String::new));
         if let Some(root) = root {
             units.extend(fs::metadata(root).ok().map(|root| (root.ino(), Some(String::new()))));
             let mut budget = MAX_USER_GROUPS;
-            read_groups(root, Some(""), &mut budget, &mut units);
+            read_groups(root, Some(""), &mut budget, units);
         }
     }
     units.get(&group).cloned().flatten()
@@ -85,17 +90,20 @@ pub(super) fn is_dedicated(unit: &str) -> bool {
 
 /// The ID of the user with a name or number.
 pub(super) fn user(name: &str) -> Option<u32> {
-    static USERS: Mutex<BTreeMap<String, Result<u32, Instant>>> = Mutex::new(BTreeMap::new());
+    static USERS: Mutex<Users> = Mutex::new(BTreeMap::new());
     if name.is_empty() || name.parse::<u32>().is_ok() {
         return name.parse().ok();
     }
-    let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
+    user_in(&mut USERS.lock().unwrap_or_else(PoisonError::into_inner), name)
+}
+
+fn user_in(users: &mut Users, name: &str) -> Option<u32> {
     match users.get(name) {
         Some(Ok(id)) => return Some(*id),
         Some(Err(at)) if at.elapsed() < USER_RETRY_INTERVAL => return None,
         _ => {}
     }
-    if users.len() > MAX_CACHED {
+    if users.len() >= MAX_CACHED {
         users.clear();
     }
     let id = User::from_name(name).ok().flatten().map(|user| user.uid.as_raw());
@@ -129,6 +137,33 @@ mod tests {
                 let want = (is_enough || !path.starts_with("user")).then_some(want);
                 assert_eq!(units.get(&inode).and_then(Option::as_deref), want, "{path}");
             }
+        }
+    }
+
+    #[test]
+    fn groups_are_read_again_after_20000() {
+        let root = tempfile::tempdir().unwrap();
+        let web = root.path().join("web.service");
+        fs::create_dir(&web).unwrap();
+        fs::write(root.path().join("cgroup.controllers"), "").unwrap();
+        let (roots, web) = ([root.path().to_str().unwrap()], fs::metadata(web).unwrap().ino());
+        // The root and `web` are added to those that are gone.
+        let mut units = Units::from_iter((0..19_998).map(|n| (u64::MAX - n, None)));
+        assert_eq!(unit_in(&mut units, &roots, web).unwrap(), "web.service");
+        assert_eq!((unit_in(&mut units, &roots, u64::MAX), units.len()), (None, 20_000));
+        assert_eq!((unit_in(&mut units, &roots, u64::MAX - 20_000), units.len()), (None, 3));
+        assert_eq!(unit_in(&mut units, &roots, web).unwrap(), "web.service");
+    }
+
+    #[test]
+    fn users_are_read_again_after_20000() {
+        for (others, left) in [(19_999, 20_000), (20_000, 1)] {
+            let mut users = Users::from_iter((0..others).map(|n| (format!("user-{n:05}"), Ok(n))));
+            assert_eq!(
+                (user_in(&mut users, "user-00007"), users.len()),
+                (Some(7), others as usize)
+            );
+            assert_eq!((user_in(&mut users, "root"), users.len()), (Some(0), left));
         }
     }
 }
