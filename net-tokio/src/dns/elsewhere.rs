@@ -105,3 +105,24 @@ impl Elsewhere {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn up_to_4096_answers_and_16_mib_are_kept_until_they_are_idle() {
+        let key = |n: usize| ("dc2".to_owned(), n.to_string(), RecordType::A);
+        let answer = || (Instant::now(), Answer::bare(ResponseCode::NoError));
+        for (count, bytes) in [(4096, 100), (512, 32 << 10)] {
+            let mut answers = Elsewhere::default().answers.into_inner().unwrap();
+            assert!((0..count).all(|n| answers.insert(key(n), answer(), bytes)));
+            tokio::time::advance(Duration::from_secs(599)).await;
+            assert!(!answers.insert(key(count), answer(), 1));
+            assert!((1..count).all(|n| answers.get(&key(n)).is_some()));
+            tokio::time::advance(Duration::from_secs(1)).await;
+            assert!(answers.insert(key(count), answer(), 1));
+            assert!((0..=count).all(|n| answers.get(&key(n)).is_some() == (n > 0)));
+        }
+    }
+}

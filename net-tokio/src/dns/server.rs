@@ -446,3 +446,33 @@ pub(super) fn reply_now(responder: &Arc<Responder>, packet: &[u8]) -> Option<Vec
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering::Relaxed;
+
+    use super::*;
+    use crate::{
+        http::tests::{info, view},
+        servers::access::AccessConfig,
+    };
+
+    #[tokio::test]
+    async fn a_connection_after_10240_others_is_closed_and_counted() {
+        let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = listener.local_addr().unwrap();
+        let server =
+            DnsServer::start(handle, DnsConfig::default(), Vec::new(), vec![listener]).unwrap();
+        let is_answered = async || {
+            let mut stream = TcpStream::connect(to).await.unwrap();
+            let query = b"\0\x18\0\x07\0\0\0\x01\0\0\0\0\0\0\x06consul\0\0\x06\0\x01";
+            stream.write_all(query).await.is_ok() && stream.read_u16().await.is_ok()
+        };
+        let mut others = Vec::from_iter((0..10_240).map(|_| server.limit.admit(to.ip()).unwrap()));
+        assert!(!is_answered().await);
+        others.pop();
+        assert!(is_answered().await);
+        assert_eq!(server.counters().dns_connections_refused.load(Relaxed), 1);
+    }
+}

@@ -368,3 +368,34 @@ fn ordinary(
         None => (address(member, instance, is_outside), Way::Plain),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::catalog::{RecordChange, RecordKey};
+
+    use super::*;
+    use crate::{
+        catalog::{changes::Touched, record::ServiceRecord},
+        http::tests::view,
+    };
+
+    fn instance(name: &str, id: &str) -> RecordChange {
+        let record = ServiceRecord { name: name.into(), port: 80, ..ServiceRecord::default() };
+        let (owner, key) = (NodeId::from_bytes([11; 16]), RecordKey::service(id).unwrap());
+        RecordChange { owner, key, body: Some(record.encode().unwrap()) }
+    }
+
+    #[test]
+    fn a_client_chooses_from_up_to_256_instances_of_a_host() {
+        let wanted = Wanted { service: "web".into(), only_passing: true, ..Wanted::default() };
+        for count in [256, 257] {
+            let all = (0..count).map(|n| instance("web", &format!("web-{n}")));
+            let all = all.chain([instance(HOST_PROXY, HOST_PROXY)]).collect();
+            let mut view = view(20);
+            view.services.apply(all, 30, |_| None, &mut Touched::default());
+            let (reach, _) = targets(&view, &wanted, false);
+            let proxy = "127.0.0.11:80";
+            assert_eq!((reach.selectors[proxy].len(), reach.weights[proxy]), (256, 256));
+        }
+    }
+}

@@ -338,3 +338,38 @@ pub(super) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 pub(super) fn view_at(handle: &AgentHandle, now: &View, at: u64) -> Result<View, ApiError> {
     handle.history().view_at(now, at).map_err(|since| MomentError::Forgotten(time(since)).into())
 }
+
+#[cfg(test)]
+mod tests {
+    use hyper::{HeaderMap, Method, Uri};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::{
+        http::{
+            HttpConfig,
+            api::Api,
+            tests::{info, view},
+        },
+        servers::access::AccessConfig,
+    };
+
+    #[tokio::test]
+    async fn an_answer_has_the_latest_10000_changes() {
+        let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
+        for at in 1..=10_001 {
+            let after = Body::new(postcard::to_allocvec(&format!("server-{at}")).unwrap()).ok();
+            let key = Key { at, what: What::Leader, node: handle.info.id };
+            handle.history().log().add(key, Change { before: None, after });
+        }
+        let (_stop, stopped) = watch::channel(false);
+        let api = Api::new(handle, HttpConfig::default(), stopped);
+        for path in ["/v1/quorate/history", "/v1/quorate/history?limit=10001"] {
+            let reply =
+                api.answer(&Method::GET, &Uri::from_static(path), &HeaderMap::new(), b"").await;
+            let text = String::from_utf8_lossy(&reply.body);
+            assert_eq!(text.matches('{').count(), 10_000, "{text:.300}");
+            assert!(text.starts_with(&format!("[{{\"Time\":\"{}\"", time(2))), "{text:.300}");
+        }
+    }
+}

@@ -177,3 +177,23 @@ impl<S: Socket> Opening<S> {
         Ok(known.into_iter().find(|one| *one as u8 == given).unwrap_or(Verdict::Unavailable))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixStream;
+
+    use super::*;
+    use crate::proxy::socket::Stream;
+
+    #[tokio::test]
+    async fn nothing_more_is_read_while_over_64_kib_wait() {
+        let (own, mut other) = UnixStream::pair().unwrap();
+        let (mut own, mut waiting) = (Stream::Unix(own), vec![0; 64 << 10]);
+        other.write_all(b"1").await.unwrap();
+        read(&mut own, &mut waiting).await.unwrap();
+        other.write_all(b"2").await.unwrap();
+        let refused = read(&mut own, &mut waiting).await.unwrap_err();
+        assert_eq!(refused.to_string(), "the handshake is too long");
+        assert_eq!(waiting.len(), (64 << 10) + 1);
+    }
+}

@@ -195,3 +195,34 @@ fn sort_chain(all: &mut [CertificateDer<'static>]) -> Result<usize, String> {
     }
     Err(format!("the CA's chain has more than {MAX_CHAIN_CERTIFICATES} certificates"))
 }
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, DnType, IsCa, KeyPair};
+
+    use super::*;
+
+    /// A root with intermediate CAs, and the key of the last one.
+    fn chain(length: usize) -> Result<CaSigner, String> {
+        let (mut all, mut secret, mut issuer) = (String::new(), String::new(), None);
+        for n in 0..length {
+            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, format!("CA {n}"));
+            let certificate = match &issuer {
+                Some(issuer) => params.signed_by(&key, issuer),
+                None => params.self_signed(&key),
+            };
+            all += &certificate.unwrap().pem();
+            secret = key.serialize_pem();
+            issuer = Some(Issuer::new(params, key));
+        }
+        CaSigner::from_pem(&all, &secret)
+    }
+
+    #[test]
+    fn a_chain_has_up_to_8_certificates() {
+        assert_eq!(chain(8).unwrap().chain().len(), 8);
+        assert_eq!(chain(9).err().unwrap(), "the CA's chain has more than 8 certificates");
+    }
+}

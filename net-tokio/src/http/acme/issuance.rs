@@ -30,6 +30,11 @@ const MAX_NAMES: usize = 100;
 /// Most bytes in `replaces`, which has a key identifier and a serial number.
 const MAX_REPLACES_BYTES: usize = 256;
 
+/// The certificate that a new order replaces. `None`: it names none, or not in a valid form.
+fn replaces_in(payload: &Value) -> Option<&str> {
+    payload["replaces"].as_str().filter(|id| id.len() <= MAX_REPLACES_BYTES && id.contains('.'))
+}
+
 /// The names in a new order, in lower case and each once.
 pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
     let all = payload["identifiers"].as_array().filter(|all| (1..=MAX_NAMES).contains(&all.len()));
@@ -141,10 +146,7 @@ impl Server<'_> {
         if let Some(field) = ["notBefore", "notAfter"].into_iter().find(|field| is_set(field)) {
             return Err(malformed(&format!("leave '{field}' out: LeafCertTTL sets the lifetime")));
         }
-        let replaces = payload["replaces"].as_str().filter(|id| {
-            let parts = id.split_once('.').filter(|_| id.len() <= MAX_REPLACES_BYTES);
-            parts.is_some()
-        });
+        let replaces = replaces_in(payload);
         if is_set("replaces") && replaces.is_none() {
             return Err(malformed("'replaces' is no identifier of a certificate (RFC 9773)"));
         }
@@ -284,5 +286,11 @@ mod tests {
             names_in(&json!({"identifiers": Vec::from_iter((0..count).map(name))}))
         };
         assert!(order(100).is_ok() && order(101).is_err());
+    }
+
+    #[test]
+    fn replaces_has_up_to_256_bytes() {
+        let order = |bytes: usize| json!({"replaces": format!("AA.{}", "A".repeat(bytes - 3))});
+        assert!(replaces_in(&order(256)).is_some() && replaces_in(&order(257)).is_none());
     }
 }
