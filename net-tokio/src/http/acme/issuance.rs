@@ -43,6 +43,10 @@ pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
     let mut names = Vec::new();
     for identifier in all {
         let name = match (identifier["type"].as_str(), identifier["value"].as_str()) {
+            (Some("dns"), Some(name)) if !name.is_ascii() => {
+                let what = format!("{name:?} is not ASCII, so no certificate can have it");
+                return Err(Problem::new("rejectedIdentifier", &what));
+            }
             (Some("dns"), Some(name)) => name.to_ascii_lowercase(),
             (Some(kind), Some(_)) => {
                 let what =
@@ -286,6 +290,13 @@ mod tests {
             names_in(&json!({"identifiers": Vec::from_iter((0..count).map(name))}))
         };
         assert!(order(100).is_ok() && order(101).is_err());
+    }
+
+    #[test]
+    fn an_order_has_only_ascii_names() {
+        let order = |name| names_in(&json!({"identifiers": [{"type": "dns", "value": name}]}));
+        assert!(order("cafe.web.service.consul").is_ok());
+        assert!(order("café.web.service.consul").is_err());
     }
 
     #[test]
