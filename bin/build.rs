@@ -1,4 +1,5 @@
 //! Tells the program from which commit it is built, if it is built in its Git repository.
+#![expect(clippy::disallowed_methods, reason = "no part of the agent")]
 
 use std::{path::Path, process::Command};
 

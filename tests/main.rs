@@ -2,6 +2,7 @@
 //!
 //! All of them are one program, because each program takes long to link.
 #![forbid(unsafe_code)]
+#![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
 
 mod access;
 mod acme;

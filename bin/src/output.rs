@@ -5,6 +5,8 @@ use std::{
     process::ExitCode,
 };
 
+use quorate_host::process;
+
 use crate::text::printable;
 
 /// Control characters that are printed as they are. Other members could use the rest to change what
@@ -16,8 +18,7 @@ const LAYOUT: [char; 2] = ['\n', '\t'];
 /// # Errors
 /// It is closed, for example by `| head`, or its disk is full.
 pub(crate) fn write_out(text: &str) -> io::Result<()> {
-    let text = printable(text, &LAYOUT);
-    io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())
+    process::write_stdout(&printable(text, &LAYOUT))
 }
 
 /// Prints to standard output. A closed pipe (`| head`) is not an error.
@@ -45,6 +46,6 @@ pub(crate) fn print_data(data: &[u8]) -> ExitCode {
 pub(crate) fn fail(text: &str) -> ExitCode {
     let line = format!("{}\n", printable(text.trim_end(), &LAYOUT));
     // In one piece, because the log may go to the same place. There is nobody to tell if it fails.
-    let _ = io::stderr().write_all(line.as_bytes());
+    let _ = process::write_stderr(&line);
     ExitCode::FAILURE
 }

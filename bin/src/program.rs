@@ -1,7 +1,8 @@
 //! Other programs that the commands and the agent start.
 
-use std::{fs, future, io, process::ExitStatus, time::Duration};
+use std::{future, io, process::ExitStatus, time::Duration};
 
+use quorate_host::fs;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 use tokio::{
     process::Command,
@@ -18,7 +19,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// A program with its arguments. A shell gets them as one text.
 pub(crate) fn command(program: &[&str], is_shell: bool) -> Command {
     if is_shell {
-        let shell = std::env::var("SHELL").ok().filter(|shell| !shell.is_empty());
+        let shell = quorate_host::process::variable("SHELL").filter(|shell| !shell.is_empty());
         let mut command = Command::new(shell.as_deref().unwrap_or("/bin/sh"));
         command.arg("-c").arg(program.join(" "));
         return command;
@@ -102,7 +103,7 @@ impl Child {
         if is_group {
             command.process_group(0);
         }
-        let child = command.spawn()?;
+        let child = quorate_host::process::spawn(&mut command)?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let pid = pid.ok_or_else(|| io::Error::other("it has no process ID"))?;
         Ok(Self { child, pid, is_group })

@@ -1,9 +1,10 @@
 //! Runs the command that the arguments name. Some commands need no running agent.
 
-use std::process::ExitCode;
+use std::{pin::Pin, process::ExitCode};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use quorate_core::PROTOCOL_VERSIONS;
+use quorate_host::random;
 
 use crate::{
     agent::{self, image, run::COMMIT},
@@ -28,7 +29,7 @@ use crate::{
 const EXIT_NO_COMMAND: u8 = 127;
 
 /// Runs the command that the arguments name.
-pub(crate) fn run(words: &[String]) -> ExitCode {
+pub fn run(words: &[String]) -> ExitCode {
     let words = image::arguments(words);
     if let Some(code) = proxy::as_envoy(words) {
         return code;
@@ -58,6 +59,20 @@ pub(crate) fn run(words: &[String]) -> ExitCode {
         Err(ParseError::Help) => print(&help(spec)),
         Err(ParseError::Usage(what)) => fail(&spec.wrong_usage(&what)),
     }
+}
+
+/// Runs `agent` or `connect proxy` as [`run`] does, but on the caller's event loop and with the
+/// caller's log.
+pub fn serve(words: &[String]) -> Pin<Box<dyn Future<Output = ExitCode>>> {
+    let parsed = table::select(words).and_then(|(spec, rest)| parse(spec, rest).ok());
+    let given = words.join(" ");
+    Box::pin(async move {
+        match parsed {
+            Some(p) if p.spec.action == Action::Agent => agent::serve(&p, agent::inherit_log).await,
+            Some(p) if p.spec.action == Action::Proxy => proxy::serve(&p).await,
+            _ => fail(&format!("'{given}' starts neither an agent nor a proxy")),
+        }
+    })
 }
 
 /// Moves flags between the words of a command behind them, as in `operator -http-addr=a raft
@@ -148,7 +163,7 @@ fn version_command(p: &Parsed) -> ExitCode {
 
 fn keygen() -> ExitCode {
     let mut key = [0; 32];
-    match getrandom::fill(&mut key) {
+    match random::fill(&mut key) {
         Ok(()) => print(&format!("{}\n", STANDARD.encode(key))),
         Err(e) => fail(&format!("Error reading random data: {e}")),
     }

@@ -3,6 +3,7 @@
 //! 1,000 nodes offer 100,000 instances. The first table has the resident memory of this process,
 //! which contains the catalog and its index, as in an agent. The second one has the time from a
 //! packet to its reply, without sockets, and its ratio to the lookup of a node.
+#![expect(clippy::disallowed_methods, reason = "measures real processes")]
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

@@ -7,7 +7,7 @@
 //! - `forward` asks other DNS servers.
 //! - `request` sends HTTP requests to other systems.
 //! - [`transport`] and [`clock`] are traits for sockets and time, so that tests can simulate them.
-//! - [`sockets`] binds sockets and chooses source addresses.
+//! - [`sockets`] waits for ports that are in use.
 //! - [`connect`] connects to hosts by name, and [`listening`] lists the open ports of this host.
 //! - [`counters`] counts traffic that the node does not see, [`limit`] limits open connections.
 //! - [`input`] reads files up to a limit, and `cache` keeps answers up to one.

@@ -101,7 +101,7 @@ pub use monitor::{LogRequest, LogSource};
 pub use router::routes_as_markdown;
 pub use server::{HttpServer, HttpStreams};
 pub use session::{LONGEST_TTL, SHORTEST_TTL};
-pub(crate) use socket::Accepted;
+pub(crate) use socket::{Accepted, Acceptor};
 pub use socket::{Listener, SocketFile, UnixSocket};
 
 /// Default maximum number of open connections: 10,000 blocking queries, and enough for all others.

@@ -20,6 +20,7 @@
 //! - [`certificates`] has and issues certificates.
 //! - [`catalog`] is what the agent knows of the cluster.
 //! - [`base`] has sockets, files, text and time.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod base;
 pub mod catalog;

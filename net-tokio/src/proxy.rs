@@ -24,6 +24,7 @@
 //!
 //! Nothing here listens, or talks to an agent. The program `quorate` does both.
 
+#[expect(clippy::disallowed_methods, reason = "only for sockets that netlink has named")]
 mod accounts;
 mod backend;
 mod balance;
@@ -33,6 +34,7 @@ mod delivery;
 mod handshake;
 mod identity;
 mod incoming;
+#[expect(clippy::disallowed_methods, reason = "needs netlink, which a simulated host refuses")]
 pub mod kernel;
 mod ledger;
 mod outgoing;

@@ -30,18 +30,15 @@ mod wan;
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use quorate_core::{Config, Durable, catalog::Body};
+use quorate_host::net::DatagramSocket;
 use tokio::{
     sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
 };
 
-pub use crate::certificates::renewal::AutoEncrypt;
 use crate::{
-    base::{
-        sockets::DatagramSocket,
-        task::{BoxFuture, Task},
-    },
+    base::task::{BoxFuture, Task},
     dns::DnsServer,
     envoy,
     handle::{AgentHandle, HandleConfig},
@@ -61,18 +58,20 @@ use crate::{
     servers::StoreServer,
     services::{self, LocalError, LocalParts, LocalTasks},
 };
-pub use config::{AgentConfig, ServerConfig};
-pub use error::{Service, StartError};
-pub use follow::ChooseAddrs;
 use follow::report_lost;
 use others::{known_others, until_back};
-pub use pool::PoolConfig;
 use pool::{Pool, Stored};
 use remember::{remember, save};
 use sockets::Sockets;
 use tls::Tls;
-pub use tls::TlsConfig;
 use wan::Wan;
+
+pub use crate::certificates::renewal::AutoEncrypt;
+pub use config::{AgentConfig, ServerConfig};
+pub use error::{Service, StartError};
+pub use follow::ChooseAddrs;
+pub use pool::PoolConfig;
+pub use tls::TlsConfig;
 
 /// Time to tell other members that this agent stops. Each is told several times.
 const GOODBYE_TIME: Duration = Duration::from_millis(100);

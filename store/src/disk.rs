@@ -3,14 +3,7 @@
 //! It consists of a journal of recent writes and a database of the library `redb`. Both make each
 //! [`Disk::write`] atomic, also if the host loses power.
 
-use std::{
-    fmt::Debug,
-    fs::{File, OpenOptions},
-    io,
-    os::unix::fs::{FileExt, OpenOptionsExt},
-    path::Path,
-    sync::Arc,
-};
+use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::NodeId;
@@ -20,9 +13,9 @@ use redb::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-pub use self::copy::Parts as SnapshotParts;
 use self::{
     copy::Unfinished,
+    files::SystemFiles,
     journal::{Journal, Records},
 };
 use crate::{
@@ -30,6 +23,11 @@ use crate::{
     encoding::{decode, encode},
     replica::{HardState, Identity, Image, LogEntry, Position, Start, Write},
     state::State,
+};
+
+pub use self::{
+    copy::Parts as SnapshotParts,
+    files::{Blocks, Files},
 };
 
 /// Version of the file. An older quorate refuses a newer one.
@@ -85,45 +83,6 @@ fn failed(e: impl Into<redb::Error>) -> DiskError {
         redb::Error::Corrupted(what) => DiskError::Damaged(what),
         redb::Error::Io(e) => e.into(),
         e => DiskError::Io(e.to_string()),
-    }
-}
-
-/// The bytes of a file, so that the simulator can lose some of them.
-pub trait Blocks: Debug + Send + Sync + 'static {
-    /// Size in bytes.
-    ///
-    /// # Errors
-    /// The system's error, here and below.
-    fn size(&self) -> io::Result<u64>;
-    /// Fills `out` with the bytes from `offset` on.
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-    /// Writes bytes. They may be lost until the next [`Blocks::sync`].
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Changes the size. New bytes are 0.
-    fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Returns when everything that was written is safe.
-    fn sync(&self) -> io::Result<()>;
-}
-
-impl Blocks for File {
-    fn size(&self) -> io::Result<u64> {
-        Ok(self.metadata()?.len())
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.read_exact_at(out, offset)
-    }
-
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        File::set_len(self, len)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        self.sync_data()
     }
 }
 
@@ -199,22 +158,25 @@ impl Disk {
     /// # Errors
     /// [`DiskError`]. The file stays as it is.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
-        if !path.try_exists()? {
-            // A crash while a file is created leaves one that cannot be opened.
-            let new = path.with_extension("new");
-            let mut options = OpenOptions::new();
-            // Values may be secret.
-            options.read(true).write(true).create(true).truncate(true).mode(0o600);
-            drop(Parts::open(Box::new(options.open(&new)?))?);
-            File::open(&new)?.sync_all()?;
-            std::fs::rename(&new, path)?;
-            let dir = path.parent().unwrap_or(Path::new("."));
-            File::open(dir)?.sync_all()?;
+        Self::open_in(&SystemFiles, path)
+    }
+
+    /// The same in another file system.
+    ///
+    /// # Errors
+    /// As [`Disk::open`].
+    pub fn open_in(files: &'static dyn Files, path: &Path) -> Result<Self, DiskError> {
+        match files.open(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                // A crash while a file is created leaves one that cannot be opened.
+                let new = path.with_extension("new");
+                drop(Parts::open(files.create(&new)?)?);
+                files.publish(&new, path)?;
+            }
+            found => drop(found?),
         }
         let path = path.to_owned();
-        Self::new(Box::new(move || {
-            Ok(Box::new(OpenOptions::new().read(true).write(true).open(&path)?))
-        }))
+        Self::new(Box::new(move || Ok(files.open(&path)?)))
     }
 
     /// Opens the file that `blocks` returns, or creates it if it is empty.
@@ -439,6 +401,7 @@ fn write_one(
 }
 
 mod copy;
+mod files;
 mod journal;
 #[cfg(test)]
 mod tests;

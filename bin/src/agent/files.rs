@@ -1,7 +1,6 @@
 //! The limit of open files, which also limits connections.
 
 use net_tokio::http::MAX_CONNECTIONS;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Open files that the agent needs for everything except HTTP.
 const OTHERS: u64 = 5_000;
@@ -11,10 +10,7 @@ const ENOUGH: usize = 10_000;
 /// Raises the limit of open files as far as the system permits, as Go programs do. Returns the
 /// number of HTTP connections that fit, and a warning if there are few.
 pub(crate) fn raise_limit() -> (usize, Option<String>) {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // This fails only if the system has lowered the limit meanwhile. The old one stays then.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    connections(getrlimit(Resource::Nofile).current)
+    connections(quorate_host::process::raise_file_limit())
 }
 
 fn connections(files: Option<u64>) -> (usize, Option<String>) {

@@ -1,32 +1,21 @@
 //! `auto_reload_config`: reloads the configuration when its files change.
 
-use std::{
-    fs::{self, Metadata},
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use net_tokio::http::ReloadSender;
-use tokio::{sync::oneshot, task::spawn_blocking, time::sleep};
+use quorate_host::{
+    fs::{self, Metadata},
+    thread::spawn_blocking,
+};
+use tokio::{sync::oneshot, time::sleep};
 
 use crate::config::{files::Format, settings::Given};
 
 /// Time between two looks at the files. Those that are still being written change in the meantime.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What tells one state of a file from another: its inode, its size, and the time of its last
-/// change in seconds and nanoseconds.
-type Mark = (u64, u64, i64, i64);
-
-/// Each file with its mark. `None`: it cannot be read.
-type Seen = Vec<(PathBuf, Option<Mark>)>;
-
-fn mark(path: &Path) -> Option<Mark> {
-    // Also of the target of a link, which tools exchange to change several files at once.
-    let of = |m: Metadata| (m.ino(), m.size(), m.mtime(), m.mtime_nsec());
-    fs::metadata(path).ok().map(of)
-}
+/// Each file with its inode, size and time. `None`: it cannot be read.
+type Seen = Vec<(PathBuf, Option<Metadata>)>;
 
 fn look(given: &[Given]) -> Seen {
     let files = |given: &Given| {
@@ -34,15 +23,15 @@ fn look(given: &[Given]) -> Seen {
         let counts = |path: &PathBuf| given.has_any_name || Format::of_file(path).is_some();
         match fs::read_dir(&given.path) {
             Ok(entries) => {
-                let all = entries.flatten().map(|entry| entry.path());
-                let mut files: Vec<_> = all.filter(counts).collect();
+                let mut files: Vec<_> = entries.into_iter().filter(counts).collect();
                 files.sort();
                 files
             }
             Err(_) => vec![given.path.clone()],
         }
     };
-    given.iter().flat_map(files).map(|path| (path.clone(), mark(&path))).collect()
+    // Also of the target of a link, which tools exchange to change several files at once.
+    given.iter().flat_map(files).map(|path| (path.clone(), fs::metadata(&path).ok())).collect()
 }
 
 /// Asks for a reload after each change of these files and directories, as soon as they have stayed

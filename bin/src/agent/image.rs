@@ -3,11 +3,13 @@
 //! variables. Data is in `/consul/data`, unless a setting says otherwise.
 
 use std::{
-    env, io,
+    io,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::Command,
 };
+
+use quorate_host::{fs, process};
 
 use crate::config::{addr::Host, error::ConfigError, files::Format, settings::Settings};
 
@@ -23,7 +25,7 @@ const DATA: (&str, &str) = ("CONSUL_DATA_DIR", "data");
 /// The arguments without the name of the program, which may come first in the image.
 pub(crate) fn arguments(words: &[String]) -> &[String] {
     match words {
-        [first, rest @ ..] if env::var_os(PLACE).is_some() && is_own_name(first) => rest,
+        [first, rest @ ..] if process::variable_os(PLACE).is_some() && is_own_name(first) => rest,
         _ => words,
     }
 }
@@ -40,7 +42,7 @@ fn is_own_name(word: &str) -> bool {
 /// The program exists, but cannot be started.
 pub(crate) fn start_other(words: &[String]) -> io::Result<()> {
     let [program, arguments @ ..] = words else { return Ok(()) };
-    if env::var_os(PLACE).is_none() {
+    if process::variable_os(PLACE).is_none() {
         return Ok(());
     }
     match Command::new(program).args(arguments).exec() {
@@ -68,7 +70,7 @@ impl Image {
         let data = directory(DATA).join("quorate");
         // Version 0.3.0 did not know the variable.
         let old = place.join(DATA.1).join("quorate");
-        let is_old = !data.exists() && old.join("node-id").exists();
+        let is_old = !fs::exists(&data) && fs::exists(old.join("node-id"));
         Self {
             config: Some(directory(CONFIG)),
             data: Some(if is_old { old } else { data }),
@@ -82,7 +84,7 @@ impl Image {
     /// # Errors
     /// [`ConfigError`] with the file or variable, and the position in it.
     pub(super) fn add_files(&self, settings: &mut Settings) -> Result<(), ConfigError> {
-        if let Some(directory) = self.config.as_ref().filter(|path| path.is_dir()) {
+        if let Some(directory) = self.config.as_ref().filter(|path| fs::is_dir(path)) {
             settings.add_path(directory, None)?;
         }
         settings.add_text(Path::new(JSON), Format::Json, &self.json)

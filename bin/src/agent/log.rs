@@ -5,10 +5,10 @@
 use std::{
     io::{self, Write},
     sync::{Arc, Mutex, PoisonError},
-    time::SystemTime,
 };
 
 use net_tokio::http::LogSource;
+use quorate_host::clock;
 use tracing::{level_filters::LevelFilter, warn};
 use tracing_subscriber::{
     Layer, Registry, filter::Targets, fmt::MakeWriter, layer::SubscriberExt, reload,
@@ -26,9 +26,10 @@ use crate::config::plan::log::{LogLevel, LogPlan};
 
 /// Where the log goes. Clones share the destinations.
 #[derive(Clone, Debug)]
-pub(super) struct Sink {
+pub(crate) struct Sink {
     file: Option<Arc<Mutex<LogFile>>>,
-    queue: Queue,
+    /// `None`: the caller has the log.
+    queue: Option<Queue>,
     /// Changes the log level at run time.
     filter: reload::Handle<Targets, Registry>,
     monitor: Monitor,
@@ -57,7 +58,7 @@ impl Sink {
 
     /// Waits until all lines are written, for at most a second.
     pub(super) fn flush(&self) {
-        self.queue.flush();
+        self.queue.iter().for_each(Queue::flush);
     }
 }
 
@@ -66,7 +67,7 @@ impl Sink {
 fn write(text: &[u8], file: Option<&Mutex<LogFile>>) {
     if let Some(file) = file {
         let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-        file.write(text, SystemTime::now());
+        file.write(text, clock::now());
     }
     let mut out = io::stdout().lock();
     let _ = out.write_all(text).and_then(|()| out.flush());
@@ -74,7 +75,7 @@ fn write(text: &[u8], file: Option<&Mutex<LogFile>>) {
 
 impl Write for Sink {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.queue.push(line);
+        self.queue.iter().for_each(|queue| queue.push(line));
         Ok(line.len())
     }
 
@@ -103,7 +104,7 @@ pub(super) fn init(plan: &LogPlan) -> io::Result<Sink> {
     let queue = Queue::new(move |text| write(text, own_file.as_deref()))?;
     let (monitor_filter, monitor_handle) = reload::Layer::new(Targets::new());
     let monitor = Monitor::new(monitor_handle);
-    let sink = Sink { file, queue, filter: handle, monitor: monitor.clone() };
+    let sink = Sink { file, queue: Some(queue), filter: handle, monitor: monitor.clone() };
     let syslog = plan.syslog.map(|facility| Syslog::new(DEV_LOG, facility));
     let is_missing = syslog.as_ref().is_some_and(|syslog| !syslog.is_connected());
     let lines = tracing_subscriber::fmt::layer()
@@ -123,6 +124,12 @@ pub(super) fn init(plan: &LogPlan) -> io::Result<Sink> {
         );
     }
     Ok(sink)
+}
+
+/// Leaves the log to the subscriber that the thread has already. It never fails.
+pub(crate) fn inherit(_: &LogPlan) -> io::Result<Sink> {
+    let unused = || reload::Layer::new(Targets::new()).1;
+    Ok(Sink { file: None, queue: None, filter: unused(), monitor: Monitor::new(unused()) })
 }
 
 fn filter(level: LogLevel) -> Targets {

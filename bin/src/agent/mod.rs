@@ -16,19 +16,26 @@
 pub(crate) mod files;
 mod follow;
 pub(crate) mod image;
+#[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod log;
+#[expect(clippy::disallowed_methods, reason = "as `log`")]
 mod log_file;
+#[expect(clippy::disallowed_methods, reason = "as `log`")]
 mod log_line;
+#[expect(clippy::disallowed_methods, reason = "as `log`")]
 mod log_queue;
 mod monitor;
 mod pid_file;
 mod reload;
 pub(crate) mod run;
+#[expect(clippy::disallowed_methods, reason = "as `log`")]
 mod syslog;
 pub(crate) mod systemd;
 mod watches;
 
-use std::{env, path::Path, process::ExitCode, sync::Arc};
+use std::{io, path::Path, process::ExitCode, sync::Arc};
+
+use quorate_host::process;
 
 use crate::{
     cli::{parse::Parsed, table::UNTIL_STDIN_ENDS},
@@ -47,6 +54,8 @@ use image::Image;
 use log::Sink;
 use run::refuse;
 
+pub(crate) use log::inherit as inherit_log;
+
 /// Starts the log of a process that is no agent, on standard output.
 ///
 /// # Errors
@@ -60,26 +69,6 @@ pub(crate) fn log_for(level: &str, is_json: bool) -> Result<(), String> {
 
 /// Runs an agent until it exits.
 pub(crate) fn command(p: &Parsed) -> ExitCode {
-    // A reload uses the same host data, so that it does not see changes that need a restart.
-    let host = Host::current();
-    let plan = match plan(p, &host) {
-        Ok(plan) => plan,
-        Err(e) => return refuse(&e.to_string()),
-    };
-    let sink = match log::init(&plan.log) {
-        Ok(sink) => sink,
-        Err(e) => {
-            let path = plan.log.file.as_deref().unwrap_or(Path::new("")).display();
-            return refuse(&format!("log_file {path} cannot be opened: {e}"));
-        }
-    };
-    let code = start(p, plan, sink.clone(), host);
-    sink.flush();
-    code
-}
-
-/// Runs the agent, as soon as the log works.
-fn start(p: &Parsed, plan: Plan, sink: Sink, host: Host) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // Used for name resolution and disk access only.
@@ -89,12 +78,32 @@ fn start(p: &Parsed, plan: Plan, sink: Sink, host: Host) -> ExitCode {
         Ok(runtime) => runtime,
         Err(e) => return refuse(&format!("cannot start the event loop: {e}")),
     };
+    let code = runtime.block_on(serve(p, log::init));
+    // Do not wait for a name resolution that hangs.
+    runtime.shutdown_background();
+    code
+}
+
+/// The same on the current event loop.
+pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink>) -> ExitCode {
+    // A reload uses the same host data, so that it does not see changes that need a restart.
+    let host = Host::current();
+    let plan = match plan(p, &host) {
+        Ok(plan) => plan,
+        Err(e) => return refuse(&e.to_string()),
+    };
+    let sink = match start_log(&plan.log) {
+        Ok(sink) => sink,
+        Err(e) => {
+            let path = plan.log.file.as_deref().unwrap_or(Path::new("")).display();
+            return refuse(&format!("log_file {path} cannot be opened: {e}"));
+        }
+    };
     let until_stdin_ends = p.switch(UNTIL_STDIN_ENDS) == Some(true);
     let words = p.clone();
     let replan = Arc::new(move || self::plan(&words, &host));
-    let code = runtime.block_on(run::run(plan, sink, replan, until_stdin_ends));
-    // Do not wait for a name resolution that hangs.
-    runtime.shutdown_background();
+    let code = run::run(plan, sink.clone(), replan, until_stdin_ends).await;
+    sink.flush();
     code
 }
 
@@ -106,7 +115,7 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
     let mut settings = Settings::default();
     // As in Consul, the items of flags come first in a list, and other flags replace the files.
     add_flags(&mut settings, p, |target| matches!(target, Target::List(_)))?;
-    let image = Image::new(|name| env::var(name).ok());
+    let image = Image::new(process::variable);
     image.add_files(&mut settings)?;
     let format = Format::of_flag(p.one("config-format"))?;
     for (name, path) in p.interleaved(&["config-file", "config-dir"]) {
@@ -125,7 +134,7 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
         settings.data_dir = settings.data_dir.take().or(image.data());
     }
     if settings.atlas_join && settings.atlas_token.is_none() {
-        settings.atlas_token = env::var("ATLAS_TOKEN").ok();
+        settings.atlas_token = process::variable("ATLAS_TOKEN");
     }
     Plan::new(mode, settings, host)
 }

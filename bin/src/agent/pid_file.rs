@@ -1,11 +1,12 @@
 //! The file with the process ID (`-pid-file`). It is removed when the agent exits.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     process,
 };
 
+use quorate_host::fs::{self, WriteOptions};
 use tracing::warn;
 
 /// A PID file on disk. Dropping this value removes it.
@@ -31,7 +32,8 @@ impl PidFile {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir).map_err(failed)?;
         }
-        fs::OpenOptions::new().append(true).create(true).open(path).map_err(failed)?;
+        fs::File::open_with(path, WriteOptions { create: true, ..WriteOptions::APPEND })
+            .map_err(failed)?;
         Ok(Self(path.to_owned()))
     }
 

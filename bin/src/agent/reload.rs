@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use net_tokio::{certificates::tls::reread, handle::AgentHandle, services::LocalError};
+use quorate_host::thread::spawn_blocking;
 use tracing::{info, warn};
 
 use super::{log::Sink, watches::Watches};
@@ -132,7 +133,7 @@ where
     E: ToString + Send + 'static,
 {
     let with = with.clone();
-    let done = tokio::task::spawn_blocking(move || work(&with).map_err(|e| e.to_string())).await;
+    let done = spawn_blocking(move || work(&with).map_err(|e| e.to_string())).await;
     done.unwrap_or_else(|e| Err(e.to_string()))
 }
 

@@ -9,9 +9,12 @@ use net_tokio::{
     start::{Agent, AgentConfig, StartError},
 };
 use quorate_core::Role;
+use quorate_host::{
+    fs,
+    process::{Signal, Signals},
+};
 use sd_notify::NotifyState;
 use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot},
     time::timeout,
 };
@@ -70,8 +73,8 @@ enum Request {
 /// The sources of all requests.
 struct Requests {
     exits: ExitRequests,
-    hangup: Signal,
-    metrics: Signal,
+    hangup: Signals,
+    metrics: Signals,
     /// Reloads over HTTP.
     reloads: mpsc::Receiver<oneshot::Sender<Result<String, String>>>,
     /// Receives the result of the current reload, if it came over HTTP.
@@ -80,8 +83,8 @@ struct Requests {
 
 /// The sources of requests that end the process.
 struct ExitRequests {
-    interrupt: Signal,
-    terminate: Signal,
+    interrupt: Signals,
+    terminate: Signals,
     stdin: Option<oneshot::Receiver<()>>,
 }
 
@@ -108,14 +111,14 @@ impl Requests {
     fn new(until_stdin_ends: bool) -> io::Result<(Self, ReloadSender)> {
         let (sender, reloads) = mpsc::channel(1);
         let exits = ExitRequests {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
+            interrupt: Signals::catch(Signal::Interrupt)?,
+            terminate: Signals::catch(Signal::Terminate)?,
             stdin: until_stdin_ends.then(watch_stdin),
         };
-        let hangup = signal(SignalKind::hangup())?;
-        let metrics = signal(SignalKind::user_defined1())?;
+        let hangup = Signals::catch(Signal::Hangup)?;
+        let metrics = Signals::catch(Signal::User1)?;
         // Without this, it would end the process.
-        drop(signal(SignalKind::user_defined2())?);
+        drop(Signals::catch(Signal::User2)?);
         Ok((Self { exits, hangup, metrics, reloads, waiting: None }, sender))
     }
 
@@ -162,6 +165,7 @@ impl Requests {
 }
 
 /// Resolves when standard input is closed. It uses a thread, as not every system can poll a pipe.
+#[expect(clippy::disallowed_methods, reason = "only for child processes of the demo")]
 pub(crate) fn watch_stdin() -> oneshot::Receiver<()> {
     let (tx, rx) = oneshot::channel();
     thread::spawn(move || {
@@ -177,7 +181,7 @@ fn warn_about_files(plan: &Plan) {
     let told = check_certificates(plan, |e| Err(ConfigError::Tls(e)));
     told.iter().flatten().for_each(|w| warn!("{w}"));
     // Somebody may have only exchanged the program.
-    if plan.agent.data_dir.as_ref().is_some_and(|dir| dir.join("serf/local.snapshot").exists()) {
+    if plan.agent.data_dir.as_ref().is_some_and(|dir| fs::exists(dir.join("serf/local.snapshot"))) {
         warn!(
             "the data directory has files of Consul, which quorate does not read: it starts \
              without the keys and services in them. docs/moving-from-consul.md says how to move"

@@ -1,7 +1,6 @@
 //! Tells systemd what the agent does, if a unit with `Type=notify` has started it.
 
 use std::{
-    env,
     ffi::OsStr,
     io,
     os::unix::net::{SocketAddr, UnixDatagram},
@@ -9,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_host::process;
 use sd_notify::NotifyState;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -37,7 +37,9 @@ pub(super) async fn starting<T>(start: impl Future<Output = T>) -> T {
 
 /// Sends a change of state. Failures are logged.
 pub(crate) fn notify(state: &[NotifyState<'_>]) {
-    let Some(socket) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return };
+    let Some(socket) = process::variable_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
+        return;
+    };
     let text: String = state.iter().map(|state| format!("{state}\n")).collect();
     let sent = address(&socket).and_then(|address| {
         let socket = UnixDatagram::unbound()?;

@@ -33,9 +33,9 @@ use net_tokio::{
     http::HttpStreams,
     proxy::PortOwners,
 };
+use quorate_host::net::{TcpStream, unix};
 use tokio::{
     io::duplex,
-    net::{TcpStream, UnixStream},
     time::{Instant, timeout},
 };
 
@@ -329,7 +329,7 @@ impl Client {
             Way::Endpoint(Endpoint::Unix(file)) => {
                 let failed = |e| format!("dial unix {}: connect: {}", file.display(), reason(&e));
                 authority = "localhost".into();
-                let stream = UnixStream::connect(file).await.map_err(failed)?;
+                let stream = unix::connect(file).await.map_err(failed)?;
                 self.secure(stream, &authority).await?
             }
             Way::Own(server) => {
@@ -435,7 +435,7 @@ const REFUSED: &str = "; is an agent running there? -http-addr names another one
 
 /// Connects to an agent. The errors are in Go's words.
 async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
-    let connected = connect::connect(host, port, Instant::now() + CONNECT_TIMEOUT).await;
+    let connected = connect::open(host, port, Instant::now() + CONNECT_TIMEOUT).await;
     connected.map_err(|e| match e {
         ConnectError::Lookup { host, .. } => format!("dial tcp: lookup {host}: no such host"),
         ConnectError::Address { to, cause } if cause.kind() == io::ErrorKind::TimedOut => {

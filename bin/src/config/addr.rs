@@ -8,12 +8,16 @@ use std::{
     env,
     ffi::OsString,
     fmt,
-    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr},
 };
 
-use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags as Flags, sys::socket::SockaddrStorage};
-
 use net_tokio::http::IpNet;
+use nix::net::if_::InterfaceFlags as Flags;
+use quorate_host::{
+    fs,
+    net::{self, Interface},
+    process,
+};
 
 /// Examples of templates, for error messages.
 const FORMS: &str = "{{ GetPrivateIP }} or {{ GetInterfaceIP \"eth0\" }}";
@@ -151,31 +155,25 @@ fn is_routable_v6(ip: IpAddr) -> bool {
 impl Host {
     /// Reads name and addresses from the system. Anything that cannot be read stays empty.
     pub(crate) fn current() -> Self {
-        let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let name = process::host_name();
         // The system lists all interfaces, then IPv4 addresses, then IPv6 addresses.
         let mut interfaces: Vec<String> = Vec::new();
         let mut addrs = Vec::new();
-        for entry in getifaddrs().into_iter().flatten() {
-            if !interfaces.contains(&entry.interface_name) {
-                interfaces.push(entry.interface_name.clone());
+        for Interface { name, flags, address } in net::interfaces() {
+            if !interfaces.contains(&name) {
+                interfaces.push(name.clone());
             }
-            let Some(ip) = entry.address.as_ref().and_then(ip_of) else { continue };
-            let prefix = match entry.netmask.as_ref().and_then(ip_of) {
-                Some(IpAddr::V4(mask)) => mask.to_bits().leading_ones(),
-                Some(IpAddr::V6(mask)) => mask.to_bits().leading_ones(),
-                None => 128,
-            };
-            addrs.push(HostAddr {
-                interface: entry.interface_name,
-                flags: entry.flags,
+            addrs.extend(address.map(|(ip, prefix)| HostAddr {
+                interface: name,
+                flags,
                 ip,
-                prefix: prefix as u8,
-            });
+                prefix,
+            }));
         }
         addrs.sort_by_key(|a: &HostAddr| interfaces.iter().position(|i| *i == a.interface));
         let outbound = outbound();
         let default = addrs.iter().find(|a| Some(a.ip) == outbound);
-        let path = env::var_os("PATH").unwrap_or_default();
+        let path = process::variable_os("PATH").unwrap_or_default();
         let default_interface = default.map(|a| a.interface.clone());
         interfaces.retain(|name| bridges::has_only_guests(name));
         Self { name, default_interface, guest_bridges: interfaces, addrs, path }
@@ -202,7 +200,7 @@ impl Host {
 
     /// Whether a program is installed.
     pub(crate) fn has_program(&self, name: &str) -> bool {
-        env::split_paths(&self.path).any(|dir| dir.join(name).is_file())
+        env::split_paths(&self.path).any(|dir| fs::is_file(dir.join(name)))
     }
 
     /// The addresses of interfaces that are up, except those that need the name of an interface.
@@ -289,22 +287,13 @@ impl Host {
     }
 }
 
-fn ip_of(addr: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = addr.as_sockaddr_in().map(|a| a.ip().into());
-    v4.or_else(|| addr.as_sockaddr_in6().map(|a| a.ip().into()))
-}
-
-/// The local address of the default route. Connecting a UDP socket sends nothing.
+/// The local address of the default route.
 fn outbound() -> Option<IpAddr> {
     // Addresses reserved for documentation (RFC 5737, RFC 3849). They are not local, so the system
     // uses the default route.
-    ["198.51.100.1:9", "[2001:db8::1]:9"].iter().find_map(|far| {
-        let far: SocketAddr = far.parse().ok()?;
-        let any = if far.is_ipv4() { ANY } else { ANY_V6 };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(far).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    })
+    ["198.51.100.1:9", "[2001:db8::1]:9"]
+        .iter()
+        .find_map(|far| net::source_for(far.parse().ok()?).ok())
 }
 
 /// The loopback address.

@@ -7,12 +7,12 @@
 use std::{
     borrow::Cow,
     collections::BTreeSet,
-    fs,
     io::ErrorKind,
     path::{Path, PathBuf},
 };
 
 use net_tokio::base::input::read_limited;
+use quorate_host::fs;
 use store::text::{
     Entry, Tree, hcl,
     json::{self, LastComma},
@@ -78,16 +78,15 @@ impl Settings {
     ) -> Result<(), ConfigError> {
         self.paths.push(Given { path: path.to_owned(), has_any_name: format.is_some() });
         let unreadable = |cause| ConfigError::Read { path: path.to_owned(), cause };
-        if !fs::metadata(path).map_err(unreadable)?.is_dir() {
+        if !fs::metadata(path).map_err(unreadable)?.is_dir {
             return self.add_file(path, format);
         }
         let mut files: Vec<PathBuf> = Vec::new();
-        for entry in fs::read_dir(path).map_err(unreadable)? {
-            let path = entry.map_err(unreadable)?.path();
+        for path in fs::read_dir(path).map_err(unreadable)? {
             // Skip directories, and also pipes and devices, which may be endless. While Emacs edits
             // a file, there is a link such as `.#agent.hcl` beside it, which leads nowhere.
             let is_mark = path.file_name().is_some_and(|n| n.as_encoded_bytes().starts_with(b".#"));
-            let is_other = is_mark || path.metadata().is_ok_and(|m| !m.is_file());
+            let is_other = is_mark || fs::metadata(&path).is_ok_and(|m| !m.is_file);
             if !is_other {
                 files.push(path);
             }

@@ -2,11 +2,12 @@
 
 use std::{
     io,
-    net::{IpAddr, UdpSocket},
+    net::IpAddr,
     path::{Path, PathBuf},
 };
 
 use net_tokio::{certificates::tls::TlsError, services::LocalError};
+use quorate_host::{fs, net::check_local};
 use rustix::fs::{Access, access};
 
 use super::{
@@ -136,7 +137,7 @@ fn obstacles(plan: &Plan) -> Vec<String> {
     for (key, ip) in [("bind_addr", plan.agent.pool.bind.ip())].into_iter().chain(http).chain(dns) {
         // Any free port will do. Those of the plan may be in use by the running agent.
         if !seen.contains(&ip)
-            && let Err(e) = UdpSocket::bind((ip, 0))
+            && let Err(e) = check_local(ip)
         {
             found.push(format!("an agent cannot listen on {ip} on this host: {e} ({key})"));
         }
@@ -159,11 +160,11 @@ fn obstacles(plan: &Plan) -> Vec<String> {
 
 /// The path, or the directory in which it would be created, if this user cannot write to it.
 fn unwritable(path: &Path) -> Option<(PathBuf, io::Error)> {
-    let existing = path.ancestors().find(|path| path.exists());
+    let existing = path.ancestors().find(|path| fs::exists(path));
     let at = existing.filter(|at| !at.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let wanted = if at == path && at.is_file() {
+    let wanted = if at == path && fs::is_file(at) {
         Access::WRITE_OK
-    } else if at.is_dir() {
+    } else if fs::is_dir(at) {
         Access::WRITE_OK | Access::EXEC_OK
     } else {
         return Some((at.to_owned(), io::ErrorKind::NotADirectory.into()));

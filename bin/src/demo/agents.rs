@@ -186,7 +186,7 @@ fn kill(children: &mut [Child]) {
 /// Creates a temporary directory with a random name.
 fn new_dir() -> std::io::Result<PathBuf> {
     let mut random = [0; 8];
-    getrandom::fill(&mut random).map_err(std::io::Error::other)?;
+    quorate_host::random::fill(&mut random).map_err(std::io::Error::other)?;
     let name = format!("quorate-demo-{:016x}", u64::from_le_bytes(random));
     let dir = Path::new(&std::env::temp_dir()).join(name);
     fs::create_dir(&dir)?;

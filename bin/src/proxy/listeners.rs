@@ -2,39 +2,35 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs},
-    os::{
-        fd::{AsFd as _, OwnedFd},
-        unix::fs::{FileTypeExt as _, PermissionsExt as _},
-    },
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    os::fd::{AsFd as _, OwnedFd},
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
-    thread,
     time::Duration,
 };
 
 use net_tokio::proxy::{
     Caller, Callers, Proxy, Socket as _, Stream, System, Targets, kernel,
     plan::{Address, Destination, PATIENCE_MS, Setup, Upstream, join},
-    prepare, watch,
+    watch,
 };
-use socket2::{Domain, SockAddr, Socket, Type};
+use quorate_host::thread;
 use tokio::{
-    io::{Interest, unix::AsyncFd},
-    runtime::{Builder, Handle},
+    runtime::Handle,
     task::AbortHandle,
     time::{Instant, sleep},
 };
 
-use super::feed::Destinations;
+use super::{
+    feed::Destinations,
+    listener::{Accepted, Listener},
+};
 
 /// Time after an error of the system, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The system may allow fewer connections to wait.
-const BACKLOG: i32 = 4096;
 /// Time between two looks at whether an interface has got an address in the virtual range.
 const RANGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Stands for the address of the socket that gets the connections to all virtual addresses.
@@ -70,12 +66,7 @@ impl Shared {
         callers: Callers,
         threads: usize,
     ) -> io::Result<Self> {
-        let start = |_| {
-            let runtime = Builder::new_current_thread().enable_all().build()?;
-            let handle = runtime.handle().clone();
-            let run = move || runtime.block_on(std::future::pending::<()>());
-            thread::Builder::new().name("connections".into()).spawn(run).map(|_| handle)
-        };
+        let start = |_| thread::event_loop("connections");
         let threads = (0..threads.max(1)).map(start).collect::<io::Result<_>>()?;
         Ok(Self {
             proxy,
@@ -87,12 +78,8 @@ impl Shared {
     }
 
     /// Lets the next thread do something with a connection.
-    fn pass<F>(
-        &self,
-        socket: Socket,
-        is_tcp: bool,
-        work: impl FnOnce(Arc<Proxy>, Stream) -> F + Send + 'static,
-    ) where
+    fn pass<F>(&self, socket: Accepted, work: impl FnOnce(Arc<Proxy>, Stream) -> F + Send + 'static)
+    where
         F: Future<Output = ()> + Send,
     {
         let thread = &self.threads[self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len()];
@@ -101,21 +88,15 @@ impl Shared {
         thread.spawn(async move {
             // Once the connection is open, its own task counts it.
             let _counted = counted;
-            match socket.set_nonblocking(true).and_then(|()| Stream::new(socket.into(), is_tcp)) {
+            match socket.into_stream() {
                 Ok(stream) => work(proxy, stream).await,
                 Err(e) => proxy.warn(format!("connection not accepted: {e}")),
             }
         });
     }
 
-    fn let_out(
-        &self,
-        (socket, is_tcp): (Socket, bool),
-        caller: Caller,
-        targets: Arc<Targets>,
-        ms: u32,
-    ) {
-        self.pass(socket, is_tcp, move |proxy, stream| async move {
+    fn let_out(&self, socket: Accepted, caller: Caller, targets: Arc<Targets>, ms: u32) {
+        self.pass(socket, move |proxy, stream| async move {
             let patience = Duration::from_millis(ms.into());
             let done = match proxy.screen(&caller, &targets, patience).await {
                 Ok(()) => {
@@ -131,17 +112,19 @@ impl Shared {
     }
 
     /// A connection to a virtual address.
-    fn take_virtual(&self, socket: Socket, from: &SockAddr) {
+    fn take_virtual(&self, socket: Accepted, from: Option<SocketAddr>) {
+        let (Accepted::Os(socket, _), Some(SocketAddr::V4(from))) = (socket, from) else { return };
         let to = socket.local_addr().ok().and_then(|to| to.as_socket_ipv4());
-        let ends = from.as_socket_ipv4().zip(to).filter(|(_, to)| !to.ip().is_loopback());
-        let Some((from, to)) = ends else { return };
+        let Some(to) = to.filter(|to| !to.ip().is_loopback()) else { return };
         let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
         let destination = Destination { name: to.ip().to_string(), ..Destination::default() };
         let found = callers.identify(&self.proxy.setup(), from, to).and_then(|caller| {
             self.destinations.get_for(&destination, &caller).map(|targets| (caller, targets))
         });
         match found {
-            Ok((caller, targets)) => self.let_out((socket, true), caller, targets, PATIENCE_MS),
+            Ok((caller, targets)) => {
+                self.let_out(Accepted::Os(socket, true), caller, targets, PATIENCE_MS)
+            }
             Err(why) => {
                 // The program gets a reset, unless it is gone.
                 let _ = socket.set_linger(Some(Duration::ZERO));
@@ -151,14 +134,14 @@ impl Shared {
     }
 
     /// Accepts connections. Never returns.
-    async fn accept(self: Arc<Self>, listener: Arc<AsyncFd<Socket>>, role: Role) {
+    async fn accept(self: Arc<Self>, listener: Arc<Listener>, role: Role) {
         // It is followed as long as somebody can connect.
         let targets = match &role {
             Role::Outgoing(_, upstream) => Some(self.destinations.get(&upstream.destination)),
             _ => None,
         };
         loop {
-            let (socket, from) = match listener.async_io(Interest::READABLE, Socket::accept).await {
+            let (socket, from) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(e) => {
                     self.proxy.warn(format!("connection not accepted: {e}"));
@@ -166,21 +149,20 @@ impl Shared {
                     continue;
                 }
             };
-            let ip = from.as_socket().map(|from| from.ip().to_canonical());
+            let ip = from.map(|from| from.ip().to_canonical());
             match (&role, &targets) {
                 (Role::Incoming(id), _) => {
                     let (id, from) = (id.clone(), ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
-                    self.pass(socket, ip.is_some(), move |proxy, stream| async move {
+                    self.pass(socket, move |proxy, stream| async move {
                         proxy.let_in::<System>(stream, id.as_deref(), from).await;
                     });
                 }
                 (Role::Outgoing(source, upstream), Some(targets)) => {
                     let about = format!("upstream={}", join(&upstream.listen.0, upstream.listen.1));
                     let caller = Caller { name: source.clone(), about, candidates: Vec::new() };
-                    let accepted = (socket, ip.is_some());
-                    self.let_out(accepted, caller, Arc::clone(targets), upstream.patience_ms);
+                    self.let_out(socket, caller, Arc::clone(targets), upstream.patience_ms);
                 }
-                _ => self.take_virtual(socket, &from),
+                _ => self.take_virtual(socket, from),
             }
             // A flood of connections must not keep the news of the agent out.
             tokio::task::consume_budget().await;
@@ -221,7 +203,7 @@ pub(super) fn wanted(
 
 /// A socket, and the task that accepts its connections.
 struct Open {
-    socket: Arc<AsyncFd<Socket>>,
+    socket: Arc<Listener>,
     task: Option<(Role, AbortHandle)>,
 }
 
@@ -246,16 +228,15 @@ pub(super) struct Listeners {
 impl Listeners {
     /// Adds a socket that listens.
     pub(super) fn add(&mut self, address: Address, socket: OwnedFd) -> io::Result<()> {
-        let socket = Arc::new(watch(socket)?);
+        let socket = Arc::new(Listener::Os(watch(socket)?));
         self.open.insert(address, Open { socket, task: None });
         Ok(())
     }
 
     /// The sockets with their addresses, for another process.
     pub(super) fn copies(&self) -> io::Result<(Vec<Address>, Vec<OwnedFd>)> {
-        let copy = |(address, open): (&Address, &Open)| {
-            Ok((address.clone(), open.socket.as_fd().try_clone_to_owned()?))
-        };
+        let copy =
+            |(address, open): (&Address, &Open)| Ok((address.clone(), open.socket.duplicate()?));
         self.open.iter().map(copy).collect()
     }
 
@@ -302,13 +283,14 @@ impl Listeners {
     fn listen(&mut self, address: &Address, role: &Role, setup: &Setup) {
         let (name, socket) = match (role, address) {
             (Role::Virtual, _) => ("virtual addresses".to_owned(), self.listen_virtual()),
-            (_, (path, 0)) => (path.clone(), listen_unix(path, mode(setup, path))),
+            (_, (path, 0)) => (path.clone(), Listener::unix(path, mode(setup, path))),
             (_, (host, port)) => {
-                (join(host, *port), listen_tcp(host, *port, matches!(role, Role::Incoming(_))))
+                (join(host, *port), Listener::tcp(host, *port, matches!(role, Role::Incoming(_))))
             }
         };
-        match socket.and_then(|socket| self.add(address.clone(), socket.into())) {
-            Ok(()) => {
+        match socket {
+            Ok(socket) => {
+                self.open.insert(address.clone(), Open { socket: Arc::new(socket), task: None });
                 self.problems.remove(address);
                 tracing::info!("listening on {name}");
             }
@@ -320,14 +302,15 @@ impl Listeners {
         }
     }
 
-    fn listen_virtual(&mut self) -> io::Result<Socket> {
-        let socket = listen_tcp("127.0.0.1", 0, false)?;
+    fn listen_virtual(&mut self) -> io::Result<Listener> {
+        let socket = Listener::tcp("127.0.0.1", 0, false)?;
+        let fd = socket.duplicate()?;
         let is_root = rustix::process::geteuid().is_root();
         let prepared = match is_root {
             true => kernel::prepare(None).map(|is_new| self.has_prepared |= is_new),
             false => Ok(()),
         };
-        let Err(e) = prepared.and_then(|()| kernel::attach(socket.as_fd())) else {
+        let Err(e) = prepared.and_then(|()| kernel::attach(fd.as_fd())) else {
             return Ok(socket);
         };
         let why = match e.kind() {
@@ -355,38 +338,4 @@ fn mode(setup: &Setup, path: &str) -> Option<u32> {
         setup.sidecars.values().filter_map(|s| s.settings["Upstreams"].as_array()).flatten();
     let own = all.find(|upstream| upstream["LocalBindSocketPath"] == path)?;
     u32::from_str_radix(own["LocalBindSocketMode"].as_str()?, 8).ok()
-}
-
-fn listen_unix(path: &str, mode: Option<u32>) -> io::Result<Socket> {
-    let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
-    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
-        fs::remove_file(path)?;
-    }
-    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    socket.bind(&SockAddr::unix(path)?)?;
-    if let Some(mode) = mode {
-        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
-    }
-    socket.set_nonblocking(true)?;
-    socket.listen(BACKLOG).map(|()| socket)
-}
-
-/// `is_public`: whether other hosts connect. They may reach this one at an address that it does not
-/// have itself.
-fn listen_tcp(host: &str, port: u16, is_public: bool) -> io::Result<Socket> {
-    let mut all: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
-    all.sort_by_key(SocketAddr::is_ipv6);
-    let address = *all.first().ok_or(io::ErrorKind::NotFound)?;
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    prepare(&socket)?;
-    match socket.bind(&address.into()) {
-        Err(e) if is_public && e.kind() == io::ErrorKind::AddrNotAvailable => {
-            let any = if address.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-            socket.bind(&SocketAddr::new(any, port).into())?;
-        }
-        bound => bound?,
-    }
-    socket.listen(BACKLOG).map(|()| socket)
 }

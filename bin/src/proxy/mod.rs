@@ -5,35 +5,57 @@
 //! thread talks to the agent and accepts connections. The others carry them.
 //!
 //! - `run` starts a proxy, and replaces it by a new program.
-//! - `listeners` has the ports.
+//! - `listeners` has the ports, and `listener` is one of them.
 //! - `handover` passes them to a new process.
 //! - `feed` brings certificates, rules and instances from the agent.
 //! - `envoy` reads the arguments and the file of Envoy.
 //! - `purpose` says what a proxy is for.
 
+#[expect(clippy::disallowed_methods, reason = "starts real processes")]
 mod envoy;
 mod feed;
+#[expect(clippy::disallowed_methods, reason = "starts real processes")]
 mod handover;
+mod listener;
 mod listeners;
 mod purpose;
 mod run;
 
-use std::process::ExitCode;
+use std::{path::Path, process::ExitCode};
 
 use net_tokio::proxy::kernel;
-use nix::unistd::User;
+use quorate_host::process;
 
-use crate::{agent, cli::parse::Parsed, client::options, output};
+use crate::{
+    agent,
+    cli::parse::Parsed,
+    client::{http::Client, options},
+    output,
+};
+use handover::Start;
 use purpose::Options;
 
 /// Runs a proxy until it gets a signal.
 pub(crate) fn command(p: &Parsed) -> ExitCode {
-    let client = match options::client(p, |name| std::env::var(name).ok()) {
-        Ok(client) => client,
-        Err(e) => return output::fail(&format!("Error connecting to the agent: {e}")),
-    };
     let level = p.one("log-level").unwrap_or("info");
-    start(level, p.switch("log-json") == Some(true), Options::of(p, client))
+    match client(p) {
+        Ok(client) => start(level, p.switch("log-json") == Some(true), Options::of(p, client)),
+        Err(code) => code,
+    }
+}
+
+/// The same on the current event loop, and with the caller's log.
+pub(crate) async fn serve(p: &Parsed) -> ExitCode {
+    match client(p).map(|client| Options::of(p, client)) {
+        Ok(Ok(options)) => exit_code(run::begin(options, Path::new("quorate"), Start::Fresh).await),
+        Ok(Err(e)) => exit_code(Err(e)),
+        Err(code) => code,
+    }
+}
+
+fn client(p: &Parsed) -> Result<Client, ExitCode> {
+    let client = options::client(p, process::variable);
+    client.map_err(|e| output::fail(&format!("Error connecting to the agent: {e}")))
 }
 
 /// Runs a proxy in the place of Envoy, if these are its arguments.
@@ -43,14 +65,16 @@ pub(crate) fn as_envoy(words: &[String]) -> Option<ExitCode> {
 }
 
 fn start(level: &str, is_json: bool, options: Result<Options, String>) -> ExitCode {
-    let done = agent::log_for(level, is_json).and(options).and_then(run::run);
+    exit_code(agent::log_for(level, is_json).and(options).and_then(run::run))
+}
+
+fn exit_code(done: Result<(), String>) -> ExitCode {
     done.map_or_else(|e| output::fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
 }
 
 /// `connect prepare`: does for virtual addresses what needs root.
 pub(crate) fn prepare(p: &Parsed) -> ExitCode {
-    let find =
-        |name: &str| name.parse().ok().or_else(|| Some(User::from_name(name).ok()??.uid.as_raw()));
+    let find = |name: &str| name.parse().ok().or_else(|| process::user_id(name));
     let (done, what) = match (p.switch("remove"), p.given("user").map(|name| (name, find(name)))) {
         (Some(true), _) => (kernel::remove(), "Virtual addresses are removed from this host.\n"),
         (_, Some((name, None))) => {

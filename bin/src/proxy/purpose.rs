@@ -70,7 +70,7 @@ impl Options {
     /// What is wrong with them.
     pub(super) fn of(p: &Parsed, client: Client) -> Result<Self, String> {
         let from_env = |flag, name| {
-            let variable = std::env::var(name).ok().filter(|value| !value.is_empty());
+            let variable = quorate_host::process::variable(name).filter(|value| !value.is_empty());
             p.given(flag).map(str::to_owned).or(variable)
         };
         let id = from_env("proxy-id", "CONNECT_PROXY_ID");

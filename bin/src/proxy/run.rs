@@ -5,7 +5,6 @@ use std::{
     collections::BTreeMap,
     future::pending,
     io,
-    num::NonZero,
     path::Path,
     pin::Pin,
     sync::{Arc, PoisonError},
@@ -17,11 +16,11 @@ use net_tokio::proxy::{
     Callers, Proxy, kernel,
     plan::{Address, Destination, Setup},
 };
+use quorate_host::process::{Signal, Signals};
 use sd_notify::NotifyState;
 use tokio::{
     io::AsyncReadExt as _,
     net::UnixStream,
-    signal::unix::{SignalKind, signal},
     sync::watch,
     time::{interval, sleep, timeout},
 };
@@ -53,14 +52,17 @@ pub(super) fn run(options: Options) -> Result<(), String> {
     raise_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| format!("cannot start the event loop: {e}"))?;
-    let done = runtime.block_on(async {
-        let client = options.client.clone().with_port_owners(Arc::default());
-        let request = options.purpose.begin(&client).await;
-        let (method, path) = request.map_err(|e| format!("cannot prepare the proxy: {e}"))?;
-        serve(options, (&method, &path), (&program, start)).await.map_err(|e| e.to_string())
-    });
+    let done = runtime.block_on(begin(options, &program, start));
     runtime.shutdown_background();
     done
+}
+
+/// The same on the current event loop.
+pub(super) async fn begin(options: Options, program: &Path, start: Start) -> Result<(), String> {
+    let client = options.client.clone().with_port_owners(Arc::default());
+    let request = options.purpose.begin(&client).await;
+    let (method, path) = request.map_err(|e| format!("cannot prepare the proxy: {e}"))?;
+    serve(options, (&method, &path), (program, start)).await.map_err(|e| e.to_string())
 }
 
 async fn serve(
@@ -69,7 +71,7 @@ async fn serve(
     (program, start): (&Path, Start),
 ) -> io::Result<()> {
     let (mut terminate, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        (Signals::catch(Signal::Terminate)?, Signals::catch(Signal::Interrupt)?);
     let proxy = Arc::new(Proxy::new(options.allows_plain_text));
     let client = Arc::new(options.client.clone().with_port_owners(Arc::clone(proxy.port_owners())));
     let (mut listeners, mut callers) = (Listeners::default(), Callers::default());
@@ -88,7 +90,7 @@ async fn serve(
         *proxy.port_owners().all() = legacy.port_owners;
         old = Some((handover::drive(line)?, legacy.destinations));
     }
-    let processors = || std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS);
+    let processors = || quorate_host::thread::parallelism().min(THREADS);
     let threads = options.threads.unwrap_or_else(processors);
     let shared = Arc::new(Shared::new(Arc::clone(&proxy), destinations, callers, threads)?);
     let (ports, changes) = watch::channel(None);
@@ -172,7 +174,7 @@ impl Running<'_> {
     /// Returns when another process has taken over, and all connections have ended. `old`: the
     /// line to the process that this one replaces, and what its programs have connected to.
     async fn run(&mut self, old: Option<(UnixStream, Vec<Destination>)>) -> io::Result<()> {
-        let mut hangup = signal(SignalKind::hangup())?;
+        let mut hangup = Signals::catch(Signal::Hangup)?;
         if let Some((mut line, destinations)) = old {
             let ready = async {
                 let _ = self.changes.wait_for(Option::is_some).await;

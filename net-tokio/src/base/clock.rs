@@ -1,22 +1,9 @@
 //! The driver's monotonic clock. It is a trait, so that tests can use simulated time.
 
-use std::{
-    future::Future,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{future::Future, time::Duration};
 
 use jiff::Timestamp;
 use quorate_core::Instant;
-
-/// The time since 1970, or zero if the host's clock shows an earlier time.
-pub(crate) fn since_epoch() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
-}
-
-/// The time by the clock of this host, in milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
-    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
-}
 
 /// Formats the time since 1970 as `2020-11-23` and `22:05:09`. The last year is 9999.
 pub(crate) fn date_and_time(since_epoch: Duration) -> (String, String) {

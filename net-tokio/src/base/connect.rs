@@ -6,10 +6,8 @@
 
 use std::{collections::VecDeque, error::Error, io, net::SocketAddr, pin::Pin, time::Duration};
 
-use tokio::{
-    net::{TcpStream, lookup_host},
-    time::{Instant, sleep, timeout_at},
-};
+use quorate_host::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::rustls;
 
 /// Time for which an address is tried alone.
@@ -40,7 +38,20 @@ pub enum ConnectError {
 ///
 /// # Errors
 /// [`ConnectError`]
-pub async fn connect(host: &str, port: u16, end: Instant) -> Result<TcpStream, ConnectError> {
+pub async fn connect(
+    host: &str,
+    port: u16,
+    end: Instant,
+) -> Result<tokio::net::TcpStream, ConnectError> {
+    let stream = open(host, port, end).await?.into_os();
+    stream.map_err(|cause| ConnectError::Lookup { host: host.to_owned(), cause })
+}
+
+/// The same, also on a simulated host.
+///
+/// # Errors
+/// [`ConnectError`]
+pub async fn open(host: &str, port: u16, end: Instant) -> Result<TcpStream, ConnectError> {
     let addrs = lookup(host, port, end).await;
     let addrs = addrs.map_err(|cause| ConnectError::Lookup { host: host.to_owned(), cause })?;
     let attempt = |to| async move {
@@ -61,8 +72,8 @@ pub async fn connect(host: &str, port: u16, end: Instant) -> Result<TcpStream, C
 /// The addresses of a host in the order in which to try them: IPv4 and IPv6 take turns, because
 /// often only one of them works.
 pub(crate) async fn lookup(host: &str, port: u16, end: Instant) -> io::Result<Vec<SocketAddr>> {
-    let found = timeout_at(end, lookup_host((host, port))).await;
-    let found: Vec<_> = found.map_err(|_| io::ErrorKind::TimedOut)??.collect();
+    let found = timeout_at(end, lookup_host(host, port)).await;
+    let found = found.map_err(|_| io::ErrorKind::TimedOut)??;
     if found.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(taking_turns(found)) }
 }
 
@@ -153,7 +164,7 @@ impl Limit {
 pub(crate) async fn dial(target: &str, limit: Limit) -> Result<TcpStream, String> {
     let connected = async {
         let (host, port) = host_and_port(target)?;
-        connect(host, port, limit.end).await.map_err(|e| match e {
+        open(host, port, limit.end).await.map_err(|e| match e {
             ConnectError::Lookup { host, cause } => no_host(&host, &cause),
             ConnectError::Address { cause, .. } if is_late(&cause) => "i/o timeout".into(),
             ConnectError::Address { cause, .. } => {

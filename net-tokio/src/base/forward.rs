@@ -8,9 +8,12 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
+use quorate_host::{
+    net::{TcpStream, UdpClient},
+    random,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, UdpSocket},
     sync::Semaphore,
     time::timeout,
 };
@@ -85,7 +88,7 @@ enum Reply {
 /// forge a reply.
 fn with_random_id(raw: &[u8]) -> io::Result<(u16, Vec<u8>)> {
     let mut id = [0; 2];
-    getrandom::fill(&mut id).map_err(io::Error::other)?;
+    random::fill(&mut id).map_err(io::Error::other)?;
     let mut packet = raw.to_vec();
     let head = packet.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?;
     head.copy_from_slice(&id);
@@ -112,14 +115,7 @@ fn is_bare_refusal(reply: &Message) -> bool {
 }
 
 async fn exchange(to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Reply> {
-    let any: SocketAddr = match to {
-        SocketAddr::V4(_) => ([0; 4], 0).into(),
-        SocketAddr::V6(_) => ([0; 16], 0).into(),
-    };
-    let socket = UdpSocket::bind(any).await?;
-    // With a connected socket, the kernel drops packets from other addresses, and reports if the
-    // port is closed.
-    socket.connect(to).await?;
+    let socket = UdpClient::connect(to).await?;
     let (id, packet) = with_random_id(raw)?;
     socket.send(&packet).await?;
     let mut buf = vec![0; MAX_DATAGRAM_BYTES];

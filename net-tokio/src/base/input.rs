@@ -2,10 +2,11 @@
 //! no size and may be endless, so the limit applies while it is read.
 
 use std::{
-    fs::File,
     io::{self, Read},
     path::Path,
 };
+
+use quorate_host::fs::File;
 
 /// The limit unless a kind of file has its own: the largest request body that an agent can accept.
 pub const MAX_INPUT_BYTES: u64 = 16 << 20;

@@ -1,10 +1,11 @@
 //! The sockets that wait for clients on this host, as Linux lists them. Nothing is sent to them.
 
 use std::{
-    fs::File,
     io::{self, BufRead as _, BufReader},
     net::{IpAddr, SocketAddr},
 };
+
+use quorate_host::fs::File;
 
 /// The protocol of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -33,13 +33,15 @@ mod sealed;
 mod writer;
 
 use std::{
-    fs::{File, OpenOptions, TryLockError},
     io::{self, BufWriter, Read, Write},
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use quorate_core::{Durable, Memory, NodeId, wire::Keyring};
+use quorate_host::{
+    fs::{self, File, WriteOptions},
+    random,
+};
 
 pub use catalog::{CATALOG, load_catalog};
 pub use format::SlotFault;
@@ -144,7 +146,7 @@ pub enum PersistError {
     Thread(String),
     /// The system gives no random bytes for a new id.
     #[error("the system gives no random bytes for a node id: {0}")]
-    Random(getrandom::Error),
+    Random(random::Error),
 }
 
 impl PersistError {
@@ -163,7 +165,8 @@ fn io_advice(e: &io::Error, path: &Path) -> String {
         // Names of users in a container mean nothing on the host, where the directory is.
         io::ErrorKind::PermissionDenied => {
             let user = rustix::process::geteuid().as_raw();
-            let directory = path.ancestors().find(|path| path.is_dir()).unwrap_or(path).display();
+            let directory =
+                path.ancestors().find(|path| fs::is_dir(path)).unwrap_or(path).display();
             return format!(
                 "the agent runs as user {user}, so make that the owner: chown -R {user} \
                  {directory} (if a host's directory is mounted there, run it on the host, for that \
@@ -219,7 +222,7 @@ impl DataDir {
     /// # Errors
     /// [`PersistError`]; nothing was changed.
     pub fn open(path: &Path, node_id: Option<NodeId>) -> Result<(Self, Durable), PersistError> {
-        std::fs::create_dir_all(path).map_err(|e| io_error("create", path, e))?;
+        fs::create_dir_all(path).map_err(|e| io_error("create", path, e))?;
         // Before locking, because that can create a file. And after it, because a newer quorate may
         // have run in between.
         refuse_newer(path)?;
@@ -396,30 +399,27 @@ pub(crate) fn replace_file_with(
 ) -> Result<(), PersistError> {
     let path = dir.join(name);
     let tmp = dir.join(format!("{name}.tmp"));
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true);
     if secret {
         // What an earlier crash left behind may have other rights.
-        match std::fs::remove_file(&tmp) {
+        match fs::remove_file(&tmp) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 return Err(io_error("remove", &tmp, e));
             }
             _ => {}
         }
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     }
-    let f = options.open(&tmp).map_err(|e| io_error("create", &tmp, e))?;
+    let f = File::open_with(&tmp, WriteOptions { secret, ..WriteOptions::NEW });
+    let f = f.map_err(|e| io_error("create", &tmp, e))?;
     let mut out = BufWriter::new(&f);
     let written = write(&mut out).and_then(|()| out.flush());
     drop(out);
     let written = written.map_err(|e| io_error("write", &tmp, e));
     let written = written.and_then(|()| f.sync_all().map_err(|e| io_error("sync", &tmp, e)));
     drop(f);
-    let replace = || std::fs::rename(&tmp, &path).map_err(|e| io_error("replace", &path, e));
+    let replace = || fs::rename(&tmp, &path).map_err(|e| io_error("replace", &path, e));
     if let Err(e) = written.and_then(|()| replace()) {
         // On a full disk, other files need the space.
-        let _ = std::fs::remove_file(&tmp);
+        let _ = fs::remove_file(&tmp);
         return Err(e);
     }
     File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error("sync", dir, e))
@@ -433,8 +433,8 @@ pub(crate) fn set_aside(path: &Path) -> String {
         name.push(if number == 0 { ".unreadable".into() } else { format!(".unreadable-{number}") });
         PathBuf::from(name)
     };
-    let free = (0..).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0));
-    match std::fs::rename(path, &free) {
+    let free = (0..).map(name).find(|name| !fs::exists(name)).unwrap_or_else(|| name(0));
+    match fs::rename(path, &free) {
         Ok(()) => format!("it is now {}", free.display()),
         Err(e) => format!("it cannot be renamed: {e}"),
     }
@@ -442,13 +442,13 @@ pub(crate) fn set_aside(path: &Path) -> String {
 
 /// Whether a file has this number of bytes on a disk that may be full.
 fn has_space(path: &Path, bytes: usize) -> bool {
-    let allocated = std::fs::metadata(path).map_or(0, |m| m.len().max(m.blocks() * 512));
+    let allocated = fs::metadata(path).map_or(0, |m| m.len.max(m.allocated));
     bytes as u64 <= allocated
 }
 
 /// Writes a file without a copy, on stable storage when this returns. A crash damages it.
 fn overwrite(path: &Path, bytes: &[u8]) -> Result<(), PersistError> {
-    let file = OpenOptions::new().write(true).open(path);
+    let file = File::open_with(path, WriteOptions::IN_PLACE);
     let written = file.and_then(|mut file| {
         file.write_all(bytes)?;
         file.set_len(bytes.len() as u64)?;
@@ -463,7 +463,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> Result<(), PersistError> {
 /// [`PersistError::Random`] if the system has none to give.
 pub fn random_id() -> Result<NodeId, PersistError> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(PersistError::Random)?;
+    random::fill(&mut bytes).map_err(PersistError::Random)?;
     Ok(NodeId::from_random(bytes))
 }
 
@@ -481,16 +481,11 @@ fn refuse_newer(dir: &Path) -> Result<(), PersistError> {
 
 fn lock(dir: &Path) -> Result<File, PersistError> {
     let path = dir.join(LOCK);
-    let file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(&path)
-        .map_err(|e| io_error("create", &path, e))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(PersistError::InUse { path: dir.to_owned() }),
-        Err(TryLockError::Error(e)) => Err(io_error("lock", &path, e)),
+    let file = File::open_with(&path, WriteOptions { create: true, ..WriteOptions::IN_PLACE });
+    let file = file.map_err(|e| io_error("create", &path, e))?;
+    match file.try_lock().map_err(|e| io_error("lock", &path, e))? {
+        true => Ok(file),
+        false => Err(PersistError::InUse { path: dir.to_owned() }),
     }
 }
 

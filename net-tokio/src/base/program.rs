@@ -2,6 +2,7 @@
 
 use std::{io, process::Stdio};
 
+use quorate_host::process;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
@@ -24,7 +25,7 @@ impl Program {
         let mut command = Command::new(program);
         command.args(args).envs(variables.iter().map(|(name, value)| (name, value)));
         command.stdin(Stdio::null()).stdout(output.0).stderr(output.1);
-        command.process_group(0).spawn().map(Self)
+        process::spawn(command.process_group(0)).map(Self)
     }
 }
 

@@ -9,16 +9,20 @@
 //! Invariant: at most [`MAX_FORWARDS`] queries wait for a reply. Further ones fail at once.
 
 use std::{
-    fs, io,
+    io,
     net::{IpAddr, SocketAddr, SocketAddrV6},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use nix::net::if_::if_nametoindex;
+use quorate_host::{
+    fs,
+    net::{TcpStream, UdpClient, source_for},
+    random,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, UdpSocket},
     sync::Semaphore,
     task::JoinSet,
     time::timeout,
@@ -92,13 +96,7 @@ impl Relay {
 
 /// Whether an address belongs to this host. Packets to such an address also come from it.
 fn is_here(server: SocketAddr) -> bool {
-    let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let source = || {
-        let socket = std::net::UdpSocket::bind(any)?;
-        socket.connect(server)?;
-        socket.local_addr()
-    };
-    server.ip().is_loopback() || source().is_ok_and(|source| source.ip() == server.ip())
+    server.ip().is_loopback() || source_for(server).is_ok_and(|source| source == server.ip())
 }
 
 /// Asks one server after the other, and waits for all that have been asked.
@@ -133,14 +131,11 @@ async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Op
 async fn exchange(server: SocketAddr, query: &[u8], is_tcp: bool) -> io::Result<Vec<u8>> {
     let mut sent = query.to_vec();
     let id = sent.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?;
-    getrandom::fill(id).map_err(io::Error::other)?;
+    random::fill(id).map_err(io::Error::other)?;
     let mut reply = if is_tcp {
         over_tcp(server, &sent).await?
     } else {
-        let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let socket = UdpSocket::bind(any).await?;
-        // The kernel drops packets from other addresses, and reports if the port is closed.
-        socket.connect(server).await?;
+        let socket = UdpClient::connect(server).await?;
         socket.send(&sent).await?;
         let mut buf = vec![0; MAX_REPLY_BYTES];
         loop {

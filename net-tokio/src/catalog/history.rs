@@ -20,13 +20,14 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use quorate_core::{
     EventId, NodeId, Record, Version,
     catalog::{Body, RecordChange, RecordKey, RecordKind},
 };
+use quorate_host::clock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -36,8 +37,8 @@ use crate::catalog::{
     record::{CheckRecord, NodeRecord, ServiceRecord},
     view::{Member, Services, Status, View},
 };
-
 use file::File;
+
 pub(crate) use log::{Log, STEP, Span};
 pub(crate) use timeline::Counts;
 
@@ -136,7 +137,7 @@ fn encode(state: &impl Serialize) -> Option<Body> {
 
 /// The time in seconds since 1970.
 pub(crate) fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    clock::since_epoch().as_secs()
 }
 
 /// A certificate of a service that is about to expire, because this agent has got no other one.

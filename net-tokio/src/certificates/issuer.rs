@@ -3,8 +3,9 @@
 //! An authority signs when all agents know it: one lifetime of a certificate after it came into the
 //! log. So another one can take its place without an outage.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use quorate_host::clock;
 use rcgen::SubjectPublicKeyInfo;
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +70,7 @@ pub(crate) type Known = (u64, Authority);
 
 /// The time in seconds since 1970.
 pub(crate) fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    clock::since_epoch().as_secs()
 }
 
 impl Issuer {

@@ -3,11 +3,9 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use quorate_host::thread::spawn_blocking;
 use rcgen::PublicKeyData as _;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use crate::{
     base::persist::{checksum::Checksum, read_file, replace_file},

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_host::clock;
 use rcgen::{
     CertificateParams, CustomExtension, Error, ExtendedKeyUsagePurpose, PublicKeyData as _,
     SanType, SerialNumber,
@@ -13,7 +14,8 @@ use x509_parser::{
 };
 
 use crate::certificates::tls::{
-    CaSigner, EARLY, check_signed, for_agent, for_authority, is_same_ca, new_key, pem,
+    CaSigner, EARLY, check_signed, for_agent, for_authority, is_same_ca, is_valid_now, new_key,
+    pem,
     signer::{is_self_issued, key_id, parse},
 };
 
@@ -89,7 +91,7 @@ fn check(signer: &CaSigner, domain: &str) -> Result<(), String> {
                  basicConstraints, and keyCertSign if it has keyUsage"
             ));
         }
-        if !valid.is_valid() {
+        if !is_valid_now(valid) {
             return Err(format!(
                 "the CA \"{name}\" is only valid from {} to {}; use one that is valid now",
                 valid.not_before, valid.not_after
@@ -134,7 +136,7 @@ fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
 fn end_of(signer: &CaSigner) -> Result<SystemTime, String> {
     let ends = signer.chain().iter().filter_map(|der| parse(der).ok()).map(|ca| expiry(&ca));
     let expired = "the CA has expired; set another one with 'quorate connect ca set-config'";
-    ends.min().filter(|end| *end > SystemTime::now()).ok_or_else(|| expired.into())
+    ends.min().filter(|end| *end > clock::now()).ok_or_else(|| expired.into())
 }
 
 /// What a service sends behind its certificate: intermediate CAs, and the cross-certificate.
@@ -142,7 +144,7 @@ fn intermediates(root: &Root, signer: &CaSigner) -> Vec<CertificateDer<'static>>
     let is_intermediate = |der: &&CertificateDer<'_>| parse(der).is_ok_and(|c| !is_self_issued(&c));
     let mut chain: Vec<_> = signer.chain().iter().filter(is_intermediate).cloned().collect();
     for cross in pem::certificates(&root.cross).unwrap_or_default() {
-        if parse(&cross).is_ok_and(|cross| cross.validity().is_valid()) {
+        if parse(&cross).is_ok_and(|cross| is_valid_now(cross.validity())) {
             // Of two certificates for one CA, OpenSSL only tries the first.
             let at = chain.iter().position(|der| is_same_ca(der, &cross));
             chain.insert(at.unwrap_or(chain.len()), cross);
@@ -154,7 +156,7 @@ fn intermediates(root: &Root, signer: &CaSigner) -> Vec<CertificateDer<'static>>
 /// The certificate of a service, followed by its chain.
 fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String, String> {
     let signer = CaSigner::from_pem(&root.certificate, &root.key)?;
-    let (now, mut chain) = (SystemTime::now(), intermediates(root, &signer));
+    let (now, mut chain) = (clock::now(), intermediates(root, &signer));
     let is_acme = !leaf.names.is_empty();
     let wanted = life(if is_acme { acme_life(order.lifetimes.1) } else { order.lifetimes.1 });
     let life = wanted.min(end_of(&signer)?.duration_since(now).unwrap_or_default());
@@ -213,7 +215,7 @@ fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificatePar
     let mut params = for_agent(leaf.names.clone(), &common, life)?;
     // With more, it would open ports whose clients need a certificate.
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let begin = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let begin = clock::since_epoch().as_secs();
     let random = order.id.as_bytes().iter().copied().filter(u8::is_ascii_hexdigit).take(7);
     let mut serial = vec![TELLING];
     serial.extend(begin.to_be_bytes().into_iter().skip(3));

@@ -8,6 +8,7 @@ mod direct;
 mod files;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz_tests;
+mod host;
 mod keys;
 pub(crate) mod pem;
 pub(crate) mod signer;
@@ -20,11 +21,12 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
-use tokio::{net::TcpStream, sync::Notify, time::timeout};
+use quorate_host::{clock, net::TcpStream, process::ProcessLocal, thread::spawn_blocking};
+use tokio::{sync::Notify, time::timeout};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector,
     rustls::{
@@ -34,12 +36,14 @@ use tokio_rustls::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+use crate::base::transport::Duplex;
+use files::{Expiry, Files, ForCheck, client, is_valid, server};
+
 pub use authority::{Authority, EARLY, for_agent, for_authority, new_key};
 pub(crate) use authority::{IssuedAuthority, issued_authorities, read_authority};
 pub(crate) use files::trusting;
-use files::{Expiry, Files, ForCheck, client, is_valid, server};
+pub(crate) use host::{client_builder, is_valid_now, server_builder, trusted_by_host};
 
-use crate::base::transport::Duplex;
 pub use files::{TlsError, check_signed};
 pub(crate) use keys::{is_signed_by, key_type, provider, verify_es512};
 pub use pem::{PKCS12, armor};
@@ -61,11 +65,11 @@ const DAY: u64 = 86_400;
 const FIRST_BYTE: u8 = 0x16;
 
 /// Wakes everybody who follows files.
-static REREAD: Notify = Notify::const_new();
+static REREAD: ProcessLocal<Notify> = ProcessLocal::new();
 
 /// Lets this process look at the files of its certificates at once.
 pub fn reread() {
-    REREAD.notify_waiters();
+    REREAD.get().notify_waiters();
 }
 
 /// The files, and what they protect (`tls.https`, `tls.internal_rpc`).
@@ -188,7 +192,7 @@ pub(crate) fn names_in(issued: &str) -> Vec<String> {
 }
 
 fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    clock::since_epoch().as_secs()
 }
 
 /// The authorities of other datacenters by their names, in PEM.
@@ -225,7 +229,7 @@ impl Certificates {
         }
         self.others().insert(datacenter.to_owned(), authorities);
         let (same, others) = (Arc::clone(self), self.others().clone());
-        let new = tokio::task::spawn_blocking(move || Loaded::new(&same.settings, &others));
+        let new = spawn_blocking(move || Loaded::new(&same.settings, &others));
         // If the files do not fit together now, they are read again later.
         if let Ok(Ok(new)) = new.await {
             self.loaded.store(Arc::new(new));
@@ -262,7 +266,8 @@ impl Certificates {
     pub(crate) async fn follow(self: Arc<Self>) {
         let (mut told, mut refused) = (u64::MAX, None);
         // From here on, no request is missed.
-        let mut requested = Box::pin(REREAD.notified());
+        let reread = REREAD.get();
+        let mut requested = Box::pin(reread.notified());
         loop {
             let loaded = self.loaded.load_full();
             match loaded.warning(now()) {
@@ -275,12 +280,12 @@ impl Certificates {
             }
             // Whether it is time or a request makes no difference.
             let _ = timeout(LOOK, requested).await;
-            requested = Box::pin(REREAD.notified());
+            requested = Box::pin(reread.notified());
             let same = Arc::clone(&self);
             let others = self.others().clone();
             let known = others.clone();
             let read = move || Files::read(&same.settings, &known).map(|files| files.bytes);
-            let Ok(read) = tokio::task::spawn_blocking(read).await else { continue };
+            let Ok(read) = spawn_blocking(read).await else { continue };
             if read.as_ref().is_ok_and(|bytes| *bytes == loaded.files.bytes) {
                 refused = None;
                 continue;
@@ -382,6 +387,8 @@ pub(crate) async fn is_tls(stream: &TcpStream) -> std::io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use std::fs;
 
     use tokio::time::sleep;

@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use hickory_proto::{
@@ -18,6 +18,7 @@ use hickory_proto::{
     },
 };
 use hickory_server::{net::xfer::Protocol, server::Request};
+use quorate_host::clock;
 use store::{
     access::{Caller, NOBODY, Who},
     prepared::{NotPrepared, Prepared},
@@ -93,7 +94,7 @@ impl Responder {
     }
 
     fn context(&self, view: &View, max_bytes: u16, other: Option<&Other>) -> Context {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = clock::since_epoch();
         Context {
             max_bytes,
             is_complete: self.handle.is_complete(view),

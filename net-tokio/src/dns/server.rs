@@ -16,12 +16,12 @@ use std::{
 };
 
 use hickory_server::{net::xfer::Protocol, server::Request};
+use quorate_host::{
+    net::{DatagramSocket, ReadHalf, Received, TcpListener, TcpStream, WriteHalf, is_local},
+    random,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpListener, TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
     sync::Mutex,
     task::JoinSet,
     time::{sleep, timeout},
@@ -38,7 +38,7 @@ use crate::{
         counters::{DnsCounters, count},
         limit::ConnectionLimit,
         relay::{self, Relay},
-        sockets::{DatagramSocket, Received, bind_tcp, bind_when_free, is_local},
+        sockets::bind_when_free,
     },
     handle::AgentHandle,
 };
@@ -65,7 +65,7 @@ pub enum DnsError {
     OwnRecursor(SocketAddr),
     /// The system provides no random data.
     #[error("cannot get random data from the operating system: {0}")]
-    Random(getrandom::Error),
+    Random(random::Error),
     /// The address of a socket cannot be read.
     #[error("cannot use a DNS socket: {0}")]
     Socket(#[from] io::Error),
@@ -88,21 +88,31 @@ impl DnsServer {
         handle: AgentHandle,
         config: DnsConfig,
         udp: Vec<DatagramSocket>,
+        tcp: Vec<tokio::net::TcpListener>,
+    ) -> Result<Self, DnsError> {
+        Self::start_on(handle, config, udp, tcp.into_iter().map(TcpListener::Os).collect())
+    }
+
+    /// The same, also on a simulated host.
+    pub(crate) fn start_on(
+        handle: AgentHandle,
+        config: DnsConfig,
+        udp: Vec<DatagramSocket>,
         tcp: Vec<TcpListener>,
     ) -> Result<Self, DnsError> {
         for socket in &udp {
-            if let Some(own) = own_recursor(socket.socket().local_addr()?, &config.recursors) {
+            if let Some(own) = own_recursor(socket.local_addr()?, &config.recursors) {
                 return Err(DnsError::OwnRecursor(own));
             }
         }
         let zone = Zone::new(&handle.info, config)?;
         let mut seed = [0; 8];
-        getrandom::fill(&mut seed).map_err(DnsError::Random)?;
+        random::fill(&mut seed).map_err(DnsError::Random)?;
         let responder = Arc::new(Responder::new(handle, zone, u64::from_le_bytes(seed)));
         let limit = ConnectionLimit::new(MAX_CONNECTIONS);
         let mut tasks = JoinSet::new();
         for socket in udp {
-            let relay = relay(&responder, socket.socket().local_addr()?);
+            let relay = relay(&responder, socket.local_addr()?);
             tasks.spawn(serve_udp(Arc::new(socket), Arc::clone(&responder), relay));
         }
         for listener in tcp {
@@ -129,7 +139,8 @@ impl DnsServer {
         });
         let (responder, limit) = (Arc::clone(&self.responder), self.limit.clone());
         self.tasks.spawn(async move {
-            serve_tcp(bind_when_free(|| bind_tcp(addr)).await, responder, relay, limit).await;
+            serve_tcp(bind_when_free(|| TcpListener::bind(addr)).await, responder, relay, limit)
+                .await;
         });
         Ok(())
     }
@@ -242,7 +253,7 @@ fn reply_to(
     Some(Ok(Box::pin(async move { relay.reply(&packet, is_tcp, ours).await })))
 }
 
-/// Handles one packet in the same way as [`DnsServer`], for simulated sockets. `None` means that
+/// Handles one packet in the same way as [`DnsServer`], without a socket. `None` means that
 /// the packet gets no reply.
 pub async fn reply_to_packet(
     responder: &Arc<Responder>,
@@ -396,7 +407,7 @@ async fn serve_connection(
 
 /// Reads a query while others wait for their replies.
 async fn next_query(
-    stream: &mut OwnedReadHalf,
+    stream: &mut ReadHalf,
     waiting: &mut JoinSet<io::Result<()>>,
 ) -> io::Result<Vec<u8>> {
     while waiting.len() >= MAX_WAITING
@@ -414,7 +425,7 @@ async fn next_query(
     }
 }
 
-async fn read_query(stream: &mut OwnedReadHalf) -> io::Result<Vec<u8>> {
+async fn read_query(stream: &mut ReadHalf) -> io::Result<Vec<u8>> {
     let len = usize::from(stream.read_u16().await?);
     if len > MAX_QUERY_BYTES {
         return Err(io::ErrorKind::InvalidData.into());
@@ -424,7 +435,7 @@ async fn read_query(stream: &mut OwnedReadHalf) -> io::Result<Vec<u8>> {
     Ok(packet)
 }
 
-async fn write_reply(writer: &Mutex<OwnedWriteHalf>, bytes: &[u8]) -> io::Result<()> {
+async fn write_reply(writer: &Mutex<WriteHalf>, bytes: &[u8]) -> io::Result<()> {
     let len = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     let framed = [&len.to_be_bytes()[..], bytes].concat();
     let mut writer = writer.lock().await;
@@ -460,7 +471,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_after_10240_others_is_closed_and_counted() {
         let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = listener.local_addr().unwrap();
         let server =
             DnsServer::start(handle, DnsConfig::default(), Vec::new(), vec![listener]).unwrap();

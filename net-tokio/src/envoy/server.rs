@@ -27,7 +27,7 @@ use super::{
 use crate::{
     base::{limit::ConnectionLimit, task::Task, transport::Duplex},
     handle::AgentHandle,
-    http::{Accepted, HttpStreams, Listener, READ_ONLY},
+    http::{Accepted, Acceptor, HttpStreams, READ_ONLY},
 };
 
 /// The only method.
@@ -62,7 +62,7 @@ struct Server {
 /// Serves these sockets until the tasks are dropped.
 pub(crate) fn start(
     handle: &AgentHandle,
-    listeners: Vec<Listener>,
+    listeners: Vec<Acceptor>,
     http: HttpStreams,
 ) -> Vec<Task> {
     let limit = ConnectionLimit::new(CONNECTIONS).per_address(CONNECTIONS);
@@ -70,7 +70,7 @@ pub(crate) fn start(
     listeners.into_iter().map(|on| Task::start(listen(on, Arc::clone(&server)))).collect()
 }
 
-async fn listen(listener: Listener, server: Arc<Server>) {
+async fn listen(listener: Acceptor, server: Arc<Server>) {
     let (mut connections, mut warned) = (JoinSet::new(), None::<Instant>);
     loop {
         let problem = tokio::select! {

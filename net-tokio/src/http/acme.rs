@@ -31,7 +31,7 @@ use hyper::{
     },
     http::request::Parts,
 };
-use nix::ifaddrs::getifaddrs;
+use quorate_host::net::interfaces;
 use serde::Serialize;
 use serde_json::{Value, json};
 use store::{access::Caller, manage::Manage};
@@ -41,6 +41,7 @@ use crate::{
     servers::leaves::random,
 };
 use message::{ALGORITHMS, Problem, Signed, binding_key, decode, malformed};
+
 pub(super) use orders::Orders;
 
 /// All paths begin with this.
@@ -155,12 +156,7 @@ const MAX_HOST_BYTES: usize = 260;
 /// Whether an address belongs to this host, which may have several.
 fn is_own(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
-    let addresses = getifaddrs().into_iter().flatten().filter_map(|entry| entry.address);
-    let mut own = addresses.filter_map(|address| {
-        let v4 = address.as_sockaddr_in().map(|a| IpAddr::from(a.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|a| a.ip().into()))
-    });
-    ip.is_loopback() || own.any(|own| own == ip)
+    ip.is_loopback() || interfaces().iter().any(|one| one.address.is_some_and(|at| at.0 == ip))
 }
 
 /// Whether a client is on this host, as far as reverse proxies tell.

@@ -363,7 +363,7 @@ fn build_section(info: &AgentInfo) -> BTreeMap<&'static str, String> {
 }
 
 fn runtime_section() -> BTreeMap<&'static str, String> {
-    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let cpus = quorate_host::thread::parallelism();
     BTreeMap::from([
         ("arch", go_arch(std::env::consts::ARCH).to_owned()),
         ("cpu_count", cpus.to_string()),

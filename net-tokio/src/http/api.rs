@@ -11,6 +11,7 @@ use std::{
 
 use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT};
 use quorate_core::Stats;
+use quorate_host::random;
 use store::{access::Who, text::pattern::Budget};
 use tokio::{
     sync::watch,
@@ -394,6 +395,6 @@ pub(super) fn check_member(view: &View) -> Result<(), ApiError> {
 /// A random extra time of up to 1/16, so that clients do not all return at the same moment.
 pub(super) fn jitter(wait: Duration) -> Duration {
     // Without random data there is no jitter, which does no harm.
-    let random = getrandom::u32().unwrap_or(0);
+    let random = random::u32().unwrap_or(0);
     (wait / JITTER_DIVISOR).mul_f64(f64::from(random) / f64::from(u32::MAX))
 }

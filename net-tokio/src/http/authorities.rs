@@ -1,5 +1,6 @@
 //! `connect/ca` and `agent/connect`: certificates for services, and whether one may connect.
 
+use quorate_host::fs;
 use serde::Serialize;
 use serde_json::{Value, json};
 use store::{
@@ -97,7 +98,7 @@ pub(super) async fn roots(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError>
     let query = call.query;
     let with_agents = !query.has("services-only") || query.get("services-only") == Some("false");
     let dir = api.config().data_dir.as_deref().filter(|_| with_agents);
-    let text = dir.and_then(|dir| std::fs::read_to_string(dir.join(ISSUED)).ok());
+    let text = dir.and_then(|dir| fs::read_to_string(dir.join(ISSUED)).ok());
     let issued = issued_authorities(&text.unwrap_or_default());
     api.access().catch_up().await;
     let signing = match api.access().roots().await {

@@ -1,9 +1,10 @@
 //! Which web page has made a browser send a request: protection against cross-site request forgery
 //! and DNS rebinding. Other clients send none of the headers that count here.
 
-use std::{fs, net::IpAddr, sync::LazyLock};
+use std::{net::IpAddr, sync::LazyLock};
 
 use hyper::{HeaderMap, http::uri::Authority};
+use quorate_host::{fs, process};
 use store::names;
 
 use crate::base::relay::SERVERS;
@@ -17,7 +18,7 @@ const PRIVATE_DOMAINS: [&str; 9] =
 /// The names of this host. They are read when a browser first uses a public name.
 static HOST_NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let name = process::host_name();
     host_names(&name, &read("/etc/hosts"), &read(SERVERS))
 });
 

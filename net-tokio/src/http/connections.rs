@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use hyper::StatusCode;
+use quorate_host::clock::since_epoch;
 use serde::Serialize;
 use store::{
     access::{Book, Kind},
@@ -12,7 +13,6 @@ use store::{
 };
 
 use crate::{
-    base::clock::since_epoch,
     catalog::changes::Topic,
     http::{
         api::Api,

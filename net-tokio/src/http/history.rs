@@ -11,6 +11,7 @@ use quorate_core::{
     NodeId, Role,
     catalog::{Body, RecordKey, RecordKind},
 };
+use quorate_host::thread::spawn_blocking;
 use serde::Serialize;
 use store::access::{Access, Kind};
 
@@ -317,7 +318,7 @@ pub(super) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let (history, view) = (Arc::clone(handle.history()), handle.view());
     let same = Arc::clone(&view);
     let compute = move || history.timeline(&same, (since, until + 1));
-    let computed = tokio::task::spawn_blocking(compute).await;
+    let computed = spawn_blocking(compute).await;
     let (since, rows) = computed.map_err(|e| ApiError::Internal(e.to_string()))?;
     let rows = rows.into_iter().filter_map(|(key, steps)| {
         let name = view.services.get(&key).map_or(key, |s| s.name().to_owned());

@@ -1,19 +1,17 @@
 //! `/v1/agent/host`: memory, CPUs, operating system and disk of the host. The field `Errors` lists
 //! what could not be read.
 
-use std::{fs, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
+use quorate_host::{clock::since_epoch, fs};
 use serde::Serialize;
 
-use crate::{
-    base::clock::since_epoch,
-    http::{
-        agent::{go_arch, go_os},
-        api::Api,
-        call::Call,
-        error::ApiError,
-        reply::Reply,
-    },
+use crate::http::{
+    agent::{go_arch, go_os},
+    api::Api,
+    call::Call,
+    error::ApiError,
+    reply::Reply,
 };
 
 /// `GET /v1/agent/host`.
@@ -96,7 +94,7 @@ impl HostInfo {
         let memory = parse_meminfo(&read("/proc/meminfo"));
         let cpu = parse_cpuinfo(&read("/proc/cpuinfo"));
         let uptime = parse_uptime(&read("/proc/uptime"));
-        let disk = data_dir.and_then(|dir| match rustix::fs::statvfs(dir) {
+        let disk = data_dir.and_then(|dir| match fs::statvfs(dir) {
             Ok(s) => Some(disk_of(dir, s.f_blocks, s.f_bfree, s.f_bavail, s.f_frsize)),
             Err(e) => {
                 errors.push(format!("{}: {e}", dir.display()));

@@ -1,6 +1,7 @@
 //! Requests that the leader answers: the agent only passes them on.
 
 use hyper::StatusCode;
+use quorate_host::random;
 use serde_json::Value;
 use store::{
     access::Caller,
@@ -41,7 +42,7 @@ pub(super) async fn ask(
         return Err(ApiError::Access);
     }
     let mut random = [0; 32];
-    getrandom::fill(&mut random).map_err(|e| ApiError::Internal(e.to_string()))?;
+    random::fill(&mut random).map_err(|e| ApiError::Internal(e.to_string()))?;
     let request = Manage {
         method: route.method.to_owned(),
         path: route.path(),

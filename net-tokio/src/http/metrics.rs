@@ -1,7 +1,8 @@
 //! `/v1/agent/metrics`: the metrics as Consul's JSON, or as text for Prometheus.
 
+use quorate_host::clock::since_epoch;
+
 use crate::{
-    base::clock::since_epoch,
     http::{
         api::Api,
         call::Call,

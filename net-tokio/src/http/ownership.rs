@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use nix::unistd::User;
+use quorate_host::{net::is_local, process};
 use serde_json::Value;
 use store::{
     access::{Access, Denied, Kind, Who},
@@ -13,7 +13,6 @@ use store::{
 };
 
 use crate::{
-    base::sockets::is_local,
     catalog::{
         record::{HOST_PROXY, ServiceRecord},
         view::{OfNode, SERVER_SERVICE, View},
@@ -259,7 +258,7 @@ fn text(value: &Value) -> Option<&str> {
 fn programs(record: &ServiceRecord) -> (Option<String>, Option<String>) {
     let connect = record.extra("Connect").unwrap_or_default();
     let uid = |user: &str| {
-        let named = || Some(User::from_name(user).ok()??.uid.as_raw());
+        let named = || process::user_id(user);
         user.parse::<u32>().ok().or_else(named).map_or_else(|| user.to_owned(), |n| n.to_string())
     };
     let stem = |unit: &str| unit.strip_suffix(".service").unwrap_or(unit).to_owned();

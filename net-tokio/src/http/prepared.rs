@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use hyper::{HeaderMap, Method, Uri};
+use quorate_host::random;
 use serde_json::{Value, json};
 use store::{access::Who, prepared::Prepared};
 
@@ -70,7 +71,7 @@ pub(super) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     let mut found = instances(&view, &who, &query.service);
     if !is_near {
         // Most clients take the first one.
-        found.sort_by_cached_key(|_| Reverse(getrandom::u64().unwrap_or_default()));
+        found.sort_by_cached_key(|_| Reverse(random::u64().unwrap_or_default()));
     }
     found.truncate(limit);
     let nodes = LazyList(found.iter().map(|(m, i)| ServiceEntry::new(&view, call.past, m, i)));

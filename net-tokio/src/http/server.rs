@@ -11,14 +11,15 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate_host::net::TcpStream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, copy, sink},
-    net::TcpStream,
     sync::watch,
     task::{JoinHandle, JoinSet},
     time::{Instant, sleep, timeout, timeout_at},
 };
 
+use super::socket::Acceptor;
 use crate::{
     base::{
         counters::{HttpCounters, count},
@@ -83,6 +84,15 @@ pub struct HttpServer {
 impl HttpServer {
     /// Starts a server. Must be called within a tokio runtime.
     pub fn start(handle: AgentHandle, listeners: Vec<Listener>, config: HttpConfig) -> Self {
+        Self::start_on(handle, listeners.into_iter().map(Acceptor::from).collect(), config)
+    }
+
+    /// The same, also on a simulated host.
+    pub(crate) fn start_on(
+        handle: AgentHandle,
+        listeners: Vec<Acceptor>,
+        config: HttpConfig,
+    ) -> Self {
         let (stop, stopped) = watch::channel(false);
         let limit =
             ConnectionLimit::new(config.max_connections).per_address(config.max_per_address);
@@ -216,7 +226,7 @@ pub(super) enum Sender {
 }
 
 async fn listen(
-    listener: Listener,
+    listener: Acceptor,
     api: Arc<Api>,
     limit: ConnectionLimit,
     stopped: watch::Receiver<bool>,

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use quorate_host::random;
 use serde::Serialize;
 use serde_json::Value;
-use store::text::{
-    duration::{go_duration, parse_duration},
-    fields::unsigned,
-};
 use store::{
     access::{Access, Kind},
     limits::{MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_length},
     state::{Answer, Behavior, Command, Query, Session, SessionId},
+    text::{
+        duration::{go_duration, parse_duration},
+        fields::unsigned,
+    },
 };
 
 use crate::{
@@ -97,7 +98,7 @@ fn nanoseconds(duration: Duration) -> u64 {
 /// Reads the body of `session/create`. Fields that are not known are ignored, as in Consul.
 fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
     let mut id = [0; 16];
-    getrandom::fill(&mut id).map_err(|e| ApiError::Internal(e.to_string()))?;
+    random::fill(&mut id).map_err(|e| ApiError::Internal(e.to_string()))?;
     let mut s = Session {
         id: SessionId::from_random(id),
         name: String::new(),

@@ -14,12 +14,13 @@ use hyper::{
     client::conn::http1,
 };
 use hyper_util::rt::TokioIo;
+use quorate_host::thread::{self, spawn_blocking};
 use store::{
     access::{Caller, NOBODY},
     archive::{self, ArchiveError, Extras, Joined},
     state::{Answer, Command, Outcome, Query, State},
 };
-use tokio::{io::DuplexStream, sync::mpsc, task::spawn_blocking, time::timeout};
+use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
 use crate::{
     base::task,
@@ -74,8 +75,8 @@ struct Parts(mpsc::Sender<Bytes>);
 
 impl Write for Parts {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
-        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let is_sent = thread::send(&self.0, Bytes::copy_from_slice(bytes));
+        if is_sent { Ok(bytes.len()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -109,13 +110,13 @@ pub(super) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         None if !handle.info.role.is_server() => Vec::new(),
         None => return Err(ApiError::Internal("this server has no data yet; try again".into())),
     };
-    let (view, (sender, parts)) = (handle.view(), mpsc::channel(QUEUE));
+    let (view, (sender, parts)) = (handle.view(), thread::channel(QUEUE));
     spawn_blocking(move || {
         let extras = Extras { agent_cas, external: external::export(&view) };
         let out = BufWriter::with_capacity(PART_BYTES, Parts(sender.clone()));
         // It fails if the client has gone.
         if archive::pack_with(index, &state, Some(&extras), out).is_ok() {
-            let _ = sender.blocking_send(Bytes::new());
+            thread::send(&sender, Bytes::new());
         }
     });
     let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
@@ -147,13 +148,13 @@ async fn replace<B>(
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let (sender, mut received) = mpsc::channel(QUEUE);
-    let (parts, unpacked) = mpsc::channel(QUEUE);
+    let (sender, received) = thread::channel(QUEUE);
+    let (parts, unpacked) = thread::channel(QUEUE);
     let extras = Arc::new(OnceLock::new());
     let found = Arc::clone(&extras);
-    let unpacking = spawn_blocking(move || {
-        let archive = Joined::new(std::iter::from_fn(|| received.blocking_recv()));
-        let take = |part, is_last| parts.blocking_send((part, is_last)).is_ok();
+    let unpacking = thread::spawn_consumer(received, move |received| {
+        let archive = Joined::new(received);
+        let take = |part, is_last| thread::send(&parts, (part, is_last));
         archive::unpack_with(archive, take, |extras| drop(found.set(extras)))
     });
     let writing = write(handle.store(), &caller, unpacked, &extras);

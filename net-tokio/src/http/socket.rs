@@ -1,24 +1,23 @@
 //! The sockets of the HTTP server: TCP, and Unix sockets with an owner and a mode.
 
 use std::{
-    fs,
-    io::{self, ErrorKind},
+    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    os::unix::fs::{FileTypeExt, PermissionsExt, chown},
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
-use tokio::{
-    net::{TcpListener, TcpStream, UnixListener, UnixStream},
-    sync::OnceCell,
+use quorate_host::{
+    fs,
+    net::{
+        TcpListener, TcpStream,
+        unix::{self, UnixListener, UnixStream},
+    },
 };
+use tokio::sync::OnceCell;
 
-use crate::{
-    base::sockets::{bind_tcp, bind_when_free, set_options},
-    certificates::tls::Certificates,
-};
+use crate::{base::sockets::bind_when_free, certificates::tls::Certificates};
 
 /// Time until a connection is closed whose client's host does not answer at all, for example after
 /// a power cut. Otherwise its blocking queries would count for up to 20 minutes.
@@ -44,26 +43,8 @@ impl UnixSocket {
     /// `AddrInUse` if a process listens on it, `AlreadyExists` if the file is not a socket, or the
     /// system's error.
     pub fn bind(&self) -> io::Result<Listener> {
-        match fs::symlink_metadata(&self.path) {
-            Ok(file) if !file.file_type().is_socket() => {
-                return Err(io::Error::new(ErrorKind::AlreadyExists, "the file is not a socket"));
-            }
-            Ok(_) => match std::os::unix::net::UnixStream::connect(&self.path) {
-                Err(e) if e.kind() == ErrorKind::ConnectionRefused => fs::remove_file(&self.path)?,
-                Err(e) if e.kind() == ErrorKind::NotFound => {}
-                Err(e) => return Err(e),
-                Ok(_) => return Err(ErrorKind::AddrInUse.into()),
-            },
-            Err(_) => {}
-        }
-        let listener = UnixListener::bind(&self.path)?;
-        let listener = Listener::Unix(listener, SocketFile(self.path.clone()));
-        if self.user.is_some() || self.group.is_some() {
-            chown(&self.path, self.user, self.group)?;
-        }
-        if let Some(mode) = self.mode {
-            fs::set_permissions(&self.path, fs::Permissions::from_mode(mode))?;
-        }
+        let listener = Listener::Unix(unix::bind(&self.path)?, SocketFile(self.path.clone()));
+        unix::restrict(&self.path, (self.user, self.group), self.mode)?;
         Ok(listener)
     }
 }
@@ -79,15 +60,38 @@ impl Drop for SocketFile {
     }
 }
 
-/// A socket that accepts HTTP connections.
+/// A socket of the operating system that accepts HTTP connections.
 #[derive(Debug)]
 pub enum Listener {
     /// A TCP socket, with certificates for HTTPS.
-    Tcp(TcpListener, Option<Arc<Certificates>>),
+    Tcp(tokio::net::TcpListener, Option<Arc<Certificates>>),
     /// The same at an address that another program used at the start.
-    Busy(SocketAddr, OnceCell<TcpListener>, Option<Arc<Certificates>>),
+    Busy(SocketAddr, OnceCell<tokio::net::TcpListener>, Option<Arc<Certificates>>),
     /// A Unix socket.
     Unix(UnixListener, SocketFile),
+}
+
+/// A [`Listener`], also on a simulated host.
+#[derive(Debug)]
+pub(crate) enum Acceptor {
+    /// See [`Listener::Tcp`].
+    Tcp(TcpListener, Option<Arc<Certificates>>),
+    /// See [`Listener::Busy`].
+    Busy(SocketAddr, OnceCell<TcpListener>, Option<Arc<Certificates>>),
+    /// See [`Listener::Unix`].
+    Unix(UnixListener, SocketFile),
+}
+
+impl From<Listener> for Acceptor {
+    fn from(listener: Listener) -> Self {
+        match listener {
+            Listener::Tcp(socket, tls) => Self::Tcp(TcpListener::Os(socket), tls),
+            Listener::Busy(addr, free, tls) => {
+                Self::Busy(addr, OnceCell::new_with(free.into_inner().map(TcpListener::Os)), tls)
+            }
+            Listener::Unix(socket, file) => Self::Unix(socket, file),
+        }
+    }
 }
 
 /// An accepted connection.
@@ -97,18 +101,20 @@ pub(crate) enum Accepted {
     Unix(UnixStream),
 }
 
-impl Listener {
+impl Acceptor {
     /// Accepts a connection. Returns the address of the client, which is the loopback address for a
     /// Unix socket. Cancel safe.
     pub(crate) async fn accept(&self) -> io::Result<(Accepted, IpAddr)> {
         match self {
             Self::Tcp(l, tls) => accept(l, tls).await,
             Self::Busy(addr, free, tls) => {
-                let bind =
-                    || bind_tcp(*addr).inspect(|_| tracing::info!("port is free: HTTP {addr}"));
+                let bind = || {
+                    TcpListener::bind(*addr)
+                        .inspect(|_| tracing::info!("port is free: HTTP {addr}"))
+                };
                 accept(free.get_or_init(|| bind_when_free(bind)).await, tls).await
             }
-            Self::Unix(l, _) => {
+            Self::Unix(l, _file) => {
                 let (stream, _) = l.accept().await?;
                 Ok((Accepted::Unix(stream), Ipv4Addr::LOCALHOST.into()))
             }
@@ -122,12 +128,14 @@ async fn accept(
 ) -> io::Result<(Accepted, IpAddr)> {
     let (stream, from) = listener.accept().await?;
     // If an option cannot be set, the connection still works.
-    let _ = set_options(&stream, CLIENT_SILENCE);
+    let _ = stream.set_silence_timeout(CLIENT_SILENCE);
     Ok((Accepted::Tcp(stream, tls.clone()), from.ip()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::ErrorKind;
+
     use super::*;
 
     #[tokio::test]
@@ -138,7 +146,7 @@ mod tests {
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         assert!(path.exists(), "a process that is killed leaves the file");
         let live = socket.bind().unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o620);
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o620);
         assert_eq!(socket.bind().unwrap_err().kind(), ErrorKind::AddrInUse);
         drop(live);
         assert!(!path.exists());

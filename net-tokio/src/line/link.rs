@@ -6,26 +6,22 @@
 //! A frame has its length, its content, and a tag or checksum. [`store::server`] says what messages
 //! contain.
 
-use std::{io, os::fd::AsFd, time::Duration};
+use std::{io, time::Duration};
 
 use quorate_core::{
     Label, NodeId,
     wire::{CHECKSUM_BYTES, Keyring, SALT_BYTES, Salt, StreamCipher, TAG_BYTES, checksum},
 };
+use quorate_host::{
+    net::{SocketOptions, TcpStream},
+    random,
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter},
-    net::TcpStream,
     time::timeout,
 };
 
-use crate::{
-    base::{
-        sockets::{set_options, set_user_timeout},
-        transport::Duplex,
-    },
-    certificates::tls::is_tls,
-    line::keys::ServerTls,
-};
+use crate::{base::transport::Duplex, certificates::tls::is_tls, line::keys::ServerTls};
 
 const MAGIC: [u8; 3] = *b"Qs\x01";
 /// In the head: this side only wants a certificate.
@@ -69,7 +65,7 @@ pub(crate) fn invalid(why: &str) -> io::Error {
 
 fn salt() -> io::Result<Salt> {
     let mut salt = Salt::default();
-    getrandom::fill(&mut salt).map_err(|e| io::Error::other(e.to_string()))?;
+    random::fill(&mut salt).map_err(|e| io::Error::other(e.to_string()))?;
     Ok(salt)
 }
 
@@ -185,9 +181,9 @@ pub(crate) async fn open(
 ) -> io::Result<Connection> {
     // If an option cannot be set, the connection still works.
     let _ = match purpose {
-        Purpose::Stream => be_patient(&stream),
-        Purpose::Raft => set_options(&stream, RAFT_SILENCE),
-        _ => set_options(&stream, SILENCE),
+        Purpose::Stream => stream.set_user_timeout(PATIENCE),
+        Purpose::Raft => stream.set_silence_timeout(RAFT_SILENCE),
+        _ => stream.set_silence_timeout(SILENCE),
     };
     let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
     let (certificates, name) = (&tls.certificates, &tls.server_name(datacenter));
@@ -214,8 +210,8 @@ pub(crate) async fn open(
 }
 
 /// Lets the other side of a stream read as slowly as it likes.
-pub(crate) fn be_patient(stream: &impl AsFd) -> io::Result<()> {
-    set_user_timeout(stream, PATIENCE)
+pub(crate) fn be_patient(socket: &SocketOptions) -> io::Result<()> {
+    socket.set_user_timeout(PATIENCE)
 }
 
 /// Protects a connection that the other side has opened. Also returns whether it may do everything,
@@ -225,7 +221,7 @@ pub(crate) async fn accept(
     tls: Option<&ServerTls>,
     has_key: bool,
 ) -> io::Result<(Connection, Purpose)> {
-    let _ = set_options(&stream, SILENCE);
+    let _ = stream.set_silence_timeout(SILENCE);
     let everything = |stream| Ok((Connection::Plain(stream), Purpose::Everything));
     let Some(ServerTls { certificates, .. }) = tls else { return everything(stream) };
     let settings = certificates.settings();
@@ -305,7 +301,7 @@ fn halves(connection: Connection) -> Halves {
     match connection {
         Connection::Plain(stream) => {
             let (rd, wr) = stream.into_split();
-            (BufReader::new(Box::new(rd)), BufWriter::new(Box::new(wr)))
+            (BufReader::new(rd), BufWriter::new(wr))
         }
         Connection::Tls(stream) => {
             let (rd, wr) = tokio::io::split(stream);

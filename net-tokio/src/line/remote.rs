@@ -11,12 +11,12 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_core::NodeId;
+use quorate_host::net::TcpStream;
 use store::{
     replica::{Packet, TICK},
     server,
 };
 use tokio::{
-    net::{TcpSocket, TcpStream},
     sync::{mpsc, oneshot},
     time::{Instant, sleep, timeout},
 };
@@ -75,11 +75,6 @@ impl Route {
         purpose: Purpose,
     ) -> io::Result<(Reader, Writer)> {
         let to = self.to;
-        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        if let Some(own) = self.own.filter(|ip| ip.is_ipv4() == to.is_ipv4()) {
-            // Behind NAT, this host does not have the address.
-            let _ = socket.bind(SocketAddr::new(own, 0));
-        }
         let (view_now, ring) = (view.load_full(), keys.get());
         let label = &view_now.label;
         let datacenter = view_now.by_id(self.server).map_or("", |m| view_now.datacenter(m));
@@ -87,7 +82,7 @@ impl Route {
         let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NAMED_SINCE);
         let node = reads_id.then_some(view_now.local_id);
         let opened = async {
-            let stream: TcpStream = timeout(CONNECT_TIME, socket.connect(to)).await??;
+            let stream = timeout(CONNECT_TIME, TcpStream::connect_from(to, self.own)).await??;
             let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
             link::begin(connection, label, ring.as_ref(), purpose, node).await
         };

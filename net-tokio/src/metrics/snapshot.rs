@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_core::Stats;
+use quorate_host::fs;
 
 use crate::{
     base::counters::{DnsCounters, HttpCounters, IoCounters},
@@ -106,7 +107,7 @@ impl Snapshot {
 
 /// The memory that this process uses. `None` if the system does not say.
 fn memory() -> Option<Metric> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let status = fs::read_to_string("/proc/self/status").ok()?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = resident.trim().strip_suffix(" kB")?.parse().ok()?;
     let bytes = Value::Gauge(kib << 10);

@@ -2,13 +2,16 @@
 
 use std::{collections::HashMap, fmt::Write as _, io, time::Duration};
 
-use tokio::{
-    net::{UdpSocket, lookup_host},
-    time::{MissedTickBehavior, interval, timeout},
+use quorate_host::{
+    net::{UdpClient, lookup_host},
+    process,
 };
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, Sources, labels};
-use crate::{handle::AgentHandle, proxy::plan::Count, servers::Value};
+use crate::{
+    base::connect::host_and_port, handle::AgentHandle, proxy::plan::Count, servers::Value,
+};
 
 /// Time between two reports, as in Consul.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -45,7 +48,7 @@ pub(crate) async fn report(handle: AgentHandle, sources: Sources, config: Teleme
     let (mut ticks, mut before) = (interval(INTERVAL), Reported::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut statsd, mut dogstatsd) = (Receiver::default(), Receiver::default());
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = process::host_name();
     let mut pairs = Vec::new();
     loop {
         ticks.tick().await;
@@ -159,14 +162,11 @@ impl Receiver {
 
 async fn send(to: &str, lines: &[String]) -> io::Result<()> {
     // The port can be left out, also after an IPv6 address.
-    let addr = match lookup_host(to).await {
-        Ok(mut found) => found.next(),
-        Err(_) => lookup_host((to.trim_matches(['[', ']']), DEFAULT_PORT)).await?.next(),
-    };
+    let is_bare = to.parse::<std::net::Ipv6Addr>().is_ok();
+    let (host, port) = host_and_port(to).ok().filter(|_| !is_bare).unwrap_or((to, DEFAULT_PORT));
+    let addr = lookup_host(host.trim_matches(['[', ']']), port).await?.into_iter().next();
     let addr = addr.ok_or_else(|| io::Error::other("the name has no address"))?;
-    let any = if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(any).await?;
-    socket.connect(addr).await?;
+    let socket = UdpClient::connect(addr).await?;
     let mut packet = String::new();
     for line in lines {
         if !packet.is_empty() && packet.len() + line.len() > PACKET_BYTES {
@@ -230,7 +230,7 @@ mod tests {
 
     #[tokio::test]
     async fn packets_are_small_and_a_problem_is_remembered() {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let to = socket.local_addr().unwrap().to_string();
         let line = format!("{}\n", "x".repeat(99));
         let mut receiver = Receiver::default();

@@ -3,7 +3,6 @@
 use std::{
     collections::HashSet,
     fmt::{self, Write as _},
-    fs,
 };
 
 use prometheus_client::{
@@ -12,6 +11,7 @@ use prometheus_client::{
     metrics::{counter::ConstCounter, gauge::ConstGauge},
     registry::Registry,
 };
+use quorate_host::fs;
 use rustix::{
     param::{clock_ticks_per_second, page_size},
     process::{Resource, getrlimit},
@@ -157,7 +157,7 @@ fn process() -> String {
     let boot = fs::read_to_string("/proc/stat").unwrap_or_default();
     let boot = boot.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
     let limit = |of| getrlimit(of).current.unwrap_or(u64::MAX) as f64;
-    let files = fs::read_dir("/proc/self/fd").map(Iterator::count).ok();
+    let files = fs::read_dir("/proc/self/fd").map(|all| all.len()).ok();
     let all = [
         (
             "cpu_seconds",

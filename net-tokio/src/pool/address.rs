@@ -8,6 +8,8 @@ use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
+use quorate_host::net::lookup_host;
+
 /// The default gossip port.
 pub const DEFAULT_GOSSIP_PORT: u16 = 8301;
 /// Number of addresses tried for one name. Further ones are ignored.
@@ -152,7 +154,7 @@ impl JoinAddr {
         let mut out: Vec<SocketAddr> = Vec::new();
         let mut error = None;
         for (host, port) in hosts.iter().take(MAX_CANDIDATES) {
-            match tokio::net::lookup_host((host.as_str(), *port)).await {
+            match lookup_host(host, *port).await {
                 Ok(found) => out.extend(found),
                 Err(cause) => error = Some(failed(host, cause)),
             }

@@ -2,31 +2,23 @@
 //!
 //! A host can get another address while the agent runs. [`Relocation`] then moves the sockets, and
 //! their users notice nothing.
-//!
-//! [`Gossip::try_recv_from`](Udp::try_recv_from) returns `WouldBlock` only if the kernel's buffer
-//! is empty. The runtime alone may report this too early after the process was paused. Timers
-//! would then suspect members whose answers have already arrived.
 
 use std::{
     io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError, Weak},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
-use socket2::SockRef;
+use quorate_host::net::{DatagramSocket, TcpListener, TcpStream};
 use tokio::{
-    net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
     sync::Notify,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
-use crate::base::{
-    sockets::{DatagramSocket, bind_tcp},
-    transport::{Listener, Net, Udp},
-};
+use crate::base::transport::{Listener, Net, Udp};
 
 /// Requested size of the UDP socket's receive buffer. The system may limit it.
 const UDP_BUFFER_BYTES: usize = 2 << 20;
@@ -90,8 +82,8 @@ impl Bound {
         let mut attempt = 1;
         loop {
             let udp = bind_udp(addr).map_err(|e| (true, e))?;
-            let port = udp.socket().local_addr().map_err(|e| (true, e))?.port();
-            match bind_tcp(SocketAddr::new(addr.ip(), port)) {
+            let port = udp.local_addr().map_err(|e| (true, e))?.port();
+            match TcpListener::bind(SocketAddr::new(addr.ip(), port)) {
                 Ok(tcp) => {
                     return Ok(Self {
                         udp: Arc::new(udp),
@@ -119,7 +111,7 @@ impl Bound {
 fn bind_udp(addr: SocketAddr) -> io::Result<DatagramSocket> {
     let udp = DatagramSocket::bind(addr)?;
     // Optional: with the default size, bursts of packets are lost earlier.
-    let _ = SockRef::from(udp.socket()).set_recv_buffer_size(UDP_BUFFER_BYTES);
+    let _ = udp.set_recv_buffer_size(UDP_BUFFER_BYTES);
     Ok(udp)
 }
 
@@ -190,12 +182,7 @@ impl Relocation {
 
 impl Udp for Gossip {
     fn try_recv_from(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let bound = self.0.bound.load();
-        let socket = bound.udp.socket();
-        let (len, from) = match socket.try_recv_from(buf) {
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => recv_now(socket, buf)?,
-            other => other?,
-        };
+        let (len, from) = self.0.bound.load().udp.try_recv_from(buf)?;
         let from = canonical(from);
         // An empty datagram has no effect.
         Ok((if self.allows(from) { len } else { 0 }, from))
@@ -211,12 +198,12 @@ impl Udp for Gossip {
 
     async fn readable(&self) -> io::Result<()> {
         let udp = Arc::clone(&self.0.bound.load().udp);
-        udp.socket().readable().await
+        udp.readable().await
     }
 
     async fn writable(&self) -> io::Result<()> {
         let udp = Arc::clone(&self.0.bound.load().udp);
-        udp.socket().writable().await
+        udp.writable().await
     }
 }
 
@@ -225,26 +212,21 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// Reads directly from the kernel, even if the runtime believes that the socket is not readable.
-fn recv_now(socket: &UdpSocket, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-    use rustix::net::{RecvFlags, recvfrom};
-    let (_, len, from) = recvfrom(socket, &mut *buf, RecvFlags::DONTWAIT)?;
-    let from = from
-        .and_then(|a| SocketAddr::try_from(a).ok())
-        .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
-    Ok((len.min(buf.len()), from))
-}
+/// The connections of [`Gossip`], also on a simulated host.
+#[derive(Clone, Debug)]
+pub(crate) struct GossipStreams(pub(crate) Gossip);
 
-impl Listener<TcpStream> for Gossip {
+impl Listener<TcpStream> for GossipStreams {
     async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+        let Self(gossip) = &*self;
         loop {
-            let moved = self.0.moved.notified();
-            let tcp = Arc::clone(&self.0.bound.load().tcp);
+            let moved = gossip.0.moved.notified();
+            let tcp = Arc::clone(&gossip.0.bound.load().tcp);
             tokio::select! {
                 accepted = tcp.accept() => {
                     let (stream, from) = accepted?;
-                    if self.allows(canonical(from)) {
-                        let _ = stream.set_nodelay(true);
+                    if gossip.allows(canonical(from)) {
+                        let _ = stream.set_nodelay();
                         return Ok((stream, canonical(from)));
                     }
                 }
@@ -254,27 +236,21 @@ impl Listener<TcpStream> for Gossip {
     }
 }
 
-impl Net for Gossip {
-    type Udp = Self;
+impl Net for GossipStreams {
+    type Udp = Gossip;
     type Stream = TcpStream;
     type Listener = Self;
 
     async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        if !self.allows(to) {
+        let Self(gossip) = self;
+        if !gossip.allows(to) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        let source = self.0.bound.load().source()?;
-        if source.is_ipv4() == to.is_ipv4() {
-            match socket.bind(SocketAddr::new(source, 0)) {
-                Err(e) if e.kind() != io::ErrorKind::AddrNotAvailable => return Err(e),
-                _ => {}
-            }
-        }
-        let stream = timeout(CONNECT_TIMEOUT, socket.connect(to))
+        let source = gossip.0.bound.load().source()?;
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect_from(to, Some(source)))
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        let _ = stream.set_nodelay(true);
+        let _ = stream.set_nodelay();
         Ok(stream)
     }
 
@@ -284,8 +260,31 @@ impl Net for Gossip {
     }
 }
 
+impl Listener<tokio::net::TcpStream> for Gossip {
+    async fn accept(&mut self) -> io::Result<(tokio::net::TcpStream, SocketAddr)> {
+        let (stream, from) = GossipStreams(self.clone()).accept().await?;
+        Ok((stream.into_os()?, from))
+    }
+}
+
+impl Net for Gossip {
+    type Udp = Self;
+    type Stream = tokio::net::TcpStream;
+    type Listener = Self;
+
+    async fn connect(&self, to: SocketAddr) -> io::Result<Self::Stream> {
+        GossipStreams(self.clone()).connect(to).await?.into_os()
+    }
+
+    fn abort(stream: Self::Stream) {
+        GossipStreams::abort(TcpStream::Os(stream));
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use tokio::net::{TcpSocket, UdpSocket};
+
     use super::*;
     use crate::base::transport::stream_error;
     use quorate_core::StreamError;
@@ -330,7 +329,7 @@ mod tests {
     async fn both_sockets_share_a_port() {
         let gossip = bind("127.0.0.1:0");
         let bound = gossip.0.bound.load();
-        assert_eq!(bound.udp.socket().local_addr().unwrap(), bound.tcp.local_addr().unwrap());
+        assert_eq!(bound.udp.local_addr().unwrap(), bound.tcp.local_addr().unwrap());
         let (is_udp, e) = Gossip::bind(addr(&gossip), LOCALHOST, Allowed::default()).unwrap_err();
         assert!(is_udp);
         assert_eq!(e.kind(), io::ErrorKind::AddrInUse);

@@ -18,6 +18,7 @@ use std::{
 
 use hickory_proto::rr::Name;
 use quorate_core::{CommandError, JoinError, Role};
+use quorate_host::random;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -301,7 +302,7 @@ pub(crate) async fn meet(agent: impl Join, point: MeetingPoint) {
         }
         let pause = (changed.elapsed() / 4).clamp(MEETING_PAUSE.0, MEETING_PAUSE.1);
         // Agents that were started together spread their questions.
-        let random = getrandom::u32().unwrap_or_default() % 128;
+        let random = random::u32().unwrap_or_default() % 128;
         sleep(pause * (192 + random) / 256).await;
     }
 }
@@ -395,7 +396,7 @@ async fn contact(
     let (mut results, mut joins) = (Vec::new(), JoinSet::new());
     if addrs.len() > CONCURRENT_JOINS {
         // Not all agents of a large cluster should begin with the same ones.
-        addrs.sort_by_cached_key(|_| getrandom::u32().unwrap_or_default());
+        addrs.sort_by_cached_key(|_| random::u32().unwrap_or_default());
     }
     let mut members = BTreeSet::new();
     for addr in addrs {

@@ -9,8 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::unistd::User;
-
 /// Where the control groups of version 2 may be.
 const GROUPS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
 /// Most control groups, and most users, that are remembered.
@@ -106,7 +104,7 @@ fn user_in(users: &mut Users, name: &str) -> Option<u32> {
     if users.len() >= MAX_CACHED {
         users.clear();
     }
-    let id = User::from_name(name).ok().flatten().map(|user| user.uid.as_raw());
+    let id = quorate_host::process::user_id(name);
     users.insert(name.to_owned(), id.ok_or_else(Instant::now));
     id
 }

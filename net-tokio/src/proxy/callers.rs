@@ -8,12 +8,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, SocketAddrV4},
     sync::Arc,
 };
 
-use ipnet::{IpNet, Ipv4Net};
-use nix::ifaddrs::getifaddrs;
+use ipnet::IpNet;
+use quorate_host::net::{Interface, interfaces};
 
 use super::{
     accounts,
@@ -230,15 +230,12 @@ impl Callers {
     /// Whether an address is in a network of this host's containers. Neighbors can send packets for
     /// virtual addresses, too, and must not get a certificate's rights.
     fn is_container(&self, ip: Ipv4Addr) -> bool {
-        let is_behind = |interface: nix::ifaddrs::InterfaceAddress| {
-            let v4 = |address: Option<nix::sys::socket::SockaddrStorage>| {
-                Some(address?.as_sockaddr_in()?.ip())
-            };
-            let net = Ipv4Net::with_netmask(v4(interface.address)?, v4(interface.netmask)?).ok()?;
-            Some(is_bridge(&interface.interface_name) && net.contains(&ip))
+        let ip = IpAddr::V4(ip);
+        let is_behind = |interface: &Interface| {
+            let net = interface.address.and_then(|(own, prefix)| IpNet::new(own, prefix).ok());
+            is_bridge(&interface.name) && net.is_some_and(|net| net.contains(&ip))
         };
-        self.containers.iter().any(|net| net.contains(&std::net::IpAddr::V4(ip)))
-            || getifaddrs().is_ok_and(|mut all| all.any(|one| is_behind(one) == Some(true)))
+        self.containers.iter().any(|net| net.contains(&ip)) || interfaces().iter().any(is_behind)
     }
 }
 

@@ -16,6 +16,9 @@ use tokio::net::TcpStream;
 /// Keepalive between hosts: seconds of silence before the first probe, seconds between probes, and
 /// their number. There are many probes, so that a lossy link ends no connection.
 pub(crate) const PEER_KEEPALIVE: (u32, u32, u32) = (10, 1, 10);
+/// Silence after which a host counts as dead.
+pub(super) const PEER_TIMEOUT: Duration =
+    Duration::from_secs((PEER_KEEPALIVE.0 + PEER_KEEPALIVE.1 * PEER_KEEPALIVE.2) as u64);
 
 /// What has become of the bytes that were written to a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,10 +57,9 @@ mod linux {
     use nix::libc;
     use tokio::net::TcpStream;
 
-    use super::{Delivery, PEER_KEEPALIVE};
+    use super::{Delivery, PEER_TIMEOUT};
 
-    /// Silence after which a host counts as dead: the same as with keepalive.
-    const PEER_TIMEOUT_MS: u32 = (PEER_KEEPALIVE.0 + PEER_KEEPALIVE.1 * PEER_KEEPALIVE.2) * 1000;
+    const PEER_TIMEOUT_MS: u32 = PEER_TIMEOUT.as_millis() as u32;
     /// Retransmissions or window probes in a row that it must have missed, too. A receiver that
     /// does not read is probed only every two minutes, and one probe can get lost.
     const MIN_MISSED: u8 = 3;

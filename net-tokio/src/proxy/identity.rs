@@ -32,7 +32,7 @@ use super::{
     plan::{Address, Way},
     tls::Tls,
 };
-use crate::certificates::tls::provider;
+use crate::certificates::tls::{client_builder, is_valid_now, provider, server_builder};
 
 /// Most instances with which a service remembers sessions, to connect faster.
 const INSTANCES: usize = 256;
@@ -98,7 +98,7 @@ impl Identity {
             Arc::clone(&provider),
         );
         let verifier = verifier.build().map_err(|e| e.to_string())?;
-        let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
+        let server = server_builder(Arc::clone(&provider));
         let server = server.with_safe_default_protocol_versions().map_err(wrong)?;
         let mut server = server.with_client_cert_verifier(verifier).with_cert_resolver(own.clone());
         // With new keys for tickets, each client has to show a certificate that is good now.
@@ -146,7 +146,7 @@ impl Identity {
     fn client_config(&self, service: &str, way: Way) -> Result<Arc<ClientConfig>, Error> {
         let (authorities, provider) = (Arc::clone(&self.authorities), Arc::clone(&self.provider));
         let verifier = Verifier { service: service.to_owned(), authorities, provider };
-        let client = ClientConfig::builder_with_provider(Arc::clone(&self.provider));
+        let client = client_builder(Arc::clone(&self.provider));
         let client = client.with_safe_default_protocol_versions()?;
         let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut client = client.with_client_cert_resolver(self.own.clone());
@@ -202,7 +202,7 @@ impl ClientSessionStore for Sessions {
 /// goes on with an earlier session shows the certificate of that time.
 pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    parsed.validity().is_valid().then_some(())?;
+    is_valid_now(parsed.validity()).then_some(())?;
     let names = parsed.subject_alternative_name().ok().flatten()?;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => uri.strip_prefix("spiffe://"),

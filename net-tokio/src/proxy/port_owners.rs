@@ -11,6 +11,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use quorate_host::process;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -211,7 +212,7 @@ impl PortOwners {
         if !has_token {
             return self.check(&Claim { key: AGENT.into(), ..Claim::default() }, &owner, &[&owner]);
         }
-        let given = AGENT_OWNER_VARIABLES.map(|name| std::env::var(name).unwrap_or_default());
+        let given = AGENT_OWNER_VARIABLES.map(|name| process::variable(name).unwrap_or_default());
         let mut names = given.iter().map(String::as_str).chain(AGENT_OWNERS);
         if owner.is_privileged() || names.any(|name| owner.runs_as(name, name)) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The sockets of a proxy. The simulator has its own.
+//! The sockets of a proxy. It needs more of the operating system's than [`quorate_host::net`] has.
 
 use std::{
     io,
@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_host::{net::unix, simulated::require_os};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd},
@@ -70,6 +71,8 @@ pub enum Stream {
     Tcp(TcpStream),
     /// Over a Unix socket.
     Unix(UnixStream),
+    /// Of a simulated host.
+    Simulated(quorate_host::net::TcpStream),
 }
 
 /// Sets what every TCP connection needs: no delay, and an end if the other host is gone. A listener
@@ -113,22 +116,26 @@ impl Socket for Stream {
     }
 
     fn reset(&self) {
-        if let Self::Tcp(stream) = self {
-            // This fails only if the connection is gone already.
-            let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
-        }
+        // This fails only if the connection is gone already.
+        let _ = match self {
+            Self::Tcp(stream) => SockRef::from(stream).set_linger(Some(Duration::ZERO)),
+            Self::Simulated(stream) => stream.set_zero_linger(),
+            Self::Unix(_) => Ok(()),
+        };
     }
 
     fn keep_alive(&self) {
-        if let Self::Tcp(stream) = self {
-            delivery::keep_alive(stream);
+        match self {
+            Self::Tcp(stream) => delivery::keep_alive(stream),
+            Self::Simulated(stream) => _ = stream.set_silence_timeout(delivery::PEER_TIMEOUT),
+            Self::Unix(_) => {}
         }
     }
 
     fn delivery(&self) -> Delivery {
         match self {
             Self::Tcp(stream) => delivery::of(stream),
-            Self::Unix(_) => Delivery::Complete,
+            Self::Unix(_) | Self::Simulated(_) => Delivery::Complete,
         }
     }
 }
@@ -136,9 +143,14 @@ impl Socket for Stream {
 impl Network for System {
     type Socket = Stream;
 
+    #[expect(clippy::disallowed_methods, reason = "a simulated host has returned before")]
     async fn connect((host, port): &Address, from: Option<Ipv4Addr>) -> io::Result<Stream> {
+        if require_os().is_err() {
+            let stream = Box::pin(connect::open(host, *port, Instant::now() + BY_NAME));
+            return stream.await.map(Stream::Simulated).map_err(io::Error::other);
+        }
         let stream = match (host.parse::<IpAddr>(), *port) {
-            (Err(_), 0) => return UnixStream::connect(host).await.map(Stream::Unix),
+            (Err(_), 0) => return unix::connect(host.as_ref()).await.map(Stream::Unix),
             (Ok(_), 0) => return Err(io::Error::other("it has no port")),
             (Ok(ip), port) => {
                 let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -181,6 +193,7 @@ macro_rules! either {
         match $own.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).$method($($argument),+),
             Self::Unix(stream) => Pin::new(stream).$method($($argument),+),
+            Self::Simulated(stream) => Pin::new(stream).$method($($argument),+),
         }
     };
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
+use quorate_host::net::is_local;
 
 use super::{
     balance::Turns,
@@ -12,7 +13,7 @@ use super::{
     port_owners::PortOwners,
     targets::Targets,
 };
-use crate::base::{limit::ConnectionCount, sockets::is_local};
+use crate::base::limit::ConnectionCount;
 
 /// A [`Setup`], and what follows from it.
 #[derive(Debug, Default)]

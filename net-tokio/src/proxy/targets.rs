@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_host::random;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -57,7 +58,7 @@ impl Targets {
     pub fn new(name: String) -> Self {
         let known = watch::Sender::new(Err("the agent has not answered yet".into()));
         // So that proxies do not all begin with the same instance.
-        let next = AtomicUsize::new(getrandom::u32().unwrap_or(0) as usize);
+        let next = AtomicUsize::new(random::u32().unwrap_or(0) as usize);
         Self { name, known, next, failed: Mutex::default() }
     }
 

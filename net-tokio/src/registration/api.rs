@@ -8,8 +8,9 @@ use hyper::{
     body::Incoming,
     header::{HOST, HeaderValue},
 };
+use quorate_host::net::unix;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
-use tokio::{net::UnixStream, time::sleep};
+use tokio::time::sleep;
 
 use super::config::Address;
 use crate::{
@@ -166,7 +167,7 @@ impl Api {
         let target = match &self.address {
             // A slow engine can have a full accept queue. The caller limits the time.
             Address::Unix(path) => loop {
-                match UnixStream::connect(path).await {
+                match unix::connect(path).await {
                     Ok(stream) => return Ok(Box::new(stream)),
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY).await,
                     Err(e) => return Err(no_socket(e)),

@@ -22,12 +22,14 @@ use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet, VecDeque},
     convert::Infallible,
+    io::ErrorKind,
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use hyper::{StatusCode, header::SERVER};
+use quorate_host::{fs, process};
 use serde::Deserialize;
 use tokio::{
     task::{self, JoinSet},
@@ -44,9 +46,10 @@ use crate::{
     pool::node::NodeHandle,
 };
 use container::Container;
+use services::Host;
+
 pub use container::image_name;
 pub use labels::{Labels, PortLabels};
-use services::Host;
 
 /// The events of containers. Paths have no version, so that every engine takes its own.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%7D";
@@ -89,10 +92,10 @@ enum Answer {
 pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keeper: Keeper) {
     loop {
         let sockets = engine_sockets();
-        let mut existing = sockets.iter().filter(|path| path.exists());
+        let mut existing = sockets.iter().filter(|path| fs::exists(path));
         let (first, second) = (existing.next(), existing.next());
         if let (None, Some(first), Some(second)) = (&config.address, first, second)
-            && first.canonicalize().ok() != second.canonicalize().ok()
+            && fs::metadata(first).ok() != fs::metadata(second).ok()
         {
             let (first, second) = (first.display(), second.display());
             tracing::warn!("docker uses {first}, not {second}; set docker.address to choose");
@@ -100,7 +103,10 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
         // Another engine on this host must not take the place of one that restarts.
         config.address = config.address.or_else(|| first.cloned().map(Address::Unix));
         // A socket in a directory that the agent may not enter explains more than a missing one.
-        let likely = sockets.iter().find(|path| path.try_exists().is_err()).unwrap_or(&sockets[0]);
+        let likely = sockets
+            .iter()
+            .find(|path| fs::metadata(path).is_err_and(|e| e.kind() != ErrorKind::NotFound))
+            .unwrap_or(&sockets[0]);
         let address = config.address.clone().unwrap_or_else(|| Address::Unix(likely.clone()));
         let session = Session {
             config: &config,
@@ -124,7 +130,7 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
 
 /// The sockets of Docker and Podman: those of root, and then those of the agent's user.
 pub fn engine_sockets() -> Vec<PathBuf> {
-    let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+    let own = process::variable_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let dirs = [PathBuf::from("/var/run")].into_iter().chain(own);
     dirs.flat_map(|dir| [dir.join("docker.sock"), dir.join("podman/podman.sock")]).collect()
 }

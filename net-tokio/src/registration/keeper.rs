@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -96,7 +97,7 @@ impl Keeper {
         allowed: &[String],
     ) -> Self {
         let file = format!("{name}-services.json");
-        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let saved = dir.and_then(|dir| load(&dir.join(&file))).filter(|saved| saved.boot == boot);
         let mut state = saved.unwrap_or_else(|| State { boot, ..State::default() });
         for group in state.groups.values_mut() {

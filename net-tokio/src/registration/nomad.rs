@@ -22,10 +22,10 @@ mod tests;
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use hyper::{StatusCode, header::HeaderValue};
+use quorate_host::thread::spawn_blocking;
 use serde_json::Value;
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 

@@ -18,9 +18,10 @@ use std::{
         Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
+use quorate_host::clock::{self, now_ms, since_epoch};
 use store::{
     access::{Book, Caller, Copy, NOBODY, Seen, Who, is_uuid},
     manage::Manage,
@@ -33,16 +34,13 @@ use tokio::{
 };
 
 use crate::{
-    base::{
-        clock::{now_ms, since_epoch},
-        persist::write_until_saved,
-    },
+    base::persist::write_until_saved,
     catalog::{changes::Topic, published::Published},
     servers::{Reading, Store},
 };
+use traffic::Traffic;
 
 pub use config::{AccessConfig, AgentTokens};
-use traffic::Traffic;
 
 /// Time between two questions to the leader. Changes in between come together.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -159,7 +157,7 @@ impl Gate {
         if !self.is_on(&copy) {
             return None;
         }
-        copy.confirmed.map(|then| then.elapsed().unwrap_or_default())
+        copy.confirmed.map(|then| clock::now().duration_since(then).unwrap_or_default())
     }
 
     /// Who has this secret, as far as the copy says.
@@ -501,7 +499,7 @@ impl Gate {
             is_whole || records.iter().any(|(key, _)| Book::is_about_connections(key));
         let has_pairs = records.iter().any(|(key, _)| Book::is_pair(key));
         let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
-        copy.update(&self.datacenter, index, is_whole, records, SystemTime::now());
+        copy.update(&self.datacenter, index, is_whole, records, clock::now());
         drop(copy);
         if is_about_connections {
             self.published.changes.change(Topic::Intentions, since_epoch());

@@ -14,6 +14,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_core::{Coordinate, NodeId};
+use quorate_host::random;
 use store::{access::Caller, limits::MAX_FAILOVER_DATACENTERS, prepared::Failover, server};
 use tokio::{
     io::DuplexStream,
@@ -179,7 +180,7 @@ impl Datacenters {
         // Connections fail until both sides accept the certificates of each other.
         let _ = timeout(FIRST, self.begin_trust(&datacenter)).await;
         // Without random numbers, all servers ask the same one.
-        let mut turn = getrandom::u32().unwrap_or_default() as usize;
+        let mut turn = random::u32().unwrap_or_default() as usize;
         loop {
             let servers = self.servers(&datacenter);
             if let Some(server) = servers.get(turn % servers.len().max(1)) {

@@ -1,23 +1,26 @@
 //! Writes the log in the background. All changes that wait are written together.
 
 use std::{
-    fs,
-    path::PathBuf,
-    sync::{
-        Arc,
-        mpsc::{self as std_mpsc, TryRecvError},
-    },
-    thread,
-    time::{Duration, Instant},
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
 };
 
+use quorate_host::{
+    fs::{self, File, WriteOptions},
+    thread,
+};
 use store::{
-    disk::{Disk, DiskError},
+    disk::{Blocks, Disk, DiskError, Files},
     replica::{Image, Snapshot, Write},
 };
 use tokio::{
-    sync::{mpsc, oneshot, watch},
-    time::timeout,
+    sync::{
+        mpsc::{self, error::TryRecvError},
+        oneshot, watch,
+    },
+    time::{Instant, timeout},
 };
 
 use super::stats::StoreStats;
@@ -42,7 +45,7 @@ pub(super) type Found = Result<Option<Image>, DiskError>;
 /// The thread that writes.
 #[derive(Debug)]
 pub(super) struct Writer {
-    jobs: std_mpsc::Sender<Job>,
+    jobs: mpsc::UnboundedSender<Job>,
     /// The last write that is on disk.
     pub(super) done: mpsc::UnboundedReceiver<u64>,
     /// Why the last attempt failed. Closed when the thread has ended.
@@ -56,12 +59,13 @@ impl Writer {
         path: Option<PathBuf>,
         stats: Arc<StoreStats>,
     ) -> Result<(Self, oneshot::Receiver<Found>), DiskError> {
-        let (jobs, waiting) = std_mpsc::channel::<Job>();
+        let (jobs, waiting) = mpsc::unbounded_channel();
         let (sender, done) = mpsc::unbounded_channel();
         let (status, problem) = watch::channel(None);
         let (found, image) = oneshot::channel();
-        let work = move || {
-            let opened = path.as_ref().map(|path| Disk::open(path)).transpose();
+        let work = async move {
+            thread::before_blocking().await;
+            let opened = path.as_ref().map(|path| Disk::open_in(&HostFiles, path)).transpose();
             let loaded = opened.and_then(|mut disk| {
                 let image = disk.as_mut().map(Disk::load).transpose()?.flatten();
                 Ok((disk, image))
@@ -76,11 +80,10 @@ impl Writer {
                 let file = path.unwrap_or_default();
                 stats.file.get_or_init(|| file.clone());
                 let work = Work { disk, file, stats, has_data, next: None, is_copying: false };
-                work.run(&waiting, &sender, &status);
+                work.run(waiting, &sender, &status).await;
             }
         };
-        let spawned = thread::Builder::new().name("store".into()).spawn(work);
-        spawned.map_err(|e| DiskError::Io(e.to_string()))?;
+        thread::spawn("store", work).map_err(|e| DiskError::Io(e.to_string()))?;
         Ok((Self { jobs, done, problem }, image))
     }
 
@@ -120,9 +123,9 @@ struct Work {
 }
 
 impl Work {
-    fn run(
+    async fn run(
         mut self,
-        jobs: &std_mpsc::Receiver<Job>,
+        mut jobs: mpsc::UnboundedReceiver<Job>,
         done: &mpsc::UnboundedSender<u64>,
         problem: &watch::Sender<Option<String>>,
     ) {
@@ -131,13 +134,14 @@ impl Work {
                 Ok(job) => Some(job),
                 Err(TryRecvError::Disconnected) => return,
                 Err(TryRecvError::Empty) if self.is_copying => None,
-                Err(TryRecvError::Empty) => match jobs.recv() {
-                    Ok(job) => Some(job),
-                    Err(_) => return,
+                Err(TryRecvError::Empty) => match jobs.recv().await {
+                    Some(job) => Some(job),
+                    None => return,
                 },
             };
+            thread::before_blocking().await;
             let (mut last, mut writes) = (0, Vec::new());
-            for job in first.into_iter().chain(jobs.try_iter()) {
+            for job in first.into_iter().chain(std::iter::from_fn(|| jobs.try_recv().ok())) {
                 match job {
                     Job::Write(write) => {
                         last = write.token;
@@ -149,7 +153,7 @@ impl Work {
             }
             self.keep_replaced(&writes);
             if !writes.is_empty() {
-                let is_written = self.write(&writes, done, problem);
+                let is_written = self.write(&writes, done, problem).await;
                 if !is_written || done.send(last).is_err() {
                     return;
                 }
@@ -164,7 +168,7 @@ impl Work {
         if self.has_data && self.disk.is_some() && writes.iter().any(|write| write.wipes) {
             let copy = self.file.with_extension("redb.replaced");
             match fs::copy(&self.file, &copy) {
-                Ok(_) => tracing::warn!(
+                Ok(()) => tracing::warn!(
                     "store: a copy of the data as it was until now is in {}",
                     copy.display()
                 ),
@@ -176,7 +180,7 @@ impl Work {
     }
 
     /// Repeats writes until they are on disk. Returns `false` if the agent stops before.
-    fn write(
+    async fn write(
         &mut self,
         writes: &[Write],
         done: &mpsc::UnboundedSender<u64>,
@@ -193,7 +197,7 @@ impl Work {
             if done.is_closed() {
                 return false;
             }
-            thread::sleep(PAUSE);
+            thread::sleep(PAUSE).await;
         }
         self.stats.disk_writes.add(began.elapsed());
         if problem.send_replace(None).is_some() {
@@ -213,13 +217,10 @@ impl Work {
             && let Some(snapshot) = self.next.take()
         {
             let (at, base) = (snapshot.at, snapshot.base);
-            let (tx, parts) = std_mpsc::sync_channel(PARTS);
             // A large state takes long to encode.
-            let encode = move || snapshot.encode(|part| tx.send(part).is_ok());
-            if thread::Builder::new().name("snapshot".into()).spawn(encode).is_err() {
-                return;
-            }
-            disk.begin(at, base, Box::new(parts.into_iter()));
+            let parts = thread::produce("snapshot", PARTS, move |send| snapshot.encode(send));
+            let Ok(parts) = parts else { return };
+            disk.begin(at, base, parts);
             self.is_copying = true;
         }
         if !self.is_copying {
@@ -230,5 +231,51 @@ impl Work {
             tracing::warn!("store: cannot write a snapshot to {}: {e}", self.file.display());
             false
         });
+    }
+}
+
+/// The file system of this host, for the store.
+struct HostFiles;
+
+#[derive(Debug)]
+struct HostFile(File);
+
+impl Files for HostFiles {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn Blocks>> {
+        let options = WriteOptions { read: true, ..WriteOptions::IN_PLACE };
+        Ok(Box::new(HostFile(File::open_with(path, options)?)))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Box<dyn Blocks>> {
+        let options = WriteOptions { read: true, secret: true, ..WriteOptions::NEW };
+        Ok(Box::new(HostFile(File::open_with(path, options)?)))
+    }
+
+    fn publish(&self, from: &Path, to: &Path) -> io::Result<()> {
+        File::open(from)?.sync_all()?;
+        fs::rename(from, to)?;
+        File::open(to.parent().unwrap_or(Path::new(".")))?.sync_all()
+    }
+}
+
+impl Blocks for HostFile {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(out, offset)
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(bytes, offset)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync_data()
     }
 }

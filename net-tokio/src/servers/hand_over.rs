@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_core::NodeId;
+use quorate_host::clock::now_ms;
 use store::{
     replica::Replica,
     server::{Request, Response},
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{LOOK, Store};
 use crate::{
-    base::{clock::now_ms, task},
+    base::task,
     catalog::{
         changes::changed_at,
         view::{Member, Status, View},

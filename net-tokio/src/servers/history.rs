@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_core::NodeId;
+use quorate_host::random;
 use serde::{Deserialize, Serialize};
 use store::server;
 use tokio::time::sleep;
@@ -78,7 +79,7 @@ impl Store {
     pub(crate) async fn follow_history(self: Arc<Self>) {
         let (mut since, mut pause) = (0, FIRST);
         loop {
-            let more = getrandom::u32().unwrap_or_default() % 1000;
+            let more = random::u32().unwrap_or_default() % 1000;
             sleep(pause + pause * more / 1000).await;
             let view = self.view.load();
             let leads = view.lead().is_none_or(|(leader, _)| leader == view.local_id);

@@ -13,20 +13,15 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_host::{clock::now_ms, random, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use serde_json::Value;
 use store::{access::Caller, manage::Manage};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{Store, StoreError};
 use crate::{
-    base::{
-        clock::now_ms,
-        persist::{read_sealed, write_sealed},
-    },
+    base::persist::{read_sealed, write_sealed},
     catalog::history::Expiring,
     certificates::tls::{IssuedAuthority, new_key, read_authority},
 };
@@ -326,7 +321,7 @@ async fn apply(
 /// Random bytes for new IDs.
 pub(crate) fn random() -> Result<[u8; 32], StoreError> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).map_err(|e| StoreError::NoLeader(e.to_string()))?;
+    random::fill(&mut bytes).map_err(|e| StoreError::NoLeader(e.to_string()))?;
     Ok(bytes)
 }
 

@@ -6,27 +6,28 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    os::fd::AsFd as _,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use quorate_core::NodeId;
+use quorate_host::{
+    net::{TcpListener, TcpStream},
+    thread::spawn_blocking,
+};
 use store::{
     replica::Packet,
     server::{self, Call},
     state::{Answer, State},
 };
 use tokio::{
-    net::{TcpListener, TcpStream},
     sync::mpsc,
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 
 use super::{Answers, Store, WRITE_TIME, stream};
 use crate::{
-    base::{limit::ConnectionLimit, sockets::bind_tcp, task},
+    base::{limit::ConnectionLimit, task},
     line::{
         link::{self, Circle, Purpose, Reader, Writer, invalid},
         message::{Received, Request, Response, decode_message, encode_response},
@@ -96,7 +97,9 @@ pub(super) async fn listen(port: Port, mut listener: TcpListener, most: usize) {
 fn follow(node: &NodeHandle, listener: &mut TcpListener) {
     let (Ok(bound), view) = (listener.local_addr(), node.view()) else { return };
     let own = view.local().map(|m| m.record.addr.ip()).filter(|ip| *ip != bound.ip());
-    if let Some(Ok(moved)) = own.map(|ip: IpAddr| bind_tcp(SocketAddr::new(ip, bound.port()))) {
+    if let Some(Ok(moved)) =
+        own.map(|ip: IpAddr| TcpListener::bind(SocketAddr::new(ip, bound.port())))
+    {
         *listener = moved;
     }
 }
@@ -156,7 +159,7 @@ async fn begin(port: &Port, stream: TcpStream, from: SocketAddr) -> io::Result<A
     let (tls, keys) = (store.keys().tls(), store.keys().get());
     // The servers of all datacenters.
     let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
-    let socket = stream.as_fd().try_clone_to_owned()?;
+    let socket = stream.options()?;
     let (connection, purpose) = link::accept(stream, tls, keys.is_some()).await?;
     let own = &node.info.label;
     let mut circles = vec![Circle { label: own, keys: keys.as_ref() }];
@@ -345,7 +348,7 @@ mod tests {
         let (node, store) = (handle.node().clone(), Arc::clone(handle.store()));
         let (packets, _received) = mpsc::channel(1);
         let port = Port { node, store, packets, answers: Weak::<Nobody>::new() };
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let to = listener.local_addr().unwrap();
         let _server = Task::start(listen(port, listener, 2));
         let connect = async || {

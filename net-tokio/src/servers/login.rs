@@ -15,13 +15,14 @@ use std::{
     time::Duration,
 };
 
+use quorate_host::clock::now_ms;
 use serde_json::{Value, json};
 use store::login::{Config, Identity, Jwt, KeySource, Kubernetes, Proof, Question};
 use tokio::time::Instant;
 
-use crate::base::clock::now_ms;
 use fetch::{Wanted, fetch};
 use jwt::{Key, Signed};
+
 pub(crate) use jwt::{Key as Jwk, Signed as Jws};
 
 /// Time after which the keys of another system are fetched again.

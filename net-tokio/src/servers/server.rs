@@ -7,10 +7,11 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use quorate_core::CommandError;
+use quorate_host::{clock::now_ms, fs, net::TcpListener, random};
 use store::{
     disk::DiskError,
     replica::{Autopilot, Health, Image, Packet, Replica, Settings, TICK, Why},
@@ -18,10 +19,9 @@ use store::{
     state::Session,
 };
 use tokio::{
-    net::TcpListener,
     sync::{mpsc, oneshot},
     task::JoinHandle,
-    time::{MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep},
 };
 
 use super::{
@@ -32,7 +32,6 @@ use super::{
 };
 use crate::{
     base::{
-        clock::now_ms,
         counters::count,
         task::{self, Task},
     },
@@ -134,7 +133,9 @@ pub(crate) fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequ
 pub(crate) fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let StoreParts { node, store, requests, listener, data_dir, control, answers } = parts;
     let reset = data_dir.as_ref().map(|dir| dir.join(RESET));
-    if let Some(peers) = data_dir.as_ref().map(|dir| dir.join(PEERS)).filter(|path| path.exists()) {
+    if let Some(peers) =
+        data_dir.as_ref().map(|dir| dir.join(PEERS)).filter(|path| fs::exists(path))
+    {
         tracing::warn!(
             "store: {} is not read; after the loss of a quorum, run 'quorate operator raft \
              recover' on one remaining server, and remove the file",
@@ -204,7 +205,7 @@ impl Driver {
     ) -> Self {
         let view = node.view();
         // Without random numbers, servers call elections at the same time, and again.
-        let settings = Settings::new(getrandom::u64().unwrap_or(1));
+        let settings = Settings::new(random::u64().unwrap_or(1));
         Self {
             server: Server::new(image, lead::members(&view), settings).with_control(control),
             reset,
@@ -432,9 +433,9 @@ fn log(view: &View, event: &Event) {
 /// Reads and removes the file with the index that lets the first token be created again. It must
 /// not count a second time.
 fn take_reset(path: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(path).ok()?;
+    let text = fs::read_to_string(path).ok()?;
     let index = text.trim().parse().ok();
-    match (index, std::fs::remove_file(path)) {
+    match (index, fs::remove_file(path)) {
         (Some(_), Err(e)) => tracing::warn!("not removed: {}: {e}", path.display()),
         (None, _) => tracing::warn!("no reset index in {}: it needs a number", path.display()),
         (Some(_), Ok(())) => {}

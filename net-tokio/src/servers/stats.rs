@@ -8,10 +8,12 @@ use std::{
         Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use quorate_host::fs;
 use store::replica::{Progress, Replica, Role, TICK};
+use tokio::time::Instant;
 
 /// Time after which a value no longer counts for the quantiles.
 const RECENT: Duration = Duration::from_secs(60);
@@ -160,8 +162,8 @@ impl StoreStats {
         let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
         let times = |t: &Times| Value::Summary(Box::new(lock(&t.0).clone()));
         let mut all = lock(&self.now).gauges.clone();
-        let file = self.file.get().and_then(|file| file.metadata().ok());
-        let bytes = Value::Gauge(file.map_or(0, |file| file.len()));
+        let file = self.file.get().and_then(|file| fs::metadata(file).ok());
+        let bytes = Value::Gauge(file.map_or(0, |file| file.len));
         let [follower, candidate, leader] = &self.roles;
         all.extend([
             ("quorate.store_file_bytes", "size of the store's file", bytes),

@@ -46,7 +46,8 @@ async fn connect(a: (&str, Option<u8>), b: (&str, Option<u8>)) -> (Half, Half) {
     let side = |label: &str, key, opens, stream: TcpStream| {
         let (label, keys) = (Label::new(label).unwrap(), keys(key));
         async move {
-            let (connection, keys) = (Connection::Plain(stream), keys.as_ref());
+            let (connection, keys) =
+                (Connection::Plain(quorate_host::net::TcpStream::Os(stream)), keys.as_ref());
             if opens {
                 return begin(connection, &label, keys, ALL, None).await;
             }
@@ -123,10 +124,14 @@ async fn next(listener: &TcpListener) -> (Received, Reader, Writer) {
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
         let circles = [Circle { label: &Label::new("dc1").unwrap(), keys: None }];
-        let (mut rd, wr, ..) =
-            answer(Connection::Plain(stream), &circles, ALL, |_, _| async { Ok(()) })
-                .await
-                .unwrap();
+        let (mut rd, wr, ..) = answer(
+            Connection::Plain(quorate_host::net::TcpStream::Os(stream)),
+            &circles,
+            ALL,
+            |_, _| async { Ok(()) },
+        )
+        .await
+        .unwrap();
         (decode_message(&rd.receive().await.unwrap()), rd, wr)
     };
     timeout(Duration::from_secs(30), accepted).await.expect("a new connection")

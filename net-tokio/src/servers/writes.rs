@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use quorate_host::random;
 use store::{
     server::{Attempt, Request, Response},
     state::{Answer, Command, Name},
@@ -35,7 +36,7 @@ pub(super) struct Write<'a> {
 impl Default for Writes {
     fn default() -> Self {
         // Without random numbers, no agent starts.
-        let writer = getrandom::u64().unwrap_or_default();
+        let writer = random::u64().unwrap_or_default();
         Self { writer, open: Mutex::default(), known: AtomicU64::new(0) }
     }
 }

@@ -8,17 +8,10 @@ mod ports;
 mod room;
 mod terms;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::catalog::{Body, RecordKey, RecordKind};
-
-use crate::{
-    base::task::Task,
-    catalog::record::{CheckRecord, CheckStatus, ServiceRecord},
-};
+use quorate_host::clock;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -27,9 +20,14 @@ use super::{
     output::{SHOWN_OUTPUT, abridge, is_news},
     proxy::{is_sidecar, sidecar_id},
 };
+use crate::{
+    base::task::Task,
+    catalog::record::{CheckRecord, CheckStatus, ServiceRecord},
+};
 use checks::Checks;
-pub(crate) use found::Found;
 use ports::Ports;
+
+pub(crate) use found::Found;
 pub use terms::{CheckSettings, Scripts, Source};
 
 /// A service instance of this agent.
@@ -543,7 +541,7 @@ fn admit_service(id: &str, record: &ServiceRecord) -> Result<RecordKey, LocalErr
 
 /// Seconds since 1970.
 fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    clock::since_epoch().as_secs()
 }
 
 /// The record of a check.

@@ -5,8 +5,10 @@ use std::{
     time::Duration,
 };
 
+use quorate_host::random;
 use tokio::time::{Instant, sleep_until};
 
+use super::{CheckDefinition, Local, Outcome, Probe, Registry, Source, probe};
 use crate::{
     base::task::Task,
     catalog::{
@@ -15,8 +17,6 @@ use crate::{
         view::{Status, View},
     },
 };
-
-use super::{CheckDefinition, Local, Outcome, Probe, Registry, Source, probe};
 
 /// Shortest time after which a critical service is removed, as in Consul. A program that only hangs
 /// for a moment would not register it again.
@@ -86,7 +86,7 @@ async fn expire(local: Weak<Local>, check: CheckDefinition) {
 /// Runs a check at once, and then in each interval. `is_fresh`: it has no result yet.
 async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
     // Checks that were registered together do not stay together.
-    let random = f64::from(getrandom::u32().unwrap_or(0)) / f64::from(u32::MAX);
+    let random = f64::from(random::u32().unwrap_or(0)) / f64::from(u32::MAX);
     let mut next = Instant::now() + check.interval.mul_f64(random);
     let mut streak = Streak::default();
     // Programs that register themselves as healthy may not listen yet. Consul leaves them the same

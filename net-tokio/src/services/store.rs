@@ -13,6 +13,7 @@ use std::{
 };
 
 use quorate_core::catalog::{RecordKey, RecordKind};
+use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -151,7 +152,7 @@ impl Stored {
         struct Format {
             version: u32,
         }
-        let bytes = match std::fs::read(dir.join(FILE)) {
+        let bytes = match fs::read(dir.join(FILE)) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(e) => return Err(e.into()),

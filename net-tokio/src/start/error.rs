@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, path::PathBuf};
 
 use quorate_core::{ConfigError, PairsError};
+use quorate_host::random;
 use store::disk::DiskError;
 
 use crate::{base::persist::PersistError, certificates::tls::TlsError, services::LocalError};
@@ -105,7 +106,7 @@ pub enum StartError {
     },
     /// The system provides no random data.
     #[error("cannot get random data from the operating system: {0}")]
-    Random(getrandom::Error),
+    Random(random::Error),
     /// A server cannot start.
     #[error("cannot start the {} server: {reason}", service.name())]
     Server {

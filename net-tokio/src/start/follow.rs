@@ -5,11 +5,12 @@ use std::{
     collections::BTreeSet,
     fmt,
     io::ErrorKind,
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
+use quorate_host::net::check_local;
 use tokio::time::sleep;
 
 use crate::{
@@ -203,7 +204,7 @@ pub(super) async fn follow(
 
 /// Whether this host has the address, on an interface that is up.
 fn host_has(ip: IpAddr) -> bool {
-    !UdpSocket::bind((ip, 0)).is_err_and(|e| e.kind() == ErrorKind::AddrNotAvailable)
+    !check_local(ip).is_err_and(|e| e.kind() == ErrorKind::AddrNotAvailable)
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@
 //! since: its random numbers, and the keys and counters with which it encrypts gossip. Its clock
 //! jumps as soon as something sets it.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use quorate_host::{clock, random};
 use tokio::time::{Instant, sleep};
 
 use crate::pool::node::NodeHandle;
@@ -18,7 +19,7 @@ const JUMP: Duration = Duration::from_secs(1);
 /// Lets the node begin anew with random numbers and keys after each jump.
 pub(super) async fn follow(node: NodeHandle) {
     let start = Instant::now();
-    let since_epoch = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = || clock::since_epoch();
     let offset = || since_epoch().saturating_sub(start.elapsed());
     let mut last = offset();
     loop {
@@ -27,7 +28,7 @@ pub(super) async fn follow(node: NodeHandle) {
         let jump = now.abs_diff(last);
         last = now;
         let mut seed = [0; 32];
-        if jump < JUMP || getrandom::fill(&mut seed).is_err() {
+        if jump < JUMP || random::fill(&mut seed).is_err() {
             continue;
         }
         tracing::debug!("clock changed by {jump:?}: gossip gets a new key");

@@ -1,18 +1,14 @@
 //! One gossip pool: its settings, and how this agent's node in it starts and ends. An agent is in
 //! the pool of its datacenter, and a server also in that of all datacenters, see [`super::wan`].
 
-use std::{
-    net::SocketAddr,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use ipnet::IpNet;
 use quorate_core::{
     ClusterIdentity, Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning,
     catalog::CatalogCopy, wire::Keyring,
 };
+use quorate_host::{clock, random, thread::spawn_blocking};
 use tokio::{
     sync::oneshot,
     task::{AbortHandle, JoinHandle},
@@ -35,7 +31,7 @@ use crate::{
     line::keys::Keys,
     pool::{
         driver::{Disk, Driver, Parts, Publisher, meta_entry},
-        gossip::{Allowed, Gossip},
+        gossip::{Allowed, Gossip, GossipStreams},
         node::{NodeHandle, Stopped},
         retry::{self, RetryPolicy, Target},
     },
@@ -178,15 +174,13 @@ impl Stored {
 async fn blocking<T: Send + 'static>(
     f: impl FnOnce() -> Result<T, PersistError> + Send + 'static,
 ) -> Result<T, PersistError> {
-    tokio::task::spawn_blocking(f)
-        .await
-        .unwrap_or_else(|e| Err(PersistError::Thread(e.to_string())))
+    spawn_blocking(f).await.unwrap_or_else(|e| Err(PersistError::Thread(e.to_string())))
 }
 
 /// This agent in a pool, before it starts.
 pub(super) struct Pool {
     pub(super) joiner: Joiner,
-    pub(super) driver: Parts<Gossip, TokioClock>,
+    pub(super) driver: Parts<GossipStreams, TokioClock>,
     pub(super) start_join: Vec<Target>,
     pub(super) retry_join: Vec<Target>,
     policy: RetryPolicy,
@@ -224,7 +218,7 @@ impl Pool {
         // The other half is for streams that this agent opens.
         let accepted_max = own.limits.streams / 2;
         let mut seed = [0; 32];
-        getrandom::fill(&mut seed).map_err(StartError::Random)?;
+        random::fill(&mut seed).map_err(StartError::Random)?;
         let mut node = Node::new(own, seed, clock.now())?;
         node.restore_cluster(stored.cluster);
         let disk = first_save(&mut node, stored.dir, &clock).await?;
@@ -242,9 +236,9 @@ impl Pool {
         let driver = Parts {
             node,
             clock,
-            net: gossip.clone(),
+            net: GossipStreams(gossip.clone()),
             udp: gossip.clone(),
-            listener: gossip,
+            listener: GossipStreams(gossip),
             accepted_max,
             disk,
             publisher,
@@ -268,7 +262,7 @@ impl Pool {
     /// Starts the node's task, joins others, and follows the address of this host. `tell` hears why
     /// the task has stopped, and that no join has succeeded.
     pub(super) fn start(self, tell: impl Fn(Stopped) + Send + Sync + 'static) -> Running {
-        let (node, sockets) = (self.joiner.node.clone(), self.driver.net.relocation());
+        let (node, sockets) = (self.joiner.node.clone(), self.driver.udp.relocation());
         let follow = |choice| Task::start(follow(node, sockets, self.addrs, choice));
         let mut tasks = Vec::from_iter(self.choose_addrs.map(follow));
         let (stop, stopping) = oneshot::channel();
@@ -294,7 +288,7 @@ impl Pool {
 
 /// The time since 1970 at which the clock was zero.
 fn origin(clock: &TokioClock) -> Duration {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = clock::since_epoch();
     since_epoch.saturating_sub(clock.now().since(Instant::ZERO))
 }
 

@@ -2,10 +2,8 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep, sleep_until},
-};
+use quorate_host::thread::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{base::task::Task, catalog::history::History, handle::AgentHandle};
 

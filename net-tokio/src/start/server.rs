@@ -2,8 +2,9 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
+use quorate_host::{net::TcpListener, random};
 use store::{access::Caller, server::Control};
-use tokio::{io::DuplexStream, net::TcpListener, sync::mpsc, time::timeout};
+use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
 use super::{
     config::AgentConfig,
@@ -69,7 +70,7 @@ fn answers(config: &AgentConfig, handle: &AgentHandle) -> Result<Arc<dyn Answers
     let failed =
         |e: dns::ZoneError| StartError::Server { service: Service::DnsUdp, reason: e.to_string() };
     let zone = Zone::new(&handle.info, config.dns.clone()).map_err(failed)?;
-    let seed = getrandom::u64().map_err(StartError::Random)?;
+    let seed = random::u64().map_err(StartError::Random)?;
     let http = HttpConfig { ui: false, reload: None, ..config.http.clone() };
     Ok(Arc::new(Here {
         http: HttpStreams::new(handle.clone(), http),

@@ -3,7 +3,8 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use quorate_core::{BUILD_TAG, NodeId, Pairs, PairsError, Role};
-use tokio::{net::TcpListener, sync::OnceCell};
+use quorate_host::net::{DatagramSocket, TcpListener};
+use tokio::sync::OnceCell;
 
 use super::{
     config::AgentConfig,
@@ -13,13 +14,12 @@ use super::{
     wan,
 };
 use crate::{
-    base::sockets::{DatagramSocket, bind_tcp},
     catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag},
     certificates::tls::Certificates,
     dns::{DnsConfig, DnsError, DnsServer},
     envoy::GrpcConfig,
     handle::AgentHandle,
-    http::{HttpConfig, HttpServer, Listener},
+    http::{Acceptor, HttpConfig, HttpServer},
 };
 
 /// All bound sockets.
@@ -45,14 +45,14 @@ pub(super) struct DnsSockets {
 }
 
 pub(super) struct HttpSockets {
-    listeners: Vec<Listener>,
+    listeners: Vec<Acceptor>,
     addrs: Vec<SocketAddr>,
     https_addrs: Vec<SocketAddr>,
 }
 
 #[derive(Default)]
 pub(super) struct GrpcSockets {
-    pub(super) listeners: Vec<Listener>,
+    pub(super) listeners: Vec<Acceptor>,
     info: GrpcInfo,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct GrpcSockets {
 /// when they are free. It needs another address until then, so a single one is never in the list.
 fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     let is_busy = |addr: &&SocketAddr| {
-        let result = bind_tcp(**addr);
+        let result = TcpListener::bind(**addr);
         result.is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
     };
     let busy: Vec<_> = addrs.iter().filter(is_busy).copied().collect();
@@ -82,9 +82,9 @@ impl DnsSockets {
         let mut all = Self { busy: busy(Service::DnsUdp, addrs), ..Self::default() };
         for &addr in addrs.iter().filter(|addr| !all.busy.contains(addr)) {
             let udp = DatagramSocket::bind(addr).map_err(failed(Service::DnsUdp, addr))?;
-            let port = udp.socket().local_addr().map_err(failed(Service::DnsUdp, addr))?.port();
+            let port = udp.local_addr().map_err(failed(Service::DnsUdp, addr))?.port();
             let bound = SocketAddr::new(addr.ip(), port);
-            all.tcp.push(bind_tcp(bound).map_err(failed(Service::DnsTcp, bound))?);
+            all.tcp.push(TcpListener::bind(bound).map_err(failed(Service::DnsTcp, bound))?);
             all.udp.push(udp);
             all.addrs.push(bound);
         }
@@ -102,7 +102,7 @@ impl DnsSockets {
         }
         let failed =
             |e: DnsError| StartError::Server { service: Service::DnsUdp, reason: e.to_string() };
-        let server = DnsServer::start(handle.clone(), config, self.udp, self.tcp);
+        let server = DnsServer::start_on(handle.clone(), config, self.udp, self.tcp);
         let mut server = server.map_err(failed)?;
         self.busy.into_iter().try_for_each(|addr| server.add_busy(addr)).map_err(failed)?;
         Ok(Some(server))
@@ -116,14 +116,14 @@ impl HttpSockets {
         listeners.extend(more);
         for socket in &config.sockets {
             let failed = |source| StartError::UnixSocket { path: socket.path.clone(), source };
-            listeners.push(socket.bind().map_err(failed)?);
+            listeners.push(socket.bind().map_err(failed)?.into());
         }
         Ok(Self { listeners, addrs, https_addrs })
     }
 
     /// Starts the HTTP server. The gRPC ports use it, too, so it may have no sockets.
     pub(super) fn start(self, handle: &AgentHandle, config: HttpConfig) -> HttpServer {
-        HttpServer::start(handle.clone(), self.listeners, config)
+        HttpServer::start_on(handle.clone(), self.listeners, config)
     }
 }
 
@@ -139,7 +139,7 @@ impl GrpcSockets {
         for socket in &config.sockets {
             match socket.bind() {
                 Ok(listener) => {
-                    all.listeners.push(listener);
+                    all.listeners.push(listener.into());
                     all.info.sockets.push(socket.path.clone());
                 }
                 Err(e) => tracing::warn!(
@@ -153,14 +153,16 @@ impl GrpcSockets {
 
     /// Returns the address with the port that was chosen.
     fn add(&mut self, addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> Option<SocketAddr> {
-        match bind_tcp(addr).and_then(|listener| Ok((listener.local_addr()?.port(), listener))) {
+        match TcpListener::bind(addr)
+            .and_then(|listener| Ok((listener.local_addr()?.port(), listener)))
+        {
             Ok((port, listener)) => {
-                self.listeners.push(Listener::Tcp(listener, tls.cloned()));
+                self.listeners.push(Acceptor::Tcp(listener, tls.cloned()));
                 Some(SocketAddr::new(addr.ip(), port))
             }
             Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
                 tracing::warn!("port in use: gRPC {addr} (waiting until it is free)");
-                self.listeners.push(Listener::Busy(addr, OnceCell::new(), tls.cloned()));
+                self.listeners.push(Acceptor::Busy(addr, OnceCell::new(), tls.cloned()));
                 Some(addr)
             }
             Err(e) => {
@@ -220,7 +222,7 @@ impl Sockets {
             Role::Client => None,
             Role::Server { port, .. } => {
                 let addr = SocketAddr::new(config.server.bind, port);
-                Some(bind_tcp(addr).map_err(failed(Service::Server, addr))?)
+                Some(TcpListener::bind(addr).map_err(failed(Service::Server, addr))?)
             }
         };
         let listen = |addr| DatagramSocket::bind(addr).map_err(failed(Service::Rendezvous, addr));
@@ -236,16 +238,16 @@ fn bind_http(
     service: Service,
     addrs: &[SocketAddr],
     tls: Option<&Arc<Certificates>>,
-) -> Result<(Vec<Listener>, Vec<SocketAddr>), StartError> {
+) -> Result<(Vec<Acceptor>, Vec<SocketAddr>), StartError> {
     let (mut listeners, mut bound) = (Vec::new(), Vec::new());
     let busy = busy(service, addrs);
     for &addr in addrs.iter().filter(|addr| !busy.contains(addr)) {
-        let l = bind_tcp(addr).map_err(failed(service, addr))?;
+        let l = TcpListener::bind(addr).map_err(failed(service, addr))?;
         let port = l.local_addr().map_err(failed(service, addr))?.port();
         bound.push(SocketAddr::new(addr.ip(), port));
-        listeners.push(Listener::Tcp(l, tls.cloned()));
+        listeners.push(Acceptor::Tcp(l, tls.cloned()));
     }
-    let wait = |addr| Listener::Busy(addr, OnceCell::new(), tls.cloned());
+    let wait = |addr| Acceptor::Busy(addr, OnceCell::new(), tls.cloned());
     listeners.extend(busy.into_iter().map(wait));
     Ok((listeners, bound))
 }

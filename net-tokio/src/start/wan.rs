@@ -8,6 +8,7 @@ use std::{
 };
 
 use quorate_core::{BUILD_TAG, Config, Label, Name, NodeId, Pairs, Role, Tuning};
+use quorate_host::fs;
 use tokio::time::sleep;
 
 use super::{
@@ -64,7 +65,7 @@ pub(super) fn tag(mut at: SocketAddr, usual: IpAddr) -> (&'static str, String) {
 pub(super) fn forget_keys(dir: Option<&DataDir>) {
     if let Some(dir) = dir.filter(|dir| dir.keys().is_none()) {
         // Usually, there is no such file.
-        let _ = std::fs::remove_file(dir.path().join(DIRECTORY).join(KEYRING));
+        let _ = fs::remove_file(dir.path().join(DIRECTORY).join(KEYRING));
     }
 }
 

@@ -1,7 +1,9 @@
 //! Recognises the interfaces that a host has for its containers and virtual machines. Other hosts
 //! do not reach their addresses.
 
-use std::{fs, path::Path};
+use std::path::{Path, PathBuf};
+
+use quorate_host::fs;
 
 /// How engines and CNI plugins begin the names of their interfaces.
 #[rustfmt::skip]
@@ -21,10 +23,10 @@ pub(super) fn is_known(interface: &str) -> bool {
 
 /// Whether this is a Linux bridge without a port that leads to another host.
 pub(super) fn has_only_guests(interface: &str) -> bool {
-    let is_guest = |port: fs::DirEntry| {
-        let name = port.file_name();
-        ["veth", "vnet", "tap"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
+    let is_guest = |port: &PathBuf| {
+        let name = port.file_name().unwrap_or_default().to_string_lossy();
+        ["veth", "vnet", "tap"].iter().any(|prefix| name.starts_with(prefix))
     };
     let ports = fs::read_dir(Path::new("/sys/class/net").join(interface).join("brif"));
-    ports.is_ok_and(|ports| ports.flatten().all(is_guest))
+    ports.is_ok_and(|ports| ports.iter().all(is_guest))
 }

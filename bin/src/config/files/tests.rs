@@ -197,7 +197,7 @@ fn a_directory_is_read_in_order() {
     write("a.json", r#"{"node_name":"a","retry_join":["a"]}"#);
     write("notes.txt", "server = true");
     write("empty.json", "");
-    fs::create_dir(dir.path().join("c.hcl")).unwrap();
+    fs::create_dir_all(dir.path().join("c.hcl")).unwrap();
     std::os::unix::fs::symlink("user@host.123", dir.path().join(".#b.hcl")).unwrap();
     let mut s = Settings::default();
     s.add_path(dir.path(), None).unwrap();

@@ -1,14 +1,12 @@
 //! The settings of the DNS server, and the names that it answers.
 
-use std::{
-    net::{SocketAddr, ToSocketAddrs},
-    time::Duration,
-};
+use std::{net::SocketAddr, time::Duration};
 
 use net_tokio::{
     dns::{DnsConfig, ServiceTtl},
     start::AgentConfig,
 };
+use quorate_host::net::lookup_host_blocking;
 
 use super::values::{Context, Result};
 use crate::config::{error::ConfigError, settings::Settings};
@@ -52,10 +50,13 @@ fn recursors(given: &[String], cx: &mut Context<'_>) -> Result<Vec<SocketAddr>> 
             out.extend(ips.into_iter().map(|ip| SocketAddr::new(ip, PORT)));
         } else if let Ok(ip) = text.parse() {
             out.push(SocketAddr::new(ip, PORT));
-        } else if text.contains(':') {
-            out.extend(text.to_socket_addrs().map_err(failed)?.next());
         } else {
-            out.extend((text.as_str(), PORT).to_socket_addrs().map_err(failed)?.next());
+            let (host, port) = match text.rsplit_once(':') {
+                Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().ok()),
+                None => (text.as_str(), Some(PORT)),
+            };
+            let port = port.ok_or_else(|| failed(std::io::Error::other("invalid port value")))?;
+            out.extend(lookup_host_blocking(host, port).map_err(failed)?.first());
         }
     }
     Ok(out)

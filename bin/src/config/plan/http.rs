@@ -1,11 +1,12 @@
 //! The settings of the HTTP server: Unix sockets, headers and limits.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING,
 };
 use net_tokio::http::{HttpConfig, UnixSocket};
+use quorate_host::fs;
 
 use super::values::{Mode, Result, networks};
 use crate::config::{error::ConfigError, settings::Settings};

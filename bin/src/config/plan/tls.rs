@@ -11,6 +11,7 @@ use net_tokio::{
     },
     start::{AgentConfig, AutoEncrypt},
 };
+use quorate_host::fs;
 
 use super::values::{Context, Result};
 use crate::config::{
@@ -74,7 +75,7 @@ fn auto_encrypt(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> 
         cx.warn("auto_encrypt.tls has no effect: this agent has cert_file");
         return Ok(());
     }
-    let has_key = agent.keys.is_some() || !agent.forgets_keys && dir.join(KEYRING).exists();
+    let has_key = agent.keys.is_some() || !agent.forgets_keys && fs::exists(dir.join(KEYRING));
     if !has_key && tls.ca_file.is_none() && tls.ca_path.is_none() {
         return wrong(
             "auto_encrypt needs encrypt or ca_file: without both, anybody could issue certificates \

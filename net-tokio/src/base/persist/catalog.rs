@@ -13,6 +13,7 @@ use quorate_core::{
     Instant,
     catalog::{Catalog, CatalogCopy},
 };
+use quorate_host::thread::spawn_blocking;
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     time::timeout,
@@ -105,7 +106,7 @@ impl CatalogFile {
         let (copy, path, dir) = (catalog.copy(), self.path.clone(), Arc::clone(&self.dir));
         let (done, writing) = oneshot::channel();
         self.writing = Some(writing);
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let bytes = format::seal(VERSION, 0, &copy, MAX_BYTES);
             let written = bytes.and_then(|b| replace_file(&path, CATALOG, &b, true));
             if let Err(e) = &written {

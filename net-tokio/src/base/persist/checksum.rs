@@ -5,12 +5,11 @@
 //! makes a checksum unrecognizable, the content before it is intact.
 
 use std::{
-    fs::File,
     hash::Hasher as _,
     io::{self, Read, Write},
-    os::unix::fs::FileExt as _,
 };
 
+use quorate_host::fs::File;
 use serde::Serialize;
 use siphasher::sip::SipHasher24;
 
@@ -63,7 +62,7 @@ impl Checksum {
 
     /// The same for a file that is too large for the memory. Returns whether it has a checksum.
     pub(crate) fn verify_file(self, file: &File) -> io::Result<bool> {
-        let Some(length) = file.metadata()?.len().checked_sub(self.len() as u64) else {
+        let Some(length) = file.metadata()?.len.checked_sub(self.len() as u64) else {
             return Ok(false);
         };
         let mut end = vec![0; self.len()];
@@ -171,7 +170,7 @@ mod tests {
             assert!(from_json::<Rules>(&damaged).ok().is_none_or(|read| read == rules), "{bit}");
             assert!(from_json::<Rules>(&bytes[..bit / 8]).is_err());
             std::fs::write(&file, &damaged).unwrap();
-            let streamed = Checksum::JSON.verify_file(&file.reopen().unwrap());
+            let streamed = Checksum::JSON.verify_file(&File::open(&file).unwrap());
             assert_eq!(streamed.ok(), Checksum::JSON.verify(&damaged).ok().map(|c| c.is_some()));
         }
     }

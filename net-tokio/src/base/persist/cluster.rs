@@ -3,6 +3,7 @@
 //! Older versions ignore it. An agent that has lost it gets it back from the members that it knows.
 
 use quorate_core::{ClusterIdentity, Durable};
+use quorate_host::fs;
 
 use super::{DataDir, PersistError, read_sealed, write_sealed};
 
@@ -15,7 +16,7 @@ impl DataDir {
         let path = self.path.join(CLUSTER);
         if state.generation == 0 {
             // The state was removed to start over. Usually, there is no such file.
-            let _ = std::fs::remove_file(&path);
+            let _ = fs::remove_file(&path);
             return ClusterIdentity::default();
         }
         let damaged = |e: &String| {

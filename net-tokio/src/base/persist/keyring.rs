@@ -8,6 +8,7 @@ use std::path::Path;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::wire::{Key, KeyError, Keyring};
+use quorate_host::fs;
 
 use super::{DataDir, PersistError, checksum::Checksum, io_error, read_file, replace_file};
 use crate::base::text;
@@ -110,10 +111,10 @@ impl DataDir {
         let folder = self.path.join(FOLDER);
         if self.keys.as_ref() != Some(ring) {
             // A crash must not leave the new keys with the old checksum.
-            let _ = std::fs::remove_file(folder.join(CHECKSUM));
+            let _ = fs::remove_file(folder.join(CHECKSUM));
             self.write_keys(&folder, ring)?;
         }
-        if !folder.join(CHECKSUM).exists() {
+        if !fs::exists(folder.join(CHECKSUM)) {
             // An agent also starts on a full disk. The next save tries it again.
             let _ =
                 replace_file(&folder, CHECKSUM, Checksum::LINE.of(&print(ring)).as_bytes(), true);
@@ -122,9 +123,9 @@ impl DataDir {
     }
 
     fn write_keys(&mut self, folder: &Path, ring: &Keyring) -> Result<(), PersistError> {
-        std::fs::create_dir_all(folder).map_err(|e| io_error("create", folder, e))?;
+        fs::create_dir_all(folder).map_err(|e| io_error("create", folder, e))?;
         // Also where it was there: who made it may have died before this.
-        std::fs::File::open(&self.path)
+        fs::File::open(&self.path)
             .and_then(|d| d.sync_all())
             .map_err(|e| io_error("sync", &self.path, e))?;
         replace_file(folder, FILE, &print(ring), true)?;

@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{task::spawn_blocking, time::sleep};
+use quorate_host::thread::spawn_blocking;
+use tokio::time::sleep;
 
 use super::PersistError;
 

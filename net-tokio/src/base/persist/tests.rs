@@ -354,6 +354,6 @@ fn the_owner_of_a_directory_is_named_by_number() {
     let dir = tempfile::tempdir().unwrap();
     let denied = io::Error::from(io::ErrorKind::PermissionDenied);
     let advice = io_advice(&denied, &dir.path().join("data/quorate"));
-    let user = dir.path().metadata().unwrap().uid();
+    let user = std::os::unix::fs::MetadataExt::uid(&dir.path().metadata().unwrap());
     assert!(advice.contains(&format!("chown -R {user} {} ", dir.path().display())), "{advice}");
 }

@@ -1,11 +1,15 @@
 //! Saves in the background: the node's task never waits for a disk. A newer state replaces one
 //! that still waits; a failed save is tried again, with growing pauses, until it works.
 
-use std::{sync::Arc, sync::Mutex, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use quorate_core::{
     ClusterIdentity, Durable, Instant, Persist, PersistToken, catalog::Catalog, wire::Keyring,
 };
+use quorate_host::thread::spawn_blocking;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -127,7 +131,7 @@ async fn save_cluster(
     identity: ClusterIdentity,
 ) -> Option<ClusterIdentity> {
     let dir = Arc::clone(dir);
-    let saved = tokio::task::spawn_blocking(move || {
+    let saved = spawn_blocking(move || {
         let dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let failed = |e: &PersistError| tracing::warn!("the cluster ID is not saved: {e}");
         dir.save_cluster(&identity).inspect_err(failed).ok().map(|()| identity)
@@ -142,7 +146,7 @@ async fn save(
     keys: Option<Keyring>,
 ) -> Result<(), PersistError> {
     let dir = Arc::clone(dir);
-    let saved = tokio::task::spawn_blocking(move || {
+    let saved = spawn_blocking(move || {
         // A poisoned lock: the directory's state is as after a failed save.
         let mut dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         keys.iter().try_for_each(|k| dir.save_keys(k))?;

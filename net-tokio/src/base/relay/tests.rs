@@ -33,7 +33,7 @@ fn reply(query: &[u8], code: ResponseCode) -> Vec<u8> {
 
 /// A server that always answers with this code. `None`: it does not answer.
 async fn server(code: Option<ResponseCode>) -> SocketAddr {
-    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let addr = socket.local_addr().unwrap();
     tokio::spawn(async move {
         let mut buf = [0; 512];

@@ -1,7 +1,7 @@
 //! Proxies of HTTP requests, with the rules of Go: `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` in
 //! the environment of the agent, or the same names in lower case.
 
-use std::{env, future, io, net::IpAddr, sync::LazyLock, task};
+use std::{future, io, net::IpAddr, sync::LazyLock, task};
 
 use http_body_util::Empty;
 use hyper::{
@@ -13,6 +13,7 @@ use hyper::{
 };
 use hyper_util::{client::legacy::connect::proxy::SocksV5, rt::TokioIo};
 use ipnet::IpNet;
+use quorate_host::process;
 use tower_service::Service;
 
 use super::{
@@ -73,7 +74,7 @@ pub(super) struct Way {
 impl Proxies {
     /// Those in the environment. They are read once, as in Go.
     pub(super) fn of_environment() -> &'static Self {
-        static ALL: LazyLock<Proxies> = LazyLock::new(|| Proxies::new(|name| env::var(name).ok()));
+        static ALL: LazyLock<Proxies> = LazyLock::new(|| Proxies::new(process::variable));
         &ALL
     }
 

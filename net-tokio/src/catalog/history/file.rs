@@ -3,7 +3,6 @@
 //! changes.
 
 use std::{
-    fs::OpenOptions,
     hash::Hasher as _,
     io::{self, Write},
     path::PathBuf,
@@ -11,6 +10,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
+use quorate_host::fs::{self, WriteOptions};
 use siphasher::sip::SipHasher13;
 
 use super::{Change, Key, Log};
@@ -94,7 +94,7 @@ impl File {
         let first = log.all().next().map(|(key, _)| key.at);
         log.since = first.unwrap_or(0);
         // An agent that sees no change for a while writes nothing.
-        let written = std::fs::metadata(&path).and_then(|m| m.modified()).ok();
+        let written = fs::metadata(&path).ok().and_then(|m| m.modified);
         let written = written.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
         log.gap = written.map(|t| t.as_secs());
         let size = rest.is_empty().then_some(bytes.len());
@@ -134,7 +134,7 @@ impl File {
     }
 
     fn append(&self, bytes: &[u8]) -> io::Result<()> {
-        let mut file = OpenOptions::new().append(true).open(self.dir.join(NAME))?;
+        let mut file = fs::File::open_with(self.dir.join(NAME), WriteOptions::APPEND)?;
         file.write_all(bytes)?;
         file.sync_data()
     }

@@ -1,15 +1,17 @@
 //! Makes authorities, and certificates that they have signed.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
+use quorate_host::clock;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData,
 };
 use sha2::{Digest, Sha256};
-use tokio_rustls::rustls::pki_types::UnixTime;
 
-use super::{CaSigner, TlsError, check_signed, files::validity, pem, signer::parse};
+use super::{
+    CaSigner, TlsError, check_signed, files::validity, host::unix_time, pem, signer::parse,
+};
 
 /// Validity begins this much earlier: the clocks of other hosts may be slow.
 pub const EARLY: Duration = Duration::from_secs(60 * 60);
@@ -25,7 +27,7 @@ pub fn new_key() -> Result<KeyPair, Error> {
 fn params(names: Vec<String>, name: &str, life: Duration) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    let now = SystemTime::now();
+    let now = clock::now();
     params.not_before = (now - EARLY).into();
     params.not_after = (now + life).into();
     Ok(params)
@@ -84,7 +86,7 @@ impl Authority {
     /// Makes one for this domain that lives for this time.
     pub(crate) fn create(domain: &str, life: Duration) -> Result<Self, Error> {
         let key = new_key()?;
-        let id = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let id = clock::since_epoch().as_secs();
         // No two authorities may have the same name.
         let name = format!("Quorate Agent CA {id} {domain}");
         let made = for_authority(&name, life)?.self_signed(&key)?;
@@ -181,7 +183,7 @@ pub(crate) fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
     // A key comes with the certificate of this agent.
     let has_own = issued.contains("PRIVATE KEY-----");
     let parts = issued.split_inclusive("-----END CERTIFICATE-----\n").skip(usize::from(has_own));
-    let now = UnixTime::now().as_secs();
+    let now = unix_time().as_secs();
     parts.filter_map(read_authority).filter(|a| (a.begin..a.end).contains(&now)).collect()
 }
 

@@ -198,7 +198,10 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
         let answer = tokio::spawn(async move {
-            let (mut stream, is_known) = server.accept(accepted).await.map_err(|e| words(&e))?;
+            let (mut stream, is_known) = server
+                .accept(quorate_host::net::TcpStream::Os(accepted))
+                .await
+                .map_err(|e| words(&e))?;
             stream.write_all(b"hello").await.map_err(|e| words(&e))?;
             stream.flush().await.map_err(|e| words(&e))?;
             Ok::<_, String>(is_known)

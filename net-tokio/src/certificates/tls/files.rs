@@ -1,26 +1,27 @@
 //! Reads certificates and keys, and checks that they fit together.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use quorate_host::fs;
 use tokio_rustls::rustls::{
     ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     server::WebPkiClientVerifier,
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
-use x509_parser::certificate::X509Certificate;
-use x509_parser::prelude::FromDer;
+use x509_parser::{certificate::X509Certificate, prelude::FromDer};
 
 use super::{
     EARLY, Others, TlsSettings,
     direct::Direct,
+    host::{client_builder, server_builder, trusted_by_host, unix_time},
     keys,
     pem::{self, PemError},
     verifier::{Anybody, Clients, Names, Servers},
@@ -128,7 +129,7 @@ pub(super) struct Expiry {
 
 /// Whether the clock of this host is in the validity of a certificate.
 pub(super) fn is_valid(certificate: &[u8]) -> bool {
-    let now = UnixTime::now().as_secs();
+    let now = unix_time().as_secs();
     validity(certificate).is_some_and(|(begin, end)| (begin..end).contains(&now))
 }
 
@@ -173,11 +174,9 @@ impl Files {
         let mut authorities = Vec::new();
         if let Some(dir) = &settings.ca_path {
             let failed = |cause| TlsError::Read { path: dir.clone(), cause };
-            for entry in fs::read_dir(dir).map_err(failed)? {
-                authorities.push(entry.map_err(failed)?.path());
-            }
+            authorities = fs::read_dir(dir).map_err(failed)?;
             authorities.sort();
-            authorities.retain(|path| !path.is_dir());
+            authorities.retain(|path| !fs::is_dir(path));
         }
         authorities.extend(settings.ca_file.clone());
         let mut files = Self { bytes: vec![], authorities: vec![], own: None, expires: None };
@@ -192,7 +191,7 @@ impl Files {
             files.authorities.extend(read.flatten().flatten());
             files.bytes.push(authorities.clone().into_bytes());
         }
-        if let Some(path) = settings.issued.as_ref().filter(|path| path.exists()) {
+        if let Some(path) = settings.issued.as_ref().filter(|path| fs::exists(path)) {
             files.add_issued(path)?;
         }
         match (&settings.cert_file, &settings.key_file) {
@@ -239,14 +238,14 @@ impl Files {
     /// `name`: the one that it needs.
     pub(super) fn problem(&self, name: Option<&str>) -> Option<String> {
         let (own, Expiry { file, at, .. }) = (self.own.as_ref()?, self.expires.as_ref()?);
-        if *at <= UnixTime::now().as_secs() {
+        if *at <= unix_time().as_secs() {
             return Some(format!("the certificate in {} has expired", file.display()));
         }
         let names = if name.is_some() { Names::Host } else { Names::Any };
         let name = ServerName::try_from(name.unwrap_or("localhost")).ok()?;
         let verifier = self.servers(provider(&TlsSettings::default()).ok()?, names).ok()??;
         let (own, others) = own.cert.split_first()?;
-        let checked = verifier.verify_server_cert(own, others, &name, &[], UnixTime::now());
+        let checked = verifier.verify_server_cert(own, others, &name, &[], unix_time());
         let why = match checked.err()? {
             Error::InvalidCertificate(e) => about(&e),
             e => format!("is not accepted ({e})"),
@@ -291,7 +290,7 @@ impl Files {
 /// The authorities that this host trusts.
 fn host_roots() -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots.add_parsable_certificates(trusted_by_host());
     Arc::new(roots)
 }
 
@@ -337,8 +336,8 @@ pub(super) fn server(
     files: &Files,
 ) -> Result<Option<ServerConfig>, TlsError> {
     let provider = provider(settings)?;
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(versions(settings))?;
+    let builder =
+        server_builder(Arc::clone(&provider)).with_protocol_versions(versions(settings))?;
     if files.own.is_none() && settings.issued.is_some() {
         return Ok(None);
     }
@@ -393,7 +392,7 @@ pub(super) fn client(
     is_stranger: bool,
 ) -> Result<Option<ClientConfig>, TlsError> {
     let provider = provider(settings)?;
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+    let builder = client_builder(Arc::clone(&provider))
         .with_protocol_versions(versions(settings))?
         .dangerous();
     let builder = if settings.skip_verify {
@@ -431,7 +430,6 @@ pub fn check_signed(authority: &str, certificate: &str) -> Result<(), TlsError> 
     let provider = provider(&TlsSettings::default())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let made = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| library(&e))?;
-    let checked =
-        verifier.map_err(|e| library(&e))?.verify_client_cert(&made, &[], UnixTime::now());
+    let checked = verifier.map_err(|e| library(&e))?.verify_client_cert(&made, &[], unix_time());
     checked.map(|_| ()).map_err(TlsError::from)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use hyper::StatusCode;
+use quorate_host::clock::now_ms;
 use serde_json::{Value, json};
 use store::{
     access::{Access, Kind},
@@ -20,10 +21,7 @@ use super::{
     orders::{Order, Status},
     timestamp,
 };
-use crate::{
-    base::clock::now_ms,
-    dns::{DnsConfig, Owner, Zone},
-};
+use crate::dns::{DnsConfig, Owner, Zone};
 
 /// Most names in an order.
 const MAX_NAMES: usize = 100;

@@ -7,9 +7,8 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use quorate_host::{clock::now_ms, random};
 use ring::hmac;
-
-use crate::base::clock::now_ms;
 
 /// Seconds in which a client has to complete an order.
 const ORDER_LIFETIME: u64 = 3600;
@@ -122,7 +121,7 @@ impl Default for Orders {
 pub(super) fn random_id() -> String {
     let mut bytes = [0_u8; 16];
     // Without random numbers, nothing else works, either.
-    let _ = getrandom::fill(&mut bytes);
+    let _ = random::fill(&mut bytes);
     URL_SAFE_NO_PAD.encode(bytes)
 }
 

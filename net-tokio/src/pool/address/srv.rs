@@ -2,7 +2,7 @@
 //! settings are those of the system, as in resolv.conf(5).
 
 use std::{
-    env, fs, io,
+    io,
     net::{Ipv4Addr, SocketAddr},
     time::Duration,
 };
@@ -11,6 +11,7 @@ use hickory_proto::{
     op::{Message, Query, ResponseCode},
     rr::{Name, RData, RecordType, rdata::SRV},
 };
+use quorate_host::{fs, process};
 use resolv_conf::Config;
 use tokio::time::Instant;
 
@@ -26,7 +27,7 @@ const LIMITS: (u32, u32) = (30, 5);
 /// Returns host names and ports, those with the best priority first.
 pub(super) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
     let file = fs::read_to_string(SERVERS).unwrap_or_default();
-    let config = config(&file, |name| env::var(name).ok());
+    let config = config(&file, process::variable);
     let time = Duration::from_secs(config.timeout.clamp(1, LIMITS.0).into());
     let forwarder = Forwarder::new(servers(&file), time);
     let mut error = "the name does not exist".to_owned();

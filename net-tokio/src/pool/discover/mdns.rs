@@ -21,11 +21,8 @@ use hickory_proto::{
         rdata::{A, AAAA, PTR, SRV, TXT},
     },
 };
-use socket2::{Domain, Protocol, Socket, Type};
-use tokio::{
-    net::UdpSocket,
-    time::{Instant, sleep, timeout_at},
-};
+use quorate_host::net::bind_multicast;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Own;
 
@@ -71,7 +68,7 @@ pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, 
     question.add_query(Query::query(name.clone(), RecordType::PTR));
     let packet = question.to_vec().map_err(|e| e.to_string())?;
 
-    let socket = socket(own.addr.ip()).map_err(|e| e.to_string())?;
+    let socket = bind_multicast(GROUP, own.addr.ip()).map_err(|e| e.to_string())?;
     let (mut found, mut buffer) = (BTreeSet::new(), vec![0; PACKET_BYTES]);
     for wait in WAITS {
         let sent = socket.send_to(&packet, GROUP).await;
@@ -106,7 +103,7 @@ pub(crate) async fn respond(services: Vec<Service>, own: impl Fn() -> Own) {
 }
 
 async fn respond_for_a_while(services: &[Service], own: &impl Fn() -> Own) -> io::Result<()> {
-    let socket = socket(own().addr.ip())?;
+    let socket = bind_multicast(GROUP, own().addr.ip())?;
     let (end, mut buffer) = (Instant::now() + REFRESH, vec![0; PACKET_BYTES]);
     let mut pause = Instant::now();
     while let Ok(got) = timeout_at(end, socket.recv_from(&mut buffer)).await {
@@ -125,24 +122,6 @@ async fn respond_for_a_while(services: &[Service], own: &impl Fn() -> Own) -> io
         }
     }
     Ok(())
-}
-
-/// A socket for the network that has the address `own`. If this host does not have the address, the
-/// system chooses a network.
-fn socket(own: IpAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
-    socket.set_nonblocking(true)?;
-    let network = match own {
-        IpAddr::V4(own) if socket.set_multicast_if_v4(&own).is_ok() => own,
-        _ => Ipv4Addr::UNSPECIFIED,
-    };
-    // Other programs on this host listen there, too.
-    socket.set_reuse_address(true)?;
-    let no_network = |e| io::Error::other(format!("this host has no network for multicasts: {e}"));
-    socket.join_multicast_v4(&GROUP.0, &network).map_err(no_network)?;
-    // This socket takes nothing that is sent to one of them alone.
-    socket.bind(&SocketAddr::from(GROUP).into())?;
-    UdpSocket::from_std(socket.into())
 }
 
 /// The answer to a packet, if it asks for something of this agent.

@@ -14,18 +14,19 @@
 use std::{
     collections::{BTreeSet, HashMap},
     fmt, io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::SocketAddr,
     time::Duration,
 };
 
-use sha2::{Digest, Sha256};
-use tokio::{
-    net::UdpSocket,
-    time::{Instant, timeout},
+use quorate_host::{
+    net::{DatagramSocket, UdpClient},
+    random,
 };
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, timeout};
 
 use crate::{
-    base::{sockets::DatagramSocket, task::Task},
+    base::task::Task,
     pool::address::{AddressError, JoinAddr, parse_join_addr},
 };
 
@@ -109,7 +110,7 @@ impl MeetingPoint {
     /// Tells the own address, and returns those of others. The own one is among them.
     pub(super) async fn ask(&self, own: SocketAddr) -> Result<Vec<SocketAddr>, String> {
         let mut nonce = [0; 8];
-        getrandom::fill(&mut nonce).map_err(|e| e.to_string())?;
+        random::fill(&mut nonce).map_err(|e| e.to_string())?;
         let nonce = format!("{:016x}", u64::from_be_bytes(nonce));
         let mut question = format!("{MAGIC} {nonce} {} {own} ", self.group).into_bytes();
         question.resize(QUESTION_BYTES, b'.');
@@ -127,11 +128,7 @@ impl MeetingPoint {
 }
 
 async fn exchange(to: SocketAddr, question: &[u8], nonce: &str) -> io::Result<Vec<SocketAddr>> {
-    let any: IpAddr =
-        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    // The system then reports if the port is closed.
-    socket.connect(to).await?;
+    let socket = UdpClient::connect(to).await?;
     socket.send(question).await?;
     let mut buffer = [0; QUESTION_BYTES];
     loop {

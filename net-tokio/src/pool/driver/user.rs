@@ -1,11 +1,9 @@
 //! Sends and receives user events.
 
-use quorate_core::{Command, CommandOutcome, Instant, Node, UserEvent, catalog::RecordKind};
+use std::sync::Arc;
 
-use std::{
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use quorate_core::{Command, CommandOutcome, Instant, Node, UserEvent, catalog::RecordKind};
+use quorate_host::clock;
 
 use crate::{
     catalog::{
@@ -75,7 +73,7 @@ impl UserEvents {
             );
             return;
         };
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = clock::since_epoch();
         if let Some(mut at) = self.history.at(since_epoch, node.catalog().is_synced()) {
             at.event(event.id, event.name.as_str(), wrapped.payload(), wrapped.filters());
         }

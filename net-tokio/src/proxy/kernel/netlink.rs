@@ -27,6 +27,7 @@ pub(super) const REPLACE: i32 = libc::NLM_F_ACK | libc::NLM_F_CREATE | libc::NLM
 pub(super) type Kept = RefCell<Option<OwnedFd>>;
 
 pub(super) fn open(protocol: Option<Protocol>) -> io::Result<OwnedFd> {
+    quorate_host::simulated::require_os()?;
     Ok(socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)?)
 }
 

@@ -5,13 +5,14 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use quorate_host::net::is_local;
+
 use super::{
     check::{self, Subject},
     container::{Binding, Container, Network},
     labels::{Labels, PortLabels},
 };
 use crate::{
-    base::sockets::is_local,
     catalog::record::CheckStatus,
     registration::{config::DockerConfig, keeper::Group},
     services::{Found, Outcome, ServiceDefinition, ServiceFields},

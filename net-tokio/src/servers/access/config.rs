@@ -2,6 +2,7 @@
 
 use std::{fmt, path::Path};
 
+use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 use store::access::Switch;
 
@@ -55,7 +56,7 @@ impl AgentTokens {
     /// Those that were set over HTTP.
     pub(super) fn kept(dir: &Path) -> Self {
         let path = dir.join(TOKENS);
-        let read = match std::fs::read(&path) {
+        let read = match fs::read(&path) {
             Ok(bytes) => from_json(&bytes).map_err(|e| e.to_string()),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Self::default(),
             Err(e) => Err(e.to_string()),

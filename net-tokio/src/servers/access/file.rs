@@ -4,12 +4,12 @@
 use std::{
     cell::RefCell,
     fmt,
-    fs::File,
-    io::{self, BufReader, Seek as _},
+    io::{self, BufReader},
     path::Path,
     time::{Duration, UNIX_EPOCH},
 };
 
+use quorate_host::fs::File;
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{MapAccess, Visitor},

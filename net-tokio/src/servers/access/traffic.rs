@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_host::clock::since_epoch;
 use store::{
     access::Caller,
     manage::Manage,
@@ -16,7 +17,7 @@ use store::{
 use tokio::time::sleep;
 
 use super::{Gate, REPORT};
-use crate::{base::clock::since_epoch, proxy::plan::Count};
+use crate::proxy::plan::Count;
 
 /// Most pairs with counters. Each side of a pair counts.
 const MOST: usize = 5000;

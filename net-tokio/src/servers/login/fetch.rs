@@ -4,6 +4,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use http_body_util::{BodyExt, Limited};
 use hyper::Uri;
+use quorate_host::thread::spawn_blocking;
 use serde_json::Value;
 use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore, pki_types::CertificateDer};
 
@@ -13,7 +14,7 @@ use crate::{
         request::{Outgoing, Secure, Secured, redirect, send},
         transport::Duplex,
     },
-    certificates::tls::{self, provider, words},
+    certificates::tls::{self, client_builder, provider, trusted_by_host, words},
 };
 
 /// Time for the whole request.
@@ -149,12 +150,12 @@ pub(super) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, Str
 
 async fn trusting(pem: &str) -> Result<ClientConfig, String> {
     let all = if pem.is_empty() {
-        let read = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs);
-        read.await.map_err(|e| e.to_string())?.certs
+        let read = spawn_blocking(trusted_by_host);
+        read.await.map_err(|e| e.to_string())?
     } else {
         authorities(pem)?
     };
-    let config = ClientConfig::builder_with_provider(Arc::new(provider()));
+    let config = client_builder(Arc::new(provider()));
     let config = config.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
     let verifier = tls::trusting(all).map_err(|e| e.to_string())?;
     let config = config.dangerous().with_custom_certificate_verifier(verifier);

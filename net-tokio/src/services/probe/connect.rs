@@ -2,7 +2,7 @@
 
 use std::{error::Error, net::SocketAddr};
 
-use tokio::net::UdpSocket;
+use quorate_host::{net::UdpClient, thread::spawn_blocking};
 
 use super::{
     Run, Terms,
@@ -30,9 +30,7 @@ pub(super) async fn udp(target: &str, terms: Terms<'_>) -> Run {
     let failed = |what: &str| format!("dial udp {target}: {what}");
     let addresses = resolve(target, terms.limit).await.map_err(|e| failed(&e))?;
     let ask = |address: SocketAddr| async move {
-        let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let socket = UdpSocket::bind(any).await?;
-        socket.connect(address).await?;
+        let socket = UdpClient::connect(address).await?;
         socket.send(&[]).await?;
         socket.recv(&mut [0]).await
     };
@@ -49,7 +47,7 @@ pub(super) async fn listening(target: &str) -> Run {
     let takes = move |s: &Socket| s.address.port() == at.port() && covers(s.address.ip(), at.ip());
     let look = move || sockets(protocol).map(|all| all.iter().any(takes));
     // The kernel can skip a line if other sockets are closed at the same time.
-    let found = tokio::task::spawn_blocking(move || std::io::Result::Ok(look()? || look()?)).await;
+    let found = spawn_blocking(move || std::io::Result::Ok(look()? || look()?)).await;
     match found.map_err(|e| e.to_string())?.map_err(|e| e.to_string())? {
         true => Ok((CheckStatus::Passing, format!("A program listens on {target}"))),
         false => Err(format!("No program listens on {target}")),

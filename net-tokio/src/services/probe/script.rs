@@ -2,18 +2,20 @@
 
 use std::{
     env,
-    fs::File,
     io::{self, Read},
     os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
     process::ExitStatus,
 };
 
+use quorate_host::{
+    fs::{self, File},
+    process,
+};
 use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver, time::sleep_until};
 
-use crate::{base::program::Program, catalog::record::CheckStatus};
-
 use super::{Run, Tail, Terms, connect::words};
+use crate::{base::program::Program, catalog::record::CheckStatus};
 
 /// Maximum size of Docker's answer about the state of a container, which can contain warnings.
 const STATE_BYTES: usize = 4096;
@@ -100,7 +102,7 @@ fn obstacle(program: &str, e: &io::Error) -> String {
             "there is no such program; write each word as an item of its own in args".into()
         }
         (io::ErrorKind::NotFound, None) => "there is no such program".into(),
-        (io::ErrorKind::PermissionDenied, None) if Path::new(program).is_dir() => {
+        (io::ErrorKind::PermissionDenied, None) if fs::is_dir(program) => {
             "it is a directory".into()
         }
         (io::ErrorKind::PermissionDenied, Some(path)) => {
@@ -119,10 +121,10 @@ fn obstacle(program: &str, e: &io::Error) -> String {
 /// The file that is started for the name of a program.
 fn find(program: &str) -> Option<PathBuf> {
     if program.contains('/') {
-        return Some(PathBuf::from(program)).filter(|path| path.is_file());
+        return Some(PathBuf::from(program)).filter(|path| fs::is_file(path));
     }
-    let directories = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&directories).map(|d| d.join(program)).find(|path| path.is_file())
+    let directories = process::variable_os("PATH").unwrap_or_default();
+    env::split_paths(&directories).map(|d| d.join(program)).find(|path| fs::is_file(path))
 }
 
 /// The interpreter in the first line of a script, with its arguments.

@@ -261,6 +261,7 @@ async fn a_check_can_use_the_certificates_of_the_agent() {
     let server = Arc::clone(&certificates);
     let _server = Task::start(async move {
         while let Ok((stream, _)) = listener.accept().await {
+            let stream = quorate_host::net::TcpStream::Os(stream);
             let Ok((mut stream, _)) = server.accept(stream).await else { continue };
             let _ = stream.read(&mut [0; 4096]).await;
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;

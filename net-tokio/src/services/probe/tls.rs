@@ -5,10 +5,12 @@ use std::{
     collections::BTreeSet,
     io,
     sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use quorate_host::thread::spawn_blocking;
 use sha2::{Digest, Sha256};
+use tokio::time::Instant;
 use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, Error, OtherError, RootCertStore,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier, verify_server_name},
@@ -18,15 +20,16 @@ use tokio_rustls::rustls::{
     sign::SingleCertAndKey,
 };
 
-pub(super) use crate::base::transport::Duplex as Stream;
 use crate::{
     base::{
         connect::{self, Limit, is_closed},
         request::{Secure, Secured},
     },
-    certificates::tls::{Anybody, lenient, provider},
+    certificates::tls::{Anybody, client_builder, lenient, provider, trusted_by_host},
     services::{CheckTls, definition::Tls},
 };
+
+pub(super) use crate::base::transport::Duplex as Stream;
 
 /// Time after which the certificates of this host are read again.
 const REREAD: Duration = Duration::from_secs(60);
@@ -80,7 +83,7 @@ impl Secure for Trust<'_> {
 
 async fn config(Trust { tls, own, is_anonymous }: Trust<'_>) -> io::Result<ClientConfig> {
     let provider = Arc::new(provider());
-    let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
+    let config = client_builder(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;
     let own = own.map(|own| own.certificates.for_check(&own.name)).transpose();
@@ -90,7 +93,7 @@ async fn config(Trust { tls, own, is_anonymous }: Trust<'_>) -> io::Result<Clien
     } else if let Some(trusted) = trusted {
         trusted
     } else {
-        tokio::task::spawn_blocking(|| of_host(provider)).await?.map_err(io::Error::other)?
+        spawn_blocking(|| of_host(provider)).await?.map_err(io::Error::other)?
     };
     let config = config.dangerous().with_custom_certificate_verifier(verifier);
     Ok(match certificate.filter(|_| !is_anonymous) {
@@ -198,7 +201,7 @@ fn of_host(provider: Arc<CryptoProvider>) -> Result<Arc<dyn ServerCertVerifier>,
     {
         return Ok(Arc::clone(verifier));
     }
-    let all = rustls_native_certs::load_native_certs().certs;
+    let all = trusted_by_host();
     let own = all.iter().map(|one| digest(one)).collect();
     let verifier = trusting(all, own, provider)?;
     *last = Some((Instant::now(), Arc::clone(&verifier)));

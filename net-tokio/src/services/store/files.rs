@@ -9,13 +9,17 @@
 //! file, and does not count.
 
 use std::{
-    fs::{File, OpenOptions},
     io::{self, Write},
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
+use quorate_host::{
+    fs::{self, File, WriteOptions},
+    random,
+    thread::spawn_blocking,
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -54,7 +58,7 @@ struct Header {
 /// Reads the changes that belong to the file with this number, the oldest first.
 pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
     let path = dir.join(JOURNAL);
-    let bytes = match std::fs::read(&path) {
+    let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
         Err(e) => {
             if e.kind() != io::ErrorKind::NotFound {
@@ -167,7 +171,7 @@ impl Files {
     /// Writes both files anew. Only their owner can read them, because checks can contain
     /// passwords.
     pub(super) fn replace(&mut self, stored: Stored) -> Result<(), PersistError> {
-        let journal = getrandom::u64().map_err(PersistError::Random)?.max(1);
+        let journal = random::u64().map_err(PersistError::Random)?.max(1);
         let bytes = encode(&Stored { journal, ..stored })?;
         replace_file(&self.dir, FILE, &bytes, true)?;
         older::keep(&self.dir, &bytes)?;
@@ -176,7 +180,7 @@ impl Files {
         self.journal = None;
         replace_file(&self.dir, JOURNAL, &line(&Header { journal })?, true)?;
         let path = self.dir.join(JOURNAL);
-        let file = OpenOptions::new().append(true).open(&path);
+        let file = File::open_with(&path, WriteOptions::APPEND);
         let file = file.map_err(|source| PersistError::Io { action: "open", path, source })?;
         self.journal = Some(file);
         self.due = Instant::now() + PAUSE;
@@ -208,7 +212,7 @@ pub(in crate::services) async fn save(
         let mut error = None;
         if let Some(mut open) = files.take() {
             let work = open.next(&mut local.registry(), local.stops.load(Ordering::Relaxed));
-            let written = tokio::task::spawn_blocking(move || (open.write(work), open)).await;
+            let written = spawn_blocking(move || (open.write(work), open)).await;
             let (result, open) = match written {
                 Ok((result, open)) => (result.map_err(|e| e.to_string()), Some(open)),
                 Err(e) => (Err(e.to_string()), dir.clone().map(Files::new)),

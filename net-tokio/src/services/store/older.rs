@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, io, path::Path};
 
+use quorate_host::fs;
 use serde_json::Value;
 
 use super::{FILE, Stored, files};
@@ -18,16 +19,16 @@ pub(super) const COPY: &str = "services.copy";
 /// Keeps what is in the file now. `bytes`: the same, in case the system has no links.
 pub(super) fn keep(dir: &Path, bytes: &[u8]) -> Result<(), PersistError> {
     let (copy, link) = (dir.join(COPY), dir.join(format!("{COPY}.tmp")));
-    let linked = match std::fs::remove_file(&link) {
+    let linked = match fs::remove_file(&link) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => std::fs::hard_link(dir.join(FILE), &link).and_then(|()| std::fs::rename(&link, &copy)),
+        _ => fs::hard_link(dir.join(FILE), &link).and_then(|()| fs::rename(&link, &copy)),
     };
     linked.or_else(|_| replace_file(dir, COPY, bytes, true))
 }
 
 /// Adds to `stored`, read from `file`, what the older version that wrote it has dropped.
 pub(super) fn complete(dir: &Path, file: &[u8], mut stored: Stored) -> Stored {
-    let Ok(copy) = std::fs::read(dir.join(COPY)) else { return stored };
+    let Ok(copy) = fs::read(dir.join(COPY)) else { return stored };
     let parsed = |bytes| serde_json::from_slice::<Value>(bytes).ok();
     let (Some(older), Some(newer)) = (parsed(file), parsed(&copy)) else { return stored };
     let Ok(mut known) = from_json::<Stored>(&copy) else { return stored };

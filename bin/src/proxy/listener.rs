@@ -1,0 +1,117 @@
+//! One socket on which a proxy listens. Any thread can drive the connections that it accepts.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::fs::FileTypeExt as _,
+    },
+};
+
+use net_tokio::proxy::{Stream, prepare, watch};
+use quorate_host::{
+    fs,
+    net::{TcpListener, TcpStream, lookup_host_blocking, unix},
+    simulated::require_os,
+};
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::io::{Interest, unix::AsyncFd};
+
+/// The system may allow fewer connections to wait.
+const BACKLOG: i32 = 4096;
+
+/// See the module documentation.
+pub(super) enum Listener {
+    Os(AsyncFd<Socket>),
+    Simulated(TcpListener),
+}
+
+/// A connection that no event loop drives yet.
+pub(super) enum Accepted {
+    /// With whether it uses TCP.
+    Os(Socket, bool),
+    Simulated(TcpStream),
+}
+
+impl Accepted {
+    /// Lets the event loop of this thread drive it.
+    pub(super) fn into_stream(self) -> io::Result<Stream> {
+        match self {
+            Self::Os(socket, is_tcp) => {
+                socket.set_nonblocking(true).and_then(|()| Stream::new(socket.into(), is_tcp))
+            }
+            Self::Simulated(stream) => Ok(Stream::Simulated(stream)),
+        }
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a simulated host returns before")]
+impl Listener {
+    pub(super) fn unix(path: &str, mode: Option<u32>) -> io::Result<Self> {
+        require_os()?;
+        let file = std::fs::symlink_metadata(path);
+        let is_socket = file.is_ok_and(|file| file.file_type().is_socket());
+        if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+            fs::remove_file(path)?;
+        }
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.bind(&SockAddr::unix(path)?)?;
+        unix::restrict(path.as_ref(), (None, None), mode)?;
+        Self::listen(socket)
+    }
+
+    /// `is_public`: whether other hosts connect. They may reach this one at an address that it does
+    /// not have itself.
+    pub(super) fn tcp(host: &str, port: u16, is_public: bool) -> io::Result<Self> {
+        let all = lookup_host_blocking(host, port)?;
+        let address = all.into_iter().min_by_key(SocketAddr::is_ipv6);
+        let address = address.ok_or(io::ErrorKind::NotFound)?;
+        let bind = |address: SocketAddr| {
+            if require_os().is_err() {
+                return TcpListener::bind(address).map(Self::Simulated);
+            }
+            let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+            socket.set_reuse_address(true)?;
+            prepare(&socket)?;
+            socket.bind(&address.into())?;
+            Self::listen(socket)
+        };
+        match bind(address) {
+            Err(e) if is_public && e.kind() == io::ErrorKind::AddrNotAvailable => {
+                let any = if address.is_ipv4() { IpAddr::from([0; 4]) } else { [0; 16].into() };
+                bind(SocketAddr::new(any, port))
+            }
+            bound => bound,
+        }
+    }
+
+    fn listen(socket: Socket) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        socket.listen(BACKLOG)?;
+        watch(socket.into()).map(Self::Os)
+    }
+
+    /// The next connection, with the other end's address unless it uses a Unix socket.
+    pub(super) async fn accept(&self) -> io::Result<(Accepted, Option<SocketAddr>)> {
+        match self {
+            Self::Os(listener) => {
+                let (socket, from) = listener.async_io(Interest::READABLE, Socket::accept).await?;
+                let from = from.as_socket();
+                Ok((Accepted::Os(socket, from.is_some()), from))
+            }
+            Self::Simulated(listener) => {
+                let (stream, from) = listener.accept().await?;
+                Ok((Accepted::Simulated(stream), Some(from)))
+            }
+        }
+    }
+
+    /// Another descriptor of the socket, for another process or for the kernel.
+    pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
+        match self {
+            Self::Os(listener) => listener.as_fd().try_clone_to_owned(),
+            Self::Simulated(_) => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+}

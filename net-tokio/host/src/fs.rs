@@ -1,0 +1,287 @@
+//! Files. The functions are those of [`std::fs`], and return the system's errors.
+
+use std::{
+    io::{self, Read, Write},
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use crate::simulated::{self, current, require_os};
+pub use crate::simulated::{Metadata, WriteOptions};
+
+impl From<std::fs::Metadata> for Metadata {
+    fn from(m: std::fs::Metadata) -> Self {
+        Self {
+            is_file: m.is_file(),
+            is_dir: m.is_dir(),
+            len: m.len(),
+            allocated: m.blocks() * 512,
+            inode: m.ino(),
+            modified: m.modified().ok(),
+        }
+    }
+}
+
+impl WriteOptions {
+    /// Writes over the content of an existing file.
+    pub const IN_PLACE: Self =
+        Self { read: false, create: false, truncate: false, append: false, secret: false };
+    /// Writes to the end of an existing file.
+    pub const APPEND: Self = Self { append: true, ..Self::IN_PLACE };
+    /// Creates a file, or empties it.
+    pub const NEW: Self = Self { create: true, truncate: true, ..Self::IN_PLACE };
+}
+
+/// An open file.
+#[derive(Debug)]
+pub struct File(Inner);
+
+#[derive(Debug)]
+enum Inner {
+    Os(std::fs::File),
+    /// With the position of the next read or write.
+    Simulated(Box<dyn simulated::File>, AtomicU64),
+}
+
+impl File {
+    /// Opens a file for reading, or a directory for [`File::sync_all`].
+    pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
+        Self::with(path.as_ref(), None)
+    }
+
+    /// Opens a file for writing.
+    pub fn open_with(path: impl AsRef<Path>, options: WriteOptions) -> io::Result<Self> {
+        Self::with(path.as_ref(), Some(options))
+    }
+
+    fn with(path: &Path, write: Option<WriteOptions>) -> io::Result<Self> {
+        if let Some(host) = current() {
+            return Ok(Self(Inner::Simulated(host.open(path, write)?, AtomicU64::new(0))));
+        }
+        let mut options = std::fs::OpenOptions::new();
+        options.read(write.is_none_or(|write| write.read));
+        if let Some(WriteOptions { create, truncate, append, secret, .. }) = write {
+            options.write(true).create(create).truncate(truncate).append(append);
+            options.mode(if secret { 0o600 } else { 0o666 });
+        }
+        options.open(path).map(|file| Self(Inner::Os(file)))
+    }
+
+    /// Its length and the like.
+    pub fn metadata(&self) -> io::Result<Metadata> {
+        match &self.0 {
+            Inner::Os(file) => file.metadata().map(Metadata::from),
+            Inner::Simulated(file, _) => file.metadata(),
+        }
+    }
+
+    /// Fills a buffer with the bytes from an offset on.
+    pub fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(file) => file.read_exact_at(out, offset),
+            Inner::Simulated(file, _) if file.read_at(out, offset)? == out.len() => Ok(()),
+            Inner::Simulated(..) => Err(io::ErrorKind::UnexpectedEof.into()),
+        }
+    }
+
+    /// Writes all bytes at an offset.
+    pub fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(file) => file.write_all_at(bytes, offset),
+            Inner::Simulated(file, _) if file.write_at(bytes, offset)? == bytes.len() => Ok(()),
+            Inner::Simulated(..) => Err(io::ErrorKind::StorageFull.into()),
+        }
+    }
+
+    /// Lets the next read begin at the first byte.
+    pub fn rewind(&mut self) -> io::Result<()> {
+        match &mut self.0 {
+            Inner::Os(file) => io::Seek::rewind(file),
+            Inner::Simulated(_, position) => {
+                position.store(0, Relaxed);
+                Ok(())
+            }
+        }
+    }
+
+    /// Cuts or extends it.
+    pub fn set_len(&self, len: u64) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(file) => file.set_len(len),
+            Inner::Simulated(file, _) => file.set_len(len),
+        }
+    }
+
+    /// `fsync`.
+    pub fn sync_all(&self) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(file) => file.sync_all(),
+            Inner::Simulated(file, _) => file.sync(),
+        }
+    }
+
+    /// `fdatasync`.
+    pub fn sync_data(&self) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(file) => file.sync_data(),
+            Inner::Simulated(file, _) => file.sync(),
+        }
+    }
+
+    /// Locks it until it is closed. Returns false if another process has the lock.
+    pub fn try_lock(&self) -> io::Result<bool> {
+        match &self.0 {
+            Inner::Os(file) => match file.try_lock() {
+                Ok(()) => Ok(true),
+                Err(std::fs::TryLockError::WouldBlock) => Ok(false),
+                Err(std::fs::TryLockError::Error(e)) => Err(e),
+            },
+            Inner::Simulated(file, _) => file.try_lock(),
+        }
+    }
+}
+
+/// Moves the position of a simulated file behind what was read or written.
+fn advance(
+    position: &AtomicU64,
+    transfer: impl FnOnce(u64) -> io::Result<usize>,
+) -> io::Result<usize> {
+    let count = transfer(position.load(Relaxed))?;
+    position.fetch_add(count as u64, Relaxed);
+    Ok(count)
+}
+
+impl Read for &File {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        match &self.0 {
+            Inner::Os(file) => (&*file).read(out),
+            Inner::Simulated(file, position) => advance(position, |at| file.read_at(out, at)),
+        }
+    }
+}
+
+impl Read for File {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        (&*self).read(out)
+    }
+}
+
+impl Write for &File {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &self.0 {
+            Inner::Os(file) => (&*file).write(bytes),
+            Inner::Simulated(file, position) => advance(position, |at| file.write_at(bytes, at)),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Write for File {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (&*self).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The content of a file.
+pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    if current().is_none() {
+        return std::fs::read(path.as_ref());
+    }
+    let mut bytes = Vec::new();
+    File::open(path.as_ref())?.read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// The content of a file in UTF-8.
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    io::read_to_string(&read(path.as_ref())?[..])
+}
+
+/// Replaces the content of a file, without `fsync`.
+pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    File::open_with(path, WriteOptions::NEW)?.write_all(bytes.as_ref())
+}
+
+/// Copies a file with its permissions.
+pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    match current() {
+        Some(_) => write(to, read(from)?),
+        None => std::fs::copy(from, to).map(drop),
+    }
+}
+
+/// What is known about a path. Follows links.
+pub fn metadata(path: impl AsRef<Path>) -> io::Result<Metadata> {
+    match current() {
+        Some(host) => host.metadata(path.as_ref()),
+        None => std::fs::metadata(path.as_ref()).map(Metadata::from),
+    }
+}
+
+/// Whether a path is known to exist.
+pub fn exists(path: impl AsRef<Path>) -> bool {
+    metadata(path.as_ref()).is_ok()
+}
+
+/// Whether a path is known to be a directory.
+pub fn is_dir(path: impl AsRef<Path>) -> bool {
+    metadata(path.as_ref()).is_ok_and(|m| m.is_dir)
+}
+
+/// Whether a path is known to be a regular file.
+pub fn is_file(path: impl AsRef<Path>) -> bool {
+    metadata(path.as_ref()).is_ok_and(|m| m.is_file)
+}
+
+/// The paths in a directory, in any order.
+pub fn read_dir(path: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
+    match current() {
+        Some(host) => host.read_dir(path.as_ref()),
+        None => std::fs::read_dir(path.as_ref())?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+/// Creates a directory and those above it.
+pub fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
+    match current() {
+        Some(host) => host.create_dir_all(path.as_ref()),
+        None => std::fs::create_dir_all(path.as_ref()),
+    }
+}
+
+/// Renames a file, and replaces the one that has the new name.
+pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
+    match current() {
+        Some(host) => host.rename(from.as_ref(), to.as_ref()),
+        None => std::fs::rename(from.as_ref(), to.as_ref()),
+    }
+}
+
+/// Gives a file a second name.
+pub fn hard_link(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
+    match current() {
+        Some(host) => host.hard_link(from.as_ref(), to.as_ref()),
+        None => std::fs::hard_link(from.as_ref(), to.as_ref()),
+    }
+}
+
+/// Removes a file.
+pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
+    match current() {
+        Some(host) => host.remove_file(path.as_ref()),
+        None => std::fs::remove_file(path.as_ref()),
+    }
+}
+
+/// The size and use of the file system that has a path.
+pub fn statvfs(path: &Path) -> io::Result<rustix::fs::StatVfs> {
+    require_os()?;
+    Ok(rustix::fs::statvfs(path)?)
+}

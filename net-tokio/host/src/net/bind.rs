@@ -1,0 +1,67 @@
+//! Binds sockets of the operating system.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+};
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::{TcpListener, UdpSocket};
+
+use crate::simulated::require_os;
+
+/// Number of connections that can wait until they are accepted.
+const BACKLOG: i32 = 1024;
+
+/// Binds a TCP listener of the operating system. Old connections of an earlier run do not block the
+/// port. The agent uses [`super::TcpListener::bind`].
+///
+/// # Errors
+/// The system's error.
+pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = bind(addr, Type::STREAM, Protocol::TCP)?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+pub(super) fn bind(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
+    require_os()?;
+    let (socket, addr) = match Socket::new(Domain::IPV6, kind, Some(protocol)) {
+        Ok(socket) if addr.is_ipv6() || addr.ip().is_unspecified() => {
+            let all = addr.ip().is_unspecified();
+            if all {
+                socket.set_only_v6(false)?;
+            }
+            let any = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port());
+            (socket, if all { any } else { addr })
+        }
+        Err(e) if addr.is_ipv6() => return Err(e),
+        // Also on hosts without IPv6.
+        _ => (Socket::new(Domain::IPV4, kind, Some(protocol))?, addr),
+    };
+    if kind == Type::STREAM {
+        socket.set_reuse_address(true)?;
+    }
+    socket.set_nonblocking(true)?;
+    socket.bind(&addr.into())?;
+    Ok(socket)
+}
+
+/// Joins a multicast group in the network that has the address `own`. If this host does not have
+/// the address, the system chooses a network.
+pub fn bind_multicast(group: (Ipv4Addr, u16), own: IpAddr) -> io::Result<UdpSocket> {
+    require_os()?;
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
+    socket.set_nonblocking(true)?;
+    let network = match own {
+        IpAddr::V4(own) if socket.set_multicast_if_v4(&own).is_ok() => own,
+        _ => Ipv4Addr::UNSPECIFIED,
+    };
+    // Other programs on this host listen there, too.
+    socket.set_reuse_address(true)?;
+    let no_network = |e| io::Error::other(format!("this host has no network for multicasts: {e}"));
+    socket.join_multicast_v4(&group.0, &network).map_err(no_network)?;
+    // This socket takes nothing that is sent to one of them alone.
+    socket.bind(&SocketAddr::from(group).into())?;
+    UdpSocket::from_std(socket.into())
+}

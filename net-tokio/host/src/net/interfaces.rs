@@ -1,0 +1,80 @@
+//! The addresses of this host.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+};
+
+pub use nix::net::if_::InterfaceFlags;
+use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
+
+use crate::simulated::current;
+
+/// An interface, or one of its addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interface {
+    /// Its name.
+    pub name: String,
+    /// Its state.
+    pub flags: InterfaceFlags,
+    /// An IP address, with the length of its network's prefix.
+    pub address: Option<(IpAddr, u8)>,
+}
+
+/// All interfaces, in the system's order. One with several addresses appears several times.
+pub fn interfaces() -> Vec<Interface> {
+    if let Some(host) = current() {
+        let up = InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING;
+        let new = |name: &str, flags, at| Interface { name: name.into(), flags, address: Some(at) };
+        let lo = new("lo", up | InterfaceFlags::IFF_LOOPBACK, (Ipv4Addr::LOCALHOST.into(), 8));
+        let others = host.addresses().into_iter().map(|ip| new("eth0", up, (ip, 16)));
+        return std::iter::once(lo).chain(others).collect();
+    }
+    let entries = getifaddrs().into_iter().flatten();
+    let interface = |entry: nix::ifaddrs::InterfaceAddress| {
+        let prefix = match entry.netmask.as_ref().and_then(ip_of) {
+            Some(IpAddr::V4(mask)) => mask.to_bits().leading_ones(),
+            Some(IpAddr::V6(mask)) => mask.to_bits().leading_ones(),
+            None => 128,
+        };
+        let address = entry.address.as_ref().and_then(ip_of).map(|ip| (ip, prefix as u8));
+        Interface { name: entry.interface_name, flags: entry.flags, address }
+    };
+    entries.map(interface).collect()
+}
+
+fn ip_of(addr: &SockaddrStorage) -> Option<IpAddr> {
+    let v4 = addr.as_sockaddr_in().map(|a| a.ip().into());
+    v4.or_else(|| addr.as_sockaddr_in6().map(|a| a.ip().into()))
+}
+
+/// Tries to bind an address. [`io::ErrorKind::AddrNotAvailable`]: this host does not have it.
+pub fn check_local(ip: IpAddr) -> io::Result<()> {
+    match current() {
+        Some(host) => host.bind_udp((ip, 0).into()).map(drop),
+        None => UdpSocket::bind((ip, 0)).map(drop),
+    }
+}
+
+/// Whether this host can bind an address.
+pub fn is_local(ip: IpAddr) -> bool {
+    check_local(ip).is_ok()
+}
+
+/// The address for all interfaces, in the family of `to`, with any port.
+pub(super) fn any_for(to: SocketAddr) -> SocketAddr {
+    let ip = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    SocketAddr::new(ip, 0)
+}
+
+/// The local address from which packets to `to` would leave. Nothing is sent.
+pub fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
+    if let Some(host) = current() {
+        let routed = host.addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
+        let source = Some(to.ip()).filter(|ip| is_local(*ip)).or(routed);
+        return source.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into());
+    }
+    let socket = UdpSocket::bind(any_for(to))?;
+    socket.connect(to)?;
+    Ok(socket.local_addr()?.ip())
+}

@@ -1,0 +1,310 @@
+//! TCP listeners and connections.
+
+use std::{
+    future::poll_fn,
+    io::{self, IoSlice},
+    net::{IpAddr, SocketAddr},
+    os::fd::{AsFd, OwnedFd},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpSocket,
+};
+
+use super::bind::bind_tcp;
+use crate::simulated::{self, Timeout, current};
+
+/// A socket that accepts connections.
+#[derive(Debug)]
+pub enum TcpListener {
+    /// Of the operating system.
+    Os(tokio::net::TcpListener),
+    /// Of a simulated host.
+    Simulated(Box<dyn simulated::Listener>),
+}
+
+impl TcpListener {
+    /// Binds a listener. Old connections of an earlier run do not block the port.
+    pub fn bind(addr: SocketAddr) -> io::Result<Self> {
+        match current() {
+            Some(host) => host.listen(addr).map(Self::Simulated),
+            None => bind_tcp(addr).map(Self::Os),
+        }
+    }
+
+    /// Its address.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Os(listener) => listener.local_addr(),
+            Self::Simulated(listener) => Ok(listener.local_addr()),
+        }
+    }
+
+    /// The next connection, with the address of the other end. Cancel safe.
+    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Self::Os(listener) => {
+                listener.accept().await.map(|(stream, from)| (TcpStream::Os(stream), from))
+            }
+            Self::Simulated(listener) => {
+                let stream = poll_fn(|cx| listener.poll_accept(cx)).await?;
+                let (_, from) = stream.ends();
+                Ok((TcpStream::Simulated(stream), from))
+            }
+        }
+    }
+}
+
+/// A connection.
+#[derive(Debug)]
+pub enum TcpStream {
+    /// Of the operating system.
+    Os(tokio::net::TcpStream),
+    /// Of a simulated host.
+    Simulated(Arc<dyn simulated::Stream>),
+}
+
+/// The direction of a connection that reads.
+pub type ReadHalf = Box<dyn AsyncRead + Send + Sync + Unpin>;
+/// The direction of a connection that writes. Dropping it ends that direction.
+pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
+
+impl TcpStream {
+    /// Opens a connection.
+    pub async fn connect(to: SocketAddr) -> io::Result<Self> {
+        Self::connect_from(to, None).await
+    }
+
+    /// The same from a certain address, if this host has it. Behind NAT, it has not.
+    pub async fn connect_from(to: SocketAddr, source: Option<IpAddr>) -> io::Result<Self> {
+        let source = source.filter(|ip| ip.is_ipv4() == to.is_ipv4());
+        if let Some(connecting) = current().map(|host| host.connect(to, source)) {
+            return connecting.await.map(Self::Simulated);
+        }
+        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        match source.map(|ip| socket.bind(SocketAddr::new(ip, 0))) {
+            Some(Err(e)) if e.kind() != io::ErrorKind::AddrNotAvailable => Err(e),
+            _ => socket.connect(to).await.map(Self::Os),
+        }
+    }
+
+    /// The operating system's socket.
+    ///
+    /// # Errors
+    /// The host is simulated.
+    pub fn into_os(self) -> io::Result<tokio::net::TcpStream> {
+        match self {
+            Self::Os(stream) => Ok(stream),
+            Self::Simulated(_) => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    /// Its own address.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Os(stream) => stream.local_addr(),
+            Self::Simulated(stream) => Ok(stream.ends().0),
+        }
+    }
+
+    /// The address of the other end.
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Os(stream) => stream.peer_addr(),
+            Self::Simulated(stream) => Ok(stream.ends().1),
+        }
+    }
+
+    /// Reads bytes, which stay for the next read.
+    pub async fn peek(&self, out: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Os(stream) => stream.peek(out).await,
+            Self::Simulated(stream) => {
+                let mut out = ReadBuf::new(out);
+                poll_fn(|cx| stream.poll_read(cx, &mut out, true)).await?;
+                Ok(out.filled().len())
+            }
+        }
+    }
+
+    /// Sends small messages at once.
+    pub fn set_nodelay(&self) -> io::Result<()> {
+        match self {
+            Self::Os(stream) => stream.set_nodelay(true),
+            Self::Simulated(_) => Ok(()),
+        }
+    }
+
+    /// Lets the other end get a reset when this is dropped.
+    pub fn set_zero_linger(&self) -> io::Result<()> {
+        match self {
+            Self::Os(stream) => stream.set_zero_linger(),
+            Self::Simulated(stream) => {
+                stream.set_zero_linger();
+                Ok(())
+            }
+        }
+    }
+
+    /// Sends small messages at once, and closes the connection after this time if the other host
+    /// does not answer at all.
+    pub fn set_silence_timeout(&self, silence: Duration) -> io::Result<()> {
+        match self {
+            Self::Os(stream) => {
+                stream.set_nodelay(true)?;
+                let keepalive = TcpKeepalive::new().with_time(silence / 2);
+                let interval = (silence / 8).max(Duration::from_secs(1));
+                SockRef::from(stream).set_tcp_keepalive(&keepalive.with_interval(interval))?;
+            }
+            Self::Simulated(stream) => stream.set_timeout(Timeout::Keepalive(silence)),
+        }
+        self.set_user_timeout(silence)
+    }
+
+    /// Closes the connection if what it has sent is not acknowledged for this time. Only Linux has
+    /// the option. Elsewhere, the system's own timeout counts.
+    pub fn set_user_timeout(&self, time: Duration) -> io::Result<()> {
+        match self {
+            Self::Os(stream) => set_user_timeout(stream, time),
+            Self::Simulated(stream) => {
+                SocketOptions::Simulated(Arc::clone(stream)).set_user_timeout(time)
+            }
+        }
+    }
+
+    /// A way to set options after the stream was passed on. It keeps the connection open.
+    pub fn options(&self) -> io::Result<SocketOptions> {
+        match self {
+            Self::Os(stream) => stream.as_fd().try_clone_to_owned().map(SocketOptions::Os),
+            Self::Simulated(stream) => Ok(SocketOptions::Simulated(Arc::clone(stream))),
+        }
+    }
+
+    /// Its two directions.
+    pub fn into_split(self) -> (ReadHalf, WriteHalf) {
+        match self {
+            Self::Os(stream) => {
+                let (reader, writer) = stream.into_split();
+                (Box::new(reader), Box::new(writer))
+            }
+            Self::Simulated(stream) => {
+                (Box::new(Self::Simulated(Arc::clone(&stream))), Box::new(SimulatedWriter(stream)))
+            }
+        }
+    }
+}
+
+/// See [`TcpStream::options`].
+#[derive(Debug)]
+pub enum SocketOptions {
+    /// Of the operating system.
+    Os(OwnedFd),
+    /// Of a simulated host.
+    Simulated(Arc<dyn simulated::Stream>),
+}
+
+impl SocketOptions {
+    /// See [`TcpStream::set_user_timeout`].
+    pub fn set_user_timeout(&self, time: Duration) -> io::Result<()> {
+        match self {
+            Self::Os(socket) => set_user_timeout(socket, time),
+            Self::Simulated(stream) => {
+                stream.set_timeout(Timeout::Unacknowledged(time));
+                Ok(())
+            }
+        }
+    }
+}
+
+fn set_user_timeout(socket: &impl AsFd, time: Duration) -> io::Result<()> {
+    cfg_select! {
+        target_os = "linux" => SockRef::from(socket).set_tcp_user_timeout(Some(time)),
+        _ => {
+            let _ = (socket, time);
+            Ok(())
+        }
+    }
+}
+
+type Polled<T> = Poll<io::Result<T>>;
+
+impl AsyncRead for TcpStream {
+    #[inline]
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Polled<()> {
+        match self.get_mut() {
+            Self::Os(stream) => Pin::new(stream).poll_read(cx, out),
+            Self::Simulated(stream) => stream.poll_read(cx, out, false),
+        }
+    }
+}
+
+impl AsyncWrite for TcpStream {
+    #[inline]
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
+        match self.get_mut() {
+            Self::Os(stream) => Pin::new(stream).poll_write(cx, bytes),
+            Self::Simulated(stream) => stream.poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Polled<usize> {
+        match self.get_mut() {
+            Self::Os(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
+            Self::Simulated(stream) => {
+                let parts: Vec<&[u8]> = parts.iter().map(|part| &**part).collect();
+                stream.poll_write(cx, &parts.concat())
+            }
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        match self.get_mut() {
+            Self::Os(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Simulated(stream) => {
+                stream.shutdown();
+                Poll::Ready(Ok(()))
+            }
+        }
+    }
+}
+
+struct SimulatedWriter(Arc<dyn simulated::Stream>);
+
+impl AsyncWrite for SimulatedWriter {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Polled<usize> {
+        self.0.poll_write(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Polled<()> {
+        self.0.shutdown();
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for SimulatedWriter {
+    fn drop(&mut self) {
+        self.0.shutdown();
+    }
+}

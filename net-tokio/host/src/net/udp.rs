@@ -1,0 +1,337 @@
+//! UDP sockets.
+//!
+//! A host can have several addresses. A reply must leave from the one that was asked, because the
+//! client drops it otherwise. The system alone uses the first address of the route to the client.
+
+use std::{
+    future::poll_fn,
+    io::{self, IoSlice, IoSliceMut},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, SocketAddrV6},
+    os::fd::AsRawFd,
+};
+
+use nix::{
+    libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo},
+    sys::socket::{
+        ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg,
+        setsockopt, sockopt,
+    },
+};
+use socket2::{Protocol, SockRef, Type};
+use tokio::{io::Interest, net::UdpSocket};
+
+use super::{bind::bind, interfaces::any_for};
+use crate::simulated::{Datagrams, Received, current};
+
+/// A UDP socket that knows to which local address a datagram was sent, and can reply from there.
+/// After an error, it can still be used.
+#[derive(Debug)]
+pub struct DatagramSocket(Inner);
+
+#[derive(Debug)]
+enum Inner {
+    Os(OsSocket),
+    Simulated(Box<dyn Datagrams>),
+}
+
+impl DatagramSocket {
+    /// Binds a socket.
+    ///
+    /// # Errors
+    /// The system's error.
+    pub fn bind(addr: SocketAddr) -> io::Result<Self> {
+        match current() {
+            Some(host) => host.bind_udp(addr).map(Inner::Simulated).map(Self),
+            None => OsSocket::bind(addr).map(Inner::Os).map(Self),
+        }
+    }
+
+    /// The tokio socket.
+    ///
+    /// # Panics
+    /// On a simulated host.
+    pub const fn socket(&self) -> &UdpSocket {
+        match &self.0 {
+            Inner::Os(os) => &os.socket,
+            Inner::Simulated(_) => panic!("a simulated host has no sockets of tokio"),
+        }
+    }
+
+    /// Its address.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match &self.0 {
+            Inner::Os(os) => os.socket.local_addr(),
+            Inner::Simulated(socket) => Ok(socket.local_addr()),
+        }
+    }
+
+    /// Asks for a receive buffer of this size. The system may limit it.
+    pub fn set_recv_buffer_size(&self, bytes: usize) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(os) => SockRef::from(&os.socket).set_recv_buffer_size(bytes),
+            Inner::Simulated(_) => Ok(()),
+        }
+    }
+
+    /// Waits for a datagram. Cancel safe.
+    pub async fn recv(&self, buf: &mut [u8]) -> io::Result<Received> {
+        match &self.0 {
+            Inner::Os(os) => os.socket.async_io(Interest::READABLE, || os.recv_now(buf)).await,
+            Inner::Simulated(socket) => recv(&**socket, buf).await,
+        }
+    }
+
+    /// The length and the sender of the next datagram.
+    ///
+    /// # Errors
+    /// `WouldBlock` only if the kernel's buffer is empty. The runtime alone may report this too
+    /// early after the process was paused.
+    pub fn try_recv_from(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+        use rustix::net::{RecvFlags, recvfrom};
+        let socket = match &self.0 {
+            Inner::Os(os) => &os.socket,
+            Inner::Simulated(socket) => return socket.try_recv(buf).map(|got| (got.len, got.from)),
+        };
+        match socket.try_recv_from(buf) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+            other => return other,
+        }
+        let (_, len, from) = recvfrom(socket, &mut *buf, RecvFlags::DONTWAIT)?;
+        let from = from.and_then(|from| SocketAddr::try_from(from).ok());
+        Ok((len.min(buf.len()), from.ok_or(io::ErrorKind::InvalidData)?))
+    }
+
+    /// Waits until there may be a datagram. Cancel safe.
+    pub async fn readable(&self) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(os) => os.socket.readable().await,
+            Inner::Simulated(socket) => poll_fn(|cx| socket.poll_readable(cx).map(Ok)).await,
+        }
+    }
+
+    /// Waits until there may be space in the send buffer. Cancel safe.
+    pub async fn writable(&self) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(os) => os.socket.writable().await,
+            Inner::Simulated(_) => Ok(()),
+        }
+    }
+
+    /// Sends a datagram from the local address `source`. If this host does not have the address, or
+    /// it is `None`, the system chooses one.
+    pub async fn send(
+        &self,
+        bytes: &[u8],
+        to: SocketAddr,
+        source: Option<IpAddr>,
+    ) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(os) => {
+                os.socket.async_io(Interest::WRITABLE, || os.send_now(bytes, to, source)).await
+            }
+            Inner::Simulated(socket) => socket.send(bytes, to, source),
+        }
+    }
+
+    /// Like [`Self::send`], without waiting.
+    ///
+    /// # Errors
+    /// `WouldBlock` if the send buffer is full, or the system's error.
+    pub fn try_send(&self, bytes: &[u8], to: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
+        match &self.0 {
+            Inner::Os(os) => {
+                os.socket.try_io(Interest::WRITABLE, || os.send_now(bytes, to, source))
+            }
+            Inner::Simulated(socket) => socket.send(bytes, to, source),
+        }
+    }
+}
+
+async fn recv(socket: &dyn Datagrams, buf: &mut [u8]) -> io::Result<Received> {
+    poll_fn(|cx| socket.poll_readable(cx)).await;
+    socket.try_recv(buf)
+}
+
+/// A UDP socket that talks to one server. The system drops datagrams from others, and reports if
+/// the server's port is closed.
+#[derive(Debug)]
+pub struct UdpClient(Connected);
+
+#[derive(Debug)]
+enum Connected {
+    Os(UdpSocket),
+    Simulated(Box<dyn Datagrams>, SocketAddr),
+}
+
+impl UdpClient {
+    /// Binds a free port. Nothing is sent.
+    pub async fn connect(to: SocketAddr) -> io::Result<Self> {
+        if let Some(socket) = current().map(|host| host.bind_udp(any_for(to))) {
+            return Ok(Self(Connected::Simulated(socket?, to)));
+        }
+        let socket = UdpSocket::bind(any_for(to)).await?;
+        socket.connect(to).await.map(|()| Self(Connected::Os(socket)))
+    }
+
+    /// Sends a datagram.
+    pub async fn send(&self, bytes: &[u8]) -> io::Result<()> {
+        match &self.0 {
+            Connected::Os(socket) => socket.send(bytes).await.map(drop),
+            Connected::Simulated(socket, to) => socket.send(bytes, *to, None),
+        }
+    }
+
+    /// Waits for a datagram, and returns its length. Cancel safe.
+    pub async fn recv(&self, buf: &mut [u8]) -> io::Result<usize> {
+        match &self.0 {
+            Connected::Os(socket) => socket.recv(buf).await,
+            Connected::Simulated(socket, to) => loop {
+                let got = recv(&**socket, buf).await?;
+                if got.from == *to {
+                    return Ok(got.len);
+                }
+            },
+        }
+    }
+}
+
+#[derive(Debug)]
+struct OsSocket {
+    socket: UdpSocket,
+    /// An IPv6 socket needs IPv4 addresses in their mapped form.
+    is_v6: bool,
+}
+
+impl OsSocket {
+    fn bind(addr: SocketAddr) -> io::Result<Self> {
+        let socket = UdpSocket::from_std(bind(addr, Type::DGRAM, Protocol::UDP)?.into())?;
+        let is_v6 = socket.local_addr()?.is_ipv6();
+        if is_v6 {
+            setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
+        } else {
+            setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;
+        }
+        Ok(Self { socket, is_v6 })
+    }
+
+    fn recv_now(&self, buf: &mut [u8]) -> io::Result<Received> {
+        let mut parts = [IoSliceMut::new(buf)];
+        let mut space = nix::cmsg_space!(in6_pktinfo);
+        let fd = self.socket.as_raw_fd();
+        let flags = MsgFlags::MSG_DONTWAIT;
+        let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut space), flags)?;
+        let from = message.address.as_ref().and_then(socket_addr);
+        let from = from.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
+        let to = message.cmsgs()?.find_map(|c| match c {
+            // For a broadcast, this is the address of the interface.
+            ControlMessageOwned::Ipv4PacketInfo(i) => {
+                // macOS leaves it empty.
+                let to = if i.ipi_spec_dst.s_addr == 0 { i.ipi_addr } else { i.ipi_spec_dst };
+                Some(Ipv4Addr::from(to.s_addr.to_ne_bytes()).into())
+            }
+            ControlMessageOwned::Ipv6PacketInfo(i) => {
+                Some(IpAddr::from(i.ipi6_addr.s6_addr).to_canonical())
+            }
+            _ => None,
+        });
+        Ok(Received { len: message.bytes, from, to: to.filter(|ip| !ip.is_multicast()) })
+    }
+
+    fn send_now(&self, bytes: &[u8], to: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
+        use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
+        // An address of the other family cannot be the source.
+        let source = source.filter(|s| s.is_ipv4() == to.ip().to_canonical().is_ipv4());
+        // What the system says about an address that this host does not have.
+        let is_gone = |e: &io::Error| {
+            matches!(e.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable)
+        };
+        match self.send_as(bytes, to, source) {
+            Err(e) if source.is_some() && is_gone(&e) => self.send_as(bytes, to, None),
+            done => done,
+        }
+    }
+
+    fn send_as(&self, bytes: &[u8], to: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
+        let to = match to {
+            SocketAddr::V4(v4) if self.is_v6 => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
+            other => other,
+        };
+        let (v4, v6);
+        let source = match source {
+            None => None,
+            Some(IpAddr::V4(ip)) if !self.is_v6 => {
+                let addr = in_addr { s_addr: u32::from_ne_bytes(ip.octets()) };
+                v4 = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: addr, ipi_addr: addr };
+                Some(ControlMessage::Ipv4PacketInfo(&v4))
+            }
+            Some(ip) => {
+                let ip = match ip {
+                    IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+                    IpAddr::V6(ip) => ip,
+                };
+                v6 = in6_pktinfo { ipi6_addr: in6_addr { s6_addr: ip.octets() }, ipi6_ifindex: 0 };
+                Some(ControlMessage::Ipv6PacketInfo(&v6))
+            }
+        };
+        let (fd, flags) = (self.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+        let to = SockaddrStorage::from(to);
+        sendmsg(fd, &[IoSlice::new(bytes)], source.as_slice(), flags, Some(&to))?;
+        Ok(())
+    }
+}
+
+fn socket_addr(addr: &SockaddrStorage) -> Option<SocketAddr> {
+    let v4 = addr.as_sockaddr_in().map(|a| SocketAddrV4::from(*a).into());
+    v4.or_else(|| addr.as_sockaddr_in6().map(|a| SocketAddrV6::from(*a).into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use super::*;
+
+    /// Sends a datagram to `to` and returns the address that answers.
+    async fn answered_by(server: &DatagramSocket, to: IpAddr) -> IpAddr {
+        let port = server.socket().local_addr().unwrap().port();
+        let any: IpAddr =
+            if to.is_ipv4() { [0, 0, 0, 0].into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let client = UdpSocket::bind((any, 0)).await.unwrap();
+        client.send_to(b"hello", (to, port)).await.unwrap();
+        let mut buf = [0; 3];
+        let got = server.recv(&mut buf).await.unwrap();
+        assert_eq!((&buf[..got.len], got.to), (&b"hel"[..], Some(to)));
+        server.send(b"bye", got.from, got.to).await.unwrap();
+        client.recv_from(&mut buf).await.unwrap().1.ip()
+    }
+
+    #[tokio::test]
+    async fn replies_leave_from_the_address_that_was_asked() {
+        for any in ["0.0.0.0:0", "[::]:0", "127.0.0.1:0"] {
+            let server = DatagramSocket::bind(any.parse().unwrap()).unwrap();
+            let asked: &[&str] = match any {
+                "127.0.0.1:0" => &["127.0.0.1"],
+                _ if server.local_addr().unwrap().is_ipv6() => &["127.0.0.1", "127.0.0.2", "::1"],
+                _ => &["127.0.0.1", "127.0.0.2"],
+            };
+            for to in asked.iter().map(|a| a.parse().unwrap()) {
+                // Other systems have only one loopback address.
+                if std::net::UdpSocket::bind((to, 0)).is_ok() {
+                    assert_eq!(answered_by(&server, to).await, to, "{any}");
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_system_chooses_if_the_source_address_is_gone() {
+        let server = DatagramSocket::bind("0.0.0.0:0".parse().unwrap()).unwrap();
+        let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let to = client.local_addr().unwrap();
+        for source in ["203.0.113.7", "2001:db8::7"] {
+            server.send(b"x", to, Some(source.parse().unwrap())).await.unwrap();
+            let (_, from) = client.recv_from(&mut [0; 1]).await.unwrap();
+            assert!(from.ip().is_loopback());
+        }
+    }
+}

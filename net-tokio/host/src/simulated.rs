@@ -1,0 +1,216 @@
+//! What a simulator implements. The operations mean the same as those of the operating system, and
+//! fail with the same kinds of error.
+
+use std::{
+    any::Any,
+    cell::Cell,
+    collections::BTreeMap,
+    fmt::Debug,
+    io,
+    net::{IpAddr, SocketAddr},
+    path::{Path, PathBuf},
+    pin::Pin,
+    sync::{Arc, Mutex},
+    task::{Context, Poll},
+    time::{Duration, SystemTime},
+};
+
+use tokio::{io::ReadBuf, sync::Notify};
+
+/// Returns the host whose process is running right now.
+pub type Finder = fn() -> Arc<dyn Host>;
+
+thread_local! {
+    static FINDER: Cell<Option<Finder>> = const { Cell::new(None) };
+}
+
+/// Lets this thread run simulated hosts. With `None`, it uses the operating system again.
+pub fn install(finder: Option<Finder>) {
+    FINDER.set(finder);
+}
+
+/// `None`: the operating system.
+pub(crate) fn current() -> Option<Arc<dyn Host>> {
+    FINDER.get().map(|find| find())
+}
+
+/// Guards what only an operating system has, such as netlink or Unix sockets.
+///
+/// # Errors
+/// [`io::ErrorKind::Unsupported`] on a simulated host.
+pub fn require_os() -> io::Result<()> {
+    match FINDER.get() {
+        None => Ok(()),
+        Some(_) => Err(io::Error::new(io::ErrorKind::Unsupported, "this host is simulated")),
+    }
+}
+
+/// The values of [`crate::process::ProcessLocal`]s, by the addresses of these.
+pub type Locals = Mutex<BTreeMap<usize, Arc<dyn Any + Send + Sync>>>;
+
+/// A simulated host, as one of its processes sees it.
+pub trait Host: Disk + Network + Send + Sync {
+    /// The wall clock.
+    fn now(&self) -> SystemTime;
+    /// Fills a buffer with random bytes.
+    fn fill_random(&self, bytes: &mut [u8]);
+    /// How long the next piece of blocking work takes.
+    fn blocking_time(&self) -> Duration;
+    /// The host name.
+    fn name(&self) -> String;
+    /// Is notified when the process gets this signal.
+    fn signal(&self, signal: Signal) -> Arc<Notify>;
+    /// Takes what the process writes to standard output or standard error.
+    fn print(&self, text: &str);
+    /// The process's global variables.
+    fn locals(&self) -> &Locals;
+}
+
+/// A signal to a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Signal {
+    /// SIGINT.
+    Interrupt,
+    /// SIGTERM.
+    Terminate,
+    /// SIGHUP.
+    Hangup,
+    /// SIGUSR1.
+    User1,
+    /// SIGUSR2.
+    User2,
+}
+
+/// What is known about a file or directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Metadata {
+    /// Whether it is a regular file.
+    pub is_file: bool,
+    /// Whether it is a directory.
+    pub is_dir: bool,
+    /// Its length in bytes.
+    pub len: u64,
+    /// The bytes that it has on the disk.
+    pub allocated: u64,
+    /// Its inode.
+    pub inode: u64,
+    /// The time of the last write.
+    pub modified: Option<SystemTime>,
+}
+
+/// How to open a file for writing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteOptions {
+    /// Whether it is read, too.
+    pub read: bool,
+    /// Whether it is created if it is missing.
+    pub create: bool,
+    /// Whether its content is discarded.
+    pub truncate: bool,
+    /// Whether each write goes to its end.
+    pub append: bool,
+    /// Whether only its owner may use a new file.
+    pub secret: bool,
+}
+
+/// The file system of a simulated host. See [`crate::fs`].
+#[expect(missing_docs, reason = "as the functions of the same names in `fs`")]
+pub trait Disk {
+    /// `None` opens a file or directory for reading.
+    fn open(&self, path: &Path, write: Option<WriteOptions>) -> io::Result<Box<dyn File>>;
+    fn metadata(&self, path: &Path) -> io::Result<Metadata>;
+    fn read_dir(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
+    fn create_dir_all(&self, path: &Path) -> io::Result<()>;
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn remove_file(&self, path: &Path) -> io::Result<()>;
+}
+
+/// An open file or directory. See [`crate::fs::File`].
+#[expect(missing_docs, reason = "as the methods of the same names in `fs`")]
+pub trait File: Debug + Send + Sync {
+    fn metadata(&self) -> io::Result<Metadata>;
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize>;
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
+    fn set_len(&self, len: u64) -> io::Result<()>;
+    fn sync(&self) -> io::Result<()>;
+    fn try_lock(&self) -> io::Result<bool>;
+}
+
+/// A connection that is being opened.
+pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Arc<dyn Stream>>> + Send>>;
+
+/// The network of a simulated host. See [`crate::net`].
+pub trait Network {
+    /// The addresses of its one interface, `eth0`. Loopback is not among them.
+    fn addresses(&self) -> Vec<IpAddr>;
+    /// The addresses of a name.
+    fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>>;
+    /// Binds a TCP listener.
+    fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>>;
+    /// Opens a TCP connection, from `source` if the host has that address.
+    fn connect(&self, to: SocketAddr, source: Option<IpAddr>) -> Connecting;
+    /// Binds a UDP socket.
+    fn bind_udp(&self, addr: SocketAddr) -> io::Result<Box<dyn Datagrams>>;
+}
+
+/// A TCP listener.
+pub trait Listener: Debug + Send + Sync {
+    /// Its address.
+    fn local_addr(&self) -> SocketAddr;
+    /// The next connection.
+    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Arc<dyn Stream>>>;
+}
+
+/// When a connection ends whose other host does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timeout {
+    /// After this time without a packet, although it was probed.
+    Keepalive(Duration),
+    /// After this time without an acknowledgment of what was sent.
+    Unacknowledged(Duration),
+}
+
+/// One end of a TCP connection. Dropping it closes it.
+pub trait Stream: Debug + Send + Sync {
+    /// Its own address and that of the other end.
+    fn ends(&self) -> (SocketAddr, SocketAddr);
+    /// Reads. With `peek`, the bytes stay for the next read.
+    fn poll_read(
+        &self,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+        peek: bool,
+    ) -> Poll<io::Result<()>>;
+    /// Writes.
+    fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
+    /// Tells the other end that nothing more follows.
+    fn shutdown(&self);
+    /// Lets the other end get a reset when this one is dropped.
+    fn set_zero_linger(&self);
+    /// Sets a timeout.
+    fn set_timeout(&self, timeout: Timeout);
+}
+
+/// A datagram in the caller's buffer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Received {
+    /// Number of bytes. If the datagram is longer than the buffer, the rest is lost.
+    pub len: usize,
+    /// The sender.
+    pub from: SocketAddr,
+    /// The local address to which it was sent, if the system tells it.
+    pub to: Option<IpAddr>,
+}
+
+/// A UDP socket. Sending never waits.
+pub trait Datagrams: Debug + Send + Sync {
+    /// Its address.
+    fn local_addr(&self) -> SocketAddr;
+    /// Waits for a datagram.
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()>;
+    /// The next datagram, or [`io::ErrorKind::WouldBlock`].
+    fn try_recv(&self, out: &mut [u8]) -> io::Result<Received>;
+    /// Sends a datagram, from `source` if the host has that address.
+    fn send(&self, bytes: &[u8], to: SocketAddr, source: Option<IpAddr>) -> io::Result<()>;
+}

@@ -1,0 +1,193 @@
+//! Threads. A simulated host has only one: there, blocking work is a task that takes virtual time,
+//! and then runs without a pause.
+
+use std::{
+    io,
+    pin::{Pin, pin},
+    sync::{Arc, Mutex, PoisonError},
+    task::{Context, Poll, Wake, Waker, ready},
+    thread::{self, Builder, Thread},
+    time::Duration,
+};
+
+use tokio::{
+    runtime::{self, Handle},
+    sync::{Semaphore, mpsc},
+    task::{JoinError, JoinHandle},
+};
+
+use crate::simulated::current;
+
+/// A task whose type is erased, so that the code that spawns it is compiled only once.
+type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The result of blocking work, or its panic. The work goes on if this is dropped.
+#[derive(Debug)]
+pub struct Blocking<T> {
+    task: JoinHandle<()>,
+    result: Arc<Mutex<Option<T>>>,
+}
+
+impl<T> Blocking<T> {
+    /// Whether the work has ended.
+    pub fn is_finished(&self) -> bool {
+        self.task.is_finished()
+    }
+}
+
+impl<T> Future for Blocking<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        ready!(Pin::new(&mut self.task).poll(cx))?;
+        let result = self.result.lock().unwrap_or_else(PoisonError::into_inner).take();
+        Poll::Ready(Ok(result.expect("finished work has left its result")))
+    }
+}
+
+/// Runs work that may block, such as disk access. It may wait for a task only with [`send`].
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
+    let (work, result) = keeping_result(work);
+    Blocking { task: start(None, work), result }
+}
+
+/// The same for work that reads all items of a [`channel`].
+pub fn spawn_consumer<I: Send + 'static, T: Send + 'static>(
+    mut items: mpsc::Receiver<I>,
+    work: impl FnOnce(&mut dyn Iterator<Item = I>) -> T + Send + 'static,
+) -> Blocking<T> {
+    if current().is_none() {
+        return spawn_blocking(move || work(&mut std::iter::from_fn(|| items.blocking_recv())));
+    }
+    let (sender, all) = std::sync::mpsc::channel();
+    let collect = Box::pin(async move {
+        while items.recv().await.is_some_and(|item| sender.send(item).is_ok()) {}
+    });
+    let (work, result) = keeping_result(move || work(&mut all.into_iter()));
+    Blocking { task: start(Some(collect), work), result }
+}
+
+type Erased = Box<dyn FnOnce() + Send>;
+
+fn keeping_result<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> (Erased, Arc<Mutex<Option<T>>>) {
+    let result = Arc::new(Mutex::new(None));
+    let slot = Arc::clone(&result);
+    let work = move || {
+        let done = work();
+        *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(done);
+    };
+    (Box::new(work), result)
+}
+
+/// `before`: what a simulated host waits for first.
+fn start(before: Option<Work>, work: Erased) -> JoinHandle<()> {
+    if current().is_none() {
+        return tokio::task::spawn_blocking(work);
+    }
+    let task: Work = Box::pin(async move {
+        if let Some(before) = before {
+            before.await;
+        }
+        before_blocking().await;
+        work();
+    });
+    tokio::spawn(task)
+}
+
+/// A channel between blocking work and a task. On a simulated host, it has no limit.
+pub fn channel<T>(capacity: usize) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
+    mpsc::channel(if current().is_some() { Semaphore::MAX_PERMITS } else { capacity })
+}
+
+/// Sends from blocking work to a [`channel`]. Returns false if the receiver is gone.
+pub fn send<T>(to: &mpsc::Sender<T>, item: T) -> bool {
+    match current() {
+        Some(_) => to.try_send(item).is_ok(),
+        None => to.blocking_send(item).is_ok(),
+    }
+}
+
+/// Runs a future that blocks on a thread of its own. It may await only channels, [`sleep`] and
+/// [`before_blocking`].
+///
+/// # Errors
+/// The system starts no thread.
+pub fn spawn(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
+    let work: Work = Box::pin(work);
+    match current() {
+        Some(_) => drop(tokio::spawn(work)),
+        None => drop(Builder::new().name(name.into()).spawn(move || block_on(work))?),
+    }
+    Ok(())
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+fn block_on(work: Work) {
+    let (mut work, waker) = (pin!(work), Waker::from(Arc::new(Unpark(thread::current()))));
+    while work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+        thread::park();
+    }
+}
+
+/// Pauses a thread of [`spawn`].
+pub async fn sleep(time: Duration) {
+    match current() {
+        Some(_) => tokio::time::sleep(time).await,
+        None => thread::sleep(time),
+    }
+}
+
+/// On a simulated host, takes the time of the blocking work that follows.
+pub async fn before_blocking() {
+    if let Some(time) = current().map(|host| host.blocking_time()) {
+        tokio::time::sleep(time).await;
+    }
+}
+
+/// Computes items on a thread of its own, at most `capacity` ahead of the iterator. `work` passes
+/// each to a function, which returns false when the iterator is gone.
+///
+/// # Errors
+/// The system starts no thread.
+pub fn produce<T: Send + 'static>(
+    name: &str,
+    capacity: usize,
+    work: impl FnOnce(&mut dyn FnMut(T) -> bool) + Send + 'static,
+) -> io::Result<Box<dyn Iterator<Item = T> + Send>> {
+    if current().is_some() {
+        let (sender, items) = std::sync::mpsc::channel();
+        work(&mut |item| sender.send(item).is_ok());
+        return Ok(Box::new(items.into_iter()));
+    }
+    let (sender, items) = std::sync::mpsc::sync_channel(capacity);
+    Builder::new().name(name.into()).spawn(move || work(&mut |item| sender.send(item).is_ok()))?;
+    Ok(Box::new(items.into_iter()))
+}
+
+/// Starts a thread with an event loop of its own, which never ends.
+///
+/// # Errors
+/// The system's error.
+pub fn event_loop(name: &str) -> io::Result<Handle> {
+    if current().is_some() {
+        return Ok(Handle::current());
+    }
+    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    let run = move || runtime.block_on(std::future::pending::<()>());
+    Builder::new().name(name.into()).spawn(run).map(|_| handle)
+}
+
+/// The number of CPUs that this process may use.
+pub fn parallelism() -> usize {
+    if current().is_some() { 1 } else { thread::available_parallelism().map_or(1, usize::from) }
+}
