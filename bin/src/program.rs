@@ -51,6 +51,7 @@ impl Signals {
     ///
     /// # Errors
     /// The system refuses it.
+    #[expect(clippy::disallowed_methods, reason = "commands do not run in the simulator")]
     pub(crate) fn new() -> io::Result<Self> {
         let hangup = (!ignores_hangup()).then(|| signal(SignalKind::hangup())).transpose()?;
         Ok(Self {

@@ -24,7 +24,7 @@ mod stream;
 
 use std::net::SocketAddr;
 
-use crate::http::UnixSocket;
+use quorate_http::UnixSocket;
 
 pub(crate) use server::start;
 

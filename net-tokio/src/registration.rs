@@ -18,15 +18,16 @@ pub(crate) mod nomad;
 
 use std::{path::Path, sync::Arc};
 
-pub use config::{Address, DockerConfig, NomadConfig, RegistrationConfig};
-pub use docker::{Labels, PortLabels, engine_sockets, image_name};
-
-use crate::{
-    base::task::Task,
+use quorate_agent::{
     pool::node::NodeHandle,
     services::{CheckSettings, Local},
 };
+use quorate_base::task::Task;
+
 use keeper::Keeper;
+
+pub use config::{Address, DockerConfig, NomadConfig, RegistrationConfig};
+pub use docker::{Labels, PortLabels, engine_sockets, image_name};
 
 /// The keepers of the configured sources, before their tasks run.
 pub(crate) struct Registration {
@@ -65,12 +66,12 @@ impl Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use quorate_agent::{
         handle::AgentHandle,
-        http::tests::{info, view},
         servers::access::AccessConfig,
         services::{Found, ServiceDefinition, ServiceFields},
     };
+    use quorate_catalog::testing::{info, view};
 
     #[tokio::test]
     async fn nomad_registers_only_allowed_services() {

@@ -21,6 +21,8 @@ mod others;
 mod pool;
 mod remember;
 mod server;
+#[cfg(test)]
+mod service_tests;
 mod sockets;
 #[cfg(test)]
 mod tests;
@@ -29,21 +31,9 @@ mod wan;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-use quorate_core::{Config, Durable, catalog::Body};
-use quorate_host::net::DatagramSocket;
-use tokio::{
-    sync::watch,
-    task::JoinSet,
-    time::{sleep, timeout},
-};
-
-use crate::{
-    base::task::{BoxFuture, Task},
+use quorate_agent::{
     dns::DnsServer,
-    envoy,
     handle::{AgentHandle, HandleConfig},
-    http::{HttpConfig, HttpServer},
-    line::keys::Keys,
     metrics::{
         snapshot::Sources,
         statsd::{self, Telemetry},
@@ -54,10 +44,21 @@ use crate::{
         node::Stopped,
         retry::{self, Join},
     },
-    registration::Registration,
+    rpc::keys::Keys,
     servers::StoreServer,
     services::{self, LocalError, LocalParts, LocalTasks},
 };
+use quorate_base::task::{BoxFuture, Task};
+use quorate_core::{Config, Durable, catalog::Body};
+use quorate_host::net::DatagramSocket;
+use quorate_http::{HttpConfig, HttpServer};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{envoy, registration::Registration};
 use follow::report_lost;
 use others::{known_others, until_back};
 use pool::{Pool, Stored};
@@ -66,11 +67,11 @@ use sockets::Sockets;
 use tls::Tls;
 use wan::Wan;
 
-pub use crate::certificates::renewal::AutoEncrypt;
 pub use config::{AgentConfig, ServerConfig};
 pub use error::{Service, StartError};
 pub use follow::ChooseAddrs;
 pub use pool::PoolConfig;
+pub use quorate_certificates::renewal::AutoEncrypt;
 pub use tls::TlsConfig;
 
 /// Time to tell other members that this agent stops. Each is told several times.

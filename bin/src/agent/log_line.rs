@@ -16,8 +16,8 @@ use tracing_subscriber::{
 
 use crate::text::printable;
 
-/// Crates of this repository. Events of all other crates count as library events.
-const OWN: [&str; 3] = ["quorate", "net_tokio", "quorate_core"];
+/// How the names of this repository's crates begin. Events of all others count as library events.
+const OWN: [&str; 2] = ["quorate", "net_tokio"];
 
 /// What is logged at a level.
 pub(super) fn targets(level: LevelFilter) -> Targets {
@@ -107,8 +107,8 @@ impl Visit for Fields {
 fn source(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next().unwrap_or(target), parts.next()) {
-        (krate, Some("proxy")) if OWN.contains(&krate) => "proxy",
-        (krate, _) if OWN.contains(&krate) => "agent",
+        ("quorate_proxy", _) | ("quorate", Some("proxy")) => "proxy",
+        (krate, _) if OWN.iter().any(|own| krate.starts_with(own)) => "agent",
         (krate, _) => krate,
     }
 }

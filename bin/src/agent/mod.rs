@@ -16,19 +16,18 @@
 pub(crate) mod files;
 mod follow;
 pub(crate) mod image;
-#[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod log;
-#[expect(clippy::disallowed_methods, reason = "as `log`")]
+#[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod log_file;
-#[expect(clippy::disallowed_methods, reason = "as `log`")]
+#[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod log_line;
-#[expect(clippy::disallowed_methods, reason = "as `log`")]
+#[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod log_queue;
 mod monitor;
 mod pid_file;
 mod reload;
 pub(crate) mod run;
-#[expect(clippy::disallowed_methods, reason = "as `log`")]
+#[expect(clippy::disallowed_methods, reason = "the simulator has its own log")]
 mod syslog;
 pub(crate) mod systemd;
 mod watches;

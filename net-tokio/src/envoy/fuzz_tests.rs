@@ -7,6 +7,8 @@ use std::{
 
 use bytes::BytesMut;
 use prost::Message as _;
+use quorate_certificates::fuzzing::Parser;
+use quorate_proxy::plan::{Reach, Setup};
 use serde_json::{from_value, json};
 
 use super::{
@@ -14,10 +16,6 @@ use super::{
     grpc::{End, framed, take},
     message::{Node, Request, Status},
     resources::{Kind, Own, Resources},
-};
-use crate::{
-    fuzzing::Parser,
-    proxy::plan::{Reach, Setup},
 };
 
 /// What Envoy sends.

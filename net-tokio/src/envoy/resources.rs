@@ -15,6 +15,12 @@ use std::{
     net::IpAddr,
 };
 
+use quorate_agent::services::missing_feature;
+use quorate_certificates::service::uri;
+use quorate_proxy::{
+    PEER_KEEPALIVE,
+    plan::{self, Destination, Reach, Rules, Service, Setup, Sidecar, Upstream, Way},
+};
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
@@ -23,14 +29,6 @@ use super::message::{
     EdsClusterConfig, Extension, ExtensionSource, Filter, FilterChain, FilterChainMatch,
     LbEndpoint, Listener, RbacFilter, Secret, SocketOption, StringMatcher, TcpKeepalive,
     TlsCertificate, TransportSocketMatch, Typed, UpstreamTls,
-};
-use crate::{
-    certificates::service::uri,
-    proxy::{
-        PEER_KEEPALIVE,
-        plan::{self, Destination, Reach, Rules, Service, Setup, Sidecar, Upstream, Way},
-    },
-    services::missing_feature,
 };
 use parts::{
     AUTHORITIES, CERTIFICATE, CLIENTS, ads, assignment, listener, tcp_proxy, tls, transport,

@@ -13,6 +13,9 @@ use std::{
 use bytes::Bytes;
 use h2::{RecvStream, server::SendResponse};
 use hyper::Request;
+use quorate_agent::handle::AgentHandle;
+use quorate_base::{limit::ConnectionLimit, task::Task, transport::Duplex};
+use quorate_http::{Accepted, Acceptor, HttpStreams, READ_ONLY};
 use store::access::Caller;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
@@ -23,11 +26,6 @@ use tokio::{
 use super::{
     grpc::{Call, End, PERMISSION_DENIED, UNIMPLEMENTED},
     stream,
-};
-use crate::{
-    base::{limit::ConnectionLimit, task::Task, transport::Duplex},
-    handle::AgentHandle,
-    http::{Accepted, Acceptor, HttpStreams, READ_ONLY},
 };
 
 /// The only method.
@@ -191,13 +189,9 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
-    use crate::{
-        http::{
-            HttpConfig, HttpServer,
-            tests::{info, view},
-        },
-        servers::access::AccessConfig,
-    };
+    use quorate_agent::servers::access::AccessConfig;
+    use quorate_catalog::testing::{info, view};
+    use quorate_http::{HttpConfig, HttpServer};
 
     /// Opens streams with headers of these sizes, before the server has told its limits. Returns
     /// their statuses.

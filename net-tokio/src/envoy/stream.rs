@@ -13,6 +13,12 @@ use std::{
     time::Duration,
 };
 
+use quorate_agent::{
+    handle::AgentHandle,
+    proxy_config as feed,
+    proxy_config::{News, Wanted},
+};
+use quorate_proxy::plan::{Destination, Reach, Setup, is_denial, is_unregistered};
 use store::access::Caller;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -21,11 +27,6 @@ use super::{
     grpc::{Call, End},
     message::{HAS_RTO_MAX, Request},
     resources::{Kind, Own, Resources},
-};
-use crate::{
-    feed::{self, News, Wanted},
-    handle::AgentHandle,
-    proxy::plan::{Destination, Reach, Setup, is_denial, is_unregistered},
 };
 
 /// Time for the first request.

@@ -8,19 +8,18 @@ use hyper::{
     body::Incoming,
     header::{HOST, HeaderValue},
 };
+use quorate_base::{
+    connect::{Limit, dial, words},
+    request::{Sender, begin_http1},
+    transport::Duplex,
+};
+use quorate_catalog::url::host_and_port;
+use quorate_certificates::tls::{self, Certificates};
 use quorate_host::net::unix;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use tokio::time::sleep;
 
 use super::config::Address;
-use crate::{
-    base::{
-        connect::{Limit, dial, host_and_port, words},
-        request::{Sender, begin_http1},
-        transport::Duplex,
-    },
-    certificates::tls::{self, Certificates},
-};
 
 /// Time for a request that does not wait for a change.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);

@@ -29,6 +29,8 @@ use std::{
 };
 
 use hyper::{StatusCode, header::SERVER};
+use quorate_agent::pool::node::NodeHandle;
+use quorate_base::{connect::Limit, text::escape};
 use quorate_host::{fs, process};
 use serde::Deserialize;
 use tokio::{
@@ -40,10 +42,6 @@ use super::{
     api::{Api, Client, Failure, TIMEOUT, or_empty, read_more},
     config::{Address, DockerConfig},
     keeper::{Group, Keeper, RESYNC, RETRY},
-};
-use crate::{
-    base::{connect::Limit, text::escape},
-    pool::node::NodeHandle,
 };
 use container::Container;
 use services::Host;

@@ -10,22 +10,19 @@ use std::{
     time::Duration,
 };
 
+use quorate_agent::services::{CheckSettings, Found, Local, Outcome, Probe, Source};
+use quorate_base::{
+    connect::{Limit, dial},
+    persist::{checksum, read_file, replace_file, write_until_saved},
+    task::Task,
+};
+use quorate_catalog::record::CheckStatus;
 use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
     task::JoinSet,
     time::{Instant, sleep},
-};
-
-use crate::{
-    base::{
-        connect::{Limit, dial},
-        persist::{checksum, read_file, replace_file, write_until_saved},
-        task::Task,
-    },
-    catalog::record::CheckStatus,
-    services::{CheckSettings, Found, Local, Outcome, Probe, Source},
 };
 
 /// Time between two attempts to reach a source.

@@ -22,6 +22,8 @@ mod tests;
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use hyper::{StatusCode, header::HeaderValue};
+use quorate_base::{persist::read_file, text::escape};
+use quorate_certificates::tls::{Certificates, TlsSettings};
 use quorate_host::thread::spawn_blocking;
 use serde_json::Value;
 use tokio::{
@@ -33,10 +35,6 @@ use super::{
     api::{Api, Client, Failure, TIMEOUT},
     config::{Address, NomadConfig},
     keeper::{Group, Keeper, RESYNC, RETRY},
-};
-use crate::{
-    base::{persist::read_file, text::escape},
-    certificates::tls::{Certificates, TlsSettings},
 };
 use services::{Allocation, Entry, Results};
 

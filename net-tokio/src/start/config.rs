@@ -6,20 +6,16 @@ use std::{
     time::Duration,
 };
 
+use quorate_agent::{
+    dns::DnsConfig, metrics::statsd::Telemetry, pool::discover::MeetingPoint,
+    servers::access::AccessConfig, services::LocalConfig,
+};
 use quorate_core::{Label, Limits, Name, NodeId, Pairs, Role, Tuning, wire::Keyring};
+use quorate_http::{HttpConfig, SHORTEST_TTL};
 use store::{replica::Autopilot, server::Quotas};
 
 use super::{pool::PoolConfig, tls::TlsConfig};
-use crate::{
-    dns::DnsConfig,
-    envoy::GrpcConfig,
-    http::{HttpConfig, SHORTEST_TTL},
-    metrics::statsd::Telemetry,
-    pool::discover::MeetingPoint,
-    registration::RegistrationConfig,
-    servers::access::AccessConfig,
-    services::LocalConfig,
-};
+use crate::{envoy::GrpcConfig, registration::RegistrationConfig};
 
 /// The configuration of an agent. Each of its parts has one of its own.
 #[derive(Clone, Debug)]

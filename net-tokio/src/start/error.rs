@@ -2,11 +2,12 @@
 
 use std::{io, net::SocketAddr, path::PathBuf};
 
+use quorate_agent::services::LocalError;
+use quorate_base::persist::PersistError;
+use quorate_certificates::tls::TlsError;
 use quorate_core::{ConfigError, PairsError};
 use quorate_host::random;
 use store::disk::DiskError;
-
-use crate::{base::persist::PersistError, certificates::tls::TlsError, services::LocalError};
 
 /// A protocol that the agent listens for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,13 +10,10 @@ use std::{
     time::Duration,
 };
 
+use quorate_agent::pool::{gossip::Relocation, node::NodeHandle};
+use quorate_catalog::view::AgentInfo;
 use quorate_host::net::check_local;
 use tokio::time::sleep;
-
-use crate::{
-    catalog::view::AgentInfo,
-    pool::{gossip::Relocation, node::NodeHandle},
-};
 
 /// Time between two checks. Other members need longer to declare this agent failed.
 const INTERVAL: Duration = Duration::from_secs(1);

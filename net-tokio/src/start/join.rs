@@ -1,18 +1,17 @@
-//! How a running agent joins others, for [`crate::pool::retry`].
+//! How a running agent joins others, for [`quorate_agent::pool::retry`].
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use quorate_core::Label;
-
-use crate::{
-    catalog::view::{ALL_DATACENTERS, Member, Status},
-    line::keys::Keys,
+use quorate_agent::{
     pool::{
         discover::Own,
         node::{NodeHandle, RequestError},
         retry::{Join, is_whole},
     },
+    rpc::keys::Keys,
 };
+use quorate_catalog::view::{ALL_DATACENTERS, Member, Status};
+use quorate_core::Label;
 
 /// The end of the names of settings for this pool.
 pub(super) fn suffix(pool: &Label) -> &'static str {

@@ -6,10 +6,9 @@
 
 use std::time::Duration;
 
+use quorate_agent::pool::node::NodeHandle;
 use quorate_host::{clock, random};
 use tokio::time::{Instant, sleep};
-
-use crate::pool::node::NodeHandle;
 
 /// Time between two looks at the clock.
 const LOOK: Duration = Duration::from_secs(2);
@@ -41,14 +40,16 @@ pub(super) async fn follow(node: NodeHandle) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{base::task::Task, handle::AgentHandle, http::tests, pool::node::Request};
+    use quorate_agent::{handle::AgentHandle, pool::node::Request};
+    use quorate_base::task::Task;
+    use quorate_catalog::testing;
 
     #[tokio::test(start_paused = true)]
     async fn a_jump_of_the_clock_gives_the_node_new_random_numbers() {
         let (handle, mut parts) = AgentHandle::new(
-            tests::info(),
-            tests::view(20),
-            crate::servers::access::AccessConfig::default(),
+            testing::info(),
+            testing::view(20),
+            quorate_agent::servers::access::AccessConfig::default(),
         );
         let _task = Task::start(follow(handle.node().clone()));
         // The time of tokio runs ahead of the clock.

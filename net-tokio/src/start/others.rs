@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use quorate_agent::{handle::AgentHandle, pool::retry::is_whole};
+use quorate_base::task;
+use quorate_catalog::view::View;
 use quorate_core::{Node, NodeId};
 use tokio::time::{sleep, timeout};
-
-use crate::{base::task, catalog::view::View, handle::AgentHandle, pool::retry::is_whole};
 
 /// Maximum time after a restart to wait for other agents that were restarted as well.
 const RETURN_TIME: Duration = Duration::from_secs(2);

@@ -4,6 +4,22 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use ipnet::IpNet;
+use quorate_agent::{
+    pool::{
+        driver::{Disk, Driver, Parts, Publisher, meta_entry},
+        gossip::{Allowed, Gossip, GossipStreams},
+        node::{NodeHandle, Stopped},
+        retry::{self, RetryPolicy, Target},
+    },
+    rpc::keys::Keys,
+};
+use quorate_base::{
+    clock::{Clock, TokioClock},
+    counters::IoCounters,
+    persist::{DataDir, KEYRING, PersistError, Writer, load_catalog, random_id},
+    task::{self, Task},
+};
+use quorate_catalog::view::AgentInfo;
 use quorate_core::{
     ClusterIdentity, Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning,
     catalog::CatalogCopy, wire::Keyring,
@@ -19,22 +35,6 @@ use super::{
     error::StartError,
     follow::{Addrs, ChooseAddrs, follow},
     join::{Joiner, suffix},
-};
-use crate::{
-    base::{
-        clock::{Clock, TokioClock},
-        counters::IoCounters,
-        persist::{DataDir, KEYRING, PersistError, Writer, load_catalog, random_id},
-        task::{self, Task},
-    },
-    catalog::view::AgentInfo,
-    line::keys::Keys,
-    pool::{
-        driver::{Disk, Driver, Parts, Publisher, meta_entry},
-        gossip::{Allowed, Gossip, GossipStreams},
-        node::{NodeHandle, Stopped},
-        retry::{self, RetryPolicy, Target},
-    },
 };
 
 /// Time for a node to stop at a shutdown. After it, its task is aborted.

@@ -2,10 +2,10 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use quorate_agent::{catalog::history::History, handle::AgentHandle};
+use quorate_base::task::Task;
 use quorate_host::thread::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
-
-use crate::{base::task::Task, catalog::history::History, handle::AgentHandle};
 
 /// Time between two writes while there is always something new.
 const PACE: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::catalog::view::Services;
+    use quorate_catalog::view::Services;
 
     /// This agent's service has changed for the n-th time.
     fn change(history: &History, n: u8) {

@@ -2,20 +2,20 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
+use quorate_agent::{
+    dns::{self, Zone},
+    handle::AgentHandle,
+    rpc::message::{Asked, Replied},
+    servers::{self, Answers, LocalRequest, StoreParts, StoreServer},
+};
 use quorate_host::{net::TcpListener, random};
+use quorate_http::{HttpConfig, HttpStreams};
 use store::{access::Caller, server::Control};
 use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
 use super::{
     config::AgentConfig,
     error::{Service, StartError},
-};
-use crate::{
-    dns::{self, Zone},
-    handle::AgentHandle,
-    http::{HttpConfig, HttpStreams},
-    line::message::{Asked, Replied},
-    servers::{self, Answers, LocalRequest, StoreParts, StoreServer},
 };
 
 /// Time for a server to read its keys before it becomes a member. So a file that cannot be read is

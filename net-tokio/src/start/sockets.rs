@@ -2,8 +2,15 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use quorate_agent::{
+    dns::{DnsConfig, DnsError, DnsServer},
+    handle::AgentHandle,
+};
+use quorate_catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag};
+use quorate_certificates::tls::Certificates;
 use quorate_core::{BUILD_TAG, NodeId, Pairs, PairsError, Role};
 use quorate_host::net::{DatagramSocket, TcpListener};
+use quorate_http::{Acceptor, HttpConfig, HttpServer};
 use tokio::sync::OnceCell;
 
 use super::{
@@ -13,14 +20,7 @@ use super::{
     tls::Tls,
     wan,
 };
-use crate::{
-    catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag},
-    certificates::tls::Certificates,
-    dns::{DnsConfig, DnsError, DnsServer},
-    envoy::GrpcConfig,
-    handle::AgentHandle,
-    http::{Acceptor, HttpConfig, HttpServer},
-};
+use crate::envoy::GrpcConfig;
 
 /// All bound sockets.
 pub(super) struct Sockets {

@@ -1,24 +1,24 @@
 //! Tests with several agents in one process, on free ports of 127.0.0.1.
 
-use super::*;
-use crate::{
-    base::persist::{CATALOG, load_catalog},
-    catalog::view::{Member, Status},
-    services::{ServiceDefinition, ServiceFields},
-};
-use quorate_core::{
-    Counter, Label, Name, Tuning,
-    wire::{Key, Keyring},
-};
 use std::{
     net::{Ipv4Addr, SocketAddr},
     path::Path,
+};
+
+use quorate_agent::services::{ServiceDefinition, ServiceFields};
+use quorate_base::persist::{CATALOG, load_catalog};
+use quorate_catalog::view::{Member, Status};
+use quorate_core::{
+    Counter, Label, Name, Tuning,
+    wire::{Key, Keyring},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
     time::{Instant, sleep},
 };
+
+use super::*;
 
 /// Generous timeout, so that a busy machine does not fail the tests.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -94,7 +94,10 @@ async fn three_agents_join_and_one_leaves() {
     assert_eq!(status(&b, "n2"), Some(Status::Left));
     assert_eq!(b.stopped().await, Stopped::Left { confirmed });
     assert!(started.elapsed() < TIMEOUT);
-    assert_eq!(b.handle().join(gossip(&a)).await, Err(crate::pool::node::RequestError::Stopped));
+    assert_eq!(
+        b.handle().join(gossip(&a)).await,
+        Err(quorate_agent::pool::node::RequestError::Stopped)
+    );
     for agent in [&a, &c] {
         until(agent, "n2", Status::Left).await;
     }

@@ -3,19 +3,16 @@
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
-use super::{error::StartError, follow::ChooseAddrs};
-use crate::{
-    base::task::Task,
-    catalog::view::AgentInfo,
-    certificates::{
-        issuer::Issuer,
-        renewal::{AutoEncrypt, Renewal},
-        tls::{Certificates, TlsSettings},
-    },
-    handle::AgentHandle,
-    line::keys::ServerTls,
-    services::CheckTls,
+use quorate_agent::{handle::AgentHandle, rpc::keys::ServerTls, services::CheckTls};
+use quorate_base::task::Task;
+use quorate_catalog::view::AgentInfo;
+use quorate_certificates::{
+    issuer::Issuer,
+    renewal::{AutoEncrypt, Renewal},
+    tls::{Certificates, TlsSettings},
 };
+
+use super::{error::StartError, follow::ChooseAddrs};
 
 /// The certificates of an agent.
 #[derive(Clone, Debug, Default)]

@@ -7,6 +7,17 @@ use std::{
     time::Duration,
 };
 
+use quorate_agent::{
+    handle::AgentHandle,
+    pool::{driver::SERVER_TAG, node::Stopped},
+    rpc::keys::Keys,
+    servers::Datacenters,
+};
+use quorate_base::{
+    persist::{DataDir, KEYRING},
+    task::Task,
+};
+use quorate_catalog::view::{ALL_DATACENTERS, AgentInfo, Member, Status};
 use quorate_core::{BUILD_TAG, Config, Label, Name, NodeId, Pairs, Role, Tuning};
 use quorate_host::fs;
 use tokio::time::sleep;
@@ -15,17 +26,6 @@ use super::{
     config::AgentConfig,
     error::StartError,
     pool::{Pool, PoolSockets, Running, Stored},
-};
-use crate::{
-    base::{
-        persist::{DataDir, KEYRING},
-        task::Task,
-    },
-    catalog::view::{ALL_DATACENTERS, AgentInfo, Member, Status},
-    handle::AgentHandle,
-    line::keys::Keys,
-    pool::{driver::SERVER_TAG, node::Stopped},
-    servers::Datacenters,
 };
 
 /// The tag of a server with the address on which it listens for the pool. Others in its datacenter

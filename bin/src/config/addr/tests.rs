@@ -86,7 +86,11 @@ fn the_ipv6_address_to_advertise_by_default() {
         (&[("eth0", "fd00::7/64"), ("eth0", "10.1.0.7/16")], Some("fd00::7")),
         (&[("eth0", "10.1.0.7/16")], None),
     ] {
-        assert_eq!(host(addrs).advertised_for(ANY_V6).ok(), want.map(ip), "{addrs:?}");
+        assert_eq!(
+            host(addrs).advertised_for(std::net::Ipv6Addr::UNSPECIFIED.into()).ok(),
+            want.map(ip),
+            "{addrs:?}"
+        );
     }
 }
 

@@ -1,10 +1,9 @@
 //! Tests of the answers, with the requests that Envoy sends.
 
+use quorate_proxy::plan::Way;
+
 use super::*;
-use crate::{
-    envoy::resources::tests::{ID, reach, resources, setup},
-    proxy::plan::Way,
-};
+use crate::envoy::resources::tests::{ID, reach, resources, setup};
 
 const WANTED: [(Kind, &[&str]); 5] = [
     (Kind::Cluster, &[]),

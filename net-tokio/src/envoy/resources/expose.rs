@@ -3,15 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use quorate_proxy::plan::Sidecar;
 use serde_json::Value;
 
 use super::{Resources, parts};
-use crate::{
-    envoy::message::{
-        Empty, ExplicitHttpConfig, FilterChain, HttpManager, HttpProtocolOptions, Route,
-        RouteAction, RouteMatch, Router, Routes, Typed, VirtualHost,
-    },
-    proxy::plan::Sidecar,
+use crate::envoy::message::{
+    Empty, ExplicitHttpConfig, FilterChain, HttpManager, HttpProtocolOptions, Route, RouteAction,
+    RouteMatch, Router, Routes, Typed, VirtualHost,
 };
 
 fn port(value: &Value) -> Option<u16> {

@@ -5,10 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_certificates::service::uri;
+use quorate_proxy::plan::Rules;
 use regex::escape;
 
 use super::parts::matching;
-use crate::{certificates::service::uri, envoy::message::StringMatcher, proxy::plan::Rules};
+use crate::envoy::message::StringMatcher;
 
 /// The rest of a name: printable ASCII without a slash.
 const REST: &str = "[ -.0-~]*";

@@ -2,15 +2,14 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::{
-    envoy::message::{
-        Address, Assignment, Authenticated, CircuitBreakers, Cluster, CombinedValidation,
-        CommonTls, ConfigSource, DataSource, Duration, Empty, Endpoint, Filter, FilterChain,
-        LbEndpoint, Listener, Locality, Metadata, NameMatcher, Permission, Pipe, Policy, Principal,
-        Principals, Rbac, RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, Struct,
-        StructValue, TcpProxy, Thresholds, TlsParameters, TransportSocket, Typed, Validation,
-    },
-    proxy::plan::{self, Rules},
+use quorate_proxy::plan::{self, Rules};
+
+use crate::envoy::message::{
+    Address, Assignment, Authenticated, CircuitBreakers, Cluster, CombinedValidation, CommonTls,
+    ConfigSource, DataSource, Duration, Empty, Endpoint, Filter, FilterChain, LbEndpoint, Listener,
+    Locality, Metadata, NameMatcher, Permission, Pipe, Policy, Principal, Principals, Rbac,
+    RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, Struct, StructValue, TcpProxy,
+    Thresholds, TlsParameters, TransportSocket, Typed, Validation,
 };
 
 /// The secret with the key and the certificate of the service.

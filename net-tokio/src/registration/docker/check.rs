@@ -2,13 +2,11 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use quorate_agent::services::{CheckDefinition, CheckFields};
+use quorate_catalog::record::CheckStatus;
 use store::text::duration::parse_duration;
 
 use super::labels::{Label, PortLabels};
-use crate::{
-    catalog::record::CheckStatus,
-    services::{CheckDefinition, CheckFields},
-};
 
 /// The kinds of checks. Of several, the first one counts, as in Registrator.
 const KINDS: [&str; 7] = ["http", "https", "cmd", "script", "ttl", "tcp", "grpc"];

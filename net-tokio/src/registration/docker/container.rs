@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use quorate_agent::services::Outcome;
+use quorate_catalog::record::CheckStatus;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::labels::Labels;
-use crate::{catalog::record::CheckStatus, registration::api::or_empty, services::Outcome};
+use crate::registration::api::or_empty;
 
 /// The answer to `/containers/ID/json`.
 #[derive(Debug, Deserialize)]

@@ -3,17 +3,15 @@
 use std::net::{IpAddr, SocketAddr};
 
 use hyper::Uri;
+use quorate_agent::services::Probe;
+use quorate_certificates::fuzzing::Parser;
 use serde_json::{Value, json};
 
 use super::{
     container::Container,
     services::{self, Host},
 };
-use crate::{
-    fuzzing::Parser,
-    registration::{config::DockerConfig, keeper::Group},
-    services::Probe,
-};
+use crate::registration::{config::DockerConfig, keeper::Group};
 
 pub(crate) const CONTAINER: Parser = Parser { check, seeds };
 

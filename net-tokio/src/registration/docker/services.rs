@@ -5,6 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use quorate_agent::services::{Found, Outcome, ServiceDefinition, ServiceFields};
+use quorate_catalog::record::CheckStatus;
 use quorate_host::net::is_local;
 
 use super::{
@@ -12,11 +14,7 @@ use super::{
     container::{Binding, Container, Network},
     labels::{Labels, PortLabels},
 };
-use crate::{
-    catalog::record::CheckStatus,
-    registration::{config::DockerConfig, keeper::Group},
-    services::{Found, Outcome, ServiceDefinition, ServiceFields},
-};
+use crate::registration::{config::DockerConfig, keeper::Group};
 
 /// Of a container with more ports, only those with a name of their own are registered.
 const MOST_PORTS: usize = 100;

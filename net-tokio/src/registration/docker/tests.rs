@@ -2,17 +2,15 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use quorate_agent::services::Probe;
+use quorate_catalog::record::CheckStatus;
 use serde_json::{Value, json};
 
 use super::{
     container::Container,
     services::{self, Host},
 };
-use crate::{
-    catalog::record::CheckStatus,
-    registration::{config::DockerConfig, keeper::Group},
-    services::Probe,
-};
+use crate::registration::{config::DockerConfig, keeper::Group};
 
 /// A container. `ports`: such as `80/tcp 0.0.0.0 8080`, separated by commas.
 fn container(variables: &[&str], ports: &str) -> Value {

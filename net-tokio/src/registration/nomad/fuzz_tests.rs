@@ -1,13 +1,11 @@
 //! Fuzzing of allocations. Whoever submits a job chooses the names in it.
 
+use quorate_agent::services::Probe;
+use quorate_certificates::fuzzing::Parser;
 use serde_json::json;
 
 use super::services::{self, Allocation, Entry, Results};
-use crate::{
-    fuzzing::Parser,
-    registration::{config::NomadConfig, keeper::Group},
-    services::Probe,
-};
+use crate::registration::{config::NomadConfig, keeper::Group};
 
 pub(crate) const ALLOCATION: Parser = Parser { check, seeds };
 

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use quorate_agent::services::{CheckFields, Found, Outcome, ServiceDefinition, ServiceFields};
+use quorate_catalog::record::CheckStatus;
 use serde::Deserialize;
 
 use super::job::{CheckNames, Declared, Part};
-use crate::{
-    catalog::record::CheckStatus,
-    registration::{api::or_empty, config::NomadConfig, keeper::Group},
-    services::{CheckFields, Found, Outcome, ServiceDefinition, ServiceFields},
-};
+use crate::registration::{api::or_empty, config::NomadConfig, keeper::Group};
 
 /// How Nomad's IDs of services begin. Ours must begin differently: Nomad removes services with
 /// such an ID from the agent unless it has registered them there itself.

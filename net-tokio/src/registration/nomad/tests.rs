@@ -1,14 +1,12 @@
 //! Which checks the instances of an allocation get.
 
+use quorate_agent::services::Probe;
 use serde_json::{Value, from_value, json};
 
 use super::services::{self, Allocation, Entry};
-use crate::{
-    registration::{
-        config::{Address, NomadConfig},
-        keeper::Group,
-    },
-    services::Probe,
+use crate::registration::{
+    config::{Address, NomadConfig},
+    keeper::Group,
 };
 
 /// The name of a check of `shop` that has none in the job.

@@ -1,0 +1,13 @@
+//! What an agent knows of the cluster while it runs. The data itself is in [`quorate_catalog`].
+//!
+//! A module uses only those below it in this list:
+//!
+//! - [`published`] is what the driver writes and everybody reads.
+//! - [`history`] knows what has changed, and what would have been answered before.
+//! - [`events`] handles user events.
+//! - [`changes`] remembers what changed when, and wakes blocking queries.
+
+pub mod changes;
+pub mod events;
+pub mod history;
+pub mod published;

@@ -1,0 +1,270 @@
+//! Blocking queries: when each answer last changed, and who waits for the next change.
+//!
+//! Every blocking endpoint depends on one [`Topic`], for example the list of nodes or a single
+//! node. [`Changes`] remembers the index of the last change of each topic. A waiting query sleeps
+//! until its own topic changes, so all other changes cost it nothing.
+//!
+//! **To add a blocking endpoint:**
+//!
+//! 1. Choose its topic in the route table (`http/router.rs`). If none of them fits, add one here.
+//!    A topic is what one query waits for. It is not a type of record: [`Topic::Service`] covers
+//!    everything that a lookup of that service returns, which includes nodes and checks.
+//! 2. Where the data changes (`pool/driver/publish.rs`), add the topic to the [`Touched`] of that
+//!    update. If a name is gone for good, use [`Touched::forget`], so that the table stays small.
+//!
+//! An update stores the new view first and calls [`Changes::publish`] afterwards. A reader does the
+//! opposite: it takes the index first and the view afterwards. Its data is then at least as new as
+//! the index that it reports, so its next query misses nothing.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+pub use quorate_catalog::topics::{Topic, Touched, changed_at, first_index};
+use quorate_catalog::topics::{is_own, next_index};
+use tokio::{sync::Notify, time::timeout};
+
+/// Longest waiting time of a query whose index comes from another agent.
+pub const FOREIGN_WAIT: Duration = Duration::from_secs(1);
+#[derive(Debug, Default)]
+struct Table {
+    /// The index at the start.
+    first: u64,
+    /// The latest index.
+    latest: u64,
+    /// The index at which a name was last forgotten.
+    forgotten: u64,
+    /// The index of the last change of each topic.
+    changed: HashMap<Topic, u64>,
+    /// Wakes the queries that wait for a topic. Only topics with waiting queries are in it.
+    waiting: HashMap<Topic, Arc<Notify>>,
+}
+
+impl Table {
+    fn wake(&self, topic: &Topic) {
+        if let Some(waiting) = self.waiting.get(topic) {
+            waiting.notify_waiters();
+        }
+    }
+}
+
+/// The last change of each topic, and the queries that wait.
+#[derive(Debug, Default)]
+pub struct Changes(Mutex<Table>);
+
+impl Changes {
+    /// Creates a table in which nothing has changed since `first`.
+    pub fn new(first: u64) -> Self {
+        Self(Mutex::new(Table { first, latest: first, forgotten: first, ..Table::default() }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The index of the last change of a topic. A name that does not exist has the index at which
+    /// a name was last forgotten, because it may have been this one.
+    pub fn index(&self, topic: &Topic) -> u64 {
+        let table = self.lock();
+        let unknown = if topic.is_named() { table.forgotten } else { table.first };
+        table.changed.get(topic).copied().unwrap_or(unknown)
+    }
+
+    /// Sets the index of the changed topics and wakes the queries that wait for them. Call it after
+    /// the new data can be read.
+    pub fn publish(&self, index: u64, touched: Touched) {
+        let mut table = self.lock();
+        table.latest = table.latest.max(index);
+        let is_health = |topic: &Topic| matches!(topic, Topic::Service(_) | Topic::Checks);
+        if touched.0.iter().any(|(topic, _)| is_health(topic)) {
+            table.wake(&Topic::AllInstances);
+            table.changed.insert(Topic::AllInstances, index);
+        }
+        for (topic, exists) in touched.0 {
+            table.wake(&topic);
+            if exists {
+                table.changed.insert(topic, index);
+            } else {
+                table.changed.remove(&topic);
+                table.forgotten = index;
+            }
+        }
+    }
+
+    /// A topic has changed that the view does not contain, at this time since 1970.
+    pub fn change(&self, topic: Topic, since_epoch: Duration) {
+        let index = next_index(self.lock().latest, since_epoch);
+        let mut touched = Touched::default();
+        touched.change(topic);
+        self.publish(index, touched);
+    }
+
+    /// Wakes the queries that wait for a topic, without a new index.
+    pub(crate) fn wake(&self, topic: &Topic) {
+        self.lock().wake(topic);
+    }
+
+    /// Waits until the topic has changed after the index `since`, but no longer than `limit`.
+    pub async fn wait(&self, topic: &Topic, since: u64, limit: Duration) {
+        let (current, latest) = (self.index(topic), self.lock().latest);
+        if since < current {
+            return;
+        }
+        let (since, limit) =
+            if is_own(since, latest) { (since, limit) } else { (current, limit.min(FOREIGN_WAIT)) };
+        self.wait_until(topic, limit, || self.index(topic) > since).await;
+    }
+
+    /// Waits until `is_done` returns true, but no longer than `limit`. It is called at once, and
+    /// after each change of the topic.
+    pub async fn wait_until(
+        &self,
+        topic: &Topic,
+        limit: Duration,
+        mut is_done: impl FnMut() -> bool,
+    ) {
+        let waiter = Waiter::new(self, topic);
+        let done = async {
+            loop {
+                // Created before the check, so that no change is missed in between.
+                let changed = waiter.wake.notified();
+                if is_done() {
+                    return;
+                }
+                changed.await;
+            }
+        };
+        // After a timeout, the caller answers with the current data.
+        let _ = timeout(limit, done).await;
+    }
+}
+
+/// An entry in [`Table::waiting`]. The last waiter of a topic removes it.
+struct Waiter<'a> {
+    changes: &'a Changes,
+    topic: &'a Topic,
+    wake: Arc<Notify>,
+}
+
+impl<'a> Waiter<'a> {
+    fn new(changes: &'a Changes, topic: &'a Topic) -> Self {
+        let wake = Arc::clone(changes.lock().waiting.entry(topic.clone()).or_default());
+        Self { changes, topic, wake }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let mut table = self.changes.lock();
+        // The table and this waiter have one reference each. New ones need the lock.
+        if Arc::strong_count(&self.wake) == 2 {
+            table.waiting.remove(self.topic);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_catalog::topics::STEP;
+    use quorate_core::NodeId;
+    use tokio::time::Instant;
+
+    const LONG: Duration = Duration::from_secs(300);
+
+    fn touched(topics: &[Topic]) -> Touched {
+        let mut t = Touched::default();
+        topics.iter().for_each(|topic| t.change(topic.clone()));
+        t
+    }
+
+    /// Starts to wait, and returns when the wait has begun.
+    async fn waiting(
+        changes: &Arc<Changes>,
+        topic: Topic,
+        since: u64,
+    ) -> tokio::task::JoinHandle<()> {
+        let changes = Arc::clone(changes);
+        let task = tokio::spawn(async move { changes.wait(&topic, since, LONG).await });
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        task
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_query_waits_for_its_own_topic_only() {
+        let (first, second) = (STEP, 2 * STEP);
+        let changes = Arc::new(Changes::new(first));
+        let web = waiting(&changes, Topic::node("Web"), first).await;
+        let db = waiting(&changes, Topic::node("db"), first).await;
+        changes.publish(second, touched(&[Topic::Nodes, Topic::node("web")]));
+        web.await.unwrap();
+        assert!(!db.is_finished());
+        assert_eq!(changes.index(&Topic::node("web")), second);
+        assert_eq!(changes.index(&Topic::node("db")), first);
+        assert_eq!(changes.index(&Topic::Checks), first);
+        assert_eq!(changes.lock().waiting.len(), 1);
+        db.abort();
+        assert!(db.await.is_err());
+        assert_eq!(changes.lock().waiting.len(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_forgotten_name_wakes_its_query_and_leaves_the_table() {
+        let changes = Arc::new(Changes::new(STEP));
+        changes.publish(2 * STEP, touched(&[Topic::node("web"), Topic::node("db")]));
+        let web = waiting(&changes, Topic::node("web"), 2 * STEP).await;
+        let mut gone = Touched::default();
+        gone.forget(Topic::node("web"));
+        changes.publish(3 * STEP, gone);
+        web.await.unwrap();
+        assert_eq!(changes.index(&Topic::node("web")), 3 * STEP);
+        assert_eq!(changes.index(&Topic::node("db")), 2 * STEP);
+        assert_eq!(changes.lock().changed.len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_index_of_another_agent_waits_for_a_second() {
+        let changes = Arc::new(Changes::new(5 * STEP));
+        for since in [5 * STEP + 1, 99 * STEP] {
+            let start = Instant::now();
+            changes.wait(&Topic::Nodes, since, LONG).await;
+            assert_eq!(start.elapsed(), FOREIGN_WAIT);
+            // A change ends the wait, although its index is lower than the requested one.
+            let waits = waiting(&changes, Topic::Nodes, since).await;
+            let next = next_index(changes.index(&Topic::Nodes), Duration::ZERO);
+            changes.publish(next, touched(&[Topic::Nodes]));
+            waits.await.unwrap();
+            assert!(start.elapsed() < 2 * FOREIGN_WAIT);
+            changes.publish(5 * STEP, touched(&[Topic::Nodes]));
+        }
+        // A lower index means that something has changed, whoever it is from.
+        let start = Instant::now();
+        changes.wait(&Topic::Nodes, 3, LONG).await;
+        assert_eq!(start.elapsed(), Duration::ZERO);
+    }
+
+    #[test]
+    fn the_index_is_higher_after_a_restart_and_has_14_digits() {
+        let id = |last| {
+            let mut bytes = [7; 16];
+            bytes[15] = last;
+            NodeId::from_bytes(bytes)
+        };
+        let at = |id, ms| first_index(id, Duration::from_millis(ms));
+        let now = 1_800_000_000_000;
+        let later = (0..40).fold(at(id(1), now), |i, _| next_index(i, Duration::ZERO));
+        assert!(later < at(id(1), now + 500));
+        assert_eq!(later % STEP, at(id(1), now + 500) % STEP);
+        assert_ne!(at(id(1), now) % STEP, at(id(2), now) % STEP);
+        let in_28_years = now + 28 * 365 * 86_400_000;
+        assert!(at(id(255), in_28_years) < 10_u64.pow(14));
+        // An index tells the time of its change, unless there are more than 100 a second.
+        let later = next_index(at(id(1), now), Duration::from_millis(now + 70));
+        assert_eq!(changed_at(later), Duration::from_millis(now + 70));
+        assert_eq!(later % STEP, at(id(1), now) % STEP);
+        // HashiCorp's client waits until the index is at least 2.
+        assert!(at(id(0), 0) >= 2);
+    }
+}

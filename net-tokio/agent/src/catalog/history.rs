@@ -1,0 +1,520 @@
+//! What has changed in the cluster: nodes, services, checks and the leader, and all user events.
+//!
+//! The driver tells [`History`] each change with the state before and after it. So an agent can say
+//! what it would have answered at an earlier time (`past`). `log` has the changes in memory, `file`
+//! on disk. Agents compare their histories with that of the leader (`servers/history.rs`), which
+//! also fills what they have missed.
+//!
+//! Times are whole seconds, as in the records of checks. So most agents remember the same from the
+//! beginning.
+
+mod file;
+mod log;
+mod past;
+mod timeline;
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_catalog::{
+    record::{CheckRecord, NodeRecord, ServiceRecord},
+    topics::index_at,
+    view::{Member, Services, Status, View},
+};
+use quorate_core::{
+    EventId, NodeId, Record, Version,
+    catalog::{Body, RecordChange, RecordKey, RecordKind},
+};
+use quorate_host::clock;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use crate::catalog::events::Filters;
+use file::File;
+
+pub use log::Log;
+pub(crate) use log::{STEP, Span};
+pub use timeline::Counts;
+
+/// An agent that has just found its cluster learns for so many seconds what there is. Nothing of
+/// that is a change, apart from what happens to its own services and checks.
+const LEARNING: u64 = 3;
+/// Seconds after which the silence of another datacenter counts. Connections take a moment.
+const PATIENCE: u64 = 5;
+/// An event can be the reason for what happens in so many seconds after it.
+const REASON: u64 = 1800;
+/// Bytes of an event's payload that are kept.
+const PAYLOAD: usize = 256;
+
+/// What a change is about. Changes of the same second are shown in this order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum What {
+    /// A user event.
+    Event(EventId),
+    /// Who leads the store. The node is always the same one.
+    Leader,
+    /// The node itself.
+    Node,
+    /// A service or check of the node.
+    Record(RecordKey),
+}
+
+/// Names a change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Key {
+    /// In seconds since 1970.
+    pub at: u64,
+    /// What has changed.
+    pub what: What,
+    /// The node that it belongs to.
+    pub node: NodeId,
+}
+
+/// The state before and after a change. `None`: it did not exist.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// The record before the change.
+    pub before: Option<Body>,
+    /// The record after it.
+    pub after: Option<Body>,
+}
+
+/// The state of a node. It may grow at its end.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodeState {
+    /// The member's record.
+    pub record: Record,
+    /// Whether it has failed.
+    pub has_failed: bool,
+    /// What was registered, if it is a node without an agent.
+    pub host: Option<NodeRecord>,
+}
+
+impl NodeState {
+    /// `None`: it has left, or there is none.
+    fn of(member: Option<&Member>) -> Option<Body> {
+        let m = member.filter(|m| m.status != Status::Left)?;
+        // The rest of the version changes without a visible difference.
+        let version = Version { generation: m.record.version.generation, incarnation: 0 };
+        let record = Record { version, name_epoch: 0, ..Record::clone(&m.record) };
+        encode(&Self { record, has_failed: !m.is_passing(), host: m.external.as_deref().cloned() })
+    }
+
+    /// Reads it from an entry of the history.
+    pub fn decode(body: &Body) -> Option<Self> {
+        postcard::take_from_bytes(body).ok().map(|(state, _)| state)
+    }
+}
+
+/// A user event. It may grow at its end.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct EventState {
+    /// Its name.
+    pub name: String,
+    /// The beginning.
+    pub payload: Vec<u8>,
+    /// For whom it was sent.
+    filters: Filters,
+}
+
+impl EventState {
+    /// Reads it from an entry of the history.
+    pub fn decode(body: &Body) -> Option<Self> {
+        postcard::take_from_bytes(body).ok().map(|(event, _)| event)
+    }
+
+    /// The name, with those for whom it was sent.
+    pub fn title(&self) -> String {
+        let to = |what, pattern: &str| match pattern {
+            "" => String::new(),
+            pattern => format!(" to {what} {pattern}"),
+        };
+        let Filters { node, service, .. } = &self.filters;
+        self.name.clone() + &to("service", service) + &to("node", node)
+    }
+}
+
+fn encode(state: &impl Serialize) -> Option<Body> {
+    Body::new(postcard::to_allocvec(state).ok()?).ok()
+}
+
+/// The time in seconds since 1970.
+pub fn now() -> u64 {
+    clock::since_epoch().as_secs()
+}
+
+/// A certificate of a service that is about to expire, because this agent has got no other one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expiring {
+    /// When half of its life was over, in seconds since 1970.
+    pub since: u64,
+    /// When it expires, in seconds since 1970.
+    pub end: u64,
+    /// Why there is no other one.
+    pub why: String,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct History {
+    log: Mutex<Log>,
+    file: Mutex<Option<File>>,
+    /// This agent.
+    own: NodeId,
+    /// Whether all services and checks that it had at its start are known.
+    knows_own: AtomicBool,
+    /// Whether there is a cluster to join that this agent knows nothing of.
+    expects_cluster: AtomicBool,
+    /// See [`History::lessons`].
+    lessons: AtomicU64,
+    /// See [`History::trouble`].
+    cut_off: Mutex<Option<(u64, String)>>,
+    /// Since which second no connection to the leader works, why, and whether that has lasted long
+    /// enough to count.
+    unreachable: Mutex<Option<(u64, String, bool)>>,
+    /// See [`History::silent`]. Each with whether it has lasted long enough to count.
+    silent: Mutex<BTreeMap<String, (u64, bool)>>,
+    /// See [`History::expiring`].
+    expiring: Mutex<BTreeMap<String, Expiring>>,
+}
+
+impl History {
+    /// `own`: this agent.
+    pub fn new(own: NodeId) -> Self {
+        Self {
+            log: Mutex::default(),
+            file: Mutex::default(),
+            own,
+            knows_own: AtomicBool::new(false),
+            expects_cluster: AtomicBool::new(false),
+            lessons: AtomicU64::new(0),
+            cut_off: Mutex::default(),
+            unreachable: Mutex::default(),
+            silent: Mutex::default(),
+            expiring: Mutex::default(),
+        }
+    }
+
+    /// These other datacenters do not answer now.
+    pub fn note_silent(&self, datacenters: Vec<String>) {
+        let mut known = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let counting = known.values().filter(|(_, counts)| *counts).count();
+        known.retain(|name, _| datacenters.contains(name));
+        for name in datacenters {
+            let (since, counts) = known.entry(name).or_insert_with(|| (now(), false));
+            *counts = *since + PATIENCE <= now();
+        }
+        if known.values().filter(|(_, counts)| *counts).count() != counting {
+            self.learned();
+        }
+    }
+
+    /// These certificates expire soon.
+    pub(crate) fn note_expiring(&self, certificates: BTreeMap<String, Expiring>) {
+        let mut known = self.expiring.lock().unwrap_or_else(PoisonError::into_inner);
+        if *known != certificates {
+            *known = certificates;
+            self.learned();
+        }
+    }
+
+    /// This agent has looked for its cluster. `why`: it has found nobody.
+    pub fn looked(&self, why: Option<String>) {
+        let mut known = self.cut_off.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = known.as_ref().map_or_else(now, |(since, _)| *since);
+        let new = why.map(|why| (since, why));
+        if *known != new {
+            *known = new;
+            self.learned();
+        }
+    }
+
+    /// This agent has asked the leader at this second. `why`: no connection to it works.
+    pub fn asked(&self, second: u64, why: Option<String>) {
+        let mut known = self.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = known.as_ref().map_or(second, |(since, ..)| *since);
+        // A leader that restarts closes its connections, too.
+        let new = why.map(|why| (since, why, since + 2 <= second));
+        if *known != new {
+            *known = new;
+            self.learned();
+        }
+    }
+
+    /// Others have told what this agent has missed.
+    pub(crate) fn learned(&self) {
+        self.lessons.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The changes.
+    pub fn log(&self) -> MutexGuard<'_, Log> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads what an earlier run has saved, and saves later changes there.
+    pub fn open(&self, dir: PathBuf) {
+        let (file, log) = File::open(dir);
+        *self.log() = log;
+        *self.file.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+    }
+
+    /// Writes what is new. It waits for the disk. Returns whether everything is saved.
+    pub fn save(&self) -> bool {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        file.as_mut().is_none_or(|file| file.save(&self.log))
+    }
+
+    /// Wakes one task when there is something to save.
+    pub fn news(&self) -> Arc<Notify> {
+        Arc::clone(&self.log().has_news)
+    }
+
+    /// All services and checks are known that this agent had at its start. Whatever happens to them
+    /// from now on is a change.
+    pub fn know_own(&self) {
+        self.knows_own.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets whether there is a cluster to join of which this agent knows no services yet.
+    pub fn expect_cluster(&self, expects: bool) {
+        self.expects_cluster.store(expects, Ordering::Relaxed);
+    }
+
+    /// Whether this agent has heard from its cluster, or expects none.
+    pub fn is_complete(&self, is_synced: bool) -> bool {
+        is_synced || !self.expects_cluster.load(Ordering::Relaxed)
+    }
+
+    /// Changes follow that were seen at this time since 1970. `None`: they are none, because this
+    /// agent still learns what there is. `is_synced`: whether it has heard from its cluster.
+    pub fn at(&self, time: Duration, is_synced: bool) -> Option<Changes<'_>> {
+        let (mut log, at) = (self.log(), time.as_secs());
+        let mut is_learning = true;
+        if self.is_complete(is_synced) {
+            let ready = *log.ready.get_or_insert(at + LEARNING);
+            if log.since == 0 {
+                log.since = ready;
+            }
+            is_learning = at < ready;
+        }
+        let only = (is_learning && self.knows_own.load(Ordering::Relaxed)).then_some(self.own);
+        (only.is_some() || !is_learning).then_some(Changes { log, at, only })
+    }
+
+    /// Whether this agent knows its cluster, and so can compare its history with that of others.
+    /// `is_synced`: as above.
+    pub fn is_ready(&self, is_synced: bool) -> bool {
+        self.at(Duration::from_secs(now()), is_synced).is_some_and(|c| c.only.is_none())
+    }
+
+    /// The index of the latest change of a member's health. An agent that was started later knows
+    /// from others when a member has failed.
+    pub fn health_index(&self, m: &Member) -> u64 {
+        let has_failed = m.status == Status::Failed;
+        let since = if has_failed { self.log().failed_since(m.record.id) } else { 0 };
+        index_at(m.check_index, since)
+    }
+
+    /// Why this agent reaches no other one, or not the leader, if it knows.
+    pub fn trouble(&self, view: &View) -> Option<String> {
+        let is_other = |m: &Member| m.record.id != view.local_id && m.status == Status::Alive;
+        let is_alone = !view.members().any(is_other);
+        let found = if is_alone { self.cut_off() } else { self.unreachable() };
+        found.map(|(_, why)| why)
+    }
+
+    /// Since which second this agent looks for its cluster in vain, and why.
+    pub fn cut_off(&self) -> Option<(u64, String)> {
+        self.cut_off.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Since which second no connection to the leader works, and why.
+    pub fn unreachable(&self) -> Option<(u64, String)> {
+        let known = self.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+        known.as_ref().filter(|(.., counts)| *counts).map(|(since, why, _)| (*since, why.clone()))
+    }
+
+    /// The other datacenters that do not answer, as servers notice, and since which second.
+    pub fn silent(&self) -> BTreeMap<String, u64> {
+        let known = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let counting = known.iter().filter(|(_, (_, counts))| *counts);
+        counting.map(|(name, (since, _))| (name.clone(), *since)).collect()
+    }
+
+    /// The certificates of services that this agent cannot renew, by service.
+    pub fn expiring(&self) -> BTreeMap<String, Expiring> {
+        self.expiring.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The services of nodes that have left after this second: when, and which node.
+    pub fn left(&self, after: u64) -> BTreeMap<String, (u64, NodeId)> {
+        let log = self.log();
+        let ends = || log.within((after, u64::MAX)).filter(|(_, change)| change.after.is_none());
+        let nodes = ends().filter(|(key, _)| matches!(key.what, What::Node));
+        let nodes: BTreeMap<NodeId, u64> = nodes.map(|(key, _)| (key.node, key.at)).collect();
+        let services = ends().filter_map(|(key, change)| {
+            // What was deregistered before is not missing: jobs do that when they end.
+            let is_left = nodes.get(&key.node).is_some_and(|at| key.at.abs_diff(*at) < 2);
+            let is_service = matches!(&key.what, What::Record(r) if r.kind == RecordKind::SERVICE);
+            let record = change.before.as_ref().filter(|_| is_left && is_service)?;
+            Some((ServiceRecord::decode(record)?.name, (key.at, key.node)))
+        });
+        services.collect()
+    }
+
+    /// Since which second a node was away that has come back around this `second`.
+    pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
+        self.log().away_before(node, second)
+    }
+
+    /// Increases whenever others have told what this agent has missed.
+    pub fn lessons(&self) -> u64 {
+        self.lessons.load(Ordering::Relaxed)
+    }
+
+    /// The second, title and payload of the event that may be the reason for something that has
+    /// happened to a service at this second. `fits`: whether one with this name and payload may be.
+    pub fn event_before(
+        &self,
+        second: u64,
+        service: &str,
+        fits: &dyn Fn(&str, &str) -> bool,
+    ) -> Option<(u64, String, String)> {
+        let log = self.log();
+        let near = log.within((second.saturating_sub(REASON), second + 1)).rev();
+        let events = near.filter_map(|(key, change)| {
+            let event = EventState::decode(change.after.as_ref()?);
+            let event = event.filter(|_| matches!(key.what, What::Event(_)))?;
+            let payload = String::from_utf8_lossy(&event.payload).into_owned();
+            (fits(&event.name, &payload) && event.filters.may_mean(service))
+                .then(|| (key.at, event.title(), payload))
+        });
+        let events: Vec<_> = events.collect();
+        // One that names the service says more than a later one.
+        let names = |text: &str| text.to_lowercase().contains(&service.to_lowercase());
+        let of_service = events.iter().find(|(_, title, payload)| names(title) || names(payload));
+        of_service.or(events.first()).cloned()
+    }
+}
+
+/// Takes changes of the same time.
+pub struct Changes<'a> {
+    log: MutexGuard<'a, Log>,
+    at: u64,
+    /// The agent whose services and checks are the only ones that count now.
+    only: Option<NodeId>,
+}
+
+impl Changes<'_> {
+    fn add(&mut self, at: u64, what: What, node: NodeId, change: Change) {
+        let is_own = self.only == Some(node) && matches!(what, What::Record(_));
+        if self.only.is_none() || is_own {
+            self.log.add(Key { at, what, node }, change);
+        }
+    }
+
+    /// These records are about to replace those in `services`.
+    pub fn records(&mut self, services: &Services, new: &[RecordChange]) {
+        let only = self.only;
+        let counts = |change: &&RecordChange| only.is_none_or(|only| only == change.owner);
+        for RecordChange { owner, key, body } in new.iter().filter(counts) {
+            let node = services.of_node(*owner);
+            let (before, at) = match key.kind {
+                RecordKind::SERVICE => {
+                    let old = node.and_then(|n| n.instance(key.id()));
+                    (old.map(|i| i.body.clone()), self.at)
+                }
+                RecordKind::CHECK => {
+                    let old = node.and_then(|n| n.checks.get(key.id()));
+                    let record = body.as_ref().and_then(|b| CheckRecord::decode(b));
+                    let record = record.filter(|r| old.is_some_and(|old| old.status != r.status));
+                    // Its agent knows best when it has changed. A wrong clock does not count.
+                    let since = record.map(|r| r.since).filter(|since| *since > 0);
+                    let since = since.filter(|s| self.at.abs_diff(*s) < 60);
+                    (old.map(|c| c.body.clone()), since.unwrap_or(self.at))
+                }
+                _ => continue,
+            };
+            let change = Change { before, after: body.clone() };
+            self.add(at, What::Record(key.clone()), *owner, change);
+        }
+    }
+
+    /// A node has changed.
+    pub fn node(&mut self, id: NodeId, before: Option<&Member>, after: Option<&Member>) {
+        let change = Change { before: NodeState::of(before), after: NodeState::of(after) };
+        self.add(self.at, What::Node, id, change);
+    }
+
+    /// This server leads.
+    pub fn leader(&mut self, name: &str) {
+        let after = encode(&name);
+        let before = std::mem::replace(&mut self.log.leader, after.clone());
+        // The first one leads for longer than this agent knows.
+        if before.is_some() {
+            self.add(self.at, What::Leader, NodeId::from_bytes([0; 16]), Change { before, after });
+        }
+    }
+
+    /// Somebody has sent an event.
+    pub(crate) fn event(&mut self, id: EventId, name: &str, payload: &[u8], filters: Filters) {
+        let payload = payload[..payload.len().min(PAYLOAD)].to_vec();
+        let after = encode(&EventState { name: name.to_owned(), payload, filters });
+        let nobody = NodeId::from_bytes([0; 16]);
+        self.add(self.at, What::Event(id), nobody, Change { before: None, after });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::Label;
+
+    use super::*;
+
+    #[test]
+    fn an_event_for_another_service_is_no_reason() {
+        let history = History::new(NodeId::from_bytes([1; 16]));
+        assert!(history.at(Duration::from_secs(1000), true).is_none(), "it learns what there is");
+        for (second, service, payload) in [(1010, "web", "v5"), (1011, "^se", "v6")] {
+            let id = EventId::from_bytes([payload.as_bytes()[1]; 16]);
+            let filters = Filters { service: service.into(), ..Filters::default() };
+            let mut changes = history.at(Duration::from_secs(second), true).unwrap();
+            changes.event(id, "deploy", payload.as_bytes(), filters);
+        }
+        let before = |service| history.event_before(1012, service, &|_, _| true);
+        let event =
+            |second, title: &str, payload: &str| Some((second, title.into(), payload.into()));
+        assert_eq!(before("web"), event(1010, "deploy to service web", "v5"));
+        assert_eq!(before("search"), event(1011, "deploy to service ^se", "v6"));
+        assert_eq!(before("db"), None);
+    }
+
+    #[test]
+    fn a_leader_that_restarts_is_no_problem() {
+        let history = History::new(NodeId::from_bytes([1; 16]));
+        let asked = |second, why: Option<&str>| {
+            history.asked(second, why.map(str::to_owned));
+            history.unreachable()
+        };
+        assert_eq!(asked(100, Some("closed")), None);
+        assert_eq!(asked(101, None), None);
+        assert_eq!(asked(110, Some("no TLS")), None);
+        assert_eq!(asked(112, Some("no TLS")), Some((110, "no TLS".to_owned())));
+        assert_eq!(asked(113, None), None);
+
+        // An agent that is alone has other reasons.
+        asked(120, Some("no TLS"));
+        asked(122, Some("no TLS"));
+        let view = View::new(1, history.own, Label::new("dc1").unwrap(), Vec::new());
+        assert_eq!(history.trouble(&view), None);
+        history.looked(Some("wrong key".into()));
+        assert_eq!(history.trouble(&view).as_deref(), Some("wrong key"));
+    }
+}

@@ -1,0 +1,353 @@
+//! The latest changes, in the order of their times.
+//!
+//! Two agents that know the same changes have the same log: of two entries that follow each other
+//! and say the same about something, the earlier one counts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::Hasher as _,
+    sync::Arc,
+};
+
+use quorate_core::{EventId, NodeId, catalog::Body};
+use siphasher::sip::SipHasher13;
+use tokio::sync::Notify;
+
+use super::{Change, Key, NodeState, What};
+
+/// Bytes in memory, about. The oldest changes make room for new ones.
+const MAX_BYTES: usize = 15 << 20;
+/// Bytes that a change takes besides its content.
+const OVERHEAD: usize = 400;
+/// Changes are compared in steps of so many seconds.
+pub(crate) const STEP: u64 = 10;
+
+/// A check that fails within so many seconds around the return of its node fails because of that.
+const RETURN: u64 = 60;
+
+/// Times from the first to before the second one, in seconds since 1970.
+pub(crate) type Span = (u64, u64);
+
+/// The first possible change at some time.
+fn first(at: u64) -> Key {
+    Key { at, what: What::Event(EventId::from_bytes([0; 16])), node: NodeId::from_bytes([0; 16]) }
+}
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default)]
+pub struct Log {
+    changes: BTreeMap<Key, Change>,
+    /// The times of all changes of each thing.
+    times: BTreeSet<(What, NodeId, u64)>,
+    /// The sum of the hashes of all changes in each step.
+    sums: BTreeMap<u64, u64>,
+    bytes: usize,
+    /// From when on nothing is missing, in seconds since 1970.
+    pub since: u64,
+    /// Whether old changes were removed to make room.
+    is_full: bool,
+    /// Who leads the store.
+    pub(super) leader: Option<Body>,
+    /// When this agent knew what there is.
+    pub ready: Option<u64>,
+    /// The time before that of which an earlier run knows nothing.
+    pub(super) gap: Option<u64>,
+    /// Whether there is a file for the changes.
+    pub(super) is_saved: bool,
+    /// What the file lacks. `None`: removed.
+    pub(super) news: Vec<(Key, Option<Change>)>,
+    /// Is told when the file lacks something.
+    pub(super) has_news: Arc<Notify>,
+}
+
+fn hash(key: &Key, change: &Change) -> u64 {
+    let mut h = SipHasher13::new();
+    h.write(&postcard::to_allocvec(&(key, &change.after)).unwrap_or_default());
+    h.finish()
+}
+
+fn size(change: &Change) -> usize {
+    // The state before is usually that after an earlier change, and in memory only once.
+    OVERHEAD + change.after.as_ref().map_or(0, |body| body.len())
+}
+
+impl Log {
+    /// Adds the latest change of something, unless it says nothing new. Of several changes in a
+    /// second, the last one counts.
+    pub fn add(&mut self, key: Key, mut change: Change) {
+        let last = self.times_of(&key.what, key.node).next_back();
+        let last = last.and_then(|at| self.changes.get(&Key { at, ..key.clone() }));
+        if change.before == change.after || last.is_some_and(|last| last.after == change.after) {
+            return;
+        }
+        if let Some(earlier) = self.changes.get(&key) {
+            change.before = earlier.before.clone();
+            // In the same second, it has become what it was before.
+            if change.before == change.after {
+                return self.remove(&key);
+            }
+        }
+        self.put(key, change);
+        self.make_room();
+    }
+
+    fn make_room(&mut self) {
+        while self.bytes > MAX_BYTES {
+            let Some((oldest, _)) = self.changes.first_key_value() else { break };
+            let oldest = oldest.clone();
+            (self.since, self.is_full) = (oldest.at + 1, true);
+            self.take(&oldest);
+        }
+    }
+
+    fn times_of(&self, what: &What, node: NodeId) -> impl DoubleEndedIterator<Item = u64> {
+        let of = |at| (what.clone(), node, at);
+        self.times.range(of(0)..=of(u64::MAX)).map(|(.., at)| *at)
+    }
+
+    /// The second since 1970 at which a node has failed that has not come back. 0: it is unknown.
+    pub(crate) fn failed_since(&self, node: NodeId) -> u64 {
+        let has_failed = |body: &Option<Body>| {
+            body.as_ref().and_then(NodeState::decode).is_some_and(|state| state.has_failed)
+        };
+        let mut since = 0;
+        for at in self.times_of(&What::Node, node).rev() {
+            match self.changes.get(&Key { at, what: What::Node, node }) {
+                Some(change) if has_failed(&change.after) => since = at,
+                _ => break,
+            }
+        }
+        since
+    }
+
+    /// Since which second a node was away that has come back around this `second`.
+    pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
+        let is_up = |body: &Option<Body>| {
+            body.as_ref().and_then(NodeState::decode).is_some_and(|state| !state.has_failed)
+        };
+        let changes = self.times_of(&What::Node, node).rev().filter_map(|at| {
+            let change = self.changes.get(&Key { at, what: What::Node, node })?;
+            Some((at, is_up(&change.before), is_up(&change.after)))
+        });
+        let mut changes = changes.skip_while(|(at, was_up, is_up)| {
+            *at > second + RETURN || *at + RETURN >= second && (*was_up || !*is_up)
+        });
+        let (at, was_up, is_up) = changes.next()?;
+        let is_return = at + RETURN >= second && !was_up && is_up;
+        let away = changes.take_while(|(_, _, is_up)| is_return && !is_up);
+        away.map(|(at, ..)| at).last()
+    }
+
+    /// Adds or replaces a change.
+    pub(super) fn put(&mut self, key: Key, change: Change) {
+        self.take(&key);
+        self.note(&key, Some(&change));
+        let sum = self.sums.entry(key.at / STEP).or_default();
+        *sum = sum.wrapping_add(hash(&key, &change));
+        self.bytes += size(&change);
+        self.times.insert((key.what.clone(), key.node, key.at));
+        self.changes.insert(key, change);
+    }
+
+    fn take(&mut self, key: &Key) {
+        let Some(change) = self.changes.remove(key) else { return };
+        self.times.remove(&(key.what.clone(), key.node, key.at));
+        let step = key.at / STEP;
+        let left = self.sums.get(&step).map(|sum| sum.wrapping_sub(hash(key, &change)));
+        match left {
+            Some(0) | None => drop(self.sums.remove(&step)),
+            Some(left) => drop(self.sums.insert(step, left)),
+        }
+        self.bytes -= size(&change);
+    }
+
+    pub(super) fn remove(&mut self, key: &Key) {
+        self.take(key);
+        self.note(key, None);
+    }
+
+    fn note(&mut self, key: &Key, change: Option<&Change>) {
+        if self.is_saved {
+            self.news.push((key.clone(), change.cloned()));
+            self.has_news.notify_one();
+        }
+    }
+
+    /// Removes the changes of something that repeat what the one before them says.
+    fn tidy(&mut self, what: &What, node: NodeId) {
+        let mut last = None;
+        for at in self.times_of(what, node).collect::<Vec<_>>() {
+            let key = Key { at, what: what.clone(), node };
+            let after = self.changes.get(&key).map(|change| change.after.clone());
+            if last == after {
+                self.remove(&key);
+            }
+            last = after;
+        }
+    }
+
+    /// The changes in a span, the oldest first.
+    pub fn within(&self, (from, to): Span) -> impl DoubleEndedIterator<Item = (&Key, &Change)> {
+        self.changes.range(first(from)..first(to.max(from)))
+    }
+
+    /// A number for the changes in a span. If two logs have the same, so are the changes. Both
+    /// times are multiples of [`STEP`].
+    pub fn sum(&self, (from, to): Span) -> u64 {
+        let sums = self.sums.range(from / STEP..to.max(from) / STEP);
+        sums.fold(0, |all, (_, sum)| all.wrapping_add(*sum))
+    }
+
+    /// From when on to ask others for changes. What has made room for later ones is not missed.
+    pub fn wanted(&self) -> u64 {
+        if self.is_full { self.since.next_multiple_of(STEP) } else { 0 }
+    }
+
+    /// The time of which this agent knows nothing, because it was not running.
+    pub(crate) fn gap(&self) -> Span {
+        self.gap.zip(self.ready).unwrap_or_default()
+    }
+
+    /// Replaces the changes in a span, apart from those that `keeps` chooses. `since`: from when on
+    /// nothing is missing in the new ones.
+    pub(crate) fn adopt(
+        &mut self,
+        span: Span,
+        since: u64,
+        new: Vec<(Key, Change)>,
+        keeps: impl Fn(&Key) -> bool,
+    ) {
+        if !self.is_full && since > 0 {
+            self.since = self.since.min(since.max(span.0));
+        }
+        let old = self.within(span).map(|(key, _)| key.clone()).filter(|key| !keeps(key));
+        let old: Vec<Key> = old.collect();
+        let about = old.iter().chain(new.iter().map(|(key, _)| key));
+        let about: BTreeSet<_> = about.map(|key| (key.what.clone(), key.node)).collect();
+        let known: BTreeSet<&Key> = new.iter().map(|(key, _)| key).collect();
+        old.iter().filter(|key| !known.contains(key)).for_each(|key| self.remove(key));
+        for (key, change) in new {
+            if self.changes.get(&key) != Some(&change) {
+                self.put(key, change);
+            }
+        }
+        about.iter().for_each(|(what, node)| self.tidy(what, *node));
+        self.make_room();
+    }
+
+    /// All changes, to save them.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&Key, &Change)> {
+        self.changes.iter()
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use quorate_core::{Record, catalog::RecordKey};
+
+    use super::*;
+    use crate::catalog::history::encode;
+
+    fn key(at: u64, id: u8) -> Key {
+        let what = What::Record(RecordKey::check(&id.to_string()).unwrap());
+        Key { at, what, node: NodeId::from_bytes([1; 16]) }
+    }
+
+    fn state(value: u8) -> Option<Body> {
+        (value > 0).then(|| Body::new(vec![value]).unwrap())
+    }
+
+    fn log(seen: &[(u64, u8, u8)]) -> Log {
+        let mut log = Log::default();
+        let mut last = BTreeMap::new();
+        for (at, id, value) in seen {
+            let before = last.insert(id, *value).unwrap_or(0);
+            log.add(key(*at, *id), Change { before: state(before), after: state(*value) });
+        }
+        log
+    }
+
+    fn shown(log: &Log) -> Vec<(u64, Option<u8>)> {
+        log.all().map(|(key, change)| (key.at, change.after.as_ref().map(|b| b[0]))).collect()
+    }
+
+    #[test]
+    fn what_says_nothing_new_is_left_out() {
+        let seen = [(1, 1, 5), (2, 1, 5), (3, 1, 6), (3, 1, 7), (4, 1, 0), (5, 1, 8), (5, 1, 0)];
+        let log = log(&seen);
+        assert_eq!(shown(&log), [(1, Some(5)), (3, Some(7)), (4, None)]);
+        assert_eq!(log.within((3, 4)).next().unwrap().1.before, state(5));
+    }
+
+    #[test]
+    fn the_absence_before_a_return_is_found() {
+        let node = NodeId::from_bytes([7; 16]);
+        let name = quorate_core::Name::new("n").unwrap();
+        let record = Record::of_client(node, name, ([127, 0, 0, 1], 8301).into());
+        let state =
+            |has_failed| encode(&NodeState { record: record.clone(), has_failed, host: None });
+        let (up, down) = (state(false), state(true));
+        let mut log = Log::default();
+        let changes = [(100, None, &up), (1000, up.clone(), &down), (1500, down.clone(), &up)];
+        for (at, before, after) in changes {
+            log.add(Key { at, what: What::Node, node }, Change { before, after: after.clone() });
+        }
+        for (failed_at, away_since) in
+            [(100, None), (1450, Some(1000)), (1550, Some(1000)), (1561, None), (1400, None)]
+        {
+            assert_eq!(log.away_before(node, failed_at), away_since, "{failed_at}");
+        }
+    }
+
+    #[test]
+    fn the_oldest_changes_make_room() {
+        let mut log = Log::default();
+        for at in 0..60_000 {
+            let after = Body::new(at.to_string().into_bytes()).ok();
+            log.add(key(at, 1), Change { before: None, after });
+        }
+        assert!(log.bytes() <= MAX_BYTES && log.bytes() > MAX_BYTES - 1000);
+        let oldest = log.all().next().unwrap().0.at;
+        assert_eq!((log.since, log.times.len()), (oldest, log.changes.len()));
+        assert!(log.wanted() >= oldest);
+        assert!(log.news.is_empty(), "without a file, nothing waits for it");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::with_cases(200) })]
+
+        /// Two agents have seen different parts of the same changes, one of them a bit later.
+        #[test]
+        fn logs_are_the_same_after_an_exchange(
+            changes in prop::collection::vec((0_u64..40, 0_u8..3, 0_u8..4, 0_u8..3), 0..40),
+            delay in 0_u64..3,
+        ) {
+            let mut changes = changes;
+            changes.sort_unstable();
+            let seen = |by: u8, delay| {
+                let seen = changes.iter().filter(|c| c.3 == 2 || c.3 == by);
+                log(&seen.map(|(at, id, value, _)| (at + delay, *id, *value)).collect::<Vec<_>>())
+            };
+            let (mut a, mut b) = (seen(0, 0), seen(1, delay));
+            let all = (0, 50);
+            let copy = |log: &Log| log.all().map(|(k, c)| (k.clone(), c.clone())).collect();
+            a.adopt(all, 0, copy(&b), |_| true);
+            b.adopt(all, 0, copy(&a), |_| true);
+            prop_assert_eq!(shown(&a), shown(&b));
+            prop_assert_eq!(a.sum(all), b.sum(all));
+            for id in 0..3 {
+                let of_id = b.all().filter(|(k, _)| k.what == key(0, id).what);
+                let said: Vec<_> = of_id.map(|(_, change)| change.after.clone()).collect();
+                prop_assert!(said.windows(2).all(|pair| pair[0] != pair[1]), "{:?}", shown(&b));
+            }
+            let bytes: usize = b.all().map(|(_, change)| size(change)).sum();
+            prop_assert_eq!(b.bytes(), bytes);
+        }
+    }
+}

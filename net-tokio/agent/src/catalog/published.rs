@@ -1,0 +1,30 @@
+//! Where the driver writes and everybody reads.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use quorate_catalog::view::View;
+
+use crate::catalog::{changes::Changes, history::History};
+
+/// What an agent knows of the cluster, now and before. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Published {
+    /// The current view.
+    pub view: Arc<ArcSwap<View>>,
+    /// When the data of each topic last changed. Call [`Changes::publish`] after storing the view.
+    pub changes: Arc<Changes>,
+    /// What has changed before.
+    pub history: Arc<History>,
+}
+
+impl From<View> for Published {
+    /// Begins with this view. Nothing has changed before it.
+    fn from(first: View) -> Self {
+        Self {
+            changes: Arc::new(Changes::new(first.index)),
+            history: Arc::new(History::new(first.local_id)),
+            view: Arc::new(ArcSwap::from_pointee(first)),
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The DNS server. It answers lookups of local nodes and services from the view, without waiting.
+//!
+//! - [`answer`](answer()) is a pure function: it computes a reply from zone, view and question.
+//! - [`Responder`] forwards queries for other domains, and limits the size of replies.
+//! - [`DnsServer`] reads and writes the sockets.
+//!
+//! [`DnsServer`] replaces `hickory_server::Server`, which has no limit for concurrent tasks and
+//! connections. Here, at most 256 queries wait for other DNS servers, and at most
+//! [`MAX_CONNECTIONS`] TCP connections are open. Throughput is about the same: 182,000 against
+//! 154,000 lookups per second with 4,000 in flight (two cores shared with dnsperf, debug build).
+//!
+//! Invariants: UDP replies have at most 512 bytes, or 1,232 with EDNS. Clients on the same host get
+//! as many as they ask for. Replies that do not fit have the TC flag, unless they are a random
+//! sample of a service's instances. Negative answers contain the SOA record. No packet causes a
+//! panic, or allocates much more than its reply takes.
+
+mod elsewhere;
+mod encode;
+mod fit;
+mod responder;
+mod server;
+
+#[cfg(test)]
+mod tests;
+
+pub use quorate_catalog::dns::{
+    Answer, Context, DnsConfig, Outcome, Question, ServiceTtl, SoaConfig, Transport, Zone,
+    ZoneError, answer::answer, owner::Owner,
+};
+
+pub use self::{
+    responder::{Other, Responder},
+    server::{DnsError, DnsServer, MAX_CONNECTIONS, reply_to_other, reply_to_packet},
+};

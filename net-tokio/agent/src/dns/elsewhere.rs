@@ -1,0 +1,129 @@
+//! Questions that other datacenters answer.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use hickory_proto::{
+    op::{Message, ResponseCode},
+    rr::RecordType,
+};
+use hickory_server::{net::xfer::Protocol, server::Request};
+use quorate_base::cache::{BoundedCache, Capacity};
+use quorate_catalog::dns::answer::Answer;
+use store::prepared::Prepared;
+use tokio::time::{Instant, timeout};
+
+use super::responder::forwarded;
+use crate::{
+    handle::AgentHandle,
+    rpc::message::{Asked, Replied},
+    servers::StoreError,
+};
+
+/// The answers that are remembered. The size counts them as packets.
+const CAPACITY: Capacity = Capacity {
+    entries: 4096,
+    bytes: 16 << 20,
+    idle: Duration::from_secs(600),
+    what: "DNS answers of other datacenters",
+    consequence: "further names fail while their datacenter is unreachable",
+};
+
+/// A datacenter, the name in a question in lower case, and its type.
+type Key = (String, String, RecordType);
+
+/// How long the names of the datacenters count.
+const NAMES: Duration = Duration::from_secs(10);
+/// Time that asking for them may take.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What is known of other datacenters.
+#[derive(Debug)]
+pub(super) struct Elsewhere {
+    /// Their last answers, which count again while they cannot be reached.
+    answers: Mutex<BoundedCache<Key, (Instant, Answer)>>,
+    names: Mutex<Option<(Instant, Vec<String>)>>,
+}
+
+impl Default for Elsewhere {
+    fn default() -> Self {
+        Self { answers: Mutex::new(BoundedCache::new(&CAPACITY)), names: Mutex::default() }
+    }
+}
+
+impl Elsewhere {
+    /// Whether there is a datacenter with this name. If no server says it, there is none.
+    pub(super) async fn knows(&self, handle: &AgentHandle, name: &str) -> bool {
+        let names = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_in = |all: &[String]| all.iter().any(|known| known.eq_ignore_ascii_case(name));
+        if let Some((then, all)) = &*names()
+            && then.elapsed() < NAMES
+        {
+            return is_in(all);
+        }
+        let all = timeout(PATIENCE, handle.store().datacenter_names()).await.unwrap_or_default();
+        let found = is_in(&all);
+        *names() = Some((Instant::now(), all));
+        found
+    }
+
+    /// Lets a datacenter answer a query, which may be a prepared one. If it cannot be reached, its
+    /// last answer counts, unless it is older than `max_age`. `None`: nobody knows the datacenter.
+    /// Also returns whether it is such an old answer.
+    pub(super) async fn ask(
+        &self,
+        handle: &AgentHandle,
+        request: &Request,
+        (datacenter, prepared): (&str, Option<&Prepared>),
+        max_age: Duration,
+    ) -> Option<(Answer, bool)> {
+        let query = request.queries.queries().first()?.original();
+        let key =
+            (datacenter.to_owned(), query.name().to_lowercase().to_ascii(), query.query_type());
+        let is_tcp = request.protocol() != Protocol::Udp;
+        let prepared = prepared.and_then(|p| serde_json::to_string(p).ok()).unwrap_or_default();
+        let (query, is_outside) = (request.as_slice().to_vec().into(), handle.info.translates);
+        let asked = Asked::Dns { query, is_tcp, prepared, is_outside };
+        let caller = handle.access().elsewhere(&handle.access().dns_caller()).await;
+        let known = || self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        match handle.store().pass(&caller, datacenter, asked).await {
+            Ok(Replied::Dns(packet)) => {
+                let answer = Message::from_vec(&packet).ok().map(forwarded);
+                let answer = answer.unwrap_or_else(|| Answer::bare(ResponseCode::ServFail));
+                if answer.code != ResponseCode::ServFail && !max_age.is_zero() {
+                    known().insert(key, (Instant::now(), answer.clone()), packet.len());
+                }
+                Some((answer, false))
+            }
+            Err(StoreError::NoDatacenter) => None,
+            _ => {
+                let last = known().get(&key).filter(|(then, _)| then.elapsed() <= max_age).cloned();
+                let failed = || Answer::bare(ResponseCode::ServFail);
+                Some((last.map_or_else(failed, |(_, answer)| answer), true))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn up_to_4096_answers_and_16_mib_are_kept_until_they_are_idle() {
+        let key = |n: usize| ("dc2".to_owned(), n.to_string(), RecordType::A);
+        let answer = || (Instant::now(), Answer::bare(ResponseCode::NoError));
+        for (count, bytes) in [(4096, 100), (512, 32 << 10)] {
+            let mut answers = Elsewhere::default().answers.into_inner().unwrap();
+            assert!((0..count).all(|n| answers.insert(key(n), answer(), bytes)));
+            tokio::time::advance(Duration::from_secs(599)).await;
+            assert!(!answers.insert(key(count), answer(), 1));
+            assert!((1..count).all(|n| answers.get(&key(n)).is_some()));
+            tokio::time::advance(Duration::from_secs(1)).await;
+            assert!(answers.insert(key(count), answer(), 1));
+            assert!((0..=count).all(|n| answers.get(&key(n)).is_some() == (n > 0)));
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Handles a decoded DNS request: answers it from the view or forwards it, and limits the size of
+//! the reply. It waits only for recursors.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use hickory_proto::{
+    op::{Edns, Message, Metadata, OpCode, Query, ResponseCode},
+    rr::{
+        RData, Record, RecordType,
+        rdata::opt::{ClientSubnet, EdnsCode, EdnsOption},
+    },
+};
+use hickory_server::{net::xfer::Protocol, server::Request};
+use quorate_base::{counters::DnsCounters, forward::Forwarder};
+use quorate_catalog::{
+    dns::{
+        answer::{Answer, Context, Outcome, Question, address, answer, wants},
+        zone::{ParsedName, Target, Transport, Zone},
+    },
+    view::View,
+};
+use quorate_host::clock;
+use store::{
+    access::{Caller, NOBODY, Who},
+    prepared::{NotPrepared, Prepared},
+};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::{
+    elsewhere::Elsewhere,
+    encode::encode,
+    fit::{fit, limit_bytes},
+};
+use crate::{
+    handle::AgentHandle,
+    pool::near::{AGENT, CLIENT},
+};
+
+/// The option that explains an error (RFC 8914).
+const EXTENDED_ERROR: EdnsCode = EdnsCode::Unknown(15);
+/// Number of host names that are followed, one after the other.
+const ALIASES: usize = 4;
+/// Time for the leader to give a service its virtual address.
+const LEADER_TIME: Duration = Duration::from_secs(2);
+
+/// A datacenter that has passed a query on.
+#[derive(Debug)]
+pub struct Other {
+    caller: Caller,
+    /// The prepared query that it is about.
+    prepared: Option<Prepared>,
+    /// Whether it wants the addresses for hosts outside.
+    is_outside: bool,
+}
+
+impl Other {
+    /// `prepared`: JSON, or nothing.
+    pub fn new(caller: &Caller, prepared: &str, is_outside: bool) -> Self {
+        // Whoever has no token must not get the one that this agent uses itself.
+        let is_nobody = caller.secret().is_empty();
+        let caller = if is_nobody { Caller::new(NOBODY) } else { caller.clone() };
+        Self { caller, prepared: serde_json::from_str(prepared).ok(), is_outside }
+    }
+}
+
+/// Answers queries from the agent's view.
+#[derive(Debug)]
+pub struct Responder {
+    handle: AgentHandle,
+    zone: Zone,
+    forwarder: Forwarder,
+    elsewhere: Elsewhere,
+    seed: AtomicU64,
+    /// The DNS server's counters.
+    pub counters: Arc<DnsCounters>,
+}
+
+impl Responder {
+    /// The DNS servers for other domains.
+    pub(super) fn recursors(&self) -> &[SocketAddr] {
+        &self.zone.config.recursors
+    }
+
+    /// Creates a responder. `seed` determines the random order of service instances.
+    pub fn new(handle: AgentHandle, zone: Zone, seed: u64) -> Self {
+        let recursors = zone.config.recursors.clone();
+        let forwarder = Forwarder::new(recursors, zone.config.recursor_timeout);
+        let (elsewhere, seed) = (Elsewhere::default(), AtomicU64::new(seed));
+        Self { handle, zone, forwarder, elsewhere, seed, counters: Arc::default() }
+    }
+
+    fn context(&self, view: &View, max_bytes: u16, other: Option<&Other>) -> Context {
+        let now = clock::since_epoch();
+        Context {
+            max_bytes,
+            is_complete: self.handle.is_complete(view),
+            // Serial numbers wrap by definition (RFC 1982).
+            now_unix_s: now.as_secs() as u32,
+            is_outside: other.is_some_and(|other| other.is_outside),
+            seed: self.seed.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed),
+        }
+    }
+
+    async fn direct(&self, request: &Request, max_bytes: u16, other: Option<&Other>) -> Answer {
+        if request.metadata.op_code != OpCode::Query {
+            return Answer::bare(ResponseCode::NotImp);
+        }
+        if request.edns.as_ref().is_some_and(|e| e.version() > 0) {
+            return Answer::bare(ResponseCode::BADVERS);
+        }
+        let [query] = request.queries.queries() else {
+            return Answer::bare(ResponseCode::FormErr);
+        };
+        let query = query.original();
+        let question =
+            Question { name: query.name(), kind: query.query_type(), class: query.query_class() };
+        let view = self.handle.view();
+        let cx = self.context(&view, max_bytes, other);
+        let gate = self.handle.access();
+        let caller = other.map_or_else(|| gate.dns_caller(), |other| other.caller.clone());
+        // These answers say nothing about the cluster, so they do not wait for its tokens.
+        let is_public = || {
+            let name = self.zone.parse(question.name);
+            matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, Target::Addr(_)))
+        };
+        let Some(who) = gate.somebody(&caller).or_else(|| is_public().then(Who::default)) else {
+            return Answer::bare(ResponseCode::ServFail);
+        };
+        let prepared = other.and_then(|other| other.prepared.as_ref());
+        match answer(&self.zone, &view, question, cx, &who, prepared) {
+            Outcome::Reply(reply) => reply,
+            Outcome::Forward => match self.forwarder.forward(request.as_slice(), query).await {
+                Some(m) => forwarded(m),
+                None => Answer::bare(ResponseCode::ServFail),
+            },
+            Outcome::Datacenter(name, unknown) => {
+                if !self.elsewhere.knows(&self.handle, &name).await {
+                    return unknown;
+                }
+                let mut found = Answer { code: ResponseCode::NoError, ..unknown };
+                found.authorities.iter_mut().for_each(|soa| soa.name = question.name.clone());
+                found
+            }
+            // Nobody passes a question on twice.
+            Outcome::Pass(_, reply) | Outcome::FallBack(reply) if other.is_some() => reply,
+            Outcome::Pass(datacenter, unknown) => {
+                let answer = self.ask(request, &datacenter, None).await;
+                answer.map_or(unknown, |(answer, _)| answer)
+            }
+            Outcome::Prepared(name, unknown) => {
+                let asked = (request, question, cx);
+                self.prepared(asked, who, &name).await.unwrap_or(unknown)
+            }
+            Outcome::Virtual(name, unknown) => self.virtual_address(question, &name, unknown).await,
+            Outcome::FallBack(reply) => self.fall_back(request).await.unwrap_or(reply),
+        }
+    }
+}
+
+impl Responder {
+    /// Lets a datacenter answer. `None`: nobody knows it. Also returns whether it does not answer
+    /// now, and this is what it has said before.
+    async fn ask(
+        &self,
+        request: &Request,
+        datacenter: &str,
+        prepared: Option<&Prepared>,
+    ) -> Option<(Answer, bool)> {
+        let config = &self.zone.config;
+        let max_age = if config.allow_stale { config.max_stale } else { Duration::ZERO };
+        self.elsewhere.ask(&self.handle, request, (datacenter, prepared), max_age).await
+    }
+
+    /// The answer to a prepared query: from here, or from the first datacenter that has one.
+    /// `None`: there is no such query, or nothing that it finds.
+    async fn prepared(
+        &self,
+        (request, question, cx): (&Request, Question<'_>, Context),
+        client: Who,
+        name: &str,
+    ) -> Option<Answer> {
+        let gate = self.handle.access();
+        let mut query = match gate.prepared(name).await {
+            Ok(query) => query,
+            Err(NotPrepared::Unknown) if gate.has_prepared_below(name) => {
+                return Some(Answer::found());
+            }
+            Err(NotPrepared::Unknown | NotPrepared::Template(_)) => return None,
+            Err(NotPrepared::NoCopy | NotPrepared::Wrong(_)) => {
+                return Some(Answer::bare(ResponseCode::ServFail));
+            }
+        };
+        let Ok(who) = gate.asker(&query, client) else {
+            return Some(Answer::bare(ResponseCode::Refused));
+        };
+        let mut view = self.handle.view();
+        // A resolver in front says for whom it asks.
+        let subnet = request.edns.as_ref().and_then(subnet);
+        let mut options = Vec::new();
+        if query.service.near == CLIENT {
+            let client = subnet.map_or(request.src().ip(), |subnet| subnet.addr());
+            let client = view.by_ip(client);
+            options.extend(subnet.map(|mut subnet| {
+                subnet.set_scope_prefix(subnet.source_prefix());
+                EdnsOption::Subnet(subnet)
+            }));
+            query.service.near = client.map_or(AGENT, |m| m.record.name.as_str()).to_owned();
+        }
+        if !query.service.near.is_empty() {
+            view = self.handle.nearest_first(view, &query.service.near).await;
+        }
+        let Outcome::Reply(reply) = answer(&self.zone, &view, question, cx, &who, Some(&query))
+        else {
+            return None;
+        };
+        if reply.code != ResponseCode::NXDomain {
+            return Some(Answer { options, ..reply });
+        }
+        let others = self.handle.store().datacenters_for(&query.service.failover).await;
+        self.first_of(request, others, Some(&query)).await
+    }
+
+    /// The virtual address of a service. It stays when the service has no instance any more.
+    async fn virtual_address(&self, q: Question<'_>, service: &str, unknown: Answer) -> Answer {
+        let view = self.handle.view();
+        let exists = view.services.get(service).or(view.services.secure(service)).is_some();
+        let found = timeout(LEADER_TIME, self.handle.access().address(service, exists)).await;
+        match found.map(|found| found.map(|ip| ip.map(IpAddr::from))) {
+            Ok(Ok(Some(ip))) if wants(q.kind, ip) => {
+                let ttl_s = self.zone.config.service_ttl.of(service);
+                Answer { answers: vec![address(q.name.clone(), ttl_s, ip)], ..Answer::found() }
+            }
+            Ok(Ok(Some(_))) => Answer { code: ResponseCode::NoError, ..unknown },
+            Ok(Ok(None)) if !exists => unknown,
+            _ => Answer::bare(ResponseCode::ServFail),
+        }
+    }
+
+    /// The answer of the nearest datacenter that has a healthy instance.
+    async fn fall_back(&self, request: &Request) -> Option<Answer> {
+        let all = &self.zone.config.fallback_datacenters;
+        self.first_of(request, self.handle.store().nearest_first(all).await, None).await
+    }
+
+    /// The answer of the first datacenter that knows the name. It may have no record of this type.
+    /// Old answers count if there are no others.
+    async fn first_of(
+        &self,
+        request: &Request,
+        datacenters: Vec<String>,
+        prepared: Option<&Prepared>,
+    ) -> Option<Answer> {
+        let mut old = None;
+        for datacenter in datacenters {
+            match self.ask(request, &datacenter, prepared).await {
+                Some((answer, _)) if answer.code != ResponseCode::NoError => {}
+                Some((answer, false)) => return Some(answer),
+                found => old = old.or(found),
+            }
+        }
+        old.map(|(answer, _)| answer)
+    }
+
+    /// The answer to a question, with the addresses of the host name to which a service leads.
+    /// Clients do not follow an alias by themselves. Another datacenter that asks does, because
+    /// names without a datacenter mean something else there.
+    async fn reply(&self, request: &Request, max_bytes: u16, other: Option<&Other>) -> Answer {
+        let mut reply = self.direct(request, max_bytes, other).await;
+        let mut next = if other.is_none() { followed(request, &reply) } else { None };
+        for _ in 0..ALIASES {
+            let Some(question) = next else { break };
+            let found = self.direct(&question, max_bytes, None).await;
+            next = followed(&question, &found);
+            reply.answers.extend(found.answers);
+        }
+        reply
+    }
+}
+
+/// The question that follows from an answer of the cluster, if that is only an alias.
+fn followed(request: &Request, reply: &Answer) -> Option<Request> {
+    let [Record { data: RData::CNAME(alias), .. }] = &reply.answers[..] else { return None };
+    let kind = match request.queries.queries().first()?.query_type() {
+        RecordType::A | RecordType::ANY => RecordType::A,
+        RecordType::AAAA => RecordType::AAAA,
+        _ => return None,
+    };
+    let mut message = Message::query();
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(alias.0.clone(), kind));
+    let packet = message.to_vec().ok().filter(|_| reply.authoritative)?;
+    Request::from_bytes(packet, request.src(), request.protocol()).ok()
+}
+
+/// The client for whom a resolver asks (RFC 7871).
+fn subnet(edns: &Edns) -> Option<ClientSubnet> {
+    match edns.option(EdnsCode::Subnet) {
+        Some(EdnsOption::Subnet(subnet)) => Some(*subnet),
+        _ => None,
+    }
+}
+
+/// Converts the reply of a recursor, or of another datacenter.
+pub(super) fn forwarded(m: Message) -> Answer {
+    // Other options are between the two servers only.
+    let kept = |code| m.edns.as_ref()?.option(code).cloned();
+    let options = [EdnsCode::Subnet, EXTENDED_ERROR].into_iter().filter_map(kept).collect();
+    Answer {
+        options,
+        authentic: m.metadata.authentic_data,
+        code: m.metadata.response_code,
+        authoritative: m.metadata.authoritative,
+        truncated: m.metadata.truncation,
+        is_sample: false,
+        answers: m.answers,
+        authorities: m.authorities,
+        additionals: m.additionals,
+    }
+}
+
+/// The EDNS record of the reply, with our size limit. It is required if the query has one (RFC 6891
+/// §7).
+fn reply_edns(theirs: &Edns, limit: u16, reply: &Answer) -> Edns {
+    let mut ours = Edns::new();
+    ours.set_max_payload(limit).set_dnssec_ok(theirs.flags().dnssec_ok);
+    let has_subnet = reply.options.iter().any(|option| matches!(option, EdnsOption::Subnet(_)));
+    if let Some(mut subnet) = subnet(theirs).filter(|_| !has_subnet) {
+        // The answer is for everybody.
+        subnet.set_scope_prefix(0);
+        ours.options_mut().insert(EdnsOption::Subnet(subnet));
+    }
+    reply.options.iter().for_each(|option| ours.options_mut().insert(option.clone()));
+    ours
+}
+
+impl Responder {
+    /// The encoded reply to a query. Nothing if it cannot be encoded. `other`: the datacenter that
+    /// has passed it on.
+    pub(super) async fn respond(&self, request: &Request, other: Option<&Other>) -> Vec<u8> {
+        let transport = match request.protocol() {
+            Protocol::Udp => Transport::Udp,
+            _ => Transport::Tcp,
+        };
+        let limit = |transport| limit_bytes(transport, request.src().ip(), request.edns.as_ref());
+        let (size, limit) = (limit(Transport::Udp), limit(transport));
+        let mut reply = self.reply(request, limit, other).await;
+        let edns = request.edns.as_ref().map(|e| reply_edns(e, size, &reply));
+        if edns.is_none() && reply.code.high() > 0 {
+            // Without EDNS, the reply cannot contain a code above 15.
+            reply = Answer::bare(ResponseCode::ServFail);
+        }
+        let mut metadata = Metadata::response_from_request(&request.metadata);
+        metadata.recursion_available = !self.zone.config.recursors.is_empty();
+        metadata.authentic_data = reply.authentic;
+        if let Err(error) = fit(&mut reply, &metadata, &request.queries, edns.as_ref(), limit) {
+            debug!(%error, "cannot encode DNS reply");
+            reply = Answer::bare(ResponseCode::ServFail);
+        }
+        metadata.authoritative = reply.authoritative;
+        metadata.truncation = reply.truncated;
+        metadata.response_code = reply.code;
+        let all = (reply.answers.len(), reply.additionals.len());
+        match encode(&reply, all, &metadata, &request.queries, edns.as_ref(), limit) {
+            Ok((_, bytes)) => bytes,
+            Err(error) => {
+                debug!(%error, "cannot encode DNS reply");
+                Vec::new()
+            }
+        }
+    }
+}

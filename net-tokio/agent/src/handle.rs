@@ -1,0 +1,208 @@
+//! The handle of a running agent, for the DNS and HTTP servers and for the program: its node, its
+//! services and checks, and the store.
+
+use std::{
+    collections::BTreeMap,
+    ops::Deref,
+    path::PathBuf,
+    sync::{Arc, Mutex, Weak},
+};
+
+use quorate_catalog::view::{AgentInfo, View};
+use quorate_core::{NodeId, wire::Keyring};
+use quorate_proxy::plan::Reach;
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
+
+use crate::{
+    catalog::published::Published,
+    pool::{
+        near::{Distances, Unknown},
+        node::{Coordinates, NodeHandle, Request, RequestError},
+    },
+    rpc::{keys::Keys, remote::Links},
+    servers::{
+        self, Datacenters, LocalRequest, Store,
+        access::{AccessConfig, Gate},
+    },
+    services::{CheckTls, Local, LocalParts},
+};
+
+/// A handle of a running agent. Clones are cheap. What [`NodeHandle`] can do, this one can, too.
+#[derive(Clone, Debug)]
+pub struct AgentHandle {
+    node: NodeHandle,
+    local: Arc<Local>,
+    store: Arc<Store>,
+    access: Arc<Gate>,
+    distances: Arc<Distances>,
+    proxies: Arc<Proxies>,
+}
+
+/// What the proxies of an agent share.
+#[derive(Debug, Default)]
+pub(crate) struct Proxies {
+    /// How many processes do the work of a registered proxy, by its ID.
+    pub(crate) claims: watch::Sender<BTreeMap<String, usize>>,
+    /// When other datacenters were last asked for their authorities, and these by datacenter.
+    pub authorities: watch::Sender<(Option<Instant>, BTreeMap<String, String>)>,
+    /// The instances of the services that they connect to.
+    pub found: Mutex<BTreeMap<String, Weak<Found>>>,
+}
+
+/// The instances of a service at an index.
+#[derive(Debug)]
+pub struct Found {
+    /// The index of the view that it comes from.
+    pub index: u64,
+    /// The instances.
+    pub reach: Arc<Reach>,
+    /// The node of each target.
+    pub nodes: BTreeMap<String, NodeId>,
+}
+
+impl Deref for AgentHandle {
+    type Target = NodeHandle;
+
+    fn deref(&self) -> &NodeHandle {
+        &self.node
+    }
+}
+
+/// The other side of a handle.
+#[derive(Debug)]
+pub struct HandleParts {
+    /// What the handle reads.
+    pub published: Published,
+    /// Receives commands.
+    pub requests: mpsc::Receiver<Request>,
+    /// For [`crate::services::start`].
+    pub local: LocalParts,
+}
+
+/// What a handle has besides the node. The default is for a client without certificates.
+#[derive(Default)]
+pub struct HandleConfig {
+    /// The ACL settings.
+    pub access: AccessConfig,
+    /// The data directory, if there is one.
+    pub data_dir: Option<PathBuf>,
+    /// Protects other connections than gossip.
+    pub keys: Keys,
+    /// Certificates for checks, if they may use any.
+    pub check_tls: Option<CheckTls>,
+    /// Whether a server of the store starts in this process.
+    pub runs_store: bool,
+    /// The servers of all datacenters, if this agent is one of them.
+    pub datacenters: Option<Arc<Datacenters>>,
+}
+
+impl AgentHandle {
+    /// Creates a handle and the other side of it. Up to 256 commands are queued.
+    pub fn new(
+        info: AgentInfo,
+        published: impl Into<Published>,
+        access: AccessConfig,
+    ) -> (Self, HandleParts) {
+        let published = published.into();
+        let (node, requests) = NodeHandle::new(info, published.clone());
+        let config = HandleConfig { access, ..HandleConfig::default() };
+        let (handle, local, _) = Self::with(node, published.clone(), config);
+        (handle, HandleParts { published, requests, local })
+    }
+
+    /// The same for any agent. Also returns what receives requests for the store's server in this
+    /// process.
+    pub fn with(
+        node: NodeHandle,
+        published: Published,
+        config: HandleConfig,
+    ) -> (Self, LocalParts, mpsc::Receiver<LocalRequest>) {
+        let HandleConfig { access, data_dir, keys, check_tls, runs_store, datacenters } = config;
+        let place = (node.info.name.to_string(), node.info.label.to_string());
+        let Published { view, changes, history } = published.clone();
+        let (local, parts) = Local::new(&place.0, Arc::clone(&view), changes, check_tls);
+        let links = Links::new(view, keys);
+        let (server, requests) = servers::channel();
+        let server = runs_store.then_some(server);
+        let store = Store::new(links, history, server, datacenters, node.info.domain.clone());
+        let store = Arc::new(store);
+        let gate = Gate::new(access, data_dir, place, published, Arc::clone(&store));
+        let access = Arc::new(gate);
+        let (distances, proxies) = Default::default();
+        (Self { node, local, store, access, distances, proxies }, parts, requests)
+    }
+
+    /// The node alone.
+    pub const fn node(&self) -> &NodeHandle {
+        &self.node
+    }
+
+    /// The services and checks of this agent.
+    pub const fn local(&self) -> &Arc<Local> {
+        &self.local
+    }
+
+    /// Keys and values, sessions and locks.
+    pub const fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Whether this agent encrypts its traffic with the first of these keys.
+    pub fn encrypts_with(&self, keys: &Keyring) -> bool {
+        self.store.keys().get().is_some_and(|used| used.keys().next() == keys.keys().next())
+    }
+
+    /// Who may do what.
+    pub const fn access(&self) -> &Arc<Gate> {
+        &self.access
+    }
+
+    /// What the proxies of this agent share.
+    pub(crate) fn proxies(&self) -> &Proxies {
+        &self.proxies
+    }
+
+    /// The network coordinates.
+    ///
+    /// # Errors
+    /// The node does not answer.
+    pub async fn distances(&self) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
+        self.distances.get(&self.node).await
+    }
+
+    /// The same, as they are now.
+    ///
+    /// # Errors
+    /// The node does not answer.
+    pub async fn latest_distances(&self) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
+        self.distances.latest(&self.node).await
+    }
+
+    /// The members, sorted by their distance from `near`.
+    pub async fn nearest_first(&self, view: Arc<View>, near: &str) -> Arc<View> {
+        self.distances.sort(&self.node, view, near).await
+    }
+
+    /// The servers of all datacenters. `None`: this agent is not one of them.
+    pub fn datacenters(&self) -> Option<&Arc<Datacenters>> {
+        self.store.datacenters()
+    }
+
+    /// Leaves the cluster. A server first leaves the log of the store. Returns the number of
+    /// members that confirmed, once the agent has released its gossip sockets and its data
+    /// directory.
+    ///
+    /// # Errors
+    /// As [`NodeHandle::leave`].
+    pub async fn leave(&self) -> Result<usize, RequestError> {
+        self.store.leave().await;
+        if let Some(all) = self.datacenters() {
+            // First, because the agent stops after the other one. Nobody has to confirm it.
+            let _ = all.node().leave().await;
+        }
+        self.node.leave().await
+    }
+}

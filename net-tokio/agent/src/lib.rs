@@ -1,0 +1,26 @@
+//! The running agent, without its HTTP API. One task owns the protocol node, its sockets and its
+//! disk. DNS and HTTP answer from an immutable view of the catalog.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - [`dns`] is the DNS server.
+//! - [`metrics`] has what the agent counts and measures, and sends it to other programs.
+//! - [`proxy_config`] tells proxies what they need.
+//! - [`handle`] is what the servers and the program have of a running agent.
+//! - [`services`] has this node's services, and runs their health checks.
+//! - [`servers`] has the KV store, sessions and ACLs: the Raft server, and the client of all agents.
+//! - [`pool`] is the gossip with other agents.
+//! - [`rpc`] has the other connections between agents.
+//! - [`catalog`] publishes what the agent knows of the cluster.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+#![forbid(unsafe_code)]
+
+pub mod catalog;
+pub mod dns;
+pub mod handle;
+pub mod metrics;
+pub mod pool;
+pub mod proxy_config;
+pub mod rpc;
+pub mod servers;
+pub mod services;

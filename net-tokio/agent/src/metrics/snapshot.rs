@@ -1,0 +1,115 @@
+//! The values of all metrics at one moment.
+
+use std::sync::Arc;
+
+use quorate_base::counters::{DnsCounters, HttpCounters, IoCounters};
+use quorate_catalog::view::Status;
+use quorate_certificates::tls::Certificates;
+use quorate_core::Stats;
+use quorate_host::fs;
+use quorate_proxy::plan::Count;
+
+use crate::{
+    handle::AgentHandle,
+    servers::{Metric, Value},
+};
+
+/// The first part of every metric's name.
+pub(super) const PREFIX: &str = "quorate";
+
+/// What the parts of an agent count, and its certificates.
+#[derive(Clone, Debug, Default)]
+pub struct Sources {
+    /// The HTTP server.
+    pub http: Arc<HttpCounters>,
+    /// The driver.
+    pub io: Arc<IoCounters>,
+    /// The DNS server, if there is one.
+    pub dns: Option<Arc<DnsCounters>>,
+    /// The agent's certificates.
+    pub certificates: Vec<Arc<Certificates>>,
+}
+
+/// The values of all metrics at one moment.
+#[derive(Debug)]
+pub struct Snapshot {
+    pub(super) gauges: Vec<(&'static str, u64)>,
+    pub(super) members: [(Status, usize); 4],
+    pub(super) counters: Vec<(&'static str, u64)>,
+    /// Those with Consul's names, and what a server says about the store. These names are complete.
+    pub(super) named: Vec<Metric>,
+    /// What proxies have counted for each pair of services.
+    pub pairs: Vec<Count>,
+}
+
+/// A counter that each pair of services has: its name, its help, and its value.
+type OfPair = (&'static str, &'static str, fn(&Count) -> u64);
+
+/// All of them.
+pub(super) const OF_PAIRS: [OfPair; 5] = [
+    ("proxy_connections", "connections between two services", |pair| pair.connections),
+    ("proxy_refused", "connections that a rule has refused or ended", |pair| pair.refused),
+    ("proxy_failed", "connections that no instance has taken", |pair| pair.failed),
+    ("proxy_sent_bytes", "bytes from the source to the destination", |pair| pair.sent),
+    ("proxy_received_bytes", "bytes from the destination to the source", |pair| pair.received),
+];
+
+/// The labels of these counters. The proxies of both ends count a connection, and `side` says
+/// which one this is.
+pub(super) fn labels(pair: &Count) -> [(&'static str, &str); 3] {
+    let side = if pair.is_incoming { "destination" } else { "source" };
+    [("source", &pair.source), ("destination", &pair.destination), ("side", side)]
+}
+
+impl Snapshot {
+    /// Reads all metrics. `stats` are those of the node.
+    pub fn new(handle: &AgentHandle, stats: &Stats, sources: &Sources) -> Self {
+        let view = handle.view();
+        let mut counters: Vec<_> =
+            stats.iter().chain(sources.http.iter()).chain(sources.io.iter()).collect();
+        counters.extend(sources.dns.iter().flat_map(|dns| dns.iter()));
+        let (pairs, dropped) = handle.access().counts();
+        counters.extend((dropped > 0).then_some(("proxy_counts_dropped", dropped)));
+        let mut gauges = vec![
+            ("awareness", u64::from(stats.awareness)),
+            ("degraded", stats.degraded as u64),
+            ("queued_claims", stats.queued_claims as u64),
+            ("store_has_leader", view.lead().is_some().into()),
+            ("view_index", view.index),
+        ];
+        let age = handle.access().age();
+        gauges.extend(age.map(|age| ("acl_copy_age_seconds", age.as_secs())));
+        let mut named: Vec<_> = memory().into_iter().collect();
+        if view.local().is_some_and(|m| m.record.role.is_server()) {
+            named.extend(handle.store().stats.metrics());
+        }
+        let left = sources.certificates.iter().filter_map(|tls| tls.time_left()).min();
+        let help = "seconds until the certificate of this agent expires";
+        let gauge = |left| ("consul.agent.tls.cert.expiry", help, Value::Gauge(left));
+        named.extend(left.map(gauge));
+        let statuses = [Status::Alive, Status::Leaving, Status::Left, Status::Failed];
+        Self { gauges, members: statuses.map(|s| (s, view.count(s))), counters, named, pairs }
+    }
+
+    /// All metrics except those of pairs, with their complete names. That of a gauge of members
+    /// ends with their status.
+    pub(super) fn all(&self) -> Vec<(String, Value)> {
+        let name = |name: &str| format!("{PREFIX}.{name}");
+        let gauges = self.gauges.iter().map(|(n, value)| (name(n), Value::Gauge(*value)));
+        let members = self.members.iter().map(|(status, n)| {
+            (name(&format!("members.{}", status.as_str())), Value::Gauge(*n as u64))
+        });
+        let counters = self.counters.iter().map(|(n, count)| (name(n), Value::Counter(*count)));
+        let named = self.named.iter().map(|(name, _, value)| ((*name).to_owned(), value.clone()));
+        gauges.chain(members).chain(counters).chain(named).collect()
+    }
+}
+
+/// The memory that this process uses. `None` if the system does not say.
+fn memory() -> Option<Metric> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: u64 = resident.trim().strip_suffix(" kB")?.parse().ok()?;
+    let bytes = Value::Gauge(kib << 10);
+    Some(("consul.runtime.alloc_bytes", "memory that the agent uses, in bytes", bytes))
+}

@@ -1,0 +1,248 @@
+//! Sends the metrics to programs such as statsd and Datadog's agent, over UDP.
+
+use std::{collections::HashMap, fmt::Write as _, io, time::Duration};
+
+use quorate_catalog::url::host_and_port;
+use quorate_host::{
+    net::{UdpClient, lookup_host},
+    process,
+};
+use quorate_proxy::plan::Count;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, Sources, labels};
+use crate::{handle::AgentHandle, servers::Value};
+
+/// Time between two reports, as in Consul.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum size of a packet, as in Consul.
+const PACKET_BYTES: usize = 1400;
+/// The usual port of both programs.
+const DEFAULT_PORT: u16 = 8125;
+
+/// Where metrics are sent (`telemetry`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Telemetry {
+    /// Address of statsd (`statsd_address`).
+    pub statsd: Option<String>,
+    /// Address of a program that takes tags, such as Datadog's agent (`dogstatsd_addr`).
+    pub dogstatsd: Option<String>,
+    /// Tags for it, such as `env:prod` (`dogstatsd_tags`).
+    pub tags: Vec<String>,
+    /// Whether the gauges for statsd do not contain the name of the host (`disable_hostname`).
+    pub without_host: bool,
+}
+
+impl Telemetry {
+    /// Whether metrics are sent anywhere.
+    pub const fn is_on(&self) -> bool {
+        self.statsd.is_some() || self.dogstatsd.is_some()
+    }
+}
+
+/// What was reported before: the number of each counter, and the sum of its times in milliseconds.
+type Reported = HashMap<String, (u64, f64)>;
+
+/// Sends all metrics again and again.
+pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
+    let (mut ticks, mut before) = (interval(INTERVAL), Reported::new());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut statsd, mut dogstatsd) = (Receiver::default(), Receiver::default());
+    let host = process::host_name();
+    let mut pairs = Vec::new();
+    loop {
+        ticks.tick().await;
+        // The agent is busy or stops.
+        let Ok(Some(stats)) = timeout(INTERVAL, handle.stats()).await else { continue };
+        let now = Snapshot::new(&handle, &stats, &sources);
+        let values = changed(now.all(), &mut before);
+        let host = (!config.without_host).then_some(host.as_str());
+        let mut plain = lines(&values, host, &[]);
+        plain.extend(lines_of_pairs(&now.pairs, &pairs, None));
+        let mut tagged = lines(&values, None, &config.tags);
+        tagged.extend(lines_of_pairs(&now.pairs, &pairs, Some(&config.tags)));
+        pairs = now.pairs;
+        statsd.send(config.statsd.as_deref(), &plain).await;
+        dogstatsd.send(config.dogstatsd.as_deref(), &tagged).await;
+    }
+}
+
+/// The lines for the counters of pairs of services that have grown. `tags`: those of a program that
+/// takes tags. For others, the labels are the end of the name, as in Consul.
+fn lines_of_pairs(now: &[Count], before: &[Count], tags: Option<&[String]>) -> Vec<String> {
+    let before: HashMap<_, _> = before.iter().map(|pair| (labels(pair), pair)).collect();
+    // Other characters have a meaning in a line, and dots have one in a name.
+    let is_kept = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.' && tags.is_some();
+    let plain = |text: &str| text.replace(|c| !is_kept(c), "_");
+    let mut out = Vec::new();
+    for pair in now {
+        let (labels, old) = (labels(pair), before.get(&labels(pair)));
+        for (name, _, value) in OF_PAIRS {
+            let new = value(pair).saturating_sub(old.map_or(0, |old| value(old)));
+            if new == 0 {
+                continue;
+            }
+            out.push(match tags {
+                Some(tags) => {
+                    let own = labels.map(|(label, text)| format!("{label}:{}", plain(text)));
+                    format!("{PREFIX}.{name}:{new}|c|#{}\n", [tags, &own].concat().join(","))
+                }
+                None => {
+                    let end = labels.map(|(_, text)| plain(text)).join(".");
+                    format!("{PREFIX}.{name}.{end}:{new}|c\n")
+                }
+            });
+        }
+    }
+    out
+}
+
+/// The metrics with their values as statsd expects them, such as `5|c`. Counters and times since
+/// the last report count, so those without a change are left out.
+fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String, String)> {
+    let mut out = Vec::new();
+    for (name, value) in metrics {
+        let (count, sum) = match &value {
+            Value::Gauge(n) => {
+                out.push((name, format!("{n}|g")));
+                continue;
+            }
+            Value::Counter(n) => (*n, 0.0),
+            Value::Summary(s) => (s.count, s.sum),
+        };
+        let old = before.insert(name.clone(), (count, sum)).unwrap_or_default();
+        let new = count.saturating_sub(old.0);
+        let mean = (sum - old.1) / new as f64;
+        match value {
+            _ if new == 0 => {}
+            // One line stands for all of them.
+            Value::Summary(_) if new > 1 => {
+                out.push((name, format!("{mean:.3}|ms|@{:.6}", 1.0 / new as f64)));
+            }
+            Value::Summary(_) => out.push((name, format!("{mean:.3}|ms"))),
+            _ => out.push((name, format!("{new}|c"))),
+        }
+    }
+    out
+}
+
+/// The lines for a program. As in Consul, `host` is the second part of the names of gauges.
+fn lines(values: &[(String, String)], host: Option<&str>, tags: &[String]) -> Vec<String> {
+    let tags = if tags.is_empty() { String::new() } else { format!("|#{}", tags.join(",")) };
+    let line = |(name, value): &(String, String)| match (host, name.split_once('.')) {
+        (Some(host), Some((first, rest))) if value.ends_with("|g") => {
+            format!("{first}.{}.{rest}:{value}{tags}\n", host.replace([':', ' '], "_"))
+        }
+        _ => format!("{name}:{value}{tags}\n"),
+    };
+    values.iter().map(line).collect()
+}
+
+/// A program that receives metrics.
+#[derive(Debug, Default)]
+struct Receiver {
+    /// Why the last report was not sent.
+    problem: Option<String>,
+}
+
+impl Receiver {
+    /// Sends lines, in as few packets as possible. Logs an error once.
+    async fn send(&mut self, to: Option<&str>, lines: &[String]) {
+        let Some(to) = to else { return };
+        let problem = send(to, lines).await.err().map(|e| e.to_string());
+        if problem != self.problem {
+            match &problem {
+                Some(why) => tracing::warn!("metrics are not sent to {to}: {why}"),
+                None => tracing::info!("metrics are sent to {to} again"),
+            }
+        }
+        self.problem = problem;
+    }
+}
+
+async fn send(to: &str, lines: &[String]) -> io::Result<()> {
+    // The port can be left out, also after an IPv6 address.
+    let is_bare = to.parse::<std::net::Ipv6Addr>().is_ok();
+    let (host, port) = host_and_port(to).ok().filter(|_| !is_bare).unwrap_or((to, DEFAULT_PORT));
+    let addr = lookup_host(host.trim_matches(['[', ']']), port).await?.into_iter().next();
+    let addr = addr.ok_or_else(|| io::Error::other("the name has no address"))?;
+    let socket = UdpClient::connect(addr).await?;
+    let mut packet = String::new();
+    for line in lines {
+        if !packet.is_empty() && packet.len() + line.len() > PACKET_BYTES {
+            socket.send(packet.as_bytes()).await?;
+            packet.clear();
+        }
+        // Writing to a string cannot fail.
+        let _ = packet.write_str(line);
+    }
+    socket.send(packet.as_bytes()).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::servers::Summary;
+
+    #[test]
+    fn counters_and_times_are_those_since_the_last_report() {
+        let metrics = |count, sum| {
+            let mut times = Summary::default();
+            (times.count, times.sum) = (count, sum);
+            vec![
+                ("consul.runtime.alloc_bytes".to_owned(), Value::Gauge(5)),
+                ("quorate.http_requests".to_owned(), Value::Counter(count)),
+                ("consul.raft.commitTime".to_owned(), Value::Summary(Box::new(times))),
+            ]
+        };
+        let (mut before, tags) = (Reported::new(), ["env:prod".to_owned(), "b".to_owned()]);
+        let mut report = |count, sum, host, tags: &[String]| {
+            lines(&changed(metrics(count, sum), &mut before), host, tags).concat()
+        };
+        insta::assert_snapshot!(report(1, 2.5, Some("web 1"), &[]), @r"
+        consul.web_1.runtime.alloc_bytes:5|g
+        quorate.http_requests:1|c
+        consul.raft.commitTime:2.500|ms
+        ");
+        insta::assert_snapshot!(report(5, 4.5, None, &tags), @r"
+        consul.runtime.alloc_bytes:5|g|#env:prod,b
+        quorate.http_requests:4|c|#env:prod,b
+        consul.raft.commitTime:0.500|ms|@0.250000|#env:prod,b
+        ");
+        insta::assert_snapshot!(report(5, 4.5, None, &[]), @"consul.runtime.alloc_bytes:5|g");
+    }
+
+    #[test]
+    fn pairs_have_tags_or_long_names() {
+        let pair = |connections, sent| {
+            let (source, destination) = ("one.node".to_owned(), "d:b".to_owned());
+            [Count { source, destination, connections, sent, ..Count::default() }]
+        };
+        insta::assert_snapshot!(lines_of_pairs(&pair(2, 50), &[], None).concat(), @r"
+        quorate.proxy_connections.one_node.d_b.source:2|c
+        quorate.proxy_sent_bytes.one_node.d_b.source:50|c
+        ");
+        assert_eq!(
+            lines_of_pairs(&pair(2, 80), &pair(2, 50), Some(&["a:b".to_owned()])),
+            ["quorate.proxy_sent_bytes:30|c|#a:b,source:one.node,destination:d_b,side:source\n"]
+        );
+    }
+
+    #[tokio::test]
+    async fn packets_are_small_and_a_problem_is_remembered() {
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let to = socket.local_addr().unwrap().to_string();
+        let line = format!("{}\n", "x".repeat(99));
+        let mut receiver = Receiver::default();
+        receiver.send(Some(&to), &vec![line; 20]).await;
+        assert_eq!(receiver.problem, None);
+        let mut buffer = [0; 2 * PACKET_BYTES];
+        let mut sizes = Vec::new();
+        for _ in 0..2 {
+            sizes.push(socket.recv(&mut buffer).await.unwrap());
+        }
+        assert_eq!(sizes, [1400, 600]);
+        receiver.send(Some("no address"), &[]).await;
+        assert!(receiver.problem.is_some());
+    }
+}

@@ -1,0 +1,272 @@
+//! Metrics as text, in the OpenMetrics format and in Prometheus's older one.
+
+use std::{
+    collections::HashSet,
+    fmt::{self, Write as _},
+};
+
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric, text::encode},
+    metrics::{counter::ConstCounter, gauge::ConstGauge},
+    registry::Registry,
+};
+use quorate_host::fs;
+use quorate_proxy::plan::Count;
+use rustix::{
+    param::{clock_ticks_per_second, page_size},
+    process::{Resource, getrlimit},
+};
+
+use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, labels};
+use crate::servers::{Metric, Value};
+
+/// The two formats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// The text format of OpenMetrics.
+    OpenMetrics,
+    /// `text/plain; version=0.0.4`
+    Prometheus,
+}
+
+impl Format {
+    /// The format that a client prefers, as its header `Accept` says.
+    pub fn preferred(accepted: &str) -> Self {
+        let is_older = weight(accepted, "text/plain") > weight(accepted, OPEN_METRICS);
+        if is_older { Self::Prometheus } else { Self::OpenMetrics }
+    }
+}
+
+const OPEN_METRICS: &str = "application/openmetrics-text";
+
+/// How much a client wants a type, from 0 to 1.
+fn weight(accepted: &str, wanted: &str) -> f32 {
+    let all = accepted.split(',').filter_map(|kind| {
+        let mut parts = kind.split(';').map(str::trim);
+        let name = parts.next()?;
+        let weight = parts.find_map(|part| part.strip_prefix("q="));
+        let weight = weight.map_or(Some(1.0), |text| text.parse().ok())?;
+        name.eq_ignore_ascii_case(wanted).then_some(weight)
+    });
+    all.fold(0.0, f32::max)
+}
+
+impl Snapshot {
+    /// All metrics in a format.
+    ///
+    /// # Errors
+    /// The library refuses one of them.
+    pub fn text(self, format: Format) -> Result<String, fmt::Error> {
+        let others = named(&self.named, format) + &pairs(&self.pairs) + &process();
+        let mut registry = Registry::with_prefix(PREFIX);
+        registry.register_collector(Box::new(self));
+        let mut text = String::new();
+        encode(&mut text, &registry)?;
+        // The library cannot write names without its prefix, nor summaries.
+        let end = text.rfind("# EOF").unwrap_or(text.len());
+        text.insert_str(end, &others);
+        Ok(if format == Format::Prometheus { to_prometheus(&text) } else { text })
+    }
+}
+
+impl Collector for Snapshot {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        for (name, value) in &self.gauges {
+            let gauge = ConstGauge::new(i64::try_from(*value).unwrap_or(i64::MAX));
+            let help = name.replace('_', " ");
+            gauge.encode(encoder.encode_descriptor(name, &help, None, gauge.metric_type())?)?;
+        }
+        let kind = ConstGauge::new(0i64).metric_type();
+        let mut members = encoder.encode_descriptor("members", "members by status", None, kind)?;
+        for (status, n) in &self.members {
+            let gauge = ConstGauge::new(i64::try_from(*n).unwrap_or(i64::MAX));
+            gauge.encode(members.encode_family(&[("status", status.as_str())])?)?;
+        }
+        for (name, value) in &self.counters {
+            let counter = ConstCounter::new(*value);
+            let help = name.replace('_', " ");
+            counter.encode(encoder.encode_descriptor(
+                name,
+                &help,
+                None,
+                counter.metric_type(),
+            )?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Metrics with complete names.
+fn named(metrics: &[Metric], format: Format) -> String {
+    let mut out = String::new();
+    for (name, help, value) in metrics {
+        let name = name.replace('.', "_");
+        let kind = match value {
+            Value::Gauge(_) => "gauge",
+            // In OpenMetrics, a counter would have to end with `_total`, and dashboards look for
+            // Consul's names. Without a type, both formats can be read.
+            Value::Counter(_) if format == Format::OpenMetrics => "",
+            Value::Counter(_) => "counter",
+            Value::Summary(_) => "summary",
+        };
+        // Writing to a string cannot fail.
+        let _ = writeln!(out, "# HELP {name} {help}.");
+        if !kind.is_empty() {
+            let _ = writeln!(out, "# TYPE {name} {kind}");
+        }
+        let _ = match value {
+            Value::Gauge(n) | Value::Counter(n) => writeln!(out, "{name} {n}"),
+            Value::Summary(s) => {
+                for part in [0.5, 0.9, 0.99] {
+                    let _ = writeln!(out, "{name}{{quantile=\"{part}\"}} {}", s.quantile(part));
+                }
+                writeln!(out, "{name}_sum {}\n{name}_count {}", s.sum, s.count)
+            }
+        };
+    }
+    out
+}
+
+/// The counters of pairs of services in the OpenMetrics format. The library does not escape labels.
+fn pairs(all: &[Count]) -> String {
+    let mut out = String::new();
+    let label = |(name, text): (&str, &str)| {
+        format!("{name}=\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+    };
+    for (name, help, value) in OF_PAIRS.iter().filter(|_| !all.is_empty()) {
+        // Writing to a string cannot fail.
+        let _ = writeln!(out, "# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} counter");
+        for pair in all {
+            let labels = labels(pair).map(label).join(",");
+            let _ = writeln!(out, "{PREFIX}_{name}_total{{{labels}}} {}", value(pair));
+        }
+    }
+    out
+}
+
+/// The metrics of this process in the OpenMetrics format, with the names that all of Prometheus's
+/// libraries use. What the system does not say is missing.
+fn process() -> String {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // The name of the program can contain spaces and brackets.
+    let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
+    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    let ticks = clock_ticks_per_second() as f64;
+    let boot = fs::read_to_string("/proc/stat").unwrap_or_default();
+    let boot = boot.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<u64>().ok());
+    let limit = |of| getrlimit(of).current.unwrap_or(u64::MAX) as f64;
+    let files = fs::read_dir("/proc/self/fd").map(|all| all.len()).ok();
+    let all = [
+        (
+            "cpu_seconds",
+            "processor time in seconds",
+            field(14).zip(field(15)).map(|(user, system)| (user + system) as f64 / ticks),
+        ),
+        ("max_fds", "maximum number of open files", Some(limit(Resource::Nofile))),
+        ("open_fds", "number of open files", files.map(|n| n as f64)),
+        (
+            "resident_memory_bytes",
+            "resident memory in bytes",
+            field(24).map(|pages| pages as f64 * page_size() as f64),
+        ),
+        (
+            "start_time_seconds",
+            "start of the process in seconds since 1970",
+            boot.zip(field(22)).map(|(boot, start)| boot as f64 + start as f64 / ticks),
+        ),
+        ("virtual_memory_bytes", "virtual memory in bytes", field(23).map(|n| n as f64)),
+        ("virtual_memory_max_bytes", "maximum virtual memory in bytes", Some(limit(Resource::As))),
+    ];
+    let mut out = String::new();
+    for (name, help, value) in all {
+        let Some(value) = value else { continue };
+        let (kind, end) = if name == "cpu_seconds" { ("counter", "_total") } else { ("gauge", "") };
+        // Writing to a string cannot fail.
+        let _ = writeln!(out, "# HELP process_{name} {help}.\n# TYPE process_{name} {kind}");
+        let _ = writeln!(out, "process_{name}{end} {value}");
+    }
+    out
+}
+
+/// Turns a text in the OpenMetrics format into the older one. There, the names of counters are
+/// complete in all lines, and nothing marks the end.
+fn to_prometheus(text: &str) -> String {
+    let counter =
+        |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(String::from);
+    let counters: HashSet<String> = text.lines().filter_map(counter).collect();
+    let mut out = String::with_capacity(text.len() + 16 * counters.len());
+    for line in text.lines().filter(|line| *line != "# EOF") {
+        let mut words = line.splitn(4, ' ');
+        let name = words.by_ref().nth(2).filter(|name| counters.contains(*name));
+        match name.filter(|_| line.starts_with("# ")) {
+            Some(name) => {
+                let (start, rest) = (&line[..7], words.next().unwrap_or_default());
+                // Writing to a string cannot fail.
+                let _ = writeln!(out, "{start}{name}_total {rest}");
+            }
+            None => out.extend([line, "\n"]),
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_gets_the_format_that_it_prefers() {
+        for (accepted, want) in [
+            ("", Format::OpenMetrics),
+            ("*/*", Format::OpenMetrics),
+            ("text/plain;version=0.0.4;q=1", Format::Prometheus),
+            ("text/plain;version=0.0.4;q=1,*/*;q=0.1", Format::Prometheus),
+            (
+                "application/openmetrics-text;version=1.0.0,application/openmetrics-text;\
+                 version=0.0.1;q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1",
+                Format::OpenMetrics,
+            ),
+            (
+                "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;q=0.7, \
+                 text/plain; version=0.0.4; q=0.3",
+                Format::Prometheus,
+            ),
+            ("text/plain;q=0.2,application/openmetrics-text;q=0.1", Format::Prometheus),
+        ] {
+            assert_eq!(Format::preferred(accepted), want, "{accepted}");
+        }
+    }
+
+    #[test]
+    fn the_older_format_names_counters_completely() {
+        let text = "# HELP a_b a counter.\n# TYPE a_b counter\na_b_total 5\n\
+                    # HELP c a gauge.\n# TYPE c gauge\nc{d=\"e f\"} 5\n# EOF\n";
+        let want = "# HELP a_b_total a counter.\n# TYPE a_b_total counter\na_b_total 5\n\
+                    # HELP c a gauge.\n# TYPE c gauge\nc{d=\"e f\"} 5\n";
+        assert_eq!(to_prometheus(text), want);
+    }
+
+    #[test]
+    fn names_of_services_are_escaped() {
+        let (source, destination) = (r#"a"b\"#.to_owned(), "db".to_owned());
+        let text = pairs(&[Count { source, destination, sent: 7, ..Count::default() }]);
+        let want = r#"_sent_bytes_total{source="a\"b\\",destination="db",side="source"} 7"#;
+        assert!(text.lines().any(|line| line.ends_with(want)), "{text}");
+        assert_eq!(pairs(&[]), "");
+    }
+
+    #[test]
+    fn the_process_is_described() {
+        let text = process();
+        let value = |name: &str| -> f64 {
+            let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            line.unwrap_or_else(|| panic!("{name} is missing: {text}")).parse().unwrap()
+        };
+        assert!(value("process_resident_memory_bytes") > 1e6);
+        assert!(value("process_virtual_memory_bytes") > value("process_resident_memory_bytes"));
+        assert!(value("process_max_fds") > value("process_open_fds"));
+        assert!(value("process_start_time_seconds") > 1.7e9);
+        assert!(value("process_cpu_seconds_total") >= 0.0);
+    }
+}

@@ -1,0 +1,123 @@
+//! Finds the addresses of other agents.
+
+mod aws;
+mod exec;
+pub mod mdns;
+pub mod rendezvous;
+
+use std::net::SocketAddr;
+
+use hickory_proto::rr::Name;
+use quorate_core::{Label, wire::Keyring};
+use sha2::{Digest, Sha256};
+
+use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
+
+pub use rendezvous::{DEFAULT_PORT as DEFAULT_RENDEZVOUS_PORT, MeetingPoint};
+
+/// What an agent tells those that it asks for others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Own {
+    /// Its gossip address.
+    pub addr: SocketAddr,
+    /// Names of its cluster: one for each encryption key, the primary one first.
+    pub(crate) clusters: Vec<String>,
+}
+
+impl Own {
+    /// Describes an agent with this address, datacenter and keyring.
+    pub fn new(addr: SocketAddr, label: &Label, keys: Option<&Keyring>) -> Self {
+        let name = |key: &[u8]| {
+            let hash = Sha256::new().chain_update(key).chain_update(label.as_str()).finalize();
+            hash[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+        };
+        // The ID of a key is no secret. Without a key, its place is taken by zeros.
+        let clusters = match keys {
+            Some(keys) => keys.keys().map(|key| name(&key.id().0)).collect(),
+            None => vec![name(&[0; 4])],
+        };
+        Self { addr, clusters }
+    }
+}
+
+/// Where addresses of agents to join come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// An address, or a name to resolve.
+    Addr(JoinAddr),
+    /// A program that prints addresses, and its arguments.
+    Exec {
+        /// The program and its arguments.
+        command: Vec<String>,
+        /// Variables of its environment, for secrets.
+        variables: Vec<(&'static str, String)>,
+        /// The gossip port of addresses without one.
+        port: u16,
+    },
+    /// All hosts on the same network. The name is that of their service, or `None` for the one of
+    /// the cluster.
+    Mdns(Option<Name>),
+    /// Another agent that knows some.
+    Meeting(MeetingPoint),
+}
+
+impl Source {
+    /// Parses what [`parse_join_addr`] does, `exec:PROGRAM ARGUMENTS`, `mdns`, which Consul writes
+    /// as `provider=mdns service=NAME`, or `provider=aws`. Addresses without a port get the
+    /// `default_port`.
+    ///
+    /// # Errors
+    /// [`AddressError`] if the text is neither.
+    pub fn parse(text: &str, default_port: u16) -> Result<Self, AddressError> {
+        if let Some(command) = text.trim().strip_prefix("exec:") {
+            let command: Vec<_> = command.split_whitespace().map(String::from).collect();
+            if command.is_empty() {
+                return Err(AddressError::NoProgram(text.to_owned()));
+            }
+            return Ok(Self::Exec { command, variables: Vec::new(), port: default_port });
+        }
+        if text.trim() == "mdns" || text.split_whitespace().any(|word| word == "provider=mdns") {
+            let service = mdns::parse(text);
+            return service.map(Self::Mdns).ok_or_else(|| AddressError::Host(text.to_owned()));
+        }
+        if text.split_whitespace().any(|word| word == "provider=aws") {
+            return aws::parse(text, default_port).ok_or(AddressError::Aws);
+        }
+        parse_join_addr(text, default_port).map(Self::Addr)
+    }
+
+    /// Whether a program finds the addresses.
+    pub(crate) const fn is_program(&self) -> bool {
+        matches!(self, Self::Exec { .. })
+    }
+
+    /// The addresses to try now. There may be none, because there is no other agent yet. `own` is
+    /// what this agent tells of itself.
+    ///
+    /// # Errors
+    /// Why there is no address, for the log.
+    pub(crate) async fn addresses(&self, own: &Own) -> Result<Vec<SocketAddr>, String> {
+        match self {
+            Self::Addr(addr) => addr.candidates().await.map_err(|e| e.to_string()),
+            Self::Exec { command, variables, port } => {
+                exec::addresses(command, variables, *port).await
+            }
+            Self::Mdns(service) => mdns::ask(service, own).await,
+            Self::Meeting(point) => point.ask(own.addr).await,
+        }
+    }
+}
+
+/// The addresses in a text, separated by white space. Names are resolved. One that does not exist
+/// counts only if there is nothing else.
+async fn parse_list(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
+    let (mut out, mut error) = (Vec::new(), None);
+    for word in text.split_whitespace() {
+        let addr = parse_join_addr(word, default_port).map_err(|e| e.to_string())?;
+        match addr.candidates().await {
+            Ok(found) => out.extend(found),
+            Err(e) => error = Some(e.to_string()),
+        }
+    }
+    error.filter(|_| out.is_empty()).map_or(Ok(out), Err)
+}

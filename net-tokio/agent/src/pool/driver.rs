@@ -1,0 +1,546 @@
+//! The task that owns the node. No other task accesses the node.
+//!
+//! In each round it:
+//! 1. reads all waiting packets, stream data and commands, in limited batches;
+//! 2. runs the node's timers;
+//! 3. carries out the node's output: disk writes, datagrams, streams and events;
+//! 4. publishes the view.
+//!
+//! Invariant: timers run only after the waiting packets were read (up to `BATCHES`). Otherwise an
+//! ack that has already arrived would count as missing.
+
+mod events;
+mod grace;
+mod meta;
+mod publish;
+mod streams;
+mod user;
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use StreamError::{Refused, Reset};
+use quorate_base::{
+    clock::Clock,
+    counters::{IoCounters, count},
+    persist::Writer,
+    transport::{Net, Udp},
+};
+use quorate_core::{
+    Command, CommandOutcome, Durable, Event, Instant, JoinError, JoinId, KeyringId, KeyringReport,
+    LocalState, Node, Persist, PersistToken, StreamAction, StreamError, StreamEvent, StreamId,
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::yield_now,
+};
+
+use crate::{
+    catalog::events::EventLog,
+    pool::node::{Coordinates, Request, RequestError, Stopped},
+};
+use streams::{Input, Streams};
+use user::UserEvents;
+
+pub use grace::stopping;
+pub use meta::entry as meta_entry;
+pub use publish::Publisher;
+pub use publish::SERVER_TAG;
+
+/// Number of datagrams, stream inputs and commands in one batch.
+const BATCH: usize = 64;
+/// Number of batches read before the timers run.
+const BATCHES: usize = 8;
+/// Size of the receive buffer: no datagram is larger.
+const DATAGRAM_BYTES: usize = 65_536;
+/// Time at shutdown to save the state and to close streams.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Number of consecutive receive errors after which the gossip socket counts as broken.
+const RECEIVE_ERRORS_MAX: u32 = 1000;
+
+/// Storage for the node's state.
+#[derive(Debug)]
+pub enum Disk {
+    /// None. A save succeeds at once.
+    None,
+    /// Memory that outlives the driver, for simulated hosts. A save succeeds at once.
+    Memory(Arc<Mutex<Durable>>),
+    /// A data directory.
+    Writer(Writer),
+}
+
+/// Everything that a driver needs.
+#[derive(Debug)]
+pub struct Parts<N: Net, C> {
+    /// The node.
+    pub node: Node,
+    /// The clock with which the node was created.
+    pub clock: C,
+    /// Opens streams.
+    pub net: N,
+    /// The gossip socket for datagrams.
+    pub udp: N::Udp,
+    /// The gossip listener for streams.
+    pub listener: N::Listener,
+    /// Maximum number of accepted streams at the same time.
+    pub accepted_max: usize,
+    /// Storage for the node's state.
+    pub disk: Disk,
+    /// Publishes views.
+    pub publisher: Publisher,
+    /// Receives commands.
+    pub requests: mpsc::Receiver<Request>,
+    /// The driver's counters.
+    pub io: Arc<IoCounters>,
+    /// Receives user events.
+    pub events: Arc<EventLog>,
+}
+
+/// Returns the result of a join or leave.
+type Reply = oneshot::Sender<Result<usize, RequestError>>;
+
+type KeyringReply = oneshot::Sender<Result<Box<KeyringReport>, RequestError>>;
+
+/// Owns the node and connects it to the network, the disk and the handles.
+#[derive(Debug)]
+pub struct Driver<N: Net, C> {
+    node: Node,
+    clock: C,
+    udp: N::Udp,
+    streams: Streams<N>,
+    disk: Disk,
+    publisher: Publisher,
+    requests: mpsc::Receiver<Request>,
+    io: Arc<IoCounters>,
+    joins: Vec<(JoinId, Reply)>,
+    keyrings: Vec<(KeyringId, KeyringReply)>,
+    /// They are answered when the driver has released its sockets and files, so that an agent can
+    /// start in the same place.
+    leaves: Vec<Reply>,
+    user_events: UserEvents,
+    /// The local state that was logged last.
+    logged_state: LocalState,
+    /// The cluster ID that was logged last.
+    logged_cluster: Option<u64>,
+    /// When the driver stops, and the reason.
+    ending: Option<(Instant, Stopped)>,
+    incoming: Vec<u8>,
+    /// Number of consecutive receive errors.
+    receive_errors: u32,
+    outgoing: Vec<u8>,
+    /// Receiver and length of a datagram in `outgoing` that waits for space in the send buffer.
+    unsent: Option<(SocketAddr, usize)>,
+}
+
+impl<N: Net, C: Clock> Driver<N, C> {
+    /// Creates a driver. Must be called within a tokio runtime.
+    pub fn new(parts: Parts<N, C>) -> Self {
+        let streams =
+            Streams::start(parts.net, parts.listener, parts.accepted_max, Arc::clone(&parts.io));
+        Self {
+            node: parts.node,
+            clock: parts.clock,
+            udp: parts.udp,
+            streams,
+            disk: parts.disk,
+            requests: parts.requests,
+            io: parts.io,
+            joins: Vec::new(),
+            keyrings: Vec::new(),
+            leaves: Vec::new(),
+            user_events: UserEvents::new(
+                parts.events,
+                Arc::clone(&parts.publisher.published().history),
+            ),
+            publisher: parts.publisher,
+            logged_state: LocalState::Starting,
+            logged_cluster: None,
+            ending: None,
+            incoming: vec![0; DATAGRAM_BYTES],
+            receive_errors: 0,
+            outgoing: Vec::new(),
+            unsent: None,
+        }
+    }
+
+    /// Runs until the node has left, or until `stop` is sent or dropped. Before it returns, it
+    /// stops all its tasks and saves the last state.
+    pub async fn run(mut self, mut stop: oneshot::Receiver<()>) -> Stopped {
+        let stopped = loop {
+            let mut more = self.read();
+            if self.is_due() {
+                // Let the runtime and the stream tasks deliver what has arrived meanwhile.
+                yield_now().await;
+                more = self.read();
+            }
+            let now = self.clock.now();
+            if self.node.poll_timeout().is_some_and(|at| at <= now) {
+                self.node.handle_timeout(now);
+            }
+            self.drain(now);
+            self.publisher.publish(&mut self.node, now);
+            if let Disk::Writer(writer) = &mut self.disk {
+                let has_shared = self.publisher.take_shared_news();
+                writer.save_catalog(now, self.node.catalog(), has_shared);
+            }
+            self.log_local_state();
+            if let Some((at, stopped)) = &self.ending
+                && *at <= now
+            {
+                break stopped.clone();
+            }
+            if more {
+                yield_now().await;
+                if stop.try_recv() != Err(oneshot::error::TryRecvError::Empty) {
+                    break Stopped::Shutdown;
+                }
+            } else if self.wait(&mut stop).await.is_break() {
+                break Stopped::Shutdown;
+            }
+        };
+        let leaves = std::mem::take(&mut self.leaves);
+        self.finish().await;
+        if let Stopped::Left { confirmed } = stopped {
+            // Sending a reply fails if the requester has stopped waiting.
+            leaves.into_iter().for_each(|reply| drop(reply.send(Ok(confirmed))));
+        }
+        stopped
+    }
+
+    fn is_due(&self) -> bool {
+        self.node.poll_timeout().is_some_and(|at| at <= self.clock.now())
+    }
+
+    /// Waits for input or the next timer. Passes the input to the node.
+    async fn wait(&mut self, stop: &mut oneshot::Receiver<()>) -> std::ops::ControlFlow<()> {
+        let timer = self.node.poll_timeout();
+        let end = self.ending.as_ref().map(|(at, _)| *at);
+        let deadline = timer.into_iter().chain(end).min();
+        tokio::select! {
+            biased;
+            _ = stop => return std::ops::ControlFlow::Break(()),
+            Ok(()) = self.udp.readable() => {}
+            (id, input) = self.streams.next() => self.on_stream(id, input),
+            Some(request) = self.requests.recv() => self.on_request(request),
+            token = saved(&mut self.disk) => {
+                let now = self.clock.now();
+                self.node.handle_persisted(now, token);
+            }
+            Ok(()) = self.udp.writable(), if self.unsent.is_some() => {}
+            () = self.clock.sleep_until(deadline.unwrap_or(Instant::FAR_FUTURE)) => {}
+        }
+        std::ops::ControlFlow::Continue(())
+    }
+
+    /// Passes waiting input to the node, in limited batches. Returns `true` if there may be more.
+    fn read(&mut self) -> bool {
+        (0..BATCHES).all(|_| self.read_batch())
+    }
+
+    /// Reads one batch from each source. Returns `true` if one of them was full.
+    fn read_batch(&mut self) -> bool {
+        let mut full = self.read_datagrams();
+        // Carry out the node's stream actions before its next input.
+        let now = self.clock.now();
+        self.drain_streams(now);
+        let mut n = 0;
+        while n < BATCH
+            && let Some((id, input)) = self.streams.try_next()
+        {
+            self.on_stream(id, input);
+            n += 1;
+        }
+        full |= n == BATCH;
+        n = 0;
+        while n < BATCH
+            && let Ok(request) = self.requests.try_recv()
+        {
+            self.on_request(request);
+            n += 1;
+        }
+        full | (n == BATCH)
+    }
+
+    fn read_datagrams(&mut self) -> bool {
+        let now = self.clock.now();
+        for _ in 0..BATCH {
+            match self.udp.try_recv_from(&mut self.incoming) {
+                Ok((n, from)) => {
+                    self.receive_errors = 0;
+                    self.node.handle_datagram(now, from, &self.incoming[..n]);
+                }
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return false,
+                Err(e) => {
+                    count(&self.io.io_receive_errors);
+                    self.receive_errors = self.receive_errors.saturating_add(1);
+                    if self.receive_errors >= RECEIVE_ERRORS_MAX {
+                        let reason = format!("the gossip socket cannot receive any more: {e}");
+                        self.ending = Some((now, Stopped::Fatal { reason }));
+                        return false;
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    fn on_stream(&mut self, id: StreamId, input: Input) {
+        let now = self.clock.now();
+        let event = match &input {
+            Input::Accepted { from } => StreamEvent::Accepted { from: *from },
+            Input::Connected => StreamEvent::Connected,
+            Input::Data(bytes) => StreamEvent::Data(bytes),
+            Input::Finished => StreamEvent::Finished,
+            Input::Failed(e) => StreamEvent::Failed(*e),
+        };
+        if matches!(event, StreamEvent::Finished | StreamEvent::Failed(Refused | Reset)) {
+            self.publisher.host_answered(now);
+        }
+        self.node.handle_stream(now, id, event);
+        self.drain_streams(now);
+    }
+
+    fn on_request(&mut self, request: Request) {
+        let now = self.clock.now();
+        // Sending a reply fails if the requester has stopped waiting.
+        match request {
+            Request::Join { addr, reply } => self.join(now, Command::Join { addr }, reply),
+            Request::AutoJoin { addr, is_fallback, reply } => {
+                self.join(now, Command::AutoJoin { addr, is_fallback }, reply);
+            }
+            Request::Leave { reply } => match self.node.command(now, Command::Leave) {
+                Ok(_) => self.leaves.push(reply),
+                Err(e) => drop(reply.send(Err(e.into()))),
+            },
+            Request::ForceLeave { name, prune, reply } => {
+                let done = self.node.command(now, Command::ForceLeave { name, prune });
+                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+            }
+            Request::Suspect { id, reply } => {
+                let done = self.node.command(now, Command::Suspect(id));
+                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+            }
+            Request::Fire { event, reply } => UserEvents::fire(&mut self.node, now, *event, reply),
+            Request::SetMeta { meta, reply } => {
+                let changes = meta::entry(&meta).into_iter().collect();
+                let done = self.node.command(now, Command::SetMeta(meta)).and_then(|_| {
+                    self.node.command(now, Command::SetRecords { changes, replace: false })
+                });
+                self.tell_all(now);
+                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+            }
+            Request::SetAddr { addr, reply } => {
+                let done = self.node.command(now, Command::SetAddr(addr));
+                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+            }
+            Request::Reseed { seed, reply } => {
+                let done = self.node.command(now, Command::Reseed(seed));
+                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+            }
+            Request::SetRecords { mut changes, replace, reply } => {
+                if replace {
+                    changes.extend(meta::published(&self.node));
+                }
+                let done = self.node.command(now, Command::SetRecords { changes, replace });
+                self.tell_all(now);
+                if replace {
+                    self.publisher.published().history.know_own();
+                }
+                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+            }
+            Request::SetShared { entries, reply } => {
+                let done = self.node.command(now, Command::SetShared { entries });
+                self.tell_all(now);
+                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+            }
+            Request::Coordinates { reply } => {
+                drop(reply.send(Coordinates::of_node(&self.node)));
+            }
+            Request::Keyring { op, reply } => {
+                match self.node.command(now, Command::Keyring(op)) {
+                    Ok(CommandOutcome::Keyring(id)) => self.keyrings.push((id, reply)),
+                    // Cannot happen: the other outcomes belong to other commands.
+                    Ok(_) => drop(reply.send(Err(RequestError::Stopped))),
+                    Err(e) => drop(reply.send(Err(e.into()))),
+                }
+            }
+            Request::Stats { reply } => drop(reply.send(Box::new(self.node.stats().clone()))),
+        }
+        self.drain_streams(now);
+    }
+
+    fn join(&mut self, now: Instant, join: Command, reply: Reply) {
+        match self.node.command(now, join) {
+            Ok(CommandOutcome::Joining(id)) => self.joins.push((id, reply)),
+            Ok(_) => drop(reply.send(Ok(0))),
+            Err(e) => drop(reply.send(Err(e.into()))),
+        }
+    }
+
+    /// Publishes a change of the catalog before the requester gets the reply: to readers, and to
+    /// the first members.
+    fn tell_all(&mut self, now: Instant) {
+        self.transmit(now);
+        self.publisher.publish(&mut self.node, now);
+    }
+
+    /// Carries out the node's output until there is none left. One output can cause others.
+    fn drain(&mut self, now: Instant) {
+        loop {
+            let mut idle = true;
+            while let Some(p) = self.node.poll_persist() {
+                idle = false;
+                self.save(now, p);
+            }
+            idle &= !self.transmit(now);
+            idle &= !self.drain_streams(now);
+            while let Some(event) = self.node.poll_event() {
+                idle = false;
+                self.on_event(now, event);
+            }
+            if idle {
+                return;
+            }
+        }
+    }
+
+    fn save(&mut self, now: Instant, p: Persist) {
+        match &self.disk {
+            Disk::None => self.node.handle_persisted(now, p.token),
+            Disk::Memory(state) => {
+                *state.lock().unwrap_or_else(PoisonError::into_inner) = p.state;
+                self.node.handle_persisted(now, p.token);
+            }
+            Disk::Writer(writer) => {
+                writer.set_cluster(self.node.cluster());
+                writer.submit(p);
+            }
+        }
+    }
+
+    /// Sends datagrams until there are none, or until the send buffer is full. The datagram that
+    /// did not fit is kept in `unsent`. Returns `true` if any datagram was sent.
+    fn transmit(&mut self, now: Instant) -> bool {
+        let mut any = false;
+        loop {
+            let (to, len) = match self.unsent.take() {
+                Some(unsent) => unsent,
+                None => {
+                    self.outgoing.clear();
+                    match self.node.poll_transmit(now, &mut self.outgoing) {
+                        Some(t) => (t.to, t.len),
+                        None => return any,
+                    }
+                }
+            };
+            any = true;
+            let bytes = self.outgoing.get(..len).unwrap_or(&self.outgoing);
+            match self.udp.try_send_to(bytes, to) {
+                Ok(()) => {}
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                    count(&self.io.io_send_blocked);
+                    self.unsent = Some((to, len));
+                    return false;
+                }
+                Err(e) => {
+                    count(&self.io.io_send_errors);
+                    tracing::debug!("cannot send datagram: {to} error={e}");
+                }
+            }
+        }
+    }
+
+    fn drain_streams(&mut self, now: Instant) -> bool {
+        let mut any = false;
+        self.streams.catalog_bytes = self.node.catalog().bytes();
+        while let Some(action) = self.node.poll_stream() {
+            any = true;
+            match action {
+                StreamAction::Open { id, to } => self.streams.open(id, to),
+                StreamAction::Write { id, bytes } => {
+                    if let Err(e) = self.streams.write(id, bytes) {
+                        self.node.handle_stream(now, id, StreamEvent::Failed(e));
+                    }
+                }
+                StreamAction::Close { id } => self.streams.close(id),
+                StreamAction::Abort { id } => self.streams.abort(id),
+            }
+        }
+        any
+    }
+
+    fn on_event(&mut self, now: Instant, event: Event) {
+        events::log(&event, &self.node, self.publisher.pool());
+        match event {
+            Event::JoinFinished { id, result, .. } => {
+                if let Some(i) = self.joins.iter().position(|(j, _)| *j == id) {
+                    let (_, reply) = self.joins.swap_remove(i);
+                    let _ = reply.send(result.map_err(RequestError::from));
+                }
+            }
+            Event::KeyringFinished { id, report } => {
+                if let Some(i) = self.keyrings.iter().position(|(k, _)| *k == id) {
+                    let (_, reply) = self.keyrings.swap_remove(i);
+                    let _ = reply.send(Ok(report));
+                }
+            }
+            Event::LeaveFinished { confirmed } => {
+                self.ending.get_or_insert((now, Stopped::Left { confirmed }));
+            }
+            Event::Lost { .. } => {
+                // The results of joins may have been dropped. Report a timeout, so that nobody
+                // waits forever.
+                for (_, reply) in self.joins.drain(..) {
+                    let _ = reply.send(Err(JoinError::TimedOut.into()));
+                }
+                self.user_events.on_event(&self.node, &event);
+                for (_, reply) in self.keyrings.drain(..) {
+                    let _ = reply.send(Err(RequestError::OutcomeLost));
+                }
+            }
+            event => self.user_events.on_event(&self.node, &event),
+        }
+    }
+
+    /// Logs once when this agent is alive, and once when it has left, and each new cluster ID. The
+    /// node has no events for its own state.
+    fn log_local_state(&mut self) {
+        let id = self.node.cluster().id();
+        if std::mem::replace(&mut self.logged_cluster, id) != id && id.is_some() {
+            events::cluster(self.node.cluster(), self.publisher.pool());
+        }
+        let local = self.node.local();
+        if local.state == self.logged_state {
+            return;
+        }
+        match local.state {
+            LocalState::Running => events::alive(&local.record, self.publisher.pool()),
+            LocalState::Left => events::left(&local.record, self.publisher.pool()),
+            LocalState::Starting | LocalState::Leaving => {}
+        }
+        self.logged_state = local.state;
+    }
+
+    async fn finish(self) {
+        let Self { node, disk, streams, requests, udp, .. } = self;
+        drop((requests, udp));
+        let disk = async {
+            if let Disk::Writer(writer) = disk {
+                writer.finish(FINISH_TIMEOUT, Some(node.catalog())).await;
+            }
+        };
+        tokio::join!(disk, streams.finish(FINISH_TIMEOUT));
+    }
+}
+
+async fn saved(disk: &mut Disk) -> PersistToken {
+    match disk {
+        Disk::None | Disk::Memory(_) => std::future::pending().await,
+        Disk::Writer(writer) => writer.saved().await,
+    }
+}

@@ -1,0 +1,450 @@
+//! Builds and publishes the view for DNS and HTTP after a change of the node.
+//!
+//! This is also where the index increases and blocking queries are woken: each change of a member,
+//! service or check is translated to the topics ([`crate::catalog::changes`]) whose answers it
+//! changes. Suspicions, new versions and the bootstrap quorum change the view, but no topic.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_catalog::{
+    lead::LEAD,
+    topics::{Topic, Touched, first_index, next_index},
+    view::{
+        ALL_DATACENTERS, Member, Replaced, Status, View,
+        shared::{News, Shared, host_id},
+    },
+};
+use quorate_core::{
+    Coordinate, Instant, Label, LocalState, Node, NodeId, Record, Role, State,
+    catalog::{RecordChange, RecordKind},
+};
+use store::server::Lead;
+
+use super::meta::Meta;
+use crate::{
+    catalog::published::Published,
+    pool::driver::grace::{Spare, stopping},
+    rpc::keys::Keys,
+};
+
+/// Shortest time between two changes of [`Topic::Coordinates`], as in Consul. Coordinates change
+/// with almost every probe.
+const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Number of records that are taken at a time. Taking all of a large catalog would need twice as
+/// much memory.
+const RECORDS: usize = 16_384;
+
+/// The tag with the role of a server in the pool of all datacenters: its port, how many servers it
+/// expects, and whether it begins alone.
+pub const SERVER_TAG: &str = "server";
+
+/// Turns the nodes of the pool of all datacenters into the servers that they are.
+fn show_server(m: &mut Member) {
+    let role = m.record.tags.get(SERVER_TAG).and_then(|text| {
+        let mut parts = text.split(' ');
+        let (port, expect) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        Some(Role::Server { port, expect, bootstrap: parts.next()?.parse().ok()? })
+    });
+    if let Some(role) = role {
+        m.record = Arc::new(Record { role, ..Record::clone(&m.record) });
+    }
+}
+
+/// Members that have changed. `None`: they are gone.
+type Changed = BTreeMap<NodeId, Option<Member>>;
+
+/// Creates and publishes views.
+#[derive(Debug)]
+pub struct Publisher {
+    /// The latest view.
+    view: View,
+    /// The node's revision in it.
+    revision: Option<u64>,
+    /// The members that this agent cannot reach directly over UDP.
+    degraded: BTreeSet<NodeId>,
+    /// The time from 1970 to the origin of the node's clock, and to the latest change.
+    time: (Duration, Duration),
+    /// This agent's coordinate at the last change of [`Topic::Coordinates`], and its time.
+    coordinate: (Coordinate, Instant),
+    shared: Shared,
+    meta: Meta,
+    spare: Spare,
+    published: Published,
+    /// Where other connections than gossip find the current keys.
+    keys: Keys,
+    replaced: Replaced,
+}
+
+impl Publisher {
+    /// Creates a publisher, which publishes the first view at once. `origin` is the time from 1970
+    /// to the origin of the node's clock. Indexes follow the time, so that they do not fall at a
+    /// restart and tell when something has changed.
+    pub fn new(node: &mut Node, label: Label, origin: Duration) -> Self {
+        Self::with_keys(node, label, origin, Keys::default())
+    }
+
+    /// The same. Other connections than gossip find the current keys in `keys`.
+    pub fn with_keys(node: &mut Node, label: Label, origin: Duration, keys: Keys) -> Self {
+        let id = node.local().record.id;
+        let empty = View::new(first_index(id, origin), id, label, Vec::new());
+        keys.set(node.keyring());
+        let mut publisher = Self {
+            published: empty.clone().into(),
+            view: empty,
+            time: (origin, origin),
+            revision: None,
+            degraded: BTreeSet::new(),
+            coordinate: (node.coordinate(), Instant::ZERO),
+            shared: Shared::default(),
+            meta: Meta::default(),
+            spare: Spare::default(),
+            keys,
+            replaced: Replaced::default(),
+        };
+        while publisher.update(node, Instant::ZERO).is_some() {}
+        // What was there before is no change.
+        publisher.published = publisher.view.clone().into();
+        publisher
+    }
+
+    /// Where the views and their changes are published.
+    pub const fn published(&self) -> &Published {
+        &self.published
+    }
+
+    /// Whether the nodes are the servers of all datacenters.
+    fn is_of_all_datacenters(&self) -> bool {
+        self.view.label.as_str() == ALL_DATACENTERS
+    }
+
+    /// The own datacenter, if the nodes are the servers of all datacenters.
+    pub fn pool(&self) -> Option<&str> {
+        let own = self.view.local().filter(|_| self.is_of_all_datacenters());
+        own.map(|m| self.view.datacenter(m))
+    }
+
+    /// Whether records that belong to no agent have changed since the last call.
+    pub(crate) fn take_shared_news(&mut self) -> bool {
+        std::mem::take(&mut self.shared.has_news)
+    }
+
+    /// Another host has refused or ended a connection.
+    pub(crate) fn host_answered(&mut self, now: Instant) {
+        self.spare.host_answered(now);
+    }
+
+    /// Publishes what has changed at the node.
+    pub fn publish(&mut self, node: &mut Node, now: Instant) {
+        self.time.1 = self.time.0 + now.since(Instant::ZERO);
+        self.keys.set(node.keyring());
+        let (coordinate, at) = self.coordinate;
+        if node.coordinate() != coordinate && now >= at + COORDINATE_INTERVAL {
+            self.coordinate = (node.coordinate(), now);
+            self.view.index = next_index(self.view.index, self.time.1);
+            let mut touched = Touched::default();
+            touched.change(Topic::Coordinates);
+            self.announce(touched);
+        }
+        let mut all = None;
+        while let Some(touched) = self.update(node, now) {
+            all.get_or_insert_with(Touched::default).extend(touched);
+        }
+        if let Some(touched) = all {
+            self.published.view.store(Arc::new(self.view.clone()));
+            // Comes last, so that woken readers find the new view.
+            self.announce(touched);
+        }
+    }
+
+    fn announce(&self, touched: Touched) {
+        if !touched.is_empty() {
+            self.published.changes.publish(self.view.index, touched);
+        }
+    }
+
+    /// Takes changes from the node, up to [`RECORDS`] of the catalog. Returns the topics that have
+    /// changed, or `None` if the view is up to date.
+    fn update(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
+        let records: Vec<RecordChange> =
+            std::iter::from_fn(|| node.poll_record()).take(RECORDS).collect();
+        let (mut records, news) = self.shared.take(records, node.catalog());
+        let is_synced = node.catalog().is_synced();
+        let mut is_news = std::mem::replace(&mut self.view.is_synced, is_synced) != is_synced;
+        for r in records.extract_if(.., |r| r.key.kind == LEAD) {
+            self.view.set_lead(r.owner, r.body.as_ref().and_then(|body| Lead::decode(body)));
+            is_news = true;
+        }
+        let mut changed = self.meta.take(&mut records);
+        changed.extend(std::iter::from_fn(|| node.poll_member()));
+        let stopping = records.iter().filter(|r| r.key.kind == RecordKind::STOPPING);
+        changed.extend(stopping.map(|r| r.owner));
+        if self.revision != Some(node.revision()) {
+            self.revision = Some(node.revision());
+            is_news = true;
+            let degraded = node.degraded().collect();
+            changed.extend(self.degraded.symmetric_difference(&degraded));
+            changed.insert(node.local().record.id);
+            self.degraded = degraded;
+            if self.view.bootstrap() != node.bootstrap() {
+                self.view.set_bootstrap(node.bootstrap().clone());
+            }
+        }
+        self.view.room = node.catalog_room();
+        self.view.removals = self.shared.removals.clone();
+        self.view.tags = self.shared.tags.clone();
+        self.view.temporary = self.shared.temporary.clone();
+        self.view.coordinates = self.shared.coordinates.clone();
+        let members = self.look(node, now, changed);
+        let is_same = !is_news
+            && !news.coordinates
+            && records.is_empty()
+            && news.nodes.is_empty()
+            && members.is_empty();
+        (!is_same).then(|| self.merge(members, records, news))
+    }
+
+    /// The members that have changed, and those that count in another way because of that. `None`:
+    /// they are gone.
+    fn look(&mut self, node: &Node, now: Instant, changed: BTreeSet<NodeId>) -> Changed {
+        let returns = |id| stopping().is_ok_and(|key| node.catalog().get(id, &key).is_some());
+        let mut members = Changed::new();
+        for id in changed {
+            let member = self.member(node, id);
+            if id != node.local().record.id {
+                self.spare.note(now, id, [self.view.member(id), member.as_ref()], returns(id));
+            }
+            members.insert(id, member);
+        }
+        let is_due = !members.is_empty() || self.spare.is_due(now);
+        let concerned = if is_due { self.spare.review(now) } else { Vec::new() };
+        for id in concerned {
+            members.entry(id).or_insert_with(|| self.member(node, id));
+        }
+        for member in members.values_mut().flatten() {
+            member.is_spared = self.spare.is_spared(now, member.record.id);
+        }
+        members
+    }
+
+    /// A member as readers see it.
+    fn member(&self, node: &Node, id: NodeId) -> Option<Member> {
+        let local = node.local();
+        let mut member = if id == local.record.id {
+            let status = match local.state {
+                LocalState::Starting | LocalState::Running => Status::Alive,
+                LocalState::Leaving => Status::Leaving,
+                LocalState::Left => Status::Left,
+            };
+            Member::new(local.record, status)
+        } else {
+            let m = node.member(id)?;
+            let status = match m.state {
+                State::Alive | State::Suspect => Status::Alive,
+                State::Failed => Status::Failed,
+                State::Left => Status::Left,
+            };
+            let (suspect, verified) = (m.state == State::Suspect, m.verified);
+            let (is_degraded, failed_by) = (self.degraded.contains(&id), m.failed_by);
+            let member = Member::new(m.record, status);
+            Member { suspect, verified, is_degraded, failed_by, ..member }
+        };
+        self.meta.complete(&mut member);
+        if self.is_of_all_datacenters() {
+            show_server(&mut member);
+        }
+        Some(member)
+    }
+
+    /// Takes changed members and records. Returns the topics that have changed.
+    fn merge(
+        &mut self,
+        members: Changed,
+        mut records: Vec<RecordChange>,
+        mut news: News,
+    ) -> Touched {
+        let next = next_index(self.view.index, self.time.1);
+        let mut touched = Touched::default();
+        if news.requests {
+            touched.change(Topic::Removals);
+        }
+        if news.coordinates {
+            touched.change(Topic::Coordinates);
+        }
+        for changed in &mut records {
+            let owner = self.view.member(changed.owner);
+            self.replaced.take(changed, owner);
+        }
+        let history = Arc::clone(&self.published.history);
+        let history = history.at(self.time.1, self.view.is_synced);
+        let mut history = history.map(|history| (history, self.view.clone()));
+        if let Some((history, before)) = &mut history {
+            // While a copy of the services exists, all of them that change are copied, too.
+            history.records(&std::mem::take(&mut before.services), &records);
+        }
+        records.extend(self.merge_members(members, next, &mut news, &mut touched));
+        for id in &news.nodes {
+            self.merge_host(*id, next, &mut touched);
+        }
+        let mut services = std::mem::take(&mut self.view.services);
+        let name = |id| self.view.by_id(id).map(|m| m.record.name.to_string());
+        services.apply(records, next, name, &mut touched);
+        self.view.services = services;
+        if !touched.is_empty() {
+            self.view.index = next;
+        }
+        if let Some((history, before)) = &mut history {
+            for id in news.nodes {
+                history.node(id, before.by_id(id), self.view.by_id(id));
+            }
+            let leader = self.view.lead().and_then(|(id, _)| self.view.by_id(id));
+            leader.into_iter().for_each(|m| history.leader(m.record.name.as_str()));
+        }
+        touched
+    }
+
+    /// Takes changed members. Returns the changes of the service that servers offer. A node without
+    /// an agent may appear or vanish with a member of the same name.
+    fn merge_members(
+        &mut self,
+        members: Changed,
+        next: u64,
+        news: &mut News,
+        touched: &mut Touched,
+    ) -> Vec<RecordChange> {
+        let mut offers = Vec::new();
+        for (id, now) in members {
+            let before = self.view.member(id).cloned();
+            let names = before.iter().chain(&now).map(|m| m.record.name.clone());
+            let names: Vec<_> = names.collect();
+            let (now, is_changed) = match (&before, now) {
+                (None, None) => continue,
+                (Some(gone), None) => {
+                    touched.change(Topic::Members);
+                    self.forget(gone, touched);
+                    (None, true)
+                }
+                (before, Some(now)) => {
+                    let (now, is_changed) = self.compare(before.as_ref(), now, next, touched);
+                    if is_changed {
+                        touched.change(Topic::Members);
+                    }
+                    (Some(now), is_changed)
+                }
+            };
+            let generation = |m: &Member| m.record.version.generation;
+            if is_changed || before.as_ref().map(generation) != now.as_ref().map(generation) {
+                news.nodes.insert(id);
+            }
+            if is_changed {
+                offers.extend(self.replaced.offer(id, now.as_ref()));
+                news.nodes.extend(names.iter().filter_map(|name| host_id(name.as_str())));
+            }
+            self.view.set_member(id, now);
+        }
+        offers
+    }
+
+    /// Takes what is known of a node without an agent. While a member has its name, readers do not
+    /// see it.
+    fn merge_host(&mut self, id: NodeId, next: u64, touched: &mut Touched) {
+        let is_taken = |m: &&Member| {
+            let member = self.view.member_by_name(m.record.name.as_str());
+            member.is_some_and(|m| m.status != Status::Left)
+        };
+        let now = self.shared.nodes.get(&id).filter(|m| !is_taken(m)).cloned();
+        let before = self.view.hosts.get(id).cloned();
+        let now = now.map(|now| self.compare(before.as_ref(), now, next, touched).0);
+        if let (Some(gone), None) = (&before, &now) {
+            self.forget(gone, touched);
+        }
+        self.view.hosts.set(id, now);
+    }
+
+    /// Gives a node the indexes of its last changes. Returns whether readers see a difference to
+    /// its state before.
+    fn compare(
+        &self,
+        before: Option<&Member>,
+        now: Member,
+        next: u64,
+        touched: &mut Touched,
+    ) -> (Member, bool) {
+        let same =
+            |b: &Member| (b.status, b.is_spared) == (now.status, now.is_spared) && alike(b, &now);
+        let is_same = before.is_some_and(same);
+        let (entry, check) =
+            if is_same { (false, false) } else { self.touch(before, &now, touched) };
+        let index = |is_new: bool, old: fn(&Member) -> u64| match before {
+            Some(before) if !is_new => old(before),
+            _ => next,
+        };
+        let is_other = before.is_none_or(|b| b.status != now.status);
+        let status_index = index(is_other, |m| m.status_index);
+        let (create_index, modify_index, check_index) = (
+            index(false, |m| m.create_index),
+            // One that has left is only in the list of members.
+            index(entry || !is_same && now.status == Status::Left, |m| m.modify_index),
+            index(check, |m| m.check_index),
+        );
+        (Member { create_index, modify_index, check_index, status_index, ..now }, !is_same)
+    }
+
+    /// A node is gone for good.
+    fn forget(&self, gone: &Member, touched: &mut Touched) {
+        self.touch(Some(gone), &Member { status: Status::Left, ..gone.clone() }, touched);
+        touched.forget(Topic::node(gone.record.name.as_str()));
+        touched.forget(Topic::node_checks(gone.record.name.as_str()));
+    }
+
+    /// Adds the topics whose answers differ between two states of a member. Returns whether its
+    /// entry in the catalog has changed, and whether its health has.
+    fn touch(&self, before: Option<&Member>, now: &Member, touched: &mut Touched) -> (bool, bool) {
+        let listed = |m: &Member| m.status != Status::Left;
+        let before = before.filter(|m| listed(m));
+        let appears = before.is_some() != listed(now);
+        let both = before.filter(|_| listed(now));
+        let entry = appears || both.is_some_and(|b| !alike(b, now));
+        let check = appears || both.is_some_and(|b| b.is_passing() != now.is_passing());
+        let names = [Some(now), before.filter(|b| b.record.name != now.record.name)];
+        for name in names.into_iter().flatten().map(|m| m.record.name.as_str()) {
+            if entry {
+                touched.change(Topic::node(name));
+            }
+            if check {
+                touched.change(Topic::node_checks(name));
+            }
+        }
+        if entry {
+            touched.change(Topic::Nodes);
+        }
+        if check {
+            touched.change(Topic::Checks);
+        }
+        if entry || check {
+            self.view.services.touch(now.record.id, entry, touched);
+        }
+        (entry, check)
+    }
+}
+
+/// Whether readers see no difference between two states of a node, apart from its health. The
+/// version of its record is not visible.
+fn alike(a: &Member, b: &Member) -> bool {
+    let is_same = a.external == b.external;
+    let (a, b) = (&a.record, &b.record);
+    is_same
+        && a.name == b.name
+        && a.addr == b.addr
+        && a.role == b.role
+        && a.protocol == b.protocol
+        && a.tags == b.tags
+        && a.meta == b.meta
+}
+
+#[cfg(test)]
+mod tests;

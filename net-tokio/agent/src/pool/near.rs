@@ -1,0 +1,134 @@
+//! How far members are apart, and views that are sorted by that.
+
+use std::{cmp::Ordering, sync::Arc, time::Duration};
+
+use arc_swap::ArcSwapOption;
+use quorate_catalog::view::{Member, View};
+use tokio::time::{Instant, timeout};
+
+use crate::pool::node::{Coordinates, NodeHandle};
+
+/// The name that means the agent itself.
+pub(crate) const AGENT: &str = "_agent";
+/// The name that means the node of the client.
+pub(crate) const CLIENT: &str = "_ip";
+
+/// Time for which coordinates are cached, because the node has to copy all of them.
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// Timeout for reading the coordinates from the node.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why there are no coordinates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unknown {
+    /// The agent has stopped.
+    Stopped,
+    /// The node does not answer in time.
+    Busy,
+}
+
+/// The latest coordinates from the node, with their time.
+#[derive(Debug, Default)]
+pub(crate) struct Distances(ArcSwapOption<(Instant, Coordinates)>);
+
+impl Distances {
+    /// The coordinates. If the node does not answer in time, older ones are used.
+    pub(crate) async fn get(
+        &self,
+        node: &NodeHandle,
+    ) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
+        let last = self.0.load_full();
+        if let Some(last) = last.as_ref().filter(|l| l.0.elapsed() < MAX_AGE) {
+            return Ok(Arc::clone(last));
+        }
+        self.latest(node).await
+    }
+
+    /// The same without the cache, for clients that wait for changes.
+    pub(crate) async fn latest(
+        &self,
+        node: &NodeHandle,
+    ) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
+        match timeout(TIMEOUT, node.coordinates()).await {
+            Ok(Some(now)) => {
+                let view = node.view();
+                let now = now.with(view.coordinates.iter().map(|(id, c)| (*id, *c)));
+                let now = Arc::new((Instant::now(), now));
+                self.0.store(Some(Arc::clone(&now)));
+                Ok(now)
+            }
+            Ok(None) => Err(Unknown::Stopped),
+            Err(_) => self.0.load_full().ok_or(Unknown::Busy),
+        }
+    }
+
+    /// Sorts the members by their distance from `near`. Members without a coordinate come last. If
+    /// that of `near` is not known, the order stays the same.
+    pub(crate) async fn sort(&self, node: &NodeHandle, view: Arc<View>, near: &str) -> Arc<View> {
+        let Ok(known) = self.get(node).await else { return view };
+        let from = match near {
+            // Clients usually ask the agent of their own host.
+            AGENT | CLIENT => Some(node.info.id),
+            name => view.by_name(name).map(|m| m.record.id),
+        };
+        let Some((from, at)) = from.and_then(|from| Some((from, known.1.of(from)?))) else {
+            return view;
+        };
+        // A node's distance to itself is 0, although the formula adds its height twice.
+        let far = |m: &Member| match m.record.id {
+            id if id == from => Some(Duration::ZERO),
+            id => known.1.of(id).map(|c| at.distance(c)),
+        };
+        Arc::new(view.sorted_by(|a, b| compare(far(a), far(b))))
+    }
+}
+
+/// Compares two distances. An unknown distance counts as the largest.
+fn compare(a: Option<Duration>, b: Option<Duration>) -> Ordering {
+    a.unwrap_or(Duration::MAX).cmp(&b.unwrap_or(Duration::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_catalog::view::Status;
+    use quorate_core::{Coordinate, Label, Name, NodeId, Record};
+
+    fn id(n: u8) -> NodeId {
+        NodeId::from_bytes([n; 16])
+    }
+
+    fn member(n: u8) -> Member {
+        let record = Arc::new(Record::of_client(
+            id(n),
+            Name::new(format!("n{n}")).unwrap(),
+            ([127, 0, 0, n], 8301).into(),
+        ));
+        Member::new(record, Status::Alive)
+    }
+
+    fn at(ms: i64) -> Coordinate {
+        let mut c = Coordinate::ORIGIN;
+        c.vec_ns[0] = ms * 1_000_000;
+        c
+    }
+
+    #[test]
+    fn members_are_sorted_by_distance() {
+        let view = View::new(7, id(1), Label::new("dc1").unwrap(), (1..=4).map(member).collect());
+        let others = [(id(3), at(5)), (id(4), at(2))];
+        let known = Coordinates::new(id(1), at(0), others);
+        let names =
+            |v: &View| -> Vec<String> { v.members().map(|m| m.record.name.to_string()).collect() };
+        assert_eq!(names(&view), ["n1", "n2", "n3", "n4"]);
+        let own = View::by_name(&view, "n1").unwrap().record.id;
+        assert_eq!(own, id(1));
+        let sorted = view.sorted_by(|a, b| {
+            let far = |m: &Member| known.of(m.record.id).map(|c| at(0).distance(c));
+            compare(far(a), far(b))
+        });
+        assert_eq!(names(&sorted), ["n1", "n4", "n3", "n2"]);
+        assert_eq!(sorted.by_name("N3").unwrap().record.id, id(3));
+        assert_eq!(sorted.index, 7);
+    }
+}

@@ -1,0 +1,491 @@
+//! The handle of the node: reads come from the view, commands go to the driver by message.
+
+use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
+
+use ipnet::IpNet;
+use quorate_catalog::view::{AgentInfo, Member, Status, View};
+use quorate_core::{
+    CommandError, Coordinate, JoinError, KeyringReport, Name, Node, NodeId, Pairs, Stats,
+    catalog::{Body, Entry, RecordKey},
+    wire::KeyOp,
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{sleep, timeout},
+};
+
+use crate::catalog::{
+    changes::Changes,
+    events::{EventLog, Filters, FiredEvent},
+    history::History,
+    published::Published,
+};
+
+/// Time for a living member to object to its removal.
+const OBJECTION_TIME: Duration = Duration::from_secs(1);
+/// Time between two looks at it.
+const LOOK: Duration = Duration::from_millis(20);
+
+/// A command to the driver, with a channel for the reply.
+#[derive(Debug)]
+pub enum Request {
+    /// Join the cluster of another agent. The reply comes when the join has finished.
+    Join {
+        /// The agent's gossip address.
+        addr: SocketAddr,
+        /// Number of members learned.
+        reply: oneshot::Sender<Result<usize, RequestError>>,
+    },
+    /// Leave the cluster. The reply comes when the driver has stopped and released its sockets and
+    /// files.
+    Leave {
+        /// Number of members that confirmed.
+        reply: oneshot::Sender<Result<usize, RequestError>>,
+    },
+    /// Mark a failed member as left.
+    ForceLeave {
+        /// The member's name.
+        name: Name,
+        /// Whether to remove the member from the list at once.
+        prune: bool,
+        /// The result.
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// Suspect a member that counts as alive.
+    Suspect {
+        /// The member.
+        id: NodeId,
+        /// The result.
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// Send an event to all members.
+    Fire {
+        /// Name, payload and filters.
+        event: Box<(String, Vec<u8>, Filters)>,
+        /// The event as it was sent.
+        reply: FireReply,
+    },
+    /// Run a keyring operation on all live members. The reply comes when it has finished.
+    Keyring {
+        /// The operation.
+        op: KeyOp,
+        /// The results of all members.
+        reply: oneshot::Sender<Result<Box<KeyringReport>, RequestError>>,
+    },
+    /// Read the node's counters.
+    Stats {
+        /// A copy of the counters.
+        reply: oneshot::Sender<Box<Stats>>,
+    },
+    /// Replace the node's metadata.
+    SetMeta {
+        /// The new metadata.
+        meta: Pairs,
+        /// The result.
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// Announce another gossip address.
+    SetAddr {
+        /// The new address.
+        addr: SocketAddr,
+        /// The result.
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// Draw other random numbers, and encrypt with another key.
+    Reseed {
+        /// Random bytes.
+        seed: [u8; 32],
+        /// The result.
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// Change services and checks of this agent.
+    SetRecords {
+        /// Records to write, or to remove (`None`).
+        changes: Vec<Entry>,
+        /// Whether to remove all other records of this agent.
+        replace: bool,
+        /// The result.
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// Change records that belong to no agent.
+    SetShared {
+        /// Their names, each with its content or `None`.
+        entries: Vec<Entry>,
+        /// The result.
+        reply: oneshot::Sender<Result<(), RequestError>>,
+    },
+    /// Read the network coordinates.
+    Coordinates {
+        /// A copy of the coordinates.
+        reply: oneshot::Sender<Coordinates>,
+    },
+    /// Join an address from the configuration or from discovery, unless another cluster has it.
+    AutoJoin {
+        /// The agent's gossip address.
+        addr: SocketAddr,
+        /// Whether most join addresses belong to another cluster.
+        is_fallback: bool,
+        /// Number of members learned.
+        reply: oneshot::Sender<Result<usize, RequestError>>,
+    },
+}
+
+/// Network coordinates of this agent and of the members that have sent theirs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coordinates(BTreeMap<NodeId, Coordinate>);
+
+impl Coordinates {
+    /// Combines the coordinate of the local agent with those of other members.
+    pub fn new(
+        local: NodeId,
+        own: Coordinate,
+        others: impl IntoIterator<Item = (NodeId, Coordinate)>,
+    ) -> Self {
+        Self(others.into_iter().chain([(local, own)]).collect())
+    }
+
+    /// All coordinates that a node knows.
+    pub fn of_node(node: &Node) -> Self {
+        Self::new(node.local().record.id, node.coordinate(), node.coordinates())
+    }
+
+    /// Adds those of nodes without an agent.
+    #[must_use]
+    pub fn with(mut self, hosts: impl IntoIterator<Item = (NodeId, Coordinate)>) -> Self {
+        self.0.extend(hosts);
+        self
+    }
+
+    /// The coordinate of a member, if it is known.
+    pub fn of(&self, id: NodeId) -> Option<&Coordinate> {
+        self.0.get(&id)
+    }
+}
+
+/// Why a command failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The node refused it.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    /// The join failed.
+    #[error("{0}")]
+    Join(#[from] JoinError),
+    /// The result of a keyring operation was lost because too many events happened at once. The
+    /// operation may have succeeded.
+    #[error(
+        "the result of the keyring operation was lost because this agent was busy; check the keys \
+         with 'keyring -list', and repeat the operation if needed"
+    )]
+    OutcomeLost,
+    /// The agent is shutting down.
+    #[error("the agent is shutting down")]
+    Stopped,
+}
+
+/// Returns an event as it was sent.
+pub(crate) type FireReply = oneshot::Sender<Result<FiredEvent, RequestError>>;
+
+/// Why a running agent stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stopped {
+    /// It left the cluster on request.
+    Left {
+        /// Number of members that confirmed the leave.
+        confirmed: usize,
+    },
+    /// No join of `start_join` succeeded.
+    StartJoinFailed {
+        /// The addresses, as configured, and why each join failed.
+        failures: Vec<(String, String)>,
+    },
+    /// No join of `retry_join` succeeded within `retry_max` rounds.
+    RetryJoinExhausted {
+        /// Number of rounds.
+        attempts: u32,
+    },
+    /// The agent cannot continue.
+    Fatal {
+        /// The cause.
+        reason: String,
+    },
+    /// [`Agent::shutdown`](net_tokio::start::Agent::shutdown) was called.
+    Shutdown,
+}
+
+impl Stopped {
+    /// Whether somebody asked the agent to stop. The exit code is 0 then, and 1 otherwise.
+    pub const fn is_wanted(&self) -> bool {
+        matches!(self, Self::Left { .. } | Self::Shutdown)
+    }
+}
+
+impl fmt::Display for Stopped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Left { confirmed } => write!(f, "left the cluster: confirmed={confirmed}"),
+            Self::StartJoinFailed { failures } => {
+                f.write_str("could not join the cluster:")?;
+                for (target, why) in failures {
+                    write!(f, " {target}: {why};")?;
+                }
+                f.write_str(" fix the cause, or use -retry-join to keep trying")
+            }
+            Self::RetryJoinExhausted { attempts } => write!(
+                f,
+                "could not join the cluster: every attempt of -retry-join failed \
+                 (rounds={attempts}); see the log for the causes, or raise -retry-max (0 means no \
+                 limit)"
+            ),
+            Self::Fatal { reason } => f.write_str(reason),
+            Self::Shutdown => f.write_str("shut down"),
+        }
+    }
+}
+
+/// A handle of the node of a running agent. Clones are cheap.
+#[derive(Clone, Debug)]
+pub struct NodeHandle {
+    /// Data that does not change while the agent runs.
+    pub info: Arc<AgentInfo>,
+    /// The port for addresses to join that have none. Behind NAT, it is not the advertised one.
+    pub join_port: u16,
+    /// The networks in which members may be. Empty: all.
+    pub allowed: Arc<[IpNet]>,
+    published: Published,
+    requests: mpsc::Sender<Request>,
+    events: Arc<EventLog>,
+}
+
+impl NodeHandle {
+    /// Creates a handle, and what receives its commands. Up to 256 of them are queued.
+    pub fn new(info: AgentInfo, published: Published) -> (Self, mpsc::Receiver<Request>) {
+        let (tx, requests) = mpsc::channel(256);
+        let events = Arc::new(EventLog::new(Arc::clone(&published.changes)));
+        let (join_port, allowed) = (info.advertise.port(), Arc::default());
+        (
+            Self { info: Arc::new(info), join_port, allowed, published, requests: tx, events },
+            requests,
+        )
+    }
+
+    /// The current view. Never waits.
+    pub fn view(&self) -> Arc<View> {
+        self.published.view.load_full()
+    }
+
+    /// What has changed in the cluster.
+    pub const fn history(&self) -> &Arc<History> {
+        &self.published.history
+    }
+
+    /// Whether the view contains the services of the whole cluster. Until an agent that was told to
+    /// join a cluster has heard from one, a service that is missing in its view may exist all the
+    /// same. So may those of its own host once it has left, because it may only be restarted.
+    pub fn is_complete(&self, view: &View) -> bool {
+        let has_left = view.local().is_some_and(|m| m.status == Status::Left);
+        !has_left && self.history().is_complete(view.is_synced)
+    }
+
+    /// When the data of each topic last changed. Blocking queries wait here.
+    pub fn changes(&self) -> &Changes {
+        &self.published.changes
+    }
+
+    /// Sends a request and waits for the reply. `None` means that the agent has stopped.
+    async fn request<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Request) -> Option<T> {
+        let (tx, rx) = oneshot::channel();
+        self.requests.send(make(tx)).await.ok()?;
+        rx.await.ok()
+    }
+
+    /// Joins the cluster of the agent at `addr`. Returns the number of members learned.
+    ///
+    /// # Errors
+    /// [`RequestError::Join`], [`RequestError::Command`] or [`RequestError::Stopped`].
+    pub async fn join(&self, addr: SocketAddr) -> Result<usize, RequestError> {
+        self.request(|reply| Request::Join { addr, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// The same for an address that may be stale, see [`quorate_core::Command::AutoJoin`].
+    pub async fn auto_join(
+        &self,
+        addr: SocketAddr,
+        is_fallback: bool,
+    ) -> Result<usize, RequestError> {
+        self.request(|reply| Request::AutoJoin { addr, is_fallback, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Leaves the cluster. Returns the number of members that confirmed, once the agent has
+    /// released its gossip sockets and its data directory.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if the agent is leaving already, or [`RequestError::Stopped`].
+    pub async fn leave(&self) -> Result<usize, RequestError> {
+        self.request(|reply| Request::Leave { reply }).await.unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Marks a failed member as left. `prune` removes it from the list at once. Returns false if
+    /// the member says that it is alive: it then stays one.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if the name is unknown or belongs to this agent, or
+    /// [`RequestError::Stopped`].
+    pub async fn force_leave(&self, name: Name, prune: bool) -> Result<bool, RequestError> {
+        if self.is_alive(&name).await? {
+            return Ok(false);
+        }
+        self.request(|reply| Request::ForceLeave { name, prune, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+            .map(|()| true)
+    }
+
+    /// Asks the other member with this name whether it is alive. All members would believe that it
+    /// has left, and drop its services until it objects.
+    async fn is_alive(&self, name: &Name) -> Result<bool, RequestError> {
+        let view = self.view();
+        let has_name = |m: &&Member| m.record.name.eq_ignore_case(name) && m.external.is_none();
+        let mut named = view.members().filter(has_name);
+        let (Some(member), None) = (named.next(), named.next()) else { return Ok(false) };
+        let (id, version) = (member.record.id, member.record.version);
+        if member.status != Status::Alive || id == self.info.id {
+            return Ok(false);
+        }
+        self.request(|reply| Request::Suspect { id, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))?;
+        let answer = async {
+            loop {
+                let known = self.view().by_id(id).map(|m| (m.status, m.record.version));
+                match known {
+                    Some((Status::Alive, now)) if now <= version => sleep(LOOK).await,
+                    Some((status, _)) => return status == Status::Alive,
+                    None => return false,
+                }
+            }
+        };
+        Ok(timeout(OBJECTION_TIME, answer).await.unwrap_or(false))
+    }
+
+    /// The latest events whose filters match this agent.
+    pub const fn events(&self) -> &Arc<EventLog> {
+        &self.events
+    }
+
+    /// Sends an event to all members, including this agent. Where the filters match, it appears in
+    /// [`NodeHandle::events`].
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if the name is invalid, the event is too large, there are too many
+    /// events at once, or the agent is leaving. [`RequestError::Stopped`].
+    pub async fn fire(
+        &self,
+        name: String,
+        payload: Vec<u8>,
+        filters: Filters,
+    ) -> Result<FiredEvent, RequestError> {
+        let event = Box::new((name, payload, filters));
+        self.request(|reply| Request::Fire { event, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Replaces the node's metadata.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if the agent is leaving, or [`RequestError::Stopped`].
+    pub async fn set_meta(&self, meta: Pairs) -> Result<(), RequestError> {
+        self.request(|reply| Request::SetMeta { meta, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Announces that the agent has another gossip address now.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if other members cannot reach the address, or if the agent is
+    /// leaving. [`RequestError::Stopped`].
+    pub async fn set_addr(&self, addr: SocketAddr) -> Result<(), RequestError> {
+        self.request(|reply| Request::SetAddr { addr, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Lets the node draw other random numbers, and encrypt with another key. `seed` must be
+    /// random.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if the agent is leaving, or [`RequestError::Stopped`].
+    pub async fn reseed(&self, seed: [u8; 32]) -> Result<(), RequestError> {
+        self.request(|reply| Request::Reseed { seed, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Changes services and checks of this agent: writes records, or removes them (`None`). Other
+    /// agents see all of the changes or none. `replace` removes all other records of this agent.
+    /// Returns when the first members have been sent the changes. After 32 calls in a row, they are
+    /// sent up to a second later. Use [`crate::services`] instead, which also saves the changes and
+    /// runs the checks.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if there are too many records or the agent is leaving, or
+    /// [`RequestError::Stopped`].
+    pub async fn set_records(
+        &self,
+        changes: Vec<Entry>,
+        replace: bool,
+    ) -> Result<(), RequestError> {
+        self.request(|reply| Request::SetRecords { changes, replace, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Writes a record that belongs to no agent, or removes it (`None`). Returns when the first
+    /// members have been sent the change.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if the catalog is full or the agent is leaving, or
+    /// [`RequestError::Stopped`].
+    pub async fn set_shared(&self, key: RecordKey, body: Option<Body>) -> Result<(), RequestError> {
+        self.set_all_shared(vec![(key, body)]).await
+    }
+
+    /// The same for several records, which readers see together. If the catalog has no room for all
+    /// of them, none is written.
+    pub async fn set_all_shared(
+        &self,
+        entries: Vec<(RecordKey, Option<Body>)>,
+    ) -> Result<(), RequestError> {
+        self.request(|reply| Request::SetShared { entries, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// The network coordinates, or `None` if the agent has stopped.
+    pub async fn coordinates(&self) -> Option<Coordinates> {
+        self.request(|reply| Request::Coordinates { reply }).await
+    }
+
+    /// Runs a keyring operation on all live members. It is safe to repeat one. The report contains
+    /// the errors of single members.
+    ///
+    /// # Errors
+    /// [`RequestError::Command`] if the cluster is not encrypted or another operation is running,
+    /// [`RequestError::OutcomeLost`] or [`RequestError::Stopped`].
+    pub async fn keyring(&self, op: KeyOp) -> Result<Box<KeyringReport>, RequestError> {
+        self.request(|reply| Request::Keyring { op, reply })
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// The node's counters, or `None` if the agent has stopped.
+    pub async fn stats(&self) -> Option<Box<Stats>> {
+        self.request(|reply| Request::Stats { reply }).await
+    }
+}

@@ -1,0 +1,453 @@
+//! Joins the configured addresses. `start_join` is tried once, and the agent stops if it fails.
+//! `retry_join` is tried in rounds. Each round looks for addresses again and joins those that
+//! have not answered yet: behind one of them may be a part of the cluster that nobody else knows.
+//! Beside other members, the pauses between the rounds grow. When no other member is alive, all
+//! addresses are tried again, and so is the address of a member that has failed. A client that has
+//! lost all its servers looks for their replacements in every interval.
+//!
+//! An address that belongs to another cluster counts as failed. If most of them do, the servers may
+//! have been replaced, or this host moved: the node decides whether to follow them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::Future,
+    net::SocketAddr,
+    slice,
+    time::Duration,
+};
+
+use hickory_proto::rr::Name;
+use quorate_core::{CommandError, JoinError, Role};
+use quorate_host::random;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use crate::pool::{
+    address::AddressError,
+    discover::{MeetingPoint, Own, Source},
+    node::{RequestError, Stopped},
+};
+
+/// Number of targets joined at the same time, and of addresses of each of them.
+const CONCURRENT_JOINS: usize = 16;
+
+/// Number of failed addresses in the log of a round. A cloud can have thousands.
+const LOGGED_FAILURES: usize = 20;
+
+/// Longest pause between two rounds beside other members, in intervals of `retry_join`.
+const LONGEST_PAUSE: u32 = 8;
+
+/// Shortest and longest time between two questions to a meeting point.
+const MEETING_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
+
+/// Agents to join, with their text in the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    text: String,
+    source: Source,
+}
+
+impl Target {
+    /// Parses an address or another [`Source`]. Addresses without a port get the `default_port`.
+    ///
+    /// # Errors
+    /// [`AddressError`] if the address is invalid.
+    pub fn parse(text: &str, default_port: u16) -> Result<Self, AddressError> {
+        let source = Source::parse(text, default_port)?;
+        let text = if text.contains("provider=") { without_secrets(text) } else { text.to_owned() };
+        Ok(Self { text, source })
+    }
+}
+
+/// Leaves out the values of settings such as `secret_access_key`. The log has the rest.
+fn without_secrets(text: &str) -> String {
+    let hidden = |word: &str| match word.split_once('=') {
+        Some((key, _)) if key.contains("secret") || key.contains("token") => format!("{key}=..."),
+        _ => word.to_owned(),
+    };
+    text.split_whitespace().map(hidden).collect::<Vec<_>>().join(" ")
+}
+
+/// Whether the agent waits for others before it answers for all services. A cloud is no reason:
+/// version 0.2 ignored it, and the program that asks it may not be allowed to.
+pub fn awaits(start: &[Target], retry: &[Target]) -> bool {
+    let is_cloud = |t: &Target| t.text.split_whitespace().any(|word| word == "provider=aws");
+    start.iter().chain(retry).any(|target| !is_cloud(target))
+}
+
+/// The services for which an agent answers others, because it looks for them itself.
+pub fn mdns_services<'a>(targets: impl Iterator<Item = &'a Target>) -> Vec<Option<Name>> {
+    let service = |t: &Target| if let Source::Mdns(s) = &t.source { Some(s.clone()) } else { None };
+    targets.filter_map(service).collect()
+}
+
+/// The rounds of `retry_join`.
+#[derive(Clone, Copy, Debug)]
+pub struct RetryPolicy {
+    /// Time between two rounds.
+    pub interval: Duration,
+    /// Maximum number of rounds. 0 means no limit.
+    pub max: u32,
+}
+
+/// Joins an address. Tests replace the agent with a fake.
+pub trait Join: Clone + Send + Sync + 'static {
+    /// Joins the agent at `addr`. Returns the number of members learned.
+    fn join(&self, addr: SocketAddr) -> impl Future<Output = Result<usize, RequestError>> + Send;
+
+    /// The same, after most addresses have turned out to belong to another cluster.
+    fn fall_back(
+        &self,
+        addr: SocketAddr,
+    ) -> impl Future<Output = Result<usize, RequestError>> + Send;
+
+    /// The addresses of failed members that no live one has.
+    fn lost(&self) -> BTreeSet<SocketAddr>;
+
+    /// The addresses of the servers, if none of them is alive.
+    fn lost_servers(&self) -> BTreeSet<SocketAddr>;
+
+    /// What the agent tells of itself.
+    fn own(&self) -> Own;
+
+    /// The addresses of all other members.
+    fn others(&self) -> BTreeSet<SocketAddr>;
+
+    /// Whether the agent knows no other live member.
+    fn is_alone(&self) -> bool;
+
+    /// There is no other address than the agent's own.
+    fn found_only_itself(&self);
+
+    /// A round has ended. `why`: this agent has found nobody.
+    fn looked(&self, _why: Option<String>) {}
+
+    /// The end of the names of the settings, for the log.
+    fn suffix(&self) -> &'static str {
+        ""
+    }
+}
+
+/// Whether a server is a cluster by itself. Others in its lists may be down for good.
+pub const fn is_whole(role: Role) -> bool {
+    matches!(role, Role::Server { expect: 1, .. } | Role::Server { bootstrap: true, .. })
+}
+
+/// The result for each address of a target, or why there is no address. An address that needs no
+/// join has no result.
+type TargetResult = Result<Vec<(SocketAddr, Option<Result<usize, RequestError>>)>, String>;
+
+/// What earlier rounds have found out.
+#[derive(Clone, Debug, Default)]
+struct Known {
+    /// Addresses that have answered.
+    answered: BTreeSet<SocketAddr>,
+    /// What programs have printed, by the text of their target. They may ask a cloud, which limits
+    /// such questions, so they run again only if this agent is alone or has lost its servers.
+    printed: BTreeMap<String, Vec<SocketAddr>>,
+    /// Number of rounds since the last server was lost.
+    serverless_rounds: u32,
+}
+
+impl Known {
+    /// Forgets what has become stale. Programs run again in the rounds 1, 2, 4, 8, 16, 24 and so on
+    /// without a server, because all clients of the cluster run them at that time.
+    fn expire(&mut self, agent: &impl Join) {
+        let servers = agent.lost_servers();
+        self.answered = &(&self.answered - &agent.lost()) - &servers;
+        let rounds = if servers.is_empty() { 0 } else { self.serverless_rounds.saturating_add(1) };
+        if rounds.is_power_of_two() || (rounds > 0 && rounds.is_multiple_of(LONGEST_PAUSE)) {
+            self.printed.clear();
+        }
+        self.serverless_rounds = rounds;
+    }
+}
+
+/// The results of one round.
+#[derive(Debug, Default)]
+struct Round {
+    /// Number of successful joins.
+    joined: usize,
+    /// Whether one of the addresses belongs to this agent.
+    found_self: bool,
+    /// Whether the agent is leaving or has stopped.
+    stopping: bool,
+    /// What is known now.
+    known: Known,
+    /// The targets that failed, and why.
+    failures: Vec<(String, String)>,
+    /// The addresses that belong to another cluster.
+    foreign: Vec<SocketAddr>,
+}
+
+impl Round {
+    /// The addresses of another cluster, if it has more than half of all, not counting the `own`.
+    /// Otherwise, those of the `lost_servers`, if it has more than half of these.
+    fn fallbacks(&self, own: SocketAddr, lost_servers: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+        let answered = self.known.answered.iter().filter(|addr| **addr != own).count();
+        if self.foreign.len() * 2 > answered + self.failures.len() {
+            return self.foreign.clone();
+        }
+        let taken: Vec<SocketAddr> =
+            lost_servers.iter().copied().filter(|addr| self.foreign.contains(addr)).collect();
+        if taken.len() * 2 > lost_servers.len() { taken } else { Vec::new() }
+    }
+}
+
+/// Runs `start_join`, then `retry_join`. Returns a reason if the agent must stop.
+pub async fn run(
+    agent: impl Join,
+    start: Vec<Target>,
+    mut retry: Vec<Target>,
+    policy: RetryPolicy,
+) -> Option<Stopped> {
+    if !start.is_empty() {
+        let r = round(&agent, &start, &Known::default()).await;
+        if r.stopping {
+            return None;
+        }
+        log_round(&format!("start_join{}", agent.suffix()), &r);
+        if r.joined == 0 && !r.foreign.is_empty() {
+            // This agent has a cluster, and may find it again or follow new servers later.
+            retry.extend(start);
+        } else if r.joined == 0 && !r.found_self {
+            return Some(Stopped::StartJoinFailed { failures: r.failures });
+        }
+    }
+    if retry.is_empty() { None } else { retry_rounds(&agent, &retry, policy).await }
+}
+
+async fn retry_rounds(
+    agent: &impl Join,
+    targets: &[Target],
+    policy: RetryPolicy,
+) -> Option<Stopped> {
+    let (mut attempts, mut has_joined, mut pause) = (0_u32, false, 1);
+    let mut known = Known::default();
+    loop {
+        let is_alone = agent.is_alone();
+        if is_alone {
+            known = Known::default();
+            pause = 1;
+        }
+        let r = round(agent, targets, &known).await;
+        if r.stopping {
+            return None;
+        }
+        // An address that never answered is no reason to worry while there are other members.
+        if is_alone || r.joined > 0 {
+            log_round(&format!("retry_join{}", agent.suffix()), &r);
+        }
+        // Other agents may have joined this one. If this agent is the only one in its own list,
+        // there is no other agent to wait for.
+        has_joined |= !agent.is_alone() || r.joined > 0 || (r.found_self && r.failures.is_empty());
+        known = r.known;
+        if !has_joined {
+            attempts = attempts.saturating_add(1);
+            if policy.max > 0 && attempts >= policy.max {
+                if r.found_self {
+                    // The other agents have this one in their lists and will join it.
+                    tracing::warn!(
+                        "retry_join: giving up: rounds={attempts} (other agents can still join \
+                         this one)"
+                    );
+                    return None;
+                }
+                return Some(Stopped::RetryJoinExhausted { attempts });
+            }
+            if r.failures.is_empty() {
+                tracing::info!("retry_join: no other agent was found");
+            }
+            tracing::info!("retry_join: trying again: wait={:?}", policy.interval);
+        }
+        sleep(policy.interval).await;
+        let mut waited = 1_u32;
+        let is_done = || r.failures.is_empty() && agent.lost().is_disjoint(&known.answered);
+        while !agent.is_alone() && agent.lost_servers().is_empty() && (waited < pause || is_done())
+        {
+            sleep(policy.interval).await;
+            waited = waited.saturating_add(1);
+        }
+        known.expire(agent);
+        pause = (pause * 2).min(LONGEST_PAUSE);
+    }
+}
+
+/// Joins the agents that a meeting point knows, as long as this one runs. Meeting points forget and
+/// restart, so they are asked again and again: often after a start or an error, rarely later.
+pub async fn meet(agent: impl Join, point: MeetingPoint) {
+    let target = Target { text: point.to_string(), source: Source::Meeting(point) };
+    let (mut changed, mut last) = (Instant::now(), None);
+    loop {
+        // The cluster itself looks for members that have failed.
+        let answered = if agent.is_alone() { BTreeSet::new() } else { agent.others() };
+        let is_new = answered.is_empty();
+        let known = Known { answered, ..Known::default() };
+        let r = round(&agent, slice::from_ref(&target), &known).await;
+        if r.stopping {
+            return;
+        }
+        let is_first = is_new && r.joined == 0 && r.failures.is_empty();
+        let state = Some((is_first, r.failures.clone()));
+        if r.joined > 0 || state != last {
+            log_round("atlas_join", &r);
+        }
+        if state != last {
+            if is_first {
+                tracing::info!("atlas_join: no other agent has asked with this name and token yet");
+            }
+            (changed, last) = (Instant::now(), state);
+        }
+        let pause = (changed.elapsed() / 4).clamp(MEETING_PAUSE.0, MEETING_PAUSE.1);
+        // Agents that were started together spread their questions.
+        let random = random::u32().unwrap_or_default() % 128;
+        sleep(pause * (192 + random) / 256).await;
+    }
+}
+
+fn log_round(setting: &str, r: &Round) {
+    let others = r.failures.len().saturating_sub(LOGGED_FAILURES);
+    if others > 0 {
+        tracing::info!("{setting}: further addresses have failed as well: count={others}");
+    }
+    for (target, why) in r.failures.iter().take(LOGGED_FAILURES) {
+        if r.joined > 0 {
+            tracing::info!("{setting}: {target}: {why}");
+        } else {
+            tracing::warn!("{setting}: {target}: {why}");
+        }
+    }
+    if r.joined > 0 {
+        tracing::info!("{setting}: joined the cluster: contacted={}", r.joined);
+    }
+}
+
+/// Tries to join all targets, except for the addresses that have answered. For a host name, each of
+/// its addresses is tried.
+async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
+    let mut out = Round::default();
+    out.known.serverless_rounds = known.serverless_rounds;
+    for some in targets.chunks(CONCURRENT_JOINS) {
+        let mut tasks = JoinSet::new();
+        for target in some {
+            let (agent, target, known) = (agent.clone(), target.clone(), known.clone());
+            tasks.spawn(async move {
+                let found = addresses(&agent, &target, &known).await;
+                let printed = found.clone().ok().filter(|_| target.source.is_program());
+                let results = match found {
+                    Ok(found) => Ok(contact(&agent, found, &known.answered).await),
+                    Err(why) => Err(why),
+                };
+                (target.text, printed, results)
+            });
+        }
+        while let Some(done) = tasks.join_next().await {
+            match done {
+                Ok((text, printed, results)) => {
+                    add_results(&mut out, &text, results);
+                    out.known.printed.extend(printed.map(|printed| (text, printed)));
+                }
+                Err(e) => out.failures.push(("(a join)".to_owned(), e.to_string())),
+            }
+        }
+    }
+    let fallbacks = out.fallbacks(agent.own().addr, &agent.lost_servers());
+    for addr in fallbacks.into_iter().take(CONCURRENT_JOINS) {
+        if agent.fall_back(addr).await.is_ok() {
+            out.joined += 1;
+            break;
+        }
+    }
+    out.failures.sort();
+    if out.found_self && out.joined == 0 && out.failures.is_empty() {
+        agent.found_only_itself();
+    }
+    let failure = out.failures.first().filter(|_| out.joined == 0 && agent.is_alone());
+    agent.looked(failure.map(|(_, why)| why.clone()));
+    out
+}
+
+/// The addresses of a target.
+async fn addresses(
+    agent: &impl Join,
+    target: &Target,
+    known: &Known,
+) -> Result<Vec<SocketAddr>, String> {
+    if let Some(printed) = known.printed.get(&target.text) {
+        return Ok(printed.clone());
+    }
+    let found = target.source.addresses(&agent.own()).await;
+    // A program that fails beside other members is no reason to run it again and again.
+    if target.source.is_program() && !agent.is_alone() {
+        Ok(found.unwrap_or_default())
+    } else {
+        found
+    }
+}
+
+/// Joins the addresses, except for those that have answered.
+async fn contact(
+    agent: &impl Join,
+    mut addrs: Vec<SocketAddr>,
+    answered: &BTreeSet<SocketAddr>,
+) -> Vec<(SocketAddr, Option<Result<usize, RequestError>>)> {
+    let (mut results, mut joins) = (Vec::new(), JoinSet::new());
+    if addrs.len() > CONCURRENT_JOINS {
+        // Not all agents of a large cluster should begin with the same ones.
+        addrs.sort_by_cached_key(|_| random::u32().unwrap_or_default());
+    }
+    let mut members = BTreeSet::new();
+    for addr in addrs {
+        if joins.len() == CONCURRENT_JOINS
+            && let Some(Ok(done)) = joins.join_next().await
+        {
+            // The other agent has told which members there are. They need no join.
+            if matches!(done, (_, Some(Ok(_)))) {
+                members = agent.others();
+            }
+            results.push(done);
+        }
+        if answered.contains(&addr) || members.contains(&addr) {
+            results.push((addr, None));
+        } else {
+            let agent = agent.clone();
+            joins.spawn(async move { (addr, Some(agent.join(addr).await)) });
+        }
+    }
+    results.extend(joins.join_all().await);
+    results
+}
+
+fn add_results(out: &mut Round, text: &str, results: TargetResult) {
+    let results = match results {
+        Ok(r) => r,
+        Err(why) => return out.failures.push((text.to_owned(), why)),
+    };
+    for (addr, result) in results {
+        match result {
+            None => {}
+            Some(Ok(_)) => out.joined += 1,
+            Some(Err(RequestError::Join(JoinError::Myself))) => out.found_self = true,
+            Some(Err(
+                RequestError::Stopped
+                | RequestError::Command(CommandError::Leaving)
+                | RequestError::Join(JoinError::Leaving),
+            )) => out.stopping = true,
+            Some(Err(e)) => {
+                if e == RequestError::Join(JoinError::OtherCluster) {
+                    out.foreign.push(addr);
+                }
+                let addr = addr.to_string();
+                let why = if addr == text { e.to_string() } else { format!("{addr}: {e}") };
+                out.failures.push((text.to_owned(), why));
+                continue;
+            }
+        }
+        out.known.answered.insert(addr);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,98 @@
+//! Sends a state whenever it has changed.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_base::task;
+use quorate_proxy::plan::Rules;
+use store::{access::Book, intentions::ALL};
+use tokio::{sync::mpsc, time::sleep};
+
+/// Shortest time between two looks at a state. Changes in between come together.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The complete state after each change, or why there is none now. It is followed as long as this
+/// exists.
+pub type News<T> = mpsc::Receiver<Result<Arc<T>, String>>;
+
+/// Something that changes.
+pub(super) trait Source: Send + 'static {
+    type State: PartialEq + Send + Sync;
+
+    /// The state now, or why there is none.
+    fn look(&mut self) -> impl Future<Output = Result<Arc<Self::State>, String>> + Send;
+
+    /// Waits until the state may have changed since the last look.
+    fn wait(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// Follows a source in a task of its own.
+pub(super) fn follow<S: Source>(mut source: S) -> News<S::State> {
+    let (to, news) = mpsc::channel(1);
+    task::spawn(async move {
+        let mut last = None;
+        let each = async {
+            loop {
+                let state = source.look().await;
+                let is_same = match (&last, &state) {
+                    (Some(Ok(old)), Ok(new)) if Arc::ptr_eq(old, new) => true,
+                    _ => last.as_ref() == Some(&state),
+                };
+                last = Some(state.clone());
+                if !is_same && to.send(state).await.is_err() {
+                    return;
+                }
+                sleep(PAUSE).await;
+                source.wait().await;
+            }
+        };
+        tokio::select! {
+            () = each => {}
+            () = to.closed() => {}
+        }
+    });
+    news
+}
+
+/// Who may connect to a service.
+pub(super) fn rules(book: &Book, service: &str) -> Rules {
+    let default = book.may_connect(ALL, service);
+    let named = [service, ALL].into_iter().flat_map(|name| book.intentions().to(name));
+    let sources = named.filter(|rule| book.may_connect(&rule.source, service) != default);
+    let sources = sources.map(|rule| (store::names::key(&rule.source), !default)).collect();
+    Rules { sources, default }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_proxy_decides_as_its_agent(
+            given in prop::collection::btree_map((0..4_usize, 0..4_usize), any::<bool>(), 0..10),
+            default: bool,
+        ) {
+            let names = ["*", "Web", "db", "db2"];
+            let mut book = Book::new("dc1");
+            book.set_default_for_connections(Some(default));
+            for (id, ((from, to), allows)) in given.into_iter().enumerate() {
+                let (from, to) = (names[from], names[to]);
+                let rule = json!({"source": from, "destination": to, "allows": allows});
+                book.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
+            }
+            for to in ["web", "db", "db2", "other"] {
+                for from in ["web", "db", "db2", "other"] {
+                    prop_assert_eq!(rules(&book, to).allow(from), book.may_connect(from, to));
+                }
+            }
+        }
+    }
+}

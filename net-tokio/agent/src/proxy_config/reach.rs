@@ -1,0 +1,398 @@
+//! The instances of a service that a proxy connects to, here or in another datacenter.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, PoisonError, Weak},
+    time::Duration,
+};
+
+use quorate_base::text::escape;
+use quorate_catalog::{
+    prepared::{health, instances},
+    record::{CheckStatus, HOST_PROXY, Weights},
+    topics::Topic,
+    view::{Instance, Member, View},
+};
+use quorate_core::NodeId;
+use quorate_proxy::plan::{Destination, Reach, Way, join, selector};
+use store::{
+    access::{Access, Caller, Kind, Who},
+    prepared::Wanted,
+};
+use tokio::time::sleep;
+
+use super::{
+    elsewhere,
+    news::{News, Source, follow, rules},
+};
+use crate::{
+    handle::{AgentHandle, Found},
+    servers::leaves::LOOK,
+};
+
+/// Most instances of one host that a client names. Each takes 27 bytes in a handshake.
+const MAX_SELECTORS: usize = 256;
+
+/// Follows the instances of a destination.
+pub fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Reach> {
+    let (handle, caller) = (handle.clone(), caller.clone());
+    follow(Feed { handle, caller, to, next: Next::Later, found: None })
+}
+
+struct Feed {
+    handle: AgentHandle,
+    caller: Caller,
+    to: Destination,
+    next: Next,
+    /// Keeps what all proxies share alive.
+    found: Option<Arc<Found>>,
+}
+
+/// When the next look is due.
+enum Next {
+    /// When this service has changed after this index.
+    Change(String, u64),
+    /// At once: another datacenter waits for a change after this index.
+    Ask(String),
+    Later,
+}
+
+impl Source for Feed {
+    type State = Reach;
+
+    async fn look(&mut self) -> Result<Arc<Reach>, String> {
+        let before = std::mem::replace(&mut self.next, Next::Later);
+        let who = self.handle.access().who(&self.caller).await.map_err(|e| e.to_string())?;
+        let (name, there) = (&self.to.name, &self.to.datacenter);
+        if self.to.is_query {
+            return self.prepared(who).await.map(Arc::new);
+        }
+        if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
+            let index = if let Next::Ask(index) = &before { index } else { "0" };
+            let (index, reach) = self.ask(there, name, &format!("index={index}&wait=60s")).await?;
+            self.next = Next::Ask(index);
+            return Ok(Arc::new(reach));
+        }
+        let service = self.service().await?;
+        let index = index(&self.handle, &service);
+        self.next = Next::Change(service.clone(), index);
+        let found = shared(&self.handle, &who, &service, index)?;
+        let reach = Arc::clone(&self.found.insert(found).reach);
+        Ok(match who.may(Kind::Intention, &service, Access::Read) {
+            true => reach,
+            false => Arc::new(Reach { rules: None, ..Reach::clone(&reach) }),
+        })
+    }
+
+    async fn wait(&mut self) {
+        match &self.next {
+            Next::Change(service, index) => {
+                wait_for_instances(&self.handle, service, *index, LOOK).await;
+            }
+            Next::Ask(_) => {}
+            Next::Later => sleep(LOOK).await,
+        }
+    }
+}
+
+impl Feed {
+    /// The name of the service, in lower case.
+    async fn service(&self) -> Result<String, String> {
+        let Ok(address) = self.to.name.parse() else {
+            return Ok(store::names::key(&self.to.name));
+        };
+        let gate = self.handle.access();
+        let read = || gate.with_book(|book| book.addresses().name(address).map(str::to_owned));
+        if read().is_none() {
+            gate.catch_up().await;
+        }
+        read().ok_or_else(|| format!("no service has the virtual address {address}"))
+    }
+
+    /// What a prepared query finds here, or in the first datacenter that has a healthy instance.
+    async fn prepared(&self, client: Who) -> Result<Reach, String> {
+        let (gate, there) = (self.handle.access(), &self.to.datacenter);
+        if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
+            return Ok(self.ask(there, &self.to.name, "prepared").await?.1);
+        }
+        let query = gate.prepared(&self.to.name).await.map_err(|e| e.to_string())?;
+        let who = gate.asker(&query, client).map_err(|e| e.to_string())?;
+        let wanted = &query.service;
+        let mut best = local(&self.handle, &who, wanted, false)?;
+        let is_empty = |reach: &Reach| reach.targets.values().all(|way| *way == Way::Plain);
+        if is_empty(&best) || best.is_last_resort {
+            let given = escape(&serde_json::to_string(wanted).unwrap_or_default());
+            for datacenter in self.handle.store().datacenters_for(&wanted.failover).await {
+                let asked = self.ask(&datacenter, &wanted.service, &format!("query={given}")).await;
+                match asked.ok().filter(|(_, there)| !is_empty(there)) {
+                    Some((_, there)) if !there.is_last_resort => return Ok(there),
+                    Some((_, there)) if is_empty(&best) => best = there,
+                    _ => {}
+                }
+            }
+        }
+        Ok(best)
+    }
+
+    /// Asks another datacenter. Also returns the index of its answer.
+    async fn ask(&self, there: &str, name: &str, more: &str) -> Result<(String, Reach), String> {
+        let outside = if self.handle.info.translates { "&outside" } else { "" };
+        let path = format!("/v1/quorate/instances/{}?{more}{outside}", escape(name));
+        let (index, mut reach) =
+            elsewhere::get::<Reach>(&self.handle, &self.caller, (there, path)).await?;
+        reach.targets.retain(|_, way| *way != Way::Plain);
+        Ok((index, reach))
+    }
+}
+
+/// What the instances of a service depend on.
+fn topics(service: &str) -> [Topic; 4] {
+    let hosts = Topic::instances(HOST_PROXY);
+    [Topic::connect(service), Topic::service(service), hosts, Topic::Intentions]
+}
+
+/// A number that changes with them.
+fn index(handle: &AgentHandle, service: &str) -> u64 {
+    topics(service).iter().map(|topic| handle.changes().index(topic)).fold(0, u64::wrapping_add)
+}
+
+/// Waits until the instances of a service have another index than `known`, but no longer than
+/// `limit`. Returns the one that they have then.
+pub async fn wait_for_instances(
+    handle: &AgentHandle,
+    service: &str,
+    known: u64,
+    limit: Duration,
+) -> u64 {
+    let [a, b, c, d] = &topics(service);
+    let is_new = || index(handle, service) != known;
+    let wait = |topic| handle.changes().wait_until(topic, limit, is_new);
+    tokio::select! {
+        () = wait(a) => {}
+        () = wait(b) => {}
+        () = wait(c) => {}
+        () = wait(d) => {}
+    }
+    index(handle, service)
+}
+
+/// The view, if somebody may look for a service in it.
+fn view_for(handle: &AgentHandle, who: &Who, service: &str) -> Result<Arc<View>, String> {
+    let view = handle.view();
+    // Rights are for the name as it was registered.
+    let first = view.services.get(service).and_then(|found| found.instances().iter().next());
+    let name = first.map_or_else(|| service.to_owned(), |instance| instance.record().name);
+    who.check(Kind::Service, &name, Access::Read).map_err(|e| e.to_string())?;
+    match handle.is_complete(&view) {
+        true => Ok(view),
+        false => Err("the agent does not know the services of its cluster yet".into()),
+    }
+}
+
+/// The instances of a service in this datacenter. They are computed once for all proxies.
+fn shared(handle: &AgentHandle, who: &Who, name: &str, index: u64) -> Result<Arc<Found>, String> {
+    let view = view_for(handle, who, name)?;
+    let mut all = handle.proxies().found.lock().unwrap_or_else(PoisonError::into_inner);
+    let before = all.get(name).and_then(Weak::upgrade);
+    if let Some(same) = before.as_ref().filter(|before| before.index == index) {
+        return Ok(Arc::clone(same));
+    }
+    let wanted = Wanted { service: name.to_owned(), ..Wanted::default() };
+    let (mut reach, mut nodes) = targets(&view, &wanted, false);
+    if let Some(before) = before.as_ref().filter(|_| nodes.is_empty()) {
+        // A proxy goes on while its agent is stopped, and the catalog lacks its services then.
+        let is_silent = |node| view.services.of_node(node).is_none() || !is_alive(&view, node);
+        nodes.clone_from(&before.nodes);
+        reach.clone_from(&before.reach);
+        reach.targets.retain(|target, way| *way != Way::Plain && is_silent(nodes[target]));
+        reach.weights.retain(|target, _| reach.targets.contains_key(target));
+        nodes.retain(|target, _| reach.targets.contains_key(target));
+        reach.is_last_resort = !nodes.is_empty();
+    }
+    let reach = Arc::new(Reach {
+        rules: Some(handle.access().with_book(|book| rules(book, name))),
+        is_unseen: before.is_none_or(|before| before.reach.is_unseen)
+            && view.services.get(name).or(view.services.secure(name)).is_none(),
+        ..reach
+    });
+    let found = Arc::new(Found { index, reach, nodes });
+    all.retain(|_, found| found.strong_count() > 0);
+    all.insert(name.to_owned(), Arc::downgrade(&found));
+    Ok(found)
+}
+
+/// The instances in this datacenter that a prepared query wants. `is_outside`: with the addresses
+/// for other datacenters.
+///
+/// # Errors
+/// The caller may not read the service, or the agent does not know the cluster yet.
+pub fn local(
+    handle: &AgentHandle,
+    who: &Who,
+    wanted: &Wanted,
+    is_outside: bool,
+) -> Result<Reach, String> {
+    let view = view_for(handle, who, &wanted.service)?;
+    Ok(targets(&view, wanted, is_outside).0)
+}
+
+fn is_alive(view: &View, node: NodeId) -> bool {
+    view.by_id(node).is_some_and(Member::is_passing)
+}
+
+/// An instance that may get connections.
+struct Candidate {
+    /// Where it accepts them.
+    target: String,
+    way: Way,
+    instance: Arc<Instance>,
+    weight: u16,
+    is_healthy: bool,
+}
+
+/// Where the healthy instances accept connections, and the node of each target. Those with weight 0
+/// count only if there are no others. If none is healthy, those count whose checks passed when
+/// their agent failed: their proxies may still work.
+fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> (Reach, BTreeMap<String, NodeId>) {
+    let mut all = candidates(view, wanted, is_outside);
+    let rank = |one: &Candidate| (one.is_healthy, one.weight > 0);
+    // Most proxies do not connect in plain text, so such instances displace only failed ones.
+    let best = all.iter().filter(|one| one.way != Way::Plain).map(rank).max();
+    let any = all.iter().map(rank).max();
+    let is_healthy = any.is_some_and(|(is_healthy, _)| is_healthy);
+    all.retain(|one| {
+        one.is_healthy == is_healthy
+            && Some(rank(one)) == if one.way == Way::Plain { any } else { best }
+    });
+    let mut reach = Reach {
+        service: store::names::key(&wanted.service),
+        datacenter: view.label.as_str().to_owned(),
+        is_last_resort: !is_healthy && !all.is_empty(),
+        ..Reach::default()
+    };
+    let (mut nodes, is_selective) = (BTreeMap::new(), is_selective(wanted));
+    for Candidate { target, way, instance, weight, .. } in all {
+        if is_selective && way == Way::Proxy && instance.record().is_ordinary() {
+            let named = reach.selectors.entry(target.clone()).or_default();
+            if named.len() == MAX_SELECTORS {
+                continue;
+            }
+            named.push(selector(instance.id()));
+        }
+        let sum = reach.weights.entry(target.clone()).or_default();
+        *sum = sum.saturating_add(weight.max(1).into());
+        nodes.insert(target.clone(), instance.node);
+        reach.targets.insert(target, way);
+    }
+    reach.weights.retain(|_, weight| *weight != 1);
+    (reach, nodes)
+}
+
+/// Whether a query tells the instances of one host apart. Otherwise the proxy there chooses alone,
+/// so that a client with an old list also reaches instances that have replaced those in it.
+fn is_selective(wanted: &Wanted) -> bool {
+    wanted.only_passing
+        || wanted.tags.iter().chain(&wanted.ignore_check_ids).any(|all| !all.is_empty())
+        || wanted.service_meta.as_ref().is_some_and(|all| !all.is_empty())
+}
+
+/// The instances that a query finds, and those that it would find if their agent had not failed.
+fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> {
+    let ignored = wanted.ignore_check_ids.clone().unwrap_or_default();
+    let mut wanted = wanted.clone();
+    wanted.ignore_check_ids.get_or_insert_default().push("serfHealth".into());
+    let proxies =
+        view.services.secure(&wanted.service).into_iter().flat_map(|s| s.instances().iter());
+    let mut covered = BTreeMap::<NodeId, BTreeSet<_>>::new();
+    for proxy in proxies {
+        let Some(settings) = proxy.record().extra("Proxy") else { continue };
+        let behind = settings["DestinationServiceID"].as_str().map(str::to_owned);
+        covered.entry(proxy.node).or_default().insert((store::names::key(&wanted.service), behind));
+    }
+    let (mut all, none) = (Vec::new(), BTreeSet::new());
+    for connect in [true, false] {
+        wanted.connect = connect;
+        for (member, instance) in instances(view, &Who::default(), &wanted) {
+            let covered = covered.get(&instance.node).unwrap_or(&none);
+            let found = match connect {
+                true => Some(secure(member, &instance, is_outside)),
+                false => ordinary(view, (member, &instance), covered, is_outside),
+            };
+            let Some((target, way)) = found else { continue };
+            let is_healthy = health(view, member, &instance, &ignored) != CheckStatus::Critical;
+            let with_agent = wanted.ignore_check_ids.as_deref().unwrap_or_default();
+            let status = health(view, member, &instance, with_agent);
+            let weight = behind(view, &instance).unwrap_or(&instance).weight(status);
+            if is_healthy || way != Way::Plain {
+                all.push(Candidate { target, way, instance, weight, is_healthy });
+            }
+        }
+    }
+    all
+}
+
+/// The instance behind a sidecar that has no weights of its own.
+fn behind<'a>(view: &'a View, proxy: &Instance) -> Option<&'a Arc<Instance>> {
+    let record = proxy.record();
+    let settings = record.extra("Proxy").filter(|_| record.weights == Weights::default())?;
+    view.services.of_node(proxy.node)?.instance(settings["DestinationServiceID"].as_str()?)
+}
+
+/// The address of an instance itself.
+fn address(member: &Member, instance: &Instance, is_outside: bool) -> String {
+    let record = instance.record();
+    let outside = record.tagged_addresses.iter().find(|a| is_outside && a.name == "wan");
+    match (outside, member.outside().filter(|_| is_outside)) {
+        (Some(wan), _) => join(&wan.address, if wan.port > 0 { wan.port } else { record.port }),
+        _ if !record.address.is_empty() => join(&record.address, record.port),
+        (_, Some(host)) => join(host, record.port),
+        _ => join(&member.address(), record.port),
+    }
+}
+
+fn secure(member: &Member, instance: &Instance, is_outside: bool) -> (String, Way) {
+    let way = if instance.record().is_ordinary() { Way::Native } else { Way::Proxy };
+    (address(member, instance, is_outside), way)
+}
+
+/// An instance without a proxy of its own is behind that of its host.
+fn ordinary(
+    view: &View,
+    (member, instance): (&Member, &Instance),
+    covered: &BTreeSet<(String, Option<String>)>,
+    is_outside: bool,
+) -> Option<(String, Way)> {
+    instance.record().needs_host_proxy(instance.id(), covered).then_some(())?;
+    Some(match view.services.of_node(instance.node).and_then(|node| node.instance(HOST_PROXY)) {
+        Some(proxy) => (address(member, proxy, is_outside), Way::Proxy),
+        None => (address(member, instance, is_outside), Way::Plain),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::catalog::{RecordChange, RecordKey};
+
+    use super::*;
+    use quorate_catalog::{record::ServiceRecord, testing::view, topics::Touched};
+
+    fn instance(name: &str, id: &str) -> RecordChange {
+        let record = ServiceRecord { name: name.into(), port: 80, ..ServiceRecord::default() };
+        let (owner, key) = (NodeId::from_bytes([11; 16]), RecordKey::service(id).unwrap());
+        RecordChange { owner, key, body: Some(record.encode().unwrap()) }
+    }
+
+    #[test]
+    fn a_client_chooses_from_up_to_256_instances_of_a_host() {
+        let wanted = Wanted { service: "web".into(), only_passing: true, ..Wanted::default() };
+        for count in [256, 257] {
+            let all = (0..count).map(|n| instance("web", &format!("web-{n}")));
+            let all = all.chain([instance(HOST_PROXY, HOST_PROXY)]).collect();
+            let mut view = view(20);
+            view.services.apply(all, 30, |_| None, &mut Touched::default());
+            let (reach, _) = targets(&view, &wanted, false);
+            let proxy = "127.0.0.11:80";
+            assert_eq!((reach.selectors[proxy].len(), reach.weights[proxy]), (256, 256));
+        }
+    }
+}

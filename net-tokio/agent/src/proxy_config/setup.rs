@@ -1,0 +1,371 @@
+//! The services of a proxy, with their certificates, rules and ports.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_catalog::{
+    record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
+    topics::Topic,
+};
+use quorate_proxy::plan::{Instance, PATIENCE_MS, Service, Setup, Sidecar};
+use serde_json::Value;
+use store::access::{Book, Caller, Who};
+use tokio::sync::watch;
+
+use super::{
+    elsewhere,
+    news::{News, Source, follow, rules},
+    sidecar::{self, Defaults},
+    token,
+};
+use crate::{
+    handle::AgentHandle,
+    servers::{StoreError, leaves::LOOK},
+    services::{self, CheckFields, Outcome, Registry, ServiceDefinition, ServiceFields},
+};
+
+/// Time after which the proxy of a host leaves the catalog if it does not listen.
+const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
+
+/// The check that warns if it leaves out services. It does not expire: the other one says whether
+/// the proxy runs.
+const COMPLETE: &str = "quorate-proxy:services";
+const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// What the IDs of Nomad's services begin with.
+const NOMAD: &str = "_nomad-task-";
+
+/// What a proxy is for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wanted {
+    /// All services of this host. Other hosts reach it on this port.
+    Host(u16),
+    /// The registered proxy with this ID.
+    Sidecar(String),
+    /// The service with this name. The proxy has its ports from flags.
+    Service(String),
+}
+
+/// Follows what a proxy needs.
+pub fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setup> {
+    follow(Feed {
+        local: handle.local().changes(),
+        claims: handle.proxies().claims.subscribe(),
+        handle: handle.clone(),
+        caller: caller.clone(),
+        wanted,
+        index: 0,
+        record: None,
+        as_proxy: None,
+        has_begun: false,
+        told: None,
+    })
+}
+
+struct Feed {
+    handle: AgentHandle,
+    caller: Caller,
+    wanted: Wanted,
+    local: watch::Receiver<u64>,
+    claims: watch::Receiver<BTreeMap<String, usize>>,
+    /// That of the rules at the last look.
+    index: u64,
+    /// The registration of a sidecar at the last look.
+    record: Option<ServiceRecord>,
+    /// The last one that was that of a proxy. A sidecar that is deregistered goes on with it, and
+    /// with current intentions: its service may need a while to shut down.
+    as_proxy: Option<ServiceRecord>,
+    /// Whether the agent knows that this proxy runs.
+    has_begun: bool,
+    /// What the check of a host's proxy has got last.
+    told: Option<String>,
+}
+
+impl Source for Feed {
+    type State = Setup;
+
+    async fn look(&mut self) -> Result<Arc<Setup>, String> {
+        self.local.mark_unchanged();
+        self.claims.mark_unchanged();
+        if let Wanted::Sidecar(id) = &self.wanted {
+            self.record =
+                self.handle.local().registry().services().get(id).map(|s| s.record.clone());
+            let kind = self.record.as_ref().and_then(|record| record.extra("Kind"));
+            if kind.is_some_and(|kind| kind == PROXY) {
+                self.as_proxy.clone_from(&self.record);
+            }
+        }
+        self.index = self.handle.changes().index(&Topic::Intentions);
+        let gate = self.handle.access();
+        let who = token::resolve(&self.handle, &self.caller).await?;
+        let roots = gate.roots().await.map_err(|e| e.to_string())?;
+        let root = roots.last().ok_or("the servers have no authority for services yet")?;
+        let (mut setup, optional) = gate.with_book(|book| self.services(book))?;
+        setup.trust_domain.clone_from(&root.domain);
+        setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
+        setup.authorities += &elsewhere::authorities(&self.handle).await;
+        self.certify(&mut setup, &who, &root.id).await;
+        // A proxy cannot work without these, so it keeps the certificates that it has.
+        let needs = |name: &str| setup.host.is_empty() || name == setup.host;
+        if let Some((_, why)) = setup.problems.iter().find(|(name, _)| needs(name)) {
+            return Err(why.clone());
+        }
+        setup.sidecars.retain(|_, sidecar| setup.services.contains_key(&sidecar.service));
+        if !self.has_begun {
+            self.begin().await?;
+            self.has_begun = true;
+        }
+        if !setup.host.is_empty() {
+            self.tell(&setup, &optional).await;
+        }
+        Ok(Arc::new(setup))
+    }
+
+    /// Tokens and certificates change without a signal, so it waits no longer than [`LOOK`].
+    async fn wait(&mut self) {
+        // A host can have hundreds of sidecars. Only its own registration concerns each.
+        let is_new = || match &self.wanted {
+            Wanted::Host(_) => true,
+            Wanted::Service(_) => false,
+            Wanted::Sidecar(id) => {
+                let registry = self.handle.local().registry();
+                registry.services().get(id).map(|s| &s.record) != self.record.as_ref()
+            }
+        };
+        let local = async { while self.local.changed().await.is_ok() && !is_new() {} };
+        tokio::select! {
+            () = local => {}
+            Ok(()) = self.claims.changed(), if matches!(self.wanted, Wanted::Host(_)) => {}
+            () = self.handle.changes().wait(&Topic::Intentions, self.index, LOOK) => {}
+        }
+    }
+}
+
+impl Feed {
+    /// Everything except the certificates, and what [`add_host`] returns.
+    fn services(&self, book: &Book) -> Result<(Setup, BTreeSet<String>), String> {
+        let (info, registry) = (&self.handle.info, self.handle.local().registry());
+        let mut setup = Setup {
+            datacenter: info.label.as_str().to_owned(),
+            address: info.advertise.ip().to_string(),
+            ..Setup::default()
+        };
+        let mut optional = BTreeSet::new();
+        match &self.wanted {
+            Wanted::Service(name) => drop(add(&mut setup, book, name, &Value::Null)),
+            Wanted::Sidecar(id) => {
+                let found = self.as_proxy.as_ref().or(self.record.as_ref());
+                let found = found.ok_or_else(|| format!("no service has the ID {id:?} here"))?;
+                let sidecar = sidecar::read(book, found);
+                let sidecar =
+                    sidecar.ok_or_else(|| format!("the service {id:?} is not a proxy"))?;
+                let service = add(&mut setup, book, given_name(&sidecar), &sidecar.settings);
+                let behind = sidecar.settings["DestinationServiceID"].as_str().unwrap_or_default();
+                if let Some(known) = registry.services().get(behind) {
+                    service.instances.insert(behind.to_owned(), owned(&known.record));
+                }
+                setup.sidecars.insert(id.clone(), sidecar);
+            }
+            Wanted::Host(_) => {
+                let name = format!("{}.node", info.name);
+                add(&mut setup, book, &name, &Value::Null);
+                (setup.host, setup.moved) =
+                    (store::names::key(&name), book.addresses().moved().clone());
+                optional = add_host(&mut setup, book, &registry, &self.claims.borrow());
+            }
+        }
+        Ok((setup, optional))
+    }
+
+    /// Adds the certificates. Services that get none move to the problems.
+    async fn certify(&self, setup: &mut Setup, who: &Who, root: &str) {
+        let (store, gate) = (self.handle.store(), self.handle.access());
+        // Each question can take seconds to fail, so one failure counts for all services.
+        let mut trouble: Option<StoreError> = None;
+        let mut gives_addresses = store.trouble().is_none();
+        for (name, service) in &mut setup.services {
+            let allowed = who.check_identity(&service.name).map_err(|e| e.to_string());
+            let leaf = match (allowed.and_then(|()| fits_certificate(name)), &trouble) {
+                (Err(why), _) => Err(StoreError::Denied(why)),
+                (_, Some(why)) if !store.leaves.has(&service.name) => Err(why.clone()),
+                _ => store.leaves.get(store, (&service.name, root), &self.caller).await,
+            };
+            match leaf {
+                Ok(leaf) => {
+                    (service.key, service.certificate) =
+                        (leaf.key.clone(), leaf.certificate.clone());
+                    // It needs its address before the servers are gone.
+                    gives_addresses = gives_addresses && gate.address(name, true).await.is_ok();
+                }
+                Err(why) => {
+                    setup.problems.insert(name.clone(), why.to_string());
+                    trouble = Some(why).filter(|e| !matches!(e, StoreError::Denied(_))).or(trouble);
+                }
+            }
+        }
+        let left_out = setup.services.extract_if(.., |name, _| setup.problems.contains_key(name));
+        setup.left_out = left_out.map(|(name, service)| (name, service.instances)).collect();
+    }
+
+    /// Lets `quorate why` show on all hosts which services the proxy of this one leaves out,
+    /// except the `optional` ones.
+    async fn tell(&mut self, setup: &Setup, optional: &BTreeSet<String>) {
+        let missing: Vec<_> =
+            setup.problems.iter().filter(|(name, _)| !optional.contains(*name)).collect();
+        let output = match missing.first() {
+            Some((_, why)) => {
+                let names: Vec<&str> = missing.iter().map(|(name, _)| name.as_str()).collect();
+                format!("the proxy leaves out {}: {why}", names.join(", "))
+            }
+            None => String::new(),
+        };
+        if self.told.replace(output.clone()).as_ref() != Some(&output) {
+            let status =
+                if output.is_empty() { CheckStatus::Passing } else { CheckStatus::Warning };
+            // This fails if an operator has removed the check.
+            let _ = self.handle.local().report_ttl(COMPLETE, Outcome { status, output }).await;
+        }
+    }
+
+    /// Notes that this proxy runs.
+    async fn begin(&self) -> Result<(), String> {
+        match &self.wanted {
+            Wanted::Service(_) => Ok(()),
+            Wanted::Sidecar(id) => {
+                let count = |all: &mut BTreeMap<_, _>| *all.entry(id.clone()).or_default() += 1;
+                self.handle.proxies().claims.send_modify(count);
+                Ok(())
+            }
+            Wanted::Host(port) => register(&self.handle, *port).await,
+        }
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        let (Wanted::Sidecar(id), true) = (&self.wanted, self.has_begun) else { return };
+        self.handle.proxies().claims.send_modify(|all| {
+            all.entry(id.clone()).and_modify(|count| *count -= 1);
+            all.retain(|_, count| *count > 0);
+        });
+    }
+}
+
+/// The leader's refusal of such a name would count as a failure for all other services, too.
+fn fits_certificate(name: &str) -> Result<(), String> {
+    match store::names::uri_delimiter(name).or_else(|| name.chars().find(|c| !c.is_ascii())) {
+        Some(c) => Err(format!("a certificate cannot have {c:?} in its name; use another name")),
+        None => Ok(()),
+    }
+}
+
+fn given_name(sidecar: &Sidecar) -> &str {
+    sidecar.settings["DestinationServiceName"].as_str().unwrap_or(&sidecar.service)
+}
+
+/// Adds a service, unless it is there. `settings`: those of its proxy.
+fn add<'a>(setup: &'a mut Setup, book: &Book, name: &str, settings: &Value) -> &'a mut Service {
+    setup.services.entry(store::names::key(name)).or_insert_with(|| {
+        let defaults = Defaults::of(book, name);
+        Service {
+            name: name.to_owned(),
+            rules: rules(book, name),
+            most: defaults.number(settings, "maxinboundconnections").unwrap_or(0),
+            patience_ms: defaults.number(settings, "localconnecttimeoutms").unwrap_or(PATIENCE_MS),
+            ..Service::default()
+        }
+    })
+}
+
+/// An instance with only the unit and the user that its definition names.
+fn owned(record: &ServiceRecord) -> Instance {
+    let connect = record.extra("Connect").unwrap_or_default();
+    let text = |name: &str| connect[name].as_str().unwrap_or_default().to_owned();
+    Instance { unit: text("Unit"), user: text("User"), ..Instance::default() }
+}
+
+/// Adds the services of the whole host. A proxy that was registered over HTTP belongs to whoever
+/// has done that, and one in a file to the process that asks for it by its ID (`claims`).
+/// Returns the services that have only proxies of the first kind. They are added so that their
+/// programs do not count as the host, and need this proxy for nothing but virtual addresses.
+fn add_host(
+    setup: &mut Setup,
+    book: &Book,
+    registry: &Registry,
+    claims: &BTreeMap<String, usize>,
+) -> BTreeSet<String> {
+    let (mut covered, mut foreign) = (BTreeSet::new(), BTreeSet::new());
+    for (id, known) in registry.services() {
+        let Some(sidecar) = sidecar::read(book, &known.record) else { continue };
+        let behind = sidecar.settings["DestinationServiceID"].as_str().map(str::to_owned);
+        covered.insert((sidecar.service.clone(), behind.clone()));
+        if known.source != services::Source::File {
+            foreign.extend(behind.map(|id| (sidecar.service, id)));
+        } else if !claims.contains_key(id) {
+            add(setup, book, given_name(&sidecar), &sidecar.settings);
+            setup.sidecars.insert(id.clone(), sidecar);
+        }
+    }
+    let mut needed: BTreeSet<String> = setup.services.keys().cloned().collect();
+    for (id, services::Service { record, source, .. }) in registry.services() {
+        if !record.is_ordinary() {
+            continue;
+        }
+        let name = store::names::key(&record.name);
+        let is_foreign = foreign.contains(&(name.clone(), id.clone()));
+        if !is_foreign {
+            needed.insert(name);
+        }
+        // Such a port is in the network of an allocation. On the host, somebody else may have it.
+        let port = if is_foreign && id.starts_with(NOMAD) { 0 } else { record.port };
+        // A service sees the proxy's user on a Unix socket, so no client of the API may name one.
+        let socket_path = record.extra("SocketPath").filter(|_| *source == services::Source::File);
+        let socket_path = socket_path.as_ref().and_then(Value::as_str).unwrap_or_default();
+        let listens = record.port > 0 || !socket_path.is_empty();
+        let status = registry.checks_for(id).map(|c| c.shown.status).max();
+        let is_behind = listens && record.needs_host_proxy(id, &covered);
+        let weight = match status {
+            None | Some(CheckStatus::Passing) => record.weights.passing,
+            Some(CheckStatus::Warning) => record.weights.warning,
+            Some(CheckStatus::Critical) => 0,
+        };
+        let instance = Instance {
+            address: record.address.clone(),
+            port,
+            is_offered: is_behind && status != Some(CheckStatus::Critical),
+            weight: is_behind.then(|| u16::try_from(weight).unwrap_or(u16::MAX)),
+            socket_path: socket_path.to_owned(),
+            ..owned(record)
+        };
+        add(setup, book, &record.name, &Value::Null).instances.insert(id.clone(), instance);
+    }
+    setup.services.keys().filter(|name| !needed.contains(*name)).cloned().collect()
+}
+
+/// Tells other hosts where the proxy of this one listens. That stays while the proxy is restarted:
+/// without it, others could take this for a host that has none, and send plain text.
+async fn register(handle: &AgentHandle, port: u16) -> Result<(), String> {
+    let check = CheckFields {
+        name: Some("The proxy of this host listens".into()),
+        tcp: Some(quorate_proxy::plan::join(&handle.info.advertise.ip().to_string(), port)),
+        interval: Some(Duration::from_secs(10)),
+        status: Some("passing".into()),
+        deregister_critical_service_after: Some(GIVEN_UP),
+        ..CheckFields::default()
+    };
+    let complete = CheckFields {
+        id: Some(COMPLETE.into()),
+        name: Some("The proxy has all services of this host".into()),
+        ttl: Some(NEVER),
+        status: Some("passing".into()),
+        ..CheckFields::default()
+    };
+    let (name, port) = (Some(HOST_PROXY.to_owned()), Some(port.into()));
+    let fields =
+        ServiceFields { name, port, checks: vec![check, complete], ..ServiceFields::default() };
+    let service = ServiceDefinition::new(fields).map_err(|e| e.to_string())?;
+    handle.local().register(service, true).await.map_err(|e| e.to_string())
+}

@@ -1,0 +1,159 @@
+//! Reads the registration of a proxy, with the defaults of config entries.
+
+use quorate_catalog::record::{PROXY, ServiceRecord};
+use quorate_proxy::plan::{Address, Destination, PATIENCE_MS, Sidecar, Upstream};
+use serde_json::Value;
+use store::{access::Book, text::fields::plain_name};
+
+/// The field of an object, however its name is written. In files, an object may be in a list.
+fn field<'a>(of: &'a Value, name: &str) -> &'a Value {
+    let fields = of.as_object().or_else(|| of[0].as_object());
+    let found = fields.into_iter().flatten().find(|(key, _)| plain_name(key) == name);
+    found.map_or(&Value::Null, |(_, value)| value)
+}
+
+fn text(value: &Value) -> Option<String> {
+    value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
+}
+
+/// A number above 0. Programs also write it as a text.
+fn number<T: TryFrom<u64>>(value: &Value) -> Option<T> {
+    let number = value.as_u64().or_else(|| value.as_str()?.parse().ok())?;
+    T::try_from(number).ok().filter(|_| number > 0)
+}
+
+/// A host and a port, or a Unix socket. Without a host, it is the loopback address.
+fn address(of: &Value, start: &str) -> Option<Address> {
+    let part = |end: &str| &of[format!("{start}{end}")];
+    let host = || text(part("Address")).unwrap_or_else(|| "127.0.0.1".into());
+    let socket = text(part("SocketPath")).map(|path| (path, 0));
+    socket.or_else(|| Some((host(), number(part("Port"))?)))
+}
+
+/// What config entries say about a service.
+pub(super) struct Defaults<'a> {
+    service: &'a Value,
+    proxy: &'a Value,
+}
+
+impl<'a> Defaults<'a> {
+    pub(super) fn of(book: &'a Book, service: &str) -> Self {
+        let entry = |kind, name| book.config(kind, name).unwrap_or(&Value::Null);
+        Self {
+            service: entry("service-defaults", service),
+            proxy: entry("proxy-defaults", "global"),
+        }
+    }
+
+    /// A setting of the proxy: from its registration, for its service, or for all.
+    pub(super) fn number(&self, settings: &Value, name: &str) -> Option<u32> {
+        let places = [&settings["Config"], self.service, field(self.proxy, "config")];
+        places.into_iter().find_map(|place| number(field(place, name)))
+    }
+
+    /// Longest time in milliseconds until an instance of another service accepts a connection.
+    fn patience(&self, upstream: &Value) -> u32 {
+        let all = field(self.service, "upstreamconfig");
+        let mut overrides = field(all, "overrides").as_array().into_iter().flatten();
+        let own = overrides.find(|one| *field(one, "name") == upstream["DestinationName"]);
+        let places = [Some(&upstream["Config"]), own, Some(field(all, "defaults"))];
+        let mut places = places.into_iter().flatten();
+        places.find_map(|place| number(field(place, "connecttimeoutms"))).unwrap_or(PATIENCE_MS)
+    }
+
+    /// Adds what a registration leaves out.
+    fn complete(&self, settings: &mut Value) {
+        let for_all = field(self.proxy, "config");
+        let for_all = for_all.as_object().or_else(|| for_all[0].as_object());
+        for (name, value) in for_all.into_iter().flatten() {
+            if settings["Config"].is_null() || settings["Config"].is_object() {
+                let own = &mut settings["Config"][name];
+                if own.is_null() {
+                    *own = value.clone();
+                }
+            }
+        }
+        let mut exposed = [self.service, self.proxy].into_iter().map(|e| field(e, "expose"));
+        if let Some(expose) =
+            exposed.find(|e| !e.is_null()).filter(|_| settings["Expose"].is_null())
+        {
+            settings["Expose"] = crate::services::proxy_settings(expose.clone());
+        }
+    }
+}
+
+/// What a registered proxy has to do. `None`: the service is no proxy.
+pub(super) fn read(book: &Book, record: &ServiceRecord) -> Option<Sidecar> {
+    record.extra("Kind").filter(|kind| kind == PROXY)?;
+    let mut settings = record.extra("Proxy").filter(Value::is_object)?;
+    let service = text(&settings["DestinationServiceName"])?;
+    let defaults = Defaults::of(book, &service);
+    defaults.complete(&mut settings);
+    let config = &settings["Config"];
+    let host = text(&config["bind_address"]).unwrap_or_else(|| record.address.clone());
+    let host = if host.is_empty() { "0.0.0.0".to_owned() } else { host };
+    let port = number(&config["bind_port"]).or(Some(record.port).filter(|port| *port > 0));
+    let local = address(&settings, "LocalService");
+    let upstreams = settings["Upstreams"].as_array().into_iter().flatten().filter_map(|one| {
+        let destination = Destination {
+            name: text(&one["DestinationName"])?,
+            is_query: one["DestinationType"] == "prepared_query",
+            datacenter: text(&one["Datacenter"]).unwrap_or_default(),
+        };
+        // A file can have what is refused over HTTP. The default port would be another server.
+        let listen = address(one, "LocalBind").filter(|_| one["DestinationPort"].is_null())?;
+        Some(Upstream { listen, destination, patience_ms: defaults.patience(one) })
+    });
+    Some(Sidecar {
+        service: store::names::key(&service),
+        listen: port.map(|port| (host, port)),
+        local: local.unwrap_or_else(|| ("127.0.0.1".into(), 0)),
+        upstreams: upstreams.collect(),
+        settings,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_registration_counts_before_config_entries() {
+        let mut book = Book::new("dc1");
+        let service = json!({"LocalConnectTimeoutMs": 70, "UpstreamConfig": {
+            "defaults": [{"connect_timeout_ms": 100}],
+            "Overrides": [{"Name": "db", "ConnectTimeoutMs": 200}],
+        }});
+        book.set("acl/config/service-defaults/web", service.to_string().as_bytes());
+        let all =
+            json!({"Config": {"bind_address": "::", "bind_port": 1, "max_inbound_connections": 9}});
+        book.set("acl/config/proxy-defaults/global", all.to_string().as_bytes());
+        let proxy = json!({
+            "DestinationServiceName": "web", "LocalServiceSocketPath": "/run/web.sock",
+            "Config": {"bind_port": "21007"},
+            "Upstreams": [
+                {"DestinationName": "db", "LocalBindPort": 1},
+                {"DestinationName": "mail", "LocalBindPort": 2, "Datacenter": "dc2"},
+                {"DestinationName": "db", "LocalBindPort": 3,
+                    "Config": {"connect_timeout_ms": 300}},
+                {"DestinationName": "without-a-port"},
+                {"DestinationName": "api", "DestinationPort": "admin", "LocalBindPort": 4},
+            ],
+        });
+        let extra = [("Kind", json!(PROXY)), ("Proxy", proxy)];
+        let extra = extra.map(|(name, value)| (name.to_owned(), value.to_string())).to_vec();
+        let got = read(&book, &ServiceRecord { extra, port: 5, ..Default::default() }).unwrap();
+        assert_eq!(got.listen, Some(("::".into(), 21_007)));
+        assert_eq!(got.local, ("/run/web.sock".into(), 0));
+        assert_eq!(
+            got.upstreams.iter().map(|u| u.patience_ms).collect::<Vec<_>>(),
+            [200, 100, 300]
+        );
+        assert_eq!(got.upstreams[1].destination.datacenter, "dc2");
+        let defaults = Defaults::of(&book, "web");
+        assert_eq!(defaults.number(&got.settings, "localconnecttimeoutms"), Some(70));
+        assert_eq!(defaults.number(&got.settings, "maxinboundconnections"), Some(9));
+    }
+}

@@ -1,0 +1,15 @@
+//! The connections between agents, beside gossip.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `remote` keeps a connection to each server that is asked.
+//! - `message` has what agents ask each other, and the answers.
+//! - `link` begins connections and encrypts them.
+//! - `keys` has the keys and certificates for that.
+//! - `failures` remembers why connections fail.
+
+mod failures;
+pub mod keys;
+pub(crate) mod link;
+pub mod message;
+pub(crate) mod remote;

@@ -1,0 +1,127 @@
+//! Why connections between agents fail. What an operator has to repair is in the log, and errors of
+//! commands name it.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_base::connect::is_closed;
+use quorate_certificates::tls::{UNKNOWN_CA, words};
+use tokio::time::Instant;
+
+/// A failure counts for this time, and is logged again after it.
+const LATELY: Duration = Duration::from_secs(60);
+/// Time in which an agent that starts gets its certificate.
+const STARTING: Duration = Duration::from_secs(5);
+/// Number of failures that are remembered.
+const FAILURES: usize = 256;
+
+#[derive(Debug)]
+struct Failure {
+    at: Instant,
+    is_logged: bool,
+}
+
+/// The recent failures, by the address and the reason. The two directions can have different ones.
+type Recent = BTreeMap<(IpAddr, String), Failure>;
+
+/// Why connections have failed lately.
+#[derive(Clone, Debug, Default)]
+pub struct Failures(Arc<Mutex<Recent>>);
+
+impl Failures {
+    fn recent(&self) -> MutexGuard<'_, Recent> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, failure| failure.at.elapsed() < LATELY);
+        all
+    }
+
+    /// Notes that a connection has failed. `what`: the connection.
+    pub fn add(&self, what: &str, with: SocketAddr, e: &io::Error) {
+        let (ip, why) = (with.ip().to_canonical(), words(e));
+        // The network, and an agent that starts or stops, repair themselves.
+        let may_pass = e.kind() == io::ErrorKind::NotFound;
+        let is_lasting = may_pass || e.kind() == io::ErrorKind::InvalidData;
+        if !is_lasting {
+            tracing::debug!("store: {what} failed: {with} error={e}");
+        }
+        if !is_lasting && !is_closed(e) {
+            return;
+        }
+        let mut recent = self.recent();
+        let key = (ip, why.clone());
+        if recent.len() >= FAILURES && !recent.contains_key(&key) {
+            return;
+        }
+        let new = || Failure { at: Instant::now(), is_logged: !is_lasting };
+        let failure = recent.entry(key).or_insert_with(new);
+        if !failure.is_logged && (!may_pass || failure.at.elapsed() >= STARTING) {
+            tracing::warn!("store: {what} failed: {ip} ({why})");
+            failure.is_logged = true;
+        }
+    }
+
+    /// Why connections with this address fail.
+    pub fn with(&self, ip: IpAddr) -> Option<String> {
+        let (ip, recent) = (ip.to_canonical(), self.recent());
+        let with = recent.iter().filter(|((other, _), _)| *other == ip);
+        with.max_by_key(|(_, failure)| failure.at).map(|((_, why), _)| why.clone())
+    }
+
+    /// Whether the agent at this address has shown a certificate from an unknown CA.
+    pub(crate) fn has_unknown_ca(&self, ip: IpAddr) -> bool {
+        let ip = ip.to_canonical();
+        self.recent().keys().any(|(other, why)| *other == ip && why.ends_with(UNKNOWN_CA))
+    }
+
+    /// A connection with this address works.
+    pub fn clear(&self, ip: IpAddr) {
+        self.recent().retain(|(other, _), _| *other != ip.to_canonical());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_reason_is_known_for_a_minute() {
+        let failures = Failures::default();
+        let at = |n| SocketAddr::from(([10, 0, 0, n], 8300));
+        let broken = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
+        failures.add("connection", at(1), &broken("no TLS"));
+        failures.add("connection", at(2), &io::ErrorKind::ConnectionRefused.into());
+        assert_eq!(failures.with(at(1).ip()).as_deref(), Some("no TLS"));
+        assert_eq!(failures.with(at(2).ip()), None);
+        tokio::time::advance(Duration::from_millis(1)).await;
+        failures.add("connection", at(1), &broken("expired"));
+        assert_eq!(failures.with(at(1).ip()).as_deref(), Some("expired"));
+        // Both directions fail, again and again. The log has each reason once.
+        failures.recent().values_mut().for_each(|failure| assert!(failure.is_logged));
+        failures.add("connection", at(1), &broken("no TLS"));
+        assert_eq!(failures.recent().len(), 2);
+        tokio::time::sleep(LATELY).await;
+        assert_eq!(failures.with(at(1).ip()), None);
+        (0..=255).for_each(|n| failures.add("connection", at(n), &broken("no TLS")));
+        failures.add("connection", SocketAddr::from(([10, 0, 1, 1], 1)), &broken("no TLS"));
+        assert_eq!(failures.recent().len(), FAILURES);
+        failures.clear(at(1).ip());
+        assert_eq!(failures.with(at(1).ip()), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_that_starts_has_time_for_its_certificate() {
+        let (failures, at) = (Failures::default(), SocketAddr::from(([10, 0, 0, 1], 8300)));
+        let is_logged = || {
+            failures.add("connection", at, &io::Error::new(io::ErrorKind::NotFound, "none yet"));
+            failures.recent()[&(at.ip(), "none yet".to_owned())].is_logged
+        };
+        assert!(!is_logged() && !is_logged());
+        tokio::time::sleep(STARTING).await;
+        assert!(is_logged());
+    }
+}

@@ -1,0 +1,422 @@
+//! Messages on a connection between two agents. They are encrypted like gossip, or have a checksum.
+//!
+//! Both sides begin with a head: `Qs`, the version of the format, what the connection is for, the
+//! datacenter, and with encryption the ID of a key and random bytes. From protocol version 5 on,
+//! the side that connects adds its node ID. Then messages follow in frames of at most 1 MiB.
+//! A frame has its length, its content, and a tag or checksum. [`store::server`] says what messages
+//! contain.
+
+use std::{io, time::Duration};
+
+use quorate_base::transport::Duplex;
+use quorate_certificates::tls::is_tls;
+use quorate_core::{
+    Label, NodeId,
+    wire::{CHECKSUM_BYTES, Keyring, SALT_BYTES, Salt, StreamCipher, TAG_BYTES, checksum},
+};
+use quorate_host::{
+    net::{SocketOptions, TcpStream},
+    random,
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter},
+    time::timeout,
+};
+
+use crate::rpc::keys::ServerTls;
+
+const MAGIC: [u8; 3] = *b"Qs\x01";
+/// In the head: this side only wants a certificate.
+const APPLIES: u8 = 2;
+/// In the head: this side wants a stream, see [`Purpose::Stream`].
+const STREAMS: u8 = 4;
+/// In the head: it ends with a node ID.
+const NAMED: u8 = 8;
+/// The protocol version from which servers know [`NAMED`].
+pub(crate) const NAMED_SINCE: u8 = 5;
+/// Size of the content of a frame.
+pub(crate) const FRAME_BYTES: usize = 1 << 20;
+/// Bit in the length of a frame: the message goes on in the next one.
+const MORE: u32 = 1 << 31;
+/// Maximum size of a message. Snapshots are the largest ones.
+pub(crate) const MAX_BYTES: usize = 1 << 30;
+/// Time until a connection to a host that does not answer at all is closed.
+const SILENCE: Duration = Duration::from_secs(8);
+/// The same for Raft packets. The election that follows must end before a session is overdue.
+const RAFT_SILENCE: Duration = Duration::from_secs(3);
+/// The same for streams, whose other side may write to a slow disk or to a slow client.
+const PATIENCE: Duration = Duration::from_secs(660);
+/// Time for the heads.
+const HEAD_TIME: Duration = Duration::from_secs(5);
+
+/// The receiving half of a connection.
+pub(crate) struct Reader<R = Box<dyn AsyncRead + Send + Unpin>> {
+    io: BufReader<R>,
+    cipher: Option<StreamCipher>,
+}
+
+/// The sending half of a connection.
+pub(crate) struct Writer<W = Box<dyn AsyncWrite + Send + Unpin>> {
+    io: BufWriter<W>,
+    cipher: Option<StreamCipher>,
+}
+
+pub(crate) fn invalid(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.to_owned())
+}
+
+fn salt() -> io::Result<Salt> {
+    let mut salt = Salt::default();
+    random::fill(&mut salt).map_err(|e| io::Error::other(e.to_string()))?;
+    Ok(salt)
+}
+
+fn head(
+    label: &Label,
+    key: Option<([u8; 4], Salt)>,
+    purpose: Purpose,
+    node: Option<NodeId>,
+) -> Vec<u8> {
+    let text = label.as_str().as_bytes();
+    let mut out = MAGIC.to_vec();
+    let mark = match purpose {
+        Purpose::Certificate => APPLIES,
+        Purpose::Stream => STREAMS,
+        Purpose::Everything | Purpose::Raft => 0,
+    };
+    let mark = mark | node.map_or(0, |_| NAMED);
+    // A label has at most 64 bytes.
+    out.extend([u8::from(key.is_some()) | mark, u8::try_from(text.len()).unwrap_or(0)]);
+    out.extend(text);
+    if let Some((id, salt)) = key {
+        out.extend(id);
+        out.extend(salt);
+    }
+    out.extend(node.iter().flat_map(|id| id.as_bytes()));
+    out
+}
+
+/// Agents that speak with each other: those of a datacenter, or the servers of all datacenters.
+#[derive(Clone, Copy)]
+pub(crate) struct Circle<'a> {
+    pub label: &'a Label,
+    /// `None`: they do not encrypt.
+    pub keys: Option<&'a Keyring>,
+}
+
+/// What the other side's head says.
+struct Head<'a> {
+    circle: Circle<'a>,
+    /// The ID of its key.
+    key: [u8; 4],
+    salt: Salt,
+    purpose: Purpose,
+    node: Option<NodeId>,
+}
+
+/// Reads the other side's head. `allowed`: what it may want.
+async fn read_head<'a, R: AsyncRead + Unpin>(
+    io: &mut R,
+    circles: &[Circle<'a>],
+    allowed: Purpose,
+) -> io::Result<Head<'a>> {
+    let mut start = [0; MAGIC.len() + 2];
+    io.read_exact(&mut start).await?;
+    let [a, b, c, mode, length] = start;
+    if [a, b, c] != MAGIC {
+        return Err(invalid("the other side speaks another protocol, or another version"));
+    }
+    let mut theirs = vec![0; usize::from(length)];
+    io.read_exact(&mut theirs).await?;
+    let circle = circles.iter().find(|c| c.label.as_str().as_bytes() == theirs);
+    let circle = *circle.ok_or_else(|| invalid("the other agent belongs to another datacenter"))?;
+    let is_encrypted = circle.keys.is_some();
+    if allowed == Purpose::Certificate && mode & APPLIES == 0 {
+        // An agent that has just started is about to get one.
+        let why = "it has no certificate, which verify_incoming requires; see auto_encrypt there";
+        return Err(io::Error::new(io::ErrorKind::NotFound, why));
+    }
+    if (mode & 1 == 1) != is_encrypted {
+        return Err(invalid("only one of the two agents is encrypted; check -encrypt on both"));
+    }
+    let (mut key, mut salt) = ([0; 4], [0; SALT_BYTES]);
+    if is_encrypted {
+        io.read_exact(&mut key).await?;
+        io.read_exact(&mut salt).await?;
+    }
+    let mut node = None;
+    if mode & NAMED != 0 {
+        node = Some(NodeId::from_bytes(io.read_u128().await?.to_be_bytes()));
+    }
+    let purpose = if mode & STREAMS != 0 { Purpose::Stream } else { Purpose::Everything };
+    let purpose = if allowed == Purpose::Certificate { allowed } else { purpose };
+    Ok(Head { circle, key, salt, purpose, node })
+}
+
+/// A new connection.
+pub(crate) enum Connection {
+    Plain(TcpStream),
+    Tls(Box<dyn Duplex>),
+}
+
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Requests and packets.
+    Everything,
+    /// Only packets. For the other side, it is the same as [`Purpose::Everything`].
+    Raft,
+    /// This agent wants a certificate. The one that it has may have expired.
+    Certificate,
+    /// The messages are parts of a stream, over which a server answers HTTP requests for snapshots.
+    /// Members know it from protocol version 4 on.
+    Stream,
+}
+
+/// Protects a connection that this side has opened to a server of `datacenter`, if the operator
+/// wants it.
+pub(crate) async fn open(
+    stream: TcpStream,
+    tls: Option<&ServerTls>,
+    datacenter: &str,
+    purpose: Purpose,
+) -> io::Result<Connection> {
+    // If an option cannot be set, the connection still works.
+    let _ = match purpose {
+        Purpose::Stream => stream.set_user_timeout(PATIENCE),
+        Purpose::Raft => stream.set_silence_timeout(RAFT_SILENCE),
+        _ => stream.set_silence_timeout(SILENCE),
+    };
+    let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
+    let (certificates, name) = (&tls.certificates, &tls.server_name(datacenter));
+    let settings = certificates.settings();
+    let opened = match purpose {
+        // Without an authority of the operator, the key of gossip protects the request.
+        Purpose::Certificate if settings.names_authorities() => {
+            certificates.connect_as_stranger(stream, name).await
+        }
+        // The servers of a new cluster need each other to make the authority.
+        Purpose::Everything | Purpose::Raft | Purpose::Stream
+            if settings.verify_outgoing
+                && !(settings.admits_applicants && certificates.are_awaited()) =>
+        {
+            certificates.connect(stream, name).await
+        }
+        _ => return Ok(Connection::Plain(stream)),
+    };
+    let opened = opened.map_err(|e| match e.kind() {
+        io::ErrorKind::UnexpectedEof => invalid("it does not speak TLS; give it a certificate"),
+        _ => e,
+    });
+    opened.map(Connection::Tls)
+}
+
+/// Lets the other side of a stream read as slowly as it likes.
+pub(crate) fn be_patient(socket: &SocketOptions) -> io::Result<()> {
+    socket.set_user_timeout(PATIENCE)
+}
+
+/// Protects a connection that the other side has opened. Also returns whether it may do everything,
+/// or only ask for a certificate. `has_key`: it has to know a key of gossip.
+pub(crate) async fn accept(
+    stream: TcpStream,
+    tls: Option<&ServerTls>,
+    has_key: bool,
+) -> io::Result<(Connection, Purpose)> {
+    let _ = stream.set_silence_timeout(SILENCE);
+    let everything = |stream| Ok((Connection::Plain(stream), Purpose::Everything));
+    let Some(ServerTls { certificates, .. }) = tls else { return everything(stream) };
+    let settings = certificates.settings();
+    if is_tls(&stream).await? {
+        let (stream, is_known) = certificates.accept(stream).await?;
+        let purpose = if is_known { Purpose::Everything } else { Purpose::Certificate };
+        return Ok((Connection::Tls(stream), purpose));
+    }
+    if !settings.verify_incoming || certificates.are_awaited() {
+        return everything(stream);
+    }
+    if settings.admits_applicants && has_key {
+        return Ok((Connection::Plain(stream), Purpose::Certificate));
+    }
+    Err(invalid("it has no TLS, which verify_incoming requires"))
+}
+
+/// Begins a connection that this side has opened. `purpose`: what it is for. `node`: this agent, if
+/// the other side knows [`NAMED_SINCE`].
+pub(crate) async fn begin(
+    connection: Connection,
+    label: &Label,
+    keys: Option<&Keyring>,
+    purpose: Purpose,
+    node: Option<NodeId>,
+) -> io::Result<(Reader, Writer)> {
+    let (mut rd, mut wr) = halves(connection);
+    let own = salt()?;
+    let key = keys.and_then(|keys| keys.keys().next());
+    let exchange = async {
+        wr.write_all(&head(label, key.map(|key| (key.id().0, own)), purpose, node)).await?;
+        wr.flush().await?;
+        read_head(&mut rd, &[Circle { label, keys }], Purpose::Everything).await
+    };
+    let theirs = timeout(HEAD_TIME, exchange).await??.salt;
+    let ciphers = key.map(|key| StreamCipher::pair(key, &own, &theirs));
+    let (outgoing, incoming) = ciphers.unzip();
+    Ok((Reader { io: rd, cipher: incoming }, Writer { io: wr, cipher: outgoing }))
+}
+
+/// Begins a connection that the other side has opened. `circles`: to which it may belong. Returns
+/// the label of its circle and what it wants, too. `purpose`: what it may want. `admit` gets the
+/// label and the node that the other side names, and can refuse it.
+pub(crate) async fn answer<'a, F: Future<Output = io::Result<()>>>(
+    connection: Connection,
+    circles: &[Circle<'a>],
+    purpose: Purpose,
+    admit: impl FnOnce(&'a Label, Option<NodeId>) -> F,
+) -> io::Result<(Reader, Writer, &'a Label, Purpose)> {
+    let (mut rd, mut wr) = halves(connection);
+    let own = salt()?;
+    let exchange = async {
+        let theirs = read_head(&mut rd, circles, purpose).await?;
+        let key = theirs.circle.keys.map(|keys| {
+            let key = keys.keys().find(|key| key.id().0 == theirs.key);
+            key.ok_or_else(|| invalid("the other agent uses an unknown key"))
+        });
+        let key = key.transpose()?;
+        admit(theirs.circle.label, theirs.node).await?;
+        let head =
+            head(theirs.circle.label, key.map(|key| (key.id().0, own)), Purpose::Everything, None);
+        wr.write_all(&head).await?;
+        wr.flush().await?;
+        io::Result::Ok((key, theirs))
+    };
+    let (key, theirs) = timeout(HEAD_TIME, exchange).await??;
+    let ciphers = key.map(|key| StreamCipher::pair(key, &theirs.salt, &own));
+    let (incoming, outgoing) = ciphers.unzip();
+    let (rd, wr) = (Reader { io: rd, cipher: incoming }, Writer { io: wr, cipher: outgoing });
+    Ok((rd, wr, theirs.circle.label, theirs.purpose))
+}
+
+type Halves =
+    (BufReader<Box<dyn AsyncRead + Send + Unpin>>, BufWriter<Box<dyn AsyncWrite + Send + Unpin>>);
+
+fn halves(connection: Connection) -> Halves {
+    match connection {
+        Connection::Plain(stream) => {
+            let (rd, wr) = stream.into_split();
+            (BufReader::new(rd), BufWriter::new(wr))
+        }
+        Connection::Tls(stream) => {
+            let (rd, wr) = tokio::io::split(stream);
+            (BufReader::new(Box::new(rd)), BufWriter::new(Box::new(wr)))
+        }
+    }
+}
+
+impl<W: AsyncWrite + Unpin> Writer<W> {
+    /// Sends a message. It may stay in a buffer until [`Writer::flush`].
+    pub(crate) async fn send(&mut self, mut bytes: Vec<u8>) -> io::Result<()> {
+        let count = bytes.len().div_ceil(FRAME_BYTES).max(1);
+        for n in 0..count {
+            let end = bytes.len().min((n + 1) * FRAME_BYTES);
+            let body = &mut bytes[n * FRAME_BYTES..end];
+            let more = if n + 1 < count { MORE } else { 0 };
+            let length = (u32::try_from(body.len()).unwrap_or(0) | more).to_le_bytes();
+            self.io.write_all(&length).await?;
+            match &mut self.cipher {
+                Some(cipher) => {
+                    let tag = cipher.encrypt(&length, body);
+                    self.io.write_all(body).await?;
+                    self.io.write_all(&tag).await?;
+                }
+                None => {
+                    self.io.write_all(body).await?;
+                    self.io.write_all(&checksum(body)).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
+        self.io.flush().await
+    }
+
+    /// Says that nothing follows.
+    pub(crate) async fn finish(&mut self) -> io::Result<()> {
+        self.io.shutdown().await
+    }
+}
+
+impl<R: AsyncRead + Unpin> Reader<R> {
+    /// Receives the next message. Not cancel safe.
+    pub(crate) async fn receive(&mut self) -> io::Result<Vec<u8>> {
+        self.receive_up_to(MAX_BYTES).await
+    }
+
+    async fn receive_up_to(&mut self, limit: usize) -> io::Result<Vec<u8>> {
+        let mut message = Vec::new();
+        loop {
+            let mut length = [0; 4];
+            self.io.read_exact(&mut length).await?;
+            let number = u32::from_le_bytes(length);
+            let size = (number & !MORE) as usize;
+            if size > FRAME_BYTES || message.len() + size > limit {
+                return Err(invalid("a frame is too large"));
+            }
+            let at = message.len();
+            message.resize(at + size, 0);
+            self.io.read_exact(&mut message[at..]).await?;
+            let is_intact = match &mut self.cipher {
+                Some(cipher) => {
+                    let mut tag = [0; TAG_BYTES];
+                    self.io.read_exact(&mut tag).await?;
+                    cipher.decrypt(&length, &mut message[at..], &tag)
+                }
+                None => {
+                    let mut sum = [0; CHECKSUM_BYTES];
+                    self.io.read_exact(&mut sum).await?;
+                    sum == checksum(&message[at..])
+                }
+            };
+            if !is_intact {
+                return Err(invalid("a frame is damaged"));
+            }
+            if number & MORE == 0 {
+                return Ok(message);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_limit_of_a_message_holds_for_all_its_frames() {
+        let limit = 2 * FRAME_BYTES;
+        let mut writer = Writer { io: BufWriter::new(Vec::new()), cipher: None };
+        for bytes in [limit, limit + 1] {
+            writer.send(vec![7; bytes]).await.unwrap();
+        }
+        writer.flush().await.unwrap();
+        let mut reader = Reader { io: BufReader::new(&writer.io.get_ref()[..]), cipher: None };
+        assert_eq!(reader.receive_up_to(limit).await.unwrap().len(), limit);
+        assert_eq!(
+            reader.receive_up_to(limit).await.unwrap_err().to_string(),
+            "a frame is too large"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_frame_above_1_mib_is_refused_before_it_arrives() {
+        for (bytes, want) in [
+            (1_u32 << 20, io::ErrorKind::UnexpectedEof),
+            ((1 << 20) + 1, io::ErrorKind::InvalidData),
+        ] {
+            let length = bytes.to_le_bytes();
+            let mut reader = Reader { io: BufReader::new(&length[..]), cipher: None };
+            assert_eq!(reader.receive().await.unwrap_err().kind(), want);
+        }
+    }
+}

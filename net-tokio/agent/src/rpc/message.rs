@@ -1,0 +1,275 @@
+//! Messages on the server port: what agents ask each other, and packets between servers.
+//!
+//! A message may grow at its end: older versions skip what follows the part that they know, and
+//! newer ones take the default for what is missing. `ARCHITECTURE.md` has the rules.
+//!
+//! Most requests are for the store, and so is their encoding. Each kind has a number. Up to version
+//! 0.3.0, the store and the agents shared one list of them.
+
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use quorate_certificates::issuer::Application;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use store::{
+    access::Caller,
+    replica::Packet,
+    server::{self, Call},
+};
+
+/// The numbers of messages.
+const PACKET: u32 = 0;
+const REQUEST: u32 = 1;
+
+/// The numbers of requests that are not for the store. The next one is 64: the store continues its
+/// own list.
+const SIGN: u32 = 7;
+const PASS: u32 = 9;
+const HISTORY: u32 = 10;
+
+/// The same for answers.
+const SIGNED: u32 = 10;
+const PASSED: u32 = 13;
+const NO_PATH: u32 = 14;
+const REMEMBERED: u32 = 15;
+
+/// The protocol version since which agents know the requests that are not for the store.
+pub(crate) const SINCE: u8 = 3;
+
+/// What an agent asks a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Something for the store.
+    Store(Call),
+    /// This agent wants a certificate.
+    Sign(Application),
+    /// A question for a datacenter, and whose it is.
+    Pass(Caller, Box<Passed>),
+    /// What the leader remembers of the cluster. `servers/history.rs` knows what that means.
+    History(Bytes),
+}
+
+/// A server's answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// The store's answer. It also has those that refuse a request.
+    Store(server::Response),
+    /// A certificate, and those of all authorities of the cluster, in PEM.
+    Signed(String),
+    /// The answer of a datacenter.
+    Passed(Replied),
+    /// No server of the datacenter can be asked. `false`: nobody knows it.
+    NoPath(bool),
+    /// What the leader remembers.
+    History(Bytes),
+}
+
+/// A question for a datacenter. Its servers answer as if the client had asked them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Passed {
+    /// The datacenter that has to answer.
+    pub datacenter: String,
+    /// What the client wants.
+    pub asked: Asked,
+}
+
+/// A question that agents pass on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Asked {
+    /// Is anybody there?
+    Ping,
+    /// An HTTP request.
+    Http {
+        /// The method.
+        method: String,
+        /// The path with its parameters.
+        target: String,
+        /// Names and values.
+        headers: Vec<(String, String)>,
+        /// The body.
+        body: Bytes,
+    },
+    /// A DNS query.
+    Dns {
+        /// The packet as it has arrived.
+        query: Bytes,
+        /// Whether the client uses TCP.
+        is_tcp: bool,
+        /// The prepared query that it is about, in JSON. Empty: the name says everything.
+        prepared: String,
+        /// Whether the answer should have the addresses for hosts outside.
+        is_outside: bool,
+    },
+}
+
+/// The answer to [`Asked`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Replied {
+    /// Somebody is there.
+    Pong,
+    /// The answer to an HTTP request.
+    Http {
+        /// The status code.
+        status: u16,
+        /// Names and values.
+        headers: Vec<(String, String)>,
+        /// The body.
+        body: Bytes,
+    },
+    /// The answer to a DNS query. Empty: there is none.
+    Dns(Bytes),
+}
+
+impl Asked {
+    /// Whether it does no harm to ask again if the answer is lost.
+    pub(crate) fn can_repeat(&self) -> bool {
+        match self {
+            Self::Http { method, .. } => method == "GET" || method == "HEAD",
+            Self::Ping | Self::Dns { .. } => true,
+        }
+    }
+}
+
+impl Request {
+    /// The first protocol version that knows it.
+    pub fn since(&self) -> u8 {
+        match self {
+            Self::Store(call) => call.request.since(),
+            Self::Sign(_) | Self::Pass(..) | Self::History(_) => SINCE,
+        }
+    }
+}
+
+impl From<Call> for Request {
+    fn from(call: Call) -> Self {
+        Self::Store(call)
+    }
+}
+
+impl From<server::Response> for Response {
+    fn from(response: server::Response) -> Self {
+        Self::Store(response)
+    }
+}
+
+/// What has arrived from the side that has opened a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Received {
+    /// A packet from another server. It has no answer.
+    Packet(Box<Packet>),
+    /// A request with a number, which the answer repeats.
+    Request(u64, Request),
+    /// A request with this number that only newer versions know.
+    UnknownRequest(u64),
+    /// Something else that only newer versions know. They do not expect an answer.
+    Unknown,
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    // Only types without a length cannot be encoded.
+    postcard::to_allocvec(value).unwrap_or_default()
+}
+
+/// Decodes a value, and returns the bytes that follow it.
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
+    postcard::take_from_bytes(bytes).ok()
+}
+
+/// Encodes a packet for another server.
+pub(crate) fn encode_packet(packet: &Packet) -> Vec<u8> {
+    encode(&(PACKET, packet))
+}
+
+/// Encodes a request. The answer has the same number.
+pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
+    let (mut bytes, caller, attempt) = match request {
+        Request::Store(Call { request, caller, attempt }) => {
+            (encode(&(REQUEST, number, request)), caller, attempt.as_ref())
+        }
+        Request::Sign(wanted) => return encode(&(REQUEST, number, SIGN, wanted)),
+        Request::Pass(caller, passed) => (encode(&(REQUEST, number, PASS, passed)), caller, None),
+        Request::History(question) => return encode(&(REQUEST, number, HISTORY, question)),
+    };
+    // Who asks is the default if it is missing.
+    if *caller != Caller::default() || attempt.is_some() {
+        bytes.extend(encode(caller));
+    }
+    if let Some(attempt) = attempt {
+        bytes.extend(encode(attempt));
+    }
+    bytes
+}
+
+/// Decodes what [`encode_packet`] and [`encode_request`] have encoded here or in another version.
+pub(crate) fn decode_message(bytes: &[u8]) -> Received {
+    let received = match decode(bytes) {
+        Some((PACKET, rest)) => decode(rest).map(|(packet, _)| Received::Packet(packet)),
+        Some((REQUEST, rest)) => decode(rest).map(|(number, rest)| match decode_request(rest) {
+            Some(request) => Received::Request(number, request),
+            None => Received::UnknownRequest(number),
+        }),
+        _ => None,
+    };
+    received.unwrap_or(Received::Unknown)
+}
+
+/// Decodes who asks. One that this version cannot tell from others must not be taken for anybody.
+fn decode_caller(bytes: &[u8]) -> Option<(Caller, &[u8])> {
+    if bytes.is_empty() { Some((Caller::default(), bytes)) } else { decode(bytes) }
+}
+
+fn decode_request(bytes: &[u8]) -> Option<Request> {
+    let (kind, rest) = decode(bytes)?;
+    Some(match kind {
+        SIGN => Request::Sign(decode(rest)?.0),
+        PASS => {
+            let (passed, rest) = decode(rest)?;
+            Request::Pass(decode_caller(rest)?.0, passed)
+        }
+        HISTORY => Request::History(decode(rest)?.0),
+        _ => {
+            let (request, rest) = decode(bytes)?;
+            let (caller, rest) = decode_caller(rest)?;
+            let attempt = decode(rest).map(|(attempt, _)| attempt);
+            Request::Store(Call { request, caller, attempt })
+        }
+    })
+}
+
+/// Encodes the answer to the request with this number.
+pub(crate) fn encode_response(number: u64, response: &Response) -> Vec<u8> {
+    match response {
+        // `true` says that something is left out because of the client's rights.
+        Response::Store(server::Response::Filtered(answer)) => encode(&(number, answer, true)),
+        Response::Store(answer) => encode(&(number, answer)),
+        Response::Signed(certificates) => encode(&(number, SIGNED, certificates)),
+        Response::Passed(replied) => encode(&(number, PASSED, replied)),
+        Response::NoPath(is_known) => encode(&(number, NO_PATH, is_known)),
+        Response::History(answer) => encode(&(number, REMEMBERED, answer)),
+    }
+}
+
+/// Decodes an answer, and the number of its request. `None` if not even its number can be read.
+pub(crate) fn decode_response(bytes: &[u8]) -> Option<(u64, Response)> {
+    let (number, rest) = decode(bytes)?;
+    // Servers answer with what the version of the request knows. If one does not, only this
+    // request is in doubt.
+    Some((number, decode_answer(rest).unwrap_or(server::Response::Unknown.into())))
+}
+
+fn decode_answer(bytes: &[u8]) -> Option<Response> {
+    let (kind, rest) = decode(bytes)?;
+    Some(match kind {
+        SIGNED => Response::Signed(decode(rest)?.0),
+        PASSED => Response::Passed(decode(rest)?.0),
+        NO_PATH => Response::NoPath(decode(rest)?.0),
+        REMEMBERED => Response::History(decode(rest)?.0),
+        _ => match decode(bytes)? {
+            (answer, rest) if decode(rest).is_some_and(|(is_filtered, _)| is_filtered) => {
+                server::Response::Filtered(Box::new(answer)).into()
+            }
+            (answer, _) => Response::Store(answer),
+        },
+    })
+}

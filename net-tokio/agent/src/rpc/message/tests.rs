@@ -1,0 +1,160 @@
+//! Messages are encoded as in earlier versions, which the kept examples of the store show, too.
+
+use quorate_core::PROTOCOL_VERSIONS;
+use store::{
+    server::Response as Answered,
+    state::{Answer, Attempt, Name},
+};
+
+use super::*;
+
+/// What each release has written, and the protocol version of its members.
+const KEPT: [(&str, u8); 4] = [
+    (include_str!("../../../../../store/src/formats/0.2.0.txt"), store::versions::RELEASED),
+    (include_str!("../../../../../store/src/formats/0.3.0.txt"), 3),
+    (include_str!("../../../../../store/src/formats/0.4.0.txt"), 4),
+    (include_str!("../../../../../store/src/formats/next.txt"), PROTOCOL_VERSIONS.1),
+];
+
+/// The type, name and encoding of each example, and its protocol version.
+fn kept() -> impl Iterator<Item = (&'static str, &'static str, Vec<u8>, u8)> {
+    let lines = KEPT.iter().flat_map(|(lines, since)| lines.lines().map(|line| (line, *since)));
+    lines.map(|(line, since)| {
+        let [kind, name, hex] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+        let byte = |n| u8::from_str_radix(&hex[n..n + 2], 16).unwrap();
+        (kind, name, (0..hex.len()).step_by(2).map(byte).collect(), since)
+    })
+}
+
+fn asked() -> Vec<Asked> {
+    let headers = vec![("accept".into(), "*/*".into())];
+    let (method, target) = ("PUT".into(), "/v1/kv/a".into());
+    vec![
+        Asked::Ping,
+        Asked::Http { method, target, headers, body: "v".into() },
+        Asked::Dns { query: "q".into(), is_tcp: true, prepared: "{}".into(), is_outside: true },
+    ]
+}
+
+fn replied() -> Vec<Replied> {
+    let headers = vec![("x-consul-index".into(), "7".into())];
+    vec![
+        Replied::Pong,
+        Replied::Http { status: 200, headers, body: "true".into() },
+        Replied::Dns("r".into()),
+    ]
+}
+
+/// Those that are not for the store, in the order of the examples.
+fn requests() -> Vec<Request> {
+    let names = vec!["localhost".to_owned()];
+    let pass = |asked| {
+        Request::Pass(Caller::Anybody, Box::new(Passed { datacenter: "dc2".into(), asked }))
+    };
+    let mut all = vec![Request::Sign(Application { key: vec![7], names, is_server: true })];
+    all.extend(asked().into_iter().map(pass));
+    all.push(Request::History("question".into()));
+    all
+}
+
+fn responses() -> Vec<Response> {
+    let mut all = vec![Response::Signed("pem".into()), Response::NoPath(true)];
+    all.extend(replied().into_iter().map(Response::Passed));
+    all.push(Response::History("answer".into()));
+    all
+}
+
+#[test]
+fn every_message_is_encoded_as_in_earlier_versions() {
+    let (mut own_requests, mut own_responses) = (Vec::new(), Vec::new());
+    let (mut all_asked, mut all_replied) = (Vec::new(), Vec::new());
+    for (kind, name, bytes, since) in kept() {
+        let message = |head: &[u8]| [head, &bytes[..]].concat();
+        match kind {
+            "Request" => {
+                let message = message(&[1, 0xac, 2]);
+                let Received::Request(300, request) = decode_message(&message) else {
+                    panic!("{name}")
+                };
+                assert_eq!(encode_request(300, &request), message, "{name}");
+                assert_eq!(request.since(), since, "{name}");
+                let is_own = !matches!(request, Request::Store(_));
+                own_requests.extend(is_own.then_some(request));
+            }
+            "Response" => {
+                let message = message(&[0xac, 2]);
+                let (number, response) = decode_response(&message).unwrap();
+                assert_eq!(encode_response(number, &response), message, "{name}");
+                assert!(name == "Unknown" || response != Answered::Unknown.into(), "{name}");
+                let is_own = !matches!(response, Response::Store(_));
+                own_responses.extend(is_own.then_some(response));
+            }
+            "Message" => match decode_message(&bytes) {
+                Received::Packet(packet) => assert_eq!(encode_packet(&packet), bytes),
+                Received::Request(n, request) => assert_eq!(encode_request(n, &request), bytes),
+                other => panic!("{name}: {other:?}"),
+            },
+            "Asked" => all_asked.push(decode(&bytes).unwrap().0),
+            "Replied" => all_replied.push(decode(&bytes).unwrap().0),
+            _ => {}
+        }
+    }
+    assert_eq!((own_requests, own_responses), (requests(), responses()));
+    assert_eq!((all_asked, all_replied), (asked(), replied()));
+}
+
+fn leave() -> Request {
+    Request::Store(server::Request::Leave.into())
+}
+
+#[test]
+fn what_a_newer_version_sends_costs_nobody_else_an_answer() {
+    let mut bytes = encode_request(300, &leave());
+    assert_eq!(decode_message(&bytes), Received::Request(300, leave()));
+    // Who asks, and something that is not known yet.
+    bytes.extend([0, 7, 7]);
+    assert_eq!(decode_message(&bytes), Received::Request(300, leave()));
+    // A caller that this version cannot tell from others.
+    let end = bytes.len() - 3;
+    bytes[end] = 1;
+    assert_eq!(decode_message(&bytes), Received::UnknownRequest(300));
+    let unknown = encode(&(1_u8, 300_u64, 99_u8));
+    assert_eq!(decode_message(&unknown), Received::UnknownRequest(300));
+    let unknown = encode(&(99_u8, 300_u64));
+    assert_eq!(decode_message(&unknown), Received::Unknown);
+    let done = Response::Store(Answered::Done);
+    let mut answer = encode_response(300, &done);
+    assert_eq!(decode_response(&answer), Some((300, done.clone())));
+    answer.push(7);
+    assert_eq!(decode_response(&answer), Some((300, done)));
+    let unknown = encode(&(300_u64, 99_u8));
+    assert_eq!(decode_response(&unknown), Some((300, Answered::Unknown.into())));
+}
+
+#[test]
+fn an_answer_says_that_it_is_filtered_and_version_0_3_0_reads_the_rest() {
+    let answer = Answered::Answer(5, Answer::Names(vec!["a".into()]));
+    let filtered = Response::Store(Answered::Filtered(Box::new(answer.clone())));
+    let mut bytes = encode_response(300, &filtered);
+    assert_eq!(decode(&bytes).map(|(read, _)| read), Some((300_u64, answer)));
+    assert_eq!(decode_response(&bytes), Some((300, filtered.clone())));
+    bytes.push(7);
+    assert_eq!(decode_response(&bytes), Some((300, filtered)));
+}
+
+#[test]
+fn who_asks_and_an_attempt_follow_what_older_versions_read() {
+    let name = Name { writer: u64::MAX, number: 300, open: 299 };
+    let attempt = Some(Attempt { name, term: 5, doubts: 1, known: 1000 });
+    let call = |attempt| Call { attempt, ..server::Request::Leave.into() };
+    let (short, long) = (leave(), Request::Store(call(attempt)));
+    let bytes = encode_request(300, &long);
+    assert_eq!(decode_message(&bytes), Received::Request(300, long));
+    let rest = bytes.strip_prefix(&encode_request(300, &short)[..]).unwrap();
+    assert_eq!(decode_caller(rest).unwrap().0, Caller::Anybody);
+    let [Request::Sign(_), Request::Pass(_, ping), ..] = &requests()[..] else { panic!() };
+    let bytes = encode_request(300, &Request::Pass(Caller::new("secret"), ping.clone()));
+    let known = encode_request(300, &Request::Pass(Caller::Anybody, ping.clone()));
+    let rest = bytes.strip_prefix(&known[..]).unwrap();
+    assert_eq!(decode_caller(rest).unwrap().0, Caller::new("secret"));
+}

@@ -1,0 +1,317 @@
+//! Connections to other servers. There is one to each for all requests at the same time, and one
+//! between servers for their packets.
+
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use quorate_base::task;
+use quorate_catalog::view::View;
+use quorate_certificates::issuer::Application;
+use quorate_core::NodeId;
+use quorate_host::net::TcpStream;
+use store::{
+    replica::{Packet, TICK},
+    server,
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, sleep, timeout},
+};
+
+use crate::rpc::{
+    keys::Keys,
+    link::{self, Purpose, Reader, Writer},
+    message::{Request, Response, decode_response, encode_packet, encode_request},
+};
+
+/// Timeout for opening a connection.
+const CONNECT_TIME: Duration = Duration::from_secs(2);
+/// Time between two looks at the addresses of a connection.
+const LOOK: Duration = Duration::from_millis(200);
+/// Time for a certificate.
+const ANSWER_TIME: Duration = Duration::from_secs(5);
+/// Number of requests that wait to be sent on one connection.
+const QUEUE: usize = 1024;
+/// Number of packets that wait to be sent on one connection.
+const PACKETS: usize = 4096;
+
+/// The two ends of a connection to a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    server: NodeId,
+    /// This agent's own address, by which the others know it.
+    own: Option<IpAddr>,
+    to: SocketAddr,
+}
+
+impl Route {
+    /// The current route. `None` if no such server is known.
+    pub(crate) fn of(view: &View, server: NodeId) -> Option<Self> {
+        let to = view.by_id(server).and_then(View::server_addr)?;
+        Some(Self { server, own: view.local().map(|m| m.record.addr.ip()), to })
+    }
+
+    /// Returns when one of the two has another address. The connection is dead then, but the system
+    /// takes seconds to notice that.
+    pub(crate) async fn changed(&self, view: &ArcSwap<View>) {
+        while Self::of(&view.load(), self.server).as_ref() == Some(self) {
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Opens a connection. Notes why it fails.
+    pub(crate) async fn connect(
+        &self,
+        view: &ArcSwap<View>,
+        keys: &Keys,
+        purpose: Purpose,
+    ) -> io::Result<(Reader, Writer)> {
+        let to = self.to;
+        let (view_now, ring) = (view.load_full(), keys.get());
+        let label = &view_now.label;
+        let datacenter = view_now.by_id(self.server).map_or("", |m| view_now.datacenter(m));
+        let server = view_now.by_id(self.server);
+        let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NAMED_SINCE);
+        let node = reads_id.then_some(view_now.local_id);
+        let opened = async {
+            let stream = timeout(CONNECT_TIME, TcpStream::connect_from(to, self.own)).await??;
+            let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
+            link::begin(connection, label, ring.as_ref(), purpose, node).await
+        };
+        let opened = tokio::select! {
+            opened = opened => opened,
+            () = self.changed(view) => Err(io::Error::other("an address has changed")),
+        };
+        match &opened {
+            Ok(_) => keys.failures.clear(to.ip()),
+            Err(e) => keys.failures.add("connection to server", to, e),
+        }
+        opened
+    }
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to.fmt(f)
+    }
+}
+
+type Waiting = (Request, oneshot::Sender<Response>);
+
+/// A connection for requests.
+struct Link {
+    requests: mpsc::Sender<Waiting>,
+    opened: Instant,
+    /// Ends it at once.
+    close: oneshot::Sender<()>,
+}
+
+/// The connections for requests to other servers.
+pub struct Links {
+    view: Arc<ArcSwap<View>>,
+    keys: Keys,
+    open: Mutex<BTreeMap<NodeId, Link>>,
+}
+
+impl Links {
+    pub fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
+        Self { view, keys, open: Mutex::new(BTreeMap::new()) }
+    }
+
+    pub const fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    pub const fn view(&self) -> &Arc<ArcSwap<View>> {
+        &self.view
+    }
+
+    fn existing(&self, server: NodeId) -> Option<mpsc::Sender<Waiting>> {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.get(&server).map(|link| link.requests.clone()).filter(|link| !link.is_closed())
+    }
+
+    /// Sends a request. `None`: it was not sent. If the connection breaks, the receiver fails.
+    pub async fn send(
+        &self,
+        server: NodeId,
+        request: Request,
+    ) -> Option<oneshot::Receiver<Response>> {
+        let (tx, rx) = oneshot::channel();
+        let link = match self.existing(server) {
+            Some(link) => link,
+            None => self.open(server).await?,
+        };
+        link.send((request, tx)).await.ok()?;
+        Some(rx)
+    }
+
+    /// Ends the connection to a server. The next request opens another one.
+    pub fn close(&self, server: NodeId) {
+        let link = self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&server);
+        // It may have ended already.
+        let _ = link.map(|link| link.close.send(()));
+    }
+
+    /// Lets the next request open another connection, unless the present one is younger than `age`.
+    /// Requests on the present one still get their answers, if it was only slow.
+    pub fn replace(&self, server: NodeId, age: Duration) {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.retain(|id, link| *id != server || link.opened.elapsed() < age);
+    }
+
+    /// Sends a request for a certificate, on a connection of its own.
+    pub async fn apply(&self, server: NodeId, application: Application) -> io::Result<Response> {
+        let gone = || io::Error::other("it is no server any more");
+        let route = Route::of(&self.view.load(), server).ok_or_else(gone)?;
+        let (mut rd, mut wr) = route.connect(&self.view, &self.keys, Purpose::Certificate).await?;
+        wr.send(encode_request(1, &Request::Sign(application))).await?;
+        wr.flush().await?;
+        let answer = timeout(ANSWER_TIME, rd.receive()).await??;
+        let unknown = server::Response::Unknown.into();
+        Ok(decode_response(&answer).map_or(unknown, |(_, response)| response))
+    }
+
+    async fn open(&self, server: NodeId) -> Option<mpsc::Sender<Waiting>> {
+        let route = Route::of(&self.view.load(), server)?;
+        let (rd, wr) = route.connect(&self.view, &self.keys, Purpose::Everything).await.ok()?;
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.retain(|_, link| !link.requests.is_closed());
+        // Another request may have opened one in the meantime.
+        let link = open.entry(server).or_insert_with(|| {
+            let ((requests, rx), (close, closed)) = (mpsc::channel(QUEUE), oneshot::channel());
+            let view = Arc::clone(&self.view);
+            let outdated = async move {
+                tokio::select! {
+                    () = route.changed(&view) => {}
+                    Ok(()) = closed => {}
+                }
+            };
+            task::spawn(run(rd, wr, rx, outdated));
+            Link { requests, opened: Instant::now(), close }
+        });
+        Some(link.requests.clone())
+    }
+}
+
+/// Sends requests and receives answers, until the connection breaks or nobody needs it.
+/// `outdated` returns when it is dead.
+async fn run(
+    mut rd: Reader,
+    mut wr: Writer,
+    mut requests: mpsc::Receiver<Waiting>,
+    outdated: impl Future<Output = ()>,
+) {
+    let waiting = Mutex::new(BTreeMap::<u64, oneshot::Sender<Response>>::new());
+    let receive = async {
+        while let Some((number, response)) =
+            rd.receive().await.ok().and_then(|bytes| decode_response(&bytes))
+        {
+            let reply = waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+            // The client may have gone.
+            reply.into_iter().for_each(|reply| drop(reply.send(response.clone())));
+        }
+    };
+    let send = async {
+        let mut number = 0;
+        while let Some(mut next) = requests.recv().await {
+            loop {
+                number += 1;
+                let (request, reply) = next;
+                waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(number, reply);
+                wr.send(encode_request(number, &request)).await?;
+                match requests.try_recv() {
+                    Ok(more) => next = more,
+                    Err(_) => break,
+                }
+            }
+            wr.flush().await?;
+        }
+        // Another connection has replaced this one.
+        let is_needed = || {
+            let waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            waiting.values().any(|reply| !reply.is_closed())
+        };
+        while is_needed() {
+            sleep(LOOK).await;
+        }
+        io::Result::Ok(())
+    };
+    // Whoever waits for an answer then learns that the connection is gone.
+    tokio::select! {
+        () = receive => {}
+        _ = send => {}
+        () = outdated => {}
+    }
+}
+
+/// The connections for packets to other servers.
+pub(crate) struct Peers {
+    view: Arc<ArcSwap<View>>,
+    keys: Keys,
+    links: BTreeMap<NodeId, mpsc::Sender<Box<Packet>>>,
+}
+
+impl Peers {
+    pub(crate) const fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
+        Self { view, keys, links: BTreeMap::new() }
+    }
+
+    /// Ends the connections to all other servers than these.
+    pub(crate) fn retain(&mut self, is_server: impl Fn(&NodeId) -> bool) {
+        self.links.retain(|id, _| is_server(id));
+    }
+
+    /// Sends a packet. It is lost if the connection is slow or broken.
+    pub(crate) fn send(&mut self, to: NodeId, packet: Box<Packet>) {
+        let link = self.links.entry(to).or_insert_with(|| {
+            let (tx, rx) = mpsc::channel(PACKETS);
+            task::spawn(feed(Arc::clone(&self.view), self.keys.clone(), to, rx));
+            tx
+        });
+        let _ = link.try_send(packet);
+    }
+}
+
+/// Sends packets to a server. Opens the connection again if it breaks.
+async fn feed(
+    view: Arc<ArcSwap<View>>,
+    keys: Keys,
+    to: NodeId,
+    mut packets: mpsc::Receiver<Box<Packet>>,
+) {
+    while let Some(mut packet) = packets.recv().await {
+        let Some(route) = Route::of(&view.load(), to) else { continue };
+        let Ok((_rd, mut wr)) = route.connect(&view, &keys, Purpose::Raft).await else {
+            sleep(2 * TICK).await;
+            while packets.try_recv().is_ok() {}
+            continue;
+        };
+        let sent = async {
+            loop {
+                wr.send(encode_packet(&packet)).await?;
+                while let Ok(more) = packets.try_recv() {
+                    wr.send(encode_packet(&more)).await?;
+                }
+                wr.flush().await?;
+                match packets.recv().await {
+                    Some(next) => packet = next,
+                    None => return Ok(()),
+                }
+            }
+        };
+        let sent: io::Result<()> = tokio::select! {
+            sent = sent => sent,
+            () = route.changed(&view) => Ok(()),
+        };
+        if let Err(e) = sent {
+            tracing::debug!("store: connection to server lost: {route} error={e}");
+        }
+    }
+}

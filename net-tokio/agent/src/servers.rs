@@ -1,0 +1,424 @@
+//! The replicated store in an agent: keys and values, sessions and locks.
+//!
+//! Every agent takes every request. `Store` passes it to the leader, through a connection to its
+//! server port if the leader is another agent.
+//!
+//! - `leader_client` asks the leader, and repeats what is in doubt. `writes` has the names of writes.
+//! - `hand_over` lets another server lead, before this one stops and during an upgrade.
+//! - `server` runs the server of this agent, which is in [`store::server`].
+//! - `disk` writes in the background, many changes at a time.
+//! - `datacenters` passes questions to other datacenters.
+//! - `listener` accepts connections of other agents.
+//! - `history` compares what this agent remembers with the leader.
+//! - `sign` signs certificates for agents. `leaves` has those of the services of this one.
+//! - `stats` has the metrics.
+//! - `stream` lets servers answer requests for snapshots.
+//! - `tokens` copies tokens from another datacenter.
+//! - `trust` accepts certificates that other datacenters have issued.
+//! - [`access`] decides who may do what. `login` asks other systems whose tokens these are.
+
+pub mod access;
+mod datacenters;
+mod disk;
+#[cfg(feature = "fuzzing")]
+pub mod fuzz_tests;
+mod hand_over;
+mod history;
+mod leader_client;
+pub mod leaves;
+mod listener;
+pub mod login;
+mod server;
+mod sign;
+mod stats;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod tokens;
+mod trust;
+mod writes;
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use quorate_catalog::view::View;
+use quorate_certificates::service;
+use quorate_core::NodeId;
+use store::{
+    access::Caller,
+    manage::{Manage, Managed, Proof, Question},
+    replica::{Ack, Position},
+    server::{Call, Request, Response},
+    state::{Answer, Command, Outcome, Query, SessionId},
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    catalog::history::History,
+    rpc::{keys::Keys, remote::Links},
+};
+use leader_client::Attempt;
+use login::Logins;
+use tokens::{Keeper, UNKNOWN_TOKEN};
+use writes::Writes;
+
+pub use datacenters::{Answers, Datacenter, Datacenters};
+pub use server::{NODE_CHECK, StoreParts, StoreServer};
+pub use server::{channel, start};
+pub(crate) use stats::{Metric, StoreStats, Summary, Value};
+
+pub(crate) use tokens::Copied;
+
+/// Time that a request waits for a new leader, if one can be elected.
+const LEADER_TIME: Duration = Duration::from_secs(7);
+/// Time that a write may take.
+const WRITE_TIME: Duration = Duration::from_secs(15);
+/// Time that a copy of everything may take.
+const SNAPSHOT_TIME: Duration = Duration::from_secs(600);
+/// Time for a server to leave the log.
+const LEAVE_TIME: Duration = Duration::from_secs(3);
+/// Time for a server to answer where its log ends.
+pub(crate) const LOG_END_TIME: Duration = Duration::from_secs(2);
+/// Time between two looks at who leads.
+const LOOK: Duration = Duration::from_millis(20);
+
+/// Why a request to the store failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// There is no leader, and the text says why.
+    #[error("No cluster leader: {0}")]
+    NoLeader(String),
+    /// A write may have been carried out.
+    #[error(
+        "the leader did not confirm this write: it may have been carried out or not; read the key \
+         before you repeat it"
+    )]
+    Unknown,
+    /// The client lacks a right. The text says which one.
+    #[error("{0}")]
+    Denied(String),
+    /// Too many writes wait.
+    #[error("too many writes are waiting for the servers' disks; try again")]
+    Busy,
+    /// The leader cannot write. Its name and the reason.
+    #[error("the leader {0} cannot write to its disk: {1}")]
+    Disk(String, String),
+    /// Nobody knows the datacenter.
+    #[error("No path to datacenter")]
+    NoDatacenter,
+    /// A datacenter does not answer, or no server of this one can ask it.
+    #[error("the datacenter {0} cannot be reached; see 'members -wan' and the log of a server")]
+    CutOff(String),
+    /// No server of this datacenter can ask the other one.
+    #[error("no server of this datacenter answers, and only they can ask {0}")]
+    NoServer(String),
+    /// Some servers do not know the request. Their names.
+    #[error("these servers are too old for this request: {0}; upgrade them, and try again")]
+    Upgrade(String),
+}
+
+/// How to read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reading {
+    /// Any server may answer. It may miss the latest writes.
+    pub is_stale: bool,
+    /// Wait until the answer has changed after this index, but no longer than this.
+    pub blocking: Option<(u64, Duration)>,
+}
+
+/// A request to the server in this process.
+pub type LocalRequest = (Call, oneshot::Sender<Response>);
+
+/// The store as every agent sees it.
+pub struct Store {
+    view: Arc<ArcSwap<View>>,
+    /// The server in this process, if it is one.
+    server: Option<mpsc::Sender<LocalRequest>>,
+    /// Whether that server still reads its file.
+    is_reading: AtomicBool,
+    /// What that server can confirm to the leader.
+    ack: Mutex<Option<Ack>>,
+    links: Links,
+    /// The servers of all datacenters, if this agent is one of them.
+    datacenters: Option<Arc<Datacenters>>,
+    logins: Logins,
+    /// The certificates of services.
+    pub leaves: leaves::Leaves,
+    /// The domain of DNS names.
+    domain: String,
+    /// Whom to ask about unknown tokens.
+    keeper: Mutex<Keeper>,
+    writes: Writes,
+    /// What has changed in the cluster.
+    history: Arc<History>,
+    /// For the metrics.
+    pub stats: Arc<StoreStats>,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").finish_non_exhaustive()
+    }
+}
+
+impl Store {
+    /// `server`: the way to the one in this process, for which [`start`] gets the other side.
+    pub fn new(
+        links: Links,
+        history: Arc<History>,
+        server: Option<mpsc::Sender<LocalRequest>>,
+        datacenters: Option<Arc<Datacenters>>,
+        domain: String,
+    ) -> Self {
+        Self {
+            history,
+            domain,
+            leaves: leaves::Leaves::default(),
+            view: Arc::clone(links.view()),
+            links,
+            is_reading: AtomicBool::new(server.is_some()),
+            server,
+            datacenters,
+            ack: Mutex::default(),
+            logins: Logins::default(),
+            keeper: Mutex::default(),
+            writes: Writes::default(),
+            stats: Arc::default(),
+        }
+    }
+
+    /// The server in this process, once it has read its file.
+    fn server(&self) -> Option<&mpsc::Sender<LocalRequest>> {
+        self.server.as_ref().filter(|_| !self.is_reading.load(Ordering::Relaxed))
+    }
+
+    /// Sets what the server in this process can confirm. It must be set before a packet leaves that
+    /// says something else.
+    fn set_ack(&self, ack: Option<Ack>) {
+        *self.ack.lock().unwrap_or_else(PoisonError::into_inner) = ack;
+    }
+
+    /// Why this agent reaches no other one, or not the leader, if it knows.
+    pub fn trouble(&self) -> Option<String> {
+        self.history.trouble(&self.view.load())
+    }
+
+    /// The current keys for traffic between agents.
+    pub const fn keys(&self) -> &Keys {
+        self.links.keys()
+    }
+
+    /// Writes a command. Returns its index and its result.
+    pub async fn write(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<(u64, Outcome), StoreError> {
+        let operations = if let Command::Keys(ops) = &command { ops.len() } else { 0 };
+        match self.ask_leader(caller, Request::Write(command), WRITE_TIME).await? {
+            Response::Written(index, mut outcome) => {
+                // Version 0.3.0 takes the name for one more.
+                if let Outcome::Found(found) = &mut outcome {
+                    found.truncate(operations);
+                }
+                Ok((index, outcome))
+            }
+            _ => Err(StoreError::Unknown),
+        }
+    }
+
+    /// Renews a session. Returns `false` if it is about to end.
+    pub async fn renew(&self, caller: &Caller, session: SessionId) -> Result<bool, StoreError> {
+        let response = self.ask_leader(caller, Request::Renew(session), WRITE_TIME).await?;
+        Ok(response != Response::SessionEnds)
+    }
+
+    /// Reads. Returns the index of the last change, the answer, and whether something is left out
+    /// because of the caller's rights. Servers of version 0.3.0 do not say the latter.
+    pub async fn query(
+        &self,
+        caller: &Caller,
+        query: Query,
+        reading: Reading,
+    ) -> Result<(u64, Answer, bool), StoreError> {
+        let is_stale = reading.is_stale;
+        if let Some((index, time)) = reading.blocking {
+            let (query, after) = (query.clone(), Some(index));
+            let request = Request::Query { query, is_stale, after, time, ack: None };
+            if let Ok(answer) = timeout(time, self.read(caller, request, time)).await {
+                return answer;
+            }
+        }
+        let time = if query == Query::Snapshot { SNAPSHOT_TIME } else { WRITE_TIME };
+        let request = Request::Query { query, is_stale, after: None, time, ack: None };
+        self.read(caller, request, time).await
+    }
+
+    async fn read(
+        &self,
+        caller: &Caller,
+        request: Request,
+        time: Duration,
+    ) -> Result<(u64, Answer, bool), StoreError> {
+        let is_stale = matches!(request, Request::Query { is_stale: true, .. });
+        let call = || Call { caller: caller.clone(), ..request.clone().into() };
+        if let Some(server) = self.any_server().filter(|_| is_stale)
+            && let Attempt::Answered(response) = self.attempt(server, call(), time, false).await
+            && let Some(answer) = answered(response)
+        {
+            return Ok(answer);
+        }
+        let response = self.ask_leader(caller, request, time).await?;
+        let none = || StoreError::NoLeader("the leader does not answer reads".into());
+        answered(response).ok_or_else(none)
+    }
+
+    /// Sends a request of the HTTP API to the leader, which answers it. The index is that of its
+    /// state.
+    pub async fn manage(
+        &self,
+        caller: &Caller,
+        request: Manage,
+    ) -> Result<(u64, Managed), StoreError> {
+        match self.ask_leader(caller, Request::Manage(Box::new(request)), WRITE_TIME).await? {
+            Response::Managed(index, managed) => Ok((index, managed)),
+            _ => Err(StoreError::Unknown),
+        }
+    }
+
+    /// Removes a server from the log.
+    pub async fn remove_server(&self, caller: &Caller, server: NodeId) -> Result<(), StoreError> {
+        self.ask_leader(caller, Request::Remove(server), WRITE_TIME).await.map(drop)
+    }
+
+    /// Sends a request to the server in this process.
+    pub async fn ask_self(&self, call: impl Into<Call>) -> Option<Response> {
+        let call = call.into();
+        let Call { request: Request::Manage(asked), caller, attempt } = call else {
+            return self.hand_in(call).await;
+        };
+        self.copy_before(&asked).await;
+        let mut proof = None;
+        // A login method may change in the meantime.
+        for _ in 0..3 {
+            let request = Manage { proof: proof.take(), ..(*asked).clone() };
+            let request = Request::Manage(Box::new(request));
+            match self.hand_in(Call { request, caller: caller.clone(), attempt }).await? {
+                Response::Ask(question) => match self.find_out(*question).await {
+                    Ok(found) => proof = Some(found),
+                    Err(e) => return Some(Response::Managed(0, Managed::failed(e))),
+                },
+                Response::AskPrimary(name) => {
+                    // A server there may ask this one, but not about the same.
+                    let answer = Box::pin(self.ask_primary(&caller, &name, &asked)).await;
+                    // The client may use here at once what it has created.
+                    self.follow_change(&caller, &name, &asked.path).await;
+                    return Some(answer);
+                }
+                Response::Denied(why) if why == UNKNOWN_TOKEN => {
+                    if !self.learn_token(&caller).await {
+                        return Some(Response::Denied(why));
+                    }
+                }
+                response => return Some(response),
+            }
+        }
+        Some(Response::Busy)
+    }
+
+    /// Answers what the store cannot know.
+    async fn find_out(&self, question: Question) -> Result<Proof, String> {
+        match question {
+            Question::Login(question) => {
+                let proof = self.logins.answer(question).await?;
+                Ok(Proof::Login(Box::new(proof)))
+            }
+            Question::Sign(order) => {
+                service::make(order, &self.domain).map(|made| Proof::Made(Box::new(made)))
+            }
+        }
+    }
+
+    async fn hand_in(&self, call: Call) -> Option<Response> {
+        let (tx, rx) = oneshot::channel();
+        self.server()?.send((call, tx)).await.ok()?;
+        // It may have been carried out before the server stopped.
+        Some(rx.await.unwrap_or(Response::Unknown))
+    }
+
+    /// Takes this server out of the log, so that the others do not count it any more. Gives up
+    /// after a few seconds if they cannot agree on that.
+    pub async fn leave(&self) {
+        self.retire().await;
+        let own = self.view.load().local_id;
+        let end = Instant::now() + LEAVE_TIME;
+        let is_needed = || self.view.load().is_needed();
+        while self.server().is_some() && is_needed() && Instant::now() < end {
+            self.ask_self(Request::Leave).await;
+            let leader = self.view.load().lead().map(|(node, _)| node).filter(|l| *l != own);
+            if let Some(leader) = leader {
+                self.attempt(leader, Request::Remove(own).into(), LEAVE_TIME, true).await;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Another server that is alive and has data that this one lacks. If there are several, the one
+    /// with the newest data.
+    pub async fn newer_server(&self) -> Option<NodeId> {
+        let view = self.view.load_full();
+        let mut newest = None;
+        let own = std::iter::once(view.local_id);
+        let others = view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id);
+        for server in own.chain(others) {
+            if let Some((end, _)) = self.log_end(server).await
+                && newest.is_none_or(|(newest, _)| end > newest)
+            {
+                newest = Some((end, server));
+            }
+        }
+        newest.map(|(_, server)| server).filter(|server| *server != view.local_id)
+    }
+
+    /// The last entry in the log of a server, and how long it took to answer. `None`: no answer.
+    pub async fn log_end(&self, server: NodeId) -> Option<(Position, Duration)> {
+        let start = Instant::now();
+        match self.attempt(server, Request::LogEnd.into(), LOG_END_TIME, false).await {
+            Attempt::Answered(Response::LogEnd(end)) => Some((end, start.elapsed())),
+            _ => None,
+        }
+    }
+
+    /// This agent, if it is a server, or another one.
+    fn any_server(&self) -> Option<NodeId> {
+        let view = self.view.load();
+        let own = self.server().map(|_| view.local_id);
+        own.or_else(|| view.live_servers().next().map(|m| m.record.id))
+    }
+
+    /// Whether a server speaks this protocol version.
+    fn knows(&self, server: NodeId, version: u8) -> bool {
+        self.view.load().by_id(server).is_some_and(|m| m.record.protocol.1 >= version)
+    }
+}
+
+/// The index, the answer to a query, and whether something is left out of it.
+fn answered(response: Response) -> Option<(u64, Answer, bool)> {
+    match response {
+        Response::Answer(index, answer) => Some((index, answer, false)),
+        Response::Filtered(answer) => {
+            answered(*answer).map(|(index, answer, _)| (index, answer, true))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,513 @@
+//! Who may do what at this agent. It decides from its own copy of the tokens and policies, so that
+//! a token works while no server can be reached.
+//!
+//! The copy comes from the leader, which sends what has changed. Nobody else's is taken, because it
+//! could lack the end of a token. The leader checks requests for keys and sessions again.
+
+mod config;
+mod connections;
+mod file;
+mod primary;
+mod traffic;
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_base::persist::write_until_saved;
+use quorate_catalog::topics::Topic;
+use quorate_host::clock::{self, now_ms, since_epoch};
+use store::{
+    access::{Book, Caller, Copy, NOBODY, Seen, Who, is_uuid},
+    manage::Manage,
+    prepared::{NotPrepared, Prepared},
+    state::{Answer, Query},
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    catalog::published::Published,
+    servers::{Reading, Store},
+};
+use traffic::Traffic;
+
+pub use config::{AccessConfig, AgentTokens};
+
+/// Time between two questions to the leader. Changes in between come together.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Time that a question waits for a change.
+const WAIT: Duration = Duration::from_secs(30);
+/// Time that a request waits for the first copy, or for a token of a moment ago.
+const FIRST: Duration = Duration::from_secs(2);
+/// Time between two reports of what clients do without a rule.
+const REPORT: Duration = Duration::from_secs(2);
+/// Time after which the leader is asked again whose secret it is that somebody has chosen.
+const REMEMBERED: Duration = Duration::from_secs(30);
+
+/// Why nobody can be identified.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccessError {
+    /// There is no such token, or it has expired. Clients know the text.
+    #[error("ACL not found")]
+    Unknown,
+    /// The agent has no copy yet. The text says why, or where to look.
+    #[error(
+        "access control is on, but this agent has not received tokens and policies from a server \
+         yet; {0} (to control it without them, use the token in acl.tokens.agent_recovery)"
+    )]
+    NoCopy(String),
+}
+
+/// Decides who may do what.
+pub struct Gate {
+    config: AccessConfig,
+    node: String,
+    datacenter: String,
+    published: Published,
+    store: Arc<Store>,
+    copy: RwLock<Copy>,
+    /// Whether the leader has confirmed the copy since this agent started.
+    is_confirmed: AtomicBool,
+    /// What clients do without a rule.
+    seen: Arc<Seen>,
+    /// What the proxies of this host have reported.
+    traffic: Mutex<Traffic>,
+    tokens: RwLock<AgentTokens>,
+    /// Where tokens are kept that were set over HTTP.
+    dir: Option<PathBuf>,
+    /// What belongs into that file. It is locked while the file is written.
+    kept: Mutex<AgentTokens>,
+    /// Says that a write of that file has failed.
+    unsaved: Notify,
+    /// Whose secret it is that somebody has chosen, and when the leader has said so.
+    chosen: Mutex<BTreeMap<String, (String, Instant)>>,
+}
+
+impl fmt::Debug for Gate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Gate").finish_non_exhaustive()
+    }
+}
+
+impl Gate {
+    /// Begins with the saved copy of the ACLs, if there is one.
+    pub fn new(
+        config: AccessConfig,
+        data_dir: Option<PathBuf>,
+        (node, datacenter): (String, String),
+        published: Published,
+        store: Arc<Store>,
+    ) -> Self {
+        let (mut copy, seen) = (Copy::default(), Arc::<Seen>::default());
+        copy.book = Book::new(&datacenter);
+        copy.book.set_seen(Arc::clone(&seen));
+        copy.book.set_default_for_connections(config.connections);
+        let dir = data_dir.filter(|_| config.keeps_tokens);
+        let kept = dir.as_deref().map(AgentTokens::kept).unwrap_or_default();
+        let tokens = kept.clone().or(config.tokens.clone());
+        Self {
+            tokens: RwLock::new(tokens),
+            dir,
+            kept: Mutex::new(kept),
+            unsaved: Notify::new(),
+            config,
+            node,
+            datacenter,
+            published,
+            store,
+            copy: RwLock::new(copy),
+            is_confirmed: AtomicBool::new(false),
+            seen,
+            traffic: Mutex::default(),
+            chosen: Mutex::default(),
+        }
+    }
+
+    fn copy(&self) -> RwLockReadGuard<'_, Copy> {
+        self.copy.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether access control is on: here, in the copy, or as the leader says.
+    fn is_on(&self, copy: &Copy) -> bool {
+        let wanted = self.config.switch.is_some_and(|switch| switch.is_on);
+        wanted || copy.book.is_on() || self.published.view.load().is_controlled()
+    }
+
+    /// Whether requests need tokens.
+    pub fn is_controlled(&self) -> bool {
+        self.is_on(&self.copy())
+    }
+
+    /// Whether the leader has confirmed the copy in this run. A saved one may lack new tokens.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Acquire)
+    }
+
+    /// The time since the leader has last confirmed the copy. `None`: there is none.
+    pub fn age(&self) -> Option<Duration> {
+        let copy = self.copy();
+        if !self.is_on(&copy) {
+            return None;
+        }
+        copy.confirmed.map(|then| clock::now().duration_since(then).unwrap_or_default())
+    }
+
+    /// Who has this secret, as far as the copy says.
+    fn known(&self, secret: &str) -> Result<Who, AccessError> {
+        let copy = self.copy();
+        if !self.is_on(&copy) {
+            return Ok(Who::default());
+        }
+        let is_recovery =
+            |tokens: &AgentTokens| !secret.is_empty() && tokens.recovery.as_deref() == Some(secret);
+        if is_recovery(&self.tokens.read().unwrap_or_else(PoisonError::into_inner)) {
+            let rules = format!(
+                r#"agent {:?} {{ policy = "write" }} node_prefix "" {{ policy = "read" }}"#,
+                self.node
+            );
+            return Ok(copy.book.guest("the recovery token of this agent", &rules));
+        }
+        if !copy.is_usable() {
+            // It has to join a cluster first. If everything is allowed by default, so is that.
+            let is_open = self.config.switch.is_some_and(|switch| !switch.denies);
+            return match is_open && self.published.view.load().lead().is_none() {
+                true => Ok(copy.book.guest("an agent without a cluster", "")),
+                false => {
+                    let why = self.store.trouble();
+                    let why = why.unwrap_or("see its log, and acl.enabled on the servers".into());
+                    Err(AccessError::NoCopy(why))
+                }
+            };
+        }
+        let found = copy.book.who(secret, now_ms());
+        let chosen = || {
+            let all = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
+            let (accessor, then) = all.get(secret)?;
+            // Without a leader, it counts as long as the copy has the token.
+            let is_fresh =
+                then.elapsed() < REMEMBERED || self.published.view.load().lead().is_none();
+            copy.book.owner(accessor, now_ms()).filter(|_| is_fresh)
+        };
+        found.or_else(chosen).ok_or(AccessError::Unknown)
+    }
+
+    /// Who sends a request.
+    ///
+    /// # Errors
+    /// The token is unknown, or this agent knows none yet.
+    pub async fn who(&self, caller: &Caller) -> Result<Who, AccessError> {
+        let caller = self.caller(caller);
+        let start = Instant::now();
+        loop {
+            match self.known(caller.secret()) {
+                // Access control was turned on a moment ago, or the agent has just started.
+                Err(AccessError::NoCopy(_)) if start.elapsed() < FIRST => sleep(PAUSE).await,
+                // Without a leader, nothing is newer than the copy.
+                Err(AccessError::Unknown) if self.published.view.load().lead().is_some() => {
+                    return self.ask(&caller).await;
+                }
+                who => return who,
+            }
+        }
+    }
+
+    /// The same for DNS, which has no time to ask the leader. `None`: nobody can be identified.
+    pub(crate) fn somebody(&self, caller: &Caller) -> Option<Who> {
+        self.known(caller.secret()).ok()
+    }
+
+    /// For whom this agent takes those who ask over DNS.
+    pub(crate) fn dns_caller(&self) -> Caller {
+        let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
+        let secret = tokens.dns.as_ref().or(tokens.default.as_ref());
+        secret.map_or(Caller::Anybody, |secret| Caller::new(secret))
+    }
+
+    /// For whom other datacenters take a caller. A local token exists only here, so its owner is
+    /// nobody in particular there.
+    pub async fn elsewhere(&self, caller: &Caller) -> Caller {
+        let is_local = || self.copy().book.is_local(caller.secret());
+        if is_local().is_none() && !caller.secret().is_empty() && self.is_controlled() {
+            // It may be newer than the copy.
+            let _ = timeout(FIRST, self.who(caller)).await;
+        }
+        match is_local() {
+            Some(true) => Caller::new(NOBODY),
+            _ => caller.clone(),
+        }
+    }
+
+    /// The caller, or the one for whom this agent takes those without a token.
+    pub fn caller(&self, caller: &Caller) -> Caller {
+        let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
+        match (caller, &tokens.default) {
+            (Caller::Anybody, Some(secret)) => Caller::new(secret),
+            _ => caller.clone(),
+        }
+    }
+
+    /// Changes a token of this agent. An empty one removes it.
+    ///
+    /// # Errors
+    /// It could not be written to disk. It is in use all the same, and is written later.
+    pub fn set_token(&self, change: impl Fn(&mut AgentTokens)) -> Result<(), String> {
+        change(&mut self.tokens.write().unwrap_or_else(PoisonError::into_inner));
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut kept);
+        kept.save(dir).inspect_err(|_| self.unsaved.notify_one()).map_err(|e| e.to_string())
+    }
+
+    /// Writes the tokens again after a failure.
+    async fn keep_tokens(self: &Arc<Self>) {
+        let Some(dir) = &self.dir else { return };
+        loop {
+            self.unsaved.notified().await;
+            let (gate, dir) = (Arc::clone(self), dir.clone());
+            let save = move || gate.kept.lock().unwrap_or_else(PoisonError::into_inner).save(&dir);
+            write_until_saved(save, |e| tracing::warn!("tokens not saved: {e} (trying again)"))
+                .await;
+        }
+    }
+
+    /// Asks the leader whose secret it is. Either the token is newer than the copy, or somebody has
+    /// chosen it. Such a secret could be guessed from its hash, and agents do not get that.
+    async fn ask(&self, caller: &Caller) -> Result<Who, AccessError> {
+        let request =
+            Manage { method: "GET".into(), path: "/v1/acl/token/self".into(), ..Manage::default() };
+        let found = self.store.manage(caller, request).await.ok();
+        let token =
+            found.and_then(|(_, m)| serde_json::from_str::<serde_json::Value>(&m.body).ok());
+        let accessor = token.and_then(|t| Some(t.get("AccessorID")?.as_str()?.to_owned()));
+        let accessor = accessor.ok_or(AccessError::Unknown)?;
+        let start = Instant::now();
+        let who = loop {
+            let owner = self.copy().book.owner(&accessor, now_ms());
+            match owner {
+                Some(who) => break who,
+                None if start.elapsed() > FIRST => return Err(AccessError::Unknown),
+                None => sleep(PAUSE / 4).await,
+            }
+        };
+        if is_uuid(caller.secret()) {
+            return Ok(who);
+        }
+        let mut all = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, (_, then)| then.elapsed() < 2 * REMEMBERED);
+        all.insert(caller.secret().to_owned(), (accessor, Instant::now()));
+        Ok(who)
+    }
+
+    /// The prepared query with this ID or name.
+    ///
+    /// # Errors
+    /// [`NotPrepared`] says why there is none.
+    pub async fn prepared(&self, name: &str) -> Result<Prepared, NotPrepared> {
+        let find = || match self.copy() {
+            copy if copy.index == 0 => Err(NotPrepared::NoCopy),
+            copy => copy.book.queries().find(name),
+        };
+        match find() {
+            // It may be newer than the copy.
+            Err(NotPrepared::NoCopy | NotPrepared::Unknown) => {
+                self.catch_up().await;
+                find()
+            }
+            found => found,
+        }
+    }
+
+    /// Whether names of prepared queries end with a dot and this name.
+    pub(crate) fn has_prepared_below(&self, name: &str) -> bool {
+        self.copy().book.queries().has_below(name)
+    }
+
+    /// For whom a prepared query acts: the owner of its token, or the client.
+    ///
+    /// # Errors
+    /// Its token does not exist any more.
+    pub fn asker(&self, query: &Prepared, client: Who) -> Result<Who, AccessError> {
+        if query.token.is_empty() || !self.is_controlled() {
+            return Ok(client);
+        }
+        self.copy().book.owner(&query.token, now_ms()).ok_or(AccessError::Unknown)
+    }
+
+    /// Waits until the copy contains what the leader knows now. Without a leader, nothing is newer.
+    pub async fn catch_up(&self) {
+        let start = Instant::now();
+        while self.published.view.load().lead().is_none() {
+            // An agent that has just started may find one in a moment.
+            if self.has_copy() || start.elapsed() > FIRST {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+        // The first copy is on its way. Another question would get everything once more.
+        while !self.has_copy() {
+            if start.elapsed() > FIRST {
+                return;
+            }
+            sleep(PAUSE / 4).await;
+        }
+        let known = self.copy().index;
+        let reading = Reading { is_stale: false, blocking: None };
+        let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading);
+        let Ok(Ok((latest, ..))) = timeout(FIRST, asked).await else { return };
+        while latest != known && self.copy().index == known && start.elapsed() < FIRST {
+            sleep(PAUSE / 4).await;
+        }
+    }
+
+    /// Whether there is a copy, so that [`Gate::with_book`] knows something.
+    pub fn has_copy(&self) -> bool {
+        self.copy().index > 0
+    }
+
+    /// Looks something up in the copy.
+    pub fn with_book<T>(&self, look: impl FnOnce(&Book) -> T) -> T {
+        look(&self.copy().book)
+    }
+
+    /// Keeps the copy up to date, on disk as well.
+    pub async fn follow(self: Arc<Self>, dir: Option<PathBuf>) {
+        if let Some(saved) = dir.as_deref().and_then(file::load) {
+            let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
+            *copy = Copy { book: saved.book.at(&self.datacenter), ..saved };
+            copy.book.set_seen(Arc::clone(&self.seen));
+            copy.book.set_default_for_connections(self.config.connections);
+        }
+        tokio::join!(
+            self.ask_leader(),
+            self.ask_for_dns(),
+            self.report(),
+            self.report_pairs(),
+            self.keep(dir),
+            self.keep_tokens(),
+            self.follow_primary()
+        );
+    }
+
+    /// Finds out whose token DNS uses, because its questions cannot wait for that.
+    async fn ask_for_dns(&self) {
+        loop {
+            sleep(REPORT).await;
+            let caller = self.dns_caller();
+            if self.is_controlled() && self.somebody(&caller).is_none() {
+                // The next look repeats it.
+                let _ = timeout(FIRST, self.who(&caller)).await;
+            }
+        }
+    }
+
+    /// What clients do without a rule.
+    pub const fn seen(&self) -> &Arc<Seen> {
+        &self.seen
+    }
+
+    /// Tells the leader what clients do without a rule. The log keeps it, so that operators see
+    /// what all agents have seen.
+    async fn report(&self) {
+        let mut was_full = false;
+        loop {
+            sleep(REPORT).await;
+            if self.seen.is_full() && !std::mem::replace(&mut was_full, true) {
+                tracing::warn!(
+                    "too many requests without an ACL rule: 'acl suggest' misses further \
+                     ones (apply its policies, then restart this agent)"
+                );
+            }
+            let new = self.seen.take();
+            if new.is_empty() {
+                continue;
+            }
+            let request = Manage {
+                method: "PUT".into(),
+                path: "/v1/acl/seen".into(),
+                // Texts can always be written as JSON.
+                body: serde_json::to_vec(&new).unwrap_or_default(),
+                ..Manage::default()
+            };
+            if self.store.manage(&Caller::Anybody, request).await.is_err() {
+                self.seen.add_all(new);
+            }
+        }
+    }
+
+    async fn ask_leader(&self) {
+        loop {
+            // Also without ACLs: intentions and prepared queries must be here before an outage.
+            let has_leader = self.published.view.load().lead().is_some();
+            if has_leader {
+                let known = self.copy().index;
+                // The first answer must not wait: it confirms the copy of an earlier run.
+                let blocking = self.is_confirmed().then_some((known, WAIT));
+                let reading = Reading { is_stale: false, blocking };
+                let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading).await;
+                if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
+                    self.update(index, is_whole, records);
+                    self.is_confirmed.store(true, Ordering::Release);
+                }
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Writes the copy to its file when it has changed, a large one less often.
+    async fn keep(self: &Arc<Self>, dir: Option<PathBuf>) {
+        let Some(dir) = dir else { return };
+        let mut saved = self.copy().index;
+        loop {
+            let (index, start) = (self.copy().index, Instant::now());
+            if index != saved {
+                let (gate, dir) = (Arc::clone(self), dir.clone());
+                let save = move || {
+                    let saved = file::saved(&gate.copy());
+                    file::save(&dir, &saved)
+                };
+                let mut has_failed = false;
+                let report = |e| {
+                    has_failed = true;
+                    tracing::warn!("access rules not saved: {e} (trying again)");
+                };
+                write_until_saved(save, report).await;
+                saved = index;
+                if has_failed {
+                    // The time says nothing about the size.
+                    continue;
+                }
+            }
+            sleep((20 * start.elapsed()).max(5 * PAUSE)).await;
+        }
+    }
+
+    fn update(
+        &self,
+        index: u64,
+        is_whole: bool,
+        records: Vec<(store::state::Key, hyper::body::Bytes)>,
+    ) {
+        let is_about_connections =
+            is_whole || records.iter().any(|(key, _)| Book::is_about_connections(key));
+        let has_pairs = records.iter().any(|(key, _)| Book::is_pair(key));
+        let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
+        copy.update(&self.datacenter, index, is_whole, records, clock::now());
+        drop(copy);
+        if is_about_connections {
+            self.published.changes.change(Topic::Intentions, since_epoch());
+        }
+        if is_about_connections || has_pairs {
+            self.published.changes.change(Topic::Pairs, since_epoch());
+        }
+    }
+}

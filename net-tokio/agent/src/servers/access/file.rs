@@ -1,0 +1,116 @@
+//! The copy of tokens, policies and rules in the data directory. It is read and written entry by
+//! entry, because an agent has little memory.
+
+use std::{
+    cell::RefCell,
+    fmt,
+    io::{self, BufReader},
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use quorate_base::persist::{
+    PersistError,
+    checksum::{Checksum, write_json},
+    replace_file_with,
+};
+use quorate_host::fs::File;
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{MapAccess, Visitor},
+};
+use serde_json::value::RawValue;
+use store::access::{Book, Copy};
+
+const FILE: &str = "access.json";
+/// The index of a copy that may differ from the leader's. No log has it, so the leader sends
+/// everything.
+const UNVERIFIED: u64 = 1;
+
+/// The copy in a file.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Saved<T> {
+    index: u64,
+    /// When the leader has last confirmed it, in milliseconds since 1970.
+    confirmed: u64,
+    /// The values by name.
+    entries: T,
+}
+
+/// The entries to write.
+pub(super) struct Written(RefCell<Box<dyn Iterator<Item = (String, Vec<u8>)>>>);
+
+impl Serialize for Written {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.borrow_mut().by_ref().filter_map(|(key, value)| {
+            let value = String::from_utf8(value).ok()?;
+            Some((key, RawValue::from_string(value).ok()?))
+        }))
+    }
+}
+
+/// What was read.
+struct Read(Book);
+
+impl<'de> Deserialize<'de> for Read {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(Book::default()))
+    }
+}
+
+impl<'de> Visitor<'de> for Read {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("entries")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((key, value)) = map.next_entry::<String, Box<RawValue>>()? {
+            self.0.set(&key, value.get().as_bytes());
+        }
+        Ok(self)
+    }
+}
+
+/// Reads the copy of an earlier run. `None`: there is none, or it cannot be read, which is in the
+/// log. The servers have it, too.
+pub(super) fn load(dir: &Path) -> Option<Copy> {
+    let path = dir.join(FILE);
+    match read(&path) {
+        Ok(copy) => Some(copy),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+        Err(e) => {
+            let path = path.display();
+            tracing::warn!("access rules not read: {path}: {e} (fetching them from the servers)");
+            None
+        }
+    }
+}
+
+fn read(path: &Path) -> io::Result<Copy> {
+    let mut file = File::open(path)?;
+    let is_verified = Checksum::JSON.verify_file(&file)?;
+    file.rewind()?;
+    let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
+    Ok(Copy {
+        book: saved.entries.0,
+        index: if is_verified { saved.index } else { saved.index.min(UNVERIFIED) },
+        confirmed: Some(UNIX_EPOCH + Duration::from_millis(saved.confirmed)),
+    })
+}
+
+/// What to write of a copy. It stays as it is now, whatever follows.
+pub(super) fn saved(copy: &Copy) -> Saved<Written> {
+    let confirmed = copy.confirmed.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
+    Saved {
+        index: copy.index,
+        confirmed: confirmed.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(0)),
+        entries: Written(RefCell::new(Box::new(copy.book.entries()))),
+    }
+}
+
+/// Writes it.
+pub(super) fn save(dir: &Path, saved: &Saved<Written>) -> Result<(), PersistError> {
+    replace_file_with(dir, FILE, true, |file| write_json(file, saved))
+}

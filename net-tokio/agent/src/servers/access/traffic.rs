@@ -1,0 +1,178 @@
+//! What the proxies of this host report: counters for the metrics, and pairs of services for the
+//! leader, which keeps those of the whole datacenter.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::{MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_host::clock::since_epoch;
+use quorate_proxy::plan::Count;
+use store::{
+    access::Caller,
+    manage::Manage,
+    pairs::{self, Sighting},
+};
+use tokio::time::sleep;
+
+use super::{Gate, REPORT};
+
+/// Most pairs with counters. Each side of a pair counts.
+const MOST: usize = 5000;
+/// Seconds without a report after which a pair gives its place to a new one. Proxies report open
+/// connections once an hour.
+const IDLE: u64 = 2 * 3600;
+/// Most pairs in one request to the leader.
+const BATCH: usize = 500;
+/// Time until the leader is asked again, if it has not taken a request.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// What proxies have reported.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    /// The sums and the second of the last report, by source, destination and side.
+    counts: BTreeMap<(String, String, bool), (Count, u64)>,
+    /// Number of counts for which there was no place.
+    dropped: u64,
+    /// What has not been compared with the copy yet.
+    new: BTreeSet<Sighting>,
+}
+
+impl Traffic {
+    fn add(&mut self, counts: Vec<Count>, now: u64) {
+        if self.counts.len() + counts.len() > MOST {
+            self.counts.retain(|_, (_, then)| now.saturating_sub(*then) < IDLE);
+        }
+        for count in counts {
+            self.remember(sightings(&count));
+            let key = (count.source, count.destination, count.is_incoming);
+            if self.counts.len() >= MOST && !self.counts.contains_key(&key) {
+                self.dropped += 1;
+                continue;
+            }
+            let (sum, then) = self.counts.entry(key).or_default();
+            *then = now;
+            sum.connections = sum.connections.saturating_add(count.connections);
+            sum.refused = sum.refused.saturating_add(count.refused);
+            sum.failed = sum.failed.saturating_add(count.failed);
+            sum.sent = sum.sent.saturating_add(count.sent);
+            sum.received = sum.received.saturating_add(count.received);
+        }
+    }
+
+    fn remember(&mut self, seen: impl IntoIterator<Item = Sighting>) {
+        let room = pairs::MOST.saturating_sub(self.new.len());
+        self.new.extend(seen.into_iter().take(room));
+    }
+
+    fn sums(&self) -> Vec<Count> {
+        let all = self.counts.iter().map(|(key, (sum, _))| {
+            let (source, destination, is_incoming) = key.clone();
+            Count { source, destination, is_incoming, ..*sum }
+        });
+        all.collect()
+    }
+}
+
+/// What a count says about its pair.
+fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
+    let is_refused = count.refused > 0;
+    // All zeros stand for open connections. A failed one shows that the source needs the other.
+    let is_allowed = !is_refused || count.connections > 0 || count.failed > 0;
+    let outcomes = [is_allowed.then_some(false), is_refused.then_some(true)];
+    outcomes.into_iter().flatten().map(|is_refused| Sighting {
+        source: count.source.clone(),
+        destination: count.destination.clone(),
+        is_refused,
+    })
+}
+
+impl Gate {
+    fn traffic(&self) -> MutexGuard<'_, Traffic> {
+        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes over the report of a proxy. The caller has checked the names and the rights.
+    pub fn count(&self, counts: Vec<Count>) {
+        self.traffic().add(counts, since_epoch().as_secs());
+    }
+
+    /// The sums of all reports, and the number of counts for which there was no place.
+    pub fn counts(&self) -> (Vec<Count>, u64) {
+        let traffic = self.traffic();
+        (traffic.sums(), traffic.dropped)
+    }
+
+    /// Tells the leader about the pairs that the copy lacks, or has with another day.
+    pub(super) async fn report_pairs(&self) {
+        loop {
+            sleep(REPORT).await;
+            let mut seen = Vec::from_iter(mem::take(&mut self.traffic().new));
+            while !seen.is_empty() {
+                let batch = seen.split_off(seen.len().saturating_sub(BATCH));
+                if !self.tell(&batch).await {
+                    self.traffic().remember(mem::take(&mut seen).into_iter().chain(batch));
+                    sleep(RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// Returns whether the leader knows it now.
+    async fn tell(&self, seen: &[Sighting]) -> bool {
+        if self.with_book(|book| book.pairs().changes(seen, since_epoch().as_secs()).is_empty()) {
+            return true;
+        }
+        let request = Manage {
+            method: "PUT".into(),
+            path: "/v1/quorate/pairs".into(),
+            // Texts can always be written as JSON.
+            body: serde_json::to_vec(seen).unwrap_or_default(),
+            ..Manage::default()
+        };
+        let answer = self.store.manage(&Caller::Anybody, request).await;
+        answer.is_ok_and(|(_, managed)| managed.status == 200)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn count(source: &str, connections: u64, refused: u64) -> Count {
+        let (source, destination) = (source.into(), "db".into());
+        Count { source, destination, connections, refused, ..Count::default() }
+    }
+
+    #[test]
+    fn reports_add_up_for_each_side() {
+        let mut traffic = Traffic::default();
+        let other = Count { is_incoming: true, ..count("web", 1, 0) };
+        traffic.add(vec![count("web", 2, 1), other.clone()], 1);
+        traffic.add(vec![count("web", u64::MAX, 3)], 2);
+        assert_eq!(traffic.sums(), [count("web", u64::MAX, 4), other]);
+    }
+
+    #[test]
+    fn a_count_says_whether_its_pair_was_refused() {
+        let told = |count| sightings(&count).map(|one| one.is_refused).collect::<Vec<_>>();
+        assert_eq!(told(count("web", 0, 0)), [false], "connections are open");
+        assert_eq!(told(count("web", 3, 0)), [false]);
+        assert_eq!(told(count("web", 0, 3)), [true]);
+        assert_eq!(told(count("web", 1, 1)), [false, true]);
+    }
+
+    #[test]
+    fn memory_is_bounded_and_idle_pairs_make_room() {
+        let mut traffic = Traffic::default();
+        let many = pairs::MOST + 10;
+        traffic.add((0..many).map(|n| count(&format!("s{n}"), 1, 0)).collect(), 1);
+        assert_eq!((traffic.counts.len(), traffic.new.len()), (MOST, pairs::MOST));
+        assert_eq!(traffic.dropped, (many - MOST) as u64);
+        traffic.add(vec![count("s1", 1, 0), count("late", 1, 0)], IDLE);
+        traffic.add(vec![count("web", 1, 0)], IDLE + 1);
+        assert_eq!(traffic.sums(), [count("s1", 2, 0), count("web", 1, 0)]);
+    }
+}

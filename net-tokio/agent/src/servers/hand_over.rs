@@ -1,0 +1,66 @@
+//! Lets another server lead, so that no write is in doubt: before the leader stops, and during an
+//! upgrade, because older versions stop without that.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_base::task;
+use quorate_catalog::{
+    topics::changed_at,
+    view::{Member, Status, View},
+};
+use quorate_core::NodeId;
+use quorate_host::clock::now_ms;
+use store::{
+    replica::Replica,
+    server::{Request, Response},
+};
+use tokio::time::{Instant, sleep};
+
+use super::{LOOK, Store};
+
+/// Time for a server to answer everybody before it stops.
+const RETIRE_TIME: Duration = Duration::from_secs(2);
+/// Time for the last answers to leave this host.
+const FLUSH_TIME: Duration = Duration::from_millis(20);
+/// Time for which all servers must have been alive. An older leader may choose one that has just
+/// started and cannot lead yet. Nobody can write then for a second.
+const SETTLED: Duration = Duration::from_secs(5);
+/// The protocol version since which a leader asks one server after the other to lead.
+const IN_TURN: u8 = 3;
+
+impl Store {
+    /// The server in this process is about to stop. If it leads, another one takes over, and this
+    /// one answers those who still wait for it.
+    pub async fn retire(&self) {
+        let end = Instant::now() + RETIRE_TIME;
+        while self.server().is_some() && Instant::now() < end {
+            match self.ask_self(Request::Retire).await {
+                Some(Response::Busy) => sleep(LOOK).await,
+                _ => return sleep(FLUSH_TIME).await,
+            }
+        }
+    }
+
+    /// Asks an older server to let another one lead.
+    pub(super) fn relieve(self: &Arc<Self>, leader: NodeId) {
+        let store = Arc::clone(self);
+        task::spawn(async move {
+            // To a leader that is to remove itself, this means just that.
+            store.attempt(leader, Request::Remove(leader).into(), RETIRE_TIME, true).await;
+        });
+    }
+}
+
+/// The leader, if it is older than the server in this process, which can take its place.
+pub(super) fn older_leader(view: &View, replica: &Replica) -> Option<NodeId> {
+    let version = |m: &Member| m.record.protocol.1;
+    let leader = replica.leader().filter(|id| *id != view.local_id && replica.is_ready())?;
+    let old = view.by_id(leader).filter(|m| m.status == Status::Alive).map(version)?;
+    let own = view.local().map(version)?;
+    let now = Duration::from_millis(now_ms());
+    let is_settled = |m: &Member| changed_at(m.status_index) + SETTLED <= now;
+    // Those that do not ask in turn might only ask each other.
+    let is_sure = |m: &Member| is_settled(m) && (old >= IN_TURN || version(m) > old);
+    let mut others = view.live_servers().filter(|m| m.record.id != leader);
+    (old < own && others.all(is_sure)).then_some(leader)
+}

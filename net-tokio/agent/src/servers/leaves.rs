@@ -1,0 +1,426 @@
+//! The certificates of services that this agent has asked for. The private keys never leave it.
+//!
+//! They are in a file, too. So an agent that restarts has them while no server can be reached.
+
+mod active;
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_base::persist::{read_sealed, write_sealed};
+use quorate_certificates::tls::{IssuedAuthority, new_key, read_authority};
+use quorate_host::{clock::now_ms, random, thread::spawn_blocking};
+use rcgen::PublicKeyData as _;
+use serde_json::Value;
+use store::{access::Caller, manage::Manage};
+use tokio::time::{Instant, sleep};
+
+use super::{Store, StoreError};
+use crate::catalog::history::Expiring;
+use active::{ActiveServices, MAX_CERTIFICATES};
+
+/// The file in the data directory.
+const FILE: &str = "service-certificates";
+/// The first version of its format.
+const VERSION: u32 = 3;
+/// So many bytes of the file cost a pause of one second after it was written.
+const PACE: usize = 40_000;
+
+/// Seconds between two certificates for a service, if clocks that differ make each one useless. For
+/// those that live for minutes, a third of their life is enough.
+const PAUSE: u64 = 60;
+/// Time until the leader is asked again, if it has given no certificate.
+const AGAIN: Duration = Duration::from_secs(5);
+/// Seconds for which a failure counts. Later, nobody seems to need the certificate any more.
+const LATELY: u64 = 600;
+/// Seconds for which an expired certificate is remembered.
+const EXPIRED: u64 = 3600;
+
+/// A certificate in the file: the service, the key, the certificate, the ID of the authority that
+/// has signed it, and the index.
+type Saved<T> = (T, T, T, T, u64);
+
+/// A certificate with its key, both in PEM.
+#[derive(Clone)]
+pub struct Leaf {
+    /// The private key in PEM.
+    pub key: String,
+    /// The certificate, and that of the authority if others may not know it yet.
+    pub certificate: String,
+    /// What is in it.
+    pub content: IssuedAuthority,
+    /// Changes with each certificate.
+    pub index: u64,
+    /// The authority that has signed it.
+    root: String,
+}
+
+/// Without the key.
+impl fmt::Debug for Leaf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Leaf").field(&self.content.name).finish()
+    }
+}
+
+impl Leaf {
+    /// When half of its life is over, in seconds since 1970.
+    fn half(&self) -> u64 {
+        let begin = self.index / 1000;
+        begin + self.content.end.saturating_sub(begin) / 2
+    }
+
+    /// Whether half of its life is over, another authority signs, or it is not valid yet because a
+    /// clock was wrong. `now`: in seconds since 1970.
+    fn is_due(&self, root: &str, now: u64) -> bool {
+        let is_old = now > self.half();
+        // As long as the clocks differ, the next one would be no better.
+        let life = self.content.end.saturating_sub(self.content.begin);
+        let may_repeat = now > self.index / 1000 + PAUSE.min(life / 3);
+        root != self.root || (is_old || self.content.begin > now) && may_repeat
+    }
+}
+
+/// What is known of the certificates.
+#[derive(Debug, Default)]
+struct Known {
+    /// The latest one of each service.
+    leaves: BTreeMap<String, Arc<Leaf>>,
+    /// Why a service has got no other one, and when that was, in seconds since 1970.
+    failures: BTreeMap<String, (u64, StoreError)>,
+    /// Whether the file lacks some.
+    has_news: bool,
+    active: ActiveServices,
+}
+
+/// The certificates of services.
+#[derive(Debug, Default)]
+pub struct Leaves {
+    known: Mutex<Known>,
+    /// One request to the leader at a time, so that a service has one certificate. Has the last
+    /// failure that others would share.
+    asking: tokio::sync::Mutex<Option<(Instant, StoreError)>>,
+    /// The data directory.
+    dir: OnceLock<PathBuf>,
+}
+
+impl Leaves {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn find(&self, service: &str, root: &str) -> (Option<Arc<Leaf>>, bool) {
+        let now = now_ms() / 1000;
+        let known = self.known().leaves.get(service).cloned();
+        let is_fresh = known.as_ref().is_some_and(|leaf| !leaf.is_due(root, now));
+        let known = known.filter(|leaf| is_fresh || leaf.content.end > now);
+        (known, is_fresh)
+    }
+
+    /// Whether a service has a certificate, however old.
+    pub fn has(&self, service: &str) -> bool {
+        self.known().leaves.contains_key(service)
+    }
+
+    fn keep(&self, service: &str, leaf: &Arc<Leaf>) {
+        let mut known = self.known();
+        known.has_news = true;
+        known.failures.remove(service);
+        let leaves = &mut known.leaves;
+        leaves.insert(service.to_owned(), Arc::clone(leaf));
+        if leaves.len() > MAX_CERTIFICATES {
+            let oldest = leaves.iter().min_by_key(|(_, leaf)| leaf.index);
+            let oldest = oldest.map(|(service, _)| service.clone());
+            oldest.and_then(|service| leaves.remove(&service));
+        }
+    }
+
+    /// Notes why a service has got no other certificate.
+    fn fail(&self, service: &str, why: &StoreError) {
+        let mut known = self.known();
+        if known.leaves.contains_key(service) {
+            known.failures.insert(service.to_owned(), (now_ms() / 1000, why.clone()));
+        }
+    }
+
+    /// The certificates that cannot be renewed in time, by service. Forgets those that have
+    /// expired.
+    fn expiring(&self) -> BTreeMap<String, Expiring> {
+        let (now, mut known) = (now_ms() / 1000, self.known());
+        let Known { leaves, failures, .. } = &mut *known;
+        leaves.retain(|_, leaf| leaf.content.end + EXPIRED > now);
+        failures.retain(|service, (at, why)| {
+            // Who lacks the right may not ask again.
+            let counts = matches!(why, StoreError::Denied(_)) || *at + LATELY > now;
+            counts && leaves.contains_key(service)
+        });
+        let late = failures.iter().filter_map(|(service, (_, why))| {
+            let leaf = leaves.get(service).filter(|leaf| leaf.half() < now)?;
+            let (since, end, why) = (leaf.half(), leaf.content.end, why.to_string());
+            Some((service.clone(), Expiring { since, end, why }))
+        });
+        late.collect()
+    }
+
+    /// Reads what an earlier run has saved, and saves others there. It waits for the disk.
+    pub fn open(&self, dir: PathBuf) {
+        let path = dir.join(FILE);
+        let saved = read_sealed::<Vec<Saved<String>>>(&path, VERSION).unwrap_or_else(|why| {
+            let name = path.display();
+            tracing::warn!("certificates of services not read: {name}: {why} (they get new ones)");
+            None
+        });
+        let now = now_ms() / 1000;
+        let leaves = saved.into_iter().flatten().filter_map(|saved| {
+            let (service, key, certificate, root, index) = saved;
+            let content = read_authority(&certificate).filter(|content| content.end > now)?;
+            Some((service, Arc::new(Leaf { key, certificate, content, index, root })))
+        });
+        self.known().leaves = leaves.collect();
+        // It is opened once.
+        let _ = self.dir.set(dir);
+    }
+
+    /// Writes the file. It waits for the disk. Returns the time until the next write, which is
+    /// longer for a large file.
+    fn save(&self) -> Duration {
+        let Some(dir) = self.dir.get() else { return LOOK };
+        let leaves = {
+            let mut known = self.known();
+            known.has_news = false;
+            known.leaves.clone()
+        };
+        let saved = leaves.iter().map(|(service, leaf)| -> Saved<&str> {
+            (service, &leaf.key, &leaf.certificate, &leaf.root, leaf.index)
+        });
+        match write_sealed(dir, FILE, VERSION, &saved.collect::<Vec<_>>()) {
+            Ok(bytes) => LOOK.mul_f64(1.0 + bytes as f64 / PACE as f64),
+            Err(e) => {
+                tracing::warn!("certificates of services not saved, trying again: {e}");
+                self.known().has_news = true;
+                Duration::from_secs(PAUSE)
+            }
+        }
+    }
+
+    /// The certificate of a service. `root`: the ID of the authority that signs now. The caller
+    /// must have the right to change the service, and the leader checks that again. While none can
+    /// sign, the old certificate counts as long as it lives.
+    ///
+    /// # Errors
+    /// There is none, and the leader gives none.
+    pub async fn get(
+        &self,
+        store: &Store,
+        (service, root): (&str, &str),
+        caller: &Caller,
+    ) -> Result<Arc<Leaf>, StoreError> {
+        let admitted = self.known().active.admit(service);
+        if let (Some(leaf), true) = self.find(service, root) {
+            return Ok(leaf);
+        }
+        admitted.or_else(|why| self.has(service).then_some(()).ok_or(StoreError::Denied(why)))?;
+        let mut failed = self.asking.lock().await;
+        let old = match self.find(service, root) {
+            (Some(leaf), true) => return Ok(leaf),
+            (old, _) => old,
+        };
+        let recent = failed.as_ref().filter(|(at, _)| old.is_some() && at.elapsed() < AGAIN);
+        let applied = match recent {
+            Some((_, why)) => Err(why.clone()),
+            None => {
+                let applied = apply(store, (service, root), caller).await;
+                let shared = |e: &&StoreError| old.is_some() && !matches!(e, StoreError::Denied(_));
+                let why = applied.as_ref().err().filter(shared);
+                *failed = why.map(|why| (Instant::now(), why.clone()));
+                applied
+            }
+        };
+        let why = match applied {
+            Ok(leaf) => {
+                let index = leaf.index.max(old.map_or(0, |old| old.index + 1));
+                let leaf = Arc::new(Leaf { index, ..leaf });
+                self.keep(service, &leaf);
+                return Ok(leaf);
+            }
+            Err(why) => why,
+        };
+        self.fail(service, &why);
+        old.filter(|_| !matches!(why, StoreError::Denied(_))).ok_or(why)
+    }
+}
+
+impl Store {
+    /// Saves new certificates soon after they have come, and notes which ones cannot be renewed.
+    /// Never returns.
+    pub async fn keep_leaves(self: Arc<Self>) {
+        let mut next = Instant::now();
+        loop {
+            sleep(LOOK).await;
+            self.history.note_expiring(self.leaves.expiring());
+            if Instant::now() >= next {
+                next = Instant::now() + self.save_leaves().await;
+            }
+        }
+    }
+
+    /// Saves new certificates, if there are any. Returns the time until the next write.
+    pub async fn save_leaves(self: &Arc<Self>) -> Duration {
+        if !self.leaves.known().has_news {
+            return Duration::ZERO;
+        }
+        let store = Arc::clone(self);
+        // It fails only if it panics, which is in the log.
+        spawn_blocking(move || store.leaves.save()).await.unwrap_or(AGAIN)
+    }
+}
+
+/// Time between two looks at a certificate for which somebody waits.
+pub const LOOK: Duration = Duration::from_secs(1);
+
+async fn apply(
+    store: &Store,
+    (service, root): (&str, &str),
+    caller: &Caller,
+) -> Result<Leaf, StoreError> {
+    let broken = |e: String| StoreError::NoLeader(format!("no certificate for {service}: {e}"));
+    let key = new_key().map_err(|e| broken(e.to_string()))?;
+    let request = Manage {
+        method: "POST".into(),
+        path: "/v1/connect/ca/sign/{}".into(),
+        item: service.to_owned(),
+        body: STANDARD.encode(key.subject_public_key_info()).into_bytes(),
+        random: random()?,
+        ..Manage::default()
+    };
+    let (_, managed) = store.manage(caller, request).await?;
+    match managed.status {
+        200 => {}
+        403 => return Err(StoreError::Denied(managed.body)),
+        _ => return Err(broken(managed.body)),
+    }
+    let body: Value = serde_json::from_str(&managed.body).unwrap_or_default();
+    let certificate = body["CertPEM"].as_str().unwrap_or_default().to_owned();
+    let content = read_authority(&certificate);
+    let content = content.ok_or_else(|| broken("the leader has sent none".into()))?;
+    Ok(Leaf {
+        key: key.serialize_pem(),
+        certificate,
+        content,
+        index: now_ms(),
+        root: root.to_owned(),
+    })
+}
+
+/// Random bytes for new IDs.
+pub fn random() -> Result<[u8; 32], StoreError> {
+    let mut bytes = [0; 32];
+    random::fill(&mut bytes).map_err(|e| StoreError::NoLeader(e.to_string()))?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use arc_swap::ArcSwap;
+    use quorate_core::{Label, NodeId};
+
+    use super::*;
+    use crate::{
+        catalog::history::History,
+        rpc::{keys::Keys, remote::Links},
+    };
+    use quorate_catalog::view::View;
+    use quorate_certificates::tls::for_authority;
+
+    /// An agent that knows no server.
+    fn store() -> Arc<Store> {
+        let id = NodeId::from_bytes([1; 16]);
+        let view = View::new(1, id, Label::new("dc1").unwrap(), Vec::new());
+        let links = Links::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
+        Arc::new(Store::new(links, Arc::new(History::new(id)), None, None, "consul".into()))
+    }
+
+    /// A certificate that was issued so many seconds ago, and lives for so many more.
+    fn leaf(age: u64, rest: u64) -> Arc<Leaf> {
+        let key = new_key().unwrap();
+        let params = for_authority("web", Duration::from_secs(rest)).unwrap();
+        let certificate = params.self_signed(&key).unwrap().pem();
+        let content = read_authority(&certificate).unwrap();
+        let (key, root, index) = (key.serialize_pem(), "r".to_owned(), now_ms() - age * 1000);
+        Arc::new(Leaf { key, certificate, content, index, root })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_certificate_that_cannot_be_renewed_is_a_problem() {
+        let store = store();
+        store.leaves.keep("new", &leaf(100, 5000));
+        store.leaves.keep("old", &leaf(5000, 100));
+        let caller = &Caller::Anybody;
+        for service in ["new", "old"] {
+            let found = store.leaves.get(&store, (service, "r"), caller).await;
+            assert!(found.is_ok(), "{found:?}");
+        }
+        let late = store.leaves.expiring();
+        assert_eq!(late.keys().collect::<Vec<_>>(), ["old"]);
+        assert!(late["old"].why.starts_with("No cluster leader: "), "{late:?}");
+        assert!(late["old"].since + 2000 < late["old"].end, "{late:?}");
+        store.leaves.keep("old", &leaf(0, 5000));
+        assert!(store.leaves.expiring().is_empty());
+    }
+
+    #[test]
+    fn a_file_has_the_certificates_for_the_next_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let opened = || {
+            let leaves = Leaves::default();
+            leaves.open(dir.path().to_owned());
+            leaves
+        };
+        let (first, web) = (opened(), leaf(10, 5000));
+        first.keep("web", &web);
+        first.keep("expired", &leaf(10, 0));
+        first.save();
+        let path = dir.path().join(FILE);
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        let (found, is_fresh) = opened().find("web", "r");
+        let found = found.unwrap();
+        assert_eq!((&found.key, &found.certificate), (&web.key, &web.certificate));
+        assert_eq!((found.index, is_fresh), (web.index, true));
+        assert_eq!(opened().known().leaves.len(), 1, "the other one is useless");
+        let mut bytes = std::fs::read(&path).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        for damaged in [&bytes[..], &bytes[..middle], b""] {
+            std::fs::write(&path, damaged).unwrap();
+            assert!(opened().known().leaves.is_empty());
+        }
+    }
+
+    #[test]
+    fn half_of_its_life_is_enough_for_a_certificate() {
+        const NOW: u64 = 1_800_000_000;
+        for life in [10, 60, 259_200] {
+            let content = IssuedAuthority {
+                id: String::new(),
+                name: String::new(),
+                begin: NOW - (life / 4).min(3600),
+                end: NOW + life,
+                serial: Vec::new(),
+                key_id: String::new(),
+                pem: String::new(),
+            };
+            let (key, certificate, root) = (String::new(), String::new(), "one".to_owned());
+            let leaf = Leaf { key, certificate, content, index: NOW * 1000, root };
+            assert!(!leaf.is_due("one", NOW + life / 2), "{life}");
+            assert!(leaf.is_due("one", NOW + life / 2 + 1), "{life}");
+            assert!(leaf.is_due("two", NOW), "{life}");
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The services whose certificates are in use. If there were more of them than the agent keeps,
+//! each new certificate would evict one that is needed, and the leader would sign without end.
+
+use std::time::Duration;
+
+use quorate_base::cache::{BoundedCache, Capacity};
+use store::limits::{MAX_NAME_BYTES, check_length};
+
+/// Maximum number of certificates that an agent keeps. It is more than the services of an agent.
+pub(super) const MAX_CERTIFICATES: usize = 20_000;
+
+const CAPACITY: Capacity = Capacity {
+    entries: MAX_CERTIFICATES,
+    bytes: usize::MAX,
+    idle: Duration::from_secs(600),
+    what: "service certificates",
+    consequence: "further services get none from this agent",
+};
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(super) struct ActiveServices(BoundedCache<String, ()>);
+
+impl Default for ActiveServices {
+    fn default() -> Self {
+        Self(BoundedCache::new(&CAPACITY))
+    }
+}
+
+impl ActiveServices {
+    /// Notes that a service needs its certificate.
+    ///
+    /// # Errors
+    /// Its name is too long, or too many others need theirs.
+    pub(super) fn admit(&mut self, service: &str) -> Result<(), String> {
+        check_length("the service name", service, MAX_NAME_BYTES)?;
+        if self.0.insert(service.to_owned(), (), 0) {
+            return Ok(());
+        }
+        Err(format!(
+            "too many services use certificates of this agent; the limit is {MAX_CERTIFICATES}, \
+             so ask another agent"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_further_service_waits_until_another_one_is_idle() {
+        let mut active = ActiveServices::default();
+        (0..MAX_CERTIFICATES).for_each(|n| active.admit(&n.to_string()).unwrap());
+        assert!(active.admit("new").unwrap_err().contains("the limit is 20000"));
+        assert_eq!(active.admit("0"), Ok(()));
+        tokio::time::advance(CAPACITY.idle).await;
+        assert_eq!(active.admit("new"), Ok(()));
+    }
+}

@@ -1,0 +1,364 @@
+//! The server port: packets from other servers, and requests from all agents.
+//!
+//! Only members are heard, and with encryption only holders of a key. An agent says which member it
+//! is, because behind NAT its connections come from another address than the advertised one.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use quorate_base::{limit::ConnectionLimit, task};
+use quorate_core::NodeId;
+use quorate_host::{
+    net::{TcpListener, TcpStream},
+    thread::spawn_blocking,
+};
+use store::{
+    replica::Packet,
+    server::{self, Call},
+    state::{Answer, State},
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{Answers, Store, WRITE_TIME, stream};
+use crate::{
+    pool::node::NodeHandle,
+    rpc::{
+        link::{self, Circle, Purpose, Reader, Writer, invalid},
+        message::{Received, Request, Response, decode_message, encode_response},
+    },
+};
+
+/// Number of connections from all agents.
+pub(super) const CONNECTIONS: usize = 16_384;
+/// Time between two looks at this host's address.
+const LOOK: Duration = Duration::from_secs(1);
+/// Time after which an agent has to know who connects to it.
+const JOINING: Duration = Duration::from_secs(1);
+
+/// What answers on the server port.
+pub(super) struct Port {
+    pub(super) node: NodeHandle,
+    pub(super) store: Arc<Store>,
+    /// Takes packets of other servers.
+    pub(super) packets: mpsc::Sender<Packet>,
+    /// Has the answers for agents that pass questions on.
+    pub(super) answers: Weak<dyn Answers>,
+}
+
+/// Accepts up to `most` connections at a time. If the agent moves to another address, so does a
+/// port that listens only on its address.
+pub(super) async fn listen(port: Port, mut listener: TcpListener, most: usize) {
+    let (port, limit) = (Arc::new(port), ConnectionLimit::new(most));
+    let bound = listener.local_addr().map(|addr| addr.ip());
+    let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
+    let follows = bound.is_ok_and(is_own);
+    loop {
+        let accepted = match timeout(LOOK, listener.accept()).await {
+            Ok(accepted) => accepted,
+            Err(_) => {
+                if follows {
+                    follow(&port.node, &mut listener);
+                }
+                continue;
+            }
+        };
+        let (stream, from) = match accepted {
+            Ok(accepted) => accepted,
+            Err(e) => {
+                tracing::warn!("store: cannot accept a connection: {e}");
+                sleep(LOOK).await;
+                continue;
+            }
+        };
+        let Some(permit) = limit.admit(from.ip()) else {
+            let why = invalid("too many connections are open");
+            port.store.keys().failures.add("connection from agent", from, &why);
+            continue;
+        };
+        let port = Arc::clone(&port);
+        task::spawn(async move {
+            if let Err(e) = serve(&port, stream, from).await
+                && e.kind() != io::ErrorKind::UnexpectedEof
+            {
+                port.store.keys().failures.add("connection from agent", from, &e);
+            }
+            drop(permit);
+        });
+    }
+}
+
+fn follow(node: &NodeHandle, listener: &mut TcpListener) {
+    let (Ok(bound), view) = (listener.local_addr(), node.view()) else { return };
+    let own = view.local().map(|m| m.record.addr.ip()).filter(|ip| *ip != bound.ip());
+    if let Some(Ok(moved)) =
+        own.map(|ip: IpAddr| TcpListener::bind(SocketAddr::new(ip, bound.port())))
+    {
+        *listener = moved;
+    }
+}
+
+/// A connection that counts.
+struct Accepted {
+    rd: Reader,
+    wr: Writer,
+    purpose: Purpose,
+    /// Whether the agent on the other side is in this datacenter.
+    is_near: bool,
+}
+
+/// Whether an agent is a member of a pool. `named`: the node that it says it is. Those of 0.4.0 do
+/// not say it, and are known by their address or by the gossip key.
+fn is_member(pool: &NodeHandle, ip: IpAddr, named: Option<NodeId>, has_key: bool) -> bool {
+    let view = pool.view();
+    let has_address = view.by_ip(ip).is_some_and(|m| m.external.is_none());
+    let is_allowed = pool.allowed.is_empty() || pool.allowed.iter().any(|net| net.contains(&ip));
+    match named {
+        Some(id) => {
+            view.by_id(id).is_some_and(|m| m.external.is_none())
+                && (has_key || has_address || is_allowed)
+        }
+        None => has_key || has_address,
+    }
+}
+
+/// Fails if the agent at the other end is no member. `is_near`: it speaks for this datacenter.
+async fn admit(
+    port: &Port,
+    from: SocketAddr,
+    is_near: bool,
+    named: Option<NodeId>,
+) -> io::Result<()> {
+    let (ip, has_key) = (from.ip().to_canonical(), port.store.keys().get().is_some());
+    let wan = port.store.datacenters().filter(|_| !is_near);
+    let pool = wan.as_ref().map_or(&port.node, |all| all.node());
+    // While two clusters join, the other side may be a moment faster.
+    let end = Instant::now() + JOINING;
+    while !is_member(pool, ip, named, has_key) {
+        if Instant::now() >= end {
+            // An agent that has just started knows nobody yet.
+            if port.node.view().members().count() > 1 {
+                tracing::warn!("store: connection refused: {from} (not the address of a member)");
+            }
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        sleep(JOINING / 20).await;
+    }
+    Ok(())
+}
+
+/// Begins a connection.
+async fn begin(port: &Port, stream: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
+    let Port { node, store, .. } = port;
+    let (tls, keys) = (store.keys().tls(), store.keys().get());
+    // The servers of all datacenters.
+    let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
+    let socket = stream.options()?;
+    let (connection, purpose) = link::accept(stream, tls, keys.is_some()).await?;
+    let own = &node.info.label;
+    let mut circles = vec![Circle { label: own, keys: keys.as_ref() }];
+    circles.extend(
+        others.iter().map(|(view, keys)| Circle { label: &view.label, keys: keys.as_ref() }),
+    );
+    let admit = |label, named| admit(port, from, label == own, named);
+    let (rd, wr, label, purpose) = link::answer(connection, &circles, purpose, admit).await?;
+    if purpose == Purpose::Stream {
+        link::be_patient(&socket)?;
+    }
+    Ok(Accepted { rd, wr, purpose, is_near: label == own })
+}
+
+async fn serve(port: &Arc<Port>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
+    let Accepted { mut rd, wr, purpose, is_near } = begin(port, stream, from).await?;
+    if purpose == Purpose::Stream {
+        stream::answer(&port.answers, rd, wr, is_near).await;
+        return Ok(());
+    }
+    let (answers, waiting) = mpsc::channel(64);
+    let sender = tokio::spawn(answer(wr, waiting));
+    let result = loop {
+        let message = match rd.receive().await {
+            Ok(bytes) => decode_message(&bytes),
+            Err(e) => break Err(e),
+        };
+        if purpose == Purpose::Certificate && !is_application(&message) {
+            break Err(invalid("it only wanted a certificate"));
+        }
+        if !is_near && !is_question(&message) {
+            break Err(invalid("other datacenters may only ask questions"));
+        }
+        match message {
+            Received::Packet(packet) => {
+                if port.packets.send(*packet).await.is_err() {
+                    break Ok(());
+                }
+            }
+            Received::Request(number, request) => {
+                let (port, answers) = (Arc::clone(port), answers.clone());
+                task::spawn(async move {
+                    // If the other side is gone, nobody waits any more.
+                    tokio::select! {
+                        response = respond(&port, from, request, is_near) => {
+                            let _ = answers.send((number, response)).await;
+                        }
+                        () = answers.closed() => {}
+                    }
+                });
+            }
+            Received::UnknownRequest(number) => {
+                let upgrade = server::Response::Upgrade(vec![port.node.view().local_id]);
+                if answers.send((number, upgrade.into())).await.is_err() {
+                    break Ok(());
+                }
+            }
+            Received::Unknown => {}
+        }
+    };
+    sender.abort();
+    result
+}
+
+/// Whether other datacenters may send this.
+fn is_question(message: &Received) -> bool {
+    match message {
+        Received::Request(_, Request::Sign(wanted)) => wanted.is_for_authorities(),
+        Received::Request(_, Request::Pass(..)) => true,
+        Received::UnknownRequest(_) | Received::Unknown => true,
+        Received::Request(..) | Received::Packet(_) => false,
+    }
+}
+
+fn is_application(message: &Received) -> bool {
+    matches!(message, Received::Request(_, Request::Sign(_)))
+}
+
+/// Answers a request. `is_near`: the agent that sends it is in this datacenter.
+async fn respond(port: &Port, from: SocketAddr, request: Request, is_near: bool) -> Response {
+    let store = &port.store;
+    match request {
+        Request::Store(call) => ask_store(store, call).await.into(),
+        Request::Pass(caller, passed) => {
+            store.answer(&port.answers, &caller, *passed, is_near).await
+        }
+        Request::History(question) => store.answer_about_history(&question),
+        Request::Sign(application) => {
+            match store.keys().tls().and_then(|tls| tls.issuer.as_ref()) {
+                Some(issuer) => store.answer_application(issuer, from.ip(), &application).await,
+                None => server::Response::NotLeader.into(),
+            }
+        }
+    }
+}
+
+/// Lets the store answer another agent.
+pub(super) async fn ask_store(store: &Store, call: Call) -> server::Response {
+    let time = match &call.request {
+        request if request.stays_here() => return server::Response::NotLeader,
+        server::Request::Query { time, .. } => *time,
+        _ => WRITE_TIME,
+    };
+    match timeout(time, store.ask_self(call)).await {
+        Ok(Some(server::Response::Answer(index, Answer::Copy(state)))) => {
+            encoded(index, *state).await
+        }
+        Ok(response) => response.unwrap_or(server::Response::NotLeader),
+        // The client has given up, too.
+        Err(_) => server::Response::Unknown,
+    }
+}
+
+/// A whole snapshot, for agents of version 0.3.0.
+async fn encoded(index: u64, state: State) -> server::Response {
+    let encode = move || {
+        let mut all = Vec::new();
+        state.to_parts(link::FRAME_BYTES, |part, _| {
+            all.extend_from_slice(&part);
+            all.len() < link::MAX_BYTES - link::FRAME_BYTES
+        });
+        all
+    };
+    match spawn_blocking(encode).await {
+        Ok(all) if all.len() < link::MAX_BYTES - link::FRAME_BYTES => {
+            server::Response::Answer(index, Answer::Snapshot(all.into()))
+        }
+        _ => server::Response::Denied(
+            "the snapshot has more than 1 GiB: upgrade the agent that you ask, or ask the server \
+             that leads"
+                .into(),
+        ),
+    }
+}
+
+async fn answer(mut wr: Writer, mut waiting: mpsc::Receiver<(u64, Response)>) -> io::Result<()> {
+    while let Some((number, response)) = waiting.recv().await {
+        wr.send(encode_response(number, &response)).await?;
+        while let Ok((number, response)) = waiting.try_recv() {
+            wr.send(encode_response(number, &response)).await?;
+        }
+        wr.flush().await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+
+    use store::access::Caller;
+    use tokio::io::DuplexStream;
+
+    use super::*;
+    use crate::{
+        handle::AgentHandle,
+        rpc::{
+            link::Connection,
+            message::{Asked, Replied},
+        },
+        servers::access::AccessConfig,
+    };
+    use quorate_base::task::Task;
+    use quorate_catalog::testing::{info, view};
+
+    #[derive(Debug)]
+    enum Nobody {}
+
+    impl Answers for Nobody {
+        fn answer<'a>(
+            &'a self,
+            _: &'a Caller,
+            _: Asked,
+        ) -> Pin<Box<dyn Future<Output = Replied> + Send + 'a>> {
+            match *self {}
+        }
+
+        fn serve(&self, _: DuplexStream, _: bool) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+            match *self {}
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_above_the_limit_is_closed_with_a_reason() {
+        let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
+        let (node, store) = (handle.node().clone(), Arc::clone(handle.store()));
+        let (packets, _received) = mpsc::channel(1);
+        let port = Port { node, store, packets, answers: Weak::<Nobody>::new() };
+        let listener = TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let to = listener.local_addr().unwrap();
+        let _server = Task::start(listen(port, listener, 2));
+        let connect = async || {
+            let connection = Connection::Plain(TcpStream::connect(to).await.unwrap());
+            let member = Some(NodeId::from_bytes([11; 16]));
+            link::begin(connection, &handle.info.label, None, Purpose::Everything, member).await
+        };
+        let _open = [connect().await.unwrap(), connect().await.unwrap()];
+        assert!(connect().await.is_err());
+        let why = handle.store().keys().failures.with(to.ip());
+        assert_eq!(why.as_deref(), Some("too many connections are open"));
+    }
+}

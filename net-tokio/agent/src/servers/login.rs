@@ -1,0 +1,197 @@
+//! Finds out whose token of another system it is, for logins at the leader.
+//!
+//! - `jwt` checks signatures.
+//! - `fetch` sends the requests to other systems.
+
+mod fetch;
+mod jwt;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use quorate_host::clock::now_ms;
+use serde_json::{Value, json};
+use store::login::{Config, Identity, Jwt, KeySource, Kubernetes, Proof, Question};
+use tokio::time::Instant;
+
+use fetch::{Wanted, fetch};
+use jwt::{Key, Signed};
+
+pub use jwt::{Key as Jwk, Signed as Jws};
+
+/// Time after which the keys of another system are fetched again.
+const OLD: Duration = Duration::from_secs(3600);
+/// The same if a token has another key. Anybody can send such tokens.
+const RECENT: Duration = Duration::from_secs(2);
+/// The annotation of a service account that has the name of its service, as in Consul.
+const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
+
+/// The keys of other systems, and when they were fetched. By their address, and the authorities for
+/// it.
+type Known = BTreeMap<(String, String), (Instant, Arc<[Key]>)>;
+
+/// Checks the tokens of other systems.
+#[derive(Default)]
+pub(crate) struct Logins {
+    known: Mutex<Known>,
+}
+
+impl fmt::Debug for Logins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Logins").finish_non_exhaustive()
+    }
+}
+
+impl Logins {
+    /// Answers a question of the store. It takes some seconds if another system does not answer.
+    ///
+    /// # Errors
+    /// Why the token does not count, or the method does not work.
+    pub(crate) async fn answer(&self, question: Question) -> Result<Proof, String> {
+        let Question { method, bearer } = question;
+        let identity = match (method.config()?, bearer) {
+            (Config::Jwt(jwt), Some(token)) => self.owner(&jwt, &token).await?,
+            (Config::Jwt(jwt), None) => {
+                let checked = self.keys(&jwt.keys, Duration::ZERO).await;
+                checked.map_err(|e| format!("Invalid Auth Method: {e}"))?;
+                Identity::default()
+            }
+            (Config::Kubernetes(kubernetes), Some(token)) => review(&kubernetes, &token).await?,
+            (Config::Kubernetes(kubernetes), None) => {
+                check(&kubernetes).map_err(|e| format!("Invalid Auth Method: {e}"))?;
+                Identity::default()
+            }
+        };
+        Ok(Proof { method, identity })
+    }
+
+    /// The owner of a JSON Web Token.
+    async fn owner(&self, jwt: &Jwt, token: &str) -> Result<Identity, String> {
+        let signed = Signed::parse(token).map_err(|e| format!("error parsing token: {e}"))?;
+        if !jwt.algorithms.is_empty() && !jwt.algorithms.contains(&signed.algorithm) {
+            return Err(format!(
+                "error verifying token: the algorithm {} is not in JWTSupportedAlgs",
+                signed.algorithm
+            ));
+        }
+        for oldest in [OLD, RECENT] {
+            let keys = self.keys(&jwt.keys, oldest).await;
+            let keys = keys.map_err(|e| format!("error verifying token: {e}"))?;
+            if let Some(claims) = signed.verify(&keys) {
+                return jwt.identify(&claims?, i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX));
+            }
+            if !jwt.keys.given.is_empty() {
+                break;
+            }
+        }
+        Err("no known key successfully validated the token signature".into())
+    }
+
+    /// The public keys of a system. `oldest`: they are fetched again if they were known for longer.
+    async fn keys(&self, source: &KeySource, oldest: Duration) -> Result<Arc<[Key]>, String> {
+        if !source.given.is_empty() {
+            let keys = source.given.iter().enumerate().map(|(place, pem)| {
+                Key::from_pem(pem).map_err(|e| {
+                    format!("error parsing public key JWTValidationPubKeys[{place}]: {e}")
+                })
+            });
+            return keys.collect();
+        }
+        let (address, field) = match source.set.as_str() {
+            "" => (&source.provider, "OIDCDiscoveryURL"),
+            set => (&set.to_owned(), "JWKSURL"),
+        };
+        let place = (address.clone(), source.authorities.clone());
+        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = known().get(&place).cloned();
+        if let Some((_, keys)) = last.as_ref().filter(|(then, _)| then.elapsed() < oldest) {
+            return Ok(Arc::clone(keys));
+        }
+        let fetched = fetch_keys(source).await;
+        match (fetched, last) {
+            (Ok(keys), _) => {
+                let mut all = known();
+                all.retain(|_, (then, _)| then.elapsed() < OLD);
+                all.insert(place, (Instant::now(), Arc::clone(&keys)));
+                Ok(keys)
+            }
+            // The system is down. What it has signed still counts.
+            (Err(e), Some((_, keys))) if oldest > Duration::ZERO => {
+                tracing::warn!("login: the keys of {address} could not be fetched again: {e}");
+                Ok(keys)
+            }
+            (Err(e), _) => Err(format!("error checking {field}: {e}")),
+        }
+    }
+}
+
+/// Fetches the public keys of a system.
+async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, String> {
+    let get = |url: String| async move {
+        let wanted = Wanted { url: &url, authorities: &source.authorities, ..Wanted::default() };
+        fetch(wanted).await
+    };
+    let mut set = source.set.clone();
+    if set.is_empty() {
+        let provider = source.provider.trim_end_matches('/');
+        let found = get(format!("{provider}/.well-known/openid-configuration")).await?;
+        let issuer = found["issuer"].as_str().unwrap_or_default();
+        if issuer.trim_end_matches('/') != provider {
+            return Err(format!("it says that it is {issuer:?}"));
+        }
+        found["jwks_uri"].as_str().ok_or("it has no jwks_uri")?.clone_into(&mut set);
+    }
+    let found = get(set).await?;
+    let keys = found["keys"].as_array().ok_or("the answer has no list of keys")?;
+    // Systems have keys for other purposes, too.
+    Ok(keys.iter().filter_map(Key::from_jwk).collect())
+}
+
+/// Checks the configuration for Kubernetes, as far as this is possible without asking it.
+fn check(kubernetes: &Kubernetes) -> Result<(), String> {
+    fetch::authorities(&kubernetes.authority)
+        .map_err(|e| format!("error parsing kubernetes ca cert: {e}"))?;
+    Signed::parse(&kubernetes.token)
+        .map_err(|e| format!("Config.ServiceAccountJWT is not a valid JWT: {e}"))?;
+    Ok(())
+}
+
+/// Asks Kubernetes whose token it is.
+async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, String> {
+    Signed::parse(token).map_err(|e| format!("failed to parse and validate JWT: {e}"))?;
+    let host = match kubernetes.host.trim_end_matches('/') {
+        host if host.contains("://") => host.to_owned(),
+        host => format!("https://{host}"),
+    };
+    let ask = |path: String, body: Option<Value>| async move {
+        let (authorities, token) = (&kubernetes.authority, &kubernetes.token);
+        fetch(Wanted { url: &path, authorities, token, body: body.as_ref() }).await
+    };
+    let body = json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token }
+    });
+    let path = format!("{host}/apis/authentication.k8s.io/v1/tokenreviews");
+    let found = ask(path, Some(body)).await.map_err(|e| format!("lookup failed: {e}"))?;
+    let status = &found["status"];
+    if let Some(error) = status["error"].as_str().filter(|e| !e.is_empty()) {
+        return Err(format!("lookup failed: {error}"));
+    }
+    if status["authenticated"] != true {
+        return Err("lookup failed: service account jwt not valid".into());
+    }
+    let user = &status["user"];
+    let name = user["username"].as_str().unwrap_or_default();
+    let account = name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
+    let (namespace, name) =
+        account.ok_or("lookup failed: username returned is not a service account")?;
+    let path = format!("{host}/api/v1/namespaces/{namespace}/serviceaccounts/{name}");
+    let found = ask(path, None).await.map_err(|e| format!("annotation lookup failed: {e}"))?;
+    let service = found["metadata"]["annotations"][SERVICE_NAME].as_str().unwrap_or(name);
+    Ok(Identity::of_account(namespace, service, user["uid"].as_str().unwrap_or_default()))
+}

@@ -1,0 +1,160 @@
+//! Small requests to other systems, which answer in JSON.
+
+use std::{io, sync::Arc, time::Duration};
+
+use http_body_util::{BodyExt, Limited};
+use hyper::Uri;
+use quorate_base::{
+    connect::Limit,
+    request::{Outgoing, Secure, Secured, redirect, send},
+    transport::Duplex,
+};
+use quorate_certificates::tls::{self, client_builder, provider, trusted_by_host, words};
+use quorate_host::thread::spawn_blocking;
+use serde_json::Value;
+use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore, pki_types::CertificateDer};
+
+/// Time for the whole request.
+const TIME: Duration = Duration::from_secs(5);
+/// Number of times that an answer may lead to another address.
+const REDIRECTS: u32 = 5;
+/// The key sets of Kubernetes are only sent as their own type.
+const TYPES: &str = "application/json, application/jwk-set+json, */*;q=0.5";
+/// Most bytes of an answer.
+const BYTES: usize = 1 << 20;
+
+/// A request.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Wanted<'a> {
+    pub(super) url: &'a str,
+    /// Who may have issued the certificate of the server, in PEM. Empty: whom this host trusts.
+    pub(super) authorities: &'a str,
+    /// The token of this agent there. Empty: none.
+    pub(super) token: &'a str,
+    /// What to send. `None`: nothing.
+    pub(super) body: Option<&'a Value>,
+}
+
+/// Sends a request.
+///
+/// # Errors
+/// There is no answer, its status is no success, or it is no JSON.
+pub(super) async fn fetch(wanted: Wanted<'_>) -> Result<Value, String> {
+    let url = wanted.url;
+    follow(wanted, Limit::new(TIME)).await.map_err(|e| format!("{url}: {e}"))
+}
+
+/// Also asks where the answer says that the content is.
+async fn follow(wanted: Wanted<'_>, limit: Limit) -> Result<Value, String> {
+    let mut url: Uri = wanted.url.parse().map_err(|e| format!("invalid URL: {e}"))?;
+    for _ in 0..=REDIRECTS {
+        match ask(&wanted, &url, limit).await? {
+            Reply::Content(content) => return Ok(content),
+            Reply::Elsewhere(next) => {
+                let is_same = next.authority() == url.authority() && next.scheme() == url.scheme();
+                // Others must not get the token, and everybody on the way could change the answer.
+                if !is_same && !wanted.token.is_empty()
+                    || url.scheme_str() == Some("https") && next.scheme_str() != Some("https")
+                {
+                    return Err(format!(
+                        "it leads to {next}, which is not safe; if you trust that address, set \
+                         it instead"
+                    ));
+                }
+                url = next;
+            }
+        }
+    }
+    Err(format!("it leads elsewhere more than {REDIRECTS} times"))
+}
+
+/// What the other side has answered.
+enum Reply {
+    Content(Value),
+    /// The content is at another address.
+    Elsewhere(Uri),
+}
+
+async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, String> {
+    let mut headers = vec![("User-Agent", "quorate"), ("Accept", TYPES)];
+    let token = format!("Bearer {}", wanted.token);
+    if !wanted.token.is_empty() {
+        headers.push(("Authorization", &token));
+    }
+    if wanted.body.is_some() {
+        headers.push(("Content-Type", "application/json"));
+    }
+    let headers = headers.iter().map(|(name, value)| ((*name).into(), vec![(*value).into()]));
+    let outgoing = Outgoing {
+        url: &url.to_string(),
+        method: if wanted.body.is_some() { "POST" } else { "GET" },
+        headers: headers.collect(),
+        body: wanted.body.map(Value::to_string).unwrap_or_default().into(),
+        disable_redirects: true,
+        is_confined: false,
+    };
+    let (response, _connection) = send(outgoing, &Trust(wanted.authorities), limit).await?;
+    let status = response.status();
+    // A request with content is not sent to anybody else.
+    if let Some(next) = redirect(url, &response).filter(|_| wanted.body.is_none()) {
+        return next.map(Reply::Elsewhere);
+    }
+    let body = Limited::new(response.into_body(), BYTES).collect();
+    let body = limit.wait("no end of the answer", body).await?;
+    let body = body.map_err(|e| format!("the answer is not complete: {e}"))?.to_bytes();
+    if !status.is_success() {
+        let text = String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
+        return Err(format!("{status} {text}").trim().to_owned());
+    }
+    let content = serde_json::from_slice(&body);
+    content.map(Reply::Content).map_err(|e| format!("the answer is no JSON: {e}"))
+}
+
+/// The certificates of authorities in PEM. Empty: those that this host trusts.
+struct Trust<'a>(&'a str);
+
+impl Secure for Trust<'_> {
+    async fn start(
+        &self,
+        stream: Box<dyn Duplex>,
+        host: &str,
+        protocols: &[&str],
+        limit: Limit,
+    ) -> Result<Secured, String> {
+        let started = Secured::start(trusting(self.0).await?, stream, host, protocols);
+        let started = limit.wait("no answer to the TLS handshake", started).await?;
+        started.map_err(|e| words(&e))
+    }
+
+    fn words(&self, e: &Error) -> String {
+        words(&io::Error::other(e.clone()))
+    }
+}
+
+/// The certificates of authorities in PEM.
+///
+/// # Errors
+/// There are none.
+pub(super) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    let all = match tls::pem::certificates(pem) {
+        Err(tls::pem::PemError::NoCertificate) => Err("there is no certificate in it".to_owned()),
+        read => read.map_err(|e| format!("it {e}")),
+    }?;
+    let mut roots = RootCertStore::empty();
+    all.iter().try_for_each(|one| roots.add(one.clone())).map_err(|e| e.to_string())?;
+    Ok(all)
+}
+
+async fn trusting(pem: &str) -> Result<ClientConfig, String> {
+    let all = if pem.is_empty() {
+        let read = spawn_blocking(trusted_by_host);
+        read.await.map_err(|e| e.to_string())?
+    } else {
+        authorities(pem)?
+    };
+    let config = client_builder(Arc::new(provider()));
+    let config = config.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
+    let verifier = tls::trusting(all).map_err(|e| e.to_string())?;
+    let config = config.dangerous().with_custom_certificate_verifier(verifier);
+    Ok(config.with_no_client_auth())
+}

@@ -1,0 +1,184 @@
+//! JSON Web Tokens: their parts, and public keys that check them.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use quorate_certificates::tls::verify_es512;
+use ring::signature::{
+    self, EcdsaVerificationAlgorithm, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey,
+};
+use serde_json::Value;
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, SubjectPublicKeyInfoDer, pem::PemObject as _,
+};
+use x509_parser::{
+    prelude::{FromDer, X509Certificate},
+    public_key::PublicKey,
+    x509::SubjectPublicKeyInfo,
+};
+
+/// Most bytes of a token.
+const BYTES: usize = 64 << 10;
+
+/// A signed token, as it arrives.
+#[derive(Debug)]
+pub struct Signed<'a> {
+    pub(super) algorithm: String,
+    /// The key that has signed it, as its owner calls it.
+    key: Option<String>,
+    message: &'a str,
+    claims: Vec<u8>,
+    signature: Vec<u8>,
+}
+
+/// A public key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Key {
+    id: Option<String>,
+    content: Content,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Content {
+    /// Modulus and exponent.
+    Rsa(Vec<u8>, Vec<u8>),
+    /// A point on a curve, which its length tells.
+    Point(Vec<u8>),
+    Ed25519(Vec<u8>),
+}
+
+fn decode(part: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok()
+}
+
+/// A number without zeros in front.
+fn number(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
+}
+
+fn rsa(algorithm: &str) -> Option<&'static RsaParameters> {
+    Some(match algorithm {
+        "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+        "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+        "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+        "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+        "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+        "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+        _ => return None,
+    })
+}
+
+/// Whether the owner of a point on a curve has signed a message. The length of the point tells the
+/// curve, which has to fit the algorithm.
+fn is_by_point(algorithm: &str, point: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    let algorithm: &EcdsaVerificationAlgorithm = match (algorithm, point.len()) {
+        ("ES256", 65) => &signature::ECDSA_P256_SHA256_FIXED,
+        ("ES384", 97) => &signature::ECDSA_P384_SHA384_FIXED,
+        ("ES512", 133) => return verify_es512(point, message, signature),
+        _ => return false,
+    };
+    UnparsedPublicKey::new(algorithm, point).verify(message, signature).is_ok()
+}
+
+impl<'a> Signed<'a> {
+    /// Takes a token apart.
+    ///
+    /// # Errors
+    /// It is no signed token.
+    pub fn parse(token: &'a str) -> Result<Self, String> {
+        let token = token.trim();
+        if token.len() > BYTES {
+            return Err(format!("it has more than {BYTES} bytes"));
+        }
+        let parts: Vec<&str> = token.split('.').collect();
+        let [head, claims, signature] = parts[..] else {
+            return Err("compact JWS format must have three parts".into());
+        };
+        let message = &token[..head.len() + 1 + claims.len()];
+        let part = |text| decode(text).ok_or_else(|| "a part of it is no Base64".to_owned());
+        let head: Value = serde_json::from_slice(&part(head)?).map_err(|e| e.to_string())?;
+        // Extensions that must be understood.
+        if head.get("crit").is_some() {
+            return Err("it uses extensions that are unknown here".into());
+        }
+        let algorithm = head["alg"].as_str().ok_or("it names no algorithm")?.to_owned();
+        let key = head["kid"].as_str().map(str::to_owned);
+        Ok(Self { algorithm, key, message, claims: part(claims)?, signature: part(signature)? })
+    }
+
+    /// The claims, if one of these keys has signed them. `None`: none of them has.
+    pub(super) fn verify(&self, keys: &[Key]) -> Option<Result<Value, String>> {
+        let is_named = |key: &&Key| key.id.is_none() || self.key.is_none() || key.id == self.key;
+        keys.iter().filter(is_named).find(|key| self.is_by(key))?;
+        Some(
+            serde_json::from_slice(&self.claims)
+                .map_err(|e| format!("failed to unmarshal claims: {e}")),
+        )
+    }
+
+    /// The algorithm has to fit the kind of the key, so a public key is never taken for a secret.
+    pub fn is_by(&self, key: &Key) -> bool {
+        let (message, signature) = (self.message.as_bytes(), &self.signature);
+        match &key.content {
+            Content::Rsa(n, e) => rsa(&self.algorithm).is_some_and(|parameters| {
+                RsaPublicKeyComponents { n, e }.verify(parameters, message, signature).is_ok()
+            }),
+            Content::Point(point) => is_by_point(&self.algorithm, point, message, signature),
+            Content::Ed25519(bytes) => {
+                let key = UnparsedPublicKey::new(&signature::ED25519, bytes);
+                self.algorithm == "EdDSA" && key.verify(message, signature).is_ok()
+            }
+        }
+    }
+}
+
+impl Key {
+    /// A key from a set of keys (JWKS). `None`: it cannot check the signatures of tokens.
+    pub fn from_jwk(jwk: &Value) -> Option<Self> {
+        if jwk["use"].as_str().is_some_and(|purpose| purpose != "sig") {
+            return None;
+        }
+        let part = |name: &str| decode(jwk[name].as_str()?);
+        let content = match (jwk["kty"].as_str()?, jwk["crv"].as_str().unwrap_or_default()) {
+            ("RSA", _) => Content::Rsa(number(&part("n")?), number(&part("e")?)),
+            ("EC", "P-256" | "P-384" | "P-521") => {
+                Content::Point([vec![4], part("x")?, part("y")?].concat())
+            }
+            ("OKP", "Ed25519") => Content::Ed25519(part("x")?),
+            _ => return None,
+        };
+        Some(Self { id: jwk["kid"].as_str().map(str::to_owned), content })
+    }
+
+    /// A key or a certificate in PEM.
+    ///
+    /// # Errors
+    /// There is no key that can check the signatures of tokens.
+    pub(super) fn from_pem(pem: &str) -> Result<Self, String> {
+        let pem = pem.as_bytes();
+        let content = match SubjectPublicKeyInfoDer::from_pem_slice(pem) {
+            Ok(der) => {
+                SubjectPublicKeyInfo::from_der(&der).ok().and_then(|(_, info)| content(&info))
+            }
+            Err(_) => CertificateDer::from_pem_slice(pem).ok().and_then(|der| {
+                let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+                content(certificate.public_key())
+            }),
+        };
+        let content =
+            content.ok_or("data does not contain any valid RSA, ECDSA, or ED25519 public keys")?;
+        Ok(Self { id: None, content })
+    }
+}
+
+fn content(info: &SubjectPublicKeyInfo<'_>) -> Option<Content> {
+    match info.parsed().ok()? {
+        PublicKey::RSA(key) => Some(Content::Rsa(number(key.modulus), number(key.exponent))),
+        PublicKey::EC(point) if matches!(point.data().len(), 65 | 97 | 133) => {
+            Some(Content::Point(point.data().to_vec()))
+        }
+        // Its object identifier is 1.3.101.112.
+        PublicKey::Unknown(bytes) if info.algorithm.algorithm.to_string() == "1.3.101.112" => {
+            Some(Content::Ed25519(bytes.to_vec()))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,478 @@
+//! Runs the server of this agent: gives it packets, requests, time and finished writes, and does
+//! what it wants.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_base::{
+    counters::count,
+    task::{self, Task},
+};
+use quorate_catalog::{
+    lead,
+    record::CheckStatus,
+    topics::changed_at,
+    view::{Member, MembersVersion, Status, View},
+};
+use quorate_core::CommandError;
+use quorate_host::{clock::now_ms, fs, net::TcpListener, random};
+use store::{
+    disk::DiskError,
+    replica::{Autopilot, Health, Image, Packet, Replica, Settings, TICK, Why},
+    server::{Control, Event, Lead, Output, Request, Response, Server},
+    state::Session,
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinHandle,
+    time::{Instant, MissedTickBehavior, interval, sleep},
+};
+
+use super::{
+    Answers, LocalRequest, Store,
+    disk::{Found, Writer},
+    hand_over::older_leader,
+    listener::{CONNECTIONS, Port, listen},
+};
+use crate::{
+    pool::node::{NodeHandle, RequestError},
+    rpc::remote::Peers,
+};
+
+/// The check that says whether a node is alive.
+pub const NODE_CHECK: &str = "serfHealth";
+/// The file in the data directory.
+const FILE: &str = "store.redb";
+/// The file with which an operator lets the first token be created again, as in Consul.
+const RESET: &str = "acl-bootstrap-reset";
+/// The file with which Consul recovers from the loss of a quorum.
+const PEERS: &str = "raft/peers.json";
+/// Number of packets and of requests that wait for the server.
+const QUEUE: usize = 4096;
+/// Number of inputs before the server's output is carried out.
+const BATCH: usize = 256;
+/// Ticks between two looks at queries whose clients have gone, and at servers that were replaced.
+const CLEANING: u64 = 200;
+/// Time until another attempt to say who leads, if the agent refuses that.
+const ANNOUNCING: Duration = Duration::from_secs(10);
+/// Ticks between two looks at whether an older server leads.
+const RELIEVING: u64 = 60;
+/// A server that has failed for this long may be removed.
+const LOST: Duration = Duration::from_secs(10);
+
+/// What a server needs.
+pub struct StoreParts {
+    /// This agent in its gossip pool.
+    pub node: NodeHandle,
+    /// The client side of the store.
+    pub store: Arc<Store>,
+    /// The other side of the channel that the store has.
+    pub requests: mpsc::Receiver<LocalRequest>,
+    /// The server port.
+    pub listener: TcpListener,
+    /// `None`: nothing is kept.
+    pub data_dir: Option<PathBuf>,
+    /// The settings of the server.
+    pub control: Control,
+    /// Has the answers for agents that pass questions on.
+    pub answers: Arc<dyn Answers>,
+}
+
+/// A running server. Dropping it stops it.
+#[derive(Debug)]
+pub struct StoreServer {
+    /// Says whether the file could be read.
+    opened: Option<oneshot::Receiver<Result<(), DiskError>>>,
+    stop: oneshot::Sender<()>,
+    server: JoinHandle<()>,
+    _listener: Task,
+    _answers: Arc<dyn Answers>,
+}
+
+impl StoreServer {
+    /// Waits until the file was read. That takes seconds if it is large. Cancel safe.
+    pub async fn opened(&mut self) -> Result<(), DiskError> {
+        let Some(opened) = &mut self.opened else { return Ok(()) };
+        let opened = opened.await.unwrap_or_else(|_| Err(stopped()));
+        self.opened = None;
+        opened
+    }
+
+    /// Stops the server. Its file is closed when this returns.
+    pub async fn finish(self) {
+        drop(self.stop);
+        // This fails only if the task has panicked, which is in the log.
+        let _ = self.server.await;
+    }
+}
+
+/// The thread that reads the file has panicked.
+fn stopped() -> DiskError {
+    DiskError::Io("reading it has failed; see the log".into())
+}
+
+/// Waits for the content of the file. Packets that come in the meantime are lost.
+async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<Packet>) -> Found {
+    loop {
+        tokio::select! {
+            found = &mut found => return found.unwrap_or_else(|_| Err(stopped())),
+            Some(_) = packets.recv() => {}
+        }
+    }
+}
+
+/// A way to a server in this process.
+pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
+    mpsc::channel(QUEUE)
+}
+
+/// Starts a server. It reads its file in the background, see [`StoreServer::opened`].
+pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
+    let StoreParts { node, store, requests, listener, data_dir, control, answers } = parts;
+    let reset = data_dir.as_ref().map(|dir| dir.join(RESET));
+    if let Some(peers) =
+        data_dir.as_ref().map(|dir| dir.join(PEERS)).filter(|path| fs::exists(path))
+    {
+        tracing::warn!(
+            "store: {} is not read; after the loss of a quorum, run 'quorate operator raft \
+             recover' on one remaining server, and remove the file",
+            peers.display()
+        );
+    }
+    let stats = Arc::clone(&store.stats);
+    let (writer, found) = Writer::start(data_dir.map(|dir| dir.join(FILE)), stats)?;
+    let (packet_tx, mut packets) = mpsc::channel(QUEUE);
+    let peers = Peers::new(store.view.clone(), store.keys().clone());
+    let driven = (node.clone(), Arc::clone(&store));
+    let (stop, mut stopped) = oneshot::channel();
+    let (opened_tx, opened) = oneshot::channel();
+    let server = task::spawn(async move {
+        let found = tokio::select! {
+            biased;
+            _ = &mut stopped => return,
+            found = read(found, &mut packets) => found,
+        };
+        // Sending fails if nobody waits any more.
+        match found {
+            Ok(image) => {
+                driven.1.is_reading.store(false, Ordering::Relaxed);
+                drop(opened_tx.send(Ok(())));
+                let driver = Driver::new(driven, (image, control, reset), writer, peers);
+                driver.run(packets, requests, stopped).await;
+            }
+            Err(e) => drop(opened_tx.send(Err(e))),
+        }
+    });
+    let port = Port { node, store, packets: packet_tx, answers: Arc::downgrade(&answers) };
+    let listener = Task::start(listen(port, listener, CONNECTIONS));
+    let opened = Some(opened);
+    Ok(StoreServer { opened, stop, server, _listener: listener, _answers: answers })
+}
+
+/// A client that waits.
+#[derive(Debug)]
+struct Client {
+    reply: oneshot::Sender<Response>,
+    since: Instant,
+    /// Whether it wants to create the first token.
+    wants_first: bool,
+}
+
+struct Driver {
+    node: NodeHandle,
+    /// The file with which an operator lets the first token be created again.
+    reset: Option<PathBuf>,
+    store: Arc<Store>,
+    server: Server<Client>,
+    writer: Writer,
+    peers: Peers,
+    /// The members that the server knows.
+    members: MembersVersion,
+    is_announcing: Arc<AtomicBool>,
+    ticks: u64,
+    started: Instant,
+}
+
+impl Driver {
+    fn new(
+        (node, store): (NodeHandle, Arc<Store>),
+        (image, control, reset): (Option<Image>, Control, Option<PathBuf>),
+        writer: Writer,
+        peers: Peers,
+    ) -> Self {
+        let view = node.view();
+        // Without random numbers, servers call elections at the same time, and again.
+        let settings = Settings::new(random::u64().unwrap_or(1));
+        Self {
+            server: Server::new(image, lead::members(&view), settings).with_control(control),
+            reset,
+            writer,
+            peers,
+            members: view.members_version(),
+            is_announcing: Arc::default(),
+            ticks: 0,
+            started: Instant::now(),
+            node,
+            store,
+        }
+    }
+
+    async fn run(
+        mut self,
+        mut packets: mpsc::Receiver<Packet>,
+        mut requests: mpsc::Receiver<LocalRequest>,
+        mut stop: oneshot::Receiver<()>,
+    ) {
+        let mut ticks = interval(TICK);
+        // With `Delay`, small delays would add up, and each lock delay would take longer.
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        self.drain();
+        loop {
+            tokio::select! {
+                biased;
+                _ = &mut stop => break,
+                // Time goes on, however many requests there are.
+                _ = ticks.tick() => self.tick(),
+                Some(token) = self.writer.done.recv() => self.server.written(token),
+                Some(packet) = packets.recv() => self.server.receive(packet),
+                Some(request) = requests.recv() => self.on_request(request),
+            }
+            for _ in 0..BATCH {
+                if let Ok(packet) = packets.try_recv() {
+                    self.server.receive(packet);
+                } else if let Ok(request) = requests.try_recv() {
+                    self.on_request(request);
+                } else {
+                    break;
+                }
+            }
+            self.drain();
+        }
+        self.writer.finish().await;
+    }
+
+    /// Tells the server what has changed around it.
+    fn look(&mut self) -> Arc<View> {
+        let view = self.node.view();
+        let version = view.members_version();
+        if self.members != version {
+            let members = lead::members(&view);
+            self.peers.retain(|id| members.all.get(id).is_some_and(|m| m.is_server));
+            self.server.set_members(members);
+            self.members = version;
+        }
+        self.server.set_problem(self.writer.problem());
+        let monotonic = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if let Some(step) = self.server.set_clocks(now_ms(), monotonic) {
+            let seconds = step.saturating_add(500).div_euclid(1000);
+            tracing::warn!("store: the clock has stepped by {seconds:+} s; keys keep their TTLs");
+        }
+        view
+    }
+
+    fn tick(&mut self) {
+        self.ticks += 1;
+        let view = self.look();
+        self.store.stats.look(self.server.replica());
+        self.server.tick(&|session| health(&view, session));
+        self.store.stats.set_progress(self.server.replica());
+        if self.ticks.is_multiple_of(RELIEVING)
+            && let Some(replica) = self.server.replica()
+            && let Some(leader) = older_leader(&view, replica)
+        {
+            self.store.relieve(leader);
+        }
+        if self.ticks.is_multiple_of(CLEANING) {
+            self.server.forget_clients(|client| client.reply.is_closed());
+            self.remove_replaced(&view);
+        }
+    }
+
+    /// Marks failed servers as left if the log does not count them any more: they were replaced, or
+    /// never voted.
+    fn remove_replaced(&self, view: &View) {
+        let Some(state) = self.server.replica().filter(|r| r.is_serving()).map(Replica::state)
+        else {
+            return;
+        };
+        let is_counted = |m: &Member| state.servers().iter().any(|(_, s)| s.node == m.record.id);
+        let is_replaced = |m: &&Member| {
+            let failed_for =
+                || Duration::from_millis(now_ms()).saturating_sub(changed_at(m.status_index));
+            let is_lost = m.status == Status::Failed && m.record.role.is_server();
+            is_lost && !is_counted(m) && failed_for() >= LOST
+        };
+        if !Autopilot::of(state).cleanup_dead_servers {
+            return;
+        }
+        for member in view.members().filter(is_replaced) {
+            let (node, store) = (self.node.clone(), Arc::clone(&self.store));
+            let name = member.record.name.clone();
+            tracing::info!("store: another server has replaced {name}, which is removed");
+            task::spawn(async move {
+                if let Some(all) = store.datacenters() {
+                    all.force_leave(name.as_str(), node.info.label.as_str(), false).await;
+                }
+                // If it fails, the next look repeats it.
+                let _ = node.force_leave(name, false).await;
+            });
+        }
+    }
+
+    fn on_request(&mut self, (call, reply): LocalRequest) {
+        self.look();
+        let wants_first =
+            matches!(&call.request, Request::Manage(m) if m.path == "/v1/acl/bootstrap");
+        if wants_first {
+            self.server.set_reset(self.reset.as_deref().and_then(take_reset));
+        }
+        self.server.request(call, Client { reply, since: Instant::now(), wants_first });
+    }
+
+    /// Does what the server wants.
+    fn drain(&mut self) {
+        while let Some(output) = self.server.poll() {
+            self.store.set_ack(self.server.ack());
+            // Before the answer to a write, so that clients find it there.
+            self.store.stats.set_progress(self.server.replica());
+            match output {
+                Output::Send(to, packet) => self.peers.send(to, packet),
+                Output::Write(write) => self.writer.write(*write),
+                Output::Snapshot(snapshot) => self.writer.keep(snapshot),
+                Output::Reply(client, response) => self.reply(client, response),
+                Output::Announce(lead) => self.announce(&lead),
+                Output::Report(event) => log(&self.node.view(), &event),
+            }
+        }
+    }
+
+    fn reply(&self, client: Client, mut response: Response) {
+        if let Response::Managed(_, managed) = &mut response
+            && client.wants_first
+            && managed.status == 403
+            && let Some(own) = self.node.view().local().and_then(View::server_addr)
+        {
+            managed.body += &format!(
+                "; if all tokens are lost, write the reset index to the file {RESET} in the data \
+                 directory of the leader, which is {own}, and try again"
+            );
+        }
+        if matches!(response, Response::Written(..)) {
+            let stats = &self.store.stats;
+            stats.commits.add(client.since.elapsed());
+            count(&stats.writes);
+        }
+        // Sending fails if the client has gone.
+        drop(client.reply.send(response));
+    }
+
+    fn announce(&self, lead: &Lead) {
+        let is_busy = Arc::clone(&self.is_announcing);
+        let Ok(record) = lead::record(lead) else { return };
+        if is_busy.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let node = self.node.clone();
+        task::spawn(async move {
+            // If it fails, a later tick repeats it.
+            if let Err(RequestError::Command(e)) = node.set_records(vec![record], false).await
+                && e != CommandError::Leaving
+            {
+                tracing::error!("store: no agent learns who leads the servers: {e}");
+                sleep(ANNOUNCING).await;
+            }
+            is_busy.store(false, Ordering::Relaxed);
+        });
+    }
+}
+
+fn log(view: &View, event: &Event) {
+    let name = |id| view.by_id(id).map_or_else(|| id.to_string(), |m| m.record.name.to_string());
+    match event {
+        Event::Awaits(id) => {
+            let name = name(*id);
+            tracing::warn!(
+                "store: this server has no data, and waits for {name}, which may have it: start it \
+                 again, or remove it with 'quorate force-leave {name}'"
+            );
+        }
+        Event::Elected(id, term) => {
+            tracing::info!("store leader elected: {} term={term}", name(*id))
+        }
+        Event::Leaderless(obstacle) => {
+            let why = obstacle.as_ref().map(|o| lead::explain(view, o));
+            let why = why.unwrap_or_else(|| "the servers are electing one".into());
+            tracing::warn!("store leader lost: {why}");
+        }
+        Event::Replaced(Why::Outdated) => tracing::warn!(
+            "store: this server was removed, or its disk has lost data: it begins anew with a copy \
+             of the other servers' data"
+        ),
+        Event::Replaced(Why::Accepted) => tracing::info!("store: joined the other servers"),
+        Event::Replaced(Why::Recovery) => {
+            tracing::warn!("store: continuing without the lost servers");
+        }
+        Event::Outdated(servers) => {
+            let names: Vec<_> = servers.iter().map(|id| name(*id)).collect();
+            tracing::error!(
+                "acl: access control is not on yet, because these servers are too old: {} (upgrade \
+                 them)",
+                names.join(", ")
+            );
+        }
+        Event::Left => {}
+        Event::TooOld => tracing::error!(
+            "store: stopped: a newer version of quorate has written the log (upgrade this server)"
+        ),
+    }
+}
+
+/// Reads and removes the file with the index that lets the first token be created again. It must
+/// not count a second time.
+fn take_reset(path: &Path) -> Option<u64> {
+    let text = fs::read_to_string(path).ok()?;
+    let index = text.trim().parse().ok();
+    match (index, fs::remove_file(path)) {
+        (Some(_), Err(e)) => tracing::warn!("not removed: {}: {e}", path.display()),
+        (None, _) => tracing::warn!("no reset index in {}: it needs a number", path.display()),
+        (Some(_), Ok(())) => {}
+    }
+    index
+}
+
+/// Whether a session may go on.
+fn health(view: &View, session: &Session) -> Health {
+    // It may be new, and not known here yet.
+    let Some(node) = view.by_name(&session.node) else { return Health::NodeFailed };
+    if node.status == Status::Left {
+        return Health::Bad;
+    }
+    let checks = session.checks.iter().chain(&session.node_checks).chain(&session.service_checks);
+    let known = view.services.of_node(node.record.id);
+    let mut health = Health::Good;
+    for id in checks {
+        if id == NODE_CHECK {
+            if node.status == Status::Failed {
+                health = Health::NodeFailed;
+            }
+            continue;
+        }
+        match known.and_then(|n| n.checks.get(id)) {
+            Some(check)
+                if check.status == CheckStatus::Critical && node.status == Status::Alive =>
+            {
+                return Health::Bad;
+            }
+            Some(_) => {}
+            None if node.status == Status::Alive => health = Health::CheckMissing,
+            None => health = Health::NodeFailed,
+        }
+    }
+    health
+}

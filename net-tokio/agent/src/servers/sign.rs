@@ -1,0 +1,186 @@
+//! Signs certificates for other agents, and asks other servers for one. The log has the
+//! authorities with their keys, so that each server can sign.
+
+use std::net::IpAddr;
+
+use quorate_catalog::view::View;
+use quorate_certificates::{
+    issuer::{Application, Issuer, Known, now},
+    tls::{Authority, is_usable, words},
+};
+use store::{
+    access::Caller,
+    manage::Manage,
+    server::{self, Request},
+    state::{AGENT_CAS, Answer, Command, Key, Op, Query, Verb},
+};
+
+use crate::{
+    rpc::message::{self, Response},
+    servers::{Store, StoreError, WRITE_TIME},
+};
+
+impl Store {
+    /// The authorities that are valid now, the oldest one first. Adds one if it is time for that,
+    /// which only the leader can. `None`: this server does not know them yet.
+    ///
+    /// # Errors
+    /// Why there is none.
+    async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<Known>>, String> {
+        let Some(known) = self.known_cas().await else { return Ok(None) };
+        if !issuer.needs_another(&known)? {
+            return Ok(Some(known));
+        }
+        let new = match &issuer.settings.authority {
+            Some(own) => own.clone(),
+            None => Authority::create(&issuer.domain, issuer.settings.authority_lifetime)
+                .map_err(|e| e.to_string())?,
+        };
+        let key = format!("{AGENT_CAS}{:012}", now()).into();
+        let op = Op { key, verb: Verb::Cas(new.to_pem().into(), 0, 0) };
+        match self.ask_self(Request::Write(Command::Own(vec![op]))).await {
+            Some(server::Response::Written(..)) => {
+                tracing::info!("new authority for certificates");
+                Ok(self.known_cas().await)
+            }
+            Some(server::Response::Upgrade(servers)) => {
+                let view = self.view.load();
+                let name =
+                    |id| view.by_id(id).map_or(id.to_string(), |m| m.record.name.to_string());
+                let names: Vec<_> = servers.into_iter().map(name).collect();
+                Err(format!("these servers are too old: {}; upgrade them", names.join(", ")))
+            }
+            _ => Ok(Some(known)),
+        }
+    }
+
+    /// Answers another agent.
+    pub(super) async fn answer_application(
+        &self,
+        issuer: &Issuer,
+        from: IpAddr,
+        application: &Application,
+    ) -> Response {
+        let member = self.view.load().by_ip(from.to_canonical()).map(|m| m.record.role);
+        let is_server = member.is_some_and(|role| role.is_server());
+        if application.is_server && !(is_server && issuer.serves_servers) {
+            return server::Response::NotLeader.into();
+        }
+        let known = self.known_cas().await.unwrap_or_default();
+        if known.is_empty() {
+            return server::Response::Busy.into();
+        }
+        if application.is_for_authorities() {
+            return Response::Signed(known.iter().map(|(_, a)| a.certificate()).collect());
+        }
+        match issuer.sign(&known, application) {
+            Ok(pem) => Response::Signed(pem),
+            Err(e) => {
+                tracing::warn!("no certificate for {from}: {e}");
+                server::Response::NotLeader.into()
+            }
+        }
+    }
+
+    /// The CAs of agents that are valid now. `None`: this agent is no server, or has no data yet.
+    async fn known_cas(&self) -> Option<Vec<Known>> {
+        let (query, time) = (Query::Own(AGENT_CAS.into()), WRITE_TIME);
+        let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
+        let server::Response::Answer(_, Answer::Entries(all)) = self.ask_self(request).await?
+        else {
+            return None;
+        };
+        let all = all.iter().filter_map(|(key, entry)| {
+            let since = key.strip_prefix(AGENT_CAS)?.parse().ok()?;
+            let authority = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
+            Some((since, authority)).filter(|(_, a)| a.is_valid(now()))
+        });
+        Some(all.collect())
+    }
+
+    /// The same with their private keys, for a snapshot.
+    pub async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
+        let entry = |(since, ca): Known| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
+        Some(self.known_cas().await?.into_iter().map(entry).collect())
+    }
+
+    /// Adds the CAs of a snapshot to those of the cluster.
+    pub async fn restore_agent_cas(
+        &self,
+        caller: &Caller,
+        cas: &[(Key, String)],
+    ) -> Result<(), StoreError> {
+        if cas.is_empty() {
+            return Ok(());
+        }
+        let (method, path) = ("PUT".into(), "/v1/snapshot/agent-cas".into());
+        // Texts can always be written as JSON.
+        let body = serde_json::to_vec(cas).unwrap_or_default();
+        let (_, answer) =
+            self.manage(caller, Manage { method, path, body, ..Manage::default() }).await?;
+        match answer.status {
+            200 => {}
+            // During an upgrade, the cluster has these CAs anyway.
+            501 => tracing::warn!(
+                "snapshot: the CAs of agents are not restored: the leader is too old; if the \
+                 servers are new, upgrade them and restore again"
+            ),
+            _ => return Err(StoreError::Denied(answer.body)),
+        }
+        Ok(())
+    }
+
+    /// Whether a server has lately shown a certificate from a CA that this agent does not know.
+    pub fn meets_unknown_ca(&self) -> bool {
+        let view = self.view.load();
+        let mut servers = view.live_servers().filter_map(View::server_addr);
+        servers.any(|at| self.keys().failures.has_unknown_ca(at.ip()))
+    }
+
+    /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
+    /// of all authorities. Without a key, only the authorities that this agent knows as a server.
+    pub async fn certify(&self, application: &Application) -> Result<String, String> {
+        store::limits::check_certificate_names(&application.names)?;
+        let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
+        let known = match issuer {
+            Some(issuer) => self.agent_cas(issuer).await?.unwrap_or_default(),
+            None => Vec::new(),
+        };
+        match issuer.filter(|_| !known.is_empty()) {
+            _ if application.is_for_authorities() => {
+                Ok(known.iter().map(|(_, a)| a.certificate()).collect())
+            }
+            Some(issuer) => issuer.sign(&known, application).map_err(|e| e.to_string()),
+            None => self.apply(application).await,
+        }
+    }
+
+    /// Asks the other servers for a certificate, one after the other. Returns it with those of all
+    /// authorities.
+    async fn apply(&self, application: &Application) -> Result<String, String> {
+        let view = self.view.load_full();
+        let mut problem = "no server is in reach".to_owned();
+        for server in view.live_servers().filter(|m| m.record.id != view.local_id) {
+            let (id, name) = (server.record.id, &server.record.name);
+            problem = if !self.knows(id, message::SINCE) {
+                format!("{name} is too old to issue certificates; upgrade it")
+            } else {
+                match self.links.apply(id, application.clone()).await {
+                    Ok(Response::Signed(pem)) if is_usable(&pem) => return Ok(pem),
+                    Ok(Response::Signed(_)) => format!(
+                        "the one from {name} is not valid now; correct the clock of this host or \
+                         of {name}"
+                    ),
+                    Ok(Response::Store(server::Response::Busy)) => {
+                        "the leader has not made an authority yet; set \
+                                           auto_encrypt.allow_tls on all servers"
+                            .to_owned()
+                    }
+                    Ok(_) => format!("{name} issues none; set auto_encrypt.allow_tls there"),
+                    Err(e) => format!("cannot ask {name}: {}", words(&e)),
+                }
+            };
+        }
+        Err(problem)
+    }
+}

@@ -1,0 +1,213 @@
+//! What the metrics say about the store. Names that begin with `consul` are Consul's, and mean the
+//! same as there.
+
+use std::{
+    collections::VecDeque,
+    path::PathBuf,
+    sync::{
+        Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_host::fs;
+use store::replica::{Progress, Replica, Role, TICK};
+use tokio::time::Instant;
+
+/// Time after which a value no longer counts for the quantiles.
+const RECENT: Duration = Duration::from_secs(60);
+/// Number of values that count for the quantiles.
+const LATEST: usize = 1024;
+
+/// How long something took.
+#[derive(Debug, Default)]
+pub(crate) struct Times(Mutex<Summary>);
+
+/// All values since the agent started, in milliseconds.
+#[derive(Clone, Debug, Default)]
+pub struct Summary {
+    pub count: u64,
+    pub sum: f64,
+    squares: f64,
+    pub min: f64,
+    pub max: f64,
+    latest: VecDeque<(Instant, f64)>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Times {
+    pub(crate) fn add(&self, time: Duration) {
+        let ms = time.as_secs_f64() * 1000.0;
+        let mut s = lock(&self.0);
+        (s.min, s.max) = if s.count == 0 { (ms, ms) } else { (s.min.min(ms), s.max.max(ms)) };
+        s.count += 1;
+        s.sum += ms;
+        s.squares += ms * ms;
+        if s.latest.len() == LATEST {
+            s.latest.pop_front();
+        }
+        s.latest.push_back((Instant::now(), ms));
+    }
+}
+
+impl Summary {
+    pub(crate) fn mean(&self) -> f64 {
+        self.sum / (self.count as f64).max(1.0)
+    }
+
+    /// The standard deviation.
+    pub(crate) fn deviation(&self) -> f64 {
+        let mean = self.mean();
+        (self.squares / (self.count as f64).max(1.0) - mean * mean).max(0.0).sqrt()
+    }
+
+    /// The value that this part of the latest ones does not exceed. Not a number if there are none.
+    pub(crate) fn quantile(&self, part: f64) -> f64 {
+        let recent = self.latest.iter().filter(|(at, _)| at.elapsed() < RECENT);
+        let mut values: Vec<f64> = recent.map(|(_, ms)| *ms).collect();
+        values.sort_by(f64::total_cmp);
+        let last = values.len().saturating_sub(1);
+        values.get((part * last as f64).round() as usize).copied().unwrap_or(f64::NAN)
+    }
+}
+
+/// The value of a metric.
+#[derive(Clone, Debug)]
+pub enum Value {
+    /// Goes up and down.
+    Gauge(u64),
+    /// Only goes up.
+    Counter(u64),
+    /// Times in milliseconds.
+    Summary(Box<Summary>),
+}
+
+/// A metric: its name, what it says, and its value.
+pub(crate) type Metric = (&'static str, &'static str, Value);
+
+/// Counts and times of the server in this process.
+#[derive(Debug, Default)]
+pub struct StoreStats {
+    /// The store's file. It is measured on request, so that writes do not wait for that.
+    pub(super) file: OnceLock<PathBuf>,
+    /// Writes to the log by this server as leader.
+    pub(super) writes: AtomicU64,
+    pub(super) commits: Times,
+    pub(super) disk_writes: Times,
+    contacts: Times,
+    /// How often this server became a follower, a candidate and the leader.
+    roles: [AtomicU64; 3],
+    now: Mutex<Now>,
+    progress: Mutex<Option<Progress>>,
+}
+
+/// The server at its last tick.
+#[derive(Debug, Default)]
+struct Now {
+    role: Option<Role>,
+    gauges: Vec<Metric>,
+}
+
+impl StoreStats {
+    /// Notes how the replica is doing. `None`: it does not run.
+    pub(super) fn look(&self, replica: Option<&Replica>) {
+        let mut now = lock(&self.now);
+        let role = replica.and_then(Replica::role);
+        if let Some(new) = role.filter(|_| role != now.role) {
+            self.roles[new as usize].fetch_add(1, Ordering::Relaxed);
+        }
+        now.role = role;
+        let is_ready = replica.is_some_and(Replica::is_ready);
+        let ready = "whether this server follows a leader or leads, and has all its data";
+        let leads = role == Some(Role::Leader);
+        now.gauges = vec![
+            ("quorate.store_ready", ready, Value::Gauge(is_ready.into())),
+            // Some programs look for it as soon as the agent answers.
+            ("consul.server.isLeader", "whether this server leads", Value::Gauge(leads.into())),
+        ];
+        let Some(replica) = replica else { return };
+        let mut gauge = |name, help, value| now.gauges.push((name, help, Value::Gauge(value)));
+        gauge("quorate.store_behind", "entries that this server still needs", replica.behind());
+        gauge("quorate.store_term", "number of the latest election", replica.term());
+        let applied = replica.state().index();
+        gauge("consul.raft.applied_index", "last entry that was applied", applied);
+        gauge("consul.raft.last_index", "last entry of the log", replica.last().index);
+        if let Some((is_healthy, tolerance)) = replica.fitness() {
+            let healthy = "whether all servers are alive and have the latest data";
+            gauge("consul.autopilot.healthy", healthy, is_healthy.into());
+            let help = "number of servers that may fail before writes stop";
+            gauge("consul.autopilot.failure_tolerance", help, tolerance as u64);
+        }
+        for ticks in replica.silences() {
+            self.contacts.add(TICK * u32::try_from(ticks).unwrap_or(u32::MAX));
+        }
+    }
+
+    /// Notes how far the log is. `None`: the replica does not run.
+    pub(super) fn set_progress(&self, replica: Option<&Replica>) {
+        *lock(&self.progress) = replica.and_then(Replica::progress);
+    }
+
+    /// How far the log of this server is. `None`: it has none.
+    pub fn progress(&self) -> Option<Progress> {
+        *lock(&self.progress)
+    }
+
+    /// All metrics.
+    pub fn metrics(&self) -> Vec<Metric> {
+        let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
+        let times = |t: &Times| Value::Summary(Box::new(lock(&t.0).clone()));
+        let mut all = lock(&self.now).gauges.clone();
+        let file = self.file.get().and_then(|file| fs::metadata(file).ok());
+        let bytes = Value::Gauge(file.map_or(0, |file| file.len));
+        let [follower, candidate, leader] = &self.roles;
+        all.extend([
+            ("quorate.store_file_bytes", "size of the store's file", bytes),
+            (
+                "consul.raft.apply",
+                "writes to the log by this server as leader",
+                count(&self.writes),
+            ),
+            ("consul.raft.state.follower", "how often it became a follower", count(follower)),
+            ("consul.raft.state.candidate", "how often it called an election", count(candidate)),
+            ("consul.raft.state.leader", "how often it was elected", count(leader)),
+            (
+                "consul.raft.commitTime",
+                "ms until a majority had a write of this leader",
+                times(&self.commits),
+            ),
+            (
+                "consul.raft.leader.dispatchLog",
+                "ms to write entries to this server's disk",
+                times(&self.disk_writes),
+            ),
+            (
+                "consul.raft.leader.lastContact",
+                "ms since this leader last heard from each follower",
+                times(&self.contacts),
+            ),
+        ]);
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_summarised() {
+        let times = Times::default();
+        assert!(lock(&times.0).quantile(0.5).is_nan());
+        (1..=2000).for_each(|ms| times.add(Duration::from_millis(ms)));
+        let s = lock(&times.0).clone();
+        assert_eq!((s.count, s.min, s.max), (2000, 1.0, 2000.0));
+        assert!((s.mean() - 1000.5).abs() < 0.01 && (s.deviation() - 577.35).abs() < 0.01);
+        // The latest 1024.
+        assert!((s.quantile(0.5) - 1489.0).abs() < 1.0 && s.quantile(1.0) == s.max);
+    }
+}

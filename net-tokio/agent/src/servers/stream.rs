@@ -1,0 +1,155 @@
+//! Streams between agents, for snapshots: these are too large for a message. Over a stream, a
+//! server answers HTTP requests, and nothing of them is kept in memory on the way.
+
+use std::{
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use quorate_base::task;
+use quorate_catalog::{lead::obstacle, view::View};
+use quorate_core::NodeId;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{Answers, LEADER_TIME, LOOK, Store, StoreError};
+use crate::rpc::{
+    link::{Purpose, Reader, Writer},
+    remote::{Links, Route},
+};
+
+/// Members know streams from this protocol version on.
+const STREAMS: u8 = 4;
+/// Size of a part, and of what waits to be sent.
+const PART_BYTES: usize = 64 << 10;
+/// Time for the other side to read the last answer. If its own data were still unread when the
+/// connection is closed, it would get an error instead.
+const LINGER: Duration = Duration::from_secs(2);
+/// Time for a connection to another datacenter.
+const FAR_TIME: Duration = Duration::from_secs(3);
+
+fn knows_streams(view: &View, server: NodeId) -> bool {
+    view.by_id(server).is_some_and(|m| m.record.protocol.1 >= STREAMS)
+}
+
+/// Sends a stream in messages, until it ends.
+async fn send(mut from: ReadHalf<DuplexStream>, wr: &mut Writer) -> io::Result<()> {
+    loop {
+        let mut part = Vec::with_capacity(PART_BYTES);
+        if from.read_buf(&mut part).await? == 0 {
+            return wr.finish().await;
+        }
+        wr.send(part).await?;
+        wr.flush().await?;
+    }
+}
+
+/// Passes messages on to a stream, until the connection ends.
+async fn receive(rd: &mut Reader, mut to: WriteHalf<DuplexStream>) -> io::Result<()> {
+    loop {
+        let part = rd.receive().await?;
+        // After the answer, nobody reads the rest of the request.
+        let _ = to.write_all(&part).await;
+    }
+}
+
+/// Connects a stream with a connection, in both directions, until one side ends.
+async fn pump(mut rd: Reader, mut wr: Writer, stream: DuplexStream) {
+    let (from, to) = split(stream);
+    let mut received = std::pin::pin!(receive(&mut rd, to));
+    let is_sent = tokio::select! {
+        sent = send(from, &mut wr) => sent.is_ok(),
+        // The answer is complete, or the connection is broken: the reader sees that.
+        _ = received.as_mut() => false,
+    };
+    if is_sent {
+        let _ = timeout(LINGER, received).await;
+    }
+}
+
+/// Lets this server answer the requests on a stream. `is_near`: the other side is in this
+/// datacenter.
+pub(super) async fn answer(answers: &Weak<dyn Answers>, rd: Reader, wr: Writer, is_near: bool) {
+    let Some(answers) = answers.upgrade() else { return };
+    let (own, other) = duplex(PART_BYTES);
+    tokio::join!(pump(rd, wr, other), answers.serve(own, is_near));
+}
+
+impl Links {
+    /// Opens a stream to a server.
+    async fn stream(&self, server: NodeId) -> Option<DuplexStream> {
+        let (view, keys) = (self.view(), self.keys());
+        let route = Route::of(&view.load(), server)?;
+        let (rd, wr) = route.connect(view, keys, Purpose::Stream).await.ok()?;
+        let (own, other) = duplex(PART_BYTES);
+        task::spawn(pump(rd, wr, other));
+        Some(own)
+    }
+}
+
+impl Store {
+    /// Opens a stream to the server that leads, or to any one. `None`: this agent has to answer, or
+    /// the server is too old, or there is none.
+    pub async fn stream_to_server(&self, is_stale: bool) -> Option<DuplexStream> {
+        let end = Instant::now() + LEADER_TIME;
+        loop {
+            let view = self.view.load_full();
+            let server = match is_stale {
+                true => self.any_server(),
+                false => view.lead().map(|(leader, _)| leader),
+            };
+            if let Some(server) = server {
+                if server == view.local_id || !knows_streams(&view, server) {
+                    return None;
+                }
+                if let Some(stream) = self.links.stream(server).await {
+                    return Some(stream);
+                }
+            }
+            if Instant::now() >= end || obstacle(&view).is_some() {
+                return None;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Opens a stream to a server that answers for another datacenter, or passes the request on.
+    /// `None`: it is too old.
+    pub async fn stream_to(&self, datacenter: &str) -> Result<Option<DuplexStream>, StoreError> {
+        let Some(all) = self.datacenters().map(Arc::clone) else {
+            let view = self.view.load_full();
+            let servers =
+                view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id);
+            let (new, old): (Vec<_>, Vec<_>) = servers.partition(|id| knows_streams(&view, *id));
+            for server in new {
+                if let Some(stream) = self.links.stream(server).await {
+                    return Ok(Some(stream));
+                }
+            }
+            return match old.is_empty() {
+                true => Err(StoreError::NoServer(datacenter.to_owned())),
+                false => Ok(None),
+            };
+        };
+        let name = datacenter.to_ascii_lowercase();
+        if !all.knows(&name) {
+            return Err(StoreError::NoDatacenter);
+        }
+        let end = Instant::now() + FAR_TIME;
+        while Instant::now() < end {
+            if let Some(server) = all.way(&name) {
+                if !knows_streams(&all.node().view(), server) {
+                    return Ok(None);
+                }
+                if let Some(stream) = all.links.stream(server).await {
+                    return Ok(Some(stream));
+                }
+            }
+            sleep(LOOK).await;
+        }
+        Err(StoreError::CutOff(datacenter.to_owned()))
+    }
+}

@@ -1,0 +1,49 @@
+//! Certificates that each datacenter issues for itself. Its servers tell those of the others which
+//! authorities it has, protected by the key of their common pool.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_certificates::issuer::Application;
+use store::server;
+use tokio::time::sleep;
+
+use super::datacenters::Datacenters;
+use crate::rpc::message::Response;
+
+/// Time between two questions at most. A new authority signs after one lifetime of a certificate.
+const LONGEST: Duration = Duration::from_secs(60);
+/// Time after a question that was not answered.
+const PAUSE: Duration = Duration::from_secs(1);
+
+impl Datacenters {
+    /// Keeps accepting the certificates of a datacenter. Returns if this server has none from its
+    /// cluster.
+    pub(super) async fn keep_trust(self: Arc<Self>, datacenter: String) {
+        let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
+        let Some(issuer) = issuer.filter(|issuer| issuer.serves_servers) else { return };
+        let usual = LONGEST.min(issuer.settings.lifetime / 12);
+        loop {
+            sleep(usual).await;
+            self.begin_trust(&datacenter).await;
+        }
+    }
+
+    /// Asks a datacenter for its authorities until it answers, or issues no certificates.
+    pub(super) async fn begin_trust(&self, datacenter: &str) {
+        let Some(tls) = self.keys().tls() else { return };
+        if tls.issuer.as_ref().is_none_or(|issuer| !issuer.serves_servers) {
+            return;
+        }
+        for turn in 0.. {
+            let servers = self.servers(datacenter);
+            let Some(server) = servers.get(turn % servers.len().max(1)) else { return };
+            match self.links.apply(*server, Application::for_authorities()).await {
+                Ok(Response::Signed(authorities)) => {
+                    return tls.certificates.trust(datacenter, authorities).await;
+                }
+                Ok(Response::Store(server::Response::NotLeader)) => return,
+                _ => sleep(PAUSE).await,
+            }
+        }
+    }
+}

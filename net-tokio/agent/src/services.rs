@@ -1,0 +1,561 @@
+//! The services and checks of this agent.
+//!
+//! - [`quorate_catalog::services`] has their definitions.
+//! - `registry` has the services and checks in memory.
+//! - `store` keeps them in the data directory.
+//! - `runner` decides when checks run, and `probe` runs them.
+//!
+//! [`Local`] connects them. After each change, one task tells the node, which tells all other
+//! agents, and another one saves. Neither waits for the other, so a slow disk does not delay the
+//! news that a service is down.
+
+pub mod listening;
+mod obey;
+mod output;
+mod probe;
+mod registry;
+mod runner;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use quorate_base::{persist::set_aside, task::Task};
+use quorate_catalog::view::View;
+use quorate_certificates::tls::Certificates;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+use crate::{catalog::changes::Changes, pool::node::NodeHandle};
+use obey::obey;
+use output::shorten;
+use store::{StoreError, Stored};
+
+pub use quorate_catalog::services::{
+    AddressFields, CheckDefinition, CheckFields, DefinitionError, Fields, LocalError, MIN_INTERVAL,
+    OUTPUT_LIMIT, PortFields, Probe, ServiceDefinition, ServiceFields, Slot, Tls, WeightFields,
+    missing_feature, proxy_settings,
+};
+pub use registry::Found;
+pub use registry::{Check, CheckSettings, Outcome, Registry, Scripts, Service, Source};
+
+/// Time at shutdown to save the last results.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The check of the node's maintenance mode.
+pub const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// The check of a service's maintenance mode has this ID, followed by a colon and the service's.
+pub const SERVICE_MAINTENANCE: &str = "_service_maintenance";
+
+/// What the configuration says about services and checks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalConfig {
+    /// The services in configuration files.
+    pub services: Vec<ServiceDefinition>,
+    /// The checks in configuration files that are not part of a service.
+    pub checks: Vec<CheckDefinition>,
+    /// Settings for all checks.
+    pub settings: CheckSettings,
+}
+
+impl LocalConfig {
+    /// What an agent without other services and checks would refuse.
+    pub fn mistakes(&self) -> Vec<LocalError> {
+        let mut registry = Registry::new("");
+        registry.settings = self.settings;
+        registry.set_files(self.services.clone(), self.checks.clone())
+    }
+}
+
+/// The agent's certificates, for its checks.
+#[derive(Clone, Debug)]
+pub struct CheckTls {
+    /// The certificates.
+    pub certificates: Arc<Certificates>,
+    /// A name that servers may have in their certificate instead of their host's.
+    pub name: String,
+}
+
+/// How far a task has come: the number of the last change, and the error if it failed.
+type Progress = (u64, Option<String>);
+
+/// The sending side of [`Local`], for the tasks.
+#[derive(Debug)]
+pub struct LocalParts {
+    published: watch::Sender<Progress>,
+    saved: watch::Sender<Progress>,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Local {
+    registry: Mutex<Registry>,
+    /// Number of registrations by connection so far.
+    connections: AtomicU64,
+    /// Number of changes.
+    changes: watch::Sender<u64>,
+    /// Number of changes that cannot wait to be saved.
+    urgent: watch::Sender<u64>,
+    /// Whether the agent stops. Then everything is written into one file.
+    stops: AtomicBool,
+    published: watch::Receiver<Progress>,
+    saved: watch::Receiver<Progress>,
+    /// What other agents have, for checks that are an alias of it.
+    view: Arc<ArcSwap<View>>,
+    view_changes: Arc<Changes>,
+    /// Certificates for checks, if they may use any.
+    tls: Option<CheckTls>,
+}
+
+impl Local {
+    /// Creates an empty registry. [`start`] fills it and starts the tasks.
+    pub fn new(
+        node: &str,
+        view: Arc<ArcSwap<View>>,
+        view_changes: Arc<Changes>,
+        tls: Option<CheckTls>,
+    ) -> (Arc<Self>, LocalParts) {
+        let (published_tx, published) = watch::channel((0, None));
+        let (saved_tx, saved) = watch::channel((0, None));
+        let local = Self {
+            registry: Mutex::new(Registry::new(node)),
+            connections: AtomicU64::new(0),
+            changes: watch::Sender::new(0),
+            urgent: watch::Sender::new(0),
+            stops: AtomicBool::new(false),
+            published,
+            saved,
+            view,
+            view_changes,
+            tls,
+        };
+        (Arc::new(local), LocalParts { published: published_tx, saved: saved_tx })
+    }
+
+    /// The services and checks. Keep the guard only for a moment.
+    pub fn registry(&self) -> MutexGuard<'_, Registry> {
+        // Each change of the registry is complete before code runs that may panic.
+        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Signals each change.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Changes the registry and starts runners of new checks. Returns the number of the change.
+    fn edit<T>(self: &Arc<Self>, change: impl FnOnce(&mut Registry) -> T) -> (T, u64) {
+        let mut registry = self.registry();
+        let result = change(&mut registry);
+        (result, self.signal(&mut registry))
+    }
+
+    /// Starts and ends tasks of checks, and counts the change.
+    fn signal(self: &Arc<Self>, registry: &mut Registry) -> u64 {
+        for id in registry.take_unsettled() {
+            runner::settle(self, registry, &id);
+        }
+        let mut number = 0;
+        self.changes.send_modify(|n| {
+            *n += 1;
+            number = *n;
+        });
+        number
+    }
+
+    /// As [`Local::edit`], for definitions. Waits until the node knows the change, and until it is
+    /// on disk.
+    async fn define<T>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut Registry) -> Result<T, LocalError>,
+    ) -> Result<T, LocalError> {
+        let room = self.view.load().room;
+        let (result, number) = self.edit(|registry| {
+            registry.room = Some(room);
+            change(registry)
+        });
+        let result = result?;
+        self.urgent.send_replace(number);
+        let node = reached(&self.published, number).await?;
+        let disk = reached(&self.saved, number).await?;
+        match (node, disk) {
+            (Some(e), _) => Err(LocalError::Node(e)),
+            (_, Some(e)) => Err(LocalError::NotSaved(e)),
+            _ => Ok(result),
+        }
+    }
+
+    /// Registers a service with its checks. One with the same ID is replaced. `replace_checks`:
+    /// also remove its checks that are not in the definition.
+    ///
+    /// # Errors
+    /// [`LocalError`]. Only after [`LocalError::NotSaved`], the new definition is in effect.
+    pub async fn register(
+        self: &Arc<Self>,
+        service: ServiceDefinition,
+        replace_checks: bool,
+    ) -> Result<(), LocalError> {
+        let line = format!("service registered: {} id={}", service.record.name, service.id);
+        let (id, mut is_new) = (service.id.clone(), false);
+        let change = |r: &mut Registry| {
+            is_new = !r.services().contains_key(&service.id);
+            r.put_service(service, Source::Api, replace_checks)
+        };
+        match self.define(change).await {
+            // As in Consul. One that was there before stays, because programs use it.
+            Err(LocalError::NotSaved(e)) if is_new => {
+                let (_, number) = self.edit(|r| r.remove_service(&id));
+                reached(&self.published, number).await?;
+                return Err(LocalError::NotRegistered(e));
+            }
+            done => done?,
+        }
+        tracing::info!("{line}");
+        Ok(())
+    }
+
+    /// Registers a service that exists as long as the returned value. One with the same ID is
+    /// replaced.
+    ///
+    /// # Errors
+    /// [`LocalError`].
+    pub async fn hold(self: &Arc<Self>, service: ServiceDefinition) -> Result<Held, LocalError> {
+        let number = self.connections.fetch_add(1, Ordering::Relaxed);
+        let (id, source) = (service.id.clone(), Source::Connection(number));
+        let line = format!("service registered: {} id={id} (by connection)", service.record.name);
+        // It also cleans up if the caller is gone before this has finished.
+        let held = Held { local: Arc::clone(self), id, source };
+        self.define(|r| r.put_service(service, source, true)).await?;
+        tracing::info!("{line}");
+        Ok(held)
+    }
+
+    /// Removes a service with its checks, if it exists.
+    ///
+    /// # Errors
+    /// [`LocalError::NotSaved`], [`LocalError::Node`] or [`LocalError::Stopped`].
+    pub async fn deregister(self: &Arc<Self>, id: &str) -> Result<(), LocalError> {
+        if self.define(|r| Ok(r.remove_service(id))).await? {
+            tracing::info!("service deregistered: id={id}");
+        }
+        Ok(())
+    }
+
+    /// Gives a service other tags, if it allows that. They stay until it is registered again.
+    ///
+    /// # Errors
+    /// As [`Local::deregister`].
+    pub(crate) async fn set_tags(
+        self: &Arc<Self>,
+        id: &str,
+        tags: Vec<String>,
+    ) -> Result<(), LocalError> {
+        let line = format!("tags changed through the catalog: id={id} tags={tags:?}");
+        if self.define(|r| Ok(r.set_tags(id, tags))).await? {
+            tracing::info!("{line}");
+        }
+        Ok(())
+    }
+
+    /// Registers a check. One with the same ID is replaced.
+    ///
+    /// # Errors
+    /// [`LocalError`].
+    pub async fn register_check(
+        self: &Arc<Self>,
+        check: CheckDefinition,
+    ) -> Result<(), LocalError> {
+        self.define(|r| r.put_check(check, Source::Api)).await
+    }
+
+    /// Removes a check, if it exists.
+    ///
+    /// # Errors
+    /// As [`Local::deregister`].
+    pub async fn deregister_check(self: &Arc<Self>, id: &str) -> Result<(), LocalError> {
+        self.define(|r| Ok(r.remove_check(id))).await.map(drop)
+    }
+
+    /// Stores what an application says about its TTL check. Waits until the node knows it.
+    ///
+    /// # Errors
+    /// [`LocalError::NoTtl`], [`LocalError::Node`] or [`LocalError::Stopped`].
+    pub async fn report_ttl(
+        self: &Arc<Self>,
+        id: &str,
+        mut result: Outcome,
+    ) -> Result<(), LocalError> {
+        let (change, number) = {
+            let mut registry = self.registry();
+            let is_ttl = |c: &&mut Check| matches!(c.definition.probe, Probe::Ttl(_));
+            let check = registry.check_mut(id).filter(is_ttl);
+            check.ok_or_else(|| LocalError::NoTtl(id.to_owned()))?.reported = Instant::now();
+            let output_bytes = registry.output_bytes(&registry.checks()[id].definition);
+            let total = result.output.len();
+            shorten(&mut result.output, output_bytes);
+            let kept = result.output.len();
+            if kept < total {
+                result.output += &format!(" ... (captured {kept} of {total} bytes)");
+            }
+            let Some(change) = registry.report(id, result) else { return Ok(()) };
+            (change, self.signal(&mut registry))
+        };
+        change.log(id);
+        match reached(&self.published, number).await? {
+            Some(e) => Err(LocalError::Node(e)),
+            None => Ok(()),
+        }
+    }
+
+    /// Looks at a check, and stores a new result if there is one. `None` if the check is gone.
+    fn report_if<T>(
+        self: &Arc<Self>,
+        id: &str,
+        look: impl FnOnce(&Check) -> (T, Option<Outcome>),
+    ) -> Option<T> {
+        let mut registry = self.registry();
+        let (seen, result) = look(registry.checks().get(id)?);
+        if let Some(change) = result.and_then(|result| registry.report(id, result)) {
+            self.signal(&mut registry);
+            drop(registry);
+            change.log(id);
+        }
+        Some(seen)
+    }
+
+    /// Makes the services of a source equal to those that it has found. Returns a line for each one
+    /// that is refused.
+    pub fn set_found(self: &Arc<Self>, source: Source, found: &[Found]) -> Vec<String> {
+        let room = self.view.load().room;
+        let (done, _) = self.edit(|registry| {
+            registry.room = Some(room);
+            registry.set_found(source, found)
+        });
+        done.log();
+        done.refused
+    }
+
+    /// The same for what an earlier run has found. Call it before [`start`], which gives the checks
+    /// their last results.
+    pub fn restore_found(&self, source: Source, found: &[Found], settings: CheckSettings) {
+        let mut registry = self.registry();
+        registry.settings = settings;
+        registry.set_found(source, found);
+    }
+
+    /// Removes a service that was critical for too long.
+    fn expel(self: &Arc<Self>, id: &str) {
+        let (_, number) = self.edit(|registry| registry.remove_service(id));
+        self.urgent.send_replace(number);
+        tracing::info!("service deregistered: id={id}");
+    }
+
+    /// Turns the maintenance mode of a service, or of the node (`None`), on or off. In this mode,
+    /// it is critical.
+    ///
+    /// # Errors
+    /// [`LocalError::UnknownService`], and those of [`Local::deregister`].
+    pub async fn set_maintenance(
+        self: &Arc<Self>,
+        service: Option<&str>,
+        enable: bool,
+        reason: Option<&str>,
+    ) -> Result<(), LocalError> {
+        let (id, name) = match service {
+            Some(id) => (format!("{SERVICE_MAINTENANCE}:{id}"), "Service Maintenance Mode"),
+            None => (NODE_MAINTENANCE.to_owned(), "Node Maintenance Mode"),
+        };
+        let service_id = service.unwrap_or_default();
+        let what = if service.is_some() { "service" } else { "node" };
+        let notes = reason.map_or_else(
+            || {
+                format!(
+                    "Maintenance mode is enabled for this {what}, but no reason was provided. \
+                     This is a default message."
+                )
+            },
+            str::to_owned,
+        );
+        let check = CheckDefinition::maintenance(id, name, service_id, notes);
+        self.define(|registry| {
+            if !service_id.is_empty() && !registry.services().contains_key(service_id) {
+                return Err(LocalError::UnknownService(service_id.to_owned()));
+            }
+            match (enable, registry.checks().contains_key(&check.id)) {
+                // The first reason stays.
+                (true, false) => registry.put_check(check, Source::Api)?,
+                (false, true) => drop(registry.remove_check(&check.id)),
+                _ => {}
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Replaces the services and checks of configuration files. What has not changed keeps its
+    /// state.
+    ///
+    /// # Errors
+    /// What is wrong with definitions: then nothing has changed. Or what is wrong with the node or
+    /// the disk.
+    pub async fn reload(self: &Arc<Self>, config: LocalConfig) -> Vec<LocalError> {
+        let done = self.define(|registry| {
+            let old = std::mem::replace(&mut registry.settings, config.settings);
+            let errors = registry.set_files(config.services, config.checks);
+            if !errors.is_empty() {
+                registry.settings = old;
+            }
+            Ok(errors)
+        });
+        done.await.unwrap_or_else(|e| vec![e])
+    }
+}
+
+/// Runs a check once, without registering it. Keeps up to `output_bytes` of its output.
+pub async fn run_once(check: &CheckDefinition, output_bytes: usize) -> Outcome {
+    probe::run(check, output_bytes, None).await
+}
+
+/// A service that is registered by a connection. Dropping it removes the service, unless another
+/// registration has replaced it.
+#[derive(Debug)]
+pub struct Held {
+    local: Arc<Local>,
+    id: String,
+    source: Source,
+}
+
+impl Held {
+    /// Waits until another registration or a removal has replaced this one.
+    pub async fn replaced(&self) {
+        let mut changes = self.local.changes();
+        while self.exists() && changes.changed().await.is_ok() {}
+    }
+
+    fn exists(&self) -> bool {
+        let registry = self.local.registry();
+        registry.services().get(&self.id).is_some_and(|s| s.source == self.source)
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if self.exists() {
+            self.local.expel(&self.id);
+        }
+    }
+}
+
+/// Waits until a task has dealt with a change. Returns its error, if there was one.
+async fn reached(
+    progress: &watch::Receiver<Progress>,
+    number: u64,
+) -> Result<Option<String>, LocalError> {
+    let mut progress = progress.clone();
+    let reached = progress.wait_for(|(done, _)| *done >= number).await;
+    reached.map(|p| p.1.clone()).map_err(|_| LocalError::Stopped)
+}
+
+/// The tasks behind a [`Local`]. Dropping them stops all checks.
+#[derive(Debug)]
+pub struct LocalTasks {
+    local: Arc<Local>,
+    _tasks: [Task; 3],
+}
+
+/// Reads what was saved, adds what the configuration says, and starts all checks. `dir`: the data
+/// directory, or `None` to save nothing.
+///
+/// # Errors
+/// What is wrong with the first definition in the configuration that is not accepted, or
+/// [`LocalError::Newer`].
+pub fn start(
+    local: &Arc<Local>,
+    node: &NodeHandle,
+    parts: LocalParts,
+    dir: Option<PathBuf>,
+    config: LocalConfig,
+) -> Result<LocalTasks, LocalError> {
+    let stored = dir.as_deref().map(load).transpose()?.unwrap_or_default();
+    let (errors, _) = local.edit(|registry| {
+        registry.settings = config.settings;
+        stored.restore(registry, config.services, config.checks)
+    });
+    if let Some(e) = errors.into_iter().next() {
+        local.registry().stop();
+        return Err(e);
+    }
+    let publisher = Task::start(publish(Arc::clone(local), node.clone(), parts.published));
+    let saver = Task::start(store::save(Arc::clone(local), dir, parts.saved));
+    let remover = Task::start(obey(Arc::clone(local), node.clone()));
+    Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover] })
+}
+
+/// Reads the file. One that cannot be read is kept under another name.
+fn load(dir: &Path) -> Result<Stored, LocalError> {
+    let path = dir.join(store::FILE);
+    match Stored::load(dir) {
+        Ok(stored) => Ok(stored),
+        Err(StoreError::Newer(version)) => Err(LocalError::Newer { path, version }),
+        Err(e) => {
+            let kept = set_aside(&path);
+            tracing::error!(
+                "services registered over HTTP are lost: cannot read {}: {e} ({kept}); \
+                 register them again",
+                path.display()
+            );
+            Ok(Stored::default())
+        }
+    }
+}
+
+/// Tells the node of all changes.
+async fn publish(local: Arc<Local>, node: NodeHandle, done: watch::Sender<Progress>) {
+    let mut changes = local.changes();
+    // The node may know records of an earlier run that are gone.
+    let mut replace = true;
+    loop {
+        let number = *changes.borrow_and_update();
+        let records = local.registry().take_changes();
+        let result = match records.is_empty() && !replace {
+            true => Ok(()),
+            false => node.set_records(records, replace).await,
+        };
+        replace = false;
+        if let Err(e) = &result {
+            tracing::error!("services and checks not updated: {e}");
+        }
+        done.send_replace((number, result.err().map(|e| e.to_string())));
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+impl LocalTasks {
+    /// Stops all checks and saves their last results.
+    pub async fn finish(self) {
+        self.local.registry().stop();
+        self.local.stops.store(true, Ordering::Relaxed);
+        let saved = timeout(FINISH_TIMEOUT, self.local.define(|_| Ok(()))).await;
+        if saved.is_err() {
+            tracing::error!("the last results of checks could not be saved in time");
+        }
+    }
+}
+
+impl Drop for LocalTasks {
+    fn drop(&mut self) {
+        self.local.registry().stop();
+    }
+}

@@ -1,0 +1,193 @@
+//! Does what others have asked of this agent through the catalog, see `catalog/view/shared.rs`.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use quorate_catalog::{
+    topics::Topic,
+    view::{
+        Member, Status, View,
+        shared::{
+            NewTags, Target, Temporary, coordinate_key, key_on, keys_of, node_key, of_agent,
+            removal_key, tags_key, temporary_key,
+        },
+    },
+};
+use quorate_core::{
+    NodeId,
+    catalog::{RecordKey, RecordKind, shared_owner},
+};
+use tokio::time::Instant;
+
+use super::{Local, Source};
+use crate::pool::node::NodeHandle;
+
+/// Time between two searches for removals whose agent is gone for good. Temporary services and
+/// checks exist at least for this time.
+const CLEANING: Duration = Duration::from_secs(60);
+/// A request for new tags stays for this long after the agent has changed them. By then, everybody
+/// knows of the change.
+const SETTLING: Duration = Duration::from_secs(2);
+
+/// Whether this agent should obey a request from this generation. A registration after the start
+/// counts more than a request before it.
+fn counts(local: &Local, view: &View, key: &RecordKey, generation: u64) -> bool {
+    let is_earlier = |m: &Member| generation < m.record.version.generation;
+    !view.local().is_some_and(is_earlier) || local.registry().is_restored(key)
+}
+
+/// Does what others have asked of this agent: removes services and checks, and changes tags.
+/// Forgets what other agents should do if they are gone for good.
+pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
+    let me = node.info.id;
+    let mut cleans = false;
+    let (mut obeyed, mut known) = (BTreeMap::new(), BTreeMap::new());
+    loop {
+        let view = node.view();
+        let is_gone = |owner: NodeId| {
+            cleans && view.is_synced && view.by_id(owner).is_none_or(|m| m.status == Status::Left)
+        };
+        let agent = (!cleans).then_some(me);
+        for (target, generation) in of_agent(&view.removals, agent) {
+            let (owner, key) = target;
+            if *owner == me {
+                let done = match key.kind {
+                    _ if !counts(&local, &view, key, *generation) => Ok(()),
+                    RecordKind::SERVICE => local.deregister(key.id()).await,
+                    _ => local.deregister_check(key.id()).await,
+                };
+                if let Err(e) = done {
+                    tracing::error!("{} not removed, as asked through the catalog: {e}", key.id());
+                }
+            } else if !is_gone(*owner) {
+                continue;
+            }
+            if let Ok(key) = removal_key(target) {
+                // If it fails, this agent is leaving.
+                let _ = node.set_shared(key, None).await;
+            }
+        }
+        for (target, tags) in of_agent(&view.tags, agent) {
+            let is_settled = match target.0 == me {
+                true => change_tags(&local, &view, target, tags, &mut obeyed).await,
+                false => is_gone(target.0),
+            };
+            if is_settled && let Ok(key) = tags_key(target) {
+                let _ = node.set_shared(key, None).await;
+            }
+        }
+        let has = |key: &RecordKey| local.registry().has(key);
+        for target in ended(&view.temporary, &mut known, Instant::now(), (me, agent), has, is_gone)
+        {
+            if let Ok(key) = temporary_key(&target) {
+                let _ = node.set_shared(key, None).await;
+            }
+        }
+        obeyed.retain(|target, _| view.tags.contains_key(target));
+        let pause = if obeyed.is_empty() { CLEANING } else { SETTLING };
+        if cleans {
+            replace_node(&node, &view).await;
+        }
+        let index = view.index;
+        node.changes().wait(&Topic::Removals, index, pause).await;
+        cleans = pause == CLEANING && node.changes().index(&Topic::Removals) <= index;
+    }
+}
+
+/// The temporary services and checks that this agent has to remove: those on its own node after a
+/// time, or when it has one with the same ID, and those of agents that are gone for good. `known`
+/// remembers since when it knows them. `agent`: whose to look at, or `None` for all.
+fn ended(
+    all: &Temporary,
+    known: &mut BTreeMap<Target, Instant>,
+    now: Instant,
+    (me, agent): (NodeId, Option<NodeId>),
+    has: impl Fn(&RecordKey) -> bool,
+    is_gone: impl Fn(NodeId) -> bool,
+) -> Vec<Target> {
+    known.retain(|target, _| all.contains_key(target));
+    let has_ended = |target: &&Target| {
+        let (owner, key) = target;
+        if *owner != me {
+            return is_gone(*owner);
+        }
+        let since = *known.entry((*target).clone()).or_insert(now);
+        now >= since + CLEANING || has(key)
+    };
+    of_agent(all, agent).map(|(target, _)| target).filter(has_ended).cloned().collect()
+}
+
+/// Gives a service of this agent other tags. Returns whether everybody knows that already.
+async fn change_tags(
+    local: &Arc<Local>,
+    view: &View,
+    target: &Target,
+    tags: &NewTags,
+    obeyed: &mut BTreeMap<Target, (NewTags, Instant)>,
+) -> bool {
+    if let Some((_, at)) = obeyed.get(target).filter(|(old, _)| old == tags) {
+        let is_settled = at.elapsed() >= SETTLING;
+        if is_settled {
+            obeyed.remove(target);
+        }
+        return is_settled;
+    }
+    let id = target.1.id();
+    // A service in a file was not registered again at the start, unless the file is another one.
+    let is_in_file = local
+        .registry()
+        .services()
+        .get(id)
+        .is_some_and(|s| s.source == Source::File && tags.from.contains(&s.record.tags));
+    if (is_in_file || counts(local, view, &target.1, tags.generation))
+        && let Err(e) = local.set_tags(id, tags.to.clone()).await
+    {
+        tracing::error!("tags of {id} not changed, as asked through the catalog: {e}");
+    }
+    obeyed.insert(target.clone(), (tags.clone(), Instant::now()));
+    false
+}
+
+/// Forgets what was registered under this agent's name while the host had no agent.
+async fn replace_node(node: &NodeHandle, view: &View) {
+    let name = node.info.name.as_str();
+    let Ok(host) = node_key(name) else { return };
+    for key in keys_of(view, shared_owner(&host)) {
+        if let Ok(key) = key_on(name, &key) {
+            let _ = node.set_shared(key, None).await;
+        }
+    }
+    // Does nothing if there is no such node.
+    let _ = node.set_shared(host, None).await;
+    if let Ok(key) = coordinate_key(name) {
+        let _ = node.set_shared(key, None).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_core::catalog::Body;
+
+    #[test]
+    fn temporary_services_end_after_a_minute_or_when_the_agent_has_them() {
+        let [me, other, gone] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 16]));
+        let key = |id| RecordKey::service(id).unwrap();
+        let (mut all, mut known) = (Temporary::default(), BTreeMap::new());
+        for target in [(me, key("new")), (me, key("own")), (other, key("a")), (gone, key("a"))] {
+            all.insert_mut(target, Body::new(vec![]).unwrap());
+        }
+        let start = Instant::now();
+        let mut after = |all: &Temporary, seconds| {
+            let now = start + Duration::from_secs(seconds);
+            ended(all, &mut known, now, (me, None), |k| k.id() == "own", |id| id == gone)
+        };
+        assert_eq!(after(&all, 0), [(me, key("own")), (gone, key("a"))]);
+        assert_eq!(after(&all, 59).len(), 2);
+        assert!(after(&all, 60).contains(&(me, key("new"))));
+        // Registered again, it has a new minute.
+        all.remove_mut(&(me, key("new")));
+        after(&all, 61);
+        all.insert_mut((me, key("new")), Body::new(vec![]).unwrap());
+        assert_eq!(after(&all, 62).len(), 2);
+    }
+}

@@ -1,0 +1,63 @@
+//! What other agents see of the outputs of checks.
+
+use quorate_base::text::{TRACEBACK, gist};
+
+/// Size of the output that other agents see, in bytes.
+pub(super) const SHOWN_OUTPUT: usize = 300;
+/// Shortest time between two outputs, in seconds.
+const PAUSE: u64 = 10;
+
+/// Whether others should see a new output of a check that is still not passing. Times are in
+/// seconds since 1970: when the check got its status, when others got an output, and now. The
+/// longer it lasts, the rarer that is, so that thousands of failing checks do not fill the network.
+pub(super) fn is_news((since, told, now): (u64, u64, u64), old: &str, new: &str) -> bool {
+    // Times, counters and IDs do not change the reason.
+    fn words(text: &str) -> impl Iterator<Item = &str> {
+        gist(text).split_whitespace().filter(|word| !word.contains(|c: char| c.is_ascii_digit()))
+    }
+    let age = now.saturating_sub(since);
+    now.saturating_sub(told) >= PAUSE.max(age / 5) && !words(old).eq(words(new))
+}
+
+/// Cuts a text to at most `max` bytes, if possible after a whole word, and marks that. What counts
+/// in a traceback is its end.
+pub(super) fn abridge(text: &mut String, max: usize) {
+    const MARK: &str = " …";
+    /// Longest part of a word that is left out.
+    const WORD: usize = 40;
+    if text.len() > max && text.starts_with(TRACEBACK) {
+        let head = format!("{}{MARK}\n", text.lines().next().unwrap_or_default());
+        let start = text.ceil_char_boundary(text.len() + head.len().min(max) - max);
+        *text = head + &text[start..];
+    } else if text.len() > max {
+        shorten(text, max - MARK.len());
+        let end = text.rfind(char::is_whitespace).filter(|end| end + WORD > text.len());
+        text.truncate(end.unwrap_or(text.len()));
+        text.push_str(MARK);
+    }
+}
+
+/// Cuts a text to at most `max` bytes, between two characters.
+pub(super) fn shorten(text: &mut String, max: usize) {
+    text.truncate(text.floor_char_boundary(max));
+    text.shrink_to(max);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_reason_is_told_and_a_new_number_is_not() {
+        let refused = "HTTP GET http://10.0.0.7/: connection refused";
+        let wrong = "HTTP GET http://10.0.0.7/: 503 Service Unavailable";
+        assert!(is_news((100, 100, 110), refused, wrong));
+        assert!(!is_news((100, 100, 109), refused, wrong), "too early");
+        assert!(!is_news((100, 100, 110), wrong, &wrong.replace("10.0", "10.1")));
+        assert!(!is_news((100, 100, 900), "disk full 91%", "disk full 92%"));
+        assert!(is_news((100, 100, 900), "disk full 91%", "database files corrupt"));
+        // After an hour, not more often than every twelve minutes.
+        assert!(!is_news((0, 3000, 3600), refused, wrong));
+        assert!(is_news((0, 2880, 3600), refused, wrong));
+    }
+}

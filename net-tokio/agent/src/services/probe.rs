@@ -1,0 +1,111 @@
+//! One run of a check: a request, a connection or a script.
+
+mod connect;
+mod http;
+mod http2;
+mod script;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::collections::VecDeque;
+
+use quorate_base::connect::Limit;
+use quorate_catalog::record::CheckStatus;
+
+use super::{CheckDefinition, CheckTls, Outcome, Probe};
+
+/// The status and the output, or why there is no result.
+type Run = Result<(CheckStatus, String), String>;
+
+/// What a run has: its time, and certificates.
+#[derive(Clone, Copy)]
+struct Terms<'a> {
+    limit: Limit,
+    /// Those of the agent, if checks may use them.
+    tls: Option<&'a CheckTls>,
+    /// See [`run_confined`].
+    is_confined: bool,
+}
+
+/// Runs a check once. `output_bytes`: size of the output to keep. Checks that do not run by
+/// themselves are critical.
+pub(super) async fn run(
+    check: &CheckDefinition,
+    output_bytes: usize,
+    tls: Option<&CheckTls>,
+) -> Outcome {
+    let terms = Terms { limit: Limit::new(check.timeout), tls, is_confined: false };
+    run_with(check, output_bytes, terms).await
+}
+
+/// As [`run`], for a check that a container has defined. It connects only to its own target. It
+/// shows no client certificate, because the container could relay the connection to an agent.
+pub(super) async fn run_confined(
+    check: &CheckDefinition,
+    output_bytes: usize,
+    tls: Option<&CheckTls>,
+) -> Outcome {
+    let terms = Terms { limit: Limit::new(check.timeout), tls, is_confined: true };
+    run_with(check, output_bytes, terms).await
+}
+
+async fn run_with(check: &CheckDefinition, output_bytes: usize, terms: Terms<'_>) -> Outcome {
+    let done = match &check.probe {
+        Probe::Http { .. } => http::get(&check.probe, output_bytes, terms).await,
+        Probe::Tcp(target) => connect::tcp(target, None, terms).await,
+        Probe::TcpTls { target, tls } => connect::tcp(target, Some(tls), terms).await,
+        Probe::Udp(target) => connect::udp(target, terms).await,
+        Probe::Listening(target) => connect::listening(target).await,
+        Probe::Grpc { target, use_tls, tls } => {
+            http2::health(target, use_tls.then_some(tls), terms).await
+        }
+        Probe::H2Ping { target, use_tls, tls } => {
+            http2::ping(target, use_tls.then_some(tls), terms).await
+        }
+        Probe::Script(args) => script::run(args, output_bytes, terms).await,
+        Probe::Docker { container, args } => {
+            script::run_in_container("docker", container, args, output_bytes, terms).await
+        }
+        Probe::Ttl(_)
+        | Probe::Alias { .. }
+        | Probe::Maintenance
+        | Probe::Copied
+        | Probe::Later(_) => {
+            Err(format!("a check of the type {} does not run", check.probe.kind()))
+        }
+    };
+    let (status, output) = done.unwrap_or_else(|cause| (CheckStatus::Critical, cause));
+    Outcome { status, output }
+}
+
+/// The last bytes of an output.
+#[derive(Default)]
+struct Tail {
+    max: usize,
+    total: usize,
+    last: VecDeque<u8>,
+}
+
+impl Tail {
+    fn new(max: usize) -> Self {
+        Self { max, ..Self::default() }
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.total += bytes.len();
+        self.last.extend(bytes);
+        self.last.drain(..self.last.len().saturating_sub(self.max));
+    }
+
+    fn text(mut self) -> String {
+        String::from_utf8_lossy(self.last.make_contiguous()).into_owned()
+    }
+
+    /// The text, with a note if the beginning is missing.
+    fn text_with_note(self) -> String {
+        let (max, total) = (self.max, self.total);
+        let text = self.text();
+        if total > max { format!("Captured {max} of {total} bytes\n...\n{text}") } else { text }
+    }
+}

@@ -1,0 +1,75 @@
+//! Connections of checks, and why they fail. The errors are in Consul's words.
+
+use std::{error::Error, net::SocketAddr};
+
+use quorate_base::{
+    connect::{dial, first, resolve},
+    request::Secure,
+};
+use quorate_catalog::{
+    record::CheckStatus,
+    services::{definition::Tls, listening::parse_target},
+};
+use quorate_host::{net::UdpClient, thread::spawn_blocking};
+
+use super::{
+    Run, Terms,
+    tls::{self, Stream, Trust},
+};
+use crate::services::listening::{Socket, covers, sockets};
+
+/// Connects to `host:port`, and closes the connection again.
+pub(super) async fn tcp(target: &str, tls: Option<&Tls>, terms: Terms<'_>) -> Run {
+    open(target, tls, &[], terms).await?;
+    let kind = if tls.is_some() { "TCP+TLS" } else { "TCP" };
+    Ok((CheckStatus::Passing, format!("{kind} connect {target}: Success")))
+}
+
+/// Sends an empty datagram to `host:port`, and waits for an answer.
+pub(super) async fn udp(target: &str, terms: Terms<'_>) -> Run {
+    let failed = |what: &str| format!("dial udp {target}: {what}");
+    let addresses = resolve(target, terms.limit).await.map_err(|e| failed(&e))?;
+    let ask = |address: SocketAddr| async move {
+        let socket = UdpClient::connect(address).await?;
+        socket.send(&[]).await?;
+        socket.recv(&mut [0]).await
+    };
+    let answer = terms.limit.wait("no answer to a datagram", first(&addresses, &ask)).await;
+    match answer.map_err(|e| failed(&e))? {
+        Ok(_) => Ok((CheckStatus::Passing, format!("UDP connect {target}: Success"))),
+        Err(all) => Err(failed(&all.last().map(|e| words(e)).unwrap_or_default())),
+    }
+}
+
+/// Looks whether a socket of this host is open at `ip:port` or `ip:port/udp`.
+pub(super) async fn listening(target: &str) -> Run {
+    let (at, protocol) = parse_target(target).ok_or_else(|| format!("invalid address {target}"))?;
+    let takes = move |s: &Socket| s.address.port() == at.port() && covers(s.address.ip(), at.ip());
+    let look = move || sockets(protocol).map(|all| all.iter().any(takes));
+    // The kernel can skip a line if other sockets are closed at the same time.
+    let found = spawn_blocking(move || std::io::Result::Ok(look()? || look()?)).await;
+    match found.map_err(|e| e.to_string())?.map_err(|e| e.to_string())? {
+        true => Ok((CheckStatus::Passing, format!("A program listens on {target}"))),
+        false => Err(format!("No program listens on {target}")),
+    }
+}
+
+/// Connects to `host:port`. `protocols`: those that can be spoken inside TLS, by their names in
+/// ALPN.
+pub(super) async fn open(
+    target: &str,
+    tls: Option<&Tls>,
+    protocols: &[&str],
+    terms: Terms<'_>,
+) -> Result<Box<dyn Stream>, String> {
+    let stream = Box::new(dial(target, terms.limit).await?);
+    let Some(tls) = tls else { return Ok(stream) };
+    let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
+    let trust = Trust { tls, own: terms.tls, is_anonymous: terms.is_confined };
+    Ok(trust.start(stream, host, protocols, terms.limit).await?.stream)
+}
+
+/// The innermost cause of an error.
+pub(super) fn words(e: &(dyn Error + 'static)) -> String {
+    quorate_base::connect::words(e, tls::words)
+}

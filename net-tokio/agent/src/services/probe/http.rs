@@ -1,0 +1,83 @@
+//! Checks that send an HTTP request.
+
+use http_body_util::BodyExt;
+use hyper::{
+    Response, StatusCode,
+    body::Incoming,
+    header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, TRANSFER_ENCODING, USER_AGENT},
+};
+use quorate_base::{
+    connect::is_closed,
+    request::{Outgoing, send},
+};
+use quorate_catalog::record::CheckStatus;
+use tokio::time::timeout_at;
+
+use super::{Run, Tail, Terms, connect::words, tls::Trust};
+use crate::services::Probe;
+
+/// Runs an HTTP check.
+pub(super) async fn get(probe: &Probe, output_bytes: usize, terms: Terms<'_>) -> Run {
+    let Probe::Http { url, method, headers, body, disable_redirects, tls } = probe else {
+        return Err("this is not an HTTP check".into());
+    };
+    let mut headers = headers.clone();
+    // As in Consul: filters of logs look for this name.
+    for (name, value) in [(USER_AGENT, "Consul Health Check"), (ACCEPT, "text/plain, text/*, */*")]
+    {
+        if !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name.as_str())) {
+            headers.push((name.to_string(), vec![value.to_owned()]));
+        }
+    }
+    let (body, disable_redirects) = (body.clone().into(), *disable_redirects);
+    let is_confined = terms.is_confined;
+    let outgoing = Outgoing { url, method, headers, body, disable_redirects, is_confined };
+    // All hosts see the output, and a query from a container's environment can have a secret.
+    let url = url.split_once('?').filter(|_| is_confined).map_or(url.as_str(), |(url, _)| url);
+    let failed = |e: String| format!("{method} \"{url}\": {e}");
+    let trust = Trust { tls, own: terms.tls, is_anonymous: is_confined };
+    let (response, _connection) = send(outgoing, &trust, terms.limit).await.map_err(failed)?;
+    let (status, can_be_endless) = (response.status(), can_be_endless(&response));
+    let is_redirect = status.is_redirection() && response.headers().contains_key(LOCATION);
+    if is_redirect && is_confined && !disable_redirects {
+        // The container answers, so it stays in DNS.
+        let why = "to another host or port; use a path that the container answers itself";
+        return Ok((CheckStatus::Warning, format!("HTTP {method} {url}: {status} {why}")));
+    }
+    let mut text = Tail::new(output_bytes);
+    let mut body = response.into_body();
+    loop {
+        let why = match timeout_at(terms.limit.end, body.frame()).await {
+            Ok(Some(Ok(frame))) => {
+                text.add(frame.data_ref().map_or(&[], |data| data));
+                continue;
+            }
+            Ok(None) => break,
+            _ if can_be_endless => break,
+            Ok(Some(Err(e))) if is_closed(&e) => "the connection was closed".into(),
+            Ok(Some(Err(e))) => words(&e),
+            Err(_) => format!("its end did not come within {:?}", terms.limit.time),
+        };
+        let got = text.total;
+        return Err(failed(format!(
+            "{status}, but the answer is not complete: {why} ({got} bytes)"
+        )));
+    }
+    Ok((rate(status), format!("HTTP {method} {url}: {status} Output: {}", text.text())))
+}
+
+/// Whether an answer is complete without an end: nothing says that it has one.
+fn can_be_endless(response: &Response<Incoming>) -> bool {
+    let headers = response.headers();
+    let is_stream = |v: &hyper::header::HeaderValue| v.as_bytes().starts_with(b"text/event-stream");
+    !headers.contains_key(CONTENT_LENGTH) && !headers.contains_key(TRANSFER_ENCODING)
+        || headers.get(CONTENT_TYPE).is_some_and(is_stream)
+}
+
+fn rate(status: StatusCode) -> CheckStatus {
+    match status {
+        StatusCode::TOO_MANY_REQUESTS => CheckStatus::Warning,
+        status if status.is_success() => CheckStatus::Passing,
+        _ => CheckStatus::Critical,
+    }
+}

@@ -1,0 +1,153 @@
+//! Services that another program runs. That program says which ones exist.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_catalog::record::{HOST_PROXY, ServiceRecord};
+use serde::{Deserialize, Serialize};
+
+use super::{Outcome, Registry, Source, StatusChange};
+use crate::services::{CheckDefinition, Probe, ServiceDefinition, output::shorten};
+
+/// A service that a source has found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Found {
+    /// The ID of the instance.
+    pub id: String,
+    /// What the catalog gets.
+    pub record: ServiceRecord,
+    /// Its health checks.
+    pub checks: Vec<CheckDefinition>,
+    /// Results of checks by their IDs. A check that is missing here keeps the one that it has.
+    #[serde(skip)]
+    pub results: BTreeMap<String, Outcome>,
+    /// Its port as `host:port`, unless that is known to be for UDP.
+    pub target: Option<String>,
+    /// Whether the port is known to be for TCP.
+    pub is_tcp: bool,
+    /// Whether this host is known to reach the address of `target`. It never reaches its own
+    /// containers in a macvlan network.
+    #[serde(default)]
+    pub is_reachable: bool,
+}
+
+impl Found {
+    /// A service without results.
+    pub fn new(service: ServiceDefinition, target: Option<String>, is_tcp: bool) -> Self {
+        let ServiceDefinition { id, record, checks, .. } = service;
+        Self { id, record, checks, results: BTreeMap::new(), target, is_tcp, is_reachable: false }
+    }
+
+    /// Adds a check that the agent does not run. It is critical until it has a result. `key` is
+    /// unique among the checks of this service.
+    pub fn add_copied(&mut self, key: &str, name: &str, result: Option<Outcome>) {
+        let id = format!("service:{}:{key}", self.id);
+        let check = CheckDefinition::maintenance(id.clone(), name, &self.id, String::new());
+        self.checks.push(CheckDefinition { probe: Probe::Copied, ..check });
+        self.results.extend(result.map(|result| (id, result)));
+    }
+}
+
+/// What [`Registry::set_found`] has done.
+#[derive(Debug, Default)]
+pub(in crate::services) struct Done {
+    lines: Vec<String>,
+    changes: Vec<(String, StatusChange)>,
+    /// A line for each service that is not registered.
+    pub(in crate::services) refused: Vec<String>,
+}
+
+impl Done {
+    /// Writes the changes to the log.
+    pub(in crate::services) fn log(&self) {
+        self.lines.iter().for_each(|line| tracing::info!("{line}"));
+        self.changes.iter().for_each(|(id, change)| change.log(id));
+    }
+}
+
+impl Registry {
+    /// Makes the services of a source equal to `all`. What has not changed keeps its state. What
+    /// has another source stays as it is, even if it has the same ID.
+    pub(in crate::services) fn set_found(&mut self, source: Source, all: &[Found]) -> Done {
+        let mut done = Done::default();
+        let by = if let Source::Found(name) = source { name } else { "" };
+        let (mut services, mut checks) = (BTreeSet::new(), BTreeSet::new());
+        for found in all {
+            let (id, name) = (found.id.as_str(), &found.record.name);
+            let is_new = !self.services.contains_key(id);
+            let put = match services.contains(id) {
+                true => Err("two services have this ID; give each one its own".to_owned()),
+                false => self.put_found(source, found, &mut done),
+            };
+            match put {
+                Ok(()) => {
+                    services.insert(id);
+                    checks.extend(found.checks.iter().map(|check| check.id.as_str()));
+                    let line = || format!("service registered: {name} id={id} (by {by})");
+                    done.lines.extend(is_new.then(line));
+                }
+                Err(why) => done.refused.push(format!("service not registered: id={id}: {why}")),
+            }
+        }
+        let own = self.services.iter().filter(|(_, service)| service.source == source);
+        let old = own.map(|(id, _)| id).filter(|id| !services.contains(id.as_str()));
+        for id in old.cloned().collect::<Vec<_>>() {
+            self.remove_service(&id);
+            done.lines.push(format!("service deregistered: id={id} (by {by})"));
+        }
+        let own = self.checks.iter().filter(|(_, check)| check.source == source);
+        let old = own.map(|(id, _)| id).filter(|id| !checks.contains(id.as_str()));
+        old.cloned().collect::<Vec<_>>().iter().for_each(|id| drop(self.remove_check(id)));
+        done
+    }
+
+    /// Removes the checks that Docker or Nomad has given a service, before `source` takes its ID.
+    /// They say nothing about the new service.
+    pub(super) fn displace_found(&mut self, id: &str, source: Source) {
+        let is_foreign = |of: Source| matches!(of, Source::Found(_)) && of != source;
+        let old = self.checks.of(id).filter(|check| is_foreign(check.source));
+        let old: Vec<_> = old.map(|check| check.definition.id.clone()).collect();
+        old.iter().for_each(|id| drop(self.remove_check(id)));
+    }
+
+    fn put_found(&mut self, source: Source, found: &Found, done: &mut Done) -> Result<(), String> {
+        let known = self.services.get(&found.id);
+        if known.is_some_and(|known| known.source != source) {
+            return Err("a service from a file or from HTTP has this ID, and stays; remove it \
+                        with 'quorate services deregister -id', or use another ID"
+                .into());
+        }
+        for (reserved, owner) in [("consul", "the servers"), (HOST_PROXY, "the host's proxy")] {
+            for (what, text) in [("name", &found.record.name), ("ID", &found.id)] {
+                if text.eq_ignore_ascii_case(reserved) {
+                    return Err(format!(
+                        "the {what} {reserved} belongs to {owner}; use another one"
+                    ));
+                }
+            }
+        }
+        let is_taken = |new: &&CheckDefinition| {
+            self.checks.get(&new.id).is_some_and(|old| old.definition.service_id != found.id)
+        };
+        if let Some(CheckDefinition { id, .. }) = found.checks.iter().find(is_taken) {
+            return Err(format!("the check {id} belongs to another service; use another ID"));
+        }
+        found.checks.iter().try_for_each(|c| self.admit(c, source)).map_err(|e| e.to_string())?;
+        // A TTL would begin again if its check were registered again.
+        let is_news = |new: &&CheckDefinition| {
+            self.checks.get(&new.id).is_none_or(|c| c.source == source && c.definition != **new)
+        };
+        let checks: Vec<_> = found.checks.iter().filter(is_news).cloned().collect();
+        if !checks.is_empty() || known.is_none_or(|known| known.record != found.record) {
+            let (id, record) = (found.id.clone(), found.record.clone());
+            let service = ServiceDefinition { id, record, checks, sidecar: None };
+            self.put_service(service, source, false).map_err(|e| e.to_string())?;
+        }
+        for (id, result) in &found.results {
+            let Some(check) = self.checks.get(id).filter(|c| c.source == source) else { continue };
+            let mut result = result.clone();
+            shorten(&mut result.output, self.output_bytes(&check.definition));
+            done.changes.extend(self.report(id, result).map(|change| (id.clone(), change)));
+        }
+        Ok(())
+    }
+}

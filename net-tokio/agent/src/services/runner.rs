@@ -1,0 +1,244 @@
+//! Runs checks. Each has its own tasks, which end when it is removed or replaced.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use quorate_base::task::Task;
+use quorate_catalog::{
+    record::{CheckRecord, CheckStatus},
+    topics::Topic,
+    view::{Status, View},
+};
+use quorate_host::random;
+use tokio::time::{Instant, sleep_until};
+
+use super::{CheckDefinition, Local, Outcome, Probe, Registry, Source, probe};
+
+/// Shortest time after which a critical service is removed, as in Consul. A program that only hangs
+/// for a moment would not register it again.
+const REMOVAL_MIN: Duration = Duration::from_secs(60);
+
+/// Longest time between two looks at another node. Its changes are noticed at once.
+const REPEAT: Duration = Duration::from_secs(60);
+
+/// Starts the tasks that a check needs, and ends those that it no longer needs.
+pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
+    let Some(check) = registry.check_mut(id) else { return };
+    let definition = &check.definition;
+    if check.runner.is_none() {
+        let (local, definition) = (Arc::downgrade(local), definition.clone());
+        check.runner = match &definition.probe {
+            Probe::Ttl(_) => Some(Task::start(expire(local, definition))),
+            Probe::Alias { .. } => Some(Task::start(follow(local, definition))),
+            Probe::Maintenance | Probe::Copied | Probe::Later(_) => None,
+            _ => {
+                let is_fresh = check.latest.output.is_empty();
+                Some(Task::start(repeat(local, definition, is_fresh)))
+            }
+        };
+    }
+    let service = Some(&definition.service_id).filter(|id| !id.is_empty());
+    check.removal = match (check.critical_since, definition.deregister_after, service) {
+        (Some(since), Some(after), Some(service)) => {
+            let (local, service) = (Arc::downgrade(local), service.clone());
+            let after = after.max(REMOVAL_MIN);
+            Some(Task::start(async move {
+                sleep_until(since + after).await;
+                if let Some(local) = local.upgrade() {
+                    tracing::warn!("service critical for {after:?}: {service}");
+                    local.expel(&service);
+                }
+            }))
+        }
+        _ => None,
+    };
+}
+
+/// Makes a TTL check critical when no report has come in time.
+async fn expire(local: Weak<Local>, check: CheckDefinition) {
+    let Probe::Ttl(ttl) = check.probe else { return };
+    loop {
+        let Some(local) = local.upgrade() else { return };
+        let now = Instant::now();
+        let end = local.report_if(&check.id, |check| {
+            let end = check.reported + ttl;
+            let mut output = format!("TTL expired after {ttl:?}");
+            if !check.latest.output.is_empty() {
+                output = format!("{output}; last output: {}", check.latest.output);
+            }
+            // A check without any report is critical from the beginning.
+            let is_told =
+                check.latest.status == CheckStatus::Critical && !check.latest.output.is_empty();
+            let is_late = end <= now && !is_told;
+            (end, is_late.then_some(Outcome { status: CheckStatus::Critical, output }))
+        });
+        drop(local);
+        let Some(end) = end else { return };
+        // After a report, the check cannot expire sooner than this.
+        sleep_until(if end > now { end } else { now + ttl }).await;
+    }
+}
+
+/// Runs a check at once, and then in each interval. `is_fresh`: it has no result yet.
+async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
+    // Checks that were registered together do not stay together.
+    let random = f64::from(random::u32().unwrap_or(0)) / f64::from(u32::MAX);
+    let mut next = Instant::now() + check.interval.mul_f64(random);
+    let mut streak = Streak::default();
+    // Programs that register themselves as healthy may not listen yet. Consul leaves them the same
+    // time.
+    if is_fresh && check.status == CheckStatus::Passing {
+        sleep_until(next).await;
+        next += check.interval;
+    }
+    loop {
+        let Some((output_bytes, tls, source)) = local.upgrade().and_then(|local| {
+            let registry = local.registry();
+            let source = registry.checks().get(&check.id)?.source;
+            Some((registry.output_bytes(&check), local.tls.clone(), source))
+        }) else {
+            return;
+        };
+        let outcome = match source {
+            Source::Found(_) => probe::run_confined(&check, output_bytes, tls.as_ref()).await,
+            _ => probe::run(&check, output_bytes, tls.as_ref()).await,
+        };
+        let Some(local) = local.upgrade() else { return };
+        local.report_if(&check.id, |current| {
+            let status = streak.add(&check, current.latest.status, outcome.status);
+            ((), status.map(|status| Outcome { status, ..outcome }))
+        });
+        drop(local);
+        sleep_until(next).await;
+        next = Instant::now().max(next + check.interval);
+    }
+}
+
+/// Numbers of consecutive results of a check.
+#[derive(Debug, Default)]
+struct Streak {
+    good: u32,
+    bad: u32,
+}
+
+impl Streak {
+    /// Counts a result. Returns the new status, or `None` if the check waits for more results.
+    fn add(
+        &mut self,
+        check: &CheckDefinition,
+        current: CheckStatus,
+        result: CheckStatus,
+    ) -> Option<CheckStatus> {
+        if result != CheckStatus::Critical {
+            (self.good, self.bad) = (self.good + 1, 0);
+            return (self.good >= check.success_before_passing).then_some(result);
+        }
+        (self.good, self.bad) = (0, self.bad + 1);
+        let warning = check.failures_before_warning;
+        if self.bad >= check.failures_before_critical {
+            Some(CheckStatus::Critical)
+        } else if warning > 0 && self.bad >= warning && current != CheckStatus::Critical {
+            Some(CheckStatus::Warning)
+        } else {
+            None
+        }
+    }
+}
+
+/// Gives an alias check the status of its service.
+async fn follow(local: Weak<Local>, check: CheckDefinition) {
+    let Probe::Alias { node, service } = &check.probe else { return };
+    let Some(mut changes) = local.upgrade().map(|l| l.changes()) else { return };
+    if local.upgrade().is_some_and(|l| l.registry().is_elsewhere(node)) {
+        return follow_elsewhere(local, &check.id, node, service).await;
+    }
+    loop {
+        changes.borrow_and_update();
+        let Some(local) = local.upgrade() else { return };
+        let outcome = local.registry().aliased(&check.id, service);
+        local.report_if(&check.id, |_| ((), Some(outcome)));
+        drop(local);
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The same for a service of another node, or for that node if `service` is empty.
+async fn follow_elsewhere(local: Weak<Local>, id: &str, node: &str, service: &str) {
+    let Some(changes) = local.upgrade().map(|l| Arc::clone(&l.view_changes)) else { return };
+    let (services, checks) = (Topic::node(node), Topic::node_checks(node));
+    loop {
+        let indexes = (changes.index(&services), changes.index(&checks));
+        let Some(local) = local.upgrade() else { return };
+        let outcome = elsewhere(&local.view.load(), node, service);
+        local.report_if(id, |_| ((), Some(outcome)));
+        drop(local);
+        tokio::select! {
+            () = changes.wait(&services, indexes.0, REPEAT) => {}
+            () = changes.wait(&checks, indexes.1, REPEAT) => {}
+        }
+    }
+}
+
+fn elsewhere(view: &View, node: &str, service: &str) -> Outcome {
+    let critical = |output| Outcome { status: CheckStatus::Critical, output };
+    let Some(m) = view.by_name(node).filter(|m| m.status != Status::Left) else {
+        return critical(format!("There is no node {node}."));
+    };
+    if !m.is_passing() {
+        return critical(format!("The node {node} has failed."));
+    }
+    let of_node = view.services.of_node(m.record.id);
+    let instance = of_node.and_then(|n| n.instance(service));
+    if instance.is_none() && !service.is_empty() {
+        return critical(format!("There is no service with the ID {service} on {node}."));
+    }
+    let own = of_node.into_iter().flat_map(|n| n.own_checks());
+    let worst = own.chain(instance.into_iter().flat_map(|i| i.checks())).max_by_key(|c| c.status);
+    match worst.filter(|c| c.status != CheckStatus::Passing) {
+        Some(check) => {
+            let CheckRecord { name, output, .. } = check.record();
+            let output = format!("Aliased check \"{name}\" failing: {output}");
+            Outcome { status: check.status, output }
+        }
+        None => Outcome { status: CheckStatus::Passing, output: "All checks passing.".into() },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::CheckFields;
+
+    #[test]
+    fn failures_are_a_warning_first() {
+        use CheckStatus::{Critical, Passing, Warning};
+        let fields = CheckFields {
+            name: Some("a".into()),
+            tcp: Some("a:1".into()),
+            interval: Some(Duration::from_secs(1)),
+            success_before_passing: Some(2),
+            failures_before_warning: Some(2),
+            failures_before_critical: Some(3),
+            ..CheckFields::default()
+        };
+        let check = CheckDefinition::new(fields).unwrap();
+        let (mut streak, mut status) = (Streak::default(), Critical);
+        for (result, want) in [
+            // What is critical does not get better by a failure.
+            (Critical, Critical),
+            (Critical, Critical),
+            (Passing, Critical),
+            (Passing, Passing),
+            (Critical, Passing),
+            (Critical, Warning),
+            (Critical, Critical),
+        ] {
+            status = streak.add(&check, status, result).unwrap_or(status);
+            assert_eq!(status, want);
+        }
+    }
+}

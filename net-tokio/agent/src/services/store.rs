@@ -1,0 +1,240 @@
+//! What is kept of the services and checks: those that were registered over HTTP, and the last
+//! result of every check. So a restart changes no DNS answer.
+//!
+//! `files` writes it: [`Stored`] is the whole content, and [`Changed`] is a line of the journal.
+
+mod downgrade;
+mod files;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::Path,
+};
+
+use quorate_base::persist::checksum::from_json;
+use quorate_catalog::record::ServiceRecord;
+use quorate_core::catalog::{RecordKey, RecordKind};
+use quorate_host::fs;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Check, CheckDefinition, Registry, ServiceDefinition,
+    registry::{Outcome, Service, Source},
+};
+
+#[cfg(test)]
+pub(super) use files::JOURNAL;
+pub(super) use files::save;
+
+/// The name of the file in the data directory.
+pub(super) const FILE: &str = "services.json";
+/// The format of the file, and of its journal.
+const VERSION: u32 = 1;
+
+/// The content of the file.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stored {
+    version: u32,
+    /// The number of the journal that continues this file. Versions without a journal leave it out.
+    #[serde(default)]
+    journal: u64,
+    /// Services by ID.
+    services: BTreeMap<String, ServiceRecord>,
+    checks: Vec<CheckDefinition>,
+    /// Results by the IDs of their checks, also of those in configuration files.
+    results: BTreeMap<String, Last>,
+    /// The tags that services in configuration files got through the catalog.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    tags: BTreeMap<String, Tags>,
+}
+
+/// Tags that a service got through the catalog.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Tags {
+    /// Those in the configuration file. If it has others now, they count.
+    from: Vec<String>,
+    to: Vec<String>,
+}
+
+impl Tags {
+    fn of(service: &Service) -> Option<Self> {
+        let from = service.first_tags.clone().filter(|_| service.source == Source::File)?;
+        Some(Self { from, to: service.record.tags.clone() })
+    }
+}
+
+/// What has changed: the new content, or `None` if it is no longer kept.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Changed {
+    services: BTreeMap<String, Option<ServiceRecord>>,
+    checks: BTreeMap<String, Option<CheckDefinition>>,
+    results: BTreeMap<String, Option<Last>>,
+    tags: BTreeMap<String, Option<Tags>>,
+}
+
+impl Changed {
+    /// What has to be kept of these services and checks.
+    fn of(registry: &Registry, keys: &BTreeSet<RecordKey>) -> Self {
+        let mut changed = Self::default();
+        for key in keys {
+            let id = key.id().to_owned();
+            if key.kind == RecordKind::SERVICE {
+                let service = registry.services().get(&id);
+                changed.tags.insert(id.clone(), service.and_then(Tags::of));
+                let service = service.filter(|s| s.source == Source::Api);
+                changed.services.insert(id, service.map(|s| s.record.clone()));
+            } else {
+                let check = registry.checks().get(&id);
+                let definition = check.filter(|c| c.source == Source::Api);
+                changed.checks.insert(id.clone(), definition.map(|c| c.definition.clone()));
+                changed.results.insert(id, check.and_then(Last::of));
+            }
+        }
+        changed
+    }
+}
+
+/// The last result of a check.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Last {
+    #[serde(flatten)]
+    shown: Outcome,
+    /// When the check got this status, in seconds since 1970.
+    #[serde(default)]
+    since: u64,
+}
+
+impl Last {
+    /// What has to be kept of a check's result.
+    fn of(check: &Check) -> Option<Self> {
+        let is_kept = !matches!(check.source, Source::Connection(_));
+        is_kept.then(|| Self { shown: check.shown.clone(), since: check.since })
+    }
+}
+
+/// Why the file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StoreError {
+    #[error("{0}")]
+    Read(#[from] io::Error),
+    #[error("{0}")]
+    Format(#[from] serde_json::Error),
+    #[error("it has format version {0}, this quorate reads versions up to {VERSION}")]
+    Newer(u32),
+}
+
+impl Stored {
+    /// What has to be kept of a registry.
+    pub(super) fn of(registry: &Registry) -> Self {
+        let services = registry.services().iter().filter(|(_, s)| s.source == Source::Api);
+        let tags =
+            registry.services().iter().filter_map(|(id, s)| Some((id.clone(), Tags::of(s)?)));
+        let checks = registry.checks().values();
+        let results = checks.clone().filter_map(|c| Some((c.definition.id.clone(), Last::of(c)?)));
+        Self {
+            version: VERSION,
+            journal: 0,
+            services: services.map(|(id, s)| (id.clone(), s.record.clone())).collect(),
+            checks: checks
+                .filter(|c| c.source == Source::Api)
+                .map(|c| c.definition.clone())
+                .collect(),
+            results: results.collect(),
+            tags: tags.collect(),
+        }
+    }
+
+    /// Reads the file and its journal. Without a file, the content is empty.
+    pub(super) fn load(dir: &Path) -> Result<Self, StoreError> {
+        /// Only the version, which may stand before unknown content.
+        #[derive(Deserialize)]
+        struct Format {
+            version: u32,
+        }
+        let bytes = match fs::read(dir.join(FILE)) {
+            Ok(bytes) => bytes,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            Err(e) => return Err(e.into()),
+        };
+        let Format { version } = from_json(&bytes)?;
+        if version > VERSION {
+            return Err(StoreError::Newer(version));
+        }
+        let mut stored: Self = serde_json::from_slice(&bytes)?;
+        if stored.journal == 0 {
+            return Ok(downgrade::complete(dir, &bytes, stored));
+        }
+        stored.apply(files::read_journal(dir, stored.journal));
+        Ok(stored)
+    }
+
+    /// Applies later changes, the oldest first.
+    fn apply(&mut self, later: Vec<Changed>) {
+        if later.is_empty() {
+            return;
+        }
+        let checks = std::mem::take(&mut self.checks).into_iter();
+        let mut checks: BTreeMap<_, _> = checks.map(|c| (c.id.clone(), c)).collect();
+        for changed in later {
+            apply(&mut self.services, changed.services);
+            apply(&mut checks, changed.checks);
+            apply(&mut self.results, changed.results);
+            apply(&mut self.tags, changed.tags);
+        }
+        self.checks = checks.into_values().collect();
+    }
+
+    /// Combines what was stored with what configuration files define. The files have priority.
+    ///
+    /// # Errors
+    /// What is wrong with each definition in the files.
+    pub(super) fn restore(
+        self,
+        registry: &mut Registry,
+        services: Vec<ServiceDefinition>,
+        checks: Vec<CheckDefinition>,
+    ) -> Vec<super::LocalError> {
+        let dropped = |what: &str, e: super::LocalError| {
+            tracing::warn!("saved {what} not restored: {e}");
+        };
+        for (id, record) in self.services {
+            let key = RecordKey::service(&id);
+            let service = ServiceDefinition { id, record, checks: Vec::new(), sidecar: None };
+            match registry.put_service(service, Source::Api, false) {
+                Ok(()) => registry.mark_restored(key),
+                Err(e) => dropped("service", e),
+            }
+        }
+        let errors = registry.set_files(services, checks);
+        for (id, Tags { from, to }) in self.tags {
+            if registry.services().get(&id).is_some_and(|s| s.record.tags == from) {
+                registry.set_tags(&id, to);
+            }
+        }
+        for check in self.checks {
+            if registry.checks().get(&check.id).is_some_and(|c| c.source == Source::File) {
+                continue;
+            }
+            let key = RecordKey::check(&check.id);
+            match registry.put_check(check, Source::Api) {
+                Ok(()) => registry.mark_restored(key),
+                Err(e) => dropped("check", e),
+            }
+        }
+        self.results
+            .into_iter()
+            .for_each(|(id, last)| registry.restore(&id, last.shown, last.since));
+        errors
+    }
+}
+
+fn apply<T>(all: &mut BTreeMap<String, T>, changes: BTreeMap<String, Option<T>>) {
+    for (id, new) in changes {
+        match new {
+            Some(new) => drop(all.insert(id, new)),
+            None => drop(all.remove(&id)),
+        }
+    }
+}

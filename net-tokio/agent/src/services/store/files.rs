@@ -1,0 +1,239 @@
+//! The files behind [`Stored`].
+//!
+//! `services.json` has the whole content. Writing all of it for each change would cost more with
+//! every service, so changes are added to `services.journal`, one line for each write. Now and then
+//! the file is written anew, and an empty journal begins. It also happens at the end of the agent,
+//! so that versions without a journal find everything. See `downgrade` for what happens after a crash.
+//!
+//! A journal begins with the number that is in its file. One with another number is older than the
+//! file, and does not count.
+
+use std::{
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use quorate_base::persist::{
+    PersistError,
+    checksum::{from_json, to_json},
+    replace_file,
+};
+use quorate_host::{
+    fs::{self, File, WriteOptions},
+    random,
+    thread::spawn_blocking,
+};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
+
+use super::{Changed, FILE, Stored};
+use crate::services::{Local, Progress, Registry, store::downgrade};
+
+/// The journal in the data directory.
+pub(in crate::services) const JOURNAL: &str = "services.journal";
+/// Longest time until the status of a check is on disk.
+const STATUS_DELAY: Duration = Duration::from_secs(1);
+/// Shortest time between two writes of the whole content.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Time until another attempt after an error.
+const RETRY: Duration = Duration::from_secs(10);
+/// The whole content is written at most this fast on average, in bytes per second.
+const RATE: usize = 20_000;
+/// The journal may have this many bytes more than the file.
+const JOURNAL_BYTES: usize = 1 << 20;
+
+/// The first line of a journal.
+#[derive(Serialize, Deserialize)]
+struct Header {
+    journal: u64,
+}
+
+/// Reads the changes that belong to the file with this number, the oldest first.
+pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
+    let path = dir.join(JOURNAL);
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(e) => {
+            if e.kind() != io::ErrorKind::NotFound {
+                let path = path.display();
+                tracing::error!("the latest registrations are lost: cannot read {path}: {e}");
+            }
+            return Vec::new();
+        }
+    };
+    let mut lines = bytes.split_inclusive(|b| *b == b'\n');
+    let header = lines.next().map(|line| from_json::<Header>(line.trim_ascii_end()));
+    let header = header.transpose().unwrap_or_else(|e| {
+        let path = path.display();
+        tracing::error!("the latest registrations are lost: cannot read {path}: {e}; repeat them");
+        None
+    });
+    if number == 0 || header.is_none_or(|h| h.journal != number) {
+        return Vec::new();
+    }
+    // The last line may be incomplete after a crash. Nobody was told that it is saved.
+    let complete = lines.filter(|line| line.ends_with(b"\n"));
+    let changed = complete.filter_map(|line| match from_json(line.trim_ascii_end()) {
+        Ok(changed) => Some(changed),
+        Err(e) => {
+            tracing::error!(
+                "a registration is lost: cannot read a line of {}: {e}; repeat it",
+                path.display()
+            );
+            None
+        }
+    });
+    changed.collect()
+}
+
+/// What to write next.
+enum Work {
+    Nothing,
+    Add(Changed),
+    Replace(Stored),
+}
+
+/// Both files, open for writing.
+pub(super) struct Files {
+    dir: PathBuf,
+    /// `None`: the whole content has to be written next.
+    journal: Option<File>,
+    /// Sizes of the file and of the changes in its journal, in bytes.
+    sizes: (usize, usize),
+    /// When the whole content may be written next.
+    due: Instant,
+}
+
+impl Files {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, journal: None, sizes: (0, 0), due: Instant::now() }
+    }
+
+    /// Whether the file misses something, and for how long it may.
+    fn due(&self) -> Option<Instant> {
+        (self.journal.is_none() || self.sizes.1 > 0).then_some(self.due)
+    }
+
+    fn next(&self, registry: &mut Registry, stops: bool) -> Work {
+        let keys = registry.take_unsaved();
+        let (file, journal) = self.sizes;
+        // A small file costs little more than a line, and versions without a journal can read it.
+        let is_behind = self.due().is_some() || !keys.is_empty() && file <= RATE;
+        let is_due = is_behind && self.due <= Instant::now();
+        let is_long = journal > file + JOURNAL_BYTES;
+        let has_news = !keys.is_empty() || self.due().is_some();
+        if self.journal.is_none() || is_due || is_long || stops && has_news {
+            Work::Replace(Stored::of(registry))
+        } else if keys.is_empty() {
+            Work::Nothing
+        } else {
+            Work::Add(Changed::of(registry, &keys))
+        }
+    }
+
+    /// When this returns, everything is on stable storage.
+    fn write(&mut self, work: Work) -> Result<(), PersistError> {
+        let done = match work {
+            Work::Nothing => Ok(()),
+            Work::Add(changed) => self.add(&changed),
+            Work::Replace(stored) => self.replace(stored),
+        };
+        if done.is_err() {
+            // The journal may end with half a line.
+            (self.journal, self.due) = (None, Instant::now() + RETRY);
+        }
+        done
+    }
+
+    pub(super) fn add(&mut self, changed: &Changed) -> Result<(), PersistError> {
+        let Some(file) = &mut self.journal else { return Ok(()) };
+        let line = line(changed)?;
+        let written = file.write_all(&line).and_then(|()| file.sync_data());
+        written.map_err(|source| {
+            let path = self.dir.join(JOURNAL);
+            PersistError::Io { action: "write", path, source }
+        })?;
+        if self.sizes.1 == 0 {
+            let seconds = u64::try_from(self.sizes.0 / RATE).unwrap_or(u64::MAX);
+            self.due = Instant::now() + PAUSE + Duration::from_secs(seconds);
+        }
+        self.sizes.1 += line.len();
+        Ok(())
+    }
+
+    /// Writes both files anew. Only their owner can read them, because checks can contain
+    /// passwords.
+    pub(super) fn replace(&mut self, stored: Stored) -> Result<(), PersistError> {
+        let journal = random::u64().map_err(PersistError::Random)?.max(1);
+        let bytes = encode(&Stored { journal, ..stored })?;
+        replace_file(&self.dir, FILE, &bytes, true)?;
+        downgrade::keep(&self.dir, &bytes)?;
+        self.sizes = (bytes.len(), 0);
+        // From here on, the old journal does not count.
+        self.journal = None;
+        replace_file(&self.dir, JOURNAL, &line(&Header { journal })?, true)?;
+        let path = self.dir.join(JOURNAL);
+        let file = File::open_with(&path, WriteOptions::APPEND);
+        let file = file.map_err(|source| PersistError::Io { action: "open", path, source })?;
+        self.journal = Some(file);
+        self.due = Instant::now() + PAUSE;
+        Ok(())
+    }
+}
+
+fn encode(value: &impl Serialize) -> Result<Vec<u8>, PersistError> {
+    to_json(value).map_err(|e| PersistError::Thread(e.to_string()))
+}
+
+fn line(value: &impl Serialize) -> Result<Vec<u8>, PersistError> {
+    let mut line = encode(value)?;
+    line.push(b'\n');
+    Ok(line)
+}
+
+/// Saves all changes. Those that arrive during a write share the next one.
+pub(in crate::services) async fn save(
+    local: Arc<Local>,
+    dir: Option<PathBuf>,
+    done: watch::Sender<Progress>,
+) {
+    let (mut changes, mut urgent) = (local.changes(), local.urgent.subscribe());
+    let mut files = dir.clone().map(Files::new);
+    loop {
+        urgent.borrow_and_update();
+        let number = *changes.borrow_and_update();
+        let mut error = None;
+        if let Some(mut open) = files.take() {
+            let work = open.next(&mut local.registry(), local.stops.load(Ordering::Relaxed));
+            let written = spawn_blocking(move || (open.write(work), open)).await;
+            let (result, open) = match written {
+                Ok((result, open)) => (result.map_err(|e| e.to_string()), Some(open)),
+                Err(e) => (Err(e.to_string()), dir.clone().map(Files::new)),
+            };
+            files = open;
+            if let Err(e) = result {
+                tracing::error!("services and checks not saved: {e}");
+                error = Some(e);
+            }
+        }
+        done.send_replace((number, error));
+        let due = files.as_ref().and_then(Files::due);
+        tokio::select! {
+            changed = changes.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => continue,
+        }
+        tokio::select! {
+            _ = urgent.changed() => {}
+            () = sleep(STATUS_DELAY) => {}
+        }
+    }
+}

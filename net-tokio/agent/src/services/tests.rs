@@ -1,0 +1,110 @@
+//! Tests with a whole agent, and of the timers of checks.
+
+use tokio::time::sleep;
+
+use super::*;
+
+fn ttl(id: &str, ttl: Duration, deregister: Option<Duration>) -> CheckFields {
+    CheckFields {
+        id: Some(id.to_owned()),
+        ttl: Some(ttl),
+        deregister_critical_service_after: deregister,
+        ..CheckFields::default()
+    }
+}
+
+fn service(name: &str, checks: Vec<CheckFields>) -> ServiceDefinition {
+    let name = Some(name.to_owned());
+    ServiceDefinition::new(ServiceFields { name, checks, ..ServiceFields::default() }).unwrap()
+}
+
+fn passing() -> Outcome {
+    Outcome { status: quorate_catalog::record::CheckStatus::Passing, output: "fine".into() }
+}
+
+/// Starts the tasks without an agent, and answers the node's requests.
+fn alone(dir: Option<PathBuf>, config: LocalConfig) -> (Arc<Local>, LocalTasks) {
+    let (info, view) = (quorate_catalog::testing::info(), quorate_catalog::testing::view(20));
+    let (handle, parts) = crate::handle::AgentHandle::new(
+        info,
+        view,
+        crate::servers::access::AccessConfig::default(),
+    );
+    let mut requests = parts.requests;
+    tokio::spawn(async move {
+        while let Some(request) = requests.recv().await {
+            if let crate::pool::node::Request::SetRecords { reply, .. } = request {
+                reply.send(Ok(())).unwrap();
+            }
+        }
+    });
+    let tasks = start(handle.local(), &handle, parts.local, dir, config).unwrap();
+    (Arc::clone(handle.local()), tasks)
+}
+
+#[tokio::test]
+async fn a_new_service_that_cannot_be_saved_is_not_registered() {
+    let dir = tempfile::tempdir().unwrap();
+    let missing = dir.path().join("missing");
+    let config = LocalConfig { services: vec![service("old", vec![])], ..LocalConfig::default() };
+    let (local, _tasks) = alone(Some(missing.clone()), config);
+    let checks = || vec![ttl("new-ttl", Duration::from_secs(3600), None)];
+    let refused = local.register(service("new", checks()), false).await;
+    assert!(matches!(refused, Err(LocalError::NotRegistered(_))), "{refused:?}");
+    assert!(local.registry().checks().is_empty());
+    // Programs use this one, so it stays.
+    let replaced = local.register(service("old", vec![]), false).await;
+    assert!(matches!(replaced, Err(LocalError::NotSaved(_))), "{replaced:?}");
+    assert_eq!(local.registry().services().keys().collect::<Vec<_>>(), ["old"]);
+    std::fs::create_dir(&missing).unwrap();
+    assert_eq!(local.register(service("new", checks()), false).await, Ok(()));
+    assert_eq!(local.registry().services().keys().collect::<Vec<_>>(), ["new", "old"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_program_that_says_it_is_healthy_may_start_later() {
+    let (local, _tasks) = alone(None, LocalConfig::default());
+    let tcp = |id: &str, status: Option<&str>| CheckFields {
+        id: Some(id.to_owned()),
+        tcp: Some("127.0.0.1:1".into()),
+        interval: Some(Duration::from_secs(1_000_000_000)),
+        status: status.map(str::to_owned),
+        ..CheckFields::default()
+    };
+    let checks = vec![tcp("later", Some("passing")), tcp("now", None)];
+    local.register(service("web", checks), false).await.unwrap();
+    let output = |id: &str| local.registry().checks()[id].latest.output.clone();
+    while output("now").is_empty() {
+        sleep(Duration::from_secs(1)).await;
+    }
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(output("later"), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ttl_check_expires_and_takes_its_service_with_it() {
+    let (local, _tasks) = alone(None, LocalConfig::default());
+    let check = ttl("a", Duration::from_secs(10), Some(Duration::from_secs(61)));
+    let status = || local.registry().checks().get("a").map(|c| c.latest.status.as_str());
+    local
+        .register(
+            service("web", vec![CheckFields { status: Some("passing".into()), ..check }]),
+            false,
+        )
+        .await
+        .unwrap();
+    for _ in 0..3 {
+        sleep(Duration::from_secs(9)).await;
+        local.report_ttl("a", passing()).await.unwrap();
+    }
+    sleep(Duration::from_millis(9_990)).await;
+    assert_eq!(status(), Some("passing"));
+    sleep(Duration::from_millis(20)).await;
+    assert_eq!(status(), Some("critical"));
+    assert!(local.registry().checks()["a"].latest.output.ends_with("last output: fine"));
+    sleep(Duration::from_millis(60_970)).await;
+    assert_eq!(status(), Some("critical"));
+    sleep(Duration::from_millis(50)).await;
+    assert_eq!(status(), None);
+    assert!(local.registry().services().is_empty());
+}

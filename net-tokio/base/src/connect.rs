@@ -1,0 +1,280 @@
+//! Connects to hosts by name.
+//!
+//! A name can have several addresses, and a firewall may drop the packets to one of them. So the
+//! next address is tried after [`HEAD_START`], while the first one can still answer (RFC 8305).
+//! Everything that connects by name does it here.
+
+use std::{collections::VecDeque, error::Error, io, net::SocketAddr, pin::Pin, time::Duration};
+
+use quorate_catalog::url::host_and_port;
+use quorate_host::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_rustls::rustls;
+
+/// Time for which an address is tried alone.
+pub const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Why there is no connection.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The host has no address. [`io::ErrorKind::TimedOut`]: no DNS server has answered in time.
+    #[error("lookup {host}: {cause}")]
+    Lookup {
+        /// The name of the host.
+        host: String,
+        /// The system's error.
+        cause: io::Error,
+    },
+    /// No address has answered. These are the last one and its error.
+    #[error("{to}: {cause}")]
+    Address {
+        /// The address.
+        to: SocketAddr,
+        /// The system's error.
+        cause: io::Error,
+    },
+}
+
+/// Connects to the first address of a host that answers before `end`.
+///
+/// # Errors
+/// [`ConnectError`]
+pub async fn connect(
+    host: &str,
+    port: u16,
+    end: Instant,
+) -> Result<tokio::net::TcpStream, ConnectError> {
+    let stream = open(host, port, end).await?.into_os();
+    stream.map_err(|cause| ConnectError::Lookup { host: host.to_owned(), cause })
+}
+
+/// The same, also on a simulated host.
+///
+/// # Errors
+/// [`ConnectError`]
+pub async fn open(host: &str, port: u16, end: Instant) -> Result<TcpStream, ConnectError> {
+    let addrs = lookup(host, port, end).await;
+    let addrs = addrs.map_err(|cause| ConnectError::Lookup { host: host.to_owned(), cause })?;
+    let attempt = |to| async move {
+        let connected = timeout_at(end, TcpStream::connect(to)).await;
+        let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        connected.map_err(|cause| ConnectError::Address { to, cause })
+    };
+    first(&addrs, &attempt).await.map_err(|mut all| {
+        // The system puts addresses last to which this host has no route.
+        let has_route = |e: &ConnectError| {
+            !matches!(e, ConnectError::Address { cause, .. }
+            if cause.kind() == io::ErrorKind::NetworkUnreachable)
+        };
+        all.swap_remove(all.iter().rposition(has_route).unwrap_or_default())
+    })
+}
+
+/// The addresses of a host in the order in which to try them: IPv4 and IPv6 take turns, because
+/// often only one of them works.
+pub(crate) async fn lookup(host: &str, port: u16, end: Instant) -> io::Result<Vec<SocketAddr>> {
+    let found = timeout_at(end, lookup_host(host, port)).await;
+    let found = found.map_err(|_| io::ErrorKind::TimedOut)??;
+    if found.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(taking_turns(found)) }
+}
+
+fn taking_turns(addrs: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let begins_with_v4 = addrs.first().is_some_and(SocketAddr::is_ipv4);
+    let (mut next, mut other): (VecDeque<_>, VecDeque<_>) =
+        addrs.into_iter().partition(|addr| addr.is_ipv4() == begins_with_v4);
+    let mut out = Vec::with_capacity(next.len() + other.len());
+    while let Some(addr) = next.pop_front() {
+        out.push(addr);
+        if !other.is_empty() {
+            std::mem::swap(&mut next, &mut other);
+        }
+    }
+    out
+}
+
+/// The result of the first attempt that succeeds, or the errors in the order of the addresses.
+type First<'a, T, E> = Pin<Box<dyn Future<Output = Result<T, Vec<E>>> + Send + 'a>>;
+
+/// Tries the addresses: the next one when the one before has failed, or after [`HEAD_START`].
+pub fn first<'a, T, E, F>(
+    addrs: &'a [SocketAddr],
+    attempt: &'a (impl Fn(SocketAddr) -> F + Sync),
+) -> First<'a, T, E>
+where
+    F: Future<Output = Result<T, E>> + Send + 'a,
+    T: Send + 'a,
+    E: Send + 'a,
+{
+    Box::pin(async move {
+        let Some((addr, others)) = addrs.split_first() else { return Err(Vec::new()) };
+        let mut own = Box::pin(attempt(*addr));
+        let begun = tokio::select! {
+            done = &mut own => Some(done),
+            () = sleep(HEAD_START), if !others.is_empty() => None,
+        };
+        let mut others = first(others, attempt);
+        let (own, others) = match begun {
+            Some(Ok(done)) => return Ok(done),
+            Some(Err(e)) => (e, others.await),
+            None => tokio::select! {
+                done = &mut own => match done {
+                    Ok(done) => return Ok(done),
+                    Err(e) => (e, others.await),
+                },
+                done = &mut others => match (done, own) {
+                    (Ok(done), _) => return Ok(done),
+                    (others, own) => match own.await {
+                        Ok(done) => return Ok(done),
+                        Err(e) => (e, others),
+                    }
+                },
+            },
+        };
+        others.map_err(|others| std::iter::once(own).chain(others).collect())
+    })
+}
+
+/// The time for something with several steps.
+#[derive(Clone, Copy, Debug)]
+pub struct Limit {
+    /// When the time is over.
+    pub end: Instant,
+    /// All of it, for errors.
+    pub time: Duration,
+}
+
+impl Limit {
+    /// Begins now.
+    pub fn new(time: Duration) -> Self {
+        Self { end: Instant::now() + time, time }
+    }
+
+    /// Waits for a step. `missing`: what there is not in time.
+    pub async fn wait<T>(self, missing: &str, work: impl Future<Output = T>) -> Result<T, String> {
+        let done = timeout_at(self.end, work).await;
+        done.map_err(|_| format!("{missing} within {:?}", self.time))
+    }
+}
+
+/// Connects to `host:port`. Without a host, it is this one.
+///
+/// # Errors
+/// Why there is no connection, in Consul's words.
+pub async fn dial(target: &str, limit: Limit) -> Result<TcpStream, String> {
+    let connected = async {
+        let (host, port) = host_and_port(target)?;
+        open(host, port, limit.end).await.map_err(|e| match e {
+            ConnectError::Lookup { host, cause } => no_host(&host, &cause),
+            ConnectError::Address { cause, .. } if is_late(&cause) => "i/o timeout".into(),
+            ConnectError::Address { cause, .. } => {
+                format!("connect: {}", words(&cause, ToString::to_string))
+            }
+        })
+    };
+    connected.await.map_err(|e| format!("dial tcp {target}: {e}"))
+}
+
+/// The addresses of `host:port`. Without a host, it is this one.
+pub async fn resolve(target: &str, limit: Limit) -> Result<Vec<SocketAddr>, String> {
+    let (host, port) = host_and_port(target)?;
+    lookup(host, port, limit.end).await.map_err(|e| no_host(host, &e))
+}
+
+fn is_late(e: &io::Error) -> bool {
+    e.kind() == io::ErrorKind::TimedOut
+}
+
+fn no_host(host: &str, e: &io::Error) -> String {
+    let why = match e {
+        e if is_late(e) => "i/o timeout",
+        e if e.to_string().contains("emporary failure") => {
+            "no such host, or the DNS servers of this host do not answer"
+        }
+        // The C library has several messages for this.
+        _ => "no such host",
+    };
+    format!("lookup {host}: {why}")
+}
+
+/// Whether an error means that the other side has closed the connection.
+pub fn is_closed(e: &(dyn Error + 'static)) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let kind = e.downcast_ref().map(io::Error::kind);
+    matches!(kind, Some(BrokenPipe | ConnectionReset | UnexpectedEof))
+        || e.source().is_some_and(is_closed)
+}
+
+/// The innermost cause of an error, without the number that the system gives it. `tls`: the words
+/// for errors of TLS.
+pub fn words(e: &(dyn Error + 'static), tls: impl Fn(&rustls::Error) -> String) -> String {
+    let mut cause = e;
+    loop {
+        if let Some(e) = cause.downcast_ref() {
+            return tls(e);
+        }
+        let inner = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        match inner.map(|e| e as &(dyn Error + 'static)).or_else(|| cause.source()) {
+            Some(next) => cause = next,
+            None => break,
+        }
+    }
+    if let Some(e) = cause.downcast_ref::<io::Error>() {
+        let text = e.to_string();
+        return text.split(" (os error").next().unwrap_or_default().to_lowercase();
+    }
+    cause.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn addrs(texts: &[&str]) -> Vec<SocketAddr> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn ipv4_and_ipv6_take_turns() {
+        for (found, want) in [
+            (&["[::1]:1", "[::2]:1", "[::3]:1", "0.0.0.1:1"][..], [0, 3, 1, 2]),
+            (&["0.0.0.1:1", "[::1]:1", "[::2]:1", "0.0.0.2:1"], [0, 1, 3, 2]),
+            (&["0.0.0.1:1", "0.0.0.2:1", "0.0.0.3:1", "0.0.0.4:1"], [0, 1, 2, 3]),
+        ] {
+            let found = addrs(found);
+            let want: Vec<_> = want.iter().map(|place| found[*place]).collect();
+            assert_eq!(taking_turns(found), want);
+        }
+    }
+
+    /// The port is the time in milliseconds after which an address answers if it is even, and fails
+    /// if it is odd. 1 fails at once, and 0 does neither.
+    async fn answer(to: SocketAddr) -> Result<u16, u16> {
+        let port = to.port();
+        match port {
+            0 => std::future::pending().await,
+            1 => {}
+            _ => sleep(Duration::from_millis(port.into())).await,
+        }
+        if port.is_multiple_of(2) { Ok(port) } else { Err(port) }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_address_does_not_wait_for_a_silent_one() {
+        for (ports, want, ms) in [
+            (&[0, 10][..], Ok(10), 260),
+            (&[0, 0, 1, 10], Ok(10), 510),
+            (&[1, 1, 10], Ok(10), 10),
+            // The first one is slower than its head start, but still the fastest.
+            (&[300, 200], Ok(300), 300),
+            (&[300, 1], Ok(300), 300),
+            (&[301, 1, 999], Err(vec![301, 1, 999]), 250 + 999),
+            (&[999, 1], Err(vec![999, 1]), 999),
+            (&[], Err(vec![]), 0),
+        ] {
+            let began = Instant::now();
+            let addrs: Vec<_> = ports.iter().map(|port| ([0; 4], *port).into()).collect();
+            assert_eq!(first(&addrs, &answer).await, want, "{ports:?}");
+            assert_eq!(began.elapsed().as_millis(), ms, "{ports:?}");
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Forwards queries for other domains to the configured DNS servers (recursors).
+//!
+//! They are tried in order, each with its own timeout, until one can answer. A truncated UDP reply
+//! is requested again over TCP. A reply is accepted only with the address, random ID and question
+//! of the query (RFC 5452). Only servers that refuse a query may leave the question out.
+//! Invariant: at most `MAX_FORWARDS` queries wait for a reply. Further ones fail at once.
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
+use quorate_host::{
+    net::{TcpStream, UdpClient},
+    random,
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::Semaphore,
+    time::timeout,
+};
+use tracing::debug;
+
+/// Maximum number of queries that wait for a recursor at the same time.
+pub const MAX_FORWARDS: usize = 256;
+/// Largest accepted UDP reply. Longer ones are requested again over TCP.
+const MAX_DATAGRAM_BYTES: usize = 4096;
+
+/// Sends queries to the recursors.
+#[derive(Debug)]
+pub struct Forwarder {
+    recursors: Vec<SocketAddr>,
+    /// Timeout for each recursor.
+    timeout: Duration,
+    slots: Semaphore,
+}
+
+impl Forwarder {
+    /// `timeout` applies to each recursor.
+    pub fn new(recursors: Vec<SocketAddr>, timeout: Duration) -> Self {
+        Self { recursors, timeout, slots: Semaphore::new(MAX_FORWARDS) }
+    }
+
+    /// Returns the first reply of a recursor that could answer. If none could, it is the first one
+    /// that says what is wrong with the query. `None` if there is none, or if too many queries are
+    /// waiting.
+    pub async fn forward(&self, raw: &[u8], query: &Query) -> Option<Message> {
+        let _slot = self.slots.try_acquire().ok()?;
+        let mut complaint = None;
+        for &to in &self.recursors {
+            match self.ask(to, raw, query).await {
+                Ok(m) => {
+                    let code = m.metadata.response_code;
+                    match code {
+                        ResponseCode::NoError | ResponseCode::NXDomain => return Some(m),
+                        ResponseCode::ServFail | ResponseCode::Refused => {}
+                        _ => complaint = complaint.or(Some(m)),
+                    }
+                    debug!(recursor = %to, %code, "recursor failed");
+                }
+                Err(error) => debug!(recursor = %to, %error, "recursor failed"),
+            }
+        }
+        complaint
+    }
+
+    /// Asks one of them. If it does not answer over TCP, the truncated reply counts.
+    async fn ask(&self, to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Message> {
+        let reply = timeout(self.timeout, exchange(to, raw, query)).await??;
+        let truncated = match reply {
+            Reply::Whole(m) => return Ok(m),
+            Reply::Truncated(m) => m,
+        };
+        let whole = timeout(self.timeout, exchange_stream(to, raw, query)).await;
+        match (whole, truncated) {
+            (Ok(Ok(m)), _) | (_, Some(m)) => Ok(m),
+            (Ok(failed), None) => failed,
+            (Err(elapsed), None) => Err(elapsed.into()),
+        }
+    }
+}
+
+/// A reply over UDP.
+enum Reply {
+    Whole(Message),
+    /// `None`: it cannot be decoded.
+    Truncated(Option<Message>),
+}
+
+/// Replaces the ID of the query by a random one. Attackers who cannot see the query then cannot
+/// forge a reply.
+fn with_random_id(raw: &[u8]) -> io::Result<(u16, Vec<u8>)> {
+    let mut id = [0; 2];
+    random::fill(&mut id).map_err(io::Error::other)?;
+    let mut packet = raw.to_vec();
+    let head = packet.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?;
+    head.copy_from_slice(&id);
+    Ok((u16::from_be_bytes(id), packet))
+}
+
+/// Decodes a packet if it is the reply to the query.
+fn matching(packet: &[u8], id: u16, query: &Query) -> Option<Message> {
+    // Do not decode packets with several questions.
+    if !matches!(packet.get(4..6), Some([0, 0 | 1])) {
+        return None;
+    }
+    let m = Message::from_vec(packet).ok()?;
+    let belongs = m.metadata.id == id
+        && m.metadata.message_type == MessageType::Response
+        && (same_question(&m, query) || is_bare_refusal(&m));
+    belongs.then_some(m)
+}
+
+/// Whether a server says that it does not answer the query, without repeating the question.
+fn is_bare_refusal(reply: &Message) -> bool {
+    let code = reply.metadata.response_code;
+    reply.queries.is_empty() && !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
+}
+
+async fn exchange(to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Reply> {
+    let socket = UdpClient::connect(to).await?;
+    let (id, packet) = with_random_id(raw)?;
+    socket.send(&packet).await?;
+    let mut buf = vec![0; MAX_DATAGRAM_BYTES];
+    loop {
+        let n = socket.recv(&mut buf).await?;
+        let truncated = buf[..n].get(2).is_some_and(|flags| flags & 0x02 != 0);
+        let same_id = buf[..n].get(..2) == Some(&id.to_be_bytes()[..]);
+        match matching(&buf[..n], id, query) {
+            Some(m) if !truncated => return Ok(Reply::Whole(m)),
+            // A forged, late or damaged reply. The real one may still arrive.
+            None if !(same_id && (truncated || n == buf.len())) => {}
+            m => return Ok(Reply::Truncated(m)),
+        }
+    }
+}
+
+async fn exchange_stream(to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Message> {
+    let (id, packet) = with_random_id(raw)?;
+    let len = u16::try_from(packet.len()).map_err(io::Error::other)?;
+    let mut stream = TcpStream::connect(to).await?;
+    stream.write_all(&[&len.to_be_bytes()[..], &packet].concat()).await?;
+    let len = u64::from(stream.read_u16().await?);
+    let mut reply = Vec::new();
+    stream.take(len).read_to_end(&mut reply).await?;
+    matching(&reply, id, query).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// Whether the reply of a recursor answers the question.
+fn same_question(reply: &Message, asked: &Query) -> bool {
+    matches!(&reply.queries[..], [q] if q.query_type() == asked.query_type()
+        && q.query_class() == asked.query_class()
+        && q.name() == asked.name())
+}

@@ -1,0 +1,40 @@
+//! What all crates of the agent need: files, sockets, time and text. Nothing here knows the cluster.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - [`persist`] is the data directory.
+//! - `relay` passes queries of this host's programs on to its other DNS servers.
+//! - `forward` asks other DNS servers.
+//! - `request` sends HTTP requests to other systems.
+//! - [`transport`] and [`clock`] are traits for sockets and time, so that tests can simulate them.
+//! - [`sockets`] waits for ports that are in use.
+//! - [`connect`] connects to hosts by name.
+//! - [`counters`] counts traffic that the node does not see, [`limit`] limits open connections.
+//! - [`input`] reads files up to a limit, and `cache` keeps answers up to one.
+//! - [`text`] decodes text from files and requests. `program` and `task` end with their owners.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+#![forbid(unsafe_code)]
+
+pub mod cache;
+pub mod clock;
+pub mod connect;
+pub mod counters;
+pub mod forward;
+pub mod input;
+pub mod limit;
+pub mod persist;
+pub mod program;
+pub mod relay;
+pub mod request;
+pub mod sockets;
+pub mod task;
+pub mod text;
+pub mod transport;
+
+/// Only for programs that were written for version 0.4.
+#[doc(hidden)]
+pub mod memory {
+    /// Does nothing.
+    #[deprecated(note = "the kernel reclaims unused pages of code by itself")]
+    pub fn release_code() {}
+}

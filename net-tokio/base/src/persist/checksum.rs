@@ -1,0 +1,189 @@
+//! Checksums of text files, in a form that older versions and other programs skip: the last field
+//! of a JSON object, or a line after the last block of a PEM file.
+//!
+//! The checksum covers all bytes before it. A file without one is from an older version. If damage
+//! makes a checksum unrecognizable, the content before it is intact.
+
+use std::{
+    hash::Hasher as _,
+    io::{self, Read, Write},
+};
+
+use quorate_host::fs::File;
+use serde::Serialize;
+use siphasher::sip::SipHasher24;
+
+/// Number of hexadecimal digits.
+const DIGITS: usize = 16;
+
+/// What stands before and after the digits at the end of a file.
+#[derive(Clone, Copy, Debug)]
+pub struct Checksum(&'static str, &'static str);
+
+/// The checksum does not fit the content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it is damaged or was edited: the checksum is wrong")]
+pub struct Damaged;
+
+impl Checksum {
+    /// The last field of an object.
+    pub const JSON: Self = Self("\"checksum\":\"", "\"}");
+    /// A line of its own.
+    pub const LINE: Self = Self("# checksum ", "\n");
+
+    const fn len(self) -> usize {
+        self.0.len() + DIGITS + self.1.len()
+    }
+
+    fn trailer(self, hasher: &SipHasher24) -> String {
+        format!("{}{:016x}{}", self.0, hasher.finish(), self.1)
+    }
+
+    /// The checksum of a text, to be appended to it.
+    pub fn of(self, content: &[u8]) -> String {
+        let mut hasher = SipHasher24::new();
+        hasher.write(content);
+        self.trailer(&hasher)
+    }
+
+    fn is_trailer(self, end: &[u8]) -> bool {
+        end.starts_with(self.0.as_bytes()) && end.ends_with(self.1.as_bytes())
+    }
+
+    /// The bytes before the checksum. `None`: there is no checksum.
+    pub fn verify(self, bytes: &[u8]) -> Result<Option<&[u8]>, Damaged> {
+        let (content, end) = bytes.split_at(bytes.len().saturating_sub(self.len()));
+        match self.is_trailer(end) {
+            true if end == self.of(content).as_bytes() => Ok(Some(content)),
+            true => Err(Damaged),
+            false => Ok(None),
+        }
+    }
+
+    /// The same for a file that is too large for the memory. Returns whether it has a checksum.
+    pub fn verify_file(self, file: &File) -> io::Result<bool> {
+        let Some(length) = file.metadata()?.len.checked_sub(self.len() as u64) else {
+            return Ok(false);
+        };
+        let mut end = vec![0; self.len()];
+        file.read_exact_at(&mut end, length)?;
+        if !self.is_trailer(&end) {
+            return Ok(false);
+        }
+        let mut hashed = Hashed { out: io::sink(), hasher: SipHasher24::new() };
+        io::copy(&mut file.take(length), &mut hashed)?;
+        let is_intact = end == self.trailer(&hashed.hasher).as_bytes();
+        if is_intact { Ok(true) } else { Err(io::Error::other(Damaged)) }
+    }
+}
+
+/// Hashes what is written.
+struct Hashed<W> {
+    out: W,
+    hasher: SipHasher24,
+}
+
+impl<W: Write> Write for Hashed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.out.write(bytes)?;
+        self.hasher.write(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+/// Writes JSON in which the outermost object stays open for one more field.
+#[derive(Default)]
+struct OpenEnded {
+    depth: usize,
+    has_fields: bool,
+}
+
+impl serde_json::ser::Formatter for OpenEnded {
+    fn begin_object<W: ?Sized + Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.depth += 1;
+        out.write_all(b"{")
+    }
+
+    fn end_object_value<W: ?Sized + Write>(&mut self, _: &mut W) -> io::Result<()> {
+        self.has_fields = true;
+        Ok(())
+    }
+
+    fn end_object<W: ?Sized + Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.depth -= 1;
+        match self.depth {
+            0 if self.has_fields => out.write_all(b","),
+            0 => Ok(()),
+            _ => out.write_all(b"}"),
+        }
+    }
+}
+
+/// Writes a structure as a JSON object with [`Checksum::JSON`].
+pub fn write_json(out: impl Write, value: &impl Serialize) -> io::Result<()> {
+    let mut hashed = Hashed { out, hasher: SipHasher24::new() };
+    value.serialize(&mut serde_json::Serializer::with_formatter(
+        &mut hashed,
+        OpenEnded::default(),
+    ))?;
+    hashed.out.write_all(Checksum::JSON.trailer(&hashed.hasher).as_bytes())
+}
+
+/// The same into memory.
+pub fn to_json(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    write_json(&mut bytes, value).map(|()| bytes)
+}
+
+/// Reads what [`write_json`] or an older version has written.
+pub fn from_json<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    Checksum::JSON.verify(bytes).map_err(io::Error::other)?;
+    Ok(serde_json::from_slice(bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// What an older version reads.
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Rules {
+        rules: Value,
+    }
+
+    #[test]
+    fn no_flipped_bit_and_no_cut_changes_what_is_read() {
+        let rules = Rules { rules: json!({"web": {"allows": false}, "db": {}}) };
+        let bytes = to_json(&rules).unwrap();
+        assert_eq!(serde_json::from_slice::<Rules>(&bytes).unwrap(), rules);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for bit in 0..8 * bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert!(from_json::<Rules>(&damaged).ok().is_none_or(|read| read == rules), "{bit}");
+            assert!(from_json::<Rules>(&bytes[..bit / 8]).is_err());
+            std::fs::write(&file, &damaged).unwrap();
+            let streamed = Checksum::JSON.verify_file(&File::open(&file).unwrap());
+            assert_eq!(streamed.ok(), Checksum::JSON.verify(&damaged).ok().map(|c| c.is_some()));
+        }
+    }
+
+    #[test]
+    fn files_with_and_without_a_checksum_are_read() {
+        assert_eq!(from_json::<Rules>(br#"{"rules":1}"#).unwrap().rules, 1);
+        // Later versions have to accept this one.
+        let empty = to_json(&json!({})).unwrap();
+        assert_eq!(String::from_utf8_lossy(&empty), r#"{"checksum":"1feff59016264407"}"#);
+        let text = format!("pem\n{}", Checksum::LINE.of(b"pem\n"));
+        assert_eq!(Checksum::LINE.verify(text.as_bytes()), Ok(Some(&b"pem\n"[..])));
+        assert_eq!(Checksum::LINE.verify(&text.as_bytes()[1..]), Err(Damaged));
+        assert_eq!(Checksum::LINE.verify(b"pem\n"), Ok(None));
+    }
+}

@@ -1,0 +1,34 @@
+//! The file `cluster`: the identity of the cluster that this agent belongs to.
+//!
+//! Older versions ignore it. An agent that has lost it gets it back from the members that it knows.
+
+use quorate_core::{ClusterIdentity, Durable};
+use quorate_host::fs;
+
+use super::{DataDir, PersistError, read_sealed, write_sealed};
+
+const CLUSTER: &str = "cluster";
+const VERSION: u32 = 3;
+
+impl DataDir {
+    /// The saved identity. `state`: what the state files beside it hold.
+    pub fn load_cluster(&self, state: &Durable) -> ClusterIdentity {
+        let path = self.path.join(CLUSTER);
+        if state.generation == 0 {
+            // The state was removed to start over. Usually, there is no such file.
+            let _ = fs::remove_file(&path);
+            return ClusterIdentity::default();
+        }
+        let damaged = |e: &String| {
+            tracing::warn!(
+                "{} is damaged: {e} (other members have the cluster ID)",
+                path.display()
+            );
+        };
+        read_sealed(&path, VERSION).inspect_err(damaged).ok().flatten().unwrap_or_default()
+    }
+
+    pub(super) fn save_cluster(&self, identity: &ClusterIdentity) -> Result<(), PersistError> {
+        write_sealed(&self.path, CLUSTER, VERSION, identity).map(drop)
+    }
+}

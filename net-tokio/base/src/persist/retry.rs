@@ -1,0 +1,32 @@
+//! Repeats a write until it succeeds, so that a full disk leaves no outdated file behind.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_host::thread::spawn_blocking;
+use tokio::time::sleep;
+
+use super::PersistError;
+
+const FIRST_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// Runs `write` on a thread that may block, until it succeeds. It should write the latest content
+/// each time. `report` gets the first error.
+pub async fn write_until_saved(
+    write: impl Fn() -> Result<(), PersistError> + Send + Sync + 'static,
+    report: impl FnOnce(PersistError),
+) {
+    let (write, mut report, mut backoff) = (Arc::new(write), Some(report), FIRST_BACKOFF);
+    loop {
+        let write = Arc::clone(&write);
+        let written = spawn_blocking(move || write()).await;
+        let Err(e) = written.unwrap_or_else(|e| Err(PersistError::Thread(e.to_string()))) else {
+            return;
+        };
+        if let Some(report) = report.take() {
+            report(e);
+        }
+        sleep(backoff).await;
+        backoff = (2 * backoff).min(MAX_BACKOFF);
+    }
+}

@@ -1,0 +1,159 @@
+//! Saves in the background: the node's task never waits for a disk. A newer state replaces one
+//! that still waits; a failed save is tried again, with growing pauses, until it works.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use quorate_core::{
+    ClusterIdentity, Durable, Instant, Persist, PersistToken, catalog::Catalog, wire::Keyring,
+};
+use quorate_host::thread::spawn_blocking;
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+use super::{DataDir, PersistError, catalog::CatalogFile};
+use crate::task;
+
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+
+/// The node's end of the background writer.
+#[derive(Debug)]
+pub struct Writer {
+    queue: watch::Sender<Option<Persist>>,
+    cluster: watch::Sender<ClusterIdentity>,
+    done: mpsc::Receiver<PersistToken>,
+    task: JoinHandle<()>,
+    catalog: CatalogFile,
+}
+
+impl Writer {
+    /// Starts writing to `dir`. Must be called within a tokio runtime.
+    pub fn start(dir: DataDir) -> Self {
+        let (queue, queued) = watch::channel(None);
+        let (done_tx, done) = mpsc::channel(16);
+        let path = dir.path().to_owned();
+        let dir = Arc::new(Mutex::new(dir));
+        let catalog = CatalogFile::new(path, Arc::clone(&dir));
+        let (cluster, clusters) = watch::channel(ClusterIdentity::default());
+        let task = task::spawn(run(dir, queued, clusters, done_tx));
+        Self { queue, cluster, done, task, catalog }
+    }
+
+    /// Saves the identity of the cluster with the next state, if it has changed.
+    pub fn set_cluster(&self, identity: &ClusterIdentity) {
+        self.cluster.send_replace(identity.clone());
+    }
+
+    /// Saves `p` soon; one that still waits is replaced.
+    pub fn submit(&self, p: Persist) {
+        self.queue.send_replace(Some(p));
+    }
+
+    /// Saves a copy of the catalog in the background, at most once a minute.
+    /// `has_shared`: records that belong to no agent have changed, so it is urgent.
+    pub fn save_catalog(&mut self, now: Instant, catalog: &Catalog, has_shared: bool) {
+        if has_shared {
+            self.catalog.hurry(now, catalog);
+        }
+        self.catalog.save(now, catalog);
+    }
+
+    /// The next token that is on stable storage (tokens of replaced states never come).
+    /// Cancel safe. Never ends by itself.
+    pub async fn saved(&mut self) -> PersistToken {
+        match self.done.recv().await {
+            Some(token) => token,
+            // The task only ends with the queue: a panic in it was logged by then.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Writes what waits and the catalog, for at most `limit`, then ends and unlocks the directory.
+    pub async fn finish(self, limit: Duration, catalog: Option<&Catalog>) {
+        let Self { queue, mut done, mut task, catalog: file, .. } = self;
+        drop(queue);
+        let drained = async {
+            while done.recv().await.is_some() {}
+            (&mut task).await
+        };
+        let (state, ()) = tokio::join!(timeout(limit, drained), file.finish(limit, catalog));
+        if state.is_err() {
+            tracing::error!("the last state could not be saved in time");
+            task.abort();
+        }
+    }
+}
+
+async fn run(
+    dir: Arc<Mutex<DataDir>>,
+    mut queue: watch::Receiver<Option<Persist>>,
+    cluster: watch::Receiver<ClusterIdentity>,
+    done: mpsc::Sender<PersistToken>,
+) {
+    let (mut pause, mut saved_cluster) = (FIRST_PAUSE, None);
+    // An error of `changed` means that the sender is gone and everything was seen.
+    while queue.changed().await.is_ok() {
+        loop {
+            let next = queue.borrow_and_update().clone();
+            let Some(p) = next else { break };
+            let identity = cluster.borrow().clone();
+            if saved_cluster.as_ref() != Some(&identity) {
+                saved_cluster = save_cluster(&dir, identity).await;
+            }
+            match save(&dir, p.state, p.keys).await {
+                Ok(()) => {
+                    pause = FIRST_PAUSE;
+                    if done.send(p.token).await.is_err() {
+                        return;
+                    }
+                    break;
+                }
+                Err(e) => {
+                    tracing::error!("the state is not saved, trying again: {e}");
+                    sleep(pause).await;
+                    pause = (pause * 2).min(LONGEST_PAUSE);
+                }
+            }
+        }
+    }
+}
+
+/// Returns what is on disk. A failure does not hold up the state, which a full disk still takes:
+/// the next save tries again.
+async fn save_cluster(
+    dir: &Arc<Mutex<DataDir>>,
+    identity: ClusterIdentity,
+) -> Option<ClusterIdentity> {
+    let dir = Arc::clone(dir);
+    let saved = spawn_blocking(move || {
+        let dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let failed = |e: &PersistError| tracing::warn!("the cluster ID is not saved: {e}");
+        dir.save_cluster(&identity).inspect_err(failed).ok().map(|()| identity)
+    });
+    saved.await.ok().flatten()
+}
+
+/// One save on a thread that may block.
+async fn save(
+    dir: &Arc<Mutex<DataDir>>,
+    state: Durable,
+    keys: Option<Keyring>,
+) -> Result<(), PersistError> {
+    let dir = Arc::clone(dir);
+    let saved = spawn_blocking(move || {
+        // A poisoned lock: the directory's state is as after a failed save.
+        let mut dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        keys.iter().try_for_each(|k| dir.save_keys(k))?;
+        dir.save(&state)
+    });
+    match saved.await {
+        Ok(result) => result,
+        Err(e) => Err(PersistError::Thread(e.to_string())),
+    }
+}

@@ -1,0 +1,210 @@
+//! Passes queries of programs on this host on to the DNS servers in `/etc/resolv.conf`.
+//!
+//! `packaging/names` makes the agent the first server in that file. Programs must find all other
+//! names as before, so queries and replies are passed on byte by byte, except for their ID. The
+//! file is read for each query, because DHCP clients and others change it at any time.
+//!
+//! Servers on this host are not asked. They may read the same file, and ask the agent in turn.
+//!
+//! Invariant: at most [`MAX_FORWARDS`] queries wait for a reply. Further ones fail at once.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr, SocketAddrV6},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use nix::net::if_::if_nametoindex;
+use quorate_host::{
+    fs,
+    net::{TcpStream, UdpClient, source_for},
+    random,
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::Semaphore,
+    task::JoinSet,
+    time::timeout,
+};
+use tracing::debug;
+
+use crate::forward::MAX_FORWARDS;
+
+/// The DNS servers of this host.
+pub const SERVERS: &str = "/etc/resolv.conf";
+/// The port of all servers in that file.
+pub const PORT: u16 = 53;
+/// Maximum number of servers that are asked.
+const MAX_SERVERS: usize = 8;
+/// Time after which the next server is asked, too.
+const NEXT: Duration = Duration::from_millis(400);
+/// Time for the reply of each server. Programs wait for five seconds.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_REPLY_BYTES: usize = 65_535;
+
+const NO_ERROR: u8 = 0;
+const SERVER_FAILURE: u8 = 2;
+const NOT_IMPLEMENTED: u8 = 4;
+const REFUSED: u8 = 5;
+
+/// Passes queries on.
+#[derive(Debug)]
+pub struct Relay {
+    file: PathBuf,
+    slots: Semaphore,
+}
+
+impl Relay {
+    /// `file`: has the form of `resolv.conf`.
+    pub fn new(file: &Path) -> Self {
+        Self { file: file.to_owned(), slots: Semaphore::new(MAX_FORWARDS) }
+    }
+
+    /// The reply to a query. `ours` is that of the agent, which refuses names that are not its own.
+    /// It knows names for the addresses of its members, but those of other servers come first.
+    pub async fn reply(
+        &self,
+        query: &[u8],
+        is_tcp: bool,
+        ours: impl Future<Output = Vec<u8>>,
+    ) -> Vec<u8> {
+        if is_reverse(query) {
+            let theirs = self.ask(query, is_tcp).await;
+            if let Some(reply) = theirs.as_ref().filter(|reply| code(reply) == NO_ERROR) {
+                return reply.clone();
+            }
+            let ours = ours.await;
+            return if code(&ours) == NO_ERROR { ours } else { theirs.unwrap_or(ours) };
+        }
+        let ours = ours.await;
+        if code(&ours) != REFUSED {
+            return ours;
+        }
+        self.ask(query, is_tcp).await.unwrap_or(ours)
+    }
+
+    /// The reply of the first server that could answer, or else of any. `None`: there is none.
+    async fn ask(&self, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
+        let _slot = self.slots.try_acquire().ok()?;
+        let text = fs::read(&self.file).unwrap_or_default();
+        let mut servers = servers(&String::from_utf8_lossy(&text));
+        servers.retain(|server| !is_here(*server));
+        first_reply(servers, query, is_tcp).await
+    }
+}
+
+/// Whether an address belongs to this host. Packets to such an address also come from it.
+fn is_here(server: SocketAddr) -> bool {
+    server.ip().is_loopback() || source_for(server).is_ok_and(|source| source == server.ip())
+}
+
+/// Asks one server after the other, and waits for all that have been asked.
+async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
+    let mut servers = servers.into_iter().take(MAX_SERVERS);
+    let (mut asked, mut failed) = (JoinSet::new(), None);
+    loop {
+        let next = servers.next();
+        let time = if next.is_some() { NEXT } else { TIMEOUT };
+        if let Some(server) = next {
+            let query = query.to_vec();
+            asked.spawn(async move {
+                let reply = timeout(TIMEOUT, exchange(server, &query, is_tcp)).await;
+                reply.map_err(io::Error::from).flatten().inspect_err(|error| {
+                    debug!(%server, %error, "DNS server of this host failed");
+                })
+            });
+        }
+        match timeout(time, asked.join_next()).await {
+            Err(_) => {}
+            Ok(None) => return failed,
+            Ok(Some(Ok(Ok(reply)))) => match code(&reply) {
+                SERVER_FAILURE | NOT_IMPLEMENTED | REFUSED => failed = Some(reply),
+                _ => return Some(reply),
+            },
+            Ok(Some(_)) => {}
+        }
+    }
+}
+
+/// Sends a query with a random ID, and returns the reply with the ID of the query.
+async fn exchange(server: SocketAddr, query: &[u8], is_tcp: bool) -> io::Result<Vec<u8>> {
+    let mut sent = query.to_vec();
+    let id = sent.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?;
+    random::fill(id).map_err(io::Error::other)?;
+    let mut reply = if is_tcp {
+        over_tcp(server, &sent).await?
+    } else {
+        let socket = UdpClient::connect(server).await?;
+        socket.send(&sent).await?;
+        let mut buf = vec![0; MAX_REPLY_BYTES];
+        loop {
+            let n = socket.recv(&mut buf).await?;
+            if answers(&buf[..n], &sent) {
+                break buf[..n].to_vec();
+            }
+        }
+    };
+    reply[..2].copy_from_slice(&query[..2]);
+    Ok(reply)
+}
+
+async fn over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let len = u16::try_from(query.len()).map_err(io::Error::other)?;
+    let mut stream = TcpStream::connect(server).await?;
+    stream.write_all(&[&len.to_be_bytes()[..], query].concat()).await?;
+    let mut reply = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut reply).await?;
+    if answers(&reply, query) { Ok(reply) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+/// The response code in the header. A reply without one counts as refused.
+fn code(reply: &[u8]) -> u8 {
+    reply.get(3).map_or(REFUSED, |flags| flags & 0x0f)
+}
+
+/// The question of a packet, without its header.
+fn question(packet: &[u8]) -> &[u8] {
+    let rest = packet.get(12..).unwrap_or_default();
+    let mut end = 0;
+    while let Some(&length @ 1..=63) = rest.get(end) {
+        end += usize::from(length) + 1;
+    }
+    rest.get(..end + 5).unwrap_or(rest)
+}
+
+/// Whether a packet is the reply to a query. Some servers leave the question out if they refuse.
+fn answers(reply: &[u8], query: &[u8]) -> bool {
+    let is_reply = reply.len() >= 12 && reply[..2] == query[..2] && reply[2] & 0x80 != 0;
+    let is_bare = reply.len() == 12 && code(reply) != NO_ERROR;
+    is_reply && (is_bare || question(reply).eq_ignore_ascii_case(question(query)))
+}
+
+/// Whether a query asks for the name of an address.
+fn is_reverse(query: &[u8]) -> bool {
+    let question = question(query);
+    let name = question.len().checked_sub(5).map_or(question, |end| &question[..end]);
+    name.len() > 5 && name[name.len() - 5..].eq_ignore_ascii_case(b"\x04arpa")
+}
+
+/// The DNS servers in the text of `resolv.conf`.
+pub fn servers(text: &str) -> Vec<SocketAddr> {
+    let server = |line: &str| {
+        let mut words = line.split_whitespace();
+        let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
+        if let Ok(ip) = address.parse::<IpAddr>() {
+            return Some(SocketAddr::new(ip, PORT));
+        }
+        let (ip, interface) = address.split_once('%')?;
+        Some(SocketAddrV6::new(ip.parse().ok()?, PORT, 0, index(interface)?).into())
+    };
+    text.lines().filter_map(server).collect()
+}
+
+/// The number of a network interface. Link-local addresses need it.
+fn index(interface: &str) -> Option<u32> {
+    interface.parse().ok().or_else(|| if_nametoindex(interface).ok())
+}
+
+#[cfg(test)]
+mod tests;

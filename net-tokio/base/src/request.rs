@@ -1,0 +1,280 @@
+//! HTTP requests to other systems: for checks, watches and logins.
+//!
+//! - `proxy` knows which of them go through a proxy.
+//! - `url` reads URLs.
+//! - `after` is a connection that reads nothing before it has written.
+
+mod after;
+mod proxy;
+#[cfg(test)]
+mod tests;
+
+use std::{io, pin::Pin, sync::Arc};
+
+use http_body_util::Full;
+use hyper::{
+    Request, Response, Uri,
+    body::{Bytes, Incoming},
+    client::conn::{http1, http2},
+    header::{AUTHORIZATION, CONNECTION, HOST, LOCATION, PROXY_AUTHORIZATION},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use quorate_catalog::url::{self, Target};
+use tokio_rustls::{
+    TlsConnector,
+    rustls::{self, ClientConfig, pki_types::ServerName},
+};
+
+use self::{
+    after::AfterRequest,
+    proxy::{Proxies, Way},
+};
+use crate::{
+    connect::{Limit, is_closed, words},
+    task::Task,
+    transport::Duplex,
+};
+
+/// Number of redirects that are followed, as in Go.
+const REDIRECTS: usize = 10;
+/// Headers that another host gets after a redirect. All others can be passwords.
+const HARMLESS: [&str; 5] =
+    ["accept", "accept-encoding", "accept-language", "content-type", "user-agent"];
+/// Number of headers in an answer. Their total size has a limit in the library, too.
+const HEADERS: usize = 4000;
+/// Total size of the headers in an answer over HTTP/2, in bytes.
+const HEADER_BYTES: u32 = 400 << 10;
+
+/// A request.
+#[derive(Clone, Default)]
+pub struct Outgoing<'a> {
+    /// The URL.
+    pub url: &'a str,
+    /// The HTTP method.
+    pub method: &'a str,
+    /// The headers, each with its values.
+    pub headers: Vec<(String, Vec<String>)>,
+    /// The body.
+    pub body: Bytes,
+    /// Whether the answer can be a redirect.
+    pub disable_redirects: bool,
+    /// Whether it connects only to the host and port in `url`: it uses no proxy, and a redirect to
+    /// another place is the answer.
+    pub is_confined: bool,
+}
+
+/// A connection with TLS.
+pub struct Secured {
+    /// The connection.
+    pub stream: Box<dyn Duplex>,
+    /// Whether the server wants HTTP/2.
+    is_http2: bool,
+}
+
+impl Secured {
+    /// Starts TLS on a connection to a host, which may be an address in brackets. `protocols`: as
+    /// in [`Secure::start`].
+    pub async fn start(
+        mut config: ClientConfig,
+        stream: Box<dyn Duplex>,
+        host: &str,
+        protocols: &[&str],
+    ) -> io::Result<Self> {
+        config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().into()).collect();
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+        let name = name.map_err(io::Error::other)?;
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(&b"h2"[..]);
+        Ok(Self { stream: Box::new(stream), is_http2 })
+    }
+}
+
+/// How requests use TLS.
+pub trait Secure: Sync {
+    /// Starts TLS on a connection to a host. `protocols`: those that can be spoken inside, by their
+    /// names in ALPN.
+    ///
+    /// # Errors
+    /// Why there is no TLS.
+    fn start(
+        &self,
+        stream: Box<dyn Duplex>,
+        host: &str,
+        protocols: &[&str],
+        limit: Limit,
+    ) -> impl Future<Output = Result<Secured, String>> + Send;
+
+    /// What an error after the start means.
+    fn words(&self, e: &rustls::Error) -> String;
+}
+
+/// Becomes the answer to a request. The type of the future is hidden, because the compiler limits
+/// how deeply types are nested.
+type Sending<'a> =
+    Pin<Box<dyn Future<Output = Result<(Response<Incoming>, Task), String>> + Send + 'a>>;
+
+/// Sends a request, and follows redirects. The body arrives while the task runs.
+///
+/// # Errors
+/// Why there is no answer.
+pub fn send<'a>(outgoing: Outgoing<'a>, tls: &'a impl Secure, limit: Limit) -> Sending<'a> {
+    Box::pin(async move {
+        let none = Proxies::default();
+        let proxies = if outgoing.is_confined { &none } else { Proxies::of_environment() };
+        send_through(proxies, outgoing, tls, limit).await
+    })
+}
+
+async fn send_through(
+    proxies: &Proxies,
+    outgoing: Outgoing<'_>,
+    tls: &impl Secure,
+    limit: Limit,
+) -> Result<(Response<Incoming>, Task), String> {
+    let Outgoing { url, mut method, mut headers, mut body, disable_redirects, is_confined } =
+        outgoing;
+    let mut at = url::parse(url)?;
+    for _ in 0..=REDIRECTS {
+        let is_tls = Target::of(&at)?.is_tls;
+        let way = proxies.open(&at, tls, limit).await?;
+        let request = request(&at, &way, method, &headers, &body)?;
+        let sent = limit.wait("no answer", exchange(way.stream, way.is_http2, request)).await?;
+        let (response, connection) = sent.map_err(|e| reason(&e, is_tls, tls))?;
+        let Some(next) = redirect(&at, &response).filter(|_| !disable_redirects) else {
+            return Ok((response, connection));
+        };
+        let next = next?;
+        if is_confined && Target::of(&next)?.address() != Target::of(&at)?.address() {
+            return Ok((response, connection));
+        }
+        let is_downgrade = is_tls && next.scheme_str() != at.scheme_str();
+        if next.host() != at.host() || is_downgrade {
+            headers.retain(|(name, _)| HARMLESS.contains(&&*name.to_ascii_lowercase()));
+        }
+        at = next;
+        if !matches!(response.status().as_u16(), 307 | 308) {
+            method = if method == "HEAD" { "HEAD" } else { "GET" };
+            body.clear();
+        }
+    }
+    Err(format!("stopped after {REDIRECTS} redirects"))
+}
+
+/// Sends a request on a connection, and waits for the head of the answer.
+pub async fn exchange(
+    stream: Box<dyn Duplex>,
+    is_http2: bool,
+    request: Request<Full<Bytes>>,
+) -> hyper::Result<(Response<Incoming>, Task)> {
+    // The errors of the connections reach the senders as well.
+    if is_http2 {
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder.max_header_list_size(HEADER_BYTES);
+        let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+        let connection = Task::start(async { drop(connection.await) });
+        return Ok((sender.send_request(request).await?, connection));
+    }
+    let (mut sender, connection) = begin_http1(stream).await?;
+    Ok((sender.send_request(request).await?, connection))
+}
+
+/// Sends requests over HTTP/1 on one connection, while the task runs.
+pub type Sender = (http1::SendRequest<Full<Bytes>>, Task);
+
+/// Begins HTTP/1 on a connection.
+pub async fn begin_http1(stream: Box<dyn Duplex>) -> hyper::Result<Sender> {
+    let (sender, connection) = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(HEADERS)
+        .handshake(TokioIo::new(AfterRequest::new(stream)))
+        .await?;
+    Ok((sender, Task::start(async { drop(connection.await) })))
+}
+
+fn request(
+    url: &Uri,
+    way: &Way,
+    method: &str,
+    headers: &[(String, Vec<String>)],
+    body: &Bytes,
+) -> Result<Request<Full<Bytes>>, String> {
+    let given = |name: &str| headers.iter().find(|(given, _)| given.eq_ignore_ascii_case(name));
+    let path = url.path_and_query().map_or("/", |p| p.as_str());
+    // The query can follow the host directly.
+    let slash = if path.starts_with('/') { "" } else { "/" };
+    let mut host = url::authority(url);
+    let mut whole = format!("{slash}{path}");
+    if way.is_http2 {
+        // There, the host is a part of the URL.
+        host = given(HOST.as_str()).and_then(|(_, values)| values.first()).map_or(host, |v| v);
+    }
+    if way.is_http2 || way.is_read_by_proxy {
+        whole = format!("{}://{host}{whole}", url.scheme_str().unwrap_or("http"));
+    }
+    let mut request = Request::builder().method(method).uri(whole);
+    if !way.is_http2 {
+        for (name, value) in [(HOST, host), (CONNECTION, "close")] {
+            if given(name.as_str()).is_none() {
+                request = request.header(name, value);
+            }
+        }
+    }
+    let authorization = url::basic(url).filter(|_| given(AUTHORIZATION.as_str()).is_none());
+    for (name, value) in
+        [(AUTHORIZATION, authorization), (PROXY_AUTHORIZATION, way.authorization.clone())]
+    {
+        if let Some(value) = value {
+            request = request.header(name, value);
+        }
+    }
+    let is_of_connection = |name: &str| {
+        ["host", "connection", "keep-alive", "transfer-encoding", "upgrade"].contains(&name)
+    };
+    for (name, values) in headers {
+        if way.is_http2 && is_of_connection(&name.to_ascii_lowercase()) {
+            continue;
+        }
+        for value in values {
+            request = request.header(name, value);
+        }
+    }
+    request.body(Full::from(body.clone())).map_err(|e| format!("invalid request: {e}"))
+}
+
+/// The URL to which a response redirects.
+pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri, String>> {
+    if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
+        return None;
+    }
+    let to = response.headers().get(LOCATION)?.to_str().ok()?.split('#').next()?;
+    let (scheme, authority) = (from.scheme_str()?, from.authority()?);
+    let whole = match to {
+        _ if to.contains("://") => to.to_owned(),
+        _ if to.starts_with("//") => format!("{scheme}:{to}"),
+        _ if to.starts_with('/') => format!("{scheme}://{authority}{to}"),
+        _ if to.starts_with('?') => format!("{scheme}://{authority}{}{to}", from.path()),
+        _ => {
+            let directory = from.path().rsplit_once('/').map_or("", |(directory, _)| directory);
+            format!("{scheme}://{authority}{directory}/{to}")
+        }
+    };
+    Some(url::parse(&whole).map_err(|e| format!("redirected to {whole}: {e}")))
+}
+
+/// Why there is no answer.
+fn reason(e: &hyper::Error, is_tls: bool, tls: &impl Secure) -> String {
+    if e.is_parse_too_large() {
+        return format!("the answer has more than {HEADERS} headers, or they are too long");
+    }
+    if e.is_parse() && !is_tls {
+        return "the answer is not HTTP; if the server expects TLS, use https://".into();
+    }
+    if e.is_incomplete_message() || is_closed(e) {
+        let hint = if is_tls { "" } else { "; if it expects TLS, use https://" };
+        return format!("the server closed the connection without an answer{hint}");
+    }
+    words(e, |e| tls.words(e))
+}

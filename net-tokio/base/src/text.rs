@@ -1,0 +1,140 @@
+//! What people save in files and programs send, in the forms that they give it.
+
+use std::borrow::Cow;
+
+use base64::{
+    DecodeError as NoBase64, Engine as _, alphabet,
+    engine::{GeneralPurpose, GeneralPurposeConfig},
+};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// How the output of a program in Python begins if it has failed. The reason is its last line.
+pub const TRACEBACK: &str = "Traceback ";
+
+/// How a line with an error begins, in lower case.
+const ERRORS: [&str; 3] = ["error", "critical", "fatal"];
+
+/// The line of an output that says most: an error, or the first one.
+pub fn gist(output: &str) -> &str {
+    let mut lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
+    let Some(first) = lines.next() else { return "" };
+    // What follows may be a page, in which any word can stand.
+    if first.contains(" Output: ") {
+        return first;
+    }
+    if first.starts_with(TRACEBACK) {
+        return lines.next_back().unwrap_or(first);
+    }
+    let begins = |line: &str, word: &str| {
+        line.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
+    };
+    let mut lines = std::iter::once(first).chain(lines);
+    lines.find(|line| ERRORS.iter().any(|word| begins(line, word))).unwrap_or(first)
+}
+
+/// Characters that need no code in a part of a URL, beside letters and digits.
+const PLAIN: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
+
+/// Writes a text as a part of a URL.
+pub fn escape(text: &str) -> String {
+    utf8_percent_encode(text, PLAIN).to_string()
+}
+
+/// The bytes of an encryption key in Base64. As in Consul, the unused bits of the last character do
+/// not count: keys that people have typed often have some. Neither do line breaks.
+///
+/// # Errors
+/// The text is not Base64.
+pub fn key_bytes(text: &str) -> Result<Vec<u8>, NoBase64> {
+    let config = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
+    GeneralPurpose::new(&alphabet::STANDARD, config).decode(text.replace(['\r', '\n'], ""))
+}
+
+/// The bytes are not a text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the text is not valid UTF-8; save it as UTF-8")]
+pub struct DecodeError {
+    /// The text before the first invalid character.
+    pub before: String,
+}
+
+/// Decodes UTF-8, and UTF-16 as programs on Windows write it. The result has no byte order mark.
+///
+/// # Errors
+/// [`DecodeError`]: another encoding, or a damaged text.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
+    match bytes {
+        [0xff, 0xfe, units @ ..] => utf16(units, u16::from_le_bytes),
+        [0xfe, 0xff, units @ ..] => utf16(units, u16::from_be_bytes),
+        // UTF-16 without a mark: the formats that quorate reads begin with an ASCII character.
+        [1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes),
+        [0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes),
+        _ => match str::from_utf8(bytes) {
+            Ok(text) => Ok(Cow::Borrowed(text.strip_prefix('\u{feff}').unwrap_or(text))),
+            Err(e) => {
+                let before = String::from_utf8_lossy(&bytes[..e.valid_up_to()]).into_owned();
+                Err(DecodeError { before })
+            }
+        },
+    }
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeError> {
+    let (pairs, rest) = bytes.as_chunks::<2>();
+    let mut text = String::with_capacity(bytes.len());
+    for c in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
+        match c {
+            Ok(c) => text.push(c),
+            Err(_) => return Err(DecodeError { before: text }),
+        }
+    }
+    if rest.is_empty() { Ok(Cow::Owned(text)) } else { Err(DecodeError { before: text }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gist_of_an_output_is_a_line() {
+        assert_eq!(gist("\n connection refused\nand more"), "connection refused");
+        let failed = "Traceback (most recent call last):\n  File \"a.py\"\nKeyError: 'a'\n\n";
+        assert_eq!((gist(failed), gist("")), ("KeyError: 'a'", ""));
+        let log = "Checking the queue\nlength: 5\nERROR: cannot connect to mx1\nerrors: 1";
+        assert_eq!(gist(log), "ERROR: cannot connect to mx1");
+        let page = "HTTP GET http://a: 503 Service Unavailable Output: <html>\nError 503\n</html>";
+        assert_eq!(gist(page), page.lines().next().unwrap());
+    }
+
+    #[test]
+    fn parts_of_urls_are_escaped() {
+        assert_eq!(escape("a/b c?%"), "a%2Fb%20c%3F%25");
+        assert_eq!(escape("10.0.0.1:8301"), "10.0.0.1:8301");
+    }
+
+    #[test]
+    fn encodings_of_windows_are_read() {
+        let text = "{\"node\": \"Zürich 🦀\"}\r\n";
+        let marked = format!("\u{feff}{text}");
+        for text in [text, &marked] {
+            let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [text.as_bytes(), &little, &big] {
+                assert_eq!(decode(bytes).unwrap(), text.trim_start_matches('\u{feff}'));
+            }
+        }
+        assert_eq!(decode(b"").unwrap(), "");
+    }
+
+    #[test]
+    fn an_error_says_where() {
+        for (bytes, before) in [
+            (&b"a\nZ\xfcrich"[..], "a\nZ"),
+            (b"\xff\xfea\0b\0c", "ab"),
+            (b"\xff\xfea\0\x00\xd8b\0", "a"),
+        ] {
+            assert_eq!(decode(bytes), Err(DecodeError { before: before.into() }));
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Traits for sockets, so that tests can simulate the network. [`quorate_agent::pool::gossip`] implements
+//! them for the system's sockets.
+
+use std::{future::Future, io, net::SocketAddr};
+
+use quorate_core::StreamError;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// A datagram socket.
+pub trait Udp: Send + Sync + 'static {
+    /// Reads the next datagram. If it is longer than `buf`, the rest is lost.
+    ///
+    /// # Errors
+    /// `WouldBlock` if there is none. After other errors, the socket can still be used.
+    fn try_recv_from(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
+
+    /// Sends one datagram.
+    ///
+    /// # Errors
+    /// `WouldBlock` if the send buffer is full. Other errors concern this datagram only.
+    fn try_send_to(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()>;
+
+    /// Waits until there may be a datagram to read. Cancel safe.
+    fn readable(&self) -> impl Future<Output = io::Result<()>> + Send;
+
+    /// Waits until there may be space in the send buffer. Cancel safe.
+    fn writable(&self) -> impl Future<Output = io::Result<()>> + Send;
+}
+
+/// Accepts streams.
+pub trait Listener<S>: Send + 'static {
+    /// Accepts the next stream. Returns it with its remote address. Cancel safe.
+    fn accept(&mut self) -> impl Future<Output = io::Result<(S, SocketAddr)>> + Send;
+}
+
+/// The socket types of a network, and how to connect.
+pub trait Net: Clone + Send + Sync + 'static {
+    /// The datagram socket.
+    type Udp: Udp;
+    /// The byte stream.
+    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
+    /// The listener for byte streams.
+    type Listener: Listener<Self::Stream>;
+
+    /// Connects to `to`. Dropping the future cancels the attempt.
+    fn connect(&self, to: SocketAddr) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+
+    /// Closes a stream at once, with a TCP reset if possible.
+    fn abort(stream: Self::Stream);
+}
+
+/// Converts a stream's error for the node. `connecting` means that the stream was not open yet.
+pub fn stream_error(e: &io::Error, connecting: bool) -> StreamError {
+    match e.kind() {
+        io::ErrorKind::ConnectionRefused => StreamError::Refused,
+        io::ErrorKind::TimedOut => StreamError::TimedOut,
+        io::ErrorKind::HostUnreachable
+        | io::ErrorKind::NetworkUnreachable
+        | io::ErrorKind::NetworkDown => StreamError::Unreachable,
+        io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionAborted => StreamError::Reset,
+        _ if connecting => StreamError::Unreachable,
+        _ => StreamError::Reset,
+    }
+}
+
+/// A connection of any kind.
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}

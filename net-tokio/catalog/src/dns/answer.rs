@@ -1,0 +1,443 @@
+//! Computes the records of a reply. This is a pure function of zone, view, question and context.
+//!
+//! Records repeat the name exactly as the client wrote it. Negative answers contain the SOA record,
+//! so that resolvers can cache them (RFC 2308).
+
+use std::net::IpAddr;
+
+use hickory_proto::{
+    op::ResponseCode,
+    rr::{
+        DNSClass, Name, RData, Record, RecordType,
+        rdata::{CNAME, NS, PTR, SOA, TXT, opt::EdnsOption},
+    },
+};
+use store::{
+    access::{Access, Kind, Who},
+    prepared::Prepared,
+};
+
+use super::zone::{Domain, ParsedName, ServiceName, Target, Zone};
+use crate::view::{Member, Status, View};
+
+/// Maximum number of name servers in an answer.
+const MAX_NAME_SERVERS: usize = 8;
+/// A question of a DNS query.
+#[derive(Clone, Copy, Debug)]
+pub struct Question<'a> {
+    /// The name, exactly as the client wrote it.
+    pub name: &'a Name,
+    /// The record type.
+    pub kind: RecordType,
+    /// The class.
+    pub class: DNSClass,
+}
+
+/// Further input of an answer.
+#[derive(Clone, Copy, Debug)]
+pub struct Context {
+    /// The maximum size of the reply.
+    pub max_bytes: u16,
+    /// Whether the view contains all nodes and services. If not, unknown ones get SERVFAIL.
+    pub is_complete: bool,
+    /// Seconds since 1970, used as the serial number of the SOA record.
+    pub now_unix_s: u32,
+    /// Whether the answer has the addresses for hosts outside.
+    pub is_outside: bool,
+    /// Determines the random order of service instances.
+    pub seed: u64,
+}
+
+/// The records of a reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    /// The response code.
+    pub code: ResponseCode,
+    /// Whether this agent is responsible for the name (flag AA).
+    pub authoritative: bool,
+    /// Whether a recursor has validated the records (flag AD).
+    pub authentic: bool,
+    /// Whether records are missing because of a limit (flag TC).
+    pub truncated: bool,
+    /// Whether `answers` are a random sample. If the size limit makes it smaller, that does not
+    /// count as truncation.
+    pub is_sample: bool,
+    /// The records that answer the question.
+    pub answers: Vec<Record>,
+    /// The SOA record, or the name servers.
+    pub authorities: Vec<Record>,
+    /// Related records that save the client another query.
+    pub additionals: Vec<Record>,
+    /// For which clients the records are meant, and why there are none (RFC 7871 and 8914).
+    pub options: Vec<EdnsOption>,
+}
+
+/// How to handle a question.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// Send this reply.
+    Reply(Answer),
+    /// Forward the query to the recursors.
+    Forward,
+    /// Let this datacenter answer. If nobody knows it, send this reply.
+    Pass(String, Answer),
+    /// Let the nearest datacenter answer that has a healthy instance. If none has, send this reply.
+    FallBack(Answer),
+    /// The name exists if there is a datacenter with this name. If not, send this reply.
+    Datacenter(String, Answer),
+    /// Call [`answer`] with the prepared query of this name. If there is none, send this reply.
+    Prepared(String, Answer),
+    /// Answer with the virtual address of this service. If it has none, send this reply.
+    Virtual(String, Answer),
+}
+
+impl Answer {
+    /// An answer without records.
+    pub fn bare(code: ResponseCode) -> Self {
+        Self {
+            code,
+            authoritative: false,
+            authentic: false,
+            truncated: false,
+            is_sample: false,
+            answers: Vec::new(),
+            authorities: Vec::new(),
+            additionals: Vec::new(),
+            options: Vec::new(),
+        }
+    }
+
+    /// An answer without records, for a name that exists.
+    pub fn found() -> Self {
+        Self { authoritative: true, ..Self::bare(ResponseCode::NoError) }
+    }
+}
+
+/// Answers a question from the view. `who` asks: what that one may not read does not exist.
+/// `prepared`: the prepared query that the question is about, if that is known already.
+pub fn answer(
+    zone: &Zone,
+    view: &View,
+    q: Question<'_>,
+    cx: Context,
+    who: &Who,
+    prepared: Option<&Prepared>,
+) -> Outcome {
+    if matches!(q.kind, RecordType::AXFR | RecordType::IXFR) {
+        return Outcome::Reply(Answer::bare(ResponseCode::NotImp));
+    }
+    if !matches!(q.class, DNSClass::IN | DNSClass::ANY) {
+        return Outcome::Reply(Answer::bare(ResponseCode::Refused));
+    }
+    let outside = || match zone.config.recursors.is_empty() {
+        true => Outcome::Reply(Answer::bare(ResponseCode::Refused)),
+        false => Outcome::Forward,
+    };
+    match zone.parse(q.name) {
+        ParsedName::Outside => outside(),
+        ParsedName::Reverse(ip) => {
+            reverse(zone, view, (q, ip), cx, who).map_or_else(outside, Outcome::Reply)
+        }
+        ParsedName::Inside(domain, apex, target) => {
+            let a = Lookup { zone, view, domain, apex, q, cx, who };
+            a.inside(target, prepared)
+        }
+    }
+}
+
+/// Answers a reverse lookup with `NAME.node.DATACENTER.DOMAIN`, or `NAME.service...` if only a
+/// service has this address. Members that have left are ignored.
+fn reverse(
+    zone: &Zone,
+    view: &View,
+    (q, ip): (Question<'_>, IpAddr),
+    cx: Context,
+    who: &Who,
+) -> Option<Answer> {
+    let config = &zone.config;
+    let (name, ttl_s) = match view.by_ip(ip).filter(|m| m.status != Status::Left && sees(who, m)) {
+        Some(member) => (node_name(zone, zone.main(), member)?, config.node_ttl_s),
+        None => {
+            let service = view.services.by_ip(ip)?.record().name;
+            if !who.may(Kind::Service, &service, Access::Read) {
+                return None;
+            }
+            let labels = service.split('.').chain(["service", zone.datacenter.as_str()]);
+            (zone.main().child(labels)?, config.service_ttl.of(&service))
+        }
+    };
+    let mut reply = Answer::found();
+    match q.kind {
+        RecordType::PTR | RecordType::ANY => {
+            let data = RData::PTR(PTR(name));
+            reply.answers.push(Record::from_rdata(q.name.clone(), ttl_s, data));
+        }
+        // The agent knows nothing about the names around this one.
+        RecordType::SOA => reply.answers.push(soa(zone, zone.main(), q.name.clone(), cx)),
+        _ => reply.authorities.push(soa(zone, zone.main(), q.name.clone(), cx)),
+    }
+    Some(reply)
+}
+
+/// The SOA record with this owner.
+fn soa(zone: &Zone, domain: &Domain, owner: Name, cx: Context) -> Record {
+    let below = |label| domain.child([label]).unwrap_or_else(|| domain.apex.clone());
+    let soa = &zone.config.soa;
+    let timer = |s: u32| i32::try_from(s).unwrap_or(i32::MAX);
+    let data = SOA::new(
+        below("ns"),
+        below("hostmaster"),
+        cx.now_unix_s,
+        timer(soa.refresh_s),
+        timer(soa.retry_s),
+        timer(soa.expire_s),
+        soa.min_ttl_s,
+    );
+    Record::from_rdata(owner, soa.min_ttl_s, RData::SOA(data))
+}
+
+/// The IP address of a member for this type of question. `None`: it has a host name.
+pub(super) fn node_ip(cx: &Context, m: &Member, kind: RecordType) -> Option<IpAddr> {
+    let outside = m.outside().filter(|_| cx.is_outside);
+    let outside = outside.and_then(|text| text.parse().ok());
+    outside.or_else(|| version(kind).and_then(|is_v4| m.ip_of(is_v4))).or_else(|| m.ip())
+}
+
+/// Whether a question is about IPv4 addresses (`true`) or IPv6 addresses. `None`: neither.
+pub(super) fn version(kind: RecordType) -> Option<bool> {
+    matches!(kind, RecordType::A | RecordType::AAAA).then_some(kind == RecordType::A)
+}
+
+/// The full DNS name of a member. `None` if its name is not valid in DNS.
+pub(super) fn node_name(zone: &Zone, domain: &Domain, m: &Member) -> Option<Name> {
+    let parts = m.record.name.as_str().split('.');
+    domain.child(parts.chain(["node", zone.datacenter.as_str()]))
+}
+
+/// The name of a host. `None` if it is not valid in DNS.
+pub(super) fn host_name(text: &str) -> Option<Name> {
+    let labels = text.trim_end_matches('.').split('.');
+    Name::from_labels(labels.map(str::as_bytes)).ok()
+}
+
+/// An A or AAAA record.
+pub fn address(name: Name, ttl_s: u32, ip: IpAddr) -> Record {
+    let data = match ip {
+        IpAddr::V4(ip) => RData::A(ip.into()),
+        IpAddr::V6(ip) => RData::AAAA(ip.into()),
+    };
+    Record::from_rdata(name, ttl_s, data)
+}
+
+/// Whether a question of this type asks for this kind of address.
+pub fn wants(kind: RecordType, ip: IpAddr) -> bool {
+    match kind {
+        RecordType::ANY => true,
+        RecordType::A => ip.is_ipv4(),
+        RecordType::AAAA => ip.is_ipv6(),
+        _ => false,
+    }
+}
+
+/// A question about a name in one of the agent's domains.
+pub(super) struct Lookup<'a> {
+    pub zone: &'a Zone,
+    pub view: &'a View,
+    pub domain: &'a Domain,
+    /// How many of the last labels of the name are the nearest [`Target::Apex`].
+    apex: usize,
+    pub q: Question<'a>,
+    pub cx: Context,
+    pub who: &'a Who,
+}
+
+/// Whether somebody may read a node.
+pub(super) fn sees(who: &Who, m: &Member) -> bool {
+    who.may(Kind::Node, m.record.name.as_str(), Access::Read)
+}
+
+impl<'a> Lookup<'a> {
+    fn inside(&self, target: Target, prepared: Option<&Prepared>) -> Outcome {
+        let Self { zone, cx, .. } = self;
+        let other = match &target {
+            Target::Virtual(name) if self.who.may(Kind::Service, name, Access::Read) => {
+                Some(target.clone())
+            }
+            // Another datacenter wants to know what its query finds here.
+            _ if prepared.is_some() || !cx.is_complete => None,
+            Target::Elsewhere(_) | Target::Datacenter(_) | Target::Prepared(_) => {
+                Some(target.clone())
+            }
+            Target::Service(_) if zone.config.fallback_datacenters.is_empty() => None,
+            Target::Service(_) if zone.names_datacenter(self.domain, self.q.name) => None,
+            Target::Service(_) => Some(target.clone()),
+            _ => None,
+        };
+        let found = match &target {
+            // Some instances are not enough: a load balancer would drop all others.
+            Target::Service(_) | Target::Prepared(_) if !cx.is_complete => None,
+            _ if prepared.is_some() => prepared.and_then(|query| self.prepared(query)),
+            Target::Apex => Some(self.apex()),
+            Target::Empty => Some(Answer::found()),
+            Target::Node(name) => self.node(name),
+            Target::Service(name) => self.service(name),
+            Target::Addr(ip) => Some(self.addr(*ip)),
+            Target::Elsewhere(_)
+            | Target::Datacenter(_)
+            | Target::Prepared(_)
+            | Target::Virtual(_)
+            | Target::Nothing => None,
+        };
+        let found = found.or_else(|| self.has_below(&target).then(Answer::found));
+        let mut reply = found.unwrap_or_else(|| match cx.is_complete {
+            true => Answer { code: ResponseCode::NXDomain, ..Answer::found() },
+            false => Answer { code: ResponseCode::ServFail, ..Answer::found() },
+        });
+        if reply.answers.is_empty() {
+            reply.authorities.push(self.soa());
+        }
+        match other {
+            Some(Target::Service(_)) if reply.code == ResponseCode::NXDomain => {
+                Outcome::FallBack(reply)
+            }
+            // As in Consul, the domain is the same everywhere.
+            Some(Target::Elsewhere(name)) if reply.answers.is_empty() => Outcome::Pass(name, reply),
+            Some(Target::Virtual(name)) => Outcome::Virtual(name, reply),
+            Some(Target::Datacenter(name)) => Outcome::Datacenter(name, reply),
+            Some(Target::Prepared(name)) if reply.answers.is_empty() => {
+                Outcome::Prepared(name, reply)
+            }
+            _ => Outcome::Reply(reply),
+        }
+    }
+
+    /// The SOA record for negative answers. Its owner is as near to the name as possible: resolvers
+    /// that forward only `service.consul` refuse one from above that.
+    fn soa(&self) -> Record {
+        let owner = self.q.name.trim_to(self.apex).to_lowercase();
+        soa(self.zone, self.domain, owner, self.cx)
+    }
+
+    /// Whether there are names below one that is nothing itself (RFC 8020). Resolvers that ask for
+    /// one label after the other would stop at it.
+    fn has_below(&self, target: &Target) -> bool {
+        let is_below = |name: &str, above: &str| {
+            let start = name.len().checked_sub(above.len() + 1);
+            start.and_then(|at| name.as_bytes().get(at..)).is_some_and(|end| {
+                end[0] == b'.' && end[1..].eq_ignore_ascii_case(above.as_bytes())
+            })
+        };
+        match target {
+            Target::Service(ServiceName::Port(name, _)) => {
+                self.has_below(&Target::Service((**name).clone()))
+            }
+            Target::Node(above) => {
+                let mut all = self.view.nodes().filter(|m| m.status != Status::Left);
+                all.any(|m| is_below(m.record.name.as_str(), above) && sees(self.who, m))
+            }
+            Target::Service(ServiceName::Plain(above)) | Target::Prepared(above)
+                if above.starts_with('_') && !above.contains('.') =>
+            {
+                true
+            }
+            Target::Service(ServiceName::Plain(above)) => self.has_services_below(above, is_below),
+            _ => false,
+        }
+    }
+
+    /// Answers with the SOA record of a name that has all its names here. The domain itself also
+    /// has name servers. Elsewhere, they would lead resolvers away from the port that they know.
+    fn apex(&self) -> Answer {
+        let ttl_s = self.zone.config.node_ttl_s;
+        let owner = self.q.name;
+        let (mut servers, mut glue) = (Vec::new(), Vec::new());
+        let is_domain = self.q.name == &self.domain.apex;
+        for m in self.view.live_servers().filter(|m| is_domain && sees(self.who, m)) {
+            let Some(name) = node_name(self.zone, self.domain, m) else { continue };
+            let data = RData::NS(NS(name.clone()));
+            servers.push(Record::from_rdata(owner.clone(), ttl_s, data));
+            glue.push(address(name, ttl_s, m.record.addr.ip()));
+            if servers.len() == MAX_NAME_SERVERS {
+                break;
+            }
+        }
+        let soa = soa(self.zone, self.domain, owner.clone(), self.cx);
+        let mut reply = Answer { additionals: glue, ..Answer::found() };
+        match self.q.kind {
+            RecordType::SOA => {
+                reply.answers.push(soa);
+                reply.authorities = servers;
+            }
+            RecordType::NS => reply.answers = servers,
+            RecordType::ANY => {
+                reply.answers.push(soa);
+                reply.answers.append(&mut servers);
+            }
+            _ => return Answer::found(),
+        }
+        reply
+    }
+
+    fn node(&self, name: &str) -> Option<Answer> {
+        let find = |name: &str| self.view.by_name(name).filter(|m| m.status != Status::Left);
+        let in_full = || {
+            let mut suffixes = self.zone.node_suffixes.iter();
+            suffixes.find_map(|suffix| find(&format!("{name}{suffix}")))
+        };
+        let member = find(name).or_else(in_full).filter(|m| sees(self.who, m))?;
+        let ttl_s = self.zone.config.node_ttl_s;
+        let mut reply = Answer::found();
+        match node_ip(&self.cx, member, self.q.kind) {
+            Some(ip) if wants(self.q.kind, ip) => {
+                reply.answers.push(address(self.q.name.clone(), ttl_s, ip));
+            }
+            // Only a node without an agent can have a host name.
+            None if self.q.kind != RecordType::TXT => {
+                let alias = host_name(&member.address()).map(|host| RData::CNAME(CNAME(host)));
+                let alias = alias.map(|a| Record::from_rdata(self.q.name.clone(), ttl_s, a));
+                reply.answers.extend(alias);
+                return Some(reply);
+            }
+            _ => {}
+        }
+        if matches!(self.q.kind, RecordType::TXT | RecordType::ANY) {
+            reply.answers.extend(self.meta(member));
+        } else if matches!(self.q.kind, RecordType::A | RecordType::AAAA)
+            && self.zone.config.node_meta_txt
+        {
+            reply.additionals.extend(self.meta(member));
+        }
+        Some(reply)
+    }
+
+    /// The member's metadata as TXT records.
+    fn meta(&self, m: &'a Member) -> impl Iterator<Item = Record> + use<'_, 'a> {
+        m.record.meta.iter().map(|(k, v)| {
+            // RFC 1464 requires `key=value`. As in Consul, keys with the prefix `rfc1035-` are left
+            // out, and only the value is returned.
+            let text = match k.get(..8) {
+                Some(prefix) if prefix.eq_ignore_ascii_case("rfc1035-") => v.to_owned(),
+                _ => format!("{k}={v}"),
+            };
+            // One string in a TXT record has at most 255 bytes (RFC 1035 §3.3).
+            let mut chunks: Vec<&[u8]> = text.as_bytes().chunks(255).collect();
+            if chunks.is_empty() {
+                chunks.push(b"");
+            }
+            let data = RData::TXT(TXT::from_bytes(chunks));
+            Record::from_rdata(self.q.name.clone(), self.zone.config.node_ttl_s, data)
+        })
+    }
+
+    /// Answers with the address that is encoded in the name. For other record types, it becomes an
+    /// additional record.
+    fn addr(&self, ip: IpAddr) -> Answer {
+        let record = address(self.q.name.clone(), self.zone.config.node_ttl_s, ip);
+        let mut reply = Answer::found();
+        match wants(self.q.kind, ip) {
+            true => reply.answers.push(record),
+            false => reply.additionals.push(record),
+        }
+        reply
+    }
+}

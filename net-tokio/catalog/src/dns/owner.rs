@@ -1,0 +1,80 @@
+//! Whose name a DNS name is. A certificate for it needs permission for all of its owners.
+
+use hickory_proto::rr::Name;
+
+use super::{
+    service::{readings, split_tags},
+    zone::{ParsedName, ServiceName, Target, Zone},
+};
+use crate::view::View;
+
+/// What a name leads to. Names are in lower case.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Owner {
+    /// A node.
+    Node(String),
+    /// A service.
+    Service(String),
+    /// A prepared query.
+    PreparedQuery(String),
+}
+
+impl Zone {
+    /// The owners of a host name in this datacenter, whether they are healthy or not. Empty: DNS
+    /// cannot have this name. There are several if `a.b` is a service, and `a` a tag of `b`.
+    pub fn owners(&self, view: &View, name: &str) -> Vec<Owner> {
+        let is_host =
+            name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        let parsed = Name::from_labels(name.split('.').map(str::as_bytes)).ok().filter(|_| is_host);
+        let Some(ParsedName::Inside(_, _, target)) = parsed.map(|name| self.parse(&name)) else {
+            return Vec::new();
+        };
+        match target {
+            Target::Node(node) => {
+                let in_full = self.node_suffixes.iter().map(|suffix| format!("{node}{suffix}"));
+                let all = std::iter::once(node.clone()).chain(in_full);
+                let known = all.filter(|name| view.by_name(name).is_some()).collect();
+                or_else(known, &node).map(Owner::Node).collect()
+            }
+            Target::Addr(ip) => {
+                let own = view.local().filter(|own| own.record.addr.ip() == ip);
+                let name = own.map(|own| own.record.name.as_str().to_ascii_lowercase());
+                name.into_iter().map(Owner::Node).collect()
+            }
+            Target::Service(name) => services(view, &name),
+            Target::Virtual(service) => vec![Owner::Service(service)],
+            Target::Prepared(query) => vec![Owner::PreparedQuery(query)],
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// The owners that the catalog has, or else the usual one, which may be registered later.
+fn or_else(mut known: Vec<String>, usual: &str) -> impl Iterator<Item = String> + use<> {
+    if known.is_empty() {
+        known.push(usual.to_owned());
+    }
+    known.sort();
+    known.dedup();
+    known.into_iter()
+}
+
+fn services(view: &View, asked: &ServiceName) -> Vec<Owner> {
+    let (text, is_secure) = match asked {
+        ServiceName::Port(name, _) => return services(view, name),
+        // These are for SRV records, not for hosts.
+        ServiceName::Underscored { .. } => return Vec::new(),
+        ServiceName::Plain(text) => (text, false),
+        ServiceName::Secure(text) => (text, true),
+    };
+    let exists = |(name, tags): &(&str, Option<&str>)| match view.services.get(name) {
+        found if is_secure => found.or(view.services.secure(name)).is_some(),
+        found => found.is_some_and(|service| {
+            tags.is_none_or(|t| {
+                !service.tagged(t).is_empty() || split_tags(service, t).0.is_empty()
+            })
+        }),
+    };
+    let known = readings(text).filter(exists).map(|(name, _)| name.to_owned()).collect();
+    or_else(known, text.rsplit('.').next().unwrap_or_default()).map(Owner::Service).collect()
+}

@@ -1,0 +1,445 @@
+//! Answers about services: which instances are in an answer, in which order, and under which names.
+//!
+//! Only healthy instances are returned, in random order. An instance with a higher weight is more
+//! often among the first ones, so that clients that take the first address follow the weights.
+
+use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::{BTreeSet, BinaryHeap},
+    net::IpAddr,
+};
+
+use hickory_proto::rr::{
+    Name, RData, Record, RecordType,
+    rdata::{CNAME, SRV},
+};
+use store::{
+    access::{Access, Kind},
+    prepared::Prepared,
+    text::duration::parse_duration,
+};
+
+use super::{
+    answer::{
+        Answer, Context, Lookup, address, host_name, node_ip, node_name, sees, version, wants,
+    },
+    zone::ServiceName,
+};
+use crate::{
+    dns::PLAIN_UDP_BYTES,
+    prepared::instances,
+    record::CheckStatus,
+    view::{Address, Instance, Instances, Member, Service},
+};
+
+/// Size of the smallest record in an answer: an IPv4 address with a compressed name.
+const RECORD_BYTES: u16 = 16;
+
+/// A service, and some of its instances.
+type Selected<'a> = (&'a Service, Cow<'a, Instances>);
+
+/// A healthy instance.
+struct Healthy<'a> {
+    member: &'a Member,
+    instance: &'a Instance,
+    weight: u16,
+    port: u16,
+    /// Its own IP address and port for hosts outside, if those count.
+    outside: Option<(IpAddr, u16)>,
+}
+
+impl<'a> Healthy<'a> {
+    fn new(
+        cx: &Context,
+        (member, instance): (&'a Member, &'a Instance),
+        status: CheckStatus,
+    ) -> Self {
+        let outside = || {
+            let all = instance.record().tagged_addresses;
+            let wan = all.into_iter().find(|address| address.name == "wan")?;
+            let port = if wan.port == 0 { instance.port } else { wan.port };
+            Some((wan.address.parse().ok()?, port))
+        };
+        let outside = if cx.is_outside { outside() } else { None };
+        Self { member, instance, weight: instance.weight(status), port: instance.port, outside }
+    }
+
+    /// Selects its port with this name. `None`: it has no such port.
+    fn at_port(self, name: &str) -> Option<Self> {
+        let all = self.instance.record().ports();
+        let port = all.iter().find(|port| port.name.eq_ignore_ascii_case(name))?.port;
+        // The port for hosts outside stands for the default one.
+        let is_default = port == self.port;
+        let outside = self.outside.map(|(ip, wan)| (ip, if is_default { wan } else { port }));
+        Some(Self { port, outside, ..self })
+    }
+
+    fn port(&self) -> u16 {
+        self.outside.map_or(self.port, |(_, port)| port)
+    }
+
+    /// Its IP address for this type of question. `None`: it has a host name.
+    fn ip(&self, cx: &Context, kind: RecordType) -> Option<IpAddr> {
+        let of_version = || self.instance.ip_of(version(kind)?);
+        match self.instance.address {
+            _ if self.outside.is_some() => self.outside.map(|(ip, _)| ip),
+            _ if let Some(ip) = of_version() => Some(ip),
+            Address::Node => node_ip(cx, self.member, kind),
+            Address::Ip(ip) => Some(ip),
+            Address::Host => None,
+        }
+    }
+
+    /// Its host name, if it has no IP address. `None` if the name is not valid in DNS.
+    fn host(&self) -> Option<Name> {
+        host_name(&match self.instance.address {
+            Address::Host => self.instance.record().address,
+            _ => self.member.address(),
+        })
+    }
+}
+
+impl<'a> Lookup<'a> {
+    /// `None`: no healthy instance has this name.
+    pub(crate) fn service(&self, asked: &ServiceName) -> Option<Answer> {
+        let ((service, all), port) = self.select(asked)?;
+        // A proxy is a service of its own.
+        let is_secure = matches!(asked, ServiceName::Secure(_));
+        let sees = |i: &Healthy<'_>| {
+            !is_secure || self.who.may(Kind::Service, &i.instance.record().name, Access::Read)
+        };
+        let at_port = |i| match port {
+            Some(name) => Healthy::at_port(i, name),
+            None => Some(i),
+        };
+        // `_NAME._tcp` leaves out the instances for UDP, if the service has others.
+        let is_tcp = matches!(asked, ServiceName::Underscored { tag: None, .. })
+            && (1..service.instances().len()).contains(&service.with_tags(["udp"]).len());
+        let fits = |i: &Healthy<'_>| !is_tcp || !is_udp_only(&i.instance.record().tags);
+        let healthy = self.healthy(&all, service.heaviest()).filter(sees).filter(fits);
+        let mut healthy = healthy.filter_map(at_port).peekable();
+        healthy.peek()?;
+        // Resolvers ask for both kinds of addresses. Do not search all instances for one that none
+        // of them has.
+        let has_records = match self.q.kind {
+            RecordType::A | RecordType::ANY | RecordType::CNAME | RecordType::SRV => true,
+            RecordType::AAAA => !service.is_ipv4() || self.view.has_ipv6(),
+            _ => false,
+        };
+        if !has_records {
+            return Some(Answer::found());
+        }
+        Some(self.records(healthy, self.zone.config.service_ttl.of(service.name())))
+    }
+
+    /// `None`: a prepared query finds nothing here.
+    pub(crate) fn prepared(&self, query: &Prepared) -> Option<Answer> {
+        let found = instances(self.view, self.who, &query.service);
+        let ttl = parse_duration(&query.dns.ttl).ok();
+        let ttl_s = ttl.map_or_else(
+            || self.zone.config.service_ttl.of(&query.service.service),
+            |ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
+        );
+        let all = found.iter().map(|(member, instance)| {
+            let status = self.view.health(instance).min(CheckStatus::Warning);
+            Healthy::new(&self.cx, (member, instance), status)
+        });
+        let all: Vec<_> = all.collect();
+        match query.service.near.as_str() {
+            _ if all.is_empty() => None,
+            "" => Some(self.records(by_weight(all, self.cx.seed), ttl_s)),
+            _ => Some(self.records(all.into_iter(), ttl_s)),
+        }
+    }
+
+    fn records<'i>(&self, all: impl Iterator<Item = Healthy<'i>>, ttl_s: u32) -> Answer {
+        let is_srv = self.q.kind == RecordType::SRV;
+        let mut reply = if is_srv { self.targets(all, ttl_s) } else { self.addresses(all, ttl_s) };
+        reply.is_sample = !self.zone.config.enable_truncate;
+        reply.truncated &= !reply.is_sample;
+        reply
+    }
+
+    /// The instances that a name means, and the name of their port.
+    fn select<'n>(&self, asked: &'n ServiceName) -> Option<(Selected<'_>, Option<&'n str>)> {
+        let found = match asked {
+            ServiceName::Port(name, port) => return Some((self.select(name)?.0, Some(port))),
+            ServiceName::Underscored { name, tag } => {
+                self.instances(name, tag.as_deref()).or_else(|| {
+                    // `_NAME._TAG._TAG`
+                    let (name, tags) = name.split_once("._")?;
+                    self.instances(name, tags.split("._").chain(tag.as_deref()))
+                })
+            }
+            ServiceName::Plain(text) => self.tagged(text),
+            // As in Consul, a tag does not matter.
+            ServiceName::Secure(text) => {
+                readings(text).find_map(|(name, _)| self.secure_instances(name))
+            }
+        };
+        found.map(|found| (found, None)).or_else(|| {
+            // `_PORT._tcp.NAME`: programs that know RFC 2782 put this before the name of a host.
+            let ServiceName::Plain(text) = asked else { return None };
+            let (port, rest) = text.strip_prefix('_')?.split_once('.')?;
+            Some((self.tagged(without_protocol(rest)?)?, Some(port)))
+        })
+    }
+
+    /// The instances for `[TAG.]NAME`, or else for `TAG.TAG.NAME` with any number of tags.
+    fn tagged(&self, text: &str) -> Option<Selected<'_>> {
+        readings(text).find_map(|(name, tag)| self.instances(name, tag)).or_else(|| {
+            readings(text).find_map(|(name, tags)| {
+                let tags = tags.filter(|tags| tags.contains('.'))?;
+                let (unknown, tags) = split_tags(self.view.services.get(name)?, tags);
+                unknown.is_empty().then(|| self.instances(name, tags))?
+            })
+        })
+    }
+
+    /// The instances of a service that have all of these tags, if there are any.
+    fn instances<'t>(
+        &self,
+        name: &str,
+        tags: impl IntoIterator<Item = &'t str>,
+    ) -> Option<Selected<'_>> {
+        let service = self.view.services.get(name)?;
+        if !self.who.may(Kind::Service, service.name(), Access::Read) {
+            return None;
+        }
+        let all = service.with_tags(tags);
+        (!all.is_empty()).then_some((service, all))
+    }
+
+    /// Those to which clients of a service connect with certificates.
+    fn secure_instances(&self, name: &str) -> Option<Selected<'_>> {
+        let service = self.view.services.secure(name)?;
+        let sees = self.who.may(Kind::Service, service.name(), Access::Read);
+        sees.then(|| (service, Cow::Borrowed(service.instances())))
+    }
+
+    /// Whether names of services end with these labels. Like a tag, `above` can contain dots.
+    pub(super) fn has_services_below(
+        &self,
+        above: &str,
+        is_below: impl Fn(&str, &str) -> bool,
+    ) -> bool {
+        let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
+        // `TAG.NAME`, of which the tag has further labels in front.
+        let mut tagged = readings(above).filter_map(|(name, tag)| {
+            let service = self.view.services.get(name).filter(|s| sees(s.name()))?;
+            Some((service, tag?))
+        });
+        let is_end = |(service, tag): (&Service, &str)| {
+            // Whole tags can follow it.
+            let (unknown, _) = split_tags(service, tag);
+            service.tags().any(|t| is_below(t, tag) || is_below(t, unknown))
+        };
+        if tagged.any(is_end) {
+            return true;
+        }
+        // `_tcp.NAME`, with the name of a port in front.
+        if let Some((_, all)) = without_protocol(above).and_then(|name| self.tagged(name))
+            && all.iter().any(|i| !i.record().ports().is_empty())
+        {
+            return true;
+        }
+        // `NAME._TAG`, of which the name has further labels in front.
+        let name = above.rsplit_once('.').filter(|(_, tag)| tag.starts_with('_'));
+        let name = name.map_or(above, |(name, _)| name);
+        self.view.services.iter().any(|s| is_below(s.name(), name) && sees(s.name()))
+    }
+
+    /// The healthy instances in random order. The chance to be next is proportional to the weight.
+    /// Those without a weight come last. `heaviest` is the highest weight, or more.
+    ///
+    /// Most answers contain only a few instances. So the first ones of a long list are drawn: an
+    /// instance counts with a chance of its weight to the highest one. Only if too many draws fail,
+    /// all instances are looked at.
+    fn healthy<'i>(
+        &'i self,
+        all: &'i Instances,
+        heaviest: u16,
+    ) -> impl Iterator<Item = Healthy<'i>> {
+        let length = all.len();
+        let (mut seed, mut draws) = (self.cx.seed, length / 8);
+        let (mut drawn, mut rest) = (BTreeSet::new(), None);
+        std::iter::from_fn(move || {
+            while draws > 0 {
+                draws -= 1;
+                let at = (uniform(&mut seed) * length as f64) as usize % length;
+                let least = uniform(&mut seed) * f64::from(heaviest);
+                let found = self.if_healthy(&all[at]).filter(|i| f64::from(i.weight) >= least);
+                if found.is_some() && drawn.insert(at) {
+                    return found;
+                }
+            }
+            let others = || {
+                let others = all.iter().enumerate().filter(|(at, _)| !drawn.contains(at));
+                by_weight(others.filter_map(|(_, i)| self.if_healthy(i)).collect(), seed)
+            };
+            rest.get_or_insert_with(others).next()
+        })
+    }
+
+    fn if_healthy<'i>(&'i self, instance: &'i Instance) -> Option<Healthy<'i>> {
+        let worst = match self.zone.config.only_passing {
+            true => CheckStatus::Passing,
+            false => CheckStatus::Warning,
+        };
+        let status = self.view.health(instance);
+        let member = self.view.by_id(instance.node).filter(|_| status <= worst)?;
+        if !sees(self.who, member) {
+            return None;
+        }
+        Some(Healthy::new(&self.cx, (member, instance), status))
+    }
+
+    /// The number of instances in an answer. If there are more, the answer is truncated.
+    fn limit(&self) -> usize {
+        let fitting = usize::from(self.cx.max_bytes / RECORD_BYTES);
+        match self.cx.max_bytes {
+            ..=PLAIN_UDP_BYTES => self.zone.config.udp_answer_limit.min(fitting),
+            _ => fitting,
+        }
+    }
+
+    /// Answers with addresses, each of them once. Instances with a host name count only if there
+    /// are no others, because a name with an alias has no other records.
+    fn addresses<'i>(&self, all: impl Iterator<Item = Healthy<'i>>, ttl_s: u32) -> Answer {
+        let owner = || self.q.name.clone();
+        let mut reply = Answer::found();
+        let (mut seen, mut alias) = (BTreeSet::new(), None);
+        let most = self.zone.config.a_record_limit.unwrap_or(usize::MAX);
+        for i in all {
+            match i.ip(&self.cx, self.q.kind) {
+                Some(ip) if wants(self.q.kind, ip) && seen.insert(ip) => {
+                    if reply.answers.len() == self.limit() {
+                        reply.truncated = true;
+                        break;
+                    }
+                    reply.answers.push(address(owner(), ttl_s, ip));
+                    if reply.answers.len() == most {
+                        break;
+                    }
+                }
+                None if alias.is_none() => alias = i.host(),
+                _ => {}
+            }
+        }
+        if let Some(host) = alias.filter(|_| reply.answers.is_empty()) {
+            reply.answers.push(Record::from_rdata(owner(), ttl_s, RData::CNAME(CNAME(host))));
+        }
+        reply
+    }
+
+    /// Answers with ports and names, and with the addresses of these names.
+    fn targets<'i>(&self, all: impl Iterator<Item = Healthy<'i>>, ttl_s: u32) -> Answer {
+        let mut reply = Answer::found();
+        let (mut seen, mut named) = (BTreeSet::new(), BTreeSet::new());
+        for i in all {
+            let Some((target, ip)) = self.target(&i) else { continue };
+            if !seen.insert((target.clone(), i.port())) {
+                continue;
+            }
+            if reply.answers.len() == self.limit() {
+                reply.truncated = true;
+                break;
+            }
+            let data = RData::SRV(SRV::new(1, i.weight, i.port(), target.clone()));
+            reply.answers.push(Record::from_rdata(self.q.name.clone(), ttl_s, data));
+            if let Some(ip) = ip
+                && named.insert(target.clone())
+            {
+                reply.additionals.push(address(target, ttl_s, ip));
+            }
+        }
+        reply
+    }
+
+    /// The name that leads to an instance, and its address: that of the node, unless the instance
+    /// has an address of its own.
+    fn target(&self, i: &Healthy<'_>) -> Option<(Name, Option<IpAddr>)> {
+        let Some(ip) = i.ip(&self.cx, self.q.kind) else { return Some((i.host()?, None)) };
+        let node = match i.instance.address {
+            // As in Consul, the name of a node leads to its usual address.
+            Address::Node if i.member.ip() == Some(ip) => {
+                node_name(self.zone, self.domain, i.member)
+            }
+            _ => None,
+        };
+        let name = node.or_else(|| {
+            let hex = match ip {
+                IpAddr::V4(ip) => format!("{:08x}", ip.to_bits()),
+                IpAddr::V6(ip) => format!("{:032x}", ip.to_bits()),
+            };
+            self.domain.child([&*hex, "addr", &*self.zone.datacenter])
+        });
+        Some((name?, Some(ip)))
+    }
+}
+
+/// The ways to read `TAG.NAME` as a name and a tag, where both may contain dots. The usual way
+/// comes first, then the longest name.
+pub(super) fn readings(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
+    let usual = text.rsplit_once('.').map(|(tag, name)| (name, Some(tag)));
+    let split = text.match_indices('.').map(|(at, _)| (&text[at + 1..], Some(&text[..at])));
+    usual.into_iter().chain([(text, None)]).chain(split)
+}
+
+/// Takes tags of a service from the end of `TAG.TAG`, each time the longest one. Returns the labels
+/// that are left, and the tags.
+pub(super) fn split_tags<'t>(service: &Service, mut text: &'t str) -> (&'t str, BTreeSet<&'t str>) {
+    let mut tags = BTreeSet::new();
+    while !text.is_empty() {
+        let split = |tag: &str| {
+            let (front, end) = text.split_at_checked(text.len().checked_sub(tag.len())?)?;
+            let front = if front.is_empty() { front } else { front.strip_suffix('.')? };
+            end.eq_ignore_ascii_case(tag).then_some((front, end))
+        };
+        let longest = service.tags().filter_map(split).max_by_key(|(_, tag)| tag.len());
+        let Some((front, tag)) = longest else { break };
+        tags.insert(tag);
+        text = front;
+    }
+    (text, tags)
+}
+
+fn is_udp_only(tags: &[String]) -> bool {
+    let has = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
+    has("udp") && !has("tcp")
+}
+
+/// What follows `_tcp.` or `_udp.` at the beginning of a name.
+fn without_protocol(text: &str) -> Option<&str> {
+    text.strip_prefix("_tcp.").or_else(|| text.strip_prefix("_udp."))
+}
+
+/// All instances in random order, by weight. The order is determined step by step, because most
+/// answers contain only a few instances.
+fn by_weight<'i>(
+    all: Vec<Healthy<'i>>,
+    mut seed: u64,
+) -> impl Iterator<Item = Healthy<'i>> + use<'i> {
+    let key = |(at, i): (usize, &Healthy<'i>)| {
+        // Each of several exponential variables is the smallest one with a chance proportional to
+        // its rate (Efraimidis and Spirakis).
+        let time = uniform(&mut seed).ln().abs() / f64::from(i.weight.max(1));
+        // Positive numbers are sorted like their bits.
+        Reverse((i.weight == 0, time.to_bits(), at))
+    };
+    let mut order: BinaryHeap<_> = all.iter().enumerate().map(key).collect();
+    let mut all: Vec<_> = all.into_iter().map(Some).collect();
+    std::iter::from_fn(move || order.pop().and_then(|Reverse((.., at))| all[at].take()))
+}
+
+/// A random number above 0 and up to 1 (SplitMix64).
+fn uniform(seed: &mut u64) -> f64 {
+    *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mut z = *seed;
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^= z >> 31;
+    // The 53 highest bits are exact in a floating-point number.
+    ((z >> 11) + 1) as f64 / (1_u64 << 53) as f64
+}

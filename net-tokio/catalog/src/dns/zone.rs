@@ -1,0 +1,367 @@
+//! Parses DNS names of the agent's domains, such as `NAME.node.dc1.consul`.
+//!
+//! Names are parsed from the end: domain, optional datacenter, kind (such as `node` or `service`),
+//! and the rest. Node names can therefore contain dots. The case of ASCII letters is ignored.
+//! The datacenter is `dc1` or, since Consul 1.11, `dc1.dc`. Since 1.22, `PORT.port` can stand
+//! beside it.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hickory_proto::rr::Name;
+
+use super::DnsConfig;
+use crate::view::AgentInfo;
+
+/// Kinds of names that no datacenter can be called.
+const KINDS: [&str; 4] = ["node", "service", "addr", "query"];
+
+/// The transport of a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// UDP, with replies of at most 1,232 bytes to other hosts.
+    Udp,
+    /// TCP, with replies of at most 65,535 bytes.
+    Tcp,
+}
+
+/// Why the zone cannot be served.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ZoneError {
+    /// The domain is not a valid DNS name.
+    #[error(
+        "the DNS domain '{0}' is not valid; use labels of 1 to 63 characters, separated by dots"
+    )]
+    Domain(String),
+}
+
+/// A domain for which the agent answers.
+#[derive(Clone, Debug)]
+pub struct Domain {
+    /// The full name, in lower case.
+    pub(super) apex: Name,
+    labels: Vec<Vec<u8>>,
+}
+
+/// The agent's domains and DNS settings.
+#[derive(Clone, Debug)]
+pub struct Zone {
+    /// Reverse lookups return names in the first domain.
+    domains: Vec<Domain>,
+    /// The name of the datacenter, in lower case.
+    pub datacenter: String,
+    /// What follows a host's name in DNS, for hosts whose own name contains that already.
+    pub(super) node_suffixes: Vec<String>,
+    /// Settings of the DNS server.
+    pub config: DnsConfig,
+}
+
+/// The meaning of a name in one of the agent's domains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The domain itself, a datacenter, or a kind of names such as `service`. All names below it
+    /// are answered here, so it has an SOA record of its own.
+    Apex,
+    /// A name that only has others below it.
+    Empty,
+    /// A node. The name is in lower case.
+    Node(String),
+    /// A service. The name is in lower case.
+    Service(ServiceName),
+    /// An IP address, encoded in the name.
+    Addr(IpAddr),
+    /// A prepared query. The name is in lower case.
+    Prepared(String),
+    /// The virtual address of a service. The name is in lower case.
+    Virtual(String),
+    /// Something in this datacenter.
+    Elsewhere(String),
+    /// This datacenter, if there is one.
+    Datacenter(String),
+    /// A name that cannot exist.
+    Nothing,
+}
+
+/// Where a name belongs.
+enum Place {
+    Here,
+    /// In this datacenter.
+    There(String),
+    Nowhere,
+}
+
+/// What stands before `service` or `connect` in a name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ServiceName {
+    /// `[TAG.]NAME`. Both can contain dots.
+    Plain(String),
+    /// `_NAME._TAG`, or `_NAME._tcp` for any tag, as in RFC 2782.
+    Underscored {
+        /// The service.
+        name: String,
+        /// The tag, unless it is a protocol.
+        tag: Option<String>,
+    },
+    /// `[TAG.]NAME` before `connect`: where clients with certificates connect.
+    Secure(String),
+    /// One of the first two, followed by `PORT.port`: the port with this name.
+    Port(Box<Self>, String),
+}
+
+/// The result of parsing a name.
+#[derive(Clone, Debug)]
+pub enum ParsedName<'a> {
+    /// The name is in one of the agent's domains. The number says how many of its last labels are
+    /// the nearest [`Target::Apex`].
+    Inside(&'a Domain, usize, Target),
+    /// A reverse lookup of this address.
+    Reverse(IpAddr),
+    /// The name belongs to another domain.
+    Outside,
+}
+
+impl Zone {
+    /// Creates the zone of an agent.
+    ///
+    /// # Errors
+    /// [`ZoneError::Domain`] if a domain is not a valid DNS name.
+    pub fn new(info: &AgentInfo, config: DnsConfig) -> Result<Self, ZoneError> {
+        let mut domains = vec![Domain::new(&info.domain)?];
+        for alt in info.alt_domain.iter().filter(|a| !a.trim_matches('.').is_empty()) {
+            domains.push(Domain::new(alt)?);
+        }
+        let datacenter = info.label.as_str().to_ascii_lowercase();
+        let suffixes = |d: &Domain| {
+            let apex = d.labels.join(&b'.');
+            let apex = String::from_utf8_lossy(&apex);
+            [format!(".node.{apex}"), format!(".node.{datacenter}.{apex}")]
+        };
+        let node_suffixes = domains.iter().flat_map(suffixes).collect();
+        Ok(Self { domains, datacenter, node_suffixes, config })
+    }
+
+    /// The domain for the names in reverse lookups.
+    pub(super) fn main(&self) -> &Domain {
+        &self.domains[0]
+    }
+
+    /// Parses a name. If one domain contains the other, the longer one counts.
+    pub fn parse(&self, name: &Name) -> ParsedName<'_> {
+        let labels: Vec<Vec<u8>> = name.iter().map(<[u8]>::to_ascii_lowercase).collect();
+        let inside = self.domains.iter().filter(|d| labels.ends_with(&d.labels));
+        if let Some(domain) = inside.max_by_key(|d| d.labels.len()) {
+            let rest = &labels[..labels.len() - domain.labels.len()];
+            let (below, target) = self.target(rest);
+            return ParsedName::Inside(domain, labels.len() - below, target);
+        }
+        reverse(&labels).map_or(ParsedName::Outside, ParsedName::Reverse)
+    }
+
+    /// What labels before the domain mean, and how many are below the nearest [`Target::Apex`].
+    fn target(&self, labels: &[Vec<u8>]) -> (usize, Target) {
+        // A dot inside a label is not a separator. No valid name contains one.
+        let texts: Option<Vec<&str>> = labels
+            .iter()
+            .map(|l| std::str::from_utf8(l).ok().filter(|t| !t.contains('.')))
+            .collect();
+        let Some(texts) = texts else { return (labels.len(), Target::Nothing) };
+        self.with_port(&texts).unwrap_or_else(|| self.without_port(&texts))
+    }
+
+    /// Parses a name with `PORT.port` behind the kind. `None`: it has none, or `port` is the name
+    /// of something else.
+    fn with_port(&self, labels: &[&str]) -> Option<(usize, Target)> {
+        let at = labels.iter().rposition(|label| *label == "port")?;
+        let rest = &labels[at + 1..];
+        let is_kind = |t: &&str| KINDS.contains(t) || matches!(*t, "connect" | "virtual");
+        if rest.first().map_or(self.datacenter == "port", is_kind) {
+            return None;
+        }
+        let Some((port, front)) = labels[..at].split_last() else {
+            let is_place = !matches!(self.place(rest), Place::Nowhere);
+            return (is_place && !rest.iter().any(is_kind)).then_some((1, Target::Empty));
+        };
+        let (below, target) = self.without_port(&[front, rest].concat());
+        match target {
+            Target::Datacenter(_) if front.is_empty() => Some((labels.len(), target)),
+            // The kind is behind `port`.
+            _ if below > front.len() || rest.iter().any(is_kind) => None,
+            Target::Service(name @ (ServiceName::Plain(_) | ServiceName::Underscored { .. })) => {
+                Some((below, Target::Service(ServiceName::Port(name.into(), (*port).to_owned()))))
+            }
+            Target::Apex | Target::Empty | Target::Elsewhere(_) => Some((below, target)),
+            _ => None,
+        }
+    }
+
+    /// As [`Zone::target`], for a name without a port.
+    fn without_port(&self, texts: &[&str]) -> (usize, Target) {
+        let nothing = (texts.len(), Target::Nothing);
+        let kind = texts.iter().rposition(|t| KINDS.contains(t));
+        let kind = kind.or_else(|| self.connect_kind(texts)).or_else(|| self.virtual_kind(texts));
+        let Some(at) = kind else { return self.without_kind(texts) };
+        let parts = &texts[..at];
+        let target = match (self.place(&texts[at + 1..]), texts[at], parts) {
+            (Place::Nowhere, ..) => return nothing,
+            // The proxy would take it for a service of this datacenter.
+            (Place::There(_), "virtual", _) => return nothing,
+            // An address is the same everywhere.
+            (Place::There(datacenter), kind, _) if kind != "addr" => Target::Elsewhere(datacenter),
+            (.., []) => Target::Apex,
+            (_, "node", _) => Target::Node(parts.join(".")),
+            (_, "addr", [hex]) => encoded_address(hex).map_or(Target::Nothing, Target::Addr),
+            (_, "service", _) => service(parts),
+            (_, "connect", _) => Target::Service(ServiceName::Secure(parts.join("."))),
+            (_, "virtual", _) => Target::Virtual(parts.join(".")),
+            (_, "query", _) => Target::Prepared(query(parts)),
+            _ => Target::Nothing,
+        };
+        (at, target)
+    }
+
+    /// The place of `connect` in `[TAG.]NAME.connect`. A datacenter can have this name, too.
+    fn connect_kind(&self, labels: &[&str]) -> Option<usize> {
+        let at = labels.iter().rposition(|label| *label == "connect")?;
+        let is_kind = at > 0 && !labels[at - 1].starts_with('_') && self.datacenter != "connect";
+        is_kind.then_some(at)
+    }
+
+    /// The same for `NAME.virtual`.
+    fn virtual_kind(&self, labels: &[&str]) -> Option<usize> {
+        let at = labels.iter().rposition(|label| *label == "virtual")?;
+        let is_service = at > 0 && labels[at - 1].starts_with('_');
+        (!is_service && self.datacenter != "virtual").then_some(at)
+    }
+
+    /// Whether a name in a domain ends with this datacenter.
+    pub(super) fn names_datacenter(&self, domain: &Domain, name: &Name) -> bool {
+        let below = usize::from(name.num_labels()).saturating_sub(domain.labels.len());
+        let from_end = |n| below.checked_sub(n).and_then(|at| name.iter().nth(at));
+        let has_port = from_end(1).is_some_and(|label| label.eq_ignore_ascii_case(b"port"));
+        let last = from_end(if has_port && self.datacenter != "port" { 3 } else { 1 });
+        last.is_some_and(|label| {
+            label.eq_ignore_ascii_case(b"dc")
+                || label.eq_ignore_ascii_case(self.datacenter.as_bytes())
+        })
+    }
+
+    /// The datacenter that the labels after the kind name. Names for several teams also have a
+    /// namespace (`ns`) and a partition (`ap`). Here, everything is in `default`.
+    fn place(&self, labels: &[&str]) -> Place {
+        let named = match labels {
+            [dc] => Some(*dc),
+            _ => {
+                let is_known = |pair: &[&str]| matches!(pair, [_, "dc"] | ["default", "ns" | "ap"]);
+                if !labels.chunks(2).all(is_known) {
+                    return Place::Nowhere;
+                }
+                labels.chunks(2).find(|pair| pair[1] == "dc").map(|pair| pair[0])
+            }
+        };
+        match named {
+            Some(dc) if dc != self.datacenter => Place::There(dc.to_owned()),
+            _ => Place::Here,
+        }
+    }
+
+    /// Parses a datacenter, or `_NAME._tcp`, where the kind `service` may be left out.
+    fn without_kind(&self, labels: &[&str]) -> (usize, Target) {
+        let below = labels.iter().take_while(|label| label.starts_with('_')).count();
+        let target = match (&labels[..below], self.place(&labels[below..])) {
+            // The rest of a name that ends with a namespace, a partition or `dc1.dc`.
+            ([], _)
+                if let [word @ ("dc" | "ns" | "ap"), rest @ ..] = labels
+                    && *word != self.datacenter
+                    && rest.len().is_multiple_of(2)
+                    && !matches!(self.place(rest), Place::Nowhere) =>
+            {
+                return (1, Target::Empty);
+            }
+            ([], Place::Here) => Target::Apex,
+            ([], Place::There(datacenter)) => {
+                return (labels.len(), Target::Datacenter(datacenter));
+            }
+            ([_, ..], Place::There(datacenter)) => Target::Elsewhere(datacenter),
+            ([_], Place::Here) => Target::Empty,
+            ([_, _, ..], Place::Here) => service(&labels[..below]),
+            _ => {
+                let is_here = labels.last().is_some_and(|last| *last == self.datacenter);
+                return (labels.len() - usize::from(is_here), Target::Nothing);
+            }
+        };
+        (below, target)
+    }
+}
+
+impl Domain {
+    fn new(text: &str) -> Result<Self, ZoneError> {
+        let trimmed = text.trim_matches('.').to_ascii_lowercase();
+        let name = Name::from_labels(trimmed.split('.').map(str::as_bytes));
+        let apex = name.map_err(|_| ZoneError::Domain(text.to_owned()))?;
+        let labels = apex.iter().map(<[u8]>::to_vec).collect();
+        Ok(Self { apex, labels })
+    }
+
+    /// Creates a name in this domain. `None` if it is not valid in DNS.
+    pub(super) fn child<'l>(&'l self, labels: impl IntoIterator<Item = &'l str>) -> Option<Name> {
+        let below = labels.into_iter().map(str::as_bytes);
+        Name::from_labels(below.chain(self.apex.iter())).ok()
+    }
+}
+
+/// The name of a prepared query, which can contain dots, or `_NAME._tcp`.
+fn query(parts: &[&str]) -> String {
+    match parts {
+        [name @ .., last] if last.starts_with('_') && !name.is_empty() => {
+            let name = name.join(".");
+            name.strip_prefix('_').map_or_else(|| parts.join("."), str::to_owned)
+        }
+        _ => parts.join("."),
+    }
+}
+
+fn service(parts: &[&str]) -> Target {
+    Target::Service(match parts {
+        [name @ .., last]
+            if parts.len() > 1 && last.starts_with('_') && parts[0].starts_with('_') =>
+        {
+            let tag = (*last != "_tcp").then(|| last[1..].to_owned());
+            ServiceName::Underscored { name: name.join(".")[1..].to_owned(), tag }
+        }
+        _ => ServiceName::Plain(parts.join(".")),
+    })
+}
+
+/// Parses an address: 8 hexadecimal digits for IPv4, 32 for IPv6.
+fn encoded_address(hex: &str) -> Option<IpAddr> {
+    if !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return None;
+    }
+    match hex.len() {
+        8 => Some(IpAddr::V4(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?))),
+        32 => Some(IpAddr::V6(Ipv6Addr::from(u128::from_str_radix(hex, 16).ok()?))),
+        _ => None,
+    }
+}
+
+/// Parses the name of a reverse lookup (RFC 1035 §3.5, RFC 3596 §2.5).
+fn reverse(labels: &[Vec<u8>]) -> Option<IpAddr> {
+    match labels {
+        [d @ .., kind, arpa] if d.len() == 4 && kind == b"in-addr" && arpa == b"arpa" => {
+            let mut octets = [0; 4];
+            for (octet, label) in octets.iter_mut().zip(d.iter().rev()) {
+                let text = std::str::from_utf8(label).ok()?;
+                let digits = text.bytes().all(|b| b.is_ascii_digit());
+                *octet = text.parse().ok().filter(|_| digits)?;
+            }
+            Some(IpAddr::from(octets))
+        }
+        [d @ .., kind, arpa] if d.len() == 32 && kind == b"ip6" && arpa == b"arpa" => {
+            let bits = d.iter().rev().try_fold(0_u128, |sum, label| match label[..] {
+                [c] => Some(sum << 4 | u128::from(char::from(c).to_digit(16)?)),
+                _ => None,
+            })?;
+            Some(IpAddr::from(Ipv6Addr::from(bits)))
+        }
+        _ => None,
+    }
+}

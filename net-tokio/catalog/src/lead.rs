@@ -1,0 +1,152 @@
+//! Who leads and who votes. Each server says so in a record of the catalog, so every agent knows it
+//! without asking a server.
+
+use quorate_core::{
+    NodeId, QuorumVoter, TooLong,
+    catalog::{Body, RecordKey, RecordKind},
+};
+use store::{
+    replica::Presence,
+    server::{Lead, Member, Members, Obstacle},
+};
+
+use crate::{
+    topics::changed_at,
+    view::{self, Status, View},
+};
+
+/// The record of a server. It contains a [`Lead`].
+pub const LEAD: RecordKind = RecordKind::LEAD;
+
+/// The record in which a server says this.
+pub fn record(lead: &Lead) -> Result<(RecordKey, Option<Body>), TooLong> {
+    Ok((RecordKey::new(LEAD, "")?, Some(Body::new(lead.encode())?)))
+}
+
+/// What the view says about the servers.
+pub fn members(view: &View) -> Members {
+    let bootstrap = view.bootstrap();
+    let (leads, voters) = (view.leads(), view.voters());
+    // One may have become a client.
+    let others = leads.keys().chain(&voters).filter_map(|id| view.member(*id));
+    let all = view.servers().chain(others);
+    let member = |m: &view::Member| Member {
+        presence: match m.status {
+            Status::Alive | Status::Leaving => Presence::Alive,
+            Status::Failed => Presence::Failed,
+            Status::Left => Presence::Left,
+        },
+        is_leaving: m.status == Status::Leaving,
+        is_server: m.record.role.is_server(),
+        protocol: m.record.protocol.1,
+    };
+    let first = |q: &quorate_core::Quorum| (q.cluster, q.voters.iter().map(|v| v.id).collect());
+    Members {
+        local: view.local_id,
+        first: bootstrap.quorum.as_ref().map(first),
+        is_first: bootstrap.voter,
+        missing: bootstrap.missing,
+        all: all.map(|m| (m.record.id, member(m))).collect(),
+        leads: leads.clone(),
+    }
+}
+
+/// Why no leader can be elected, or `None` if it is only a matter of time.
+pub fn obstacle(view: &View) -> Option<String> {
+    members(view).obstacle().map(|obstacle| explain(view, &obstacle))
+}
+
+/// Says which servers cannot write to their disks. `None`: all can.
+pub fn broken_disks(view: &View) -> Option<String> {
+    let broken = view.leads().iter().filter(|(_, lead)| lead.disk_failed);
+    let broken = broken.filter_map(|(id, _)| view.by_id(*id));
+    let names: Vec<String> = broken.map(|m| m.record.name.to_string()).collect();
+    (!names.is_empty()).then(|| format!("these cannot write to their disks: {}", names.join(", ")))
+}
+
+/// Since when keys cannot be changed, in seconds since 1970, and why. `None`: they can, or it is
+/// only a matter of time, or no servers have ever kept any. The time is 0 if it is unknown.
+/// `health_index`: that of the latest change of a member's health.
+pub fn outage(view: &View, health_index: impl Fn(&view::Member) -> u64) -> Option<(u64, String)> {
+    let Some(obstacle) = members(view).obstacle() else {
+        let voters = view.voters();
+        let writes = |id: &&NodeId| {
+            let is_alive = view.by_id(**id).is_some_and(|m| m.status == Status::Alive);
+            is_alive && view.leads().get(*id).is_none_or(|lead| !lead.disk_failed)
+        };
+        let is_enough = 2 * voters.iter().filter(writes).count() > voters.len();
+        return broken_disks(view).filter(|_| !is_enough).map(|why| (0, why));
+    };
+    let Obstacle::Majority { voters, empty, down, .. } = &obstacle else { return None };
+    let lost = empty.iter().chain(down).filter_map(|id| view.by_id(*id));
+    // Other agents may remember an earlier time than this one, and DNS waits for a restart.
+    let index = |m: &view::Member| match m.is_passing() {
+        true => m.status_index,
+        false => m.status_index.min(health_index(m)),
+    };
+    let mut times: Vec<u64> = lost.map(|m| changed_at(index(m)).as_secs()).collect();
+    times.sort_unstable();
+    // The one that made it half of them.
+    let since = times.get((voters - 1) / 2).or(times.last());
+    Some((since.copied().unwrap_or_default(), explain(view, &obstacle)))
+}
+
+/// Explains it to an operator, with what to do.
+pub fn explain(view: &View, obstacle: &Obstacle) -> String {
+    let (all, whole, empty, down) = match obstacle {
+        Obstacle::NoServer => return "no server is alive; start one with -server".into(),
+        Obstacle::Incomplete(missing) => {
+            return format!(
+                "{missing} more servers are needed to begin; see 'operator bootstrap status'"
+            );
+        }
+        Obstacle::Majority { voters, whole, empty, down } => (voters, whole, empty, down),
+    };
+    let names = |ids: &[NodeId]| {
+        let known = ids.iter().filter_map(|id| view.by_id(*id));
+        let mut names: Vec<String> = known.map(|m| m.record.name.to_string()).collect();
+        names.sort();
+        names
+    };
+    let lost = empty.len() + down.len();
+    let (whole, empty, down) = (names(whole), names(empty), names(down));
+    if empty.is_empty() {
+        // This host may be the one that is cut off.
+        let is_other = |m: &view::Member| m.record.id != view.local_id && m.status == Status::Alive;
+        let advice = match view.members().any(is_other) {
+            true => "start them again",
+            false => "check the network of this host first; if they are down, start them again",
+        };
+        return format!(
+            "{lost} of {all} servers are down or unreachable ({}); {advice}, or see 'operator raft \
+             recover'",
+            down.join(", ")
+        );
+    }
+    let what = lost_data(&empty, &down);
+    let advice = match (whole.first(), down.first()) {
+        (Some(whole), _) => {
+            format!("to continue with the data of {whole}, run 'operator raft recover' there")
+        }
+        (None, Some(down)) => format!("start {down} again, which may have it"),
+        (None, None) => {
+            let is_unknown = |v: &&QuorumVoter| view.by_id(v.id).is_none();
+            let quorum = view.bootstrap().quorum.as_ref();
+            let missing = quorum.and_then(|q| q.voters.iter().find(is_unknown));
+            let which = missing.map_or("others".into(), |v| format!("server at {}", v.addr));
+            format!("start the {which} again, which may have it")
+        }
+    };
+    format!("{lost} of {all} servers are missing: {what}; {advice}")
+}
+
+/// Says which servers have lost their data, and which ones are down.
+fn lost_data(empty: &[String], down: &[String]) -> String {
+    let (has, their) = if empty.len() == 1 { ("has", "its") } else { ("have", "their") };
+    let text = format!("{} {has} lost {their} data", empty.join(", "));
+    match down {
+        [] => text,
+        [one] => format!("{text}, {one} is down"),
+        more => format!("{text}, {} are down", more.join(", ")),
+    }
+}

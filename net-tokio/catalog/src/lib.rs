@@ -1,0 +1,28 @@
+//! The catalog: members, services and health checks, and the answers that follow from them. This
+//! crate has no IO, no clock and no tokio.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `testing` has a small cluster for the tests of all crates.
+//! - [`dns`] computes DNS answers.
+//! - [`services`] has the definitions of services and checks.
+//! - [`lead`] knows which server leads, and why none can.
+//! - [`prepared`] finds the instances for prepared queries.
+//! - [`consul`] derives Consul's tags from a member's record.
+//! - [`view`] is the member list for readers, with external nodes.
+//! - [`topics`] names what blocking queries wait for.
+//! - [`record`] is the content of services and checks in the catalog, and [`url`] reads addresses.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+#![forbid(unsafe_code)]
+
+pub mod consul;
+pub mod dns;
+pub mod lead;
+pub mod prepared;
+pub mod record;
+pub mod services;
+#[cfg(feature = "testing")]
+pub mod testing;
+pub mod topics;
+pub mod url;
+pub mod view;

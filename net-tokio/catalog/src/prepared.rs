@@ -1,0 +1,67 @@
+//! Answers prepared queries. Every agent does it from its own copy, so they work without servers.
+
+use std::sync::Arc;
+
+use store::{
+    access::{Access, Kind, Who},
+    prepared::Wanted,
+};
+
+use crate::{
+    record::CheckStatus,
+    view::{Instance, Member, Status, View},
+};
+
+/// The check that says whether the agent of a node is alive.
+const ALIVE: &str = "serfHealth";
+
+/// The instances that somebody finds here, with their nodes, in the order of the nodes in the view.
+pub fn instances<'a>(
+    view: &'a View,
+    who: &Who,
+    wanted: &Wanted,
+) -> Vec<(&'a Member, Arc<Instance>)> {
+    let sees = |name: &str| who.may(Kind::Service, name, Access::Read);
+    let service = match wanted.connect {
+        true => view.services.secure(&wanted.service),
+        false => view.services.get(&wanted.service),
+    };
+    let Some(service) = service.filter(|s| sees(s.name())) else { return Vec::new() };
+    let all = service.instances().iter().filter_map(|i| Some((view.by_id(i.node)?, Arc::clone(i))));
+    let all = all.filter(|(_, i)| !wanted.connect || sees(&i.record().name));
+    let mut found: Vec<_> = all.filter(|(m, i)| fits(view, who, (m, i), wanted)).collect();
+    found.sort_by_cached_key(|(m, _)| view.place(m.record.id));
+    found
+}
+
+fn fits(view: &View, who: &Who, (m, i): (&Member, &Instance), wanted: &Wanted) -> bool {
+    let record = i.record();
+    let has_tag = |tag: &String| match tag.strip_prefix('!') {
+        Some(tag) => !record.tags.iter().any(|known| known.eq_ignore_ascii_case(tag)),
+        None => record.tags.iter().any(|known| known.eq_ignore_ascii_case(tag)),
+    };
+    let mut node_meta = wanted.node_meta.iter().flatten();
+    let mut service_meta = wanted.service_meta.iter().flatten();
+    let worst = if wanted.only_passing { CheckStatus::Passing } else { CheckStatus::Warning };
+    m.status != Status::Left
+        && who.may(Kind::Node, m.record.name.as_str(), Access::Read)
+        && wanted.tags.iter().flatten().all(has_tag)
+        && node_meta.all(|(k, v)| m.meta().any(|known| known == (k, v)))
+        && service_meta.all(|(k, v)| record.meta.iter().any(|known| (&known.0, &known.1) == (k, v)))
+        && health(view, m, i, wanted.ignore_check_ids.as_deref().unwrap_or_default()) <= worst
+}
+
+/// The worst status of the checks that count.
+pub fn health(view: &View, m: &Member, i: &Instance, ignored: &[String]) -> CheckStatus {
+    if ignored.is_empty() {
+        return view.health(i);
+    }
+    let counts = |id: &str| !ignored.iter().any(|ignored| ignored == id);
+    let node = view.services.of_node(m.record.id);
+    let all = node.into_iter().flat_map(|n| n.own_checks()).chain(i.checks());
+    let status = all.filter(|check| counts(check.id())).map(|c| c.status).max();
+    match m.is_passing() || !counts(ALIVE) {
+        true => status.unwrap_or(CheckStatus::Passing),
+        false => CheckStatus::Critical,
+    }
+}

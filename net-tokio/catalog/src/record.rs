@@ -1,0 +1,382 @@
+//! What the records of the catalog contain: services and checks.
+//!
+//! Encodings may grow at their end. An older reader keeps what follows the fields that it knows in
+//! `more`, and writes it back. A newer reader takes defaults for fields that are not there.
+//! So a new field goes behind the last one, into a struct of its own that is read from `more`.
+
+use std::collections::BTreeSet;
+
+use quorate_core::{Pairs, TooLong, catalog::Body};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+/// The status of a check. The order is from good to bad.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum CheckStatus {
+    /// The check passes.
+    Passing,
+    /// The check passes with a warning. The instance counts as healthy unless only passing ones
+    /// are asked for.
+    Warning,
+    /// The check fails. Also what a status of a later version is taken for.
+    #[default]
+    Critical,
+}
+
+impl CheckStatus {
+    /// The name in Consul's API.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Passing => "passing",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+
+    /// The status with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        let all = [Self::Passing, Self::Warning, Self::Critical];
+        all.into_iter().find(|status| status.as_str() == name)
+    }
+}
+
+/// The kind of a service that is a proxy of another one.
+pub const PROXY: &str = "connect-proxy";
+
+/// The service under which the proxy of a whole host is in the catalog.
+pub const HOST_PROXY: &str = "quorate-proxy";
+
+/// A host and port under a name such as `lan`, `wan` or `wan_ipv6`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaggedAddress {
+    /// The name.
+    pub name: String,
+    /// The address. It may be a host name.
+    pub address: String,
+    /// The port; 0 if there is none.
+    pub port: u16,
+}
+
+/// One of several ports of an instance, with the names of Consul's API.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NamedPort {
+    /// Its name. Case does not matter.
+    pub name: String,
+    /// Its number.
+    pub port: u16,
+    /// Whether clients get it if they do not name a port.
+    pub default: bool,
+}
+
+/// Share of an instance in SRV answers and load balancing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Weights {
+    /// While all checks pass.
+    pub passing: u32,
+    /// While a check warns.
+    pub warning: u32,
+}
+
+impl Default for Weights {
+    fn default() -> Self {
+        Self { passing: 1, warning: 1 }
+    }
+}
+
+/// A service instance. Its ID is in the key. Name and tags come first, and are also read alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceRecord {
+    /// The service's name.
+    pub name: String,
+    /// Its tags, in the order of the registration.
+    pub tags: Vec<String>,
+    /// Its address, maybe a host name. Empty: that of the node.
+    pub address: String,
+    /// Its port; 0 if there is none.
+    pub port: u16,
+    /// Addresses for clients elsewhere.
+    pub tagged_addresses: Vec<TaggedAddress>,
+    /// Metadata, sorted by key.
+    pub meta: Vec<(String, String)>,
+    /// The weights.
+    pub weights: Weights,
+    /// Whether the tags may be changed through the catalog.
+    pub enable_tag_override: bool,
+    /// Further fields that are only shown, such as `Kind` or `Proxy`: name, and value as JSON.
+    pub extra: Vec<(String, String)>,
+    /// Fields of a later version, encoded.
+    #[serde(skip)]
+    pub more: Vec<u8>,
+}
+
+impl ServiceRecord {
+    /// A field that is only shown, such as `Kind`.
+    pub fn extra(&self, name: &str) -> Option<Value> {
+        let found = self.extra.iter().find(|(known, _)| known == name);
+        found.and_then(|(_, json)| serde_json::from_str(json).ok())
+    }
+
+    /// Its named ports. They are among the further fields, which older versions keep and pass on.
+    pub fn ports(&self) -> Vec<NamedPort> {
+        self.extra("Ports").and_then(|all| serde_json::from_value(all).ok()).unwrap_or_default()
+    }
+
+    /// Whether it is neither a proxy nor a gateway.
+    pub fn is_ordinary(&self) -> bool {
+        self.name != HOST_PROXY && self.extra("Kind").is_none_or(|kind| kind == "typical")
+    }
+
+    /// Whether only the proxy of its host can accept encrypted connections for the instance with
+    /// this ID. `covered`: what the other proxies of its node are for: the name of a service in
+    /// lower case, and an ID, or none for all of its instances.
+    pub fn needs_host_proxy(&self, id: &str, covered: &BTreeSet<(String, Option<String>)>) -> bool {
+        let has = |id| covered.contains(&(self.name.to_ascii_lowercase(), id));
+        let has_own = self.offers().is_some() || has(None) || has(Some(id.to_owned()));
+        (self.port > 0 || self.extra("SocketPath").is_some()) && self.is_ordinary() && !has_own
+    }
+
+    /// The service to which clients with certificates connect here: that behind a proxy, or this
+    /// one if it uses certificates itself.
+    pub fn offers(&self) -> Option<String> {
+        if self.extra.is_empty() {
+            return None;
+        }
+        if self.extra("Kind").is_some_and(|kind| kind == PROXY) {
+            let settings = self.extra("Proxy")?;
+            return Some(settings["DestinationServiceName"].as_str()?.to_owned());
+        }
+        (self.extra("Connect")?["Native"] == true).then(|| self.name.clone())
+    }
+}
+
+/// A node without an agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    /// Its name.
+    pub name: String,
+    /// Its ID, a UUID, or empty.
+    pub id: String,
+    /// Its IP address or host name.
+    pub address: String,
+    /// Addresses for certain clients, by name.
+    pub tagged_addresses: Vec<(String, String)>,
+    /// Metadata, sorted by key. Version 0.2.0 ignores a node with more than
+    /// [`Pairs::RECORD_BYTES`], so the rest is encoded behind the other fields.
+    pub meta: Vec<(String, String)>,
+    /// Fields of a later version, encoded.
+    #[serde(skip)]
+    pub more: Vec<u8>,
+}
+
+/// A check. Its ID is in the key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckRecord {
+    /// The check's name.
+    pub name: String,
+    /// The instance that it checks. Empty: the node, and so all its instances.
+    pub service_id: String,
+    /// The result of the last run.
+    #[serde(with = "status")]
+    pub status: CheckStatus,
+    /// Notes for people.
+    pub notes: String,
+    /// What the last run printed, cut to a few hundred bytes.
+    pub output: String,
+    /// `ttl`, `http`, `tcp`, `grpc`, `script`, `alias`; empty if unknown.
+    pub kind: String,
+    /// Consul's field `Definition`, a JSON object. Empty if there is none.
+    pub definition: String,
+    /// When the check got this status, in seconds since 1970. 0: unknown.
+    pub since: u64,
+    /// Fields of a later version, encoded.
+    #[serde(skip)]
+    pub more: Vec<u8>,
+}
+
+mod status {
+    use super::CheckStatus;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    // serde's `with` passes a reference.
+    #[allow(clippy::trivially_copy_pass_by_ref)]
+    pub(super) fn serialize<S: Serializer>(s: &CheckStatus, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u8(*s as u8)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<CheckStatus, D::Error> {
+        Ok(match u8::deserialize(d)? {
+            0 => CheckStatus::Passing,
+            1 => CheckStatus::Warning,
+            _ => CheckStatus::Critical,
+        })
+    }
+}
+
+fn encode<T: Serialize>(fields: &T, more: &[u8]) -> Result<Body, TooLong> {
+    let mut bytes = postcard::to_allocvec(fields).unwrap_or_default();
+    bytes.extend_from_slice(more);
+    Body::new(bytes)
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Vec<u8>)> {
+    postcard::take_from_bytes(bytes).ok().map(|(fields, more)| (fields, more.to_vec()))
+}
+
+macro_rules! codec {
+    ($($record:ident)+) => {$(
+        impl $record {
+            /// The content of a record with these fields.
+            ///
+            /// # Errors
+            /// [`TooLong`]: they take more than [`Body::MAX`] bytes.
+            pub fn encode(&self) -> Result<Body, TooLong> {
+                encode(self, &self.more)
+            }
+
+            /// Reads the content of a record. `None` if it is something else.
+            pub fn decode(body: &[u8]) -> Option<Self> {
+                decode(body).map(|(fields, more)| Self { more, ..fields })
+            }
+        }
+    )+};
+}
+
+codec! { ServiceRecord CheckRecord }
+
+impl NodeRecord {
+    /// The content of a record with these fields.
+    ///
+    /// # Errors
+    /// [`TooLong`]: they take more than [`Body::MAX`] bytes.
+    pub fn encode(&self) -> Result<Body, TooLong> {
+        let mut room = Pairs::RECORD_BYTES;
+        let (meta, rest): (Vec<_>, Vec<_>) = self.meta.iter().cloned().partition(|(k, v)| {
+            let left = room.checked_sub(k.len() + v.len());
+            room = left.unwrap_or(room);
+            left.is_some()
+        });
+        let mut more = Vec::new();
+        if !rest.is_empty() || !self.more.is_empty() {
+            more = postcard::to_allocvec(&rest).unwrap_or_default();
+            more.extend_from_slice(&self.more);
+        }
+        encode(&Self { meta, ..self.clone() }, &more)
+    }
+
+    /// Reads the content of a record. `None` if it is something else.
+    pub fn decode(body: &[u8]) -> Option<Self> {
+        let (mut node, more): (Self, _) = decode(body)?;
+        if !more.is_empty() {
+            let (rest, more) = decode::<Vec<(String, String)>>(&more)?;
+            node.meta.extend(rest);
+            node.meta.sort();
+            node.more = more;
+        }
+        Some(node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_of_a_later_version_survive_an_older_one() {
+        let web = ServiceRecord {
+            name: "web".into(),
+            tags: vec!["a".into(), "b".into()],
+            port: 80,
+            meta: vec![("k".into(), "v".into())],
+            ..ServiceRecord::default()
+        };
+        let newer = ServiceRecord { more: vec![7, 8, 9], ..web.clone() };
+        let mut read = ServiceRecord::decode(&newer.encode().unwrap()).unwrap();
+        assert_eq!(read, newer);
+        read.port = 81;
+        let again = ServiceRecord::decode(&read.encode().unwrap()).unwrap();
+        assert_eq!((again.port, again.more), (81, vec![7, 8, 9]));
+        assert_eq!(ServiceRecord::decode(&web.encode().unwrap()), Some(web));
+    }
+
+    fn texts<const N: usize>(texts: [&str; N]) -> [String; N] {
+        texts.map(String::from)
+    }
+
+    /// Records as version 0.2.0 has written them. If this fails, do not change the bytes: other
+    /// members still send them.
+    #[test]
+    fn records_of_a_release_mean_the_same() {
+        let [web, a, b, lan, x, k, v] = texts(["web", "a", "b", "lan", "x", "k", "v"]);
+        let service = ServiceRecord {
+            name: web,
+            tags: vec![a, b],
+            address: "10.1.2.3".into(),
+            port: 8080,
+            tagged_addresses: vec![TaggedAddress { name: lan, address: x, port: 300 }],
+            meta: vec![(k, v)],
+            weights: Weights { passing: 500, warning: 2 },
+            enable_tag_override: true,
+            extra: vec![("Kind".into(), "\"x\"".into())],
+            more: vec![],
+        };
+        let [name, service_id, notes, output, kind, definition] =
+            texts(["ping", "web-1", "n", "out", "http", "{}"]);
+        let (status, since) = (CheckStatus::Warning, 1_800_000_000);
+        let check = CheckRecord {
+            name,
+            service_id,
+            status,
+            notes,
+            output,
+            kind,
+            definition,
+            since,
+            more: vec![],
+        };
+        let [name, id, address, wan, y] = texts(["printer", "i", "10.9.9.9", "wan", "y"]);
+        let node = NodeRecord {
+            name,
+            id,
+            address,
+            tagged_addresses: vec![(wan, y)],
+            meta: vec![("floor".into(), "2".into())],
+            more: vec![],
+        };
+        let service_bytes = b"\x03web\x02\x01a\x01b\x0810.1.2.3\x90\x3f\x01\x03lan\x01x\xac\x02\
+            \x01\x01k\x01v\xf4\x03\x02\x01\x01\x04Kind\x03\"x\"";
+        let check_bytes = b"\x04ping\x05web-1\x01\x01n\x03out\x04http\x02{}\x80\xa4\xa7\xda\x06";
+        let node_bytes = b"\x07printer\x01i\x0810.9.9.9\x01\x03wan\x01y\x01\x05floor\x012";
+        assert_eq!(ServiceRecord::decode(service_bytes), Some(service));
+        assert_eq!(CheckRecord::decode(check_bytes), Some(check));
+        assert_eq!(NodeRecord::decode(node_bytes), Some(node));
+    }
+
+    #[test]
+    fn earlier_versions_get_the_metadata_that_they_accept() {
+        let pair = |n| (format!("key-{n}"), "x".repeat(100));
+        let node =
+            NodeRecord { meta: (0..9).map(pair).collect(), more: vec![7], ..NodeRecord::default() };
+        let body = node.encode().unwrap();
+        assert_eq!(NodeRecord::decode(&body), Some(node));
+        let (earlier, _) = decode::<NodeRecord>(&body).unwrap();
+        assert_eq!(earlier.meta, (0..4).map(pair).collect::<Vec<_>>());
+        let small = NodeRecord { meta: vec![pair(1)], ..NodeRecord::default() };
+        assert_eq!(NodeRecord::decode(&small.encode().unwrap()), Some(small));
+    }
+
+    #[test]
+    fn an_unknown_status_counts_as_critical_and_other_bytes_are_no_record() {
+        let check = CheckRecord { status: CheckStatus::Warning, ..CheckRecord::default() };
+        let mut bytes = check.encode().unwrap().to_vec();
+        assert_eq!(CheckRecord::decode(&bytes), Some(check));
+        bytes[2] = 77;
+        assert_eq!(CheckRecord::decode(&bytes).unwrap().status, CheckStatus::Critical);
+        assert_eq!(CheckRecord::decode(&[5]), None);
+        let long = ServiceRecord { name: "x".repeat(Body::MAX), ..ServiceRecord::default() };
+        assert!(long.encode().is_err());
+    }
+}

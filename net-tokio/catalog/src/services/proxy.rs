@@ -1,0 +1,194 @@
+//! Proxies of services: their settings, and those that are registered together with a service.
+//!
+//! The settings are kept as JSON with the names of Consul, because proxies know more of them than
+//! agents.
+
+use serde_json::{Map, Value, json};
+use store::text::fields::is_empty;
+
+use super::{
+    CheckFields, Probe, ServiceDefinition, ServiceFields, definition::DefinitionError,
+    fields::letters,
+};
+use crate::record::{PROXY, ServiceRecord};
+
+/// The ID of the proxy that is registered together with a service ends with this.
+const SIDECAR: &str = "-sidecar-proxy";
+/// Marks such a proxy in the record, among the fields that are only shown.
+const MARK: &str = "Sidecar";
+/// What is in `Config` belongs to the proxy, and stays as it is.
+const FREE: &str = "Config";
+
+/// The names of the settings.
+#[rustfmt::skip]
+const NAMES: &[&str] = &[
+    "AccessLogs", "Checks", FREE, "Datacenter", "DestinationName", "DestinationNamespace",
+    "DestinationPartition", "DestinationPeer", "DestinationPort", "DestinationServiceID",
+    "DestinationServiceName", "DestinationType", "EnvoyExtensions", "Expose", "ListenerPort",
+    "LocalBindAddress", "LocalBindPort", "LocalBindSocketMode", "LocalBindSocketPath",
+    "LocalPathPort", "LocalServiceAddress", "LocalServicePort", "LocalServiceSocketPath",
+    "MeshGateway", "Mode", "Path", "Paths", "Protocol", "TransparentProxy", "Upstreams",
+];
+
+/// The settings of a proxy without those that are empty, under the names of Consul.
+/// `local_bind_port` and `LocalBindPort` are the same. Unknown ones stay as they are.
+pub fn proxy_settings(given: Value) -> Value {
+    match given {
+        Value::Array(items) => items.into_iter().map(proxy_settings).collect(),
+        Value::Object(all) => {
+            let each = all.into_iter().filter(|(_, value)| !is_empty(value));
+            let each = each.map(|(name, value)| {
+                let known = NAMES.iter().find(|known| letters(known).eq(letters(&name)));
+                match known {
+                    Some(&FREE) => (FREE.to_owned(), value),
+                    Some(known) => ((*known).to_owned(), proxy_settings(value)),
+                    None => (name, value),
+                }
+            });
+            Value::Object(each.collect())
+        }
+        other => other,
+    }
+}
+
+/// The settings of the proxy that a service is, or an empty object.
+fn settings(proxy: Option<&String>) -> Map<String, Value> {
+    proxy.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+/// Checks what a proxy needs.
+pub(super) fn check(service: &ServiceFields) -> Result<(), DefinitionError> {
+    if service.kind.as_deref() != Some(PROXY) {
+        return Ok(());
+    }
+    let settings = settings(service.proxy.as_ref());
+    if settings.get("DestinationServiceName").is_none_or(is_empty) {
+        return Err(DefinitionError::NoDestination);
+    }
+    if service.default_port().unwrap_or_default() == 0 && service.socket_path.is_none() {
+        return Err(DefinitionError::NoProxyPort);
+    }
+    if service.native { Err(DefinitionError::NativeProxy) } else { Ok(()) }
+}
+
+/// The proxy that is registered together with a service. What `given` leaves out comes from the
+/// service. Without a port, it gets one from the registry.
+pub(super) fn sidecar(
+    id: &str,
+    of: &ServiceRecord,
+    given: ServiceFields,
+) -> Result<ServiceDefinition, DefinitionError> {
+    if given.id.is_some() {
+        return Err(DefinitionError::SidecarId);
+    }
+    if given.sidecar.is_some() {
+        return Err(DefinitionError::SidecarOfSidecar);
+    }
+    let mut settings = settings(given.proxy.as_ref());
+    let defaults = [
+        ("DestinationServiceName", json!(of.name)),
+        ("DestinationServiceID", json!(id)),
+        ("LocalServiceAddress", json!("127.0.0.1")),
+        ("LocalServicePort", json!(of.port)),
+    ];
+    for (name, value) in defaults.into_iter().filter(|(_, value)| !is_empty(value)) {
+        settings.entry(name).or_insert(value);
+    }
+    let inherited = Some(of.address.clone()).filter(|address| !address.is_empty());
+    let port = given.default_port().unwrap_or_default();
+    let address = given.address.or(inherited);
+    let mut checks = given.checks;
+    if checks.is_empty() {
+        let local = settings["LocalServiceAddress"].as_str().unwrap_or_default().to_owned();
+        let host = address.clone().unwrap_or(local);
+        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        checks.push(CheckFields {
+            name: Some("Connect Sidecar Listening".into()),
+            tcp: Some(format!("{host}:{port}")),
+            interval: Some(std::time::Duration::from_secs(10)),
+            ..CheckFields::default()
+        });
+        checks.push(CheckFields {
+            name: Some(format!("Connect Sidecar Aliasing {id}")),
+            alias_service: Some(id.to_owned()),
+            ..CheckFields::default()
+        });
+    }
+    let mut sidecar = ServiceDefinition::alone(ServiceFields {
+        id: Some(format!("{id}{SIDECAR}")),
+        name: given.name.or_else(|| Some(format!("{}{SIDECAR}", of.name))),
+        kind: given.kind.or_else(|| Some(PROXY.into())),
+        tags: if given.tags.is_empty() { of.tags.clone() } else { given.tags },
+        meta: if given.meta.is_empty() { of.meta.clone() } else { given.meta },
+        proxy: Some(Value::Object(settings).to_string()),
+        address,
+        checks,
+        ..given
+    })?;
+    sidecar.record.extra.push((MARK.into(), "true".into()));
+    Ok(sidecar)
+}
+
+/// The ID of the proxy that is registered together with the service with this ID.
+pub fn sidecar_id(service: &str) -> String {
+    format!("{service}{SIDECAR}")
+}
+
+/// Whether a service was registered together with another one.
+pub fn is_sidecar(record: &ServiceRecord) -> bool {
+    record.extra.iter().any(|(name, _)| name == MARK)
+}
+
+impl ServiceDefinition {
+    /// Gives a proxy its port, also in its checks and addresses.
+    pub fn set_port(&mut self, port: u16) {
+        self.record.port = port;
+        for address in self.record.tagged_addresses.iter_mut().filter(|a| a.port == 0) {
+            address.port = port;
+        }
+        for check in &mut self.checks {
+            if let Probe::Tcp(target) = &mut check.probe
+                && let Some(host) = target.strip_suffix(":0")
+            {
+                *target = format!("{host}:{port}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_have_the_names_of_consul() {
+        let given = json!({
+            "destination_service_name": "web", "local_service_port": 80, "Later": {"a_b": 1},
+            "config": {"local_connect_timeout_ms": 1000, "empty": ""}, "Expose": {"Checks": false},
+            "upstreams": [{"destination_name": "db", "LocalBindPort": 5000}],
+        });
+        let want = json!({
+            "DestinationServiceName": "web", "LocalServicePort": 80, "Later": {"a_b": 1},
+            "Config": {"local_connect_timeout_ms": 1000, "empty": ""},
+            "Upstreams": [{"DestinationName": "db", "LocalBindPort": 5000}],
+        });
+        assert_eq!(proxy_settings(given), want);
+    }
+
+    #[test]
+    fn a_port_reaches_the_check_and_the_addresses() {
+        let sidecar = Some(Box::default());
+        let service = ServiceFields {
+            name: Some("web".into()),
+            address: Some("::1".into()),
+            port: Some(80),
+            sidecar,
+            ..ServiceFields::default()
+        };
+        let mut sidecar = *ServiceDefinition::new(service).unwrap().sidecar.unwrap();
+        sidecar.set_port(21_007);
+        assert_eq!((&*sidecar.id, sidecar.record.port), ("web-sidecar-proxy", 21_007));
+        assert_eq!(sidecar.checks[0].probe, Probe::Tcp("[::1]:21007".into()));
+        assert!(sidecar.record.tagged_addresses.iter().all(|a| a.port == 21_007));
+    }
+}

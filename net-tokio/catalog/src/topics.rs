@@ -1,0 +1,184 @@
+//! What blocking queries wait for, and the indexes of changes.
+//!
+//! # Indexes
+//!
+//! All indexes of an agent come from one counter, which starts at the current time. That makes it
+//! higher than before a restart, without a file. The lowest bits identify the agent. An index from
+//! another agent says nothing about what changed here, so such a query waits for at most
+//! a second. Clients behind a load balancer then neither miss changes nor ask without a
+//! pause.
+
+use std::time::Duration;
+
+use quorate_core::NodeId;
+
+/// Distance between two indexes of an agent. The remainder identifies the agent.
+pub const STEP: u64 = 1024;
+/// Unit of time in an index, and the beginning of 2026, from which it counts. Programs in Lua print
+/// a number with 14 digits, and all indexes stay below 10^14 until 2056.
+const UNIT_MS: u64 = 10;
+const START_MS: u64 = 1_767_225_600_000;
+
+/// What the answer of a blocking query depends on. Names are in lower case.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Topic {
+    /// The members, with any status.
+    Members,
+    /// The nodes in the catalog, with their addresses and metadata.
+    Nodes,
+    /// One node in the catalog, with its services.
+    Node(String),
+    /// All health checks.
+    Checks,
+    /// The health checks of one node.
+    NodeChecks(String),
+    /// The names and tags of all services. As in Consul, it changes with each instance.
+    Services,
+    /// One service: its instances and their nodes.
+    Instances(String),
+    /// The same with all checks.
+    Service(String),
+    /// The instances to which clients of a service connect with certificates, with all checks.
+    Connect(String),
+    /// All services with their instances and checks. It changes with each [`Topic::Service`], and
+    /// with [`Topic::Checks`].
+    AllInstances,
+    /// What agents were asked to remove or to change.
+    Removals,
+    /// Network coordinates.
+    Coordinates,
+    /// Who may connect to whom.
+    Intentions,
+    /// The same, and who was seen to connect to whom.
+    Pairs,
+    /// User events. They have indexes of their own, see
+    /// [`crate::catalog::events::EventLog::index`].
+    Events,
+}
+
+impl Topic {
+    /// The node with this name.
+    pub fn node(name: &str) -> Self {
+        Self::Node(name.to_ascii_lowercase())
+    }
+
+    /// The health checks of the node with this name.
+    pub fn node_checks(name: &str) -> Self {
+        Self::NodeChecks(name.to_ascii_lowercase())
+    }
+
+    /// The instances of the service with this name.
+    pub fn instances(name: &str) -> Self {
+        Self::Instances(name.to_ascii_lowercase())
+    }
+
+    /// The service with this name.
+    pub fn service(name: &str) -> Self {
+        Self::Service(name.to_ascii_lowercase())
+    }
+
+    /// The instances to which clients of the service with this name connect with certificates.
+    pub fn connect(name: &str) -> Self {
+        Self::Connect(name.to_ascii_lowercase())
+    }
+
+    /// Whether there is one topic for each name.
+    pub const fn is_named(&self) -> bool {
+        matches!(
+            self,
+            Self::Node(_)
+                | Self::NodeChecks(_)
+                | Self::Instances(_)
+                | Self::Service(_)
+                | Self::Connect(_)
+        )
+    }
+}
+
+/// The topics that one update has changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Touched(
+    /// Each with whether its name still exists.
+    pub Vec<(Topic, bool)>,
+);
+
+impl Touched {
+    /// Adds a topic that has changed.
+    pub fn change(&mut self, topic: Topic) {
+        self.0.push((topic, true));
+    }
+
+    /// Adds later changes.
+    pub fn extend(&mut self, later: Self) {
+        self.0.extend(later.0);
+    }
+
+    /// Adds a topic whose name no longer exists.
+    pub fn forget(&mut self, topic: Topic) {
+        self.0.push((topic, false));
+    }
+
+    /// Whether it has a topic.
+    #[cfg(feature = "testing")]
+    pub fn contains(&self, entry: &(Topic, bool)) -> bool {
+        self.0.contains(entry)
+    }
+
+    /// The topics in a line, sorted. Forgotten ones have a minus and come last.
+    #[cfg(feature = "testing")]
+    pub fn shown(&self) -> String {
+        let text = |(topic, exists): &(Topic, bool)| {
+            let text = format!("{topic:?}").replace('"', "");
+            (!exists, if *exists { text } else { format!("-{text}") })
+        };
+        let all: std::collections::BTreeSet<_> = self.0.iter().map(text).collect();
+        all.into_iter().map(|t| t.1).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Whether nothing has changed.
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// The first index of an agent that starts at this time.
+pub fn first_index(agent: NodeId, since_epoch: Duration) -> u64 {
+    let [.., a, b] = *agent.as_bytes();
+    let tag = u64::from(u16::from_be_bytes([a, b])) % STEP;
+    time_part(since_epoch).max(STEP) + tag
+}
+
+/// The part of an index that contains the time since 1970.
+fn time_part(since_epoch: Duration) -> u64 {
+    let ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
+    (ms.saturating_sub(START_MS) / UNIT_MS).saturating_mul(STEP)
+}
+
+/// Whether an index comes from the agent whose latest one is `latest`.
+pub const fn is_own(index: u64, latest: u64) -> bool {
+    index <= latest && index % STEP == latest % STEP
+}
+
+/// The index after `index`, for a change at this time.
+pub fn next_index(index: u64, since_epoch: Duration) -> u64 {
+    index.saturating_add(STEP).max(time_part(since_epoch).saturating_add(index % STEP))
+}
+
+/// The index of something that has been known since `index`, but is `since` that second since 1970.
+/// Clocks of other agents may be a little wrong.
+pub fn index_at(index: u64, since: u64) -> u64 {
+    let at = |second| time_part(Duration::from_secs(second));
+    let is_old = since > 0 && at(since.saturating_add(10)) < index;
+    if is_old { at(since) + index % STEP } else { index }
+}
+
+/// The index of a change at this second since 1970, for the agent with this other `index`.
+pub fn index_of(index: u64, second: u64) -> u64 {
+    time_part(Duration::from_secs(second)) + index % STEP
+}
+
+/// When the change with this index happened: the time since 1970. Changes before the agent's start
+/// have the index of the start.
+pub const fn changed_at(index: u64) -> Duration {
+    Duration::from_millis(START_MS + index / STEP * UNIT_MS)
+}

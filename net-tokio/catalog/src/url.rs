@@ -1,0 +1,106 @@
+//! Reads URLs and `host:port` as people write them.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use http::{Uri, header::HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+
+/// What is wrong with a URL such as `localhost:80/health`.
+const NO_SCHEME: &str = "the URL must begin with http:// or https://";
+
+/// Characters that must not be in a URL. Other programs take them as they are.
+const ODD: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'<')
+    .add(b'>')
+    .add(b'\\')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
+
+/// Reads the URL of a request.
+pub fn parse(url: &str) -> Result<Uri, String> {
+    if !url.contains("://") {
+        return Err(NO_SCHEME.into());
+    }
+    utf8_percent_encode(url, ODD).to_string().parse().map_err(|e| format!("invalid URL: {e}"))
+}
+
+/// Where a URL leads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// The name or address. An IPv6 address is in brackets.
+    pub host: String,
+    /// A number, unless the URL is invalid.
+    pub port: String,
+    /// Whether the scheme is `https`.
+    pub is_tls: bool,
+}
+
+impl Target {
+    /// That of an `http` or `https` URL.
+    pub fn of(url: &Uri) -> Result<Self, String> {
+        match url.scheme_str().map(str::to_ascii_lowercase).as_deref() {
+            Some("http") => Self::with_port(url, "80", false),
+            Some("https") => Self::with_port(url, "443", true),
+            _ => Err(NO_SCHEME.into()),
+        }
+    }
+
+    /// `default`: the port if the URL has none.
+    pub fn with_port(url: &Uri, default: &str, is_tls: bool) -> Result<Self, String> {
+        let host = url.host().ok_or("the URL has no host")?.to_owned();
+        // The library has no port if the number is too large.
+        let port =
+            match authority(url).strip_prefix(&*host).map_or("", |rest| rest.trim_matches(':')) {
+                "" => default,
+                given => given,
+            };
+        Ok(Self { port: port.to_owned(), host, is_tls })
+    }
+
+    /// The `host:port`.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+}
+
+/// The host and port of a URL as they are written there, without a password.
+pub fn authority(url: &Uri) -> &str {
+    let whole = url.authority().map_or("", |authority| authority.as_str());
+    whole.rsplit_once('@').map_or(whole, |(_, address)| address)
+}
+
+/// The user and the password in a URL. Special characters have codes there.
+pub fn credentials(url: &Uri) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (both, _) = url.authority()?.as_str().rsplit_once('@')?;
+    let (user, password) = both.split_once(':').unwrap_or((both, ""));
+    let decoded = |text| percent_decode_str(text).collect();
+    Some((decoded(user), decoded(password)))
+}
+
+/// The credentials in a URL, as the value of a header.
+pub fn basic(url: &Uri) -> Option<HeaderValue> {
+    let (user, password) = credentials(url)?;
+    let code = STANDARD.encode([&user[..], b":", &password].concat());
+    let mut value = HeaderValue::try_from(format!("Basic {code}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+/// Checks that a URL is complete.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn check_url(url: &str) -> Result<(), String> {
+    Target::of(&parse(url)?).map(drop)
+}
+
+/// Splits `host:port`. Without a host, it is this one.
+pub fn host_and_port(target: &str) -> Result<(&str, u16), String> {
+    let (host, port) = target.rsplit_once(':').ok_or("missing port in address")?;
+    let port = port.parse().map_err(|_| format!("invalid port {port:?}"))?;
+    Ok((if host.is_empty() { "localhost" } else { host.trim_matches(['[', ']']) }, port))
+}

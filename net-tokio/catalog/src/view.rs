@@ -1,0 +1,415 @@
+//! An immutable copy of the member list and of the catalog, for the DNS and HTTP servers.
+//!
+//! The driver publishes a new [`View`] after each change. Readers never wait for the node. A view
+//! shares with the previous one whatever has not changed, so clones are cheap.
+//! Invariant: `index` increases with every visible change and is never 0.
+
+pub mod external;
+mod hosts;
+mod member;
+mod members;
+mod server;
+mod services;
+pub mod shared;
+mod sorted;
+pub mod steps;
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::{Arc, Weak},
+};
+
+use quorate_core::{BootstrapStatus, ClusterId, Label, Name, NodeId, QuorumVoter, Role};
+use store::{
+    replica::Presence,
+    server::{Lead, Leads, is_counted, leader, voters},
+};
+
+use crate::{record::CheckStatus, topics::Touched};
+use hosts::Hosts;
+use members::{Members, Sorted};
+use shared::{Located, Removals, Tags, Temporary};
+
+pub use services::{Address, Check, Instance, Instances, OfNode, Service, Services};
+
+pub use member::{Member, Status};
+pub use member::{OUTSIDE_TAG, version_tag};
+pub use members::Place;
+pub use server::SERF_PROTOCOL;
+pub use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, SERVER_SERVICE, server_service};
+
+/// The label of the pool in which the servers of all datacenters are. No datacenter has this name.
+pub const ALL_DATACENTERS: &str = "*";
+
+/// The members and the catalog at one moment.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// Increases with every visible change, see [`quorate_agent::catalog::changes`].
+    pub index: u64,
+    /// This agent's node ID.
+    pub local_id: NodeId,
+    /// The datacenter.
+    pub label: Label,
+    members: Arc<Members>,
+    /// The members in the order that a request wants.
+    sorted: Option<Arc<Sorted>>,
+    /// The nodes without an agent.
+    pub hosts: Hosts,
+    /// The services and checks of all members.
+    pub services: Services,
+    /// Whether this agent has compared its services with those of another one since its start.
+    pub is_synced: bool,
+    /// Bytes that new services and checks may take, about.
+    pub room: usize,
+    /// What agents were asked to remove.
+    pub removals: Removals,
+    /// What tags agents should give their services.
+    pub tags: Tags,
+    /// What others have registered on nodes with an agent.
+    pub temporary: Temporary,
+    /// Where the nodes without an agent are.
+    pub coordinates: Located,
+}
+
+/// Names a member list. It is equal only to itself.
+#[derive(Clone, Debug)]
+pub struct MembersVersion(Weak<Members>);
+
+impl PartialEq for MembersVersion {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
+}
+
+impl View {
+    /// Creates a view. If two members share a name or address, lookups find the live one. If both
+    /// are alive, they find the first one in `Record::name_order`. The only service is the one that
+    /// all servers offer.
+    pub fn new(index: u64, local_id: NodeId, label: Label, members: Vec<Member>) -> Self {
+        let mut services = Services::default();
+        let offered = members.iter().filter_map(|m| server_service(m.record.id, Some(m)));
+        services.apply(offered.collect(), index, |_| None, &mut Touched::default());
+        let mut view = Self {
+            index,
+            local_id,
+            label,
+            members: Arc::default(),
+            sorted: None,
+            hosts: Hosts::default(),
+            services,
+            is_synced: false,
+            room: usize::MAX,
+            removals: Removals::default(),
+            tags: Tags::default(),
+            temporary: Temporary::default(),
+            coordinates: Located::default(),
+        };
+        members.into_iter().for_each(|m| view.set_member(m.record.id, Some(m)));
+        view
+    }
+
+    /// Adds, replaces or removes the member with this ID.
+    pub fn set_member(&mut self, id: NodeId, member: Option<Member>) {
+        Arc::make_mut(&mut self.members).set(id, member);
+        self.sorted = None;
+    }
+
+    /// Changes whenever something else than the services and nodes without an agent changes.
+    pub fn members_version(&self) -> MembersVersion {
+        MembersVersion(Arc::downgrade(&self.members))
+    }
+
+    /// A copy with the nodes in another order. The sort is stable. External nodes without a
+    /// coordinate stay last.
+    #[must_use]
+    pub fn sorted_by(&self, mut order: impl FnMut(&Member, &Member) -> std::cmp::Ordering) -> Self {
+        let placed = self.coordinates.keys().filter_map(|id| self.hosts.get(*id));
+        let placed = placed.map(|host| Arc::new(host.clone()));
+        let mut list: Vec<_> = self.members.iter().cloned().chain(placed).collect();
+        list.sort_by(|a, b| order(a, b));
+        Self { sorted: Some(Arc::new(Sorted::new(list))), ..self.clone() }
+    }
+
+    /// Sets the state of the bootstrap quorum.
+    pub fn set_bootstrap(&mut self, bootstrap: BootstrapStatus) {
+        Arc::make_mut(&mut self.members).bootstrap = bootstrap;
+    }
+
+    /// The member that has noticed the failure of this one.
+    pub fn failed_by(&self, m: &Member) -> Option<&Member> {
+        self.by_id(m.failed_by?)
+    }
+
+    /// The state of the bootstrap quorum.
+    pub fn bootstrap(&self) -> &BootstrapStatus {
+        &self.members.bootstrap
+    }
+
+    /// All members, and then all nodes without an agent.
+    pub fn nodes(&self) -> impl Iterator<Item = &Member> {
+        self.members().chain(self.hosts.iter())
+    }
+
+    /// All members: servers first, then by name.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        let sorted = self.sorted.iter().flat_map(|sorted| sorted.list.iter());
+        let usual = self.sorted.is_none().then(|| self.members.iter()).into_iter().flatten();
+        sorted.chain(usual).map(|m| &**m)
+    }
+
+    /// Number of members with a status.
+    pub fn count(&self, status: Status) -> usize {
+        self.members().filter(|m| m.status == status).count()
+    }
+
+    /// All servers among the members.
+    pub fn servers(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().map(|m| &**m).take_while(|m| m.record.role.is_server())
+    }
+
+    /// Finds a member by ID.
+    pub fn member(&self, id: NodeId) -> Option<&Member> {
+        self.members.get(id).map(|m| &**m)
+    }
+
+    /// Finds a node by ID.
+    pub fn by_id(&self, id: NodeId) -> Option<&Member> {
+        self.member(id).or_else(|| self.hosts.get(id))
+    }
+
+    /// The place of a node in the order of this view. External nodes that have none share the last.
+    pub fn place(&self, id: NodeId) -> Place {
+        Place::new(&self.members, self.sorted.as_deref(), id)
+    }
+
+    /// Finds a node by name, ignoring case.
+    pub fn by_name(&self, name: &str) -> Option<&Member> {
+        let member = self.member_by_name(name);
+        let listed = member.filter(|m| m.status != Status::Left);
+        listed.or_else(|| self.hosts.by_name(name)).or(member)
+    }
+
+    /// Finds a member by name, ignoring case.
+    pub fn member_by_name(&self, name: &str) -> Option<&Member> {
+        self.members.by_name(name)
+    }
+
+    /// Finds a node by IP address. A live member is preferred to a node without an agent.
+    pub fn by_ip(&self, ip: IpAddr) -> Option<&Member> {
+        let member = self.members.by_ip(ip);
+        let alive = member.filter(|m| m.status == Status::Alive);
+        alive.or_else(|| self.hosts.by_ip(ip)).or(member)
+    }
+
+    /// Whether a node has an IPv6 address, or a host name.
+    pub fn has_ipv6(&self) -> bool {
+        self.members.has_ipv6() || self.hosts.has_ipv6()
+    }
+
+    /// This agent.
+    pub fn local(&self) -> Option<&Member> {
+        self.by_id(self.local_id)
+    }
+
+    /// The worst status of all checks that count for an instance: its own, those of its node, and
+    /// whether the node is alive.
+    pub fn health(&self, instance: &Instance) -> CheckStatus {
+        instance.status.max(self.node_health(instance.node))
+    }
+
+    /// The worst status of a node's own checks. It is critical if the node is not alive.
+    pub fn node_health(&self, id: NodeId) -> CheckStatus {
+        if !self.by_id(id).is_some_and(Member::is_passing) {
+            return CheckStatus::Critical;
+        }
+        self.services.of_node(id).map_or(CheckStatus::Passing, OfNode::status)
+    }
+
+    /// Servers that are alive.
+    pub fn live_servers(&self) -> impl Iterator<Item = &Member> {
+        self.servers().filter(|m| m.status == Status::Alive)
+    }
+
+    /// The datacenter of a member. In the pool of all datacenters, it is a part of the name.
+    pub fn datacenter<'a>(&'a self, m: &'a Member) -> &'a str {
+        match self.label.as_str() {
+            ALL_DATACENTERS => m.record.name.as_str().rsplit_once('.').map_or("", |(_, dc)| dc),
+            own => own,
+        }
+    }
+
+    /// The address for traffic between servers. `None` for a client.
+    pub fn server_addr(m: &Member) -> Option<SocketAddr> {
+        match m.record.role {
+            Role::Server { port, .. } => Some(SocketAddr::new(m.record.addr.ip(), port)),
+            Role::Client => None,
+        }
+    }
+
+    /// Sets what a server says about the store. `None`: nothing.
+    pub fn set_lead(&mut self, server: NodeId, lead: Option<Lead>) {
+        let leads = &mut Arc::make_mut(&mut self.members).leads;
+        match lead {
+            Some(lead) => drop(leads.insert(server, lead)),
+            None => drop(leads.remove(&server)),
+        }
+    }
+
+    /// What all servers say about the store.
+    pub fn leads(&self) -> &Leads {
+        &self.members.leads
+    }
+
+    /// The cluster to which this agent belongs, once it is known.
+    fn cluster(&self) -> Option<ClusterId> {
+        self.members.bootstrap.quorum.as_ref().map(|quorum| quorum.cluster)
+    }
+
+    /// The server that leads the store, with what it says about that.
+    pub fn lead(&self) -> Option<(NodeId, &Lead)> {
+        let is_alive = |id| self.by_id(id).is_some_and(|m| m.status == Status::Alive);
+        leader(&self.members.leads, self.cluster(), is_alive)
+    }
+
+    /// The leader's address. A single voter will lead in a moment, so it counts at once.
+    pub fn leader(&self) -> Option<SocketAddr> {
+        let id = match (self.lead(), &self.voters()[..]) {
+            (Some((id, _)), _) => id,
+            (None, [only]) => *only,
+            _ => return None,
+        };
+        self.live_servers().find(|m| m.record.id == id).and_then(Self::server_addr)
+    }
+
+    /// Whether the leader says that access control is on. Without a leader, what any server says
+    /// counts.
+    pub fn is_controlled(&self) -> bool {
+        match self.lead() {
+            Some((_, lead)) => lead.is_controlled,
+            None => self.leads().values().any(|lead| lead.is_controlled),
+        }
+    }
+
+    /// The servers that vote: as the servers say, or those that have agreed to begin.
+    pub fn voters(&self) -> Vec<NodeId> {
+        let quorum = self.members.bootstrap.quorum.iter();
+        let first = quorum.flat_map(|q| &q.voters).map(|v| v.id);
+        voters(&self.members.leads, self.cluster(), first)
+    }
+
+    /// Whether this server has to stay for the others, which count its vote.
+    pub fn is_needed(&self) -> bool {
+        let (own, voters) = (self.local_id, self.voters());
+        let presence = |id| match self.by_id(id).map(|m| m.status) {
+            Some(Status::Alive) => Presence::Alive,
+            Some(Status::Failed) => Presence::Failed,
+            Some(Status::Leaving | Status::Left) | None => Presence::Left,
+        };
+        voters.len() > 1 && voters.contains(&own)
+            || is_counted(&self.members.leads, self.cluster(), own, presence)
+    }
+
+    /// The addresses of the voters that have not left. Empty until they are known.
+    pub fn peers(&self) -> Vec<SocketAddr> {
+        let quorum = self.members.bootstrap.quorum.as_ref();
+        let first = |id| quorum?.voters.iter().find(|v| v.id == id).map(|v| v.addr);
+        let address = |id: NodeId| match self.by_id(id) {
+            Some(m) if m.status == Status::Left => None,
+            Some(m) => Self::server_addr(m).or_else(|| first(id)),
+            None => first(id),
+        };
+        self.voters().into_iter().filter_map(address).collect()
+    }
+
+    /// The current address of a voter. Its server may have moved since the quorum became final.
+    pub fn voter_addr(&self, voter: &QuorumVoter) -> SocketAddr {
+        self.by_id(voter.id).and_then(Self::server_addr).unwrap_or(voter.addr)
+    }
+}
+
+/// Data about the agent that does not change while it runs.
+#[derive(Clone, Debug)]
+pub struct AgentInfo {
+    /// The version of the build, as in `build=` tags.
+    pub version: String,
+    /// The revision of the build, or empty.
+    pub revision: String,
+    /// This agent's name.
+    pub name: Name,
+    /// This agent's node ID.
+    pub id: NodeId,
+    /// The datacenter.
+    pub label: Label,
+    /// Whether traffic between agents is encrypted.
+    pub encrypted: bool,
+    /// Client or server.
+    pub role: Role,
+    /// The gossip address that other members use.
+    pub advertise: SocketAddr,
+    /// The DNS domain, in lower case and without dots at the ends.
+    pub domain: String,
+    /// A second DNS domain.
+    pub alt_domain: Option<String>,
+    /// Whether answers of other datacenters get the addresses for hosts outside
+    /// (`translate_wan_addrs`).
+    pub translates: bool,
+    /// The DNS addresses in use.
+    pub dns_addrs: Vec<SocketAddr>,
+    /// The HTTP addresses in use.
+    pub http_addrs: Vec<SocketAddr>,
+    /// The HTTPS addresses in use.
+    pub https_addrs: Vec<SocketAddr>,
+    /// The Unix sockets on which HTTP listens.
+    pub http_sockets: Vec<PathBuf>,
+    /// Where the agent listens for proxies.
+    pub grpc: GrpcInfo,
+}
+
+/// Where an agent listens for proxies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GrpcInfo {
+    /// The addresses without TLS.
+    pub addrs: Vec<SocketAddr>,
+    /// The addresses with TLS.
+    pub tls_addrs: Vec<SocketAddr>,
+    /// The Unix sockets.
+    pub sockets: Vec<PathBuf>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_core::{Pairs, Record, Version};
+
+    fn member(id: u8, name_epoch: u32, status: Status) -> Member {
+        let record = Record {
+            id: NodeId::from_bytes([id; 16]),
+            version: Version::default(),
+            name: Name::new("twin").unwrap(),
+            addr: ([127, 0, 0, id], 8301).into(),
+            role: Role::Client,
+            protocol: (1, 1),
+            tags: Pairs::default(),
+            meta: Pairs::default(),
+            name_epoch,
+        };
+        Member::new(Arc::new(record), status)
+    }
+
+    #[test]
+    fn a_name_belongs_to_the_live_member_that_has_used_it_for_longest() {
+        let found = |members: &[Member]| {
+            let id = NodeId::from_bytes([9; 16]);
+            let view = View::new(1, id, Label::new("dc1").unwrap(), members.to_vec());
+            view.by_name("TWIN").map(|m| m.record.addr.ip().to_string())
+        };
+        let (first, later) = (member(5, 0, Status::Alive), member(2, 1, Status::Alive));
+        assert_eq!(found(&[first.clone(), later.clone()]).as_deref(), Some("127.0.0.5"));
+        assert_eq!(found(&[later.clone(), first]).as_deref(), Some("127.0.0.5"));
+        let gone = member(5, 0, Status::Failed);
+        assert_eq!(found(&[gone, later]).as_deref(), Some("127.0.0.2"));
+        let equals = [member(5, 0, Status::Alive), member(4, 0, Status::Alive)];
+        assert_eq!(found(&equals).as_deref(), Some("127.0.0.4"));
+    }
+}

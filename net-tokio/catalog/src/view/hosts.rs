@@ -1,0 +1,66 @@
+//! The nodes without an agent. There can be many of them, so a change shares all others with the
+//! view before it.
+
+use std::net::IpAddr;
+
+use quorate_core::NodeId;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
+
+use super::{Member, shared::host_id, steps::counted};
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default)]
+pub struct Hosts {
+    by_id: RedBlackTreeMapSync<NodeId, Member>,
+    by_ip: RedBlackTreeSetSync<(IpAddr, NodeId)>,
+    /// Number of those that have a host name instead of an IP address.
+    named: usize,
+}
+
+impl Hosts {
+    /// Sorted by ID.
+    pub fn iter(&self) -> impl Iterator<Item = &Member> {
+        counted(self.by_id.values())
+    }
+
+    pub fn get(&self, id: NodeId) -> Option<&Member> {
+        self.by_id.get(&id)
+    }
+
+    /// The one with this name. Its case does not matter.
+    pub fn by_name(&self, name: &str) -> Option<&Member> {
+        self.get(host_id(name)?)
+    }
+
+    /// The first one with this address.
+    pub fn by_ip(&self, ip: IpAddr) -> Option<&Member> {
+        let first = (ip, NodeId::from_bytes([0; 16]));
+        let (_, id) = self.by_ip.range(first..).next().filter(|(found, _)| *found == ip)?;
+        self.get(*id)
+    }
+
+    /// Whether one has an IPv6 address, or a host name.
+    pub(crate) fn has_ipv6(&self) -> bool {
+        // IPv6 addresses are sorted behind all others.
+        self.named > 0 || self.by_ip.last().is_some_and(|(ip, _)| ip.is_ipv6())
+    }
+
+    /// Adds, replaces or removes the node with this ID.
+    pub fn set(&mut self, id: NodeId, new: Option<Member>) {
+        if let Some(old) = self.by_id.get(&id) {
+            for ip in old.ips() {
+                self.by_ip.remove_mut(&(ip, id));
+            }
+            self.named -= usize::from(old.ip().is_none());
+        }
+        if let Some(new) = &new {
+            new.ips().for_each(|ip| self.by_ip.insert_mut((ip, id)));
+            self.named += usize::from(new.ip().is_none());
+        }
+        if let Some(new) = new {
+            self.by_id.insert_mut(id, new);
+        } else {
+            self.by_id.remove_mut(&id);
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! One member, or a node without an agent.
+
+use std::{net::IpAddr, sync::Arc};
+
+use quorate_core::{NodeId, Record};
+
+use crate::record::NodeRecord;
+
+/// The tag of a member with its IP address for those in other datacenters.
+pub const OUTSIDE_TAG: &str = "outside";
+/// Every node with an agent has this metadata in Consul, and programs compare it.
+const SEGMENT: (&str, &str) = ("consul-network-segment", "");
+
+/// The name of a node's IP address of one version. Members have it as a tag.
+pub const fn version_tag(is_v4: bool) -> &'static str {
+    if is_v4 { "lan_ipv4" } else { "lan_ipv6" }
+}
+
+/// The status of a member, with Serf's codes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Status {
+    /// The member is alive. It may be suspected.
+    Alive = 1,
+    /// The member is leaving the cluster.
+    Leaving = 2,
+    /// The member has left the cluster.
+    Left = 3,
+    /// The member has failed.
+    Failed = 4,
+}
+
+impl Status {
+    /// The text in the `Status` column of `members`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Alive => "alive",
+            Self::Leaving => "leaving",
+            Self::Left => "left",
+            Self::Failed => "failed",
+        }
+    }
+
+    /// Converts a code from JSON.
+    pub const fn from_code(code: u64) -> Option<Self> {
+        match code {
+            1 => Some(Self::Alive),
+            2 => Some(Self::Leaving),
+            3 => Some(Self::Left),
+            4 => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+
+/// One member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// The data that the member has published.
+    pub record: Arc<Record>,
+    /// Its current status.
+    pub status: Status,
+    /// Whether the member is suspected. Its status is still `Alive` then.
+    pub suspect: bool,
+    /// Whether this agent has reached the member since it became alive.
+    pub verified: bool,
+    /// The index at which the member was added.
+    pub create_index: u64,
+    /// The index at which the member's entry in the catalog last changed.
+    pub modify_index: u64,
+    /// The index at which the member's health last changed.
+    pub check_index: u64,
+    /// The index at which the status last changed. The health may follow later.
+    pub status_index: u64,
+    /// Whether its services count as before, although it has failed. See `pool/driver/spare.rs`.
+    pub is_spared: bool,
+    /// Whether this agent reaches the member only through other members or over TCP.
+    pub is_degraded: bool,
+    /// Who has noticed its failure.
+    pub failed_by: Option<NodeId>,
+    /// What was registered, if this is a node without an agent.
+    pub external: Option<Arc<NodeRecord>>,
+}
+
+impl Member {
+    /// A member that this agent has reached. Its indexes are 0.
+    pub const fn new(record: Arc<Record>, status: Status) -> Self {
+        Self {
+            record,
+            status,
+            suspect: false,
+            verified: true,
+            create_index: 0,
+            modify_index: 0,
+            check_index: 0,
+            status_index: 0,
+            is_spared: false,
+            is_degraded: false,
+            failed_by: None,
+            external: None,
+        }
+    }
+
+    /// Whether the member's health check passes. It does while the member is alive, even if it is
+    /// suspected.
+    pub const fn is_passing(&self) -> bool {
+        matches!(self.status, Status::Alive | Status::Leaving) || self.is_spared
+    }
+
+    /// Its IP address. `None`: it has a host name. Only a node without an agent can have one.
+    pub fn ip(&self) -> Option<IpAddr> {
+        match &self.external {
+            Some(node) => node.address.parse().ok(),
+            None => Some(self.record.addr.ip()),
+        }
+    }
+
+    /// Its IP address or host name for those in other datacenters, if that is another one.
+    pub fn outside(&self) -> Option<&str> {
+        match &self.external {
+            Some(node) => {
+                let wan = node.tagged_addresses.iter().find(|(name, _)| name == "wan");
+                wan.map(|(_, address)| address.as_str())
+            }
+            None => self.record.tags.get(OUTSIDE_TAG),
+        }
+    }
+
+    /// Its IP address of this version. `None`: it has none.
+    pub fn ip_of(&self, is_v4: bool) -> Option<IpAddr> {
+        let tag = version_tag(is_v4);
+        let given = match &self.external {
+            Some(node) => {
+                let mut all = node.tagged_addresses.iter();
+                all.find(|(name, _)| name == tag).map(|(_, address)| address.as_str())
+            }
+            None => self.record.tags.get(tag),
+        };
+        let given = given.and_then(|text| text.parse().ok());
+        given.or_else(|| self.ip()).filter(|ip| ip.is_ipv4() == is_v4)
+    }
+
+    /// All its IP addresses. They can repeat.
+    pub(super) fn ips(&self) -> impl Iterator<Item = IpAddr> {
+        [self.ip(), self.ip_of(true), self.ip_of(false)].into_iter().flatten()
+    }
+
+    /// Its metadata.
+    pub fn meta(&self) -> impl Iterator<Item = (&str, &str)> {
+        let own = self.external.is_none().then_some(SEGMENT);
+        own.into_iter().chain(self.record.meta.iter().filter(|(k, _)| *k != SEGMENT.0))
+    }
+
+    /// Its IP address or host name.
+    pub fn address(&self) -> String {
+        let external = self.external.as_ref().map(|node| node.address.clone());
+        external.unwrap_or_else(|| self.record.addr.ip().to_string())
+    }
+}

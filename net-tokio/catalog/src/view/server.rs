@@ -1,0 +1,70 @@
+//! The service `consul`, which every server offers.
+
+use std::collections::BTreeMap;
+
+use quorate_core::{
+    NodeId, Role,
+    catalog::{Body, RecordChange, RecordKey, RecordKind},
+};
+
+use super::{Member, Status};
+use crate::record::ServiceRecord;
+
+/// The version of Consul that clients should see. Some refuse to work with older ones.
+pub const CONSUL_VERSION: &str = "1.8.7";
+/// Its name and ID.
+pub const SERVER_SERVICE: &str = "consul";
+/// The Raft protocol of Consul 1.8.
+pub const RAFT_PROTOCOL: u8 = 3;
+/// Serf's memberlist protocol as of Consul 1.8: oldest, newest and current version.
+pub const SERF_PROTOCOL: (u8, u8, u8) = (1, 5, 2);
+
+/// The services that people have registered with the ID `consul`, for example with tags for a load
+/// balancer. They take the place of those that servers offer.
+#[derive(Debug, Default)]
+pub struct Replaced(BTreeMap<NodeId, Body>);
+
+impl Replaced {
+    /// Takes note of a changed record. If it was removed, its owner offers its own service again.
+    pub fn take(&mut self, changed: &mut RecordChange, owner: Option<&Member>) {
+        if changed.key.kind != RecordKind::SERVICE || changed.key.id() != SERVER_SERVICE {
+            return;
+        }
+        if let Some(body) = &changed.body {
+            self.0.insert(changed.owner, body.clone());
+        } else {
+            self.0.remove(&changed.owner);
+            changed.body = server_service(changed.owner, owner).and_then(|own| own.body);
+        }
+    }
+
+    /// What a changed member changes in the catalog. `None`: it is gone or has left.
+    pub fn offer(&self, owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
+        let own = server_service(owner, member)?;
+        let is_listed = member.is_some_and(|m| m.status != Status::Left);
+        let registered = self.0.get(&owner).filter(|_| is_listed).cloned();
+        Some(RecordChange { body: registered.or(own.body), ..own })
+    }
+}
+
+/// What a member changes in the catalog: every server offers the service `consul`. `None`: the
+/// member is gone or has left.
+pub fn server_service(owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
+    let member = member.filter(|m| m.status != Status::Left);
+    let body = member.and_then(|m| {
+        let Role::Server { port, .. } = m.record.role else { return None };
+        let (min, max, current) = SERF_PROTOCOL;
+        let meta = [
+            ("non_voter", "false".to_owned()),
+            ("raft_version", RAFT_PROTOCOL.to_string()),
+            ("serf_protocol_current", current.to_string()),
+            ("serf_protocol_max", max.to_string()),
+            ("serf_protocol_min", min.to_string()),
+            ("version", CONSUL_VERSION.to_owned()),
+        ];
+        let meta = meta.map(|(k, v)| (k.to_owned(), v)).into();
+        let name = SERVER_SERVICE.to_owned();
+        ServiceRecord { name, port, meta, ..ServiceRecord::default() }.encode().ok()
+    });
+    Some(RecordChange { owner, key: RecordKey::service(SERVER_SERVICE).ok()?, body })
+}

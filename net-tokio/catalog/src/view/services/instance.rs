@@ -1,0 +1,150 @@
+//! An instance of a service.
+
+use std::{net::IpAddr, sync::Arc};
+
+use quorate_core::{
+    NodeId,
+    catalog::{Body, RecordKey},
+};
+
+use super::Check;
+use crate::{
+    record::{CheckStatus, ServiceRecord, TaggedAddress, Weights},
+    view::{sorted::HasId, version_tag},
+};
+
+impl HasId for Instance {
+    fn id(&self) -> &str {
+        self.key.id()
+    }
+}
+
+/// The address of an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Address {
+    /// That of its node.
+    Node,
+    /// An address of its own.
+    Ip(IpAddr),
+    /// A host name. It is in the record.
+    Host,
+}
+
+/// An instance of a service.
+#[derive(Clone, Debug)]
+pub struct Instance {
+    /// The node that offers it.
+    pub node: NodeId,
+    pub(super) key: RecordKey,
+    /// The record as it is gossiped.
+    pub body: Body,
+    pub(super) checks: Box<[Arc<Check>]>,
+    /// The index at which the instance appeared.
+    pub create_index: u64,
+    /// The index at which it last changed. Its checks have their own.
+    pub modify_index: u64,
+    /// Where it is reached.
+    pub address: Address,
+    /// Its port, or 0.
+    pub port: u16,
+    pub(super) weights: (u16, u16),
+    /// Whether the record has other addresses for IPv4 or IPv6.
+    pub(super) has_versions: bool,
+    /// Whether the record has further fields, as that of a proxy does.
+    pub(super) has_extra: bool,
+    /// The worst status of its own checks.
+    pub status: CheckStatus,
+}
+
+impl Instance {
+    /// `None` if the record cannot be read. `old` is the previous version of the instance.
+    pub(super) fn new(
+        node: NodeId,
+        key: RecordKey,
+        body: Body,
+        old: Option<&Self>,
+        index: u64,
+    ) -> Option<Self> {
+        let record = ServiceRecord::decode(&body)?;
+        let short = |weight: u32| u16::try_from(weight).unwrap_or(u16::MAX);
+        let Weights { passing, warning } = record.weights;
+        let is_other = |a: &TaggedAddress| {
+            [true, false].map(version_tag).contains(&&*a.name) && a.address != record.address
+        };
+        Some(Self {
+            node,
+            key: old.map_or(key, |old| old.key.clone()),
+            body,
+            checks: old.map(|old| old.checks.clone()).unwrap_or_default(),
+            create_index: old.map_or(index, |old| old.create_index),
+            modify_index: index,
+            address: match record.address.parse().map(|ip: IpAddr| ip.to_canonical()) {
+                Ok(ip) => Address::Ip(ip),
+                Err(_) if record.address.is_empty() => Address::Node,
+                Err(_) => Address::Host,
+            },
+            port: record.port,
+            weights: (short(passing), short(warning)),
+            has_versions: record.tagged_addresses.iter().any(is_other),
+            has_extra: !record.extra.is_empty(),
+            status: old.map_or(CheckStatus::Passing, |old| old.status),
+        })
+    }
+
+    /// The key in the catalog.
+    pub const fn key(&self) -> &RecordKey {
+        &self.key
+    }
+
+    /// The ID, unique on its node.
+    pub fn id(&self) -> &str {
+        self.key.id()
+    }
+
+    /// Its own IP address, if it has one.
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        match self.address {
+            Address::Ip(ip) => Some(ip),
+            _ => None,
+        }
+    }
+
+    /// Its own IP address of this version, if one is registered beside the usual address.
+    pub fn ip_of(&self, is_v4: bool) -> Option<IpAddr> {
+        if !self.has_versions {
+            return None;
+        }
+        let all = self.record().tagged_addresses;
+        let found = all.iter().find(|a| a.name == version_tag(is_v4))?;
+        found.address.parse().ok().filter(|ip: &IpAddr| ip.is_ipv4() == is_v4)
+    }
+
+    /// All fields.
+    pub fn record(&self) -> ServiceRecord {
+        ServiceRecord::decode(&self.body).unwrap_or_default()
+    }
+
+    /// The name of its service and its tags, without reading the other fields.
+    pub(super) fn name_and_tags(&self) -> (&str, Vec<&str>) {
+        postcard::from_bytes(&self.body).unwrap_or_default()
+    }
+
+    /// The service to which clients with certificates connect here.
+    pub(super) fn offers(&self) -> Option<String> {
+        self.has_extra.then(|| self.record().offers())?
+    }
+
+    /// Its own checks, sorted by ID. Those of the node apply as well.
+    pub fn checks(&self) -> &[Arc<Check>] {
+        &self.checks
+    }
+
+    /// The share of requests that it should get with this status.
+    pub const fn weight(&self, status: CheckStatus) -> u16 {
+        match status {
+            CheckStatus::Passing => self.weights.0,
+            CheckStatus::Warning => self.weights.1,
+            CheckStatus::Critical => 0,
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! The services and checks of one node. A change costs as much as what it concerns, however many
+//! others the node has.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_core::{
+    NodeId,
+    catalog::{Body, RecordChange, RecordKey, RecordKind},
+};
+
+use super::{Check, Instance};
+use crate::{
+    record::{CheckRecord, CheckStatus},
+    topics::index_at,
+    view::sorted::Sorted,
+};
+
+/// The services of a node whose record or checks have changed. `None`: the node itself.
+pub(super) type Concerned = BTreeSet<Option<RecordKey>>;
+
+/// The services and checks of a node.
+#[derive(Clone, Debug, Default)]
+pub struct OfNode {
+    /// Its services.
+    pub instances: Sorted<Instance>,
+    /// All checks, those of its services included.
+    pub checks: Sorted<Check>,
+    /// The checks that belong to no service. They count for all services.
+    own: Sorted<Check>,
+    /// How many of those pass, warn and fail.
+    counts: [usize; 3],
+    /// Number of checks whose service does not exist.
+    orphans: usize,
+}
+
+/// The change of a check: its old state and its new one.
+type Written = [Option<Arc<Check>>; 2];
+
+impl OfNode {
+    /// The checks that belong to no service.
+    pub fn own_checks(&self) -> impl Iterator<Item = &Arc<Check>> {
+        self.own.iter()
+    }
+
+    /// The worst status of those.
+    pub const fn status(&self) -> CheckStatus {
+        match self.counts {
+            [_, 0, 0] => CheckStatus::Passing,
+            [_, _, 0] => CheckStatus::Warning,
+            _ => CheckStatus::Critical,
+        }
+    }
+
+    /// The service with this ID.
+    pub fn instance(&self, id: &str) -> Option<&Arc<Instance>> {
+        self.instances.get(id)
+    }
+
+    /// Takes changed records. `old` is a copy of the state before. Returns what they concern, and
+    /// whether a check has changed.
+    pub(super) fn write(
+        &mut self,
+        old: &Self,
+        id: NodeId,
+        changes: Vec<RecordChange>,
+        index: u64,
+    ) -> (Concerned, bool) {
+        let (mut concerned, mut written) = (Vec::new(), Vec::new());
+        for RecordChange { key, body, .. } in changes {
+            match key.kind {
+                RecordKind::SERVICE => {
+                    concerned.push(Some(key.clone()));
+                    self.write_service(id, key, body, index);
+                }
+                RecordKind::CHECK => written.extend(self.write_check(key, body, index)),
+                _ => {}
+            }
+        }
+        let checks = written.iter().flatten().flatten();
+        concerned.extend(checks.map(|check| check.service.clone()));
+        let concerned = Concerned::from_iter(concerned);
+        self.assign_checks(old, &concerned, &written);
+        (concerned, !written.is_empty())
+    }
+
+    fn write_service(&mut self, node: NodeId, key: RecordKey, body: Option<Body>, index: u64) {
+        let old = self.instances.get(key.id());
+        if body.is_some() && old.map(|old| &old.body) == body.as_ref() {
+            return;
+        }
+        let new = body.and_then(|b| Instance::new(node, key.clone(), b, old.map(|o| &**o), index));
+        self.instances.write(key.id(), new.map(Arc::new));
+    }
+
+    /// Returns the change, if there is one.
+    fn write_check(&mut self, key: RecordKey, body: Option<Body>, index: u64) -> Option<Written> {
+        let (id, old) = (key.id().to_owned(), self.checks.get(key.id()).cloned());
+        if old.as_ref().map(|old| &old.body) == body.as_ref() {
+            return None;
+        }
+        let record = body.and_then(|b| Some((CheckRecord::decode(&b)?, b)));
+        // An agent that was away learns of changes later.
+        let is_same =
+            |record: &CheckRecord| old.as_ref().is_some_and(|old| old.status == record.status);
+        let changed = |r: &CheckRecord| index_at(index, if is_same(r) { 0 } else { r.since });
+        // A new reason does not change since when the check fails.
+        let has_new_reason = |record: &CheckRecord, old: &Check| {
+            CheckRecord { output: record.output.clone(), ..old.record() } == *record
+        };
+        let new = record.map(|(record, body)| Check {
+            create_index: old.as_ref().map_or_else(|| changed(&record), |old| old.create_index),
+            modify_index: match old.as_ref().filter(|old| has_new_reason(&record, old)) {
+                Some(old) => old.modify_index,
+                None => changed(&record),
+            },
+            written: index,
+            key,
+            body,
+            // The instance's own key is the same text, but takes no more memory.
+            service: match self.instance(&record.service_id) {
+                Some(instance) => Some(instance.key.clone()),
+                None => RecordKey::service(&record.service_id).ok().filter(|k| !k.id().is_empty()),
+            },
+            status: record.status,
+        });
+        let new = new.map(Arc::new);
+        self.checks.write(&id, new.clone());
+        let is_own = |check: &&Arc<Check>| check.service.is_none();
+        let own = [&old, &new].map(|check| check.as_ref().filter(is_own));
+        if let [Some(_), _] | [_, Some(_)] = own {
+            own[0].into_iter().for_each(|old| self.counts[old.status as usize] -= 1);
+            own[1].into_iter().for_each(|new| self.counts[new.status as usize] += 1);
+            self.own.write(&id, own[1].cloned());
+        }
+        Some([old, new])
+    }
+
+    /// Gives these instances their checks.
+    fn assign_checks(&mut self, old: &Self, concerned: &Concerned, written: &[Written]) {
+        let ids = written.iter().filter_map(|[old, new]| old.as_ref().or(new.as_ref()));
+        let changed: BTreeSet<&str> = ids.map(|check| check.id()).collect();
+        let mut new: BTreeMap<&RecordKey, Vec<&Arc<Check>>> = BTreeMap::new();
+        // A check may have changed several times.
+        let is_last = |c: &&Arc<Check>| self.checks.get(c.id()).is_some_and(|l| Arc::ptr_eq(l, c));
+        for check in written.iter().filter_map(|[_, new]| new.as_ref()).filter(is_last) {
+            check.service.iter().for_each(|key| new.entry(key).or_default().push(check));
+        }
+        if written.is_empty() && old.checks.is_empty() {
+            return;
+        }
+        for key in concerned.iter().flatten() {
+            let before: Vec<&Arc<Check>> = match old.instance(key.id()) {
+                Some(instance) => instance.checks.iter().collect(),
+                None if old.orphans == 0 => Vec::new(),
+                None => old.checks.iter().filter(|c| c.service.as_ref() == Some(key)).collect(),
+            };
+            if old.instance(key.id()).is_none() {
+                self.orphans -= before.len();
+            }
+            let kept = before.iter().copied().filter(|check| !changed.contains(check.id()));
+            let mut checks: Vec<_> = kept.chain(new.remove(key).into_iter().flatten()).collect();
+            checks.sort_by(|a, b| a.id().cmp(b.id()));
+            let Some(instance) = self.instances.get(key.id()) else {
+                self.orphans += checks.len();
+                continue;
+            };
+            let same = |(a, b): (&Arc<Check>, &&Arc<Check>)| Arc::ptr_eq(a, b);
+            if checks.len() != instance.checks.len()
+                || !instance.checks.iter().zip(&checks).all(same)
+            {
+                let status = checks.iter().map(|c| c.status).max().unwrap_or(CheckStatus::Passing);
+                let checks = checks.into_iter().cloned().collect();
+                let new = Instance { checks, status, ..Instance::clone(instance) };
+                self.instances.write(key.id(), Some(Arc::new(new)));
+            }
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! All instances with the same name.
+
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+
+use quorate_core::NodeId;
+
+use super::{Address, Instance};
+use crate::view::sorted::Sorted;
+
+/// Instances, sorted by node and ID.
+pub type Instances = Sorted<Instance>;
+
+fn place(i: &Instance) -> (NodeId, &str) {
+    (i.node, i.id())
+}
+
+/// Adds an instance, or removes the one at its place (`None`).
+fn write(all: &mut Instances, instance: &Instance, new: Option<&Arc<Instance>>) {
+    all.write_at(|other| place(other).cmp(&place(instance)), new.cloned());
+}
+
+/// A service: all instances with the same name. Its case does not matter.
+#[derive(Clone, Debug, Default)]
+pub struct Service {
+    /// The name as its first instance was registered.
+    name: String,
+    instances: Instances,
+    /// Sorted by tag. Most services have few, for which a list takes less memory than a map.
+    tags: Vec<(Arc<str>, Instances)>,
+    /// Number of instances by weight.
+    weights: BTreeMap<u16, usize>,
+    /// Number of those that have an IPv6 address or a host name of their own.
+    others: usize,
+}
+
+impl Service {
+    pub(super) fn new(name: String) -> Self {
+        Self { name, ..Self::default() }
+    }
+
+    /// The name, as it was written when the service appeared.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// All instances, sorted by node and ID.
+    pub fn instances(&self) -> &Instances {
+        &self.instances
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.instances.is_empty()
+    }
+
+    /// The instances with a tag. Its case does not matter.
+    pub fn tagged(&self, tag: &str) -> Cow<'_, Instances> {
+        let mut found = self.tags.iter().filter(|(t, _)| t.eq_ignore_ascii_case(tag));
+        let mut all = found.next().map(|(_, list)| Cow::Borrowed(list)).unwrap_or_default();
+        for instance in found.flat_map(|(_, others)| others.iter()) {
+            write(all.to_mut(), instance, Some(instance));
+        }
+        all
+    }
+
+    /// The instances that have all of these tags. Their case does not matter.
+    pub fn with_tags<'t>(&self, tags: impl IntoIterator<Item = &'t str>) -> Cow<'_, Instances> {
+        let mut each = tags.into_iter().map(|tag| self.tagged(tag));
+        let first = each.next().unwrap_or(Cow::Borrowed(&self.instances));
+        each.fold(first, |a, b| {
+            let (few, many) = if a.len() <= b.len() { (a, b) } else { (b, a) };
+            let mut both = Instances::default();
+            for i in few.iter().filter(|i| many.has_at(|other| place(other).cmp(&place(i)))) {
+                write(&mut both, i, Some(i));
+            }
+            Cow::Owned(both)
+        })
+    }
+
+    /// The highest weight of an instance.
+    pub fn heaviest(&self) -> u16 {
+        self.weights.last_key_value().map_or(0, |(weight, _)| *weight)
+    }
+
+    /// Whether no instance has an IPv6 address or a host name of its own.
+    pub const fn is_ipv4(&self) -> bool {
+        self.others == 0
+    }
+
+    /// The tags of all instances, sorted.
+    pub fn tags(&self) -> impl Iterator<Item = &str> {
+        self.tags.iter().map(|(tag, _)| &**tag)
+    }
+
+    /// Adds an instance that it does not have.
+    pub(super) fn add(&mut self, instance: &Arc<Instance>) {
+        write(&mut self.instances, instance, Some(instance));
+        *self.weights.entry(heavier(instance)).or_default() += 1;
+        self.others += usize::from(!is_ipv4(instance));
+        for tag in instance.name_and_tags().1 {
+            let at = self.find(tag).unwrap_or_else(|at| {
+                self.tags.insert(at, (tag.into(), Instances::default()));
+                at
+            });
+            write(&mut self.tags[at].1, instance, Some(instance));
+        }
+    }
+
+    /// Removes an instance that it has.
+    pub(super) fn remove(&mut self, instance: &Instance) {
+        write(&mut self.instances, instance, None);
+        let weight = heavier(instance);
+        if let Some(count) = self.weights.get_mut(&weight) {
+            *count -= 1;
+            if *count == 0 {
+                self.weights.remove(&weight);
+            }
+        }
+        self.others -= usize::from(!is_ipv4(instance));
+        for tag in instance.name_and_tags().1 {
+            if let Ok(at) = self.find(tag) {
+                write(&mut self.tags[at].1, instance, None);
+                if self.tags[at].1.is_empty() {
+                    self.tags.remove(at);
+                }
+            }
+        }
+    }
+
+    fn find(&self, tag: &str) -> Result<usize, usize> {
+        self.tags.binary_search_by(|(t, _)| (**t).cmp(tag))
+    }
+}
+
+fn heavier(i: &Instance) -> u16 {
+    i.weights.0.max(i.weights.1)
+}
+
+fn is_ipv4(i: &Instance) -> bool {
+    match i.address {
+        _ if i.has_versions => false,
+        Address::Node => true,
+        Address::Ip(ip) => ip.is_ipv4(),
+        Address::Host => false,
+    }
+}

@@ -1,0 +1,316 @@
+//! Records that belong to no agent: nodes without an agent, and requests to agents.
+//!
+//! A node without an agent is registered with `catalog/register` at any agent, and so are its
+//! services and checks. A removal asks an agent to remove one of its services or checks. Until the
+//! agent has done so, which may take until its next start, all others hide it. In the same way, an
+//! agent can be asked to give a service other tags, if the service allows that.
+//!
+//! What others register on a node with an agent is temporary: the agent removes it after one to two
+//! minutes, as in Consul. If the agent has a service or check with the same ID, that one counts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    ops::Bound,
+    sync::Arc,
+};
+
+use quorate_core::{
+    Coordinate, Name, NodeId, Pairs, Record, TooLong,
+    catalog::{Body, Catalog, RecordChange, RecordKey, RecordKind, is_shared, shared_owner},
+};
+use rpds::RedBlackTreeMapSync;
+use serde::{Deserialize, Serialize};
+
+use super::{Instance, Member, OfNode, Status, View};
+use crate::record::{NodeRecord, ServiceRecord};
+
+/// A service or check, and the node that it is on.
+pub type Target = (NodeId, RecordKey);
+
+/// The key of a node without an agent. The case of its name does not matter.
+pub fn node_key(name: &str) -> Result<RecordKey, TooLong> {
+    RecordKey::new(RecordKind::NODE, &name.to_ascii_lowercase())
+}
+
+/// The ID of a node without an agent. `None`: its name is too long.
+pub fn host_id(name: &str) -> Option<NodeId> {
+    node_key(name).ok().map(|key| shared_owner(&key))
+}
+
+/// The key of the coordinate of a node without an agent.
+pub fn coordinate_key(node: &str) -> Result<RecordKey, TooLong> {
+    RecordKey::new(RecordKind::COORDINATE, &node.to_ascii_lowercase())
+}
+
+/// The content of the record of a coordinate.
+pub fn coordinate_body(c: &Coordinate) -> Result<Body, TooLong> {
+    let fields = (c.vec_ns, c.height_ns, c.adjustment_ns, c.error_ppm);
+    Body::new(postcard::to_allocvec(&fields).unwrap_or_default())
+}
+
+fn coordinate(body: &Body) -> Option<Coordinate> {
+    let (vec_ns, height_ns, adjustment_ns, error_ppm) = postcard::from_bytes(body).ok()?;
+    Some(Coordinate { vec_ns, height_ns, adjustment_ns, error_ppm })
+}
+
+/// The key of a service or check on a node without an agent.
+pub fn key_on(node: &str, key: &RecordKey) -> Result<RecordKey, TooLong> {
+    RecordKey::new(key.kind, &format!("{}\0{}", node.to_ascii_lowercase(), key.id()))
+}
+
+fn about(kind: RecordKind, (owner, key): &Target) -> Result<RecordKey, TooLong> {
+    RecordKey::new(kind, &format!("{owner}\0{}\0{}", key.kind.0, key.id()))
+}
+
+/// The key of the removal of a service or check.
+pub fn removal_key(target: &Target) -> Result<RecordKey, TooLong> {
+    about(RecordKind::REMOVAL, target)
+}
+
+/// The key of a temporary service or check on a node with an agent.
+pub fn temporary_key(target: &Target) -> Result<RecordKey, TooLong> {
+    about(RecordKind::TEMPORARY, target)
+}
+
+/// The key of a request for new tags.
+pub fn tags_key((owner, key): &Target) -> Result<RecordKey, TooLong> {
+    RecordKey::new(RecordKind::TAGS, &format!("{owner}\0{}", key.id()))
+}
+
+/// New tags for a service of an agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewTags {
+    /// The generation in which the agent had the service.
+    pub generation: u64,
+    /// The tags that it may have had. If it has others, it was registered again, and that counts.
+    pub from: Vec<Vec<String>>,
+    /// The new tags.
+    pub to: Vec<String>,
+}
+
+impl NewTags {
+    /// The service as readers should see it. `None`: as it is.
+    fn apply(&self, body: &Body) -> Option<Body> {
+        let record = ServiceRecord::decode(body)?;
+        let counts = record.enable_tag_override && self.from.contains(&record.tags);
+        let tags = counts.then(|| self.to.clone())?;
+        ServiceRecord { tags, ..record }.encode().ok()
+    }
+}
+
+/// What a shared record is about.
+enum About {
+    Node,
+    /// The coordinate of a node without an agent.
+    Coordinate(NodeId),
+    /// A service or check on a node without an agent.
+    On(Target),
+    Removal(Target),
+    Temporary(Target),
+    Tags(Target),
+}
+
+impl About {
+    /// `None` if it is of a later version.
+    fn new(key: &RecordKey) -> Option<Self> {
+        match key.kind {
+            RecordKind::NODE => Some(Self::Node),
+            RecordKind::COORDINATE => host_id(key.id()).map(Self::Coordinate),
+            RecordKind::REMOVAL | RecordKind::TEMPORARY => {
+                let (owner, rest) = key.id().split_once('\0')?;
+                let (kind, id) = rest.split_once('\0')?;
+                let target = RecordKey::new(RecordKind(kind.parse().ok()?), id).ok()?;
+                let target = (owner.parse().ok()?, target);
+                let is_removal = key.kind == RecordKind::REMOVAL;
+                Some(if is_removal { Self::Removal(target) } else { Self::Temporary(target) })
+            }
+            RecordKind::TAGS => {
+                let (owner, id) = key.id().split_once('\0')?;
+                Some(Self::Tags((owner.parse().ok()?, RecordKey::service(id).ok()?)))
+            }
+            kind @ (RecordKind::SERVICE | RecordKind::CHECK) => {
+                let (node, id) = key.id().split_once('\0')?;
+                Some(Self::On((host_id(node)?, RecordKey::new(kind, id).ok()?)))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A node without an agent, as an entry for the list of nodes.
+fn entry(id: NodeId, node: NodeRecord) -> Option<Member> {
+    let ip = node.address.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+    let meta = Pairs::new(node.meta.iter().map(|(k, v)| (k.as_str(), v.as_str()))).ok()?;
+    let name = Name::new(node.name.as_str()).ok()?;
+    let record = Record { meta, ..Record::of_client(id, name, SocketAddr::new(ip, 0)) };
+    let external = Some(Arc::new(node));
+    Some(Member { external, ..Member::new(Arc::new(record), Status::Alive) })
+}
+
+/// All shared records that concern readers.
+#[derive(Debug, Default)]
+pub struct Shared {
+    /// The nodes without an agent, and those that have got one.
+    pub nodes: BTreeMap<NodeId, Member>,
+    /// Where the nodes without an agent are.
+    pub coordinates: Located,
+    /// What agents should remove, and the generation in which they had it.
+    pub removals: Removals,
+    /// What tags agents should give their services.
+    pub tags: Tags,
+    /// What others have registered on nodes with an agent.
+    pub temporary: Temporary,
+    /// Whether anything has changed that is not saved yet.
+    pub has_news: bool,
+}
+
+/// See [`Shared::removals`].
+pub(crate) type Removals = Requests<u64>;
+/// See [`Shared::tags`].
+pub(crate) type Tags = Requests<NewTags>;
+/// See [`Shared::coordinates`].
+pub(crate) type Located = RedBlackTreeMapSync<NodeId, Coordinate>;
+/// See [`Shared::temporary`].
+pub type Temporary = Requests<Body>;
+/// What concerns services and checks of agents. There can be many, so a change shares the others.
+pub(crate) type Requests<T> = RedBlackTreeMapSync<Target, T>;
+
+/// What a change of shared records was about.
+#[derive(Clone, Debug, Default)]
+pub struct News {
+    /// The nodes that have changed, with or without an agent.
+    pub nodes: BTreeSet<NodeId>,
+    /// Whether requests to agents have changed.
+    pub requests: bool,
+    /// Whether a node without an agent has another coordinate.
+    pub coordinates: bool,
+}
+
+impl Shared {
+    /// A service or check of an agent, as readers should see it.
+    fn as_seen(&self, target: &Target, body: Option<Body>) -> Option<Body> {
+        let Some(body) = body.filter(|_| !self.removals.contains_key(target)) else {
+            return self.temporary.get(target).cloned();
+        };
+        let other = self.tags.get(target).and_then(|tags| tags.apply(&body));
+        Some(other.unwrap_or(body))
+    }
+
+    /// Takes changed records, and returns those of services and checks as readers should see them.
+    pub fn take(
+        &mut self,
+        changes: Vec<RecordChange>,
+        catalog: &Catalog,
+    ) -> (Vec<RecordChange>, News) {
+        let (mut seen, mut news) = (Vec::with_capacity(changes.len()), News::default());
+        let (mut asked, mut replaced) = (BTreeSet::new(), BTreeSet::new());
+        for change in changes {
+            let RecordChange { owner, key, body } = change;
+            if !is_shared(owner) {
+                let target = (owner, key);
+                news.requests |= body.is_some() && self.temporary.contains_key(&target);
+                let body = self.as_seen(&target, body);
+                seen.push(RecordChange { owner, key: target.1, body });
+                continue;
+            }
+            self.has_news = true;
+            match About::new(&key) {
+                Some(About::Node) => {
+                    news.nodes.insert(owner);
+                    let node = body.and_then(|b| entry(owner, NodeRecord::decode(&b)?));
+                    match node {
+                        Some(node) => drop(self.nodes.insert(owner, node)),
+                        None => drop(self.nodes.remove(&owner)),
+                    }
+                }
+                Some(About::Coordinate(node)) => {
+                    news.coordinates = true;
+                    match body.as_ref().and_then(coordinate) {
+                        Some(new) => self.coordinates.insert_mut(node, new),
+                        None => drop(self.coordinates.remove_mut(&node)),
+                    }
+                }
+                Some(About::On((owner, key))) => seen.push(RecordChange { owner, key, body }),
+                Some(About::Removal(target)) => {
+                    let generation = body.map(|b| postcard::from_bytes(&b).unwrap_or(0));
+                    set(&mut self.removals, &target, generation);
+                    asked.insert(target);
+                }
+                Some(About::Temporary(target)) => {
+                    set(&mut self.temporary, &target, body);
+                    replaced.insert(target);
+                }
+                Some(About::Tags(target)) => {
+                    let tags = body.and_then(|b| postcard::from_bytes(&b).ok());
+                    set(&mut self.tags, &target, tags);
+                    asked.insert(target);
+                }
+                None => {}
+            }
+        }
+        news.requests |= !asked.is_empty();
+        for target in asked.into_iter().chain(replaced) {
+            let body = self.as_seen(&target, catalog.get(target.0, &target.1).cloned());
+            seen.push(RecordChange { owner: target.0, key: target.1, body });
+        }
+        (seen, news)
+    }
+}
+
+fn set<T>(all: &mut Requests<T>, target: &Target, new: Option<T>) {
+    match new {
+        Some(new) => all.insert_mut(target.clone(), new),
+        None => drop(all.remove_mut(target)),
+    }
+}
+
+/// What concerns the services and checks of an agent. `None`: of all agents.
+pub fn of_agent<T>(
+    all: &Requests<T>,
+    agent: Option<NodeId>,
+) -> impl Iterator<Item = (&Target, &T)> {
+    // No key comes before that of a service without an ID.
+    let first = agent.and_then(|agent| Some((agent, RecordKey::service("").ok()?)));
+    let start = first.map_or(Bound::Unbounded, Bound::Included);
+    let found = all.range((start, Bound::Unbounded));
+    found.take_while(move |((owner, _), _)| agent.is_none_or(|agent| agent == *owner))
+}
+
+/// The record that asks an agent to give one of its services other tags.
+pub fn ask_for_tags(
+    view: &View,
+    agent: &Member,
+    service: &Instance,
+    to: Vec<String>,
+) -> Result<(RecordKey, Body), TooLong> {
+    let target = (agent.record.id, service.key().clone());
+    let now = service.record().tags;
+    // If an earlier request is in effect, the agent may not have obeyed it yet.
+    let earlier = view.tags.get(&target).filter(|earlier| earlier.to == now);
+    let mut from = earlier.map(|earlier| earlier.from.clone()).unwrap_or_default();
+    if !from.contains(&now) {
+        from.push(now);
+    }
+    let tags = NewTags { generation: agent.record.version.generation, from, to };
+    let body = Body::new(postcard::to_allocvec(&tags).unwrap_or_default())?;
+    Ok((tags_key(&target)?, body))
+}
+
+/// The record that asks an agent to remove one of its services or checks. `None`: its key would be
+/// too long, so such a service does not exist.
+pub fn ask_to_remove(agent: &Member, key: RecordKey) -> Option<(RecordKey, Body)> {
+    let generation = agent.record.version.generation;
+    let body = Body::new(postcard::to_allocvec(&generation).unwrap_or_default());
+    removal_key(&(agent.record.id, key)).ok().zip(body.ok())
+}
+
+/// The services and checks of a node.
+pub fn keys_of(view: &View, node: NodeId) -> Vec<RecordKey> {
+    let node = view.services.of_node(node).into_iter();
+    let keys = |n: &OfNode| {
+        let checks = n.checks.iter().map(|c| c.key().clone());
+        n.instances.iter().map(|i| i.key().clone()).chain(checks).collect::<Vec<_>>()
+    };
+    node.flat_map(keys).collect()
+}

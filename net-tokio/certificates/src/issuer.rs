@@ -1,0 +1,192 @@
+//! Issues certificates.
+//!
+//! An authority signs when all agents know it: one lifetime of a certificate after it came into the
+//! log. So another one can take its place without an outage.
+
+use std::time::Duration;
+
+use quorate_host::clock;
+use rcgen::SubjectPublicKeyInfo;
+use serde::{Deserialize, Serialize};
+
+use crate::{names::is_reserved, tls::Authority};
+
+/// How a server issues certificates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IssuerSettings {
+    /// Lifetime of a certificate (`connect.ca_config.leaf_cert_ttl`).
+    pub lifetime: Duration,
+    /// Lifetime of an authority (`connect.ca_config.root_cert_ttl`).
+    pub authority_lifetime: Duration,
+    /// The operator's own authority (`connect.ca_config.root_cert` and `private_key`).
+    pub authority: Option<Authority>,
+}
+
+impl Default for IssuerSettings {
+    /// Three days and ten years, as in Consul.
+    fn default() -> Self {
+        let day = Duration::from_secs(86_400);
+        Self { lifetime: 3 * day, authority_lifetime: 3650 * day, authority: None }
+    }
+}
+
+/// Signs certificates on a server.
+#[derive(Debug)]
+pub struct Issuer {
+    /// What the operator has set.
+    pub settings: IssuerSettings,
+    /// The datacenter and the domain, such as `dc1.consul`.
+    pub domain: String,
+    /// The DNS domains of the cluster, such as `consul`.
+    pub zones: Vec<String>,
+    /// Whether servers get certificates, too. If this one has its own, so should the others.
+    pub serves_servers: bool,
+}
+
+/// An agent's request for a certificate. Without a key, only for those of the authorities.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Application {
+    /// The public key, as in a certificate (DER).
+    pub key: Vec<u8>,
+    /// The names and addresses of the agent.
+    pub names: Vec<String>,
+    /// Whether it is a server.
+    pub is_server: bool,
+}
+
+impl Application {
+    /// Asks for the certificates of the authorities only.
+    pub const fn for_authorities() -> Self {
+        Self { key: Vec::new(), names: Vec::new(), is_server: false }
+    }
+
+    /// Whether it asks for the certificates of the authorities only.
+    pub const fn is_for_authorities(&self) -> bool {
+        self.key.is_empty()
+    }
+}
+
+/// An authority, and when it came into the log.
+pub type Known = (u64, Authority);
+
+/// The time in seconds since 1970.
+pub fn now() -> u64 {
+    clock::since_epoch().as_secs()
+}
+
+impl Issuer {
+    /// Whether an authority has to be added to these, which are valid.
+    ///
+    /// # Errors
+    /// That of the operator is not valid, and there is no other one.
+    pub fn needs_another(&self, known: &[Known]) -> Result<bool, String> {
+        let Some(own) = &self.settings.authority else {
+            return Ok(known.last().is_none_or(|(_, newest)| newest.is_old(now())));
+        };
+        let is_valid = own.is_valid(now());
+        if !is_valid && known.is_empty() {
+            return Err("the authority in connect.ca_config has expired, or is not valid yet; \
+                        replace it, or correct the clock of this host"
+                .into());
+        }
+        Ok(is_valid && known.iter().all(|(_, a)| a.certificate() != own.certificate()))
+    }
+
+    /// Signs a certificate. Those of all authorities follow it.
+    pub fn sign(&self, known: &[Known], application: &Application) -> Result<String, rcgen::Error> {
+        let is_known_to_all =
+            |(since, _): &&Known| since + self.settings.lifetime.as_secs() <= now();
+        let signer = known.iter().rfind(is_known_to_all).or_else(|| known.first());
+        let (_, signer) = signer.ok_or(rcgen::Error::CouldNotParseCertificate)?;
+        let kind = if application.is_server { "server" } else { "client" };
+        let name = format!("{kind}.{}", self.domain);
+        let is_free = |name: &&String| !is_reserved(name, &self.zones, application.is_server);
+        let given = application.names.iter().filter(is_free);
+        let mut names: Vec<String> = vec![name.clone()];
+        names.extend(given.cloned());
+        let key = SubjectPublicKeyInfo::from_der(&application.key)?;
+        let mut pem = signer.sign(&key, names, &name, self.settings.lifetime)?;
+        known.iter().for_each(|(_, authority)| pem.push_str(authority.certificate()));
+        Ok(pem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::PublicKeyData as _;
+
+    use super::*;
+    use crate::tls::{check_signed, new_key};
+
+    fn application(names: &[&str], is_server: bool) -> Application {
+        let key = new_key().unwrap().subject_public_key_info();
+        Application { key, names: names.iter().map(|n| (*n).to_owned()).collect(), is_server }
+    }
+
+    /// The first certificate, and all authorities.
+    fn parts(signed: &str) -> (&str, &str) {
+        const END: &str = "-----END CERTIFICATE-----\n";
+        signed.split_at(signed.find(END).unwrap() + END.len())
+    }
+
+    #[test]
+    fn an_authority_signs_when_all_agents_know_it() {
+        let settings = IssuerSettings::default();
+        let life = settings.lifetime.as_secs();
+        let issuer =
+            Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true };
+        let make =
+            |age| (now() - age, Authority::create("dc1.consul", Duration::from_secs(900)).unwrap());
+        let (old, new) = (make(life + 5), make(life - 5));
+        let signer = |known: &[Known]| {
+            let signed = issuer.sign(known, &application(&["a"], false)).unwrap();
+            let (own, all) = parts(&signed);
+            assert_eq!(all.matches("BEGIN").count(), known.len());
+            let is_from = |(_, a): &Known| check_signed(a.certificate(), own).is_ok();
+            known.iter().position(is_from)
+        };
+        assert_eq!(signer(&[old.clone(), new.clone()]), Some(0));
+        assert_eq!(signer(&[old, make(life)]), Some(1));
+        // There is no other one.
+        assert_eq!(signer(&[new]), Some(0));
+        assert!(issuer.sign(&[], &application(&[], false)).is_err());
+    }
+
+    #[test]
+    fn an_authority_that_has_expired_is_not_added_again() {
+        let make = |life| Authority::create("dc1.consul", Duration::from_secs(life)).unwrap();
+        let needs = |own: &Authority, known: &[Known]| {
+            let settings =
+                IssuerSettings { authority: Some(own.clone()), ..IssuerSettings::default() };
+            Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true }
+                .needs_another(known)
+        };
+        let (expired, valid) = (make(0), make(900));
+        assert!(
+            needs(&expired, &[])
+                .unwrap_err()
+                .contains("has expired, or is not valid yet; replace it")
+        );
+        assert_eq!(needs(&expired, &[(0, valid.clone())]), Ok(false));
+        assert_eq!(needs(&valid, &[]), Ok(true));
+        assert_eq!(needs(&valid, &[(0, valid.clone())]), Ok(false));
+    }
+
+    #[test]
+    fn only_servers_get_the_names_of_servers() {
+        let issuer = Issuer {
+            settings: IssuerSettings::default(),
+            domain: "dc1.consul".into(),
+            zones: vec!["consul".into()],
+            serves_servers: true,
+        };
+        let known = [(0, Authority::create("dc1.consul", Duration::from_secs(900)).unwrap())];
+        let wanted = ["localhost", "127.0.0.1", "web-1", "SERVER.dc1.consul", "*.dc1.consul"];
+        let wanted = [&wanted[..], &["db.service.consul"]].concat();
+        for (is_server, name) in [(false, "client.dc1.consul"), (true, "server.dc1.consul")] {
+            let signed = issuer.sign(&known, &application(&wanted, is_server)).unwrap();
+            let names = crate::tls::names_in(parts(&signed).0);
+            assert_eq!(names, [name, "localhost", "127.0.0.1", "web-1"]);
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Certificates of this agent, and those that it issues.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - [`renewal`] keeps the certificate of this agent new.
+//! - `service` signs certificates for services.
+//! - [`issuer`] signs certificates for agents.
+//! - [`names`] says which names agents cannot have.
+//! - [`tls`] has the certificates for HTTPS and the server port.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+#![forbid(unsafe_code)]
+
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
+pub mod issuer;
+pub mod names;
+pub mod renewal;
+pub mod service;
+pub mod tls;

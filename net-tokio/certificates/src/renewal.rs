@@ -1,0 +1,140 @@
+//! Certificates that renew themselves (`auto_encrypt`). The agent keeps what the cluster has issued
+//! in its data directory, and asks for the next certificate after a third of its life.
+
+use std::{path::PathBuf, time::Duration};
+
+use quorate_base::persist::{checksum::Checksum, read_file, replace_file};
+use quorate_host::thread::spawn_blocking;
+use rcgen::PublicKeyData as _;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    issuer::{Application, IssuerSettings},
+    tls::{ISSUED, is_due, names_in, new_key, reread},
+};
+
+/// Time between two looks.
+const LOOK: Duration = Duration::from_secs(1);
+/// After many failures, the time between two looks is this number of times longer.
+const MAX_PAUSE: u32 = 30;
+/// Number of failures before the log says why. An agent that starts knows no server yet.
+const PATIENCE: u32 = 5;
+/// Shortest time between two renewals because a server has an unknown CA.
+const UNKNOWN_CA_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum size of the file in bytes.
+const MAX_BYTES: usize = 4 << 20;
+
+/// Certificates that the cluster issues (`auto_encrypt`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AutoEncrypt {
+    /// More names and addresses for the certificate (`dns_san`, `ip_san`).
+    pub names: Vec<String>,
+    /// How a server issues them. `None`: it does not.
+    pub issuer: Option<IssuerSettings>,
+}
+
+/// Keeps the certificate of an agent new.
+pub struct Renewal<N, A> {
+    /// The data directory.
+    dir: PathBuf,
+    /// Whether the operator has given this agent a certificate. It only needs the authorities then.
+    has_own: bool,
+    is_server: bool,
+    /// The names and addresses of the agent.
+    names: N,
+    /// Asks the cluster.
+    apply: A,
+    /// What is in the file, without its checksum. Empty: it has to be replaced.
+    saved: String,
+    /// Whether the log has said that the file is damaged.
+    is_damaged: bool,
+    /// The names for which this process has asked last. The cluster may leave some out.
+    asked: Vec<String>,
+}
+
+impl<N, A, F> Renewal<N, A>
+where
+    N: Fn() -> Vec<String>,
+    A: Fn(Application) -> F,
+    F: Future<Output = Result<String, String>>,
+{
+    /// `names` has the names and addresses of the agent. `apply` returns what the cluster issues,
+    /// in PEM. For an application without a key, these are the authorities that this agent knows as
+    /// a server.
+    pub fn new(dir: PathBuf, has_own: bool, is_server: bool, names: N, apply: A) -> Self {
+        let (saved, asked) = Default::default();
+        Self { dir, has_own, is_server, names, apply, saved, is_damaged: false, asked }
+    }
+
+    /// Never returns. `meets_unknown_ca` says whether a server has a certificate from a CA that
+    /// this agent does not know, as it does after all servers were replaced.
+    pub async fn run(mut self, meets_unknown_ca: impl Fn() -> bool) {
+        let (mut failures, mut next) = (0, Instant::now());
+        loop {
+            self.load().await;
+            if Instant::now() >= next && !self.has_own && meets_unknown_ca() {
+                next = Instant::now() + UNKNOWN_CA_INTERVAL;
+                self.saved.clear();
+            }
+            match self.renew().await {
+                Ok(()) => failures = 0,
+                Err(why) => {
+                    failures += 1;
+                    if failures == PATIENCE {
+                        tracing::warn!("no certificate from the cluster: {why}");
+                    }
+                }
+            }
+            sleep(LOOK * failures.clamp(1, MAX_PAUSE)).await;
+        }
+    }
+
+    /// Reads the file, because it may be damaged or removed while the agent runs. One without a
+    /// checksum stays in use until it is replaced.
+    async fn load(&mut self) {
+        let path = self.dir.join(ISSUED);
+        let read = spawn_blocking(move || read_file(&path, MAX_BYTES).ok().flatten()).await;
+        let bytes = read.ok().flatten().unwrap_or_default();
+        let content = Checksum::LINE.verify(&bytes);
+        if let Some(e) = content.err().filter(|_| !self.is_damaged) {
+            let path = self.dir.join(ISSUED);
+            tracing::warn!("certificates not read: {}: {e} (getting new ones)", path.display());
+        }
+        self.is_damaged = content.is_err();
+        self.saved = String::from_utf8_lossy(content.ok().flatten().unwrap_or_default()).into();
+    }
+
+    async fn renew(&mut self) -> Result<(), String> {
+        let authorities = (self.apply)(Application::for_authorities()).await?;
+        let is_outdated = !self.saved.ends_with(&authorities);
+        if self.has_own {
+            return if is_outdated { self.save(authorities).await } else { Ok(()) };
+        }
+        let names = (self.names)();
+        let known_names = names_in(&self.saved);
+        let has_all = self.asked == names || names.iter().all(|name| known_names.contains(name));
+        if !is_outdated && has_all && !is_due(&self.saved) {
+            return Ok(());
+        }
+        let key = new_key().map_err(|e| e.to_string())?;
+        let application = Application {
+            key: key.subject_public_key_info(),
+            names: names.clone(),
+            is_server: self.is_server,
+        };
+        let signed = (self.apply)(application).await?;
+        self.save(key.serialize_pem() + &signed).await?;
+        self.asked = names;
+        Ok(())
+    }
+
+    async fn save(&self, text: String) -> Result<(), String> {
+        let (dir, checksum) = (self.dir.clone(), Checksum::LINE.of(text.as_bytes()));
+        let bytes = (text + &checksum).into_bytes();
+        let write = move || replace_file(&dir, ISSUED, &bytes, true);
+        let written = spawn_blocking(write).await.map_err(|e| e.to_string())?;
+        written.map_err(|e| e.to_string())?;
+        reread();
+        Ok(())
+    }
+}

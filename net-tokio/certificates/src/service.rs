@@ -1,0 +1,281 @@
+//! Certificates for services, and the authority that signs them.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use quorate_host::clock;
+use rcgen::{
+    CertificateParams, CustomExtension, Error, ExtendedKeyUsagePurpose, PublicKeyData as _,
+    SanType, SerialNumber,
+};
+use store::authority::{Leaf, Made, Order, Root, acme_life};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use x509_parser::{
+    certificate::X509Certificate, oid_registry::OID_X509_EXT_NAME_CONSTRAINTS, x509::X509Version,
+};
+
+use crate::tls::{
+    CaSigner, EARLY, check_signed, for_agent, for_authority, is_same_ca, is_valid_now, new_key,
+    pem,
+    signer::{is_self_issued, key_id, parse},
+};
+
+const fn life(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+/// The name of a service in its certificate, as in Consul.
+pub fn uri(trust_domain: &str, datacenter: &str, service: &str) -> String {
+    format!("spiffe://{trust_domain}/ns/default/dc/{datacenter}/svc/{service}")
+}
+
+/// Does what the leader of the store wants. `domain`: that of DNS names.
+///
+/// # Errors
+/// The operator's certificate and key cannot sign, or the public key is none.
+pub fn make(order: Order, domain: &str) -> Result<Made, String> {
+    let root = if order.replaces { Some(new_root(&order, domain)?) } else { None };
+    let signer = root.as_ref().or(order.current.as_ref()).ok_or("there is no authority")?;
+    let certificate = match &order.leaf {
+        Some(leaf) => sign(signer, leaf, &order, domain)?,
+        None => String::new(),
+    };
+    Ok(Made { root, certificate, order })
+}
+
+fn new_root(order: &Order, domain: &str) -> Result<Root, String> {
+    let given = &order.given;
+    let trust_domain = match &order.current {
+        Some(current) => current.domain.clone(),
+        None => format!("{}.consul", order.id),
+    };
+    let (certificate, key) = match given.0.as_str() {
+        "" => {
+            create(&order.id, &trust_domain, life(order.lifetimes.0)).map_err(|e| e.to_string())?
+        }
+        _ => given.clone(),
+    };
+    let signer = CaSigner::from_pem(&certificate, &key)?;
+    check(&signer, domain)?;
+    // Without it, those who only know the old one accept the new one a moment later.
+    let cross = order.current.as_ref().and_then(|old| cross(old, &signer).ok());
+    let (cross, (certificate, key)) = (cross.unwrap_or_default(), signer.to_pem());
+    Ok(Root {
+        id: order.id.clone(),
+        domain: trust_domain,
+        certificate,
+        key,
+        cross,
+        ..Root::default()
+    })
+}
+
+/// A certificate and its key.
+fn create(id: &str, trust_domain: &str, life: Duration) -> Result<(String, String), Error> {
+    let key = new_key()?;
+    // No two authorities may have the same name.
+    let mut params = for_authority(&format!("Quorate Service CA {id}"), life)?;
+    params.subject_alt_names.push(SanType::URI(format!("spiffe://{trust_domain}").try_into()?));
+    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+}
+
+/// Fails if clients would refuse what a CA signs. `domain`: that of DNS names.
+fn check(signer: &CaSigner, domain: &str) -> Result<(), String> {
+    for der in signer.chain() {
+        let ca = parse(der)?;
+        let may_sign = (ca.is_ca() || ca.version() == X509Version::V1)
+            && ca.key_usage().is_ok_and(|usage| usage.is_none_or(|u| u.value.key_cert_sign()));
+        let (name, valid) = (ca.subject(), ca.validity());
+        if !may_sign {
+            return Err(format!(
+                "the certificate of \"{name}\" is not that of a CA; it needs CA:TRUE in \
+                 basicConstraints, and keyCertSign if it has keyUsage"
+            ));
+        }
+        if !is_valid_now(valid) {
+            return Err(format!(
+                "the CA \"{name}\" is only valid from {} to {}; use one that is valid now",
+                valid.not_before, valid.not_after
+            ));
+        }
+    }
+    let name = format!("web.service.{domain}");
+    let params = for_agent(vec![name.clone()], &name, EARLY).map_err(|e| e.to_string())?;
+    let key = new_key().map_err(|e| e.to_string())?.subject_public_key_info();
+    check_signed(&pem::bundle(&signer.chain()[..1]), &signer.sign(&params, &key)?).map_err(|e| {
+        format!("the CA cannot sign for names such as {name}; check its name constraints: {e}")
+    })
+}
+
+/// The cross-certificate: the old CA signs the top of the new CA's chain. So there is one chain
+/// without branches for all clients, whichever of the CAs they trust. Empty: both chains meet.
+fn cross(old: &Root, new: &CaSigner) -> Result<String, String> {
+    let old = CaSigner::from_pem(&old.certificate, &old.key)?;
+    let is_shared = |der: &CertificateDer<'_>| old.chain().iter().any(|o| is_same_ca(o, der));
+    let Some(top) = new.chain().last().filter(|_| !new.chain().iter().any(is_shared)) else {
+        return Ok(String::new());
+    };
+    let top = parse(top)?;
+    let mut params = for_authority("", Duration::ZERO).map_err(|e| e.to_string())?;
+    params.not_after = expiry(&top).min(end_of(&old)?).into();
+    params.use_authority_key_identifier_extension = true;
+    params.key_identifier_method = key_id(&top);
+    if let Ok(Some(limits)) = top.get_extension_unique(&OID_X509_EXT_NAME_CONSTRAINTS) {
+        let mut copy = CustomExtension::from_oid_content(&[2, 5, 29, 30], limits.value.to_vec());
+        copy.set_criticality(limits.critical);
+        params.custom_extensions.push(copy);
+    }
+    old.sign_as(&params, top.public_key().raw, Some(top.subject().as_raw()))
+}
+
+fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
+    let seconds = certificate.validity().not_after.timestamp();
+    UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0))
+}
+
+/// When the first certificate in the chain of a CA expires.
+fn end_of(signer: &CaSigner) -> Result<SystemTime, String> {
+    let ends = signer.chain().iter().filter_map(|der| parse(der).ok()).map(|ca| expiry(&ca));
+    let expired = "the CA has expired; set another one with 'quorate connect ca set-config'";
+    ends.min().filter(|end| *end > clock::now()).ok_or_else(|| expired.into())
+}
+
+/// What a service sends behind its certificate: intermediate CAs, and the cross-certificate.
+fn intermediates(root: &Root, signer: &CaSigner) -> Vec<CertificateDer<'static>> {
+    let is_intermediate = |der: &&CertificateDer<'_>| parse(der).is_ok_and(|c| !is_self_issued(&c));
+    let mut chain: Vec<_> = signer.chain().iter().filter(is_intermediate).cloned().collect();
+    for cross in pem::certificates(&root.cross).unwrap_or_default() {
+        if parse(&cross).is_ok_and(|cross| is_valid_now(cross.validity())) {
+            // Of two certificates for one CA, OpenSSL only tries the first.
+            let at = chain.iter().position(|der| is_same_ca(der, &cross));
+            chain.insert(at.unwrap_or(chain.len()), cross);
+        }
+    }
+    chain
+}
+
+/// The certificate of a service, followed by its chain.
+fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String, String> {
+    let signer = CaSigner::from_pem(&root.certificate, &root.key)?;
+    let (now, mut chain) = (clock::now(), intermediates(root, &signer));
+    let is_acme = !leaf.names.is_empty();
+    let wanted = life(if is_acme { acme_life(order.lifetimes.1) } else { order.lifetimes.1 });
+    let life = wanted.min(end_of(&signer)?.duration_since(now).unwrap_or_default());
+    let params = match is_acme {
+        true => for_acme(leaf, order, life),
+        false => for_service(root, &leaf.service, order, domain),
+    };
+    let mut params = params.map_err(|e| e.to_string())?;
+    // Clients would renew a certificate at once if most of its time were over.
+    params.not_before = (now - EARLY.min(life / 4)).into();
+    params.not_after = (now + life).into();
+    if is_acme && chain.is_empty() {
+        // certbot refuses a certificate without a chain.
+        chain = signer.chain().to_vec();
+    }
+    Ok(signer.sign(&params, &leaf.key)? + &pem::bundle(&chain))
+}
+
+fn for_service(
+    root: &Root,
+    service: &str,
+    order: &Order,
+    domain: &str,
+) -> Result<CertificateParams, Error> {
+    let is_host = |name: &str| {
+        let is_good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        (1..64).contains(&name.len()) && name.chars().all(is_good)
+    };
+    let datacenter = &order.datacenter;
+    let names = match is_host(service) {
+        true => vec![
+            format!("{service}.service.{domain}"),
+            format!("{service}.service.{datacenter}.{domain}"),
+            format!("{service}.virtual.{domain}"),
+            format!("{service}.connect.{domain}"),
+        ],
+        // Without a DNS name, OpenSSL takes the common name for one, such as `db.service.consul`.
+        false if store::names::canonical(service).contains(&format!(".{domain}")) => {
+            vec![format!("service.{domain}")]
+        }
+        false => Vec::new(),
+    };
+    let common: String = service.chars().take(64).collect();
+    let mut params = for_agent(names, &common, Duration::ZERO)?;
+    let uri = uri(&root.domain, datacenter, service);
+    params.subject_alt_names.insert(0, SanType::URI(uri.try_into()?));
+    Ok(params)
+}
+
+/// The first byte of the serial number of certificates that tell their life in it.
+const TELLING: u8 = 0x51;
+
+/// What the certificate of an ACME client says.
+fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificateParams, Error> {
+    let common: String = leaf.service.chars().take(64).collect();
+    let mut params = for_agent(leaf.names.clone(), &common, life)?;
+    // With more, it would open ports whose clients need a certificate.
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let begin = clock::since_epoch().as_secs();
+    let random = order.id.as_bytes().iter().copied().filter(u8::is_ascii_hexdigit).take(7);
+    let mut serial = vec![TELLING];
+    serial.extend(begin.to_be_bytes().into_iter().skip(3));
+    serial.extend(u32::try_from(life.as_secs()).unwrap_or(u32::MAX).to_be_bytes());
+    serial.extend(random);
+    params.serial_number = Some(SerialNumber::from_slice(&serial));
+    Ok(params)
+}
+
+/// When a certificate with this serial number began, and how long it lives, in seconds.
+pub fn begin_and_life(serial: &[u8]) -> Option<(u64, u64)> {
+    let (&TELLING, rest) = serial.split_first()? else { return None };
+    let number = |bytes: &[u8]| bytes.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
+    Some((number(rest.get(..5)?), number(rest.get(5..9)?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How long a new certificate over ACME is valid before now and after it, in seconds.
+    fn validity(lifetimes: (u64, u64)) -> (i64, i64) {
+        let leaf = Leaf {
+            service: "web".into(),
+            key: new_key().unwrap().subject_public_key_info(),
+            names: vec!["web.service.consul".into()],
+        };
+        let order = Order {
+            datacenter: "dc1".into(),
+            current: None,
+            replaces: true,
+            given: Default::default(),
+            id: "11111111-2222-3333-4444-555555555555".into(),
+            lifetimes,
+            leaf: Some(leaf),
+        };
+        let made = make(order, "consul").unwrap();
+        let chain = pem::certificates(&made.certificate).unwrap();
+        let parsed = parse(&chain[0]).unwrap();
+        let (begin, life) = begin_and_life(parsed.raw_serial()).unwrap();
+        let now = i64::try_from(begin).unwrap();
+        let validity = parsed.validity();
+        assert!(validity.not_after.timestamp().abs_diff(now).abs_diff(life) < 3, "{life}");
+        (now - validity.not_before.timestamp(), validity.not_after.timestamp() - now)
+    }
+
+    /// Clients such as Caddy ask for the next certificate when two thirds of this time are over.
+    #[test]
+    fn a_certificate_is_not_old_when_it_is_new() {
+        for (leaf_life, early, life) in [(60_000, 35, 140), (259_200_000, 3600, 604_800)] {
+            let (before, after) = validity((1_000_000_000_000, leaf_life));
+            assert!((before - early).abs() < 3, "{leaf_life}: {before}");
+            assert!((after - life).abs() < 3, "{leaf_life}: {after}");
+        }
+    }
+
+    /// The renewal window follows from the lifetime in the serial number.
+    #[test]
+    fn a_certificate_and_its_renewal_window_end_with_the_ca() {
+        let (_, after) = validity((86_400_000, 259_200_000));
+        assert!(after <= 86_400, "{after}");
+    }
+}

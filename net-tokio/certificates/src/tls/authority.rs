@@ -1,0 +1,212 @@
+//! Makes authorities, and certificates that they have signed.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorate_host::clock;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData,
+};
+use sha2::{Digest, Sha256};
+
+use super::{
+    CaSigner, TlsError, check_signed, files::validity, host::unix_time, pem, signer::parse,
+};
+
+/// Validity begins this much earlier: the clocks of other hosts may be slow.
+pub const EARLY: Duration = Duration::from_secs(60 * 60);
+
+/// Makes a key of the kind that Consul uses.
+///
+/// # Errors
+/// There are no random numbers.
+pub fn new_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
+fn params(names: Vec<String>, name: &str, life: Duration) -> Result<CertificateParams, Error> {
+    let mut params = CertificateParams::new(names)?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    let now = clock::now();
+    params.not_before = (now - EARLY).into();
+    params.not_after = (now + life).into();
+    Ok(params)
+}
+
+/// What the certificate of an authority with this name says.
+///
+/// # Errors
+/// None with the names that there are.
+pub fn for_authority(name: &str, life: Duration) -> Result<CertificateParams, Error> {
+    let mut params = params(Vec::new(), name, life)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![
+        KeyUsagePurpose::DigitalSignature,
+        KeyUsagePurpose::KeyCertSign,
+        KeyUsagePurpose::CrlSign,
+    ];
+    Ok(params)
+}
+
+/// What the certificate of an agent says. `names`: its host names and addresses.
+///
+/// # Errors
+/// A name has characters that certificates cannot have.
+pub fn for_agent(
+    names: Vec<String>,
+    name: &str,
+    life: Duration,
+) -> Result<CertificateParams, Error> {
+    let mut params = params(names, name, life)?;
+    params.use_authority_key_identifier_extension = true;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    Ok(params)
+}
+
+/// An authority with its key. Both are in PEM.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Authority {
+    certificate: String,
+    key: String,
+    begin: u64,
+    end: u64,
+}
+
+impl std::fmt::Debug for Authority {
+    /// Without the key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Authority").field(&self.certificate).finish()
+    }
+}
+
+impl Authority {
+    /// Makes one for this domain that lives for this time.
+    pub fn create(domain: &str, life: Duration) -> Result<Self, Error> {
+        let key = new_key()?;
+        let id = clock::since_epoch().as_secs();
+        // No two authorities may have the same name.
+        let name = format!("Quorate Agent CA {id} {domain}");
+        let made = for_authority(&name, life)?.self_signed(&key)?;
+        let pem = format!("{}{}", key.serialize_pem(), made.pem());
+        Self::from_pem(&pem).ok_or(Error::CouldNotParseCertificate)
+    }
+
+    /// An authority of the operator.
+    ///
+    /// # Errors
+    /// [`TlsError::Authority`]: it cannot sign for agents.
+    pub fn new(certificate: &str, key: &KeyPair) -> Result<Self, TlsError> {
+        Self::read(certificate, &key.serialize_pem())
+    }
+
+    /// The same with a private key in PEM.
+    ///
+    /// # Errors
+    /// [`TlsError::Authority`]: it cannot sign for agents.
+    pub fn read(certificate: &str, key: &str) -> Result<Self, TlsError> {
+        let wrong = |e: &dyn std::fmt::Display| TlsError::Authority(e.to_string());
+        let (certificate, key) =
+            CaSigner::from_pem(certificate, key).map_err(TlsError::Authority)?.to_pem();
+        let made = Self::from_pem(&(key + &certificate));
+        let made = made.ok_or_else(|| wrong(&"root_cert has no certificate"))?;
+        // What it signs tells whether others will accept it.
+        let key = new_key().map_err(|e| wrong(&e))?;
+        let signed = made.sign(&key, Vec::new(), "test", Duration::from_secs(60));
+        check_signed(&made.certificate, &signed.map_err(|e| wrong(&e))?).map_err(|e| wrong(&e))?;
+        Ok(made)
+    }
+
+    /// The certificate, in PEM.
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
+    /// Reads what [`Authority::to_pem`] has written.
+    pub fn from_pem(pem: &str) -> Option<Self> {
+        let (key, certificate) = pem.split_at(pem.find("-----BEGIN CERTIFICATE")?);
+        let all = pem::certificates(certificate).ok()?;
+        let (begin, end) = validity(&all[0])?;
+        Some(Self { certificate: pem::bundle(&all), key: key.into(), begin, end })
+    }
+
+    /// The key and the certificate.
+    pub fn to_pem(&self) -> String {
+        format!("{}{}", self.key, self.certificate)
+    }
+
+    /// Whether it is valid at this time, in seconds since 1970.
+    pub fn is_valid(&self, now: u64) -> bool {
+        (self.begin..self.end).contains(&now)
+    }
+
+    /// Whether half of its life is over.
+    pub(crate) const fn is_old(&self, now: u64) -> bool {
+        let begin = self.begin + EARLY.as_secs();
+        now > begin + self.end.saturating_sub(begin) / 2
+    }
+
+    /// Signs a certificate for an agent. It does not live longer than the authority.
+    pub fn sign(
+        &self,
+        key: &impl PublicKeyData,
+        names: Vec<String>,
+        name: &str,
+        life: Duration,
+    ) -> Result<String, Error> {
+        let mut params = for_agent(names, name, life)?;
+        let end = (UNIX_EPOCH + Duration::from_secs(self.end)).into();
+        params.not_after = params.not_after.min(end);
+        let signer = CaSigner::from_pem(&self.certificate, &self.key).map_err(Error::X509)?;
+        signer.sign(&params, &key.subject_public_key_info()).map_err(Error::X509)
+    }
+}
+
+/// What clients learn about a certificate.
+#[derive(Clone)]
+pub struct IssuedAuthority {
+    /// SHA-256 of the certificate.
+    pub id: String,
+    /// The common name.
+    pub name: String,
+    /// When it becomes valid, in seconds since 1970.
+    pub begin: u64,
+    /// When it expires.
+    pub end: u64,
+    /// The serial number.
+    pub serial: Vec<u8>,
+    /// Names its key.
+    pub key_id: String,
+    /// The certificate in PEM.
+    pub pem: String,
+}
+
+/// The authorities in a file that the cluster has issued, if they are valid now.
+pub fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
+    // A key comes with the certificate of this agent.
+    let has_own = issued.contains("PRIVATE KEY-----");
+    let parts = issued.split_inclusive("-----END CERTIFICATE-----\n").skip(usize::from(has_own));
+    let now = unix_time().as_secs();
+    parts.filter_map(read_authority).filter(|a| (a.begin..a.end).contains(&now)).collect()
+}
+
+/// Reads the first certificate in a text. Whatever is no certificate is dropped.
+pub fn read_authority(text: &str) -> Option<IssuedAuthority> {
+    let all = pem::certificates(text).ok()?;
+    let (der, parsed) = (&all[0], parse(&all[0]).ok()?);
+    let common = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+    let name = common.map_or_else(|| parsed.subject().to_string(), str::to_owned);
+    let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().join(":");
+    let (begin, end) = validity(der)?;
+    Some(IssuedAuthority {
+        id: hex(&Sha256::digest(der)),
+        name,
+        begin,
+        end,
+        serial: parsed.raw_serial().to_vec(),
+        key_id: hex(&Sha256::digest(parsed.public_key().raw)),
+        pem: pem::bundle(&all),
+    })
+}

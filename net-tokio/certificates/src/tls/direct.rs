@@ -1,0 +1,264 @@
+//! Certificates that the library refuses, and Consul takes: of version 1, as `openssl x509 -req`
+//! makes them, without host names in `subjectAltName`, and those that are their own authority.
+//! An authority in `ca_file` must have signed them directly, or they must be in that file.
+
+use tokio_rustls::rustls::{
+    DigitallySignedStruct, Error,
+    client::{danger::HandshakeSignatureValid, verify_server_name},
+    crypto::WebPkiSupportedAlgorithms,
+    pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime},
+    server::ParsedCertificate,
+    sign::public_key_to_spki,
+};
+use x509_parser::{
+    certificate::X509Certificate,
+    extensions::ParsedExtension,
+    prelude::FromDer,
+    time::ASN1Time,
+    x509::{SubjectPublicKeyInfo, X509Version},
+};
+
+/// What a certificate is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Side {
+    /// By the side that was called.
+    Server,
+    /// By the side that calls.
+    Client,
+}
+
+/// Authorities that sign certificates directly.
+#[derive(Debug)]
+pub(super) struct Direct {
+    pub(super) authorities: Vec<CertificateDer<'static>>,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Direct {
+    /// Whether one of the authorities has signed this certificate, or it is one of them.
+    pub(super) fn accepts(
+        &self,
+        certificate: &CertificateDer<'_>,
+        side: Side,
+        now: UnixTime,
+    ) -> bool {
+        let Ok((_, own)) = X509Certificate::from_der(certificate) else { return false };
+        let now =
+            i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
+        let Some(now) = now.filter(|now| own.validity().is_valid_at(*now)) else { return false };
+        let is_known = |authority: &CertificateDer<'_>| {
+            let parsed = X509Certificate::from_der(authority);
+            *authority == *certificate
+                || parsed.is_ok_and(|(_, authority)| self.has_signed(&authority, &own, now))
+        };
+        is_for(&own, side) && self.authorities.iter().any(is_known)
+    }
+
+    fn has_signed(
+        &self,
+        authority: &X509Certificate<'_>,
+        certificate: &X509Certificate<'_>,
+        now: ASN1Time,
+    ) -> bool {
+        let may_sign =
+            authority.key_usage().is_ok_and(|u| u.is_none_or(|u| u.value.key_cert_sign()));
+        // Nothing here would check to which names it is limited.
+        let is_limited = !authority.name_constraints().is_ok_and(|limits| limits.is_none());
+        authority.subject().as_raw() == certificate.issuer().as_raw()
+            && (authority.version() == X509Version::V1 || authority.is_ca())
+            && authority.validity().is_valid_at(now)
+            && may_sign
+            && !is_limited
+            && is_signed(
+                self.algorithms.all,
+                authority.public_key(),
+                certificate.tbs_certificate.as_ref(),
+                &certificate.signature_value.data,
+            )
+    }
+
+    /// What the library says about a signature in a handshake. If it does not take the certificate,
+    /// the key in it decides. `count`: number of algorithms that the scheme can stand for.
+    pub(super) fn or_owner(
+        &self,
+        verified: Result<HandshakeSignatureValid, Error>,
+        certificate: &CertificateDer<'_>,
+        message: &[u8],
+        signed: &DigitallySignedStruct,
+        count: usize,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let scheme = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+        if let (Err(Error::InvalidCertificate(_)), Some((_, all))) = (&verified, scheme)
+            && let Ok((_, own)) = X509Certificate::from_der(certificate)
+            && is_signed(
+                &all[..all.len().min(count)],
+                own.public_key(),
+                message,
+                signed.signature(),
+            )
+        {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        verified
+    }
+}
+
+/// Whether the owner of this key has signed a message with one of the algorithms.
+pub(super) fn is_signed(
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+    key: &SubjectPublicKeyInfo<'_>,
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    let bytes = &key.subject_public_key.data;
+    algorithms.iter().any(|algorithm| {
+        public_key_to_spki(&algorithm.public_key_alg_id(), bytes)[..] == *key.raw
+            && algorithm.verify_signature(bytes, message, signature).is_ok()
+    })
+}
+
+/// Whether all that a certificate demands is known, and allows this use.
+fn is_for(certificate: &X509Certificate<'_>, side: Side) -> bool {
+    certificate.extensions().iter().all(|extension| match extension.parsed_extension() {
+        ParsedExtension::ExtendedKeyUsage(usage) => {
+            usage.any
+                || match side {
+                    Side::Server => usage.server_auth,
+                    Side::Client => usage.client_auth,
+                }
+        }
+        ParsedExtension::BasicConstraints(_)
+        | ParsedExtension::KeyUsage(_)
+        | ParsedExtension::SubjectAlternativeName(_) => true,
+        _ => !extension.critical,
+    })
+}
+
+/// Whether a certificate is for this host. Without `subjectAltName`, its common name counts.
+pub(super) fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+    let parsed = ParsedCertificate::try_from(certificate);
+    if parsed.is_ok_and(|parsed| verify_server_name(&parsed, name).is_ok()) {
+        return true;
+    }
+    let (Ok((_, own)), ServerName::DnsName(host)) = (X509Certificate::from_der(certificate), name)
+    else {
+        return false;
+    };
+    let host: &str = host.as_ref();
+    let has_names = !own.subject_alternative_name().is_ok_and(|names| names.is_none());
+    let is_host = |name: &str| match (name.strip_prefix("*."), host.split_once('.')) {
+        (Some(rest), Some((_, host))) => rest.eq_ignore_ascii_case(host),
+        _ => name.eq_ignore_ascii_case(host),
+    };
+    let mut common = own.subject().iter_common_name();
+    !has_names && common.any(|name| name.as_str().is_ok_and(is_host))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{path::PathBuf, time::Duration};
+
+    use rcgen::{CustomExtension, Issuer};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::{TcpListener, TcpStream},
+    };
+
+    use super::*;
+    use crate::tls::{
+        Certificates, TlsSettings, for_agent, for_authority, new_key, provider, words,
+    };
+
+    /// Certificates that `openssl` has made in December 2026 for 100 years.
+    fn settings(authority: &str, own: &str, key: &str) -> TlsSettings {
+        let at = |name: &str| {
+            Some(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/tls/examples").join(name))
+        };
+        TlsSettings {
+            ca_file: at(authority),
+            cert_file: at(own),
+            key_file: at(key),
+            verify_incoming: true,
+            verify_outgoing: true,
+            ..TlsSettings::default()
+        }
+    }
+
+    /// Lets two agents with the same settings speak to each other.
+    async fn connect(settings: &TlsSettings, name: &str) -> Result<(), String> {
+        let (server, client) =
+            (Certificates::new(settings.clone()), Certificates::new(settings.clone()));
+        let (server, client) =
+            (server.map_err(|e| e.to_string())?, client.map_err(|e| e.to_string())?);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        let answer = tokio::spawn(async move {
+            let (mut stream, is_known) = server
+                .accept(quorate_host::net::TcpStream::Os(accepted))
+                .await
+                .map_err(|e| words(&e))?;
+            stream.write_all(b"hello").await.map_err(|e| words(&e))?;
+            stream.flush().await.map_err(|e| words(&e))?;
+            Ok::<_, String>(is_known)
+        });
+        let mut stream = client.connect(stream, name).await.map_err(|e| words(&e))?;
+        let mut hello = [0; 5];
+        stream.read_exact(&mut hello).await.map_err(|e| words(&e))?;
+        assert_eq!(answer.await.unwrap(), Ok(true));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn agents_take_the_certificates_that_consul_takes() {
+        const HOST: &str = "server.dc1.consul";
+        // Version 1, with a key that has no public half, and one that is its own authority.
+        for (authority, own, key) in
+            [("ca.pem", "old.pem", "half-key.pem"), ("own.pem", "own.pem", "own-key.pem")]
+        {
+            for only_1_3 in [false, true] {
+                let loose = TlsSettings { only_1_3, ..settings(authority, own, key) };
+                assert_eq!(connect(&loose, "other").await, Ok(()), "{own}");
+                let strict = TlsSettings { verify_server_hostname: true, ..loose };
+                assert_eq!(connect(&strict, HOST).await, Ok(()), "{own}");
+                let e = connect(&strict, "server.dc2.consul").await.unwrap_err();
+                assert!(e.contains("is not for server.dc2.consul"), "{e}");
+            }
+            assert_eq!(settings(authority, own, key).check(Some(HOST)).unwrap(), None);
+        }
+        // Nobody that is trusted has signed it.
+        let e = connect(&settings("own.pem", "old.pem", "half-key.pem"), "other").await;
+        assert!(e.unwrap_err().contains("must have signed it itself"));
+        let other = settings("ca.pem", "old.pem", "own-key.pem");
+        assert!(connect(&other, "other").await.unwrap_err().contains("belongs to another"));
+    }
+
+    /// That of an authority does not count, as in the library: operators have chosen to trust it.
+    #[test]
+    fn a_certificate_that_demands_something_unknown_is_refused() {
+        let (hour, key) = (Duration::from_secs(3600), new_key().unwrap());
+        let unknown = |is_critical| {
+            let mut extension = CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
+            extension.set_criticality(is_critical);
+            extension
+        };
+        let mut authority = for_authority("authority", hour).unwrap();
+        authority.custom_extensions = vec![unknown(true)];
+        let root = authority.self_signed(&key).unwrap();
+        let issuer = Issuer::from_params(&authority, &key);
+        let algorithms = provider().signature_verification_algorithms;
+        for is_critical in [false, true] {
+            let mut own = for_agent(vec!["a".into()], "a", hour).unwrap();
+            own.custom_extensions = vec![unknown(is_critical)];
+            let signed = own.signed_by(&key, &issuer).unwrap();
+            let pinned = own.self_signed(&key).unwrap();
+            for (made, known) in [(&signed, &root), (&pinned, &pinned)] {
+                let direct = Direct { authorities: vec![known.der().clone()], algorithms };
+                for side in [Side::Server, Side::Client] {
+                    let accepts = direct.accepts(made.der(), side, UnixTime::now());
+                    assert_eq!(accepts, !is_critical);
+                }
+            }
+        }
+    }
+}

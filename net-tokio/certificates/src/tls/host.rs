@@ -1,0 +1,48 @@
+//! What rustls needs of the host: the time, and the CAs that the host trusts.
+
+use std::sync::Arc;
+
+use quorate_host::{clock, simulated::require_os};
+use tokio_rustls::rustls::{
+    ClientConfig, ConfigBuilder, ServerConfig, WantsVersions,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, UnixTime},
+    time_provider::TimeProvider,
+};
+use x509_parser::{certificate::Validity, time::ASN1Time};
+
+#[derive(Debug)]
+struct WallClock;
+
+impl TimeProvider for WallClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(unix_time())
+    }
+}
+
+/// The time by the clock of this host.
+pub(crate) fn unix_time() -> UnixTime {
+    UnixTime::since_unix_epoch(clock::since_epoch())
+}
+
+/// Whether a certificate is valid by that clock.
+pub fn is_valid_now(validity: &Validity) -> bool {
+    let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    ASN1Time::from_timestamp(now).is_ok_and(|now| validity.is_valid_at(now))
+}
+
+/// Begins the configuration of a client that uses that clock.
+pub fn client_builder(provider: Arc<CryptoProvider>) -> ConfigBuilder<ClientConfig, WantsVersions> {
+    ClientConfig::builder_with_details(provider, Arc::new(WallClock))
+}
+
+/// The same for a server.
+pub fn server_builder(provider: Arc<CryptoProvider>) -> ConfigBuilder<ServerConfig, WantsVersions> {
+    ServerConfig::builder_with_details(provider, Arc::new(WallClock))
+}
+
+/// The CAs that this host trusts. Reads files.
+#[expect(clippy::disallowed_methods, reason = "a simulated host trusts none")]
+pub fn trusted_by_host() -> Vec<CertificateDer<'static>> {
+    require_os().map(|()| rustls_native_certs::load_native_certs().certs).unwrap_or_default()
+}

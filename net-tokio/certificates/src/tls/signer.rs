@@ -1,0 +1,228 @@
+//! Signs certificates with the key of any CA that TLS accepts.
+//!
+//! `rcgen` only drafts them. It knows no P-521, and it writes the issuer's name anew, which drops
+//! repeated attributes such as `DC=corp, DC=example`. So names and keys are copied byte for byte.
+
+use std::sync::Arc;
+
+use rcgen::{
+    CertificateParams, Issuer, KeyIdMethod, PKCS_ECDSA_P256_SHA256, PublicKeyData,
+    SignatureAlgorithm,
+};
+use sec1::der::{self, Encode as _, Tag, asn1::AnyRef};
+use sha2::{Digest as _, Sha256};
+use tokio_rustls::rustls::{
+    SignatureScheme,
+    pki_types::{AlgorithmIdentifier, CertificateDer, alg_id},
+    sign::SigningKey,
+};
+use x509_parser::{certificate::X509Certificate, extensions::ParsedExtension, prelude::FromDer};
+
+use super::{
+    keys::{certified, key_type, to_pkcs8},
+    pem,
+};
+
+/// Most certificates in the chain of a CA. Verifiers give up on longer chains.
+const MAX_CHAIN_CERTIFICATES: usize = 8;
+
+const SCHEMES: [(SignatureScheme, AlgorithmIdentifier); 5] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, alg_id::ECDSA_SHA256),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, alg_id::ECDSA_SHA384),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, alg_id::ECDSA_SHA512),
+    (SignatureScheme::ED25519, alg_id::ED25519),
+    (SignatureScheme::RSA_PKCS1_SHA256, alg_id::RSA_PKCS1_SHA256),
+];
+
+/// Parses a certificate.
+pub fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+    let parsed = X509Certificate::from_der(der).map(|(_, parsed)| parsed);
+    parsed.map_err(|e| format!("a certificate is damaged ({e}); copy it again"))
+}
+
+/// Whether two certificates in DER have the same subject and public key, as a root certificate and
+/// its cross-certificate do.
+pub fn is_same_ca(a: &[u8], b: &[u8]) -> bool {
+    let (Ok(a), Ok(b)) = (parse(a), parse(b)) else { return false };
+    a.subject().as_raw() == b.subject().as_raw() && a.public_key().raw == b.public_key().raw
+}
+
+/// Whether a certificate names itself as its issuer.
+pub(crate) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.subject().as_raw() == certificate.issuer().as_raw()
+}
+
+/// The subject key identifier of a CA, which the certificates that it signs repeat.
+pub(crate) fn key_id(ca: &X509Certificate<'_>) -> KeyIdMethod {
+    let named = ca.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+        _ => None,
+    });
+    let hash = || Sha256::digest(ca.public_key().raw)[..20].to_vec();
+    KeyIdMethod::PreSpecified(named.unwrap_or_else(hash))
+}
+
+/// Stands in for a key while `rcgen` drafts a certificate. Serial numbers derive from its bytes.
+struct Placeholder<'a>(&'a [u8]);
+
+impl PublicKeyData for Placeholder<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl rcgen::SigningKey for Placeholder<'_> {
+    fn sign(&self, _: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        Ok(Vec::new())
+    }
+}
+
+/// A CA's private key with its certificates.
+pub struct CaSigner {
+    /// The certificate of the key, then its issuers in order, then all others that were given.
+    certificates: Vec<CertificateDer<'static>>,
+    /// How many of them form the chain.
+    chain_length: usize,
+    key: Arc<dyn SigningKey>,
+    /// The key as PKCS#8 in PEM, the only form that version 0.4 reads from the log.
+    key_pem: String,
+}
+
+impl CaSigner {
+    /// Reads certificates in any order, and the private key of one of them.
+    ///
+    /// # Errors
+    /// What is wrong with them, and what to do.
+    pub fn from_pem(certificates: &str, key: &str) -> Result<Self, String> {
+        let mut all = pem::certificates(certificates)
+            .map_err(|e| format!("the CA {}", pem::explain(certificates, &e)))?;
+        let secret =
+            pem::private_key(key).map_err(|e| format!("the CA's key {}", pem::explain(key, &e)))?;
+        all.iter().try_for_each(|der| parse(der).map(drop))?;
+        let with_key = |(at, der): (usize, &CertificateDer<'static>)| {
+            Some((at, certified(vec![der.clone()], &secret).ok()?.key))
+        };
+        let Some((at, key)) = all.iter().enumerate().find_map(with_key) else {
+            let can_sign = |der: &CertificateDer<'_>| {
+                let kind = parse(der).ok().and_then(|parsed| key_type(parsed.public_key().raw));
+                kind.is_some_and(|(_, bits)| bits <= 4096)
+            };
+            return Err(match all.iter().all(can_sign) {
+                true => "the private key belongs to none of the CA's certificates".into(),
+                false => "the CA's key cannot sign; use RSA with 2048 to 4096 bits, P-256, P-384, \
+                          P-521 or Ed25519"
+                    .into(),
+            });
+        };
+        all[..=at].rotate_right(1);
+        let chain_length = sort_chain(&mut all)?;
+        let pkcs8 = to_pkcs8(&secret, parse(&all[0])?.public_key()).map_err(|e| e.to_string())?;
+        let key_pem = pem::encode("PRIVATE KEY", &pkcs8);
+        Ok(Self { certificates: all, chain_length, key, key_pem })
+    }
+
+    /// The certificate of the key, followed by its issuers.
+    pub fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.certificates[..self.chain_length]
+    }
+
+    /// All certificates and the key, in the form in which they are stored.
+    pub fn to_pem(&self) -> (String, String) {
+        (pem::bundle(&self.certificates), self.key_pem.clone())
+    }
+
+    /// Signs a certificate for a public key (`SubjectPublicKeyInfo` in DER). Returns it in PEM.
+    ///
+    /// # Errors
+    /// The key is of a type that TLS does not accept, or `params` are not valid.
+    pub fn sign(&self, params: &CertificateParams, public_key: &[u8]) -> Result<String, String> {
+        self.sign_as(params, public_key, None)
+    }
+
+    /// The same with a subject in DER, which replaces that in `params`.
+    pub(crate) fn sign_as(
+        &self,
+        params: &CertificateParams,
+        public_key: &[u8],
+        subject: Option<&[u8]>,
+    ) -> Result<String, String> {
+        key_type(public_key).ok_or("the public key is of a type that TLS does not accept")?;
+        let ca = parse(&self.certificates[0])?;
+        let mut issuer = CertificateParams::default();
+        issuer.key_identifier_method = key_id(&ca);
+        let issuer = Issuer::new(issuer, Placeholder(&[]));
+        let draft =
+            params.signed_by(&Placeholder(public_key), &issuer).map_err(|e| e.to_string())?;
+        let (signer, algorithm) = SCHEMES
+            .iter()
+            .find_map(|(scheme, id)| Some((self.key.choose_scheme(&[*scheme])?, id)))
+            .ok_or("the CA's key cannot sign certificates")?;
+        let encoding = |e: der::Error| format!("cannot encode the certificate: {e}");
+        let algorithm = AnyRef::new(Tag::Sequence, algorithm.as_ref()).map_err(encoding)?;
+        let draft = parse(draft.der())?;
+        let body = draft.tbs_certificate.as_ref();
+        // The places are those of `TBSCertificate` in RFC 5280, 4.1.
+        let mut fields: Vec<AnyRef<'_>> = der::Decode::from_der(body).map_err(encoding)?;
+        fields[2] = algorithm;
+        for (at, bytes) in [(3, Some(ca.subject().as_raw())), (5, subject), (6, Some(public_key))] {
+            if let Some(bytes) = bytes {
+                fields[at] = AnyRef::try_from(bytes).map_err(encoding)?;
+            }
+        }
+        let body = fields.to_der().map_err(encoding)?;
+        // A bit string begins with the number of its unused bits.
+        let signature = [vec![0], signer.sign(&body).map_err(|e| e.to_string())?].concat();
+        let signature = AnyRef::new(Tag::BitString, &signature).map_err(encoding)?;
+        let whole = vec![AnyRef::try_from(&body[..]).map_err(encoding)?, algorithm, signature];
+        Ok(pem::encode("CERTIFICATE", &whole.to_der().map_err(encoding)?))
+    }
+}
+
+/// Moves the issuers of the first certificate behind it, in order. Returns the length of the chain.
+fn sort_chain(all: &mut [CertificateDer<'static>]) -> Result<usize, String> {
+    for length in 1..=MAX_CHAIN_CERTIFICATES {
+        let last = parse(&all[length - 1])?;
+        let is_issuer = |der: &CertificateDer<'_>| {
+            parse(der).is_ok_and(|next| next.subject().as_raw() == last.issuer().as_raw())
+        };
+        let next = all[length..].iter().position(is_issuer).filter(|_| !is_self_issued(&last));
+        let Some(next) = next else { return Ok(length) };
+        all[length..=length + next].rotate_right(1);
+    }
+    Err(format!("the CA's chain has more than {MAX_CHAIN_CERTIFICATES} certificates"))
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, DnType, IsCa, KeyPair};
+
+    use super::*;
+
+    /// A root with intermediate CAs, and the key of the last one.
+    fn chain(length: usize) -> Result<CaSigner, String> {
+        let (mut all, mut secret, mut issuer) = (String::new(), String::new(), None);
+        for n in 0..length {
+            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, format!("CA {n}"));
+            let certificate = match &issuer {
+                Some(issuer) => params.signed_by(&key, issuer),
+                None => params.self_signed(&key),
+            };
+            all += &certificate.unwrap().pem();
+            secret = key.serialize_pem();
+            issuer = Some(Issuer::new(params, key));
+        }
+        CaSigner::from_pem(&all, &secret)
+    }
+
+    #[test]
+    fn a_chain_has_up_to_8_certificates() {
+        assert_eq!(chain(8).unwrap().chain().len(), 8);
+        assert_eq!(chain(9).err().unwrap(), "the CA's chain has more than 8 certificates");
+    }
+}

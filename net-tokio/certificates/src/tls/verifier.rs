@@ -1,0 +1,226 @@
+//! Accepts certificates that the library would refuse.
+
+use std::{fmt, sync::Arc};
+
+use tokio_rustls::rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
+    client::{
+        WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::danger::{ClientCertVerified, ClientCertVerifier},
+};
+
+use super::direct::{Direct, Side, has_name};
+
+/// The methods of a verifier about signatures: the library's, and then what [`Direct`] accepts.
+macro_rules! signatures {
+    ($library:ident $(, $direct:ident)?) => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let verified = self.$library.verify_tls12_signature(message, certificate, signature);
+            $(let verified =
+                self.$direct.or_owner(verified, certificate, message, signature, usize::MAX);)?
+            verified
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let verified = self.$library.verify_tls13_signature(message, certificate, signature);
+            $(let verified = self.$direct.or_owner(verified, certificate, message, signature, 1);)?
+            verified
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.$library.supported_verify_schemes()
+        }
+    };
+}
+
+/// See [`lenient`].
+struct Lenient<F> {
+    verifier: Arc<WebPkiServerVerifier>,
+    appeal: F,
+}
+
+impl<F> fmt::Debug for Lenient<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Lenient").field(&self.verifier).finish()
+    }
+}
+
+/// Verifies servers. `appeal` decides about certificates that the library refuses. It looks at the
+/// dates first, then at the authority, and at the name last.
+pub fn lenient<F>(verifier: Arc<WebPkiServerVerifier>, appeal: F) -> Arc<dyn ServerCertVerifier>
+where
+    F: Fn(&CertificateDer<'_>, &ServerName<'_>, CertificateError) -> Result<(), Error>
+        + Send
+        + Sync
+        + 'static,
+{
+    Arc::new(Lenient { verifier, appeal })
+}
+
+impl<F> ServerCertVerifier for Lenient<F>
+where
+    F: Fn(&CertificateDer<'_>, &ServerName<'_>, CertificateError) -> Result<(), Error>
+        + Send
+        + Sync,
+{
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        match self.verifier.verify_server_cert(certificate, others, name, ocsp, now) {
+            Err(Error::InvalidCertificate(e)) => {
+                (self.appeal)(certificate, name, e).map(|()| ServerCertVerified::assertion())
+            }
+            other => other,
+        }
+    }
+
+    signatures!(verifier);
+}
+
+/// For which host a server needs a certificate.
+#[derive(Clone, Debug)]
+pub(super) enum Names {
+    /// For any, as in Consul without `verify_server_hostname`.
+    Any,
+    /// For the one that the connection is for.
+    Host,
+    /// For that one, or for this one.
+    HostOr(ServerName<'static>),
+}
+
+/// Verifies servers. Also accepts what [`Direct`] does.
+#[derive(Debug)]
+pub(super) struct Servers {
+    pub(super) library: Arc<WebPkiServerVerifier>,
+    pub(super) direct: Direct,
+    pub(super) names: Names,
+}
+
+impl ServerCertVerifier for Servers {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified = self.library.verify_server_cert(certificate, others, name, ocsp, now);
+        let e = match verified {
+            Err(Error::InvalidCertificate(e)) => e,
+            other => return other,
+        };
+        let is_other_name = matches!(
+            e,
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
+        );
+        // The library looks at the name last.
+        if !is_other_name && !self.direct.accepts(certificate, Side::Server, now) {
+            return Err(Error::InvalidCertificate(e));
+        }
+        let is_named = match &self.names {
+            Names::Any => true,
+            Names::Host => has_name(certificate, name),
+            Names::HostOr(other) => has_name(certificate, name) || has_name(certificate, other),
+        };
+        let (expected, presented) = (name.to_owned(), Vec::new());
+        let e = if is_other_name {
+            e
+        } else {
+            CertificateError::NotValidForNameContext { expected, presented }
+        };
+        is_named.then(ServerCertVerified::assertion).ok_or(Error::InvalidCertificate(e))
+    }
+
+    signatures!(library, direct);
+}
+
+/// Verifies clients. Also accepts what [`Direct`] does.
+#[derive(Debug)]
+pub(super) struct Clients {
+    pub(super) library: Arc<dyn ClientCertVerifier>,
+    pub(super) direct: Direct,
+}
+
+impl ClientCertVerifier for Clients {
+    fn client_auth_mandatory(&self) -> bool {
+        self.library.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.library.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self.library.verify_client_cert(certificate, others, now);
+        if verified.is_err() && self.direct.accepts(certificate, Side::Client, now) {
+            return Ok(ClientCertVerified::assertion());
+        }
+        verified
+    }
+
+    signatures!(library, direct);
+}
+
+/// Accepts all certificates.
+#[derive(Debug)]
+pub struct Anybody(pub Arc<CryptoProvider>);
+
+impl ServerCertVerifier for Anybody {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}

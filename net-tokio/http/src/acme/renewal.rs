@@ -1,0 +1,120 @@
+//! When clients should renew (RFC 9773), and revocation (RFC 8555, section 7.6).
+//!
+//! Revocation is passive: there is no CRL and no OCSP. It tells the holder to renew at once.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use hyper::StatusCode;
+use quorate_certificates::{
+    service::begin_and_life,
+    tls::{is_signed_by, names_in, pem, signer::parse},
+};
+use serde_json::json;
+use store::{
+    access::Book,
+    authority::{Account, REVOCATION_PREFIX},
+};
+use x509_parser::certificate::X509Certificate;
+
+use super::{
+    Body, Done, Server, csr,
+    message::{Problem, Signed, decode, malformed},
+    not_found, timestamp,
+};
+
+/// The reasons of RFC 5280, 5.3.1, that a subscriber can have.
+const REASONS: [u64; 6] = [0, 1, 3, 4, 5, 9];
+
+/// When a client should ask for the next certificate: in the middle of its life, or at once if
+/// another CA signs now. `signs_since`: when that one was made. All times are in seconds.
+fn window(begin: u64, life: u64, signs_since: u64) -> (u64, u64) {
+    let middle = begin + life * 45 / 100;
+    // The first certificate of a CA is made a moment before it comes into the log.
+    let is_by_another = signs_since > begin + 5;
+    let start = if is_by_another { middle.min(signs_since) } else { middle };
+    (start, start + (life / 10).max(1))
+}
+
+/// Whether a service CA has signed a certificate.
+fn is_issued(book: &Book, certificate: &X509Certificate<'_>) -> bool {
+    let (message, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value);
+    let mut all = book.roots().into_iter().flat_map(|root| pem::certificates(&root.certificate));
+    all.any(|chain| {
+        parse(&chain[0]).is_ok_and(|ca| is_signed_by(ca.public_key(), message, &signature.data))
+    })
+}
+
+impl Server<'_> {
+    /// The renewal window of the certificate `KEY-ID.SERIAL`.
+    pub(super) fn renewal_info(&self, id: &str) -> Result<Done, Problem> {
+        let parts = id.split_once('.');
+        let (_, serial) = parts.ok_or_else(|| malformed("the path needs KEY-ID.SERIAL"))?;
+        let (begin, life) =
+            begin_and_life(&decode(serial)?).ok_or_else(|| not_found("certificate"))?;
+        let (start, end) = self.api.access().with_book(|book| {
+            match book.accounts().contains_key(&format!("{REVOCATION_PREFIX}{serial}")) {
+                true => (begin.saturating_sub(1), begin),
+                false => window(begin, life, book.roots().last().map_or(0, |r| r.created / 1000)),
+            }
+        });
+        let window = json!({ "start": timestamp(start), "end": timestamp(end) });
+        let done = Done::json(StatusCode::OK, json!({ "suggestedWindow": window }));
+        Ok(Done { retry_after: Some((life / 20).clamp(1, 21_600)), ..done })
+    }
+
+    /// Revokes a certificate for its own key, or for an account that may have all of its names.
+    pub(super) async fn revoke(&self, signed: &Signed) -> Result<Done, Problem> {
+        let by = match signed.kid {
+            Some(_) => Ok(self.requester(signed).await?),
+            None => Err(signed.own_key()?),
+        };
+        let payload = signed.payload()?;
+        let reason = &payload["reason"];
+        if !reason.is_null() && !reason.as_u64().is_some_and(|code| REASONS.contains(&code)) {
+            let what = format!("'reason' must be one of {REASONS:?}");
+            return Err(Problem::new("badRevocationReason", &what));
+        }
+        let der = decode(payload["certificate"].as_str().unwrap_or_default())?;
+        let certificate = parse(&der).map_err(|e| malformed(&e))?;
+        let serial = certificate.raw_serial();
+        let find = || {
+            let is_own = self.api.access().with_book(|book| is_issued(book, &certificate));
+            begin_and_life(serial).filter(|_| is_own).ok_or_else(|| not_found("certificate"))
+        };
+        let (begin, life) = self.or_after_catch_up(find).await?;
+        let accessor = match by {
+            Ok(account) => {
+                let names = names_in(&pem::encode("CERTIFICATE", &der));
+                self.authorize(&account, &self.owners(&names)?)?;
+                account.accessor
+            }
+            Err(key) if csr::as_account_key(certificate.public_key()).as_ref() == Some(&key) => {
+                String::new()
+            }
+            Err(_) => return Err(Problem::new("unauthorized", "the certificate has another key")),
+        };
+        let (id, record) =
+            (URL_SAFE_NO_PAD.encode(serial), Account::revocation(accessor, (begin + life) * 1000));
+        match self.ask_leader(("PUT", "/v1/acme/revocation/{}", &id), None, &record).await {
+            Err(e) if e.status == StatusCode::CONFLICT => {
+                return Err(Problem::new("alreadyRevoked", &e.what));
+            }
+            answer => answer?,
+        };
+        self.api.access().catch_up().await;
+        tracing::info!("certificate for {}: revoked over ACME", certificate.subject());
+        Ok(Done::new(StatusCode::OK, Body::Nothing))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_replaced_in_the_middle_or_when_another_authority_signs() {
+        for (signs_since, start) in [(0, 1450), (1002, 1450), (1100, 1100), (9000, 1450)] {
+            assert_eq!(window(1000, 1000, signs_since), (start, start + 100), "{signs_since}");
+        }
+        assert_eq!(window(1000, 23, 0), (1010, 1012));
+    }
+}

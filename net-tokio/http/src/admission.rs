@@ -1,0 +1,205 @@
+//! What a client may do before its token counts: `http_config`, and the rules for browsers.
+//!
+//! A read-only client changes nothing, and gets no secret with which it could write elsewhere.
+
+use std::{borrow::Cow, net::IpAddr};
+
+use hyper::{Method, http::request::Parts};
+use serde_json::Value;
+use store::{access::NOBODY, text::fields::plain_name};
+
+use crate::{
+    HttpConfig,
+    api::Api,
+    browser::{Page, Site},
+    error::ApiError,
+    path::without_empty_parts,
+    permit,
+    query::{Query, percent_decode},
+    reply::{Layout, Reply},
+    router::{Trait, has},
+    ui,
+};
+
+/// The answer for a path in `http_config.block_endpoints`, as in Consul.
+const BLOCKED: &str = "Endpoint is blocked by agent configuration";
+/// The answer for a client that is not in `http_config.allow_write_http_from`. It begins as in
+/// Consul.
+pub const READ_ONLY: &str = "Access is restricted: this client may only read \
+    (http_config.allow_write_http_from), and gets no keys";
+const CROSS_ORIGIN: &str = "Access is restricted: a web page of another origin may only read; to \
+    allow it, set its origin as Access-Control-Allow-Origin in http_config.response_headers";
+const REBINDABLE: &str = "Access is restricted: a foreign web page could use this host name for \
+    DNS rebinding; add it to http_config.allowed_hosts, or use the agent's IP address, HTTPS or an \
+    ACL token";
+
+/// Where answers with [`Trait::Tokens`] have secrets, as JSON pointers.
+const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
+/// The secret in the `Config` of an auth method, whose keys keep the spelling of their author.
+const SECRET_SETTING: &str = "serviceaccountjwt";
+const HIDDEN: &str = "<hidden>";
+
+/// What a client gets of the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admitted {
+    Fully,
+    WithoutSecrets,
+}
+
+impl HttpConfig {
+    /// Whether the client with this address may write. One on a Unix socket is in no network.
+    pub fn may_write(&self, from: Option<IpAddr>) -> bool {
+        let is_inside = |ip: IpAddr| self.writers.iter().any(|n| n.contains(&ip.to_canonical()));
+        self.writers.is_empty() || from.is_some_and(is_inside)
+    }
+}
+
+/// Fails if a request is kept from this client.
+pub(super) async fn admit(
+    api: &Api,
+    (from, is_tls): (Option<IpAddr>, bool),
+    head: &Parts,
+) -> Result<Admitted, ApiError> {
+    let (config, info) = (api.config(), &api.info);
+    let site = Site {
+        response_headers: &config.headers,
+        allowed_hosts: &config.allowed_hosts,
+        is_tls,
+        node: info.name.as_str(),
+        domains: &[&info.domain, info.alt_domain.as_deref().unwrap_or(&info.domain)],
+    };
+    let restriction = match site.page(&head.headers) {
+        Page::Trusted => None,
+        Page::CrossOrigin => Some(CROSS_ORIGIN),
+        Page::Rebindable if writes_without_origin(head) => None,
+        Page::Rebindable => Box::pin(restrict_rebindable(api, &site, head)).await?,
+    };
+    let restriction = if config.may_write(from) { restriction } else { Some(READ_ONLY) };
+    decide(config, restriction, &head.method, head.uri.path())
+}
+
+/// `restriction`: why the client may only read.
+fn decide(
+    config: &HttpConfig,
+    restriction: Option<&'static str>,
+    method: &Method,
+    path: &str,
+) -> Result<Admitted, ApiError> {
+    let path = without_empty_parts(path);
+    let path = percent_decode(&path).unwrap_or(Cow::Borrowed(&path));
+    if config.blocked.iter().any(|start| path.starts_with(start)) {
+        return Err(ApiError::Closed(BLOCKED));
+    }
+    match restriction.filter(|_| method != Method::OPTIONS) {
+        Some(why) if ![Method::GET, Method::HEAD].contains(method) || has(&path, Trait::Secret) => {
+            Err(ApiError::Closed(why))
+        }
+        Some(_) if has(&path, Trait::Tokens) => Ok(Admitted::WithoutSecrets),
+        _ => Ok(Admitted::Fully),
+    }
+}
+
+/// No browser does that. Some HTTP libraries look like one in their other headers.
+fn writes_without_origin(head: &Parts) -> bool {
+    ![Method::GET, Method::HEAD].contains(&head.method)
+        && !["origin", "sec-fetch-site"].iter().any(|name| head.headers.contains_key(*name))
+}
+
+/// Why a page that may be foreign only reads, unless it has a valid token. Fails if no policy
+/// limits what it reads: unlike a page of another origin, it sees the replies.
+async fn restrict_rebindable(
+    api: &Api,
+    site: &Site<'_>,
+    head: &Parts,
+) -> Result<Option<&'static str>, ApiError> {
+    let query = Query::parse(head.uri.query().unwrap_or_default())?;
+    let caller = permit::caller(&query, &head.headers);
+    // The router refuses an unknown token.
+    let Ok(who) = api.access().who(&caller).await else { return Ok(Some(REBINDABLE)) };
+    if !["", NOBODY].contains(&caller.secret()) && !who.accessor().is_empty() {
+        return Ok(None);
+    }
+    // The web UI has to load before it can ask for a token.
+    let is_login = who.is_controlled() && ui::answer(&head.method, head.uri.path()).is_some();
+    match !who.by_default() || is_login || site.lets_every_page_read() {
+        true => Ok(Some(REBINDABLE)),
+        false => Err(ApiError::Closed(REBINDABLE)),
+    }
+}
+
+impl Admitted {
+    /// The answer for the client. It may come from another datacenter, which knows only the token.
+    pub(super) fn apply(self, reply: Reply) -> Reply {
+        if self == Self::Fully {
+            return reply;
+        }
+        let Ok(mut json) = serde_json::from_slice::<Value>(&reply.body) else { return reply };
+        let items = match &mut json {
+            Value::Array(items) => items.as_mut_slice(),
+            item => std::slice::from_mut(item),
+        };
+        for item in items {
+            for field in SECRET_FIELDS {
+                if let Some(secret) = item.pointer_mut(field).filter(|secret| **secret != "") {
+                    *secret = HIDDEN.into();
+                }
+            }
+            let config = item.get_mut("Config").and_then(Value::as_object_mut);
+            for (name, value) in config.into_iter().flatten() {
+                if plain_name(name) == SECRET_SETTING {
+                    *value = HIDDEN.into();
+                }
+            }
+        }
+        let layout = if reply.body.ends_with(b"\n") { Layout::Pretty } else { Layout::Compact };
+        Reply { body: Reply::json(&json, layout).body, ..reply }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_secret_of_an_auth_method_is_hidden_in_any_spelling() {
+        for key in ["ServiceAccountJWT", "serviceaccountjwt", "service_account_jwt"] {
+            let method = |jwt: &str| serde_json::json!({ "Config": { "Host": "a", key: jwt } });
+            let reply = Reply::json(&method("secret"), Layout::Compact);
+            let shown = Admitted::WithoutSecrets.apply(reply).body;
+            assert_eq!(serde_json::from_slice::<Value>(&shown).unwrap(), method(HIDDEN));
+        }
+    }
+
+    #[test]
+    fn some_paths_are_blocked_and_some_clients_only_read() {
+        let config = HttpConfig {
+            blocked: vec!["/v1/agent/self".into(), "/v1/kv/secret".into()],
+            writers: vec!["10.0.0.0/8".parse().unwrap(), "::1/128".parse().unwrap()],
+            ..HttpConfig::default()
+        };
+        let (get, put, all) = (Method::GET, Method::PUT, Ok(Admitted::Fully));
+        for (from, method, path, want) in [
+            ("10.1.2.3", &get, "/v1/agent/self", Err(BLOCKED)),
+            ("10.1.2.3", &put, "//v1//kv/secret/a", Err(BLOCKED)),
+            ("10.1.2.3", &put, "/v1/kv/%73ecret/a", Err(BLOCKED)),
+            ("10.1.2.3", &put, "/v1/kv/a", all),
+            ("10.1.2.3", &get, "/v1/snapshot", all),
+            ("::ffff:10.1.2.3", &put, "/v1/kv/a", all),
+            ("::1", &put, "/v1/kv/a", all),
+            ("127.0.0.1", &get, "/v1/kv/a", all),
+            ("127.0.0.1", &put, "/v1/kv/a", Err(READ_ONLY)),
+            ("127.0.0.1", &Method::DELETE, "/v1/kv/a", Err(READ_ONLY)),
+            ("127.0.0.1", &get, "//v1/agent//connect/ca/leaf/%64b", Err(READ_ONLY)),
+            ("127.0.0.1", &Method::OPTIONS, "/v1/snapshot", all),
+            ("127.0.0.1", &get, "/v1/acl/token/self", Ok(Admitted::WithoutSecrets)),
+            // A Unix socket.
+            ("", &get, "/v1/kv/a", all),
+            ("", &put, "/v1/kv/a", Err(READ_ONLY)),
+        ] {
+            let restriction = (!config.may_write(from.parse().ok())).then_some(READ_ONLY);
+            let got = decide(&config, restriction, method, path);
+            assert_eq!(got, want.map_err(ApiError::Closed), "{from} {path}");
+        }
+        assert!(HttpConfig::default().may_write(None));
+    }
+}

@@ -1,0 +1,397 @@
+//! Handles requests: routing, blocking queries and commands. It uses no sockets.
+
+use std::{
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT};
+use quorate_agent::{catalog::history::History, handle::AgentHandle};
+use quorate_base::counters::{HttpCounters, count};
+use quorate_catalog::{
+    topics::Topic,
+    view::{Status, View},
+};
+use quorate_core::Stats;
+use quorate_host::random;
+use store::{access::Who, text::pattern::Budget};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+use crate::{
+    HttpConfig,
+    acme::Orders,
+    cache::{Cache, Version},
+    call::Call,
+    elsewhere,
+    error::{ApiError, MomentError},
+    filter::Filter,
+    history,
+    join::is_wan,
+    manage,
+    memory::RequestMemory,
+    path,
+    permit::{self, Right},
+    place,
+    query::{self, Blocking, JITTER_DIVISOR},
+    reply::{ReadMeta, Reply},
+    router::{Answer, Handler, Route, Show, Target, Trait, find, has},
+    server::until_stopped,
+    snapshot::{self, Upload},
+    timed_filter::TimedFilter,
+    ui,
+};
+
+/// Timeout for reading the node's counters.
+const STATS_TIMEOUT: Duration = Duration::from_secs(2);
+/// A query waits no longer than this for a change here if another datacenter may answer it.
+const FALLBACK_WAIT: Duration = Duration::from_secs(5);
+/// Parameters that do not change the reply of a handler.
+const NEUTRAL_PARAMETERS: [&str; 7] =
+    ["index", "wait", "dc", "stale", "consistent", "token", "filter"];
+
+/// Answers HTTP requests.
+pub(crate) struct Api {
+    handle: AgentHandle,
+    config: HttpConfig,
+    pub counters: Arc<HttpCounters>,
+    cache: Cache,
+    pub(super) memory: RequestMemory,
+    started: Instant,
+    stop: watch::Receiver<bool>,
+    /// What ACME clients have ordered.
+    orders: Orders,
+}
+
+/// Most handlers need only the agent.
+impl Deref for Api {
+    type Target = AgentHandle;
+
+    fn deref(&self) -> &AgentHandle {
+        &self.handle
+    }
+}
+
+impl Api {
+    /// Creates the API. Blocking queries end when `stop` becomes true.
+    pub(crate) fn new(
+        handle: AgentHandle,
+        config: HttpConfig,
+        stop: watch::Receiver<bool>,
+    ) -> Self {
+        let counters = Arc::clone(&config.metrics.http);
+        let (cache, memory) = (Cache::default(), RequestMemory::new());
+        let started = Instant::now();
+        Self { handle, config, counters, cache, memory, started, stop, orders: Orders::default() }
+    }
+
+    pub(super) const fn orders(&self) -> &Orders {
+        &self.orders
+    }
+
+    pub(crate) fn config(&self) -> &HttpConfig {
+        &self.config
+    }
+
+    /// Becomes true when the server stops.
+    pub(crate) fn stopped(&self) -> watch::Receiver<bool> {
+        self.stop.clone()
+    }
+
+    /// Refuses a request without reading all of it, so the connection has to be closed.
+    pub(crate) fn refuse(&self, e: ApiError) -> Reply {
+        let reply = Reply::from(e).closing();
+        self.count(&reply);
+        reply
+    }
+
+    /// Answers a request.
+    pub(crate) async fn answer(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> Reply {
+        let reply: Answer<'_> = Box::pin(self.route(method, uri, headers, (body, None)));
+        let reply = reply.await;
+        let reply = reply.unwrap_or_else(Reply::from);
+        self.count(&reply);
+        reply
+    }
+
+    /// Answers a request for a snapshot, whose body is read in the meantime.
+    pub(crate) async fn exchange(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+        upload: &Upload,
+    ) -> Reply {
+        let reply: Answer<'_> = Box::pin(self.route(method, uri, headers, (&[], Some(upload))));
+        let reply = reply.await;
+        let reply = reply.unwrap_or_else(Reply::from);
+        self.count(&reply);
+        reply
+    }
+
+    /// Counts a reply.
+    pub(crate) fn count(&self, reply: &Reply) {
+        count(&self.counters.http_requests);
+        if reply.status.is_client_error() {
+            count(&self.counters.http_client_errors);
+        } else if reply.status.is_server_error() {
+            count(&self.counters.http_server_errors);
+        }
+    }
+
+    /// Finds the route of a request, and answers if the caller may use it.
+    async fn route(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+        (body, upload): (&[u8], Option<&Upload>),
+    ) -> Result<Reply, ApiError> {
+        let path = &*path::plain(uri.path());
+        if let Some(page) =
+            Some(path).filter(|_| self.config().ui).and_then(|p| ui::answer(method, p))
+        {
+            return Ok(page);
+        }
+        let (resource, raw) = match find(path) {
+            Target::Found(resource, raw) => (resource, raw),
+            Target::Incomplete(name) => return Err(ApiError::MissingParameter(name.to_owned())),
+            Target::NotSupported => return Err(ApiError::NotSupported(path.to_owned())),
+            Target::Moved => {
+                let query = uri.query().map(|q| format!("?{q}")).unwrap_or_default();
+                let moved = Reply::empty(StatusCode::MOVED_PERMANENTLY);
+                return Ok(moved.with_header("location", format!("{path}/{query}")));
+            }
+            Target::Unknown if path.starts_with("/ui") && !self.config().ui => {
+                return Ok(ui::is_off());
+            }
+            Target::Unknown => return Ok(Reply::empty(StatusCode::NOT_FOUND)),
+        };
+        let allow = Some(resource.allow);
+        if method == Method::OPTIONS {
+            return Ok(Reply { allow, ..Reply::empty(StatusCode::OK) });
+        }
+        let Some(route) = resource.route(method) else {
+            return Ok(Reply { allow, ..ApiError::Method(method.to_string()).into() });
+        };
+        let query = query::Query::parse(uri.query().unwrap_or_default())?;
+        let param = query::percent_decode(raw).ok_or_else(|| ApiError::Encoding(raw.to_owned()))?;
+        let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
+        place::check(path, &query, headers)?;
+        if let Some(datacenter) = elsewhere::wanted(self.info.label.as_str(), path, &query, body) {
+            let caller = &self.handle.access().caller(&permit::caller(&query, headers));
+            let request = (method, uri, headers, body);
+            let pass = snapshot::pass(&self.handle, caller, &datacenter, request, upload);
+            return Box::pin(pass).await;
+        }
+        let body = &route.decoded(body);
+        let caller = &self.handle.access().caller(&permit::caller(&query, headers));
+        let who = &match route.right {
+            Right::Public => Who::default(),
+            _ => Box::pin(self.handle.access().who(caller)).await?,
+        };
+        let (param, query) = (&*param, &query);
+        let has_hidden = &AtomicBool::new(false);
+        let (past, filter) = (&**self.handle.history(), None);
+        let call =
+            Call { param, query, body, upload, accepted, caller, who, past, filter, has_hidden };
+        permit::permit(route.right, &self.handle, &call)?;
+        // In a box, because the compiler limits how deeply futures are nested.
+        let mut reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
+        if method == Method::GET && !matches!(route.handler, Handler::Blocking(..)) {
+            let changed = Box::pin(permit::permit_again(route.right, &self.handle, &call)).await?;
+            if let Some(who) = &changed {
+                let again = Call { who, query: &query.without_index(), ..call };
+                reply = Box::pin(self.follow(route, path, &again)).await?;
+            }
+        }
+        // As in Consul, nobody learns without a token that there is more.
+        reply.is_filtered &= !caller.secret().is_empty();
+        Box::pin(elsewhere::fall_back(&self.handle, uri, &call, reply)).await
+    }
+
+    /// Calls the handler of a route. What is in a box takes no memory while a blocking query waits.
+    async fn follow(&self, route: &Route, path: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+        let at = route.filterable;
+        let text = call.query.get("filter").zip(at);
+        let parsed = text.map(|(text, at)| Filter::parse_within(text, at.fields, Budget::NEW));
+        let timed = parsed.transpose()?.map(|(f, bytes)| (TimedFilter::new(f, bytes), bytes));
+        let (filter, bytes) = timed.unzip();
+        let _memory = self.memory.reserve(bytes.unwrap_or(0))?;
+        let place = at.and_then(|at| at.place);
+        let call = &Call { filter: filter.as_ref().filter(|_| place.is_none()), ..*call };
+        let filter = filter.as_ref().zip(place);
+        if call.query.has("at") && !matches!(route.handler, Handler::Blocking(..)) {
+            return Err(MomentError::OnlyNow.into());
+        }
+        if !matches!(route.handler, Handler::Plain(_) | Handler::Members(_) | Handler::Run(_)) {
+            self.check_datacenter(call.query)?;
+        }
+        match route.handler {
+            Handler::Plain(read) => Ok(self.read(read, &self.handle.view(), 0, path, call)),
+            Handler::Status(read) => {
+                let view = self.handle.view();
+                Ok(self.read(read, &view, view.index, path, call))
+            }
+            Handler::Members(read) => {
+                let reply = Box::pin(self.members(read, path, call)).await?;
+                Ok(reply.filtered(filter, call.layout()))
+            }
+            Handler::Blocking(read, topic) => {
+                let view = self.handle.view();
+                check_member(&view)?;
+                if !self.handle.is_complete(&view) {
+                    return Err(ApiError::no_cluster(&self.handle));
+                }
+                let index = self.settle(call.query, &topic(call.param)).await?;
+                // A token may have been deleted while its query waited.
+                let who = &match call.query.has("index") {
+                    true => Box::pin(self.handle.access().who(call.caller)).await?,
+                    false => call.who.clone(),
+                };
+                let call = &Call { who, ..*call };
+                let view = self.handle.view();
+                check_member(&view)?;
+                let view = match call.query.get("near") {
+                    Some(near) => Box::pin(self.handle.nearest_first(view, near)).await,
+                    None => view,
+                };
+                let nothing = History::new(view.local_id);
+                let (view, past) = match call.query.moment("at")? {
+                    Some(at) => (Arc::new(history::view_at(&self.handle, &view, at)?), &nothing),
+                    None => (view, call.past),
+                };
+                let call = &Call { past, ..*call };
+                let known_leader = view.leader().is_some();
+                let meta = Some(ReadMeta { index, known_leader });
+                let reply = self.read(read, &view, index, path, call);
+                let reply = Reply { meta, ..reply.filtered(filter, call.layout()) };
+                // Every answer comes from the agent's own copy. Consul has one of services only.
+                let is_cached = has(path, Trait::Cached) && call.query.has("cached");
+                Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
+            }
+            Handler::Run(run) | Handler::Shared(run) => {
+                let reply = run(self, call).await?;
+                let is_filtered = call.has_hidden.load(Ordering::Relaxed);
+                let reply = Reply { is_filtered, ..reply };
+                Ok(reply.filtered(filter, call.layout()))
+            }
+            Handler::Manage(route) => Box::pin(manage::answer(self, route, call)).await,
+        }
+    }
+
+    async fn members(&self, read: Show, path: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+        let index = match call.query.has("index") || call.query.has("after") {
+            true => Some(self.settle(call.query, &Topic::Members).await?),
+            false => None,
+        };
+        let view = match (is_wan(call.query), self.handle.datacenters()) {
+            (false, _) => self.handle.view(),
+            (true, Some(all)) => all.node().view(),
+            // As in Consul, a client knows no server of other datacenters.
+            (true, None) => return Ok(Reply::json(&(), call.layout())),
+        };
+        let known_leader = view.leader().is_some();
+        let meta = index.map(|index| ReadMeta { index, known_leader });
+        Ok(Reply { meta, ..self.read(read, &view, 0, path, call) })
+    }
+
+    fn check_datacenter(&self, query: &query::Query) -> Result<(), ApiError> {
+        let exclusive = [("stale", "consistent"), ("after", "filter"), ("after", "at")];
+        if let Some((a, b)) = exclusive.into_iter().find(|(a, b)| query.has(a) && query.has(b)) {
+            return Err(ApiError::Exclusive(a, b));
+        }
+        match query.get("dc").or_else(|| query.get("datacenter")) {
+            Some(dc) if !dc.eq_ignore_ascii_case(self.handle.info.label.as_str()) => {
+                Err(ApiError::Datacenter)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Computes a reply, unless one with the same index is cached.
+    fn read(&self, read: Show, view: &View, index: u64, path: &str, call: &Call<'_>) -> Reply {
+        let make = || {
+            call.has_hidden.store(false, Ordering::Relaxed);
+            let reply = read(view, &self.handle.info, call);
+            if let Some(Err(e)) = call.filter.map(TimedFilter::check) {
+                return e.into();
+            }
+            Reply { is_filtered: call.has_hidden.load(Ordering::Relaxed), ..reply }
+        };
+        // Distances change all the time, and nobody asks twice about the past.
+        if call.query.has("near") || call.query.has("at") {
+            return make();
+        }
+        let mut key = path.to_owned() + &call.query.without(&NEUTRAL_PARAMETERS);
+        key.extend(call.filter.and(call.query.get("filter")));
+        key += &format!("#{}", call.past.lessons());
+        self.cache.reply(
+            (call.who.rights_id(), key),
+            Version { members: view.members_version(), index },
+            make,
+        )
+    }
+
+    /// Returns the index of the last change of a topic. If the query blocks, this waits for a
+    /// change first. Get the data afterwards: it is then at least as new as the index.
+    pub(super) async fn settle(
+        &self,
+        query: &query::Query,
+        topic: &Topic,
+    ) -> Result<u64, ApiError> {
+        let changes = self.handle.changes();
+        if let Some(Blocking { index, wait }) = query.blocking()? {
+            let wait = if query.has(elsewhere::FALLBACK) { wait.min(FALLBACK_WAIT) } else { wait };
+            changes.wait(topic, index, wait + jitter(wait)).await;
+        }
+        Ok(changes.index(topic))
+    }
+
+    /// Waits for an answer. Fails if the server stops first, so that clients keep what they have.
+    async fn unless_stopped<T>(&self, answer: impl Future<Output = T>) -> Result<T, ApiError> {
+        let mut stop = self.stop.clone();
+        tokio::select! {
+            // In this order, because the answer to `agent/leave` waits for the end, too.
+            biased;
+            answer = answer => Ok(answer),
+            () = until_stopped(&mut stop) => Err(ApiError::Stopped),
+        }
+    }
+
+    /// The time since the server started.
+    pub(super) fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub(super) async fn stats(&self) -> Result<Box<Stats>, ApiError> {
+        let stats = timeout(STATS_TIMEOUT, self.handle.stats()).await;
+        stats.map_err(|_| ApiError::Busy)?.ok_or(ApiError::Stopped)
+    }
+}
+
+/// Fails if this agent has left. The services of its host are gone then, though they will be back
+/// if it is only restarted.
+pub(super) fn check_member(view: &View) -> Result<(), ApiError> {
+    let has_left = view.local().is_some_and(|m| m.status == Status::Left);
+    if has_left { Err(ApiError::Stopped) } else { Ok(()) }
+}
+
+/// A random extra time of up to 1/16, so that clients do not all return at the same moment.
+pub(super) fn jitter(wait: Duration) -> Duration {
+    // Without random data there is no jitter, which does no harm.
+    let random = random::u32().unwrap_or(0);
+    (wait / JITTER_DIVISOR).mul_f64(f64::from(random) / f64::from(u32::MAX))
+}

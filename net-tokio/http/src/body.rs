@@ -1,0 +1,48 @@
+//! Reads the fields of JSON in request bodies.
+
+use serde_json::{Map, Value};
+use store::text::fields;
+
+use crate::error::ApiError;
+
+pub(super) use store::text::fields::{Fault, Field, each, is_empty};
+
+/// The object in a body.
+pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
+    fields::object(body).map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))
+}
+
+/// Reads the fields of a body. `take` gets the names in lower case without underscores, and returns
+/// whether it knows the field.
+pub(super) fn read(
+    body: &[u8],
+    take: impl FnMut(&str, Field<'_>) -> Result<bool, Fault>,
+) -> Result<(), ApiError> {
+    each(object(body)?, take).map_err(ApiError::Body)
+}
+
+/// Reads the fields of a service, node or check. Clients of newer versions of Consul send more of
+/// them. Unknown ones are ignored, except those that keep services of different users apart.
+pub(super) fn registered(
+    what: &str,
+    fields: Map<String, Value>,
+    mut take: impl FnMut(&str, Field<'_>) -> Result<bool, Fault>,
+) -> Result<(), Fault> {
+    each(fields, |name, field| {
+        let (given, is_empty) = (field.name, is_empty(&field.value));
+        let is_default = field.value.as_str().is_some_and(|v| v.eq_ignore_ascii_case("default"));
+        match name {
+            "namespace" | "partition" if is_empty || is_default => {}
+            "namespace" | "partition" => {
+                let feature = if name == "namespace" { "Namespaces" } else { "Partitions" };
+                return Err(format!(
+                    "Invalid field {given:?} - {feature} are a Consul Enterprise feature; \
+                     quorate has none, so remove the field"
+                ));
+            }
+            _ if take(name, field)? || is_empty => {}
+            _ => tracing::warn!("field ignored: {given:?} of a {what} (quorate does not have it)"),
+        }
+        Ok(true)
+    })
+}

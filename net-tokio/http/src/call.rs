@@ -1,0 +1,72 @@
+//! What a handler gets of a request.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate_agent::catalog::history::History;
+use store::access::{Access, Caller, Denied, Kind, Who};
+
+use crate::{query::Query, reply::Layout, snapshot::Upload, timed_filter::TimedFilter};
+
+/// The parts of a request that a handler needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call<'a> {
+    /// The decoded variable part of the path, or an empty text.
+    pub(crate) param: &'a str,
+    pub query: &'a Query,
+    /// The request body, or nothing.
+    pub body: &'a [u8],
+    /// The body of a request for a snapshot, unless another datacenter has sent it as a whole.
+    pub(crate) upload: Option<&'a Upload>,
+    /// The types that the client accepts, or nothing.
+    pub accepted: &'a str,
+    /// With what the client asks a server.
+    pub caller: &'a Caller,
+    /// Who asks.
+    pub(crate) who: &'a Who,
+    /// What has changed in the cluster.
+    pub(crate) past: &'a History,
+    /// The filter, if the handler applies it.
+    pub filter: Option<&'a TimedFilter>,
+    /// Becomes true when something is left out because of the caller's rights.
+    pub(crate) has_hidden: &'a AtomicBool,
+}
+
+impl Call<'_> {
+    /// Whether the caller may read a node.
+    pub(crate) fn sees_node(&self, name: &str) -> bool {
+        self.sees(Kind::Node, name)
+    }
+
+    /// Whether the caller may read something that would be in the answer.
+    pub(crate) fn sees(&self, kind: Kind, name: &str) -> bool {
+        let sees = self.who.may(kind, name, Access::Read);
+        self.has_hidden.fetch_or(!sees, Ordering::Relaxed);
+        sees
+    }
+
+    /// Whether the caller may read a service. An empty name stands for a node's own checks.
+    pub(crate) fn sees_service(&self, name: &str) -> bool {
+        name.is_empty() || self.sees(Kind::Service, name)
+    }
+
+    /// Whether the caller may read one end of a connection: a service, or a host as `NODE.node`.
+    pub(crate) fn sees_end(&self, name: &str) -> bool {
+        match store::names::host_of(name) {
+            Some(node) => self.sees_node(node),
+            None => self.sees(Kind::Service, name),
+        }
+    }
+
+    /// Fails if the caller may not change a service, or a node if there is none.
+    pub(crate) fn may_change(&self, service: &str, node: &str) -> Result<(), Denied> {
+        match service {
+            "" => self.who.check(Kind::Node, node, Access::Write),
+            service => self.who.check(Kind::Service, service, Access::Write),
+        }
+    }
+
+    /// The requested layout of JSON.
+    pub(crate) fn layout(&self) -> Layout {
+        if self.query.has("pretty") { Layout::Pretty } else { Layout::Compact }
+    }
+}

@@ -1,0 +1,281 @@
+//! Requests for other datacenters, which are passed on whole.
+
+use std::sync::Arc;
+
+use hyper::{
+    HeaderMap, Method, StatusCode, Uri,
+    body::Bytes,
+    header::{
+        ACCEPT, CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, TRANSFER_ENCODING,
+    },
+};
+use quorate_agent::{
+    handle::AgentHandle,
+    rpc::message::{Asked, Replied},
+};
+use serde_json::Value;
+use store::{
+    access::{Caller, NOBODY},
+    limits::check_failover,
+};
+
+use crate::{
+    call::Call,
+    error::ApiError,
+    path,
+    query::{Query, percent_decode},
+    reply::Reply,
+    router::{Trait, has},
+};
+
+/// The header with the token.
+pub(super) const TOKEN: &str = "x-consul-token";
+
+/// The datacenter that has to answer a request instead of `own`.
+pub(super) fn wanted(own: &str, path: &str, query: &Query, body: &[u8]) -> Option<String> {
+    if !path.starts_with("/v1/") || has(path, Trait::Own) {
+        return None;
+    }
+    // As in Consul, a registration says itself where it belongs.
+    let given = match path {
+        "/v1/catalog/register" | "/v1/catalog/deregister" => in_body(body),
+        _ => query.get("dc").or_else(|| query.get("datacenter")).map(str::to_owned),
+    };
+    given.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(own))
+}
+
+fn in_body(body: &[u8]) -> Option<String> {
+    let Ok(Value::Object(fields)) = serde_json::from_slice(body) else { return None };
+    let (_, name) = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case("datacenter"))?;
+    name.as_str().map(str::to_owned)
+}
+
+/// Whether agents may pass on a request for this path.
+pub(super) fn may_be_passed(path: &str) -> bool {
+    path.starts_with("/v1/") && !has(&path::without_empty_parts(path), Trait::Private)
+}
+
+/// Lets a datacenter answer a request.
+pub(super) async fn pass(
+    handle: &AgentHandle,
+    caller: &Caller,
+    datacenter: &str,
+    (method, uri, headers, body): (&Method, &Uri, &HeaderMap, &[u8]),
+) -> Result<Reply, ApiError> {
+    let caller = &handle.access().elsewhere(caller).await;
+    let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+    // Whoever has no token must not get the one that the other agent uses itself.
+    let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
+    let headers = [(ACCEPT.as_str(), accepted), (TOKEN, Some(token))];
+    let headers = headers.into_iter().filter_map(|(name, v)| Some((name.into(), v?.into())));
+    let asked = Asked::Http {
+        method: method.to_string(),
+        target: target(uri),
+        headers: headers.collect(),
+        body: Bytes::copy_from_slice(body),
+    };
+    let Replied::Http { status, headers, body } =
+        handle.store().pass(caller, datacenter, asked).await?
+    else {
+        return Err(ApiError::Internal("another datacenter has answered something else".into()));
+    };
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+    let mut all = HeaderMap::new();
+    for (name, value) in read(headers) {
+        all.append(name, value);
+    }
+    let is_other = !datacenter.eq_ignore_ascii_case(handle.info.label.as_str());
+    let reply = Reply { body, headers: Some(Arc::new(all)), ..Reply::empty(status) };
+    Ok(if is_other && handle.info.translates {
+        translated(&path::plain(uri.path()), reply)
+    } else {
+        reply
+    })
+}
+
+/// The path and the parameters without the token, which is in a header.
+pub(super) fn target(uri: &Uri) -> String {
+    let path = path::escaped(uri.path());
+    let Some(query) = uri.query() else { return path };
+    format!("{path}?{}", without(query, &["token"]))
+}
+
+/// A query string without some parameters, however their names are encoded.
+fn without(query: &str, names: &[&str]) -> String {
+    let is_kept = |pair: &&str| {
+        let name = percent_decode(pair.split('=').next().unwrap_or_default());
+        name.is_none_or(|name| !names.contains(&&*name))
+    };
+    query.split('&').filter(is_kept).collect::<Vec<_>>().join("&")
+}
+
+/// The datacenters that may answer if no instance here is healthy.
+pub(super) const FALLBACK: &str = "fallback_datacenters";
+
+/// If no instance in the answer to `health/service` is healthy, the answer of the nearest
+/// datacenter in the parameter that has one.
+pub(super) async fn fall_back(
+    handle: &AgentHandle,
+    uri: &Uri,
+    call: &Call<'_>,
+    reply: Reply,
+) -> Result<Reply, ApiError> {
+    let named: Vec<String> =
+        call.query.all(FALLBACK).flat_map(|names| names.split(',')).map(str::to_owned).collect();
+    let is_about_service =
+        uri.path().starts_with("/v1/health/service/") && reply.status.is_success();
+    check_failover(FALLBACK, named.len()).map_err(ApiError::Parameter)?;
+    if named.is_empty() || !is_about_service || has_healthy(&reply.body) {
+        return Ok(reply);
+    }
+    // With the list, two datacenters would ask each other without end.
+    let neutral = ["dc", "datacenter", "index", "wait", "token", FALLBACK];
+    let uri = format!("{}?{}", uri.path(), without(uri.query().unwrap_or_default(), &neutral));
+    let Ok(uri) = uri.parse::<Uri>() else { return Ok(reply) };
+    for datacenter in handle.store().nearest_first(&named).await {
+        let request = (&Method::GET, &uri, &HeaderMap::new(), &[][..]);
+        // One that cannot be reached is like one without an instance.
+        if let Ok(other) = pass(handle, call.caller, &datacenter, request).await
+            && other.status.is_success()
+            && has_healthy(&other.body)
+        {
+            // The index belongs to this datacenter, where the client waits for a change.
+            return Ok(Reply { body: other.body, ..reply });
+        }
+    }
+    Ok(reply)
+}
+
+/// The same answer with the addresses for hosts outside.
+fn translated(path: &str, reply: Reply) -> Reply {
+    match serde_json::from_slice::<Value>(&reply.body) {
+        Ok(mut body) if has(path, Trait::Addresses) && reply.status.is_success() => {
+            translate(&mut body);
+            let reply = Reply { body: body.to_string().into(), ..reply };
+            reply.with_header("x-consul-translate-addresses", "true".into())
+        }
+        _ => reply,
+    }
+}
+
+/// Puts the address with the tag `wan` into the place of the usual one: that of a node, which is a
+/// text, or of a service, which has a port as well.
+fn translate(value: &mut Value) {
+    match value {
+        Value::Array(all) => all.iter_mut().for_each(translate),
+        Value::Object(fields) => {
+            for start in ["", "Service"] {
+                let wan = fields.get(&format!("{start}TaggedAddresses")).and_then(|a| a.get("wan"));
+                let Some(wan) = wan.cloned() else { continue };
+                let (address, port) = match &wan {
+                    Value::Object(parts) => (parts.get("Address"), parts.get("Port")),
+                    text => (Some(text), None),
+                };
+                let mut set = |name: &str, new: Option<&Value>| {
+                    if let Some(new) = new.filter(|new| **new != 0) {
+                        fields.insert(format!("{start}{name}"), new.clone());
+                    }
+                };
+                set("Address", address);
+                set("Port", port);
+            }
+            fields.values_mut().for_each(translate);
+        }
+        _ => {}
+    }
+}
+
+/// Whether all checks of one of the instances pass, or only warn.
+fn has_healthy(body: &[u8]) -> bool {
+    let all: Vec<Value> = serde_json::from_slice(body).unwrap_or_default();
+    all.iter().any(|instance| {
+        let checks = instance["Checks"].as_array();
+        checks.is_some_and(|all| all.iter().all(|check| check["Status"] != "critical"))
+    })
+}
+
+/// Names and values that make valid headers.
+pub(super) fn read(
+    headers: Vec<(String, String)>,
+) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+    headers.into_iter().filter_map(|(name, value)| {
+        Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))
+    })
+}
+
+/// The headers of an answer for another datacenter, without those of the connection.
+pub(super) fn written(headers: &HeaderMap) -> Vec<(String, String)> {
+    let is_own = |name: &HeaderName| {
+        !matches!(*name, CONNECTION | CONTENT_LENGTH | DATE | TRANSFER_ENCODING)
+    };
+    let own = headers.iter().filter(|(name, _)| is_own(name));
+    let text = |value: &HeaderValue| value.to_str().map(str::to_owned).ok();
+    own.filter_map(|(name, value)| Some((name.to_string(), text(value)?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_controls_an_agent_through_another_one() {
+        for (path, may) in [
+            ("/v1/kv/a//b", true),
+            ("/v1/catalog/datacenters", true),
+            ("/v1/agent/leave", false),
+            ("//v1/agent/leave", false),
+            ("/v1//agent/leave", false),
+            ("/ui/", false),
+        ] {
+            assert_eq!(may_be_passed(path), may, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_token_leaves_only_in_its_header() {
+        for (uri, want) in [
+            ("/v1/kv/a", "/v1/kv/a"),
+            ("/v1/kv/a?token=x&dc=dc2&raw", "/v1/kv/a?dc=dc2&raw"),
+            ("/v1/kv/a?tokens=x", "/v1/kv/a?tokens=x"),
+        ] {
+            assert_eq!(target(&uri.parse().unwrap()), want);
+        }
+    }
+
+    #[test]
+    fn hosts_outside_get_other_addresses() {
+        let mut found = serde_json::json!([{
+            "Node": {"Address": "10.0.0.1", "TaggedAddresses": {"wan": "192.0.2.1"}},
+            "Service": {"Address": "", "Port": 80, "TaggedAddresses": {}},
+            "ServiceAddress": "10.0.0.2", "ServicePort": 80,
+            "ServiceTaggedAddresses": {"wan": {"Address": "192.0.2.2", "Port": 8080}}
+        }]);
+        translate(&mut found);
+        let found = &found[0];
+        assert_eq!(found["Node"]["Address"], "192.0.2.1");
+        assert_eq!(
+            (&found["Service"]["Address"], &found["Service"]["Port"]),
+            (&"".into(), &80.into())
+        );
+        assert_eq!(found["ServiceAddress"], "192.0.2.2");
+        assert_eq!(found["ServicePort"], 8080);
+    }
+
+    #[test]
+    fn a_request_names_its_datacenter() {
+        for (path, query, body, want) in [
+            ("/v1/catalog/nodes", "dc=dc2", "", Some("dc2")),
+            ("/v1/catalog/nodes", "dc=DC1", "", None),
+            ("/v1/catalog/nodes", "dc=", "", None),
+            ("/v1/agent/members", "dc=dc2", "", None),
+            ("/v1/catalog/datacenters", "dc=dc2", "", None),
+            ("/ui/", "dc=dc2", "", None),
+            ("/v1/catalog/register", "dc=dc2", "{}", None),
+            ("/v1/catalog/register", "", r#"{"datacenter": "dc2"}"#, Some("dc2")),
+        ] {
+            let query = Query::parse(query).unwrap();
+            let found = wanted("dc1", path, &query, body.as_bytes());
+            assert_eq!(found.as_deref(), want, "{path}");
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! Errors of HTTP requests, with their status codes.
+
+use hyper::StatusCode;
+use quorate_agent::{
+    catalog::events::FilterError as EventFilterError,
+    handle::AgentHandle,
+    pool::{near::Unknown, node::RequestError},
+    servers::{StoreError, access::AccessError},
+    services::{DefinitionError, LocalError},
+};
+use quorate_core::CommandError::{self, EventsBusy};
+use store::{access::Denied, prepared::NotPrepared, text::duration::DurationError};
+
+use crate::filter::FilterError;
+
+/// Why a time cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MomentError {
+    /// It cannot be read.
+    #[error(
+        "Invalid time '{text}' in '{name}'; write it like 2026-12-24T18:00:00Z, as seconds since \
+         1970, or like 1h for an hour ago"
+    )]
+    Invalid {
+        /// The parameter.
+        name: String,
+        /// Its value.
+        text: String,
+    },
+    /// The parameter `at` has no meaning for this path.
+    #[error("this path knows only what is now; leave out 'at', or use /v1/health/service/NAME")]
+    OnlyNow,
+    /// It has not come yet.
+    #[error("'{0}' is in the future")]
+    Future(String),
+    /// The agent has forgotten it. Its history begins at this time.
+    #[error("this agent knows nothing of that time; its history begins at {0}")]
+    Forgotten(String),
+}
+
+/// Why a request failed. After [`ApiError::Keyring`], some members may have carried out the
+/// operation.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApiError {
+    /// An invalid `%xx`, or text that is not UTF-8.
+    #[error("the parameter '{0}' has an invalid % escape or is not UTF-8")]
+    Encoding(String),
+    /// Too many parameters in the query string.
+    #[error("too many parameters in the query string; the limit is {0}")]
+    TooManyParameters(usize),
+    /// `index` is not a number.
+    #[error("Invalid index '{0}'; use a number of 0 or more")]
+    Index(String),
+    /// `wait` is not a duration.
+    #[error("Invalid wait time '{text}': {cause}; write it like 10s or 1m30s")]
+    Wait {
+        /// The value of the parameter.
+        text: String,
+        /// Why it is invalid.
+        cause: DurationError,
+    },
+    /// A time that cannot be used.
+    #[error(transparent)]
+    Moment(#[from] MomentError),
+    /// An event filter is invalid.
+    #[error("{0}")]
+    EventFilter(#[from] EventFilterError),
+    /// The node refused an event.
+    #[error("{0}")]
+    Event(CommandError),
+    /// Two parameters that exclude each other.
+    #[error("'{0}' and '{1}' cannot be combined; use one of them")]
+    Exclusive(&'static str, &'static str),
+    /// Too many open connections.
+    #[error(
+        "too many connections are open, from this address or in total; reuse connections, or raise \
+         limits.http_max_conns_per_client"
+    )]
+    Connections,
+    /// The open requests hold too much memory. The limit in MiB.
+    #[error(
+        "too many large heads, bodies and filters in open requests; the limit is {0} MiB for all \
+         of them, so try again later"
+    )]
+    RequestMemory(usize),
+    /// `filter` is invalid.
+    #[error("invalid filter: {0}")]
+    Filter(#[from] FilterError),
+    /// A namespace, partition, peer or sameness group.
+    #[error(
+        "there are no {what} here, and all clients share the same keys and services; leave out \
+         '{name}', which is '{value}'"
+    )]
+    Place {
+        /// What does not exist.
+        what: &'static str,
+        /// The parameter or header.
+        name: String,
+        /// Its value.
+        value: String,
+    },
+    /// Only servers know those of other datacenters. Clients know the text.
+    #[error("Must be a server to join WAN cluster")]
+    Wan,
+    /// An unknown network segment.
+    #[error("there is no network segment '{0}'; leave 'segment' out")]
+    Segment(String),
+    /// An unknown log level.
+    #[error("Bad request: Unknown log level: {0}; use trace, debug, info, warn or err")]
+    LogLevel(String),
+    /// An unknown metrics format.
+    #[error("unknown metrics format '{0}'; use 'prometheus', or leave 'format' out for JSON")]
+    Format(String),
+    /// The agent was told to join a cluster, but has not heard from one. The text says why, or what
+    /// to do.
+    #[error(
+        "this agent has not reached its cluster yet, so it does not know all nodes and services; \
+         {0}"
+    )]
+    NoCluster(String),
+    /// An unknown datacenter.
+    #[error("No path to datacenter")]
+    Datacenter,
+    /// `passing` is neither true nor false.
+    #[error("Invalid value for ?passing: '{0}'; use true or false")]
+    Passing(String),
+    /// The last part of the path is empty.
+    #[error("Missing {0} at the end of the path")]
+    MissingParameter(String),
+    /// An unknown health state.
+    #[error("'{given}' is not a health state; use one of {known}")]
+    HealthState {
+        /// The requested state.
+        given: String,
+        /// All valid states.
+        known: String,
+    },
+    /// A path that exists in Consul, but not in quorate.
+    #[error("'{0}' exists in Consul, but not in this version of quorate")]
+    NotSupported(String),
+    /// This agent has no certificate from the cluster.
+    #[error(
+        "no certificates from the cluster; set auto_encrypt on all agents, or try again in a moment"
+    )]
+    NoAuthority,
+    /// Plain HTTP on the port for HTTPS. Go's servers have the same text.
+    #[error("Client sent an HTTP request to an HTTPS server.")]
+    NeedsTls,
+    /// `http_config` keeps the request from this client.
+    #[error("{0}")]
+    Closed(&'static str),
+    /// The caller does not have the right that the request needs.
+    #[error(transparent)]
+    Denied(#[from] Denied),
+    /// It is not known who sends the request.
+    #[error(transparent)]
+    Unidentified(#[from] AccessError),
+    /// An agent has no token with this name.
+    #[error("Token '{0}' is unknown; use default, dns, agent, recovery or replication")]
+    NoToken(String),
+    /// A path for access control. Clients know the text and the status.
+    #[error("ACL support disabled")]
+    Access,
+    /// The path does not support this method.
+    #[error("method {0} not allowed")]
+    Method(String),
+    /// The request body exceeds the limit.
+    #[error("the request body is too large; the limit is {0} bytes (limits.kv_max_value_size)")]
+    BodyTooLarge(usize),
+    /// Nothing more of the request body has arrived for some time.
+    #[error("the request body did not arrive in time")]
+    BodyTimeout,
+    /// The request body is incomplete or invalid.
+    #[error("the request body is incomplete or invalid")]
+    BodyBroken,
+    /// Two snapshots are restored at the same time, or one cannot be read.
+    #[error("invalid snapshot: another restore has begun, or its content cannot be read")]
+    Restoring,
+    /// A join failed. The text contains the error of each address.
+    #[error("{0}")]
+    Join(String),
+    /// The configuration cannot be reloaded. The previous one stays in effect.
+    #[error("{0}")]
+    Reload(String),
+    /// The request body or a parameter has a mistake.
+    #[error("{0}")]
+    Body(String),
+    /// An invalid definition of a service or check.
+    #[error(transparent)]
+    Definition(#[from] DefinitionError),
+    /// No service of this agent has this ID.
+    #[error("unknown service ID: {0}")]
+    UnknownServiceId(String),
+    /// A change of services or checks failed.
+    #[error(transparent)]
+    Local(#[from] LocalError),
+    /// A registration at the catalog would change what an agent has itself.
+    #[error("{what} belongs to the agent of '{node}', so change it there: {how}")]
+    Owned {
+        /// The thing with its ID.
+        what: String,
+        /// The name of the node.
+        node: String,
+        /// What to do.
+        how: String,
+    },
+    /// A check of a service that its node does not have.
+    #[error("Missing service registration: there is no service with the ID '{0}' on '{1}'")]
+    NoSuchService(String, String),
+    /// A node without an agent cannot leave.
+    #[error("'{0}' has no agent; remove it with PUT /v1/catalog/deregister {{\"Node\": \"{0}\"}}")]
+    NoAgent(String),
+    /// A member that is alive cannot be removed from the catalog.
+    #[error("'{0}' is alive; to remove it, run 'leave' there")]
+    IsAlive(String),
+    /// The request body contains no valid key.
+    #[error("{0}")]
+    Key(String),
+    /// A keyring operation failed on some members, or its result is unknown.
+    #[error("{0}")]
+    Keyring(String),
+    /// The node refused a command.
+    #[error("agent: {0}")]
+    Command(CommandError),
+    /// The text is not a valid name, so no member has it.
+    #[error("agent: No node found with name '{0}'")]
+    UnknownName(String),
+    /// The agent is shutting down.
+    #[error("the agent is shutting down")]
+    Stopped,
+    /// The node did not answer in time.
+    #[error("the agent is busy and did not answer in time; try again")]
+    Busy,
+    /// There is no prepared query that can answer.
+    #[error(transparent)]
+    NotPrepared(#[from] NotPrepared),
+    /// A parameter is missing or wrong. The text says which one.
+    #[error("{0}")]
+    Parameter(String),
+    /// The store cannot answer.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A lock for a session that does not exist.
+    #[error("invalid session \"{0}\"")]
+    NoSession(String),
+    /// The definition of a session has a mistake. Clients know the text and the status 500.
+    #[error("{0}")]
+    Session(String),
+    /// There is no session with this ID, or it is about to end.
+    #[error("Session id '{0}' not found")]
+    UnknownSession(String),
+    /// No server has this ID or address.
+    #[error("{0}")]
+    NoPeer(String),
+    /// A transaction with too many operations.
+    #[error("{0}")]
+    TransactionTooLarge(String),
+    /// The reply cannot be encoded.
+    #[error("internal error: {0}")]
+    Internal(String),
+}
+
+/// The client should try again later.
+const BUSY: StatusCode = StatusCode::TOO_MANY_REQUESTS;
+
+impl ApiError {
+    /// The agent has not heard from its cluster.
+    pub(super) fn no_cluster(handle: &AgentHandle) -> Self {
+        let advice = || "see the log for the reason, or ask another agent".into();
+        Self::NoCluster(handle.store().trouble().unwrap_or_else(advice))
+    }
+
+    /// The status code of the reply.
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
+            Self::NotSupported(_) | Self::NoAuthority => StatusCode::NOT_IMPLEMENTED,
+            Self::Access => StatusCode::UNAUTHORIZED,
+            Self::Closed(_)
+            | Self::Denied(_)
+            | Self::Unidentified(AccessError::Unknown)
+            | Self::Store(StoreError::Denied(_)) => StatusCode::FORBIDDEN,
+            Self::TransactionTooLarge(_)
+            | Self::BodyTooLarge(_)
+            | Self::Event(CommandError::EventTooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::NeedsTls | Self::Event(CommandError::EventName(_)) => StatusCode::BAD_REQUEST,
+            Self::Connections | Self::RequestMemory(_) | Self::Event(EventsBusy(_)) => BUSY,
+            Self::UnknownSession(_)
+            | Self::NotPrepared(NotPrepared::Unknown)
+            | Self::NoToken(_)
+            | Self::UnknownServiceId(_)
+            | Self::Local(LocalError::UnknownService(_)) => StatusCode::NOT_FOUND,
+            Self::Local(
+                LocalError::TooLong(..) | LocalError::Scripts(_) | LocalError::ApiScripts,
+            ) => StatusCode::BAD_REQUEST,
+            Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
+            Self::BodyBroken | Self::Restoring => StatusCode::BAD_REQUEST,
+            Self::NoCluster(_)
+            | Self::Unidentified(AccessError::NoCopy(_))
+            | Self::NotPrepared(NotPrepared::NoCopy)
+            | Self::Store(_)
+            | Self::NoSession(_)
+            | Self::Session(_)
+            | Self::NoPeer(_)
+            | Self::Datacenter
+            | Self::Wan
+            | Self::Join(_)
+            | Self::Keyring(_)
+            | Self::Command(_)
+            | Self::Event(_)
+            | Self::Reload(_)
+            | Self::UnknownName(_)
+            | Self::Stopped
+            | Self::Busy
+            | Self::Local(_)
+            | Self::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Encoding(_)
+            | Self::Key(_)
+            | Self::Body(_)
+            | Self::Owned { .. }
+            | Self::IsAlive(_)
+            | Self::NoSuchService(..)
+            | Self::NoAgent(_)
+            | Self::Definition(_)
+            | Self::TooManyParameters(_)
+            | Self::Index(_)
+            | Self::Wait { .. }
+            | Self::Moment(_)
+            | Self::EventFilter(_)
+            | Self::Exclusive(..)
+            | Self::Filter(_)
+            | Self::Place { .. }
+            | Self::Segment(_)
+            | Self::Format(_)
+            | Self::LogLevel(_)
+            | Self::MissingParameter(_)
+            | Self::Passing(_)
+            | Self::Parameter(_)
+            | Self::NotPrepared(_)
+            | Self::HealthState { .. } => StatusCode::BAD_REQUEST,
+        }
+    }
+}
+
+impl From<Unknown> for ApiError {
+    fn from(e: Unknown) -> Self {
+        match e {
+            Unknown::Stopped => Self::Stopped,
+            Unknown::Busy => Self::Busy,
+        }
+    }
+}
+
+impl From<RequestError> for ApiError {
+    fn from(e: RequestError) -> Self {
+        match e {
+            RequestError::Command(e) => Self::Command(e),
+            RequestError::Join(e) => Self::Join(e.to_string()),
+            RequestError::OutcomeLost => Self::Keyring(e.to_string()),
+            RequestError::Stopped => Self::Stopped,
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! What hyper does not do for HTTP connections: a timeout for sending the reply, answers to clients
+//! that close their sending half right after the request, such as netcat, and to those that send
+//! quotes in an address as they are.
+
+use std::{
+    future::Future,
+    io::{self, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
+    time::{Sleep, sleep},
+};
+
+use crate::memory::HeadMemory;
+
+/// Time for the answer to a client that has closed its sending half. hyper takes that for a
+/// disconnect, so it is reported after this time. A client that has really gone keeps its place for
+/// as long.
+const HALF_CLOSED_TIME: Duration = Duration::from_secs(2);
+
+/// The beginning of a response that asks for the body.
+const INTERIM: &[u8] = b"HTTP/1.1 100";
+
+/// A client's connection. A write fails if it makes no progress for `limit`.
+#[derive(Debug)]
+pub(super) struct ClientIo<'a, T> {
+    io: T,
+    limit: Duration,
+    head: Option<&'a HeadMemory<'a>>,
+    /// Runs while the client does not read.
+    stalled: Option<Pin<Box<Sleep>>>,
+    /// Whether data has arrived since the last write.
+    unanswered: bool,
+    /// Runs once the client has closed its sending half before the answer.
+    half_closed: Option<Pin<Box<Sleep>>>,
+    /// The rest of a request that has become longer than the buffer of its reader.
+    rest: Vec<u8>,
+}
+
+/// The request with an address that hyper accepts, if it has to be changed: scripts often contain
+/// filters such as `?filter=Node=="a"`. `None` also if the first line is not complete.
+fn escaped(request: &[u8]) -> Option<Vec<u8>> {
+    let end = request.iter().position(|&b| b == b'\r')?;
+    let (line, rest) = request.split_at(end);
+    let is_wrong = |b: &u8| b"\"<>`".contains(b);
+    if !line.ends_with(b" HTTP/1.1") || !line.iter().any(is_wrong) {
+        return None;
+    }
+    let mut out = Vec::with_capacity(request.len() + 64);
+    for b in line {
+        if is_wrong(b) { out.extend(format!("%{b:02X}").bytes()) } else { out.push(*b) }
+    }
+    out.extend(rest);
+    Some(out)
+}
+
+impl<'a, T> ClientIo<'a, T> {
+    pub(super) fn new(io: T, limit: Duration) -> Self {
+        let (head, stalled, half_closed) = (None, None, None);
+        Self { io, limit, head, stalled, unanswered: false, half_closed, rest: Vec::new() }
+    }
+
+    /// Lets reads fail if there is no memory for a large request head.
+    pub(super) fn limited_by(self, head: &'a HeadMemory<'a>) -> Self {
+        Self { head: Some(head), ..self }
+    }
+
+    /// `is_interim`: the client has not sent its whole request yet (status 100).
+    fn watch<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_interim: bool,
+        result: Poll<io::Result<R>>,
+    ) -> Poll<io::Result<R>> {
+        if result.is_ready() {
+            self.stalled = None;
+            self.unanswered = is_interim;
+            return result;
+        }
+        let limit = self.limit;
+        let timer = self.stalled.get_or_insert_with(|| Box::pin(sleep(limit)));
+        ready!(timer.as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<'_, T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if !self.rest.is_empty() {
+            let part = buf.remaining().min(self.rest.len());
+            buf.put_slice(&self.rest[..part]);
+            self.rest.drain(..part);
+            return Poll::Ready(Ok(()));
+        }
+        let before = buf.filled().len();
+        let allowed = self.head.map_or(Some(usize::MAX), HeadMemory::next_read);
+        let allowed = allowed.ok_or(io::ErrorKind::OutOfMemory)?;
+        ready!(Pin::new(&mut (&mut self.io).take(allowed as u64)).poll_read(cx, buf))?;
+        if let Some(head) = self.head {
+            head.count_read(buf.filled().len() - before);
+        }
+        if buf.filled().len() > before {
+            let is_new = !std::mem::replace(&mut self.unanswered, true);
+            if let Some(mut all) = escaped(&buf.filled()[before..]).filter(|_| is_new) {
+                buf.set_filled(before);
+                self.rest = all.split_off(buf.remaining().min(all.len()));
+                buf.put_slice(&all);
+            }
+        } else if self.unanswered && buf.remaining() > 0 {
+            let timer = self.half_closed.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_TIME)));
+            ready!(timer.as_mut().poll(cx));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for ClientIo<'_, T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.io).poll_write(cx, buf);
+        self.watch(cx, buf.starts_with(INTERIM), result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
+        self.watch(cx, bufs.first().is_some_and(|b| b.starts_with(INTERIM)), result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.io).poll_flush(cx);
+        let is_interim = self.unanswered;
+        self.watch(cx, is_interim, result)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_fails_if_the_client_does_not_read() {
+        let (server, _client) = duplex(8);
+        let mut io = ClientIo::new(server, Duration::from_secs(30));
+        let e = io.write_all(&[0; 64]).await.unwrap_err();
+        assert_eq!(e.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn quotes_in_an_address_are_escaped_but_no_body_changes() {
+        let (server, mut client) = duplex(4096);
+        let mut io = ClientIo::new(server, Duration::from_secs(30));
+        let body = "PUT \"<a>\" HTTP/1.1\r\n\"";
+        for (sent, seen, answer) in [
+            (
+                "GET /a?b=\"c\" HTTP/1.1\r\nX: \"\r\n\r\n",
+                "GET /a?b=%22c%22 HTTP/1.1\r\nX: \"\r\n\r\n",
+                "HTTP/1.1 200",
+            ),
+            ("PUT /a HTTP/1.1\r\n\r\n", "PUT /a HTTP/1.1\r\n\r\n", "HTTP/1.1 100 Continue"),
+            (body, body, "HTTP/1.1 200"),
+        ] {
+            client.write_all(sent.as_bytes()).await.unwrap();
+            let mut got = Vec::new();
+            while got.len() < seen.len() {
+                // What is added to the first line does not fit into this buffer.
+                let mut part = Vec::with_capacity(sent.len());
+                io.read_buf(&mut part).await.unwrap();
+                got.extend(part);
+            }
+            assert_eq!(String::from_utf8(got).unwrap(), seen);
+            io.write_all(answer.as_bytes()).await.unwrap();
+            io.flush().await.unwrap();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_to_a_slow_client_succeeds() {
+        let (server, mut client) = duplex(8);
+        let mut io = ClientIo::new(server, Duration::from_secs(30));
+        let reader = tokio::spawn(async move {
+            let mut got = [0; 64];
+            for part in got.chunks_mut(8) {
+                sleep(Duration::from_secs(20)).await;
+                client.read_exact(part).await.unwrap();
+            }
+        });
+        io.write_all(&[0; 64]).await.unwrap();
+        reader.await.unwrap();
+    }
+}

@@ -1,0 +1,144 @@
+//! Limits the memory that all open requests hold together: their heads, bodies and filters.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
+
+use crate::error::ApiError;
+
+/// What all requests may hold together, in bytes.
+const TOTAL_BYTES: usize = 256 << 20;
+/// A head, body or filter up to this size does not count, so large ones cannot keep ordinary
+/// requests out. The number of connections limits their sum.
+const EXEMPT_BYTES: usize = 16 << 10;
+/// Time that a request waits for memory before its body is read.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Dropping it releases the memory.
+type Reservation<'a> = Option<SemaphorePermit<'a>>;
+
+/// The memory that is left, with a permit for each byte.
+#[derive(Debug)]
+pub(super) struct RequestMemory(Semaphore);
+
+fn permits(bytes: usize) -> Option<u32> {
+    (bytes > EXEMPT_BYTES).then(|| u32::try_from(bytes.min(TOTAL_BYTES)).unwrap_or(u32::MAX))
+}
+
+/// Releases what a reservation has beyond so many bytes.
+pub(super) fn shrink(reservation: Reservation<'_>, bytes: usize) -> Reservation<'_> {
+    reservation?.split(permits(bytes)? as usize)
+}
+
+impl RequestMemory {
+    pub(super) fn new() -> Self {
+        Self(Semaphore::new(TOTAL_BYTES))
+    }
+
+    /// Reserves memory that is in use already.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, ApiError> {
+        let reserved = permits(bytes).map(|permits| self.0.try_acquire_many(permits));
+        reserved.transpose().map_err(|_| ApiError::RequestMemory(TOTAL_BYTES >> 20))
+    }
+
+    /// Waits for memory.
+    pub(super) async fn wait_for(&self, bytes: usize) -> Result<Reservation<'_>, ApiError> {
+        let Some(permits) = permits(bytes) else { return Ok(None) };
+        match timeout(QUEUE_TIMEOUT, self.0.acquire_many(permits)).await {
+            Ok(Ok(permit)) => Ok(Some(permit)),
+            _ => Err(ApiError::RequestMemory(TOTAL_BYTES >> 20)),
+        }
+    }
+}
+
+/// The memory of the request heads on one connection. hyper keeps a read buffer that has grown, so
+/// the first large head reserves the maximum size until the connection is closed.
+#[derive(Debug)]
+pub(super) struct HeadMemory<'a> {
+    memory: &'a RequestMemory,
+    max_bytes: usize,
+    /// Bytes that were read since the previous reply.
+    read: AtomicUsize,
+    is_complete: AtomicBool,
+    is_reserved: AtomicBool,
+    is_refused: AtomicBool,
+}
+
+impl<'a> HeadMemory<'a> {
+    pub(super) fn new(memory: &'a RequestMemory, max_bytes: usize) -> Self {
+        let [is_complete, is_reserved, is_refused] = [false; 3].map(AtomicBool::new);
+        let (max_bytes, read) = (max_bytes.min(TOTAL_BYTES), AtomicUsize::new(0));
+        Self { memory, max_bytes, read, is_complete, is_reserved, is_refused }
+    }
+
+    /// Says that the head is complete, or that the next one begins.
+    pub(super) fn set_complete(&self, is_complete: bool) {
+        self.is_complete.store(is_complete, Relaxed);
+        self.read.store(0, Relaxed);
+    }
+
+    /// How many bytes may be read now. `None`: the head is large, and there is no memory for it.
+    /// Larger reads of a body would make the buffer grow, too.
+    pub(super) fn next_read(&self) -> Option<usize> {
+        if self.is_complete.load(Relaxed) || self.is_reserved.load(Relaxed) {
+            return Some(EXEMPT_BYTES);
+        }
+        let left = EXEMPT_BYTES.saturating_sub(self.read.load(Relaxed));
+        if left > 0 {
+            return Some(left);
+        }
+        let Ok(reservation) = self.memory.reserve(self.max_bytes) else {
+            self.is_refused.store(true, Relaxed);
+            return None;
+        };
+        if let Some(permit) = reservation {
+            permit.forget();
+            self.is_reserved.store(true, Relaxed);
+        }
+        Some(EXEMPT_BYTES)
+    }
+
+    pub(super) fn count_read(&self, bytes: usize) {
+        self.read.fetch_add(bytes, Relaxed);
+    }
+
+    /// The error for the client, if its head was refused.
+    pub(super) fn refusal(&self) -> Option<ApiError> {
+        self.is_refused.load(Relaxed).then_some(ApiError::RequestMemory(TOTAL_BYTES >> 20))
+    }
+}
+
+impl Drop for HeadMemory<'_> {
+    fn drop(&mut self) {
+        if *self.is_reserved.get_mut() {
+            self.memory.0.add_permits(self.max_bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn large_requests_wait_for_each_other_and_small_ones_pass() {
+        let memory = RequestMemory::new();
+        let all = memory.reserve(TOTAL_BYTES).unwrap();
+        assert!(memory.reserve(EXEMPT_BYTES).is_ok());
+        assert!(memory.reserve(EXEMPT_BYTES + 1).is_err());
+        assert!(memory.wait_for(EXEMPT_BYTES + 1).await.is_err());
+        let release = async {
+            tokio::time::sleep(QUEUE_TIMEOUT / 2).await;
+            drop(all);
+        };
+        let (waited, ()) = tokio::join!(memory.wait_for(TOTAL_BYTES), release);
+        let _half = shrink(waited.unwrap(), TOTAL_BYTES / 2);
+        assert_eq!(memory.0.available_permits(), TOTAL_BYTES / 2);
+    }
+}

@@ -1,0 +1,266 @@
+//! The ACL permissions that a registration needs, at the agent, in the catalog and in transactions.
+//!
+//! A registration names more than its own service: a proxy's destination, the instances and checks
+//! whose IDs it takes, and what an alias check follows. The token needs a permission for each.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use quorate_agent::{
+    servers::NODE_CHECK,
+    services::{
+        CheckDefinition, NODE_MAINTENANCE, Probe, Registry, SERVICE_MAINTENANCE, ServiceDefinition,
+    },
+};
+use quorate_catalog::{
+    record::{HOST_PROXY, ServiceRecord},
+    view::{OfNode, SERVER_SERVICE, View},
+};
+use quorate_host::{net::is_local, process};
+use quorate_proxy::PortOwner;
+use serde_json::Value;
+use store::{
+    access::{Access, Denied, Kind, Who},
+    names,
+};
+
+use crate::catalog::registered_by_name;
+
+/// The beginning of the IDs of services in jobs of Nomad.
+pub(super) const NOMAD: &str = "_nomad-task-";
+/// Stands for all addresses of this host.
+const THIS_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// A caller, and the node whose services and checks it wants to change.
+#[derive(Clone, Copy)]
+pub(super) struct Ownership<'a> {
+    pub(super) who: &'a Who,
+    pub(super) view: &'a View,
+    pub(super) node: &'a str,
+    /// What this agent has. `None`: the request is for the catalog, so the view counts.
+    pub(super) registry: Option<&'a Registry>,
+}
+
+impl Ownership<'_> {
+    fn in_catalog(&self) -> Option<&OfNode> {
+        let member = registered_by_name(self.view, self.node)?;
+        self.view.services.of_node(member.record.id)
+    }
+
+    fn instance(&self, id: &str) -> Option<ServiceRecord> {
+        match self.registry {
+            Some(registry) => Some(registry.services().get(id)?.record.clone()),
+            None => Some(self.in_catalog()?.instance(id)?.record()),
+        }
+    }
+
+    /// The ID of the instance that has a check. Empty: the node has it.
+    pub(super) fn owner_of_check(&self, id: &str) -> Option<String> {
+        match self.registry {
+            Some(registry) => Some(registry.checks().get(id)?.definition.service_id.clone()),
+            None => Some(self.in_catalog()?.checks.get(id)?.service_id().to_owned()),
+        }
+    }
+
+    /// Fails if the caller may not change the node.
+    pub(super) fn change_node(&self) -> Result<(), Denied> {
+        self.who.check(Kind::Node, self.node, Access::Write)
+    }
+
+    /// Fails if the caller may not change the instance with this ID. A free ID needs nothing.
+    pub(super) fn change_instance(&self, id: &str) -> Result<(), Denied> {
+        self.instance(id).map_or(Ok(()), |record| self.change_record(id, &record))
+    }
+
+    /// The same, but an ID without an instance stands for the node.
+    pub(super) fn change_instance_or_node(&self, id: &str) -> Result<(), Denied> {
+        self.instance(id).map_or_else(|| self.change_node(), |old| self.change_record(id, &old))
+    }
+
+    /// Fails if the caller may not change the check with this ID. A free ID needs nothing.
+    pub(super) fn change_check(&self, id: &str) -> Result<(), Denied> {
+        self.owner_of_check(id).map_or(Ok(()), |owner| self.change_instance_or_node(&owner))
+    }
+
+    /// An instance belongs to its service, and a proxy also to its destination.
+    fn change_record(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+        let proxy = record.extra("Proxy").unwrap_or_default();
+        for name in [record.name.as_str()].into_iter().chain(text(&proxy["DestinationServiceName"]))
+        {
+            self.who.check(Kind::Service, name, Access::Write)?;
+            if let Some(node) = names::host_of(name).filter(|n| self.view.by_name(n).is_some()) {
+                self.who.check(Kind::Node, node, Access::Write)?;
+            }
+        }
+        match id {
+            // Other hosts send the connections for all services of this node there.
+            HOST_PROXY => self.change_node(),
+            SERVER_SERVICE => self.who.check(Kind::Service, SERVER_SERVICE, Access::Write),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the caller may not register this instance. Its checks need [`Self::take_check_id`].
+    pub(super) fn register_record(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+        self.change_record(id, record)?;
+        self.change_instance(id)?;
+        let proxy = record.extra("Proxy").unwrap_or_default();
+        text(&proxy["DestinationServiceID"]).map_or(Ok(()), |id| self.change_instance(id))?;
+        // In DNS, `TAG.NAME` hides a service that has this whole name.
+        let tagged = record.tags.iter().map(|tag| format!("{tag}.{}", record.name));
+        let mut hidden = tagged.filter(|name| self.view.services.get(name).is_some());
+        hidden.try_for_each(|name| self.who.check(Kind::Service, &name, Access::Write))
+    }
+
+    /// Fails if a check of the instance `owner` may not have this ID: another one has it, or the
+    /// agent gives it a meaning.
+    pub(super) fn take_check_id(&self, id: &str, owner: &str) -> Result<(), Denied> {
+        self.change_check(id)?;
+        match id.strip_prefix(SERVICE_MAINTENANCE).and_then(|rest| rest.strip_prefix(':')) {
+            Some(instance) if instance != owner => self.change_instance_or_node(instance),
+            _ if [NODE_MAINTENANCE, NODE_CHECK].contains(&id) => self.change_node(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the caller may not register this service at the agent, with its checks and sidecar.
+    pub(super) fn register_service(&self, service: &ServiceDefinition) -> Result<(), Denied> {
+        let all = || [service].into_iter().chain(service.sidecar.as_deref());
+        let mut own: Vec<&str> = all().map(|one| one.id.as_str()).collect();
+        // A proxy can be registered before the instance that it follows.
+        let proxy = service.record.extra("Proxy").unwrap_or_default();
+        own.extend(text(&proxy["DestinationServiceID"]));
+        for one in all() {
+            self.register_record(&one.id, &one.record)?;
+            self.claim_programs(&one.record)?;
+            self.claim_listeners(&one.id, &one.record)?;
+            self.claim_port(&one.id, &one.record)?;
+            for check in &one.checks {
+                self.take_check_id(&check.id, &one.id)?;
+                self.follow_alias(check, &own)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the caller may not register this check at the agent.
+    pub(super) fn register_check(&self, check: &CheckDefinition) -> Result<(), Denied> {
+        self.change_instance_or_node(&check.service_id)?;
+        self.take_check_id(&check.id, &check.service_id)?;
+        self.follow_alias(check, &[])
+    }
+
+    /// An alias check shows the status and the output of other checks, so the caller has to be able
+    /// to read those. `own`: the IDs of the instances that are registered with it.
+    fn follow_alias(&self, check: &CheckDefinition, own: &[&str]) -> Result<(), Denied> {
+        let Probe::Alias { node, service } = &check.probe else { return Ok(()) };
+        let is_here = node.is_empty() || names::same(node, self.node);
+        let target = if is_here { *self } else { Ownership { node, registry: None, ..*self } };
+        if !is_here || service.is_empty() {
+            self.who.check(Kind::Node, target.node, Access::Read)?;
+        }
+        if service.is_empty() || is_here && own.contains(&service.as_str()) {
+            return Ok(());
+        }
+        // An instance that comes later has the name of its service as its default ID.
+        let name = target.instance(service).map_or_else(|| service.clone(), |found| found.name);
+        self.who.check(Kind::Service, &name, Access::Read)
+    }
+
+    /// `connect.user` and `connect.unit` decide under which name programs connect. Those of another
+    /// service on this agent belong to it, and so does the unit with its name.
+    fn claim_programs(&self, record: &ServiceRecord) -> Result<(), Denied> {
+        let (user, unit) = programs(record);
+        if user.is_none() && unit.is_none() {
+            return Ok(());
+        }
+        let all = self.registry.into_iter().flat_map(|registry| registry.services().values());
+        let mut claimed = all.map(|service| &service.record).filter(|other| {
+            let (other_user, other_unit) = programs(other);
+            let is_theirs = |u: &String| names::same(u, other_unit.as_ref().unwrap_or(&other.name));
+            user.is_some() && user == other_user || unit.as_ref().is_some_and(is_theirs)
+        });
+        claimed.try_for_each(|other| self.who.check(Kind::Service, &other.name, Access::Write))
+    }
+
+    /// A service that names neither has the user and the unit that listen on its port.
+    fn claim_listeners(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+        let wanted = programs(record);
+        if wanted == (None, None) || self.instance(id).is_some_and(|old| programs(&old) == wanted) {
+            return Ok(());
+        }
+        let (user, unit) = (wanted.0.unwrap_or_default(), wanted.1.unwrap_or_default());
+        self.refuse_if(|_, other| {
+            let ips = [THIS_HOST, Ipv6Addr::LOCALHOST.into()].into_iter();
+            let ips = ips.chain(self.node_ip()).chain(other.address.parse().ok());
+            let mut listeners = ips.filter_map(|ip| PortOwner::at((ip, other.port).into()));
+            programs(other) == (None, None)
+                && self.host(other).is_none_or(|host| host == THIS_HOST)
+                && listeners.any(|owner| owner.runs_as(&user, &unit))
+        })
+    }
+
+    /// The host's proxy leads the clients of an instance to its port, past the intentions of
+    /// another service with that port. It also knows programs by the ports that they hold.
+    fn claim_port(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+        let is_known = |old: ServiceRecord| {
+            old.is_ordinary()
+                && (&old.name, &old.address, old.port)
+                    == (&record.name, &record.address, record.port)
+        };
+        if !record.is_ordinary()
+            || self.instance(HOST_PROXY).is_none()
+            || self.instance(id).is_some_and(is_known)
+        {
+            return Ok(());
+        }
+        self.refuse_if(|other_id, other| {
+            other.port == record.port
+                // Nomad has a token for each service, and equal ports in different allocations.
+                && !(id.starts_with(NOMAD) && other_id.starts_with(NOMAD))
+                && match (self.host(record), self.host(other)) {
+                    (Some(own), Some(theirs)) => own == theirs,
+                    (None, None) => names::same(&record.address, &other.address),
+                    // A name can resolve to any address.
+                    _ => true,
+                }
+        })
+    }
+
+    /// Fails if an instance with a port on this agent fits, and the caller may not change it.
+    fn refuse_if(&self, fits: impl Fn(&str, &ServiceRecord) -> bool) -> Result<(), Denied> {
+        let all = self.registry.into_iter().flat_map(|registry| registry.services());
+        let mut all = all.filter(|(_, one)| one.record.port > 0 && one.record.is_ordinary());
+        all.try_for_each(|(id, one)| {
+            let checked = self.who.check(Kind::Service, &one.record.name, Access::Write);
+            if checked.is_err() && fits(id, &one.record) { checked } else { Ok(()) }
+        })
+    }
+
+    fn node_ip(&self) -> Option<IpAddr> {
+        Some(self.view.by_name(self.node)?.record.addr.ip())
+    }
+
+    /// Where an instance listens. `None`: at a host name.
+    fn host(&self, record: &ServiceRecord) -> Option<IpAddr> {
+        let ip = match record.address.as_str() {
+            "" | "localhost" => THIS_HOST,
+            given => given.parse::<IpAddr>().ok()?.to_canonical(),
+        };
+        Some(if Some(ip) == self.node_ip() || is_local(ip) { THIS_HOST } else { ip })
+    }
+}
+
+fn text(value: &Value) -> Option<&str> {
+    value.as_str().filter(|text| !text.is_empty())
+}
+
+/// The user of an instance, as a number if this host knows it, and its unit without `.service`.
+fn programs(record: &ServiceRecord) -> (Option<String>, Option<String>) {
+    let connect = record.extra("Connect").unwrap_or_default();
+    let uid = |user: &str| {
+        let named = || process::user_id(user);
+        user.parse::<u32>().ok().or_else(named).map_or_else(|| user.to_owned(), |n| n.to_string())
+    };
+    let stem = |unit: &str| unit.strip_suffix(".service").unwrap_or(unit).to_owned();
+    (text(&connect["User"]).map(uid), text(&connect["Unit"]).map(stem))
+}

@@ -1,0 +1,235 @@
+//! Parses query strings, including Go's durations and the parameters of blocking queries.
+
+use std::{borrow::Cow, time::Duration};
+
+use hyper::Uri;
+use jiff::Timestamp;
+use percent_encoding::percent_decode_str;
+use quorate_agent::catalog::history::now;
+use store::text::duration::parse_duration;
+
+use crate::{
+    error::{ApiError, MomentError},
+    path,
+};
+
+/// Maximum number of parameters.
+const MAX_PAIRS: usize = 64;
+/// Default waiting time of a blocking query.
+pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(300);
+/// Longest waiting time of a blocking query, without jitter.
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(600);
+/// The jitter is at most the waiting time divided by this number.
+pub(crate) const JITTER_DIVISOR: u32 = 16;
+
+/// A larger time is not in seconds since 1970.
+const MILLISECONDS: u64 = 100_000_000_000;
+/// A client's clock may be wrong by so many seconds.
+const TOLERANCE: u64 = 60;
+
+/// The decoded parameters of a query string, in their order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Query {
+    pairs: Vec<(String, String)>,
+}
+
+/// A blocking query: waits for a change after `index`, but no longer than `wait`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Blocking {
+    pub index: u64,
+    pub wait: Duration,
+}
+
+/// A path with its parameters for the log, without secrets.
+pub(crate) fn without_secrets(uri: &Uri) -> String {
+    let path = path::plain(uri.path());
+    // Old clients send `acl/info/SECRET`.
+    let secret = path.match_indices('/').nth(3).filter(|_| path.starts_with("/v1/acl/"));
+    let path = secret.map_or_else(|| path.to_string(), |(at, _)| format!("{}...", &path[..=at]));
+    let shown = |pair| {
+        let name = str::split(pair, '=').next().unwrap_or_default();
+        let is_secret = percent_decode(name).is_none_or(|name| name == "token");
+        if is_secret { "token=..." } else { pair }
+    };
+    match uri.query() {
+        Some(query) => {
+            format!("{path}?{}", query.split('&').map(shown).collect::<Vec<_>>().join("&"))
+        }
+        None => path,
+    }
+}
+
+impl Query {
+    /// Parses a query string such as `a=b&c`. A key without `=` has an empty value.
+    pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
+        let mut pairs = Vec::new();
+        for part in text.split('&').filter(|p| !p.is_empty()) {
+            if pairs.len() == MAX_PAIRS {
+                return Err(ApiError::TooManyParameters(MAX_PAIRS));
+            }
+            let (key, value) = part.split_once('=').unwrap_or((part, ""));
+            let decode = |s: &str| percent_decode(&s.replace('+', " ")).map(Cow::into_owned);
+            let (Some(key), Some(value)) = (decode(key), decode(value)) else {
+                return Err(ApiError::Encoding(part.to_owned()));
+            };
+            pairs.push((key, value));
+        }
+        Ok(Self { pairs })
+    }
+
+    /// All parameters.
+    pub(crate) fn pairs(&self) -> &[(String, String)] {
+        &self.pairs
+    }
+
+    /// The same query, but it does not block.
+    pub(crate) fn without_index(&self) -> Self {
+        Self { pairs: self.pairs.iter().filter(|(key, _)| key != "index").cloned().collect() }
+    }
+
+    /// Whether the key exists, with or without a value.
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.pairs.iter().any(|(k, _)| k == key)
+    }
+
+    /// The first value of a key, unless it is empty.
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+        let (_, value) = self.pairs.iter().find(|(k, _)| k == key)?;
+        Some(value.as_str()).filter(|v| !v.is_empty())
+    }
+
+    /// All values of a key.
+    pub(crate) fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
+        self.pairs.iter().filter(move |(k, _)| k == key).map(|(_, v)| v.as_str())
+    }
+
+    /// All parameters except those with these keys, as a text that names them. Two queries with the
+    /// same text have the same parameters.
+    pub(crate) fn without(&self, keys: &[&str]) -> String {
+        let pairs = self.pairs.iter().filter(|(k, _)| !keys.contains(&k.as_str()));
+        pairs.fold(String::new(), |text, pair| text + &format!("{pair:?}"))
+    }
+
+    /// A time in seconds since 1970. Clients write it as in RFC 3339, as such a number, or as a
+    /// duration: so long ago.
+    pub(crate) fn moment(&self, key: &str) -> Result<Option<u64>, ApiError> {
+        let Some(text) = self.get(key) else { return Ok(None) };
+        let ago = || parse_duration(text).ok().map(|ago| now().saturating_sub(ago.as_secs()));
+        let time = || text.parse::<Timestamp>().ok().and_then(|t| t.as_second().try_into().ok());
+        // Some programs count milliseconds.
+        let number = || text.parse().ok().map(|n: u64| if n > MILLISECONDS { n / 1000 } else { n });
+        let found = number().or_else(time).or_else(ago);
+        if key != "until" && found.is_some_and(|time| time > now() + TOLERANCE) {
+            return Err(MomentError::Future(text.to_owned()).into());
+        }
+        let invalid = || MomentError::Invalid { name: key.to_owned(), text: text.to_owned() };
+        Ok(Some(found.ok_or_else(invalid)?))
+    }
+
+    /// The waiting time of a blocking query.
+    pub(crate) fn wait(&self) -> Result<Duration, ApiError> {
+        let Some(text) = self.get("wait") else { return Ok(DEFAULT_WAIT) };
+        match parse_duration(text) {
+            Err(cause) => Err(ApiError::Wait { text: text.to_owned(), cause }),
+            Ok(Duration::ZERO) => Ok(DEFAULT_WAIT),
+            Ok(wait) => Ok(wait.min(MAX_WAIT)),
+        }
+    }
+
+    /// The parameters of a blocking query. `None` if the query does not block.
+    pub(crate) fn blocking(&self) -> Result<Option<Blocking>, ApiError> {
+        let wait = self.wait()?;
+        let index = match self.get("index") {
+            None => 0,
+            Some(text) => text.parse().map_err(|_| ApiError::Index(text.to_owned()))?,
+        };
+        Ok((index > 0).then_some(Blocking { index, wait }))
+    }
+}
+
+/// Decodes `%xx`. `None` if a code is invalid or the result is not UTF-8.
+pub(crate) fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
+    let begins_with_code =
+        |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let is_valid = text.split('%').skip(1).all(begins_with_code);
+    percent_decode_str(text).decode_utf8().ok().filter(|_| is_valid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn blocking_queries_need_an_index_and_have_a_limited_wait() {
+        let blocking = |text| Query::parse(text).unwrap().blocking();
+        assert_eq!(blocking("wait=10s").unwrap(), None);
+        assert_eq!(blocking("index=0&wait=10s").unwrap(), None);
+        let b = |index, wait| Some(Blocking { index, wait });
+        assert_eq!(blocking("index=7").unwrap(), b(7, DEFAULT_WAIT));
+        assert_eq!(blocking("index=7&wait=0s").unwrap(), b(7, DEFAULT_WAIT));
+        assert_eq!(blocking("index=7&wait=2h").unwrap(), b(7, MAX_WAIT));
+        assert_eq!(blocking("wait=250ms&index=7").unwrap(), b(7, Duration::from_millis(250)));
+        let wait = blocking("wait=soon").unwrap_err().to_string();
+        assert!(wait.contains("'soon'"), "{wait}");
+        let index = blocking("index=-1").unwrap_err().to_string();
+        assert!(index.contains("'-1'"), "{index}");
+    }
+
+    #[test]
+    fn the_log_has_no_secrets() {
+        for (uri, want) in [
+            ("/v1/kv/a?raw&token=b&dc=c", "/v1/kv/a?raw&token=...&dc=c"),
+            ("/v1/agent/self?%74oken=b", "/v1/agent/self?token=..."),
+            ("/v1//acl/info/secret", "/v1/acl/info/..."),
+            ("/v1/acl/tokens", "/v1/acl/tokens"),
+        ] {
+            assert_eq!(without_secrets(&uri.parse().unwrap()), want);
+        }
+    }
+
+    #[test]
+    fn a_time_can_be_written_in_several_ways() {
+        let moment = |text: &str| Query::parse(&format!("at={text}")).unwrap().moment("at");
+        assert_eq!(moment("1766374325").unwrap(), Some(1_766_374_325));
+        assert_eq!(moment("2025-12-22T03:32:05Z").unwrap(), Some(1_766_374_325));
+        assert_eq!(moment("2025-12-22T04:32:05%2B01:00").unwrap(), Some(1_766_374_325));
+        let ago = now() - moment("1h").unwrap().unwrap();
+        assert!((3600..3610).contains(&ago), "{ago}");
+        assert_eq!(moment("").unwrap(), None);
+        assert_eq!(moment("1766374325000").unwrap(), Some(1_766_374_325));
+        assert!(moment("2999-12-22T03:32:05Z").unwrap_err().to_string().contains("future"));
+        assert!(moment("soon").unwrap_err().to_string().contains("'soon'"));
+    }
+
+    #[test]
+    fn parameters_are_decoded() {
+        let q = Query::parse("pretty&node-meta=a:b%20c&node-meta=d+e&&x=").unwrap();
+        assert!(q.has("pretty") && q.has("x") && !q.has("y"));
+        assert_eq!(q.all("node-meta").collect::<Vec<_>>(), ["a:b c", "d e"]);
+        assert_eq!(q.get("x"), None);
+        assert!(matches!(Query::parse("a=%2"), Err(ApiError::Encoding(_))));
+        assert!(matches!(Query::parse("a=%ff"), Err(ApiError::Encoding(_))));
+        assert!(matches!(
+            Query::parse(&"a&".repeat(65)),
+            Err(ApiError::TooManyParameters(MAX_PAIRS))
+        ));
+        assert_eq!(percent_decode("a+b%2Fc").as_deref(), Some("a+b/c"));
+    }
+
+    proptest! {
+        #[test]
+        fn any_query_is_parsed_without_a_panic(text in "[\\PC&=%+]{0,200}") {
+            if let Ok(q) = Query::parse(&text) {
+                let _ = q.blocking();
+            }
+        }
+
+        #[test]
+        fn encoded_values_round_trip(value in "\\PC{0,40}") {
+            let encoded: String = value.bytes().map(|b| format!("%{b:02X}")).collect();
+            let q = Query::parse(&format!("k={encoded}")).unwrap();
+            prop_assert_eq!(q.all("k").next(), Some(value.as_str()));
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! HTTP replies: status, body and headers.
+
+use std::{
+    io::{self, Write as _},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use http_body_util::Full;
+use hyper::{
+    HeaderMap, Response, StatusCode,
+    body::Bytes,
+    header::{
+        ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName,
+        HeaderValue, X_CONTENT_TYPE_OPTIONS,
+    },
+};
+use serde::{Serialize, Serializer};
+use serde_json::{Value, ser::PrettyFormatter};
+use tokio::sync::mpsc;
+
+use crate::{error::ApiError, filter::retain, timed_filter::TimedFilter};
+
+/// Maximum size of JSON in a reply, in bytes. Replies about health repeat the checks of a node for
+/// each instance, and the tags of an instance for each check, so they can outgrow the catalog.
+const MAX_JSON_BYTES: usize = 256 << 20;
+
+/// The layout of JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Layout {
+    /// Without spaces.
+    Compact,
+    /// For `?pretty`: indented by 4 spaces, with a newline at the end.
+    Pretty,
+}
+
+/// The type of the body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Content {
+    Json,
+    /// Plain text.
+    Text,
+    /// Certificates in PEM.
+    Certificates,
+    /// The text format of OpenMetrics.
+    OpenMetrics,
+    /// The older text format of Prometheus.
+    Prometheus,
+    /// The value of a key. Browsers must not run it.
+    Raw,
+    /// A file of the web interface, with its type. It may load nothing from elsewhere.
+    Page(&'static str),
+    /// A compressed archive.
+    Archive,
+    /// No body.
+    Empty,
+}
+
+/// Data of the view for the headers of a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReadMeta {
+    /// 0: the reply has no index.
+    pub index: u64,
+    pub(crate) known_leader: bool,
+}
+
+/// A reply. Clones share the body.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Reply {
+    pub status: StatusCode,
+    pub(crate) content: Content,
+    pub body: Bytes,
+    pub meta: Option<ReadMeta>,
+    pub allow: Option<&'static str>,
+    /// Another header. Its name is in lower case.
+    pub header: Option<(&'static str, String)>,
+    /// More headers, such as those with which another datacenter has answered.
+    pub headers: Option<Arc<HeaderMap>>,
+    /// Whether something is left out because of the caller's rights.
+    pub(crate) is_filtered: bool,
+    /// Whether to close the connection after the reply.
+    pub(crate) close: bool,
+    /// The body, if its end is not known yet.
+    pub stream: Option<Stream>,
+}
+
+/// The parts of a body that follow over time. Only one clone gets them.
+#[derive(Clone, Debug)]
+pub(crate) struct Stream {
+    parts: Arc<Mutex<Option<mpsc::Receiver<Bytes>>>>,
+    /// Whether the body has an end, which an empty part marks. Without it, the client has to learn
+    /// that something is missing.
+    pub(crate) is_file: bool,
+}
+
+impl Stream {
+    /// The parts, for the first caller.
+    pub(crate) fn take(&self) -> Option<mpsc::Receiver<Bytes>> {
+        self.parts.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+impl PartialEq for Stream {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.parts, &other.parts)
+    }
+}
+
+impl Eq for Stream {}
+
+impl Reply {
+    /// A reply without a body.
+    pub(crate) fn empty(status: StatusCode) -> Self {
+        let (content, body) = (Content::Empty, Bytes::new());
+        let (meta, allow, header, headers, stream) = (None, None, None, None, None);
+        let (is_filtered, close) = (false, false);
+        Self { status, content, body, meta, allow, header, headers, is_filtered, close, stream }
+    }
+
+    /// A text whose parts follow over time. The reply ends when the sender is dropped.
+    pub(crate) fn stream(parts: mpsc::Receiver<Bytes>) -> Self {
+        let parts = Arc::new(Mutex::new(Some(parts)));
+        let stream = Some(Stream { parts, is_file: false });
+        Self { stream, ..Self::text(Content::Text, "") }
+    }
+
+    /// An archive whose parts follow over time. An empty one marks its end.
+    pub(crate) fn archive(parts: mpsc::Receiver<Bytes>) -> Self {
+        let parts = Arc::new(Mutex::new(Some(parts)));
+        let stream = Some(Stream { parts, is_file: true });
+        Self { stream, ..Self::text(Content::Archive, "") }
+    }
+
+    /// A reply with status 200 and a text.
+    pub(crate) fn text(content: Content, text: impl Into<Bytes>) -> Self {
+        Self { content, body: text.into(), ..Self::empty(StatusCode::OK) }
+    }
+
+    /// A reply with status 200 and JSON.
+    pub(crate) fn json<T: Serialize>(value: &T, layout: Layout) -> Self {
+        Self::json_up_to(value, layout, MAX_JSON_BYTES)
+    }
+
+    /// The same with another limit, in bytes.
+    pub(crate) fn json_up_to<T: Serialize>(value: &T, layout: Layout, limit: usize) -> Self {
+        to_json(value, layout, limit)
+            .map_or_else(Self::from, |json| Self::text(Content::Json, json))
+    }
+
+    /// Keeps only the elements that match the filter, in the list or object at a JSON pointer.
+    pub(crate) fn filtered(self, filter: Option<(&TimedFilter, &str)>, layout: Layout) -> Self {
+        let (Some((filter, place)), Content::Json) = (filter, self.content) else { return self };
+        match serde_json::from_slice::<Value>(&self.body) {
+            Ok(mut all) => {
+                if let Some(elements) = all.pointer_mut(place) {
+                    retain(elements, &|element| filter.matches(element));
+                }
+                if let Err(e) = filter.check() {
+                    return e.into();
+                }
+                let Self { meta, is_filtered, .. } = self;
+                Self { meta, is_filtered, ..Self::json(&all, layout) }
+            }
+            Err(e) => ApiError::Internal(e.to_string()).into(),
+        }
+    }
+
+    /// Adds a header. Its name must be in lower case.
+    pub(crate) fn with_header(self, name: &'static str, value: String) -> Self {
+        Self { header: Some((name, value)), ..self }
+    }
+
+    /// Closes the connection after the reply.
+    pub(crate) fn closing(self) -> Self {
+        Self { close: true, ..self }
+    }
+}
+
+impl From<ApiError> for Reply {
+    fn from(e: ApiError) -> Self {
+        Self { status: e.status(), ..Self::text(Content::Text, e.to_string()) }
+    }
+}
+
+/// A list whose elements are computed while it is written, so that only one is in memory.
+pub(super) struct LazyList<I>(pub(super) I);
+
+impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazyList<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.clone())
+    }
+}
+
+/// A buffer that refuses to grow beyond a limit.
+struct LimitedBuffer {
+    bytes: Vec<u8>,
+    limit: usize,
+}
+
+impl io::Write for LimitedBuffer {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.write_all(data).map(|()| data.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, data: &[u8]) -> io::Result<()> {
+        if self.bytes.len() + data.len() > self.limit {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.bytes.extend_from_slice(data);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A value as JSON of up to `limit` bytes.
+pub(super) fn to_json<T: Serialize>(
+    value: &T,
+    layout: Layout,
+    limit: usize,
+) -> Result<Vec<u8>, ApiError> {
+    let mut out = LimitedBuffer { bytes: Vec::with_capacity(128), limit };
+    let written = match layout {
+        Layout::Compact => serde_json::to_writer(&mut out, value),
+        Layout::Pretty => {
+            let format = PrettyFormatter::with_indent(b"    ");
+            let written =
+                value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, format));
+            written.and_then(|()| out.write_all(b"\n").map_err(serde_json::Error::io))
+        }
+    };
+    match written {
+        Ok(()) => Ok(out.bytes),
+        Err(e) if e.is_io() => Err(ApiError::Parameter(format!(
+            "the answer is too large; the limit is {} MiB, so ask for a part of it",
+            limit >> 20
+        ))),
+        Err(e) => Err(ApiError::Internal(e.to_string())),
+    }
+}
+
+const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
+const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
+const FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
+const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
+
+impl From<Reply> for Response<Full<Bytes>> {
+    fn from(reply: Reply) -> Self {
+        let mut response = Response::new(Full::new(reply.body));
+        *response.status_mut() = reply.status;
+        let headers = response.headers_mut();
+        let content = match reply.content {
+            Content::Json => Some("application/json"),
+            Content::Text => Some("text/plain; charset=utf-8"),
+            Content::Certificates => Some("application/pem-certificate-chain"),
+            Content::OpenMetrics => {
+                Some("application/openmetrics-text; version=1.0.0; charset=utf-8")
+            }
+            Content::Prometheus => Some("text/plain; version=0.0.4; charset=utf-8"),
+            Content::Raw => Some("text/plain"),
+            Content::Page(kind) => Some(kind),
+            Content::Archive => Some("application/x-gzip"),
+            Content::Empty => None,
+        };
+        if let Some(content) = content {
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static(content));
+        }
+        if reply.content == Content::Raw {
+            headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+            headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        }
+        if let Content::Page(_) = reply.content {
+            let policy = HeaderValue::from_static("default-src 'self'; frame-ancestors 'none'");
+            headers.insert(CONTENT_SECURITY_POLICY, policy);
+            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        }
+        if let Some(meta) = reply.meta {
+            let leader = if meta.known_leader { "true" } else { "false" };
+            if meta.index > 0 {
+                headers.insert(INDEX, HeaderValue::from(meta.index));
+            }
+            headers.insert(KNOWN_LEADER, HeaderValue::from_static(leader));
+            headers.insert(LAST_CONTACT, HeaderValue::from_static("0"));
+        }
+        if let Some(allow) = reply.allow {
+            headers.insert(ALLOW, HeaderValue::from_static(allow));
+        }
+        if let Some((name, value)) = reply.header
+            && let Ok(value) = HeaderValue::from_str(&value)
+        {
+            headers.insert(name, value);
+        }
+        if let Some(all) = reply.headers {
+            headers.extend(HeaderMap::clone(&all));
+        }
+        if reply.is_filtered {
+            headers.insert(FILTERED, HeaderValue::from_static("true"));
+        }
+        if reply.close {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_above_the_limit_is_refused() {
+        const LIMIT: usize = 1 << 20;
+        // Two quotes, and a newline.
+        for (layout, around) in [(Layout::Compact, 2), (Layout::Pretty, 3)] {
+            let reply =
+                |bytes: usize| Reply::json_up_to(&"x".repeat(bytes - around), layout, LIMIT);
+            let (full, over) = (reply(LIMIT), reply(LIMIT + 1));
+            assert_eq!((full.status, full.body.len()), (StatusCode::OK, LIMIT));
+            assert_eq!(over.status, StatusCode::BAD_REQUEST, "{layout:?}");
+            assert!(String::from_utf8_lossy(&over.body).contains("the limit is 1 MiB"));
+        }
+    }
+}

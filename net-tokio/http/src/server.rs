@@ -1,0 +1,527 @@
+//! The HTTP server: accepts connections, reads requests and sends replies, all with limits.
+
+use std::{convert::Infallible, fmt, io, net::IpAddr, sync::Arc, time::Duration};
+
+use http_body_util::{BodyExt, Either, Full, Limited};
+use hyper::{
+    Request, Response, Uri,
+    body::{Body, Bytes, Incoming},
+    http::request::Parts,
+    server::conn::http1,
+    service::service_fn,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate_agent::{handle::AgentHandle, rpc::message::Replied};
+use quorate_base::{
+    counters::{HttpCounters, count},
+    limit::{ConnectionLimit, Permit},
+    task,
+    transport::Duplex,
+};
+use quorate_certificates::tls::{Certificates, is_tls};
+use quorate_host::net::TcpStream;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, copy, sink},
+    sync::watch,
+    task::{JoinHandle, JoinSet},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use super::socket::Acceptor;
+use crate::{
+    HttpConfig,
+    acme::{self, Origin},
+    admission::admit,
+    api::Api,
+    elsewhere,
+    error::ApiError,
+    gzip::compressed,
+    io::ClientIo,
+    memory::{self, HeadMemory},
+    monitor::StreamBody,
+    path::without_empty_parts,
+    query::without_secrets,
+    reply::Reply,
+    snapshot::Upload,
+    socket::{Accepted, Listener},
+};
+
+/// Pause after a failed accept, for example because of too many open files.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Shortest time between two warnings about connections that were not accepted.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for reading and discarding a body that is too large. Many clients read the reply only after
+/// they have sent the whole body.
+const DISCARD_TIME: Duration = Duration::from_secs(1);
+/// Maximum size of a discarded body.
+const DISCARD_BYTES: usize = 32 << 20;
+/// Maximum number of connections that are being refused at the same time. Further ones are closed
+/// without an answer.
+const REFUSALS: usize = 64;
+/// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
+pub(super) const SNAPSHOT_BYTES: usize = 1 << 30;
+/// What such an agent hears about a larger one.
+const TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old to pass \
+                         it on; upgrade its agents, or ask a server there";
+/// The beginning of the paths that the gRPC ports have, too.
+const PROXY_PATHS: &str = "/v1/quorate/proxy";
+/// Their answer for all others.
+const NOT_FOR_PROXIES: &str = "this port is only for proxies; use the HTTP port of the agent";
+/// Smallest buffer that hyper accepts.
+const MIN_HEAD_BYTES: usize = 8192;
+
+/// A running HTTP server. Dropping it stops it without finishing open requests.
+#[derive(Debug)]
+pub struct HttpServer {
+    stop: watch::Sender<bool>,
+    tasks: Vec<JoinHandle<()>>,
+    streams: HttpStreams,
+}
+
+impl HttpServer {
+    /// Starts a server. Must be called within a tokio runtime.
+    pub fn start(handle: AgentHandle, listeners: Vec<Listener>, config: HttpConfig) -> Self {
+        Self::start_on(handle, listeners.into_iter().map(Acceptor::from).collect(), config)
+    }
+
+    /// The same, also on a simulated host.
+    pub fn start_on(handle: AgentHandle, listeners: Vec<Acceptor>, config: HttpConfig) -> Self {
+        let (stop, stopped) = watch::channel(false);
+        let limit =
+            ConnectionLimit::new(config.max_connections).per_address(config.max_per_address);
+        let api = Arc::new(Api::new(handle, config, stopped.clone()));
+        let listeners = listeners.into_iter().map(|listener| {
+            task::spawn(listen(listener, Arc::clone(&api), limit.clone(), stopped.clone()))
+        });
+        let tasks = listeners.collect();
+        Self { streams: HttpStreams { api, _stop: stop.clone(), stopped }, stop, tasks }
+    }
+
+    /// The counters since the start.
+    pub fn counters(&self) -> &Arc<HttpCounters> {
+        &self.streams.api.counters
+    }
+
+    /// The same server, for streams that others accept.
+    pub fn streams(&self) -> HttpStreams {
+        self.streams.clone()
+    }
+
+    /// Stops the server. Blocking queries end at once. Other open requests have
+    /// [`HttpConfig::shutdown_grace`] to finish.
+    pub async fn shutdown(self) {
+        // This fails if all tasks have ended already.
+        let _ = self.stop.send(true);
+        for task in self.tasks {
+            // This fails only if the task has panicked, which is in the log.
+            let _ = task.await;
+        }
+    }
+}
+
+/// Serves HTTP on streams that the caller has accepted, for example simulated ones.
+#[derive(Clone)]
+pub struct HttpStreams {
+    api: Arc<Api>,
+    /// Keeps the channel open. It is never used to stop the streams.
+    _stop: watch::Sender<bool>,
+    stopped: watch::Receiver<bool>,
+}
+
+impl fmt::Debug for HttpStreams {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpStreams").finish_non_exhaustive()
+    }
+}
+
+impl HttpStreams {
+    /// Creates a server without sockets. The caller has to limit the number of streams.
+    pub fn new(handle: AgentHandle, config: HttpConfig) -> Self {
+        let (stop, stopped) = watch::channel(false);
+        Self { api: Arc::new(Api::new(handle, config, stopped.clone())), _stop: stop, stopped }
+    }
+
+    /// Answers a request that another agent has passed on.
+    pub async fn answer(
+        &self,
+        method: &str,
+        target: &str,
+        headers: Vec<(String, String)>,
+        body: Bytes,
+    ) -> Replied {
+        let reply = match (method.parse(), target.parse::<Uri>()) {
+            (Ok(method), Ok(uri)) if elsewhere::may_be_passed(uri.path()) => {
+                let headers = elsewhere::read(headers).collect();
+                self.api.answer(&method, &uri, &headers, &body).await
+            }
+            _ => ApiError::BodyBroken.into(),
+        };
+        let (head, body) = response(&self.api, reply).into_parts();
+        let (head, body) = match Limited::new(body, SNAPSHOT_BYTES).collect().await {
+            Ok(body) => (head, body.to_bytes()),
+            Err(_) => {
+                let (head, body) =
+                    Response::from(Reply::from(ApiError::Internal(TOO_LARGE.into()))).into_parts();
+                (head, body.collect().await.map(|body| body.to_bytes()).unwrap_or_default())
+            }
+        };
+        Replied::Http {
+            status: head.status.as_u16(),
+            headers: elsewhere::written(&head.headers),
+            body,
+        }
+    }
+
+    /// Serves one stream until it is closed.
+    pub async fn serve<S>(&self, stream: S)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        serve_stream(stream, Sender::Client(None, false), &self.api, self.stopped.clone()).await;
+    }
+
+    /// Serves a stream of a gRPC port. `ip`: the address of the client, unless it uses a Unix
+    /// socket.
+    pub async fn serve_proxy<S>(&self, stream: S, ip: Option<IpAddr>, is_tls: bool)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        serve_stream(stream, Sender::Proxy(ip, is_tls), &self.api, self.stopped.clone()).await;
+    }
+
+    /// Whether `http_config.allow_write_http_from` has the client of a gRPC port.
+    pub fn may_write(&self, ip: Option<IpAddr>) -> bool {
+        self.api.config().may_write(ip)
+    }
+
+    /// Answers requests for snapshots that another agent passes on. `is_near`: it is in this
+    /// datacenter.
+    pub async fn serve_snapshots(&self, stream: DuplexStream, is_near: bool) {
+        let from = Sender::Agent { is_near };
+        serve_stream(stream, from, &self.api, self.stopped.clone()).await;
+    }
+}
+
+type ReplyBody = Either<Full<Bytes>, StreamBody>;
+
+/// Who sends a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sender {
+    /// A client, with its address unless it uses a Unix socket, and whether it uses TLS.
+    Client(Option<IpAddr>, bool),
+    /// The same on a gRPC port, which has only the paths for proxies.
+    Proxy(Option<IpAddr>, bool),
+    /// Another agent, which passes on a request for a snapshot.
+    Agent {
+        /// Whether it is in this datacenter.
+        is_near: bool,
+    },
+}
+
+async fn listen(
+    listener: Acceptor,
+    api: Arc<Api>,
+    limit: ConnectionLimit,
+    stopped: watch::Receiver<bool>,
+) {
+    let mut connections = JoinSet::new();
+    let refusals = ConnectionLimit::new(REFUSALS);
+    let mut stop = stopped.clone();
+    let mut warned: Option<Instant> = None;
+    let mut warn = |line: &str| {
+        if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            tracing::warn!("{line}");
+            warned = Some(Instant::now());
+        }
+    };
+    loop {
+        let accepted = tokio::select! {
+            () = until_stopped(&mut stop) => break,
+            Some(_) = connections.join_next(), if !connections.is_empty() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        let (stream, from) = match accepted {
+            Ok(accepted) => accepted,
+            Err(e) => {
+                count(&api.counters.http_accept_errors);
+                warn(&format!("http: cannot accept a connection: {e}"));
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        if let Some(permit) = limit.admit(from) {
+            count(&api.counters.http_connections);
+            let client = (stream, from);
+            connections.spawn(serve(client, Arc::clone(&api), permit, stopped.clone()));
+        } else {
+            count(&api.counters.http_connections_refused);
+            warn(&format!(
+                "http: connection refused: {} (too many are open; see \
+                 limits.http_max_conns_per_client, and the limit of open files)",
+                from.to_canonical()
+            ));
+            if let Some(permit) = refusals.admit(from) {
+                connections.spawn(refuse(stream, permit));
+            }
+        }
+    }
+    drop(listener);
+    let all = async { while connections.join_next().await.is_some() {} };
+    // Connections that are still open are dropped with the set.
+    let _ = timeout(api.config().shutdown_grace, all).await;
+}
+
+async fn serve(
+    (stream, from): (Accepted, IpAddr),
+    api: Arc<Api>,
+    _permit: Permit,
+    stop: watch::Receiver<bool>,
+) {
+    match stream {
+        Accepted::Tcp(stream, None) => {
+            serve_stream(stream, Sender::Client(Some(from), false), &api, stop).await
+        }
+        Accepted::Tcp(stream, Some(tls)) => match begin_tls(stream, &tls).await {
+            Ok(stream) => serve_stream(stream, Sender::Client(Some(from), true), &api, stop).await,
+            Err(e) => {
+                count(&api.counters.http_connections_broken);
+                tracing::debug!("https: connection failed: {e}");
+            }
+        },
+        Accepted::Unix(stream) => {
+            serve_stream(stream, Sender::Client(None, false), &api, stop).await;
+        }
+    }
+}
+
+/// Begins TLS, or tells a client that speaks plain HTTP what is wrong.
+async fn begin_tls(stream: TcpStream, tls: &Certificates) -> io::Result<Box<dyn Duplex>> {
+    if is_tls(&stream).await? {
+        return tls.accept(stream).await.map(|(stream, _)| stream);
+    }
+    let _ = timeout(DISCARD_TIME, send_refusal(stream, ApiError::NeedsTls)).await;
+    Err(io::Error::other("the client speaks plain HTTP"))
+}
+
+/// Tells a client why its connection is closed, without reading its request.
+async fn refuse(stream: Accepted, _permit: Permit) {
+    let why = ApiError::Connections;
+    // The client may have gone already.
+    let _ = match stream {
+        // Without an answer, which would need a handshake.
+        Accepted::Tcp(_, Some(_)) => return,
+        Accepted::Tcp(stream, None) => timeout(DISCARD_TIME, send_refusal(stream, why)).await,
+        Accepted::Unix(stream) => timeout(DISCARD_TIME, send_refusal(stream, why)).await,
+    };
+}
+
+async fn send_refusal<S: AsyncRead + AsyncWrite + Unpin>(
+    mut stream: S,
+    why: ApiError,
+) -> io::Result<u64> {
+    let (status, why) = (why.status(), why.to_string());
+    let head = format!(
+        "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\n\
+         Content-Length: {}\r\nConnection: close\r\n\r\n",
+        why.len()
+    );
+    stream.write_all((head + &why).as_bytes()).await?;
+    stream.shutdown().await?;
+    // If unread data were left, the client would get a reset instead of the answer.
+    copy(&mut stream, &mut sink()).await
+}
+
+async fn serve_stream<S>(mut stream: S, from: Sender, api: &Api, mut stop: watch::Receiver<bool>)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let config = api.config();
+    let head_bytes = config.head_bytes.max(MIN_HEAD_BYTES);
+    let head = HeadMemory::new(&api.memory, head_bytes);
+    let io = TokioIo::new(ClientIo::new(&mut stream, config.write_timeout).limited_by(&head));
+    let service = service_fn(|request| {
+        // Not in the future: hyper goes on reading before it polls that.
+        head.set_complete(true);
+        respond(api, from, &head, request)
+    });
+    let result = {
+        let connection = http1::Builder::new()
+            // Some clients look for `X-Consul-Index` as Consul writes it.
+            .title_case_headers(true)
+            .timer(TokioTimer::new())
+            .header_read_timeout(config.head_timeout)
+            .max_header_size(head_bytes)
+            .max_buf_size(head_bytes)
+            .serve_connection(io, service);
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            result = connection.as_mut() => result,
+            () = until_stopped(&mut stop) => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        }
+    };
+    if let Some(why) = head.refusal() {
+        // The client may have gone already.
+        let _ = Box::pin(timeout(DISCARD_TIME, send_refusal(stream, why))).await;
+    }
+    if let Err(e) = result {
+        count(&api.counters.http_connections_broken);
+        tracing::debug!("http: connection failed: {e}");
+    }
+}
+
+/// Waits until the server stops.
+pub(crate) async fn until_stopped(stop: &mut watch::Receiver<bool>) {
+    // Drop the guard in the result at once, because it locks the channel.
+    let _ = stop.wait_for(|&stop| stop).await.map(drop);
+}
+
+async fn respond(
+    api: &Api,
+    from: Sender,
+    head_memory: &HeadMemory<'_>,
+    request: Request<Incoming>,
+) -> Result<Response<ReplyBody>, Infallible> {
+    let (start, (head, body)) = (Instant::now(), request.into_parts());
+    let reply = match from {
+        Sender::Proxy(..) if !head.uri.path().starts_with(PROXY_PATHS) => {
+            api.refuse(ApiError::Closed(NOT_FOR_PROXIES))
+        }
+        _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, &head, body)).await,
+        Sender::Client(ip, is_tls) | Sender::Proxy(ip, is_tls) => {
+            answer(api, Origin { ip, is_tls }, &head, body).await
+        }
+        Sender::Agent { .. } => api.refuse(ApiError::BodyBroken),
+    };
+    tracing::debug!(
+        "http: request finished: method={} url={} from={} latency={:?}",
+        head.method,
+        without_secrets(&head.uri),
+        match from {
+            Sender::Client(Some(ip), _) | Sender::Proxy(Some(ip), _) => ip.to_string(),
+            Sender::Client(None, _) | Sender::Proxy(None, _) => "a socket".to_owned(),
+            Sender::Agent { .. } => "an agent".to_owned(),
+        },
+        start.elapsed()
+    );
+    let whole = reply.body.clone();
+    let mut response = response(api, reply);
+    for (name, value) in &api.config().headers {
+        response.headers_mut().entry(name).or_insert_with(|| value.clone());
+    }
+    if let Some(small) = compressed(&mut response, &whole, &head.headers) {
+        *response.body_mut() = Either::Left(Full::new(small));
+    }
+    head_memory.set_complete(false);
+    Ok(response)
+}
+
+fn is_snapshot(uri: &Uri) -> bool {
+    without_empty_parts(uri.path()) == "/v1/snapshot"
+}
+
+/// Answers a client.
+async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply {
+    let config = api.config();
+    let announced = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());
+    let bytes = announced.unwrap_or(usize::MAX).min(config.body_bytes);
+    let memory = match Box::pin(api.memory.wait_for(bytes)).await {
+        Ok(memory) => memory,
+        Err(e) => return api.refuse(e),
+    };
+    let body = collect(body, config.body_bytes, config.body_timeout).await;
+    let _memory = memory::shrink(memory, body.as_ref().map_or(0, Vec::len));
+    match body {
+        Ok(body) => match admit(api, (from.ip, from.is_tls), head).await {
+            Ok(_) if head.uri.path().starts_with(acme::PLACE) => {
+                Box::pin(acme::answer(api, from, head, &body)).await
+            }
+            Ok(admitted) => admitted
+                .apply(Box::pin(api.answer(&head.method, &head.uri, &head.headers, &body)).await),
+            Err(e) => {
+                let reply = Reply::from(e);
+                api.count(&reply);
+                reply
+            }
+        },
+        Err(e) => {
+            count(&api.counters.http_bodies_refused);
+            api.refuse(e)
+        }
+    }
+}
+
+/// Answers a request for a snapshot. Its body is read while it arrives.
+async fn exchange(api: &Api, from: Sender, head: &Parts, body: Incoming) -> Reply {
+    let config = api.config();
+    let upload = Upload::new(body, from, config.body_timeout);
+    let admitted = match from {
+        Sender::Client(ip, is_tls) | Sender::Proxy(ip, is_tls) => {
+            admit(api, (ip, is_tls), head).await.map(drop)
+        }
+        // The agent that passes it on has its own rules.
+        Sender::Agent { .. } => Ok(()),
+    };
+    let reply = match admitted {
+        Ok(()) => api.exchange(&head.method, &head.uri, &head.headers, &upload).await,
+        Err(e) => api.refuse(e),
+    };
+    // Many clients read the reply only after they have sent the whole body.
+    let is_read = timeout(DISCARD_TIME, upload.discard()).await.is_ok();
+    if is_read { reply } else { reply.closing() }
+}
+
+fn response(api: &Api, reply: Reply) -> Response<ReplyBody> {
+    let stream = reply.stream.as_ref().and_then(|s| Some((s.take()?, s.is_file)));
+    Response::from(reply).map(|body| match stream {
+        Some((parts, is_file)) => Either::Right(StreamBody::new(parts, is_file, api.stopped())),
+        None => Either::Left(body),
+    })
+}
+
+/// Reads a request body. Data beyond the limit is discarded. `pause`: maximum time without data.
+pub(super) async fn collect<B>(
+    body: B,
+    limit_bytes: usize,
+    pause: Duration,
+) -> Result<Vec<u8>, ApiError>
+where
+    B: Body<Data = Bytes> + Unpin,
+{
+    if body.is_end_stream() {
+        return Ok(Vec::new());
+    }
+    let too_large = ApiError::BodyTooLarge(limit_bytes);
+    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    if announced > limit_bytes.max(DISCARD_BYTES) {
+        return Err(too_large);
+    }
+    let mut deadline = Instant::now() + pause;
+    let (mut body, mut bytes, mut kept) = (body, 0usize, Vec::new());
+    loop {
+        match timeout_at(deadline, body.frame()).await {
+            Err(_) if bytes > limit_bytes => return Err(too_large),
+            Err(_) => return Err(ApiError::BodyTimeout),
+            Ok(None) if bytes > limit_bytes => return Err(too_large),
+            Ok(None) => return Ok(kept),
+            Ok(Some(Err(_))) => return Err(ApiError::BodyBroken),
+            Ok(Some(Ok(frame))) => {
+                let before = bytes;
+                let data = frame.into_data().unwrap_or_default();
+                bytes = bytes.saturating_add(data.len());
+                if bytes > limit_bytes.max(DISCARD_BYTES) {
+                    return Err(too_large);
+                }
+                if bytes <= limit_bytes {
+                    kept.extend_from_slice(&data);
+                    deadline = Instant::now() + pause;
+                } else if before <= limit_bytes {
+                    kept = Vec::new();
+                    deadline = Instant::now() + DISCARD_TIME;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The sockets of the HTTP server: TCP, and Unix sockets with an owner and a mode.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_base::sockets::bind_when_free;
+use quorate_certificates::tls::Certificates;
+use quorate_host::{
+    fs,
+    net::{
+        TcpListener, TcpStream,
+        unix::{self, UnixListener, UnixStream},
+    },
+};
+use tokio::sync::OnceCell;
+
+/// Time until a connection is closed whose client's host does not answer at all, for example after
+/// a power cut. Otherwise its blocking queries would count for up to 20 minutes.
+const CLIENT_SILENCE: Duration = Duration::from_secs(120);
+
+/// A Unix socket to listen on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnixSocket {
+    /// The path of the socket file.
+    pub path: PathBuf,
+    /// The ID of the user that owns the file. `None` means the agent's user.
+    pub user: Option<u32>,
+    /// The ID of the file's group. `None` means the agent's group.
+    pub group: Option<u32>,
+    /// The permissions of the file, such as `0o770`. `None` means those of the agent's umask.
+    pub mode: Option<u32>,
+}
+
+impl UnixSocket {
+    /// Binds the socket. A file that an earlier run has left is replaced.
+    ///
+    /// # Errors
+    /// `AddrInUse` if a process listens on it, `AlreadyExists` if the file is not a socket, or the
+    /// system's error.
+    pub fn bind(&self) -> io::Result<Listener> {
+        let listener = Listener::Unix(unix::bind(&self.path)?, SocketFile(self.path.clone()));
+        unix::restrict(&self.path, (self.user, self.group), self.mode)?;
+        Ok(listener)
+    }
+}
+
+/// Removes the file of a Unix socket when it is dropped.
+#[derive(Debug)]
+pub struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        // If this fails, the next start replaces the file.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// A socket of the operating system that accepts HTTP connections.
+#[derive(Debug)]
+pub enum Listener {
+    /// A TCP socket, with certificates for HTTPS.
+    Tcp(tokio::net::TcpListener, Option<Arc<Certificates>>),
+    /// The same at an address that another program used at the start.
+    Busy(SocketAddr, OnceCell<tokio::net::TcpListener>, Option<Arc<Certificates>>),
+    /// A Unix socket.
+    Unix(UnixListener, SocketFile),
+}
+
+/// A [`Listener`], also on a simulated host.
+#[derive(Debug)]
+pub enum Acceptor {
+    /// See [`Listener::Tcp`].
+    Tcp(TcpListener, Option<Arc<Certificates>>),
+    /// See [`Listener::Busy`].
+    Busy(SocketAddr, OnceCell<TcpListener>, Option<Arc<Certificates>>),
+    /// See [`Listener::Unix`].
+    Unix(UnixListener, SocketFile),
+}
+
+impl From<Listener> for Acceptor {
+    fn from(listener: Listener) -> Self {
+        match listener {
+            Listener::Tcp(socket, tls) => Self::Tcp(TcpListener::Os(socket), tls),
+            Listener::Busy(addr, free, tls) => {
+                Self::Busy(addr, OnceCell::new_with(free.into_inner().map(TcpListener::Os)), tls)
+            }
+            Listener::Unix(socket, file) => Self::Unix(socket, file),
+        }
+    }
+}
+
+/// An accepted connection.
+#[derive(Debug)]
+pub enum Accepted {
+    /// Over TCP, with certificates for HTTPS.
+    Tcp(TcpStream, Option<Arc<Certificates>>),
+    /// Over a Unix socket.
+    Unix(UnixStream),
+}
+
+impl Acceptor {
+    /// Accepts a connection. Returns the address of the client, which is the loopback address for a
+    /// Unix socket. Cancel safe.
+    pub async fn accept(&self) -> io::Result<(Accepted, IpAddr)> {
+        match self {
+            Self::Tcp(l, tls) => accept(l, tls).await,
+            Self::Busy(addr, free, tls) => {
+                let bind = || {
+                    TcpListener::bind(*addr)
+                        .inspect(|_| tracing::info!("port is free: HTTP {addr}"))
+                };
+                accept(free.get_or_init(|| bind_when_free(bind)).await, tls).await
+            }
+            Self::Unix(l, _file) => {
+                let (stream, _) = l.accept().await?;
+                Ok((Accepted::Unix(stream), Ipv4Addr::LOCALHOST.into()))
+            }
+        }
+    }
+}
+
+async fn accept(
+    listener: &TcpListener,
+    tls: &Option<Arc<Certificates>>,
+) -> io::Result<(Accepted, IpAddr)> {
+    let (stream, from) = listener.accept().await?;
+    // If an option cannot be set, the connection still works.
+    let _ = stream.set_silence_timeout(CLIENT_SILENCE);
+    Ok((Accepted::Tcp(stream, tls.clone()), from.ip()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stale_socket_is_replaced_and_a_live_one_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("http.sock");
+        let socket = UnixSocket { path: path.clone(), mode: Some(0o620), ..UnixSocket::default() };
+        drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
+        assert!(path.exists(), "a process that is killed leaves the file");
+        let live = socket.bind().unwrap();
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o620);
+        assert_eq!(socket.bind().unwrap_err().kind(), ErrorKind::AddrInUse);
+        drop(live);
+        assert!(!path.exists());
+        fs::write(&path, "data").unwrap();
+        assert_eq!(socket.bind().unwrap_err().kind(), ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(&path).unwrap(), b"data");
+    }
+}

@@ -1,0 +1,59 @@
+//! Limits the time that a `?filter=` takes to evaluate, for all elements of a reply together.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use serde::Serialize;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::{error::ApiError, filter::Filter};
+
+const MAX_TIME: Duration = Duration::from_secs(2);
+/// Maximum product of the size of a filter and the length of a text for a regular expression. A
+/// match cannot be interrupted, and its worst case grows with that product.
+const MAX_MATCH_COST: u64 = 16 << 30;
+
+/// A filter with the time that it has left. Without time, nothing matches.
+#[derive(Debug)]
+pub(crate) struct TimedFilter {
+    filter: Filter,
+    max_text_bytes: u64,
+    nanos_left: AtomicU64,
+}
+
+impl TimedFilter {
+    /// `bytes`: the size of the filter.
+    pub(super) fn new(filter: Filter, bytes: usize) -> Self {
+        let max_text_bytes = MAX_MATCH_COST / bytes.max(1) as u64;
+        Self { filter, max_text_bytes, nanos_left: AtomicU64::new(MAX_TIME.as_nanos() as u64) }
+    }
+
+    pub(super) fn matches(&self, element: &Value) -> bool {
+        let (start, left) = (Instant::now(), self.nanos_left.load(Relaxed));
+        let spent = || start.elapsed().as_nanos() as u64;
+        let may_compare = |bytes: usize| bytes as u64 <= self.max_text_bytes && spent() < left;
+        let result = self.filter.try_match(element, &may_compare);
+        self.nanos_left.store(result.map_or(0, |_| left.saturating_sub(spent())), Relaxed);
+        result == Some(true)
+    }
+
+    /// The same for an element that is not JSON yet.
+    pub(super) fn accepts(&self, element: &impl Serialize) -> bool {
+        serde_json::to_value(element).is_ok_and(|element| self.matches(&element))
+    }
+
+    /// Fails if the time is over, so that elements may be missing.
+    pub(super) fn check(&self) -> Result<(), ApiError> {
+        if self.nanos_left.load(Relaxed) > 0 {
+            return Ok(());
+        }
+        Err(ApiError::Parameter(format!(
+            "the filter is too slow for this data; the limit is {} s, so use fewer comparisons \
+             and smaller regular expressions",
+            MAX_TIME.as_secs()
+        )))
+    }
+}

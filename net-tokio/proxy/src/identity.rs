@@ -1,0 +1,278 @@
+//! The certificate of a service, and how it checks those of others.
+//!
+//! The name of a service is in its certificate, in an address like
+//! `spiffe://TRUST-DOMAIN/ns/default/dc/DATACENTER/svc/NAME`. Host names do not count here.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_certificates::tls::{client_builder, is_valid_now, provider, server_builder};
+use tokio_rustls::rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, NamedGroup, RootCertStore,
+    ServerConfig, SignatureScheme,
+    client::{
+        ClientSessionStore, Resumption, Tls12ClientSessionValue, Tls13ClientSessionValue,
+        UnbufferedClientConnection,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor,
+    },
+    crypto::{CryptoProvider, ring::Ticketer, verify_tls12_signature, verify_tls13_signature},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    server::{
+        NoServerSessionStorage, ParsedCertificate, UnbufferedServerConnection, WebPkiClientVerifier,
+    },
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+
+use super::{
+    handshake::PROTOCOL,
+    plan::{Address, Way},
+    tls::Tls,
+};
+
+/// Most instances with which a service remembers sessions, to connect faster.
+const INSTANCES: usize = 256;
+/// Most sessions with one of them. Each serves one connection, which brings the next one.
+const SESSIONS: usize = 32;
+
+/// A certificate with its key, and the authorities of services.
+pub(super) struct Identity {
+    /// Key, certificate and authorities in PEM.
+    texts: [String; 3],
+    /// For other clients, and for quorate's proxies.
+    servers: [Arc<ServerConfig>; 2],
+    own: Arc<SingleCertAndKey>,
+    authorities: Arc<RootCertStore>,
+    provider: Arc<CryptoProvider>,
+    /// What connections to each service at each address need.
+    clients: Mutex<BTreeMap<(String, Address, Way), Arc<ClientConfig>>>,
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Identity").finish_non_exhaustive()
+    }
+}
+
+/// The fastest ciphers first. Both sides of most connections have this list.
+fn algorithms() -> Arc<CryptoProvider> {
+    use tokio_rustls::rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
+    let mut provider = provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
+    // The library prefers it wherever it is offered, and it takes ten times as long as the others.
+    provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+    Arc::new(provider)
+}
+
+impl Identity {
+    /// Reads a key, its certificate, and the authorities of services, all in PEM. `before`: the
+    /// identity that this one replaces, or stays if nothing has changed.
+    ///
+    /// # Errors
+    /// What is wrong with them.
+    pub(super) fn renew(
+        before: Option<&Arc<Self>>,
+        texts: [&String; 3],
+    ) -> Result<Arc<Self>, String> {
+        if let Some(same) = before.filter(|before| before.texts.each_ref() == texts) {
+            return Ok(Arc::clone(same));
+        }
+        let wrong = |e: Error| e.to_string();
+        let read = |pem: &str| -> Result<Vec<_>, String> {
+            let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>();
+            all.map_err(|e| format!("a certificate cannot be read: {e}"))
+        };
+        let key = PrivateKeyDer::from_pem_slice(texts[0].as_bytes());
+        let key = key.map_err(|e| format!("the key cannot be read: {e}"))?;
+        let mut roots = RootCertStore::empty();
+        read(texts[2])?.into_iter().try_for_each(|one| roots.add(one)).map_err(wrong)?;
+        let (authorities, provider) = (Arc::new(roots), algorithms());
+        let own = CertifiedKey::from_der(read(texts[1])?, key, &provider).map_err(wrong)?;
+        let own = Arc::new(SingleCertAndKey::from(own));
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            Arc::clone(&authorities),
+            Arc::clone(&provider),
+        );
+        let verifier = verifier.build().map_err(|e| e.to_string())?;
+        let server = server_builder(Arc::clone(&provider));
+        let server = server.with_safe_default_protocol_versions().map_err(wrong)?;
+        let mut server = server.with_client_cert_verifier(verifier).with_cert_resolver(own.clone());
+        // With new keys for tickets, each client has to show a certificate that is good now.
+        server.ticketer = Ticketer::new().map_err(wrong)?;
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 1;
+        let mut with_verdict = server.clone();
+        with_verdict.alpn_protocols = vec![PROTOCOL.to_vec()];
+        let (servers, texts) = ([server, with_verdict].map(Arc::new), texts.map(String::clone));
+        Ok(Arc::new(Self { texts, servers, own, authorities, provider, clients: Mutex::default() }))
+    }
+
+    /// Begins a connection as a server. `is_quorate`: whether the client waits for a verdict.
+    pub(super) fn server(&self, is_quorate: bool) -> Result<Tls, Error> {
+        let config = Arc::clone(&self.servers[usize::from(is_quorate)]);
+        Ok(Tls::Server(Box::new(UnbufferedServerConnection::new(config)?)))
+    }
+
+    /// Begins a connection to an instance of a service. `name`: what to ask for (SNI).
+    /// `selectors`: the instances behind the address that may get the connection.
+    pub(super) fn client(
+        &self,
+        service: &str,
+        (address, way): (&Address, Way),
+        name: String,
+        selectors: &[String],
+    ) -> Result<Tls, Error> {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (service.to_owned(), address.clone(), way);
+        let config = match clients.get(&key) {
+            Some(known) => Arc::clone(known),
+            None => self.client_config(service, way)?,
+        };
+        if clients.insert(key, Arc::clone(&config)).is_none() && clients.len() > INSTANCES {
+            clients.clear();
+        }
+        drop(clients);
+        // A service can have a name that is none in DNS. An address sends no name.
+        let name = ServerName::try_from(name).unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into());
+        let mut offered = config.alpn_protocols.clone();
+        offered.extend(selectors.iter().map(|one| one.clone().into_bytes()));
+        Ok(Tls::Client(Box::new(UnbufferedClientConnection::new_with_alpn(config, name, offered)?)))
+    }
+
+    fn client_config(&self, service: &str, way: Way) -> Result<Arc<ClientConfig>, Error> {
+        let (authorities, provider) = (Arc::clone(&self.authorities), Arc::clone(&self.provider));
+        let verifier = Verifier { service: service.to_owned(), authorities, provider };
+        let client = client_builder(Arc::clone(&self.provider));
+        let client = client.with_safe_default_protocol_versions()?;
+        let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        let mut client = client.with_client_cert_resolver(self.own.clone());
+        client.resumption = Resumption::store(Arc::new(Sessions::default()));
+        if way == Way::Proxy {
+            // Proxies in Go refuse a client that offers only protocols which they do not know.
+            client.alpn_protocols = vec![PROTOCOL.to_vec(), b"http/1.1".to_vec()];
+        }
+        Ok(Arc::new(client))
+    }
+}
+
+/// The sessions with one instance. The store of the library keeps them by the server's name, which
+/// all instances of a service share.
+#[derive(Debug, Default)]
+struct Sessions(Mutex<Vec<Tls13ClientSessionValue>>);
+
+impl Sessions {
+    fn all(&self) -> MutexGuard<'_, Vec<Tls13ClientSessionValue>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ClientSessionStore for Sessions {
+    fn insert_tls13_ticket(&self, _: ServerName<'static>, ticket: Tls13ClientSessionValue) {
+        let mut all = self.all();
+        if all.len() == SESSIONS {
+            all.remove(0);
+        }
+        all.push(ticket);
+    }
+
+    fn take_tls13_ticket(&self, _: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
+        self.all().pop()
+    }
+
+    fn set_kx_hint(&self, _: ServerName<'static>, _: NamedGroup) {}
+
+    fn kx_hint(&self, _: &ServerName<'_>) -> Option<NamedGroup> {
+        None
+    }
+
+    fn set_tls12_session(&self, _: ServerName<'static>, _: Tls12ClientSessionValue) {}
+
+    fn tls12_session(&self, _: &ServerName<'_>) -> Option<Tls12ClientSessionValue> {
+        None
+    }
+
+    fn remove_tls12_session(&self, _: &ServerName<'static>) {}
+}
+
+/// The service to which a certificate belongs, in lower case, if it is valid now. A connection that
+/// goes on with an earlier session shows the certificate of that time.
+pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    is_valid_now(parsed.validity()).then_some(())?;
+    let names = parsed.subject_alternative_name().ok().flatten()?;
+    let mut uris = names.value.general_names.iter().filter_map(|name| match name {
+        GeneralName::URI(uri) => uri.strip_prefix("spiffe://"),
+        _ => None,
+    });
+    // As the standard says, a certificate has one such name.
+    let (Some(uri), None) = (uris.next(), uris.next()) else { return None };
+    match uri.split('/').collect::<Vec<_>>()[..] {
+        [_, "ns", _, "dc", _, "svc", service] if !service.is_empty() => {
+            Some(store::names::key(service))
+        }
+        _ => None,
+    }
+}
+
+/// Accepts the certificates of one service.
+#[derive(Debug)]
+struct Verifier {
+    service: String,
+    authorities: Arc<RootCertStore>,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.authorities,
+            others,
+            now,
+            algorithms,
+        )?;
+        match owner(certificate) {
+            Some(name) if store::names::same(&name, &self.service) => {
+                Ok(ServerCertVerified::assertion())
+            }
+            _ => Err(CertificateError::NotValidForName.into()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signature, algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}

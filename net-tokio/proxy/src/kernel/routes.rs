@@ -1,0 +1,122 @@
+//! The routes and addresses that virtual addresses need, and those that are in their way.
+
+use std::{
+    cell::RefCell,
+    io,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use nix::{ifaddrs::getifaddrs, libc, net::if_::if_indextoname};
+use store::addresses::NETWORK;
+
+use super::{
+    LOOPBACK, SOURCES_V6,
+    netlink::{Kept, REPLACE, ask_kept, attribute, change, find, message, octets, search},
+};
+
+/// Bytes of a route before its attributes (`struct rtmsg`).
+const ROUTE: usize = 12;
+/// Asks for the entry of the routing table, which has the interface of a local address.
+const RTM_F_FIB_MATCH: u32 = 0x2000;
+/// See [`second_loopback`].
+const SECOND_LOOPBACK: [u8; 4] = [127, 0, 0, NETWORK];
+
+/// Adds or removes a route that makes a network local.
+fn local_route(network: IpAddr, length: u8, more: Vec<u8>, is_wanted: bool) -> io::Result<()> {
+    let (family, network) = octets(network);
+    let (table, scope) = (libc::RT_TABLE_LOCAL, libc::RT_SCOPE_HOST);
+    let parts = [
+        vec![family, length, 0, 0, table, libc::RTPROT_STATIC, scope, libc::RTN_LOCAL, 0, 0, 0, 0],
+        attribute(libc::RTA_DST, &network),
+        attribute(libc::RTA_OIF, &LOOPBACK.to_ne_bytes()),
+        more,
+    ];
+    match is_wanted {
+        true => change((libc::RTM_NEWROUTE, REPLACE), &parts, &[]),
+        false => change((libc::RTM_DELROUTE, libc::NLM_F_ACK), &parts, &[libc::ESRCH]),
+    }
+}
+
+/// Adds or removes the route `local 240.0.0.0/8 dev lo src 127.0.0.1`.
+pub(super) fn route(is_wanted: bool) -> io::Result<()> {
+    let source = attribute(libc::RTA_PREFSRC, &Ipv4Addr::LOCALHOST.octets());
+    local_route([NETWORK, 0, 0, 0].into(), 8, source, is_wanted)
+}
+
+/// The same for the source addresses of connections to `::1`.
+pub(super) fn route_v6(is_wanted: bool) -> io::Result<()> {
+    local_route(SOURCES_V6.into(), 96, Vec::new(), is_wanted)
+}
+
+/// The IPv4 addresses of this host, each with its interface.
+fn addresses() -> io::Result<impl Iterator<Item = (Ipv4Addr, String)>> {
+    Ok(getifaddrs()?
+        .filter_map(|one| Some((one.address?.as_sockaddr_in()?.ip(), one.interface_name))))
+}
+
+/// Adds or removes 127.0.0.240. If a host has no IPv4 address but 127.0.0.1, glibc withholds
+/// virtual addresses from programs that ask with `AI_ADDRCONFIG`. Other hosts do not get it.
+pub(super) fn second_loopback(is_wanted: bool) -> io::Result<()> {
+    let parts = [
+        vec![libc::AF_INET as u8, 8, 0, libc::RT_SCOPE_HOST],
+        LOOPBACK.to_ne_bytes().into(),
+        attribute(libc::IFA_LOCAL, &SECOND_LOOPBACK),
+    ];
+    match is_wanted {
+        true if addresses()?.any(|(ip, _)| ip != Ipv4Addr::LOCALHOST) => Ok(()),
+        true => change((libc::RTM_NEWADDR, REPLACE), &parts, &[]),
+        false => change((libc::RTM_DELADDR, libc::NLM_F_ACK), &parts, &[libc::EADDRNOTAVAIL]),
+    }
+}
+
+fn in_use(by: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::AddrInUse, format!("{NETWORK}.0.0.0/8 is in use: {by}"))
+}
+
+/// Checks that no interface has an address in the range of virtual addresses.
+///
+/// # Errors
+/// [`io::ErrorKind::AddrInUse`], with the name of the interface.
+pub fn check_addresses() -> io::Result<()> {
+    match addresses()?.find(|(ip, _)| ip.octets()[0] == NETWORK) {
+        Some((ip, name)) => Err(in_use(&format!("the interface {name} has the address {ip}"))),
+        None => Ok(()),
+    }
+}
+
+/// The same for addresses and routes.
+pub(super) fn check_range() -> io::Result<()> {
+    check_addresses()?;
+    let mut request = [0; ROUTE];
+    request[0] = libc::AF_INET as u8;
+    let found = search(libc::RTM_GETROUTE, &request, |route| {
+        let (length, kind) = (*route.get(1)?, *route.get(7)?);
+        let to: [u8; 4] = find(route, ROUTE, libc::RTA_DST)?;
+        (kind == libc::RTN_UNICAST && length >= 8 && to[0] == NETWORK).then(|| {
+            let index = find(route, ROUTE, libc::RTA_OIF).map(u32::from_ne_bytes);
+            let name = index.and_then(|index| if_indextoname(index).ok());
+            let through = name.map(|name| format!(" through {}", name.to_string_lossy()));
+            let (to, through) = (Ipv4Addr::from(to), through.unwrap_or_default());
+            format!("there is a route to {to}/{length}{through}")
+        })
+    })?;
+    found.map_or(Ok(()), |by| Err(in_use(&by)))
+}
+
+/// The interface that has an address. `None`: it is not an address of this host.
+pub(crate) fn local_interface(ip: IpAddr) -> Option<u32> {
+    thread_local!(static SOCKET: Kept = const { RefCell::new(None) });
+    if ip.is_loopback() {
+        return Some(LOOPBACK);
+    }
+    let (family, ip) = octets(ip);
+    let request = [
+        vec![family, 8 * ip.len() as u8, 0, 0, 0, 0, 0, 0],
+        RTM_F_FIB_MATCH.to_ne_bytes().into(),
+        attribute(libc::RTA_DST, &ip),
+    ];
+    let request = message((libc::RTM_GETROUTE, 0), &request.concat());
+    let route = ask_kept((&SOCKET, None), &request).ok()?;
+    (*route.get(7)? == libc::RTN_LOCAL).then_some(())?;
+    find(&route, ROUTE, libc::RTA_OIF).map(u32::from_ne_bytes)
+}

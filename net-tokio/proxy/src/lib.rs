@@ -1,0 +1,59 @@
+//! Connects services: programs speak plain text with it, and it speaks TLS with other proxies. Both
+//! sides show the certificate of their service, and a rule decides.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `incoming` accepts connections of other services, and `outgoing` those of the own programs.
+//! - `revocation` stops connections that the token of the proxy does not cover.
+//! - `state` has the latest certificates and rules.
+//! - `callers` finds out to which service a program belongs.
+//! - `backend` connects to an instance on this host.
+//! - `port_owners` decides whether the process on a port is the service.
+//! - `accounts` knows units and users.
+//! - `ledger` has the open connections, and counts them.
+//! - `targets` chooses where a connection goes.
+//! - `balance` divides connections by weight.
+//! - `identity` has the certificate of a service, and checks those of others.
+//! - `pipe` moves the bytes of a connection.
+//! - `handshake` begins it.
+//! - `tls` encrypts them.
+//! - `socket` connects, and sets what every connection needs.
+//! - `delivery` knows whether the other host still answers.
+//! - [`kernel`] gives one socket all connections to virtual addresses.
+//! - [`plan`] has what an agent tells a proxy, and [`changes`] how.
+//!
+//! Nothing here listens, or talks to an agent. The program `quorate` does both.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+#[expect(clippy::disallowed_methods, reason = "only for sockets that netlink has named")]
+mod accounts;
+mod backend;
+mod balance;
+mod callers;
+pub mod changes;
+mod delivery;
+mod handshake;
+mod identity;
+mod incoming;
+#[expect(clippy::disallowed_methods, reason = "needs netlink, which a simulated host refuses")]
+pub mod kernel;
+mod ledger;
+mod outgoing;
+mod pipe;
+pub mod plan;
+mod port_owners;
+mod revocation;
+mod socket;
+mod state;
+mod targets;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+pub use callers::{Caller, Callers, Holders};
+pub use delivery::Delivery;
+pub use delivery::PEER_KEEPALIVE;
+pub use port_owners::{PortOwner, PortOwners};
+pub use socket::{Network, Socket, Stream, System, prepare, watch};
+pub use state::Proxy;
+pub use targets::Targets;

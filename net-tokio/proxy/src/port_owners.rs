@@ -1,0 +1,273 @@
+//! Decides whether the process that listens on a local port is the service.
+//!
+//! Any user can listen on a port above 1023: at another address than the service, or while the
+//! service restarts. Root, the proxy's own user and whoever the definition names are trusted.
+//! Otherwise it is the user who listened first, who never gets the proxy's token for that.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    ops::RangeInclusive,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_host::process;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    accounts,
+    kernel::{self, Owner},
+};
+
+/// The IDs that systemd gives to units with `DynamicUser`. They can change with each start.
+const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
+/// The key of the agent's HTTP port.
+const AGENT: &str = "agent";
+/// The users and units that agents run as, and the variables that name further ones.
+const AGENT_OWNERS: [&str; 2] = ["quorate", "consul"];
+const AGENT_OWNER_VARIABLES: [&str; 2] = ["QUORATE_AGENT_USER", "SUDO_UID"];
+
+/// Who listens on a port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PortOwner {
+    user: u32,
+    /// Empty: none.
+    pub(super) unit: String,
+}
+
+impl PortOwner {
+    fn of(owner: Owner) -> Option<Self> {
+        Some(Self { user: owner.user?, unit: accounts::unit(owner.group).unwrap_or_default() })
+    }
+
+    /// Who would get a connection to an address of this host.
+    pub fn at(address: SocketAddr) -> Option<Self> {
+        Self::of(kernel::owner(address, None, kernel::local_interface(address.ip())?)?)
+    }
+
+    /// Who has got a connection, with its own and the other address. `before`: who listened a
+    /// moment ago. `None`: it is not a process of this host.
+    fn of_peer(
+        ends: (SocketAddr, SocketAddr),
+        before: Option<Self>,
+    ) -> Result<Option<Self>, String> {
+        let [own, other] = [ends.0, ends.1].map(|at| (at.ip().to_canonical(), at.port()).into());
+        let other: SocketAddr = other;
+        let Some(interface) = kernel::local_interface(other.ip()) else { return Ok(None) };
+        // The listener comes first: a worker of another user may accept its connections.
+        let found = kernel::owner(other, None, interface);
+        let found = found.or_else(|| kernel::owner(other, Some(own), interface));
+        match found.and_then(Self::of).or(before) {
+            None if found.is_some() => Err("whoever listened there is gone".into()),
+            // Without one, NAT has sent it to a container, and only root can arrange that.
+            owner => Ok(owner),
+        }
+    }
+
+    /// Whether it runs as this user, or in this unit. Both may be empty.
+    pub fn runs_as(&self, user: &str, unit: &str) -> bool {
+        accounts::user(user) == Some(self.user) || accounts::is_called(&self.unit, unit)
+    }
+
+    /// Whether it is root, or the proxy's own user.
+    fn is_privileged(&self) -> bool {
+        [0, rustix::process::geteuid().as_raw()].contains(&self.user)
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        let is_dynamic = DYNAMIC_USERS.contains(&other.user) && !self.unit.is_empty();
+        self.user == other.user || is_dynamic && self.unit == other.unit
+    }
+}
+
+/// What a definition says about the owner of a port.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Claim<'a> {
+    /// Identifies the port. With another definition, the proxy learns its owner again.
+    pub(super) key: String,
+    pub(super) service: &'a str,
+    pub(super) user: &'a str,
+    pub(super) unit: &'a str,
+    /// Whether root and the proxy's user count like others. See [`PortOwners::is_contested`].
+    pub(super) is_contested: bool,
+}
+
+impl Claim<'_> {
+    fn names(&self, owner: &PortOwner) -> bool {
+        owner.is_privileged() && !self.is_contested
+            || owner.runs_as(self.user, self.unit)
+            || accounts::is_called(&owner.unit, self.service) && accounts::is_dedicated(&owner.unit)
+    }
+
+    fn is_open(&self) -> bool {
+        self.user.is_empty() && self.unit.is_empty()
+    }
+
+    /// Which of the first listeners is the service. `None`: none, or nobody can tell.
+    fn choose<'a>(&self, all: &[&'a PortOwner]) -> Option<&'a PortOwner> {
+        // A definition names the programs that connect. Another unit may listen for them.
+        let is_open = self.is_open();
+        let rank = |owner: &PortOwner| {
+            let fits = [self.names(owner), accounts::is_dedicated(&owner.unit), is_open];
+            fits.iter().position(|fits| *fits)
+        };
+        let best = all.iter().filter_map(|owner| rank(owner)).min()?;
+        let mut equal = all.iter().copied().filter(|owner| rank(owner) == Some(best));
+        let first = equal.next()?;
+        (best == 0 || equal.all(|other| other.user == first.user)).then_some(first)
+    }
+}
+
+/// The first owner of each port. A proxy passes them on to the one that replaces it.
+#[derive(Debug, Default)]
+pub struct PortOwners(Mutex<BTreeMap<String, PortOwner>>);
+
+impl PortOwners {
+    /// All of them.
+    pub fn all(&self) -> MutexGuard<'_, BTreeMap<String, PortOwner>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets the ports of services, except those with these keys.
+    pub(super) fn keep(&self, keys: &BTreeSet<String>) {
+        self.all().retain(|key, _| key == AGENT || keys.contains(key));
+    }
+
+    /// Whether the listener on `::1` may be another program with the same port number as a service
+    /// on IPv4. Being root does not make it the service then. In a unit of its own, it still wins
+    /// over users without one.
+    pub(super) fn is_contested(
+        &self,
+        claim: &Claim<'_>,
+        ipv4: &[Option<PortOwner>],
+        ipv6: &PortOwner,
+    ) -> bool {
+        let has_unit = |owner: &PortOwner| accounts::is_dedicated(&owner.unit);
+        let is_rival =
+            |other: &PortOwner| !other.is_privileged() && (has_unit(other) || !has_unit(ipv6));
+        claim.is_open()
+            && !ipv4.iter().flatten().any(PortOwner::is_privileged)
+            && ipv4.iter().flatten().chain(self.all().get(&claim.key)).any(is_rival)
+    }
+
+    /// Checks one of the processes that listen on the addresses of an instance (`all`).
+    ///
+    /// # Errors
+    /// Why it gets no connections.
+    pub(super) fn check(
+        &self,
+        claim: &Claim<'_>,
+        owner: &PortOwner,
+        all: &[&PortOwner],
+    ) -> Result<(), String> {
+        let mut first = self.all().get(&claim.key).cloned();
+        if let Some(chosen) = first.is_none().then(|| claim.choose(all)).flatten() {
+            first = Some(self.all().entry(claim.key.clone()).or_insert(chosen.clone()).clone());
+        }
+        let why = match first {
+            _ if claim.names(owner) => return Ok(()),
+            _ if all.iter().any(|other| claim.names(other)) => {
+                "the service listens on another address".to_owned()
+            }
+            Some(first) if first.is_same(owner) => return Ok(()),
+            Some(first) => format!("uid={} had the port first", first.user),
+            None if all.len() > 1 => "another user has the same port".to_owned(),
+            None => "the definition names somebody else".to_owned(),
+        };
+        let advice = match claim.key.as_str() {
+            AGENT => "if that is the agent, restart the proxy",
+            _ => "if that is the service, name it in connect.user, or restart the proxy",
+        };
+        Err(format!("uid={} listens there, but {why} ({advice})", owner.user))
+    }
+
+    /// Checks who has got a connection, before anything is sent. `before`: who listened a moment
+    /// ago.
+    ///
+    /// # Errors
+    /// Why it must not be used.
+    pub(super) fn confirm(
+        &self,
+        claim: &Claim<'_>,
+        ends: (SocketAddr, SocketAddr),
+        before: Option<PortOwner>,
+    ) -> Result<(), String> {
+        PortOwner::of_peer(ends, before)?
+            .map_or(Ok(()), |owner| self.check(claim, &owner, &[&owner]))
+    }
+
+    /// The same for a connection to the agent, with its own and the other address. Whoever answers
+    /// there decides where connections go, and gets the token, if the proxy has one.
+    ///
+    /// # Errors
+    /// Another user has taken the agent's port.
+    pub fn confirm_agent(
+        &self,
+        own: SocketAddr,
+        other: SocketAddr,
+        has_token: bool,
+    ) -> Result<(), String> {
+        let Some(owner) = PortOwner::of_peer((own, other), None)? else { return Ok(()) };
+        if !has_token {
+            return self.check(&Claim { key: AGENT.into(), ..Claim::default() }, &owner, &[&owner]);
+        }
+        let given = AGENT_OWNER_VARIABLES.map(|name| process::variable(name).unwrap_or_default());
+        let mut names = given.iter().map(String::as_str).chain(AGENT_OWNERS);
+        if owner.is_privileged() || names.any(|name| owner.runs_as(name, name)) {
+            return Ok(());
+        }
+        Err(format!(
+            "uid={0} listens there, and gets no token (if that is the agent, set \
+             QUORATE_AGENT_USER={0} for the proxy)",
+            owner.user
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Who listens at the same time: user, unit, and whether it gets connections.
+    type Step<'a> = &'a [(u32, &'a str, bool)];
+
+    fn run((user, unit): (&str, &str), steps: &[Step<'_>]) {
+        let claim = Claim { key: "db".into(), service: "db", user, unit, is_contested: false };
+        let ports = PortOwners::default();
+        for step in steps {
+            let all = step.iter().map(|&(user, unit, _)| PortOwner { user, unit: unit.into() });
+            let all: Vec<_> = all.collect();
+            for (owner, (.., want)) in all.iter().zip(*step) {
+                let got = ports.check(&claim, owner, &Vec::from_iter(&all));
+                assert_eq!(got.is_ok(), *want, "{owner:?} in {steps:?}: {got:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_first_user_keeps_a_port() {
+        let (db, other) = ((7001, "", true), (7002, "", false));
+        run(("", ""), &[&[db], &[other, db], &[other], &[(0, "", true)], &[db]]);
+        run(("", ""), &[&[(0, "", true)], &[other], &[(7002, "db.service", true)]]);
+        let (dynamic, next) = ((61_200, "a.service", true), (61_300, "a.service", true));
+        run(("", ""), &[&[dynamic], &[next], &[(61_400, "b.service", false)]]);
+        run(("", ""), &[&[(7001, "ci.service", true)], &[(7002, "ci.service", false)]]);
+    }
+
+    #[test]
+    fn among_several_first_users_only_a_unit_or_root_wins() {
+        let other = (7002, "cron.service", false);
+        run(("", ""), &[&[other, (7001, "", false)], &[(7001, "", true)], &[other]]);
+        run(("", ""), &[&[other, (7001, "postgresql@15.service", true)], &[other]]);
+        run(("", ""), &[&[(7002, "", true)], &[other, (0, "", true)]]);
+    }
+
+    #[test]
+    fn a_definition_keeps_others_out_from_the_start() {
+        let other = (7002, "", false);
+        run(("7001", ""), &[&[other], &[other, (7001, "", true)]]);
+        run(("", "pg"), &[&[other], &[(7003, "pg.service", true)]]);
+        run(("", "php-fpm"), &[&[(7003, "caddy.service", true)], &[other]]);
+    }
+}
