@@ -9,7 +9,7 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    access::{MANAGEMENT, ask, token},
+    access::{KEY, MANAGEMENT, WEB, ask, token},
     support::{Agent, Lab, Spec, eventually, http, lab, quorate, require, until},
 };
 
@@ -141,6 +141,63 @@ fn the_port_of_a_service_and_its_listener_belong_to_it() {
     let with_user = |uid: u32| json!({ "Name": "web", "Connect": { "User": uid.to_string() } });
     lacks(&agent, &web, REGISTER, &with_user(uid), DB);
     done(&agent, &web, REGISTER, &with_user(uid + 1));
+}
+
+/// An agent with the registration of a host's proxy, and a token for all but `db`.
+fn with_host_proxy(lab: &Lab) -> (Agent, String) {
+    let agent = server(lab, "one", "deny").start();
+    let (secret, _) = token(&agent, "others", ALL_BUT_DB);
+    done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "quorate-proxy", "Port": 20_999 }));
+    (agent, secret)
+}
+
+#[test]
+fn the_ports_of_a_sidecar_belong_to_its_service() {
+    let Some(lab) = lab!() else { return };
+    let (agent, web) = with_host_proxy(&lab);
+    for (id, local, upstream) in [("db", 7201, 5000), ("_nomad-task-db", 7202, 5001)] {
+        let proxy = json!({ "LocalServicePort": local,
+            "Upstreams": [{ "DestinationName": "mail", "LocalBindPort": upstream }] });
+        let db = json!({ "Name": "db", "ID": id, "Port": 7200,
+            "Connect": { "SidecarService": { "Proxy": proxy } } });
+        done(&agent, MANAGEMENT, REGISTER, &db);
+    }
+    let at = |address: &str, port: u16| json!({ "Name": "web", "Address": address, "Port": port });
+    for (taken, in_allocation) in [(7201, 7202), (5000, 5001)] {
+        lacks(&agent, &web, REGISTER, &at("", taken), DB);
+        done(&agent, &web, REGISTER, &at("192.0.2.1", taken));
+        done(&agent, &web, REGISTER, &at("", in_allocation));
+    }
+    for address in ["240.1.2.3", "::ffff:240.1.2.3"] {
+        lacks(&agent, &web, REGISTER, &at(address, 1), ("node:write", "one"));
+    }
+}
+
+#[test]
+fn only_a_login_of_nomad_shares_a_port_with_its_services() {
+    let Some(lab) = lab!() else { return };
+    let (agent, web) = with_host_proxy(&lab);
+    let login = |name: &str| {
+        let config = json!({ "JWTValidationPubKeys": [KEY], "BoundAudiences": ["quorate"] });
+        let method = json!({ "Name": name, "Type": "jwt", "Config": config });
+        done(&agent, MANAGEMENT, "/v1/acl/auth-method", &method);
+        let rule = json!({ "AuthMethod": name, "BindType": "service", "BindName": "web" });
+        done(&agent, MANAGEMENT, "/v1/acl/binding-rule", &rule);
+        let wanted = json!({ "AuthMethod": name, "BearerToken": WEB }).to_string();
+        let (status, body) = ask(&agent, "", "POST", "/v1/acl/login", &wanted);
+        assert_eq!(status, 200, "{body}");
+        serde_json::from_str::<Value>(&body).unwrap()["SecretID"].as_str().unwrap().to_owned()
+    };
+    let service = |name: &str, id: &str, port: u16| json!({ "Name": name, "ID": id, "Port": port });
+    done(&agent, MANAGEMENT, REGISTER, &service("db", "_nomad-task-db", 5432));
+    done(&agent, MANAGEMENT, REGISTER, &service("db", "db", 5433));
+    let shared = service("web", "_nomad-task-web", 5432);
+    lacks(&agent, &web, REGISTER, &shared, DB);
+    lacks(&agent, &login("gitlab"), REGISTER, &shared, DB);
+    let nomad = login("nomad-workloads");
+    lacks(&agent, &nomad, REGISTER, &service("web", "web", 5432), DB);
+    lacks(&agent, &nomad, REGISTER, &service("web", "_nomad-task-web", 5433), DB);
+    done(&agent, &nomad, REGISTER, &shared);
 }
 
 #[test]

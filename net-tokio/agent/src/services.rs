@@ -2,6 +2,7 @@
 //!
 //! - [`quorate_catalog::services`] has their definitions.
 //! - `registry` has the services and checks in memory.
+//! - [`endpoints`] says which ports belong to them.
 //! - `store` keeps them in the data directory.
 //! - `runner` decides when checks run, and `probe` runs them.
 //!
@@ -9,6 +10,7 @@
 //! agents, and another one saves. Neither waits for the other, so a slow disk does not delay the
 //! news that a service is down.
 
+pub mod endpoints;
 pub mod listening;
 mod obey;
 mod output;

@@ -11,7 +11,7 @@ use quorate_agent::{
     handle::AgentHandle,
     services::{
         Check, CheckDefinition, Held, LocalError, NODE_MAINTENANCE, Outcome, Registry,
-        SERVICE_MAINTENANCE, Service, ServiceDefinition,
+        SERVICE_MAINTENANCE, Service, ServiceDefinition, endpoints::NOMAD,
     },
 };
 use quorate_base::task;
@@ -35,7 +35,7 @@ use crate::{
     error::ApiError,
     filter::parse_bool,
     health::CheckJson,
-    ownership::{NOMAD, Ownership},
+    ownership::{Ownership, is_from_nomad},
     reply::{Content, Reply},
     service::{AddressJson, WeightsJson, proxy},
 };
@@ -48,7 +48,17 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 /// `PUT /v1/agent/service/register`.
 pub(super) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = ServiceDefinition::new(definition::service(call.body)?)?;
-    permit_local(handle, call, |own| own.register_service(&service))?;
+    let permit =
+        |is_nomad| permit_local(handle, call, |own| own.register_service(&service, is_nomad));
+    if let Err(denied) = permit(false) {
+        // The token is looked up last, which is slow, and only if that decides.
+        let is_permitted = service.id.starts_with(NOMAD)
+            && permit(true).is_ok()
+            && handle.access().with_book(|book| is_from_nomad(book, call.who));
+        if !is_permitted {
+            return Err(denied.into());
+        }
+    }
     if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
         // Nomad would not show a refusal to the owner of the job, and would delay the
         // registrations of all other jobs. It keeps what `connect envoy` says next.

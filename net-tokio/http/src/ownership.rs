@@ -3,32 +3,35 @@
 //! A registration names more than its own service: a proxy's destination, the instances and checks
 //! whose IDs it takes, and what an alias check follows. The token needs a permission for each.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use quorate_agent::{
     servers::NODE_CHECK,
     services::{
         CheckDefinition, NODE_MAINTENANCE, Probe, Registry, SERVICE_MAINTENANCE, ServiceDefinition,
+        endpoints::{Endpoint, NOMAD, THIS_HOST, host},
     },
 };
 use quorate_catalog::{
     record::{HOST_PROXY, ServiceRecord},
     view::{OfNode, SERVER_SERVICE, View},
 };
-use quorate_host::{net::is_local, process};
+use quorate_host::process;
 use quorate_proxy::PortOwner;
 use serde_json::Value;
 use store::{
-    access::{Access, Denied, Kind, Who},
+    access::{Access, Book, Denied, Kind, Who},
+    addresses::NETWORK,
     names,
 };
 
 use crate::catalog::registered_by_name;
 
-/// The beginning of the IDs of services in jobs of Nomad.
-pub(super) const NOMAD: &str = "_nomad-task-";
-/// Stands for all addresses of this host.
-const THIS_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// The beginning of the names of the auth methods with which Nomad logs in.
+const NOMAD_METHOD: &str = "nomad";
+
+/// A user and a unit. See [`programs`].
+type Programs = (Option<String>, Option<String>);
 
 /// A caller, and the node whose services and checks it wants to change.
 #[derive(Clone, Copy)]
@@ -123,7 +126,12 @@ impl Ownership<'_> {
     }
 
     /// Fails if the caller may not register this service at the agent, with its checks and sidecar.
-    pub(super) fn register_service(&self, service: &ServiceDefinition) -> Result<(), Denied> {
+    /// `is_nomad`: whether the caller is known to be Nomad.
+    pub(super) fn register_service(
+        &self,
+        service: &ServiceDefinition,
+        is_nomad: bool,
+    ) -> Result<(), Denied> {
         let all = || [service].into_iter().chain(service.sidecar.as_deref());
         let mut own: Vec<&str> = all().map(|one| one.id.as_str()).collect();
         // A proxy can be registered before the instance that it follows.
@@ -133,7 +141,7 @@ impl Ownership<'_> {
             self.register_record(&one.id, &one.record)?;
             self.claim_programs(&one.record)?;
             self.claim_listeners(&one.id, &one.record)?;
-            self.claim_port(&one.id, &one.record)?;
+            self.claim_port(&one.id, &one.record, is_nomad)?;
             for check in &one.checks {
                 self.take_check_id(&check.id, &one.id)?;
                 self.follow_alias(check, &own)?;
@@ -182,26 +190,29 @@ impl Ownership<'_> {
         claimed.try_for_each(|other| self.who.check(Kind::Service, &other.name, Access::Write))
     }
 
-    /// A service that names neither has the user and the unit that listen on its port.
+    /// The program that listens on the port of a service keeps its name. See [`overriding`].
     fn claim_listeners(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
         let wanted = programs(record);
         if wanted == (None, None) || self.instance(id).is_some_and(|old| programs(&old) == wanted) {
             return Ok(());
         }
-        let (user, unit) = (wanted.0.unwrap_or_default(), wanted.1.unwrap_or_default());
-        self.refuse_if(|_, other| {
+        let listens = |other: &ServiceRecord| {
             let ips = [THIS_HOST, Ipv6Addr::LOCALHOST.into()].into_iter();
             let ips = ips.chain(self.node_ip()).chain(other.address.parse().ok());
             let mut listeners = ips.filter_map(|ip| PortOwner::at((ip, other.port).into()));
-            programs(other) == (None, None)
-                && self.host(other).is_none_or(|host| host == THIS_HOST)
-                && listeners.any(|owner| owner.runs_as(&user, &unit))
-        })
+            overriding(&wanted, &programs(other)).is_some_and(|(user, unit)| {
+                host(&other.address, self.node_ip()).is_none_or(|host| host == THIS_HOST)
+                    && listeners.any(|owner| owner.runs_as(user, unit))
+            })
+        };
+        let all = self.registry.into_iter().flat_map(|registry| registry.services().values());
+        let mut all = all.map(|one| &one.record).filter(|one| one.port > 0 && one.is_ordinary());
+        all.try_for_each(|other| self.refuse_if(&other.name, || listens(other)))
     }
 
     /// The host's proxy leads the clients of an instance to its port, past the intentions of
     /// another service with that port. It also knows programs by the ports that they hold.
-    fn claim_port(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+    fn claim_port(&self, id: &str, record: &ServiceRecord, is_nomad: bool) -> Result<(), Denied> {
         let is_known = |old: ServiceRecord| {
             old.is_ordinary()
                 && (&old.name, &old.address, old.port)
@@ -213,40 +224,49 @@ impl Ownership<'_> {
         {
             return Ok(());
         }
-        self.refuse_if(|other_id, other| {
-            other.port == record.port
-                // Nomad has a token for each service, and equal ports in different allocations.
-                && !(id.starts_with(NOMAD) && other_id.starts_with(NOMAD))
-                && match (self.host(record), self.host(other)) {
-                    (Some(own), Some(theirs)) => own == theirs,
-                    (None, None) => names::same(&record.address, &other.address),
-                    // A name can resolve to any address.
-                    _ => true,
-                }
-        })
+        // The proxy would connect there as the host.
+        let ip = record.address.parse::<IpAddr>().map(|ip| ip.to_canonical());
+        if matches!(ip, Ok(IpAddr::V4(ip)) if ip.octets()[0] == NETWORK) {
+            self.change_node()?;
+        }
+        let node = self.node_ip();
+        let all = self.registry.into_iter().flat_map(|registry| registry.services());
+        // Nomad has a token for each service, and several services with one port.
+        let others = all.filter(|(other, _)| !(is_nomad && other.starts_with(NOMAD)));
+        let mut taken = others.flat_map(|(other, one)| Endpoint::all(other, &one.record));
+        taken.try_for_each(|at| self.refuse_if(&at.service, || at.is_reached_by(record, node)))
     }
 
-    /// Fails if an instance with a port on this agent fits, and the caller may not change it.
-    fn refuse_if(&self, fits: impl Fn(&str, &ServiceRecord) -> bool) -> Result<(), Denied> {
-        let all = self.registry.into_iter().flat_map(|registry| registry.services());
-        let mut all = all.filter(|(_, one)| one.record.port > 0 && one.record.is_ordinary());
-        all.try_for_each(|(id, one)| {
-            let checked = self.who.check(Kind::Service, &one.record.name, Access::Write);
-            if checked.is_err() && fits(id, &one.record) { checked } else { Ok(()) }
-        })
+    /// Fails if the caller may not change a service, and the registration affects it.
+    fn refuse_if(&self, service: &str, is_affected: impl Fn() -> bool) -> Result<(), Denied> {
+        let checked = self.who.check(Kind::Service, service, Access::Write);
+        if checked.is_err() && is_affected() { checked } else { Ok(()) }
     }
 
     fn node_ip(&self) -> Option<IpAddr> {
         Some(self.view.by_name(self.node)?.record.addr.ip())
     }
+}
 
-    /// Where an instance listens. `None`: at a host name.
-    fn host(&self, record: &ServiceRecord) -> Option<IpAddr> {
-        let ip = match record.address.as_str() {
-            "" | "localhost" => THIS_HOST,
-            given => given.parse::<IpAddr>().ok()?.to_canonical(),
-        };
-        Some(if Some(ip) == self.node_ip() || is_local(ip) { THIS_HOST } else { ip })
+/// Whether a token is from an auth method of Nomad. Anybody can choose an ID like those of Nomad,
+/// but only an operator names methods. This takes time in proportion to the book.
+pub(super) fn is_from_nomad(book: &Book, who: &Who) -> bool {
+    let end = format!("/token/{}", who.accessor());
+    // The tokens come before all entries whose names clients choose.
+    let found = book.entries().find(|(key, _)| key.ends_with(&end));
+    let token = found.and_then(|(_, json)| serde_json::from_slice::<Value>(&json).ok());
+    token.is_some_and(|token| text(&token["method"]).is_some_and(|m| m.starts_with(NOMAD_METHOD)))
+}
+
+/// The user and the unit in `wanted` that would rename the listener of a service with `theirs`.
+/// Both may be empty. Any definition counts before none, and a unit before a user.
+fn overriding<'a>(wanted: &'a Programs, theirs: &Programs) -> Option<(&'a str, &'a str)> {
+    let [user, unit] = [&wanted.0, &wanted.1].map(|name| name.as_deref().unwrap_or_default());
+    match theirs {
+        (None, None) => Some((user, unit)),
+        // Services with different users can share a unit.
+        (Some(_), None) if user.is_empty() => Some((user, unit)),
+        _ => None,
     }
 }
 
@@ -255,7 +275,7 @@ fn text(value: &Value) -> Option<&str> {
 }
 
 /// The user of an instance, as a number if this host knows it, and its unit without `.service`.
-fn programs(record: &ServiceRecord) -> (Option<String>, Option<String>) {
+fn programs(record: &ServiceRecord) -> Programs {
     let connect = record.extra("Connect").unwrap_or_default();
     let uid = |user: &str| {
         let named = || process::user_id(user);
@@ -263,4 +283,21 @@ fn programs(record: &ServiceRecord) -> (Option<String>, Option<String>) {
     };
     let stem = |unit: &str| unit.strip_suffix(".service").unwrap_or(unit).to_owned();
     (text(&connect["User"]).map(uid), text(&connect["Unit"]).map(stem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_unit_alone_overrides_the_user_of_another_service() {
+        let of = |user: Option<&str>, unit: Option<&str>| -> Programs {
+            (user.map(str::to_owned), unit.map(str::to_owned))
+        };
+        let (unit, both) = (of(None, Some("php")), of(Some("2"), Some("php")));
+        assert_eq!(overriding(&unit, &of(Some("1"), None)), Some(("", "php")));
+        assert_eq!(overriding(&both, &of(Some("1"), None)), None);
+        assert_eq!(overriding(&both, &of(None, None)), Some(("2", "php")));
+        assert_eq!(overriding(&unit, &of(None, Some("shop"))), None);
+    }
 }

@@ -16,6 +16,7 @@ use super::{
 
 const LOOPBACK_V4: &str = "127.0.0.1";
 const LOOPBACK_V6: &str = "::1";
+const VIRTUAL: &str = "it is a virtual address; register the address at which the service listens";
 
 /// Who listens at an address, if anybody does, or why it gets no connections.
 type Listening = Result<Option<PortOwner>, String>;
@@ -97,6 +98,9 @@ impl<'a> Backend<'a> {
             let at = |why: String| format!("{}: {why}", join(&address.0, address.1));
             let is_fallback = self.addresses.len() > 1 && address.0 == LOOPBACK_V6;
             let before = match listening {
+                _ if address.0.parse().is_ok_and(|ip| is_virtual(setup, ip)) => {
+                    Err(VIRTUAL.to_owned())
+                }
                 Ok(None) if is_fallback => continue,
                 Ok(_) if is_fallback && from.and_then(kernel::source_v6).is_none() => {
                     Err("the service would take every client for a local one (run 'quorate \
@@ -108,7 +112,13 @@ impl<'a> Backend<'a> {
             let checked = match before {
                 Ok(before) => match timeout(patience, N::connect(address, from)).await {
                     Ok(Ok(socket)) => {
-                        let confirm = |ends| owners.confirm(&self.claim, ends, before);
+                        let confirm = |ends: (SocketAddr, SocketAddr)| {
+                            // A host name can resolve to one.
+                            if is_virtual(setup, ends.1.ip()) {
+                                return Err(VIRTUAL.to_owned());
+                            }
+                            owners.confirm(&self.claim, ends, before)
+                        };
                         socket.ends().map_or(Ok(()), confirm).map(|()| socket)
                     }
                     other => {
@@ -128,6 +138,14 @@ impl<'a> Backend<'a> {
     }
 }
 
+/// Whether the proxy of a host would connect to itself there, and pass a client off as the host.
+fn is_virtual(setup: &Setup, ip: IpAddr) -> bool {
+    let IpAddr::V4(ip) = ip.to_canonical() else { return false };
+    ip.octets()[0] == store::addresses::NETWORK
+        && !setup.host.is_empty()
+        && setup.address.parse() != Ok(ip)
+}
+
 /// The address from which the proxy of a host connects to a program there: that of the client's
 /// service. Many programs trust 127.0.0.1, and would give every client all rights.
 fn origin(setup: &Setup, (host, _): &Address, source: &str) -> Option<Ipv4Addr> {
@@ -135,4 +153,41 @@ fn origin(setup: &Setup, (host, _): &Address, source: &str) -> Option<Ipv4Addr> 
     let address =
         || setup.moved.get(source).copied().unwrap_or_else(|| store::addresses::usual(source));
     (is_here && !setup.host.is_empty()).then(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+    use crate::socket::Stream;
+
+    /// A network in which no connection succeeds.
+    struct Closed;
+
+    impl Network for Closed {
+        type Socket = Stream;
+
+        fn connect(
+            _: &Address,
+            _: Option<Ipv4Addr>,
+        ) -> impl Future<Output = io::Result<Stream>> + Send {
+            std::future::ready(Err(io::Error::other("closed")))
+        }
+    }
+
+    #[tokio::test]
+    async fn the_proxy_of_a_host_leads_no_client_to_a_virtual_address() {
+        let setup = Setup { host: "one.node".into(), ..Setup::default() };
+        let (owners, patience) = (PortOwners::default(), Duration::from_secs(1));
+        for (address, want) in
+            [("240.1.2.3", VIRTUAL), ("::ffff:240.1.2.3", VIRTUAL), ("192.0.2.1", "closed")]
+        {
+            let one = Instance { address: address.into(), port: 1, ..Instance::default() };
+            let backend = Backend::of_instance("web", &one, ("10.0.0.1", true));
+            let tried = backend.connect::<Closed>((&setup, &owners), "client", patience).await;
+            let why = tried.unwrap_err();
+            assert!(why.ends_with(want), "{why}");
+        }
+    }
 }

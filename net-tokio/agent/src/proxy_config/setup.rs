@@ -24,7 +24,9 @@ use super::{
 use crate::{
     handle::AgentHandle,
     servers::{StoreError, leaves::LOOK},
-    services::{self, CheckFields, Outcome, Registry, ServiceDefinition, ServiceFields},
+    services::{
+        self, CheckFields, Outcome, Registry, ServiceDefinition, ServiceFields, endpoints::NOMAD,
+    },
 };
 
 /// Time after which the proxy of a host leaves the catalog if it does not listen.
@@ -34,9 +36,6 @@ const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
 /// the proxy runs.
 const COMPLETE: &str = "quorate-proxy:services";
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-
-/// What the IDs of Nomad's services begin with.
-const NOMAD: &str = "_nomad-task-";
 
 /// What a proxy is for.
 #[derive(Clone, Debug, PartialEq, Eq)]

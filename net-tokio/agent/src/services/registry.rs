@@ -133,7 +133,7 @@ pub struct Registry {
     /// Bytes that the catalog has left for new services and checks. `None`: it does not matter.
     pub(super) room: Option<usize>,
     /// Name of this node.
-    node: String,
+    pub(super) node: String,
     /// Records that the node has not been told of.
     unpublished: BTreeSet<RecordKey>,
     /// Services and checks that have changed since they were saved.

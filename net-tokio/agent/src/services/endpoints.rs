@@ -1,0 +1,131 @@
+//! The addresses and ports that belong to a service.
+//!
+//! The host's proxy leads the clients of an instance to its port. With the port of another service,
+//! they would get past that one's intentions.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use quorate_catalog::record::{PROXY, ServiceRecord};
+use quorate_host::net::is_local;
+use serde_json::Value;
+use store::names;
+
+use super::{Found, Local, Source};
+
+/// The beginning of the IDs of services in jobs of Nomad.
+pub const NOMAD: &str = "_nomad-task-";
+/// Stands for all addresses of this host.
+pub const THIS_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// Where a service is reached, or where its proxy connects under its name.
+#[derive(Debug)]
+pub struct Endpoint {
+    /// The name of the service.
+    pub service: String,
+    address: String,
+    port: u16,
+}
+
+impl Endpoint {
+    /// Those of an instance. A proxy has those of its destination and of its upstream listeners.
+    pub fn all(id: &str, record: &ServiceRecord) -> Vec<Self> {
+        if record.is_ordinary() {
+            let (service, address) = (record.name.clone(), record.address.clone());
+            let own = Self { service, address, port: record.port };
+            return if own.port > 0 { vec![own] } else { Vec::new() };
+        }
+        // A sidecar of Nomad has its ports in the network of its allocation.
+        if id.starts_with(NOMAD) || record.extra("Kind").is_none_or(|kind| kind != PROXY) {
+            return Vec::new();
+        }
+        let proxy = record.extra("Proxy").unwrap_or_default();
+        let service = proxy["DestinationServiceName"].as_str().unwrap_or(&record.name);
+        let at = |address: &Value, port: &Value| {
+            let port = port.as_u64().or_else(|| port.as_str()?.parse().ok())?;
+            Some(Self {
+                service: service.to_owned(),
+                address: address.as_str().unwrap_or_default().to_owned(),
+                port: u16::try_from(port).ok().filter(|port| *port > 0)?,
+            })
+        };
+        let local = &proxy["LocalServiceAddress"];
+        let paths = proxy["Expose"]["Paths"].as_array().into_iter().flatten();
+        let upstreams = proxy["Upstreams"].as_array().into_iter().flatten();
+        let listeners = upstreams.map(|one| at(&one["LocalBindAddress"], &one["LocalBindPort"]));
+        let exposed = paths.map(|path| at(local, &path["LocalPathPort"]));
+        listeners.chain(exposed).chain([at(local, &proxy["LocalServicePort"])]).flatten().collect()
+    }
+
+    /// Whether the clients of an instance can arrive here. `node`: the address of this agent.
+    pub fn is_reached_by(&self, record: &ServiceRecord, node: Option<IpAddr>) -> bool {
+        self.port == record.port
+            && match (host(&record.address, node), host(&self.address, node)) {
+                (Some(theirs), Some(own)) => own == theirs,
+                (None, None) => names::same(&record.address, &self.address),
+                // A name can resolve to any address.
+                _ => true,
+            }
+    }
+}
+
+/// The host with the address of an instance. `None`: it is a host name.
+pub fn host(address: &str, node: Option<IpAddr>) -> Option<IpAddr> {
+    let ip = match address {
+        "" | "localhost" => THIS_HOST,
+        given => given.parse::<IpAddr>().ok()?.to_canonical(),
+    };
+    Some(if Some(ip) == node || is_local(ip) { THIS_HOST } else { ip })
+}
+
+impl Local {
+    /// Protects the services whose names a source may not register. It removes from `all` the
+    /// instances with their ports, and the tags that hide them in DNS. Returns lines for the log.
+    pub fn protect_others(
+        &self,
+        all: &mut Vec<Found>,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Vec<String> {
+        let (view, registry) = (self.view.load(), self.registry());
+        let node = view.by_name(&registry.node).map(|own| own.record.addr.ip());
+        let services = registry.services();
+        let mut foreign = Vec::new();
+        for (id, one) in services {
+            let theirs = Endpoint::all(id, &one.record).into_iter();
+            foreign.extend(theirs.filter(|at| !is_allowed(&at.service)).map(|at| (at, one.source)));
+        }
+        let exists = |name: &str| {
+            view.services.get(name).is_some()
+                || services.values().any(|one| names::same(&one.record.name, name))
+        };
+        let mut lines = Vec::new();
+        all.retain_mut(|Found { id, record, .. }| {
+            // Only a file displaces an instance, so that no token can.
+            let was_first = services.get(id.as_str()).is_some_and(|old| {
+                let (is_found, old) = (matches!(old.source, Source::Found(_)), &old.record);
+                is_found && (&old.address, old.port) == (&record.address, record.port)
+            });
+            let mut rivals = foreign.iter().filter(|(_, of)| !was_first || *of == Source::File);
+            if let Some((at, _)) = rivals.find(|(at, _)| at.is_reached_by(record, node)) {
+                lines.push(format!(
+                    "service not registered: id={id}: the port {} belongs to {}, which is not in \
+                     allowed_services; use another port",
+                    at.port, at.service
+                ));
+                return false;
+            }
+            record.tags.retain(|tag| {
+                let name = format!("{tag}.{}", record.name);
+                let hides = !is_allowed(&name) && exists(&name);
+                lines.extend(hides.then(|| {
+                    format!(
+                        "tag not registered: {tag} id={id}: it would hide {name} in DNS, which is \
+                         not in allowed_services; use another tag"
+                    )
+                }));
+                !hides
+            });
+            true
+        });
+        lines
+    }
+}
