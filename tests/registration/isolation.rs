@@ -13,7 +13,7 @@ use super::{
     docker::{FILE, container, engine, event, run, settings},
     has, ports, saves,
 };
-use crate::support::{Agent, eventually, http, lab};
+use crate::support::{Agent, eventually, http, lab, quorate};
 
 fn port_of(agent: &Agent, id: &str) -> Option<u64> {
     agent.get("/v1/agent/services").json()[id]["Port"].as_u64()
@@ -71,6 +71,44 @@ fn allowed_services_limits_names_and_ids_also_of_saved_services() {
     one.line("docker connected", SOON);
     let ports = || ["one:a:80", "db", "one:b:80", "web-1"].map(|id| port_of(&one, id));
     eventually("the rest stays", SOON, || ports() == [None, None, Some(8002), Some(8003)]);
+}
+
+#[test]
+fn allowed_services_protects_the_ports_and_dns_names_of_other_services() {
+    let Some(lab) = lab!() else { return };
+    let (mock, spec) = engine(&lab, r#"allowed_services = ["web"]"#);
+    let mut one = spec.start();
+    one.line("docker connected", SOON);
+    for body in [r#"{"Name": "db", "Port": 8001}"#, r#"{"Name": "admin.web", "Port": 7777}"#] {
+        let path = "/v1/agent/service/register";
+        let reply = http::request_with(one.http(), "PUT", path, body.as_bytes()).unwrap();
+        assert_eq!(reply.status, 200);
+    }
+    let (a, b) = (container("a", 8001, &[]), container("b", 8002, &["SERVICE_TAGS=admin,v1"]));
+    run(&mock, &[&a, &b]);
+    event(&mock, "start", "a", "");
+    event(&mock, "start", "b", "");
+    let is_protected = |one: &Agent| {
+        one.line("id=one:a:80: the port 8001 belongs to db", SOON);
+        one.line("tag not registered: admin id=one:b:80", SOON);
+        assert_eq!(port_of(one, "one:a:80"), None);
+        assert_eq!(one.get("/v1/agent/services").json()["one:b:80"]["Tags"], json!(["v1"]));
+    };
+    is_protected(&one);
+    saves(&spec, FILE, "barred");
+    one.kill();
+    is_protected(&spec.start());
+}
+
+#[test]
+fn an_empty_list_of_allowed_services_is_an_error() {
+    let Some(lab) = lab!() else { return };
+    for (source, list) in [("docker", "[]"), ("nomad", "[]"), ("docker", r#"[""]"#)] {
+        let text = format!("data_dir = \"/tmp\"\n{source} {{ allowed_services = {list} }}");
+        let said = quorate(&["validate", lab.write("a.hcl", &text).to_str().unwrap()]);
+        assert_ne!(said.code, Some(0), "{said:?}");
+        assert!((said.stdout + &said.stderr).contains("at least one name"), "{text}");
+    }
 }
 
 #[test]

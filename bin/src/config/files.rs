@@ -215,6 +215,11 @@ impl Settings {
         Found { value, ..found }.store(key.target, self)?;
         if let Target::List(field) = key.target {
             field(self).retain(|item| !item.is_empty());
+            // It would count as not set, and allow every name.
+            if key.path.ends_with(".allowed_services") && field(self).is_empty() {
+                let expected = "a list with at least one name (omit it to allow all services)";
+                return Err(source.wrong(found.at, key.path, expected, "an empty list"));
+            }
         }
         Ok(())
     }

@@ -59,6 +59,9 @@ struct State {
     groups: BTreeMap<String, Group>,
     /// Why ports are closed, by the IDs of their services.
     closed: BTreeMap<String, String>,
+    /// The IDs of services with the port of another one. A restart must not put them first.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    barred: BTreeSet<String>,
 }
 
 /// See the module documentation.
@@ -100,7 +103,9 @@ impl Keeper {
         for group in state.groups.values_mut() {
             let may_run =
                 |found: &Found| has_scripts || !found.checks.iter().any(|c| c.probe.is_script());
-            group.services.retain(|found| may_run(found) && is_allowed(allowed, found));
+            group
+                .services
+                .retain(|found| may_run(found) && is_allowed(allowed, &found.record.name));
         }
         let saver = dir.map(|dir| {
             let (sender, receiver) = watch::channel(Vec::new());
@@ -118,7 +123,9 @@ impl Keeper {
             state,
             saver,
         };
-        keeper.local.restore_found(Source::Found(name), &keeper.wanted(), settings);
+        let mut wanted = keeper.wanted();
+        wanted.retain(|found| !keeper.state.barred.contains(&found.id));
+        keeper.local.restore_found(Source::Found(name), &wanted, settings);
         keeper
     }
 
@@ -140,7 +147,9 @@ impl Keeper {
 
     /// Replaces what a container or allocation has. It takes effect with [`Keeper::apply`].
     pub(super) fn set(&mut self, owner: &str, mut group: Group) {
-        for found in group.services.extract_if(.., |found| !is_allowed(&self.allowed, found)) {
+        for found in
+            group.services.extract_if(.., |found| !is_allowed(&self.allowed, &found.record.name))
+        {
             group.warnings.insert(format!(
                 "service not registered: {} id={} ({}.allowed_services does not have its name)",
                 found.record.name, found.id, self.name
@@ -167,7 +176,15 @@ impl Keeper {
             return;
         }
         self.due = Instant::now() + RESYNC;
-        let refused = self.local.set_found(Source::Found(self.name), &self.wanted());
+        let (mut wanted, mut refused) = (self.wanted(), Vec::new());
+        let ids = |all: &[Found]| all.iter().map(|found| found.id.clone()).collect::<BTreeSet<_>>();
+        let all = ids(&wanted);
+        if !self.allowed.is_empty() {
+            refused =
+                self.local.protect_others(&mut wanted, |name| is_allowed(&self.allowed, name));
+        }
+        self.state.barred = &all - &ids(&wanted);
+        refused.extend(self.local.set_found(Source::Found(self.name), &wanted));
         refused.iter().filter(|line| !self.refused.contains(line)).for_each(|line| warn(line));
         self.refused = refused;
         if let (Some((saver, _)), Ok(new)) = (&self.saver, checksum::to_json(&self.state)) {
@@ -254,8 +271,8 @@ impl Keeper {
     }
 }
 
-fn is_allowed(allowed: &[String], found: &Found) -> bool {
-    let name = store::names::key(&found.record.name);
+fn is_allowed(allowed: &[String], name: &str) -> bool {
+    let name = store::names::key(name);
     let fits = |pattern: &String| match pattern.strip_suffix('*') {
         Some(prefix) => name.starts_with(&store::names::key(prefix)),
         None => store::names::same(pattern, &name),
