@@ -290,7 +290,7 @@ fn programs_log_in_at_any_agent_with_a_token_of_another_system() {
         ask(&server, "", "GET", "/v1/catalog/services", "").1.contains("web")
     });
     assert_eq!(ask(&agent, secret, "POST", "/v1/acl/logout", "").0, 200);
-    eventually("the token has ended", SOON, || register("web") == 403);
+    assert_eq!(register("web"), 403, "the token has ended at once");
 }
 
 #[test]

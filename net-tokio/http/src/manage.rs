@@ -56,7 +56,8 @@ pub(super) async fn ask(
         .map_err(|_| ApiError::Internal("the leader has sent an unknown status".into()))?;
     let is_used_here =
         ["/v1/query", "/v1/connect", "/v1/config"].iter().any(|p| route.pattern.starts_with(p));
-    let is_removal = route.method == "DELETE" || route.pattern.starts_with("/v1/acl/destroy");
+    let is_removal = route.method == "DELETE"
+        || ["/v1/acl/destroy", "/v1/acl/logout"].iter().any(|p| route.pattern.starts_with(p));
     if is_used_here && route.method != "GET" || is_removal {
         // The next request to this agent may need it, or come with the token that is gone.
         handle.access().catch_up().await;
