@@ -61,8 +61,9 @@ fn sorted(value: Value) -> Value {
     }
 }
 
-fn parse(body: &[u8]) -> Result<Method, fields::Fault> {
-    let mut m = Method::default();
+/// A method, and the lifetime of its tokens before it is rounded.
+fn parse(body: &[u8]) -> Result<(Method, Duration), fields::Fault> {
+    let (mut m, mut lifetime) = (Method::default(), Duration::ZERO);
     fields::each(fields::object(body)?, |name, field| {
         match name {
             "name" => return field.read_into(&mut m.name),
@@ -71,8 +72,8 @@ fn parse(body: &[u8]) -> Result<Method, fields::Fault> {
             "description" => return field.read_into(&mut m.description),
             "tokenlocality" => return field.read_into(&mut m.locality),
             "maxtokenttl" => {
-                let time = field.duration()?.unwrap_or_default();
-                m.lifetime = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+                lifetime = field.duration()?.unwrap_or_default();
+                m.lifetime = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
             }
             "config" => m.config = sorted(field.object()?.into()),
             "createindex" | "modifyindex" => {}
@@ -80,12 +81,11 @@ fn parse(body: &[u8]) -> Result<Method, fields::Fault> {
         }
         Ok(true)
     })?;
-    Ok(m)
+    Ok((m, lifetime))
 }
 
 /// What is wrong with a method, beside its configuration.
-fn problem(m: &Method) -> Option<String> {
-    let lifetime = Duration::from_millis(m.lifetime);
+fn problem(m: &Method, lifetime: Duration) -> Option<String> {
     let invalid = |what: &str| Some(format!("Invalid Auth Method: {what}"));
     match () {
         () if m.name.is_empty() => invalid("no Name is set"),
@@ -96,7 +96,7 @@ fn problem(m: &Method) -> Option<String> {
         () if !matches!(m.locality.as_str(), "" | "local" | "global") => {
             invalid("TokenLocality should be one of 'local' or 'global'")
         }
-        () if m.lifetime != 0 => {
+        () if !lifetime.is_zero() => {
             let limit = token::passed_limit(lifetime)?;
             Some(format!("MaxTokenTTL {} cannot be {limit}", go_duration(lifetime)))
         }
@@ -106,7 +106,7 @@ fn problem(m: &Method) -> Option<String> {
 
 /// Creates a method, or changes the one with its name.
 pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
-    let mut m = parse(&request.body).map_err(decoding("AuthMethod"))?;
+    let (mut m, lifetime) = parse(&request.body).map_err(decoding("AuthMethod"))?;
     if !request.item.is_empty() {
         if !m.name.is_empty() && m.name != request.item {
             return Err(Managed::wrong("AuthMethod Name in URL and payload do not match"));
@@ -122,7 +122,7 @@ pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
             return Err(Managed::failed("the Type field of an Auth Method is immutable"));
         }
     }
-    if let Some(problem) = problem(&m) {
+    if let Some(problem) = problem(&m, lifetime) {
         return Err(Managed::failed(problem));
     }
     m.config().map_err(|e| Managed::failed(format!("Invalid Auth Method: {e}")))?;

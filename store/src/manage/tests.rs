@@ -374,6 +374,14 @@ fn a_proof_counts_only_for_the_method_as_it_is_now() {
 }
 
 #[test]
+fn a_lifetime_below_a_millisecond_is_too_short_for_a_method() {
+    let mut c = Cluster::new();
+    let root = &c.first();
+    let (status, why) = c.ask(root, "PUT", "auth-method", &SHOP.replace(r#""5m""#, "3600"));
+    assert!(status == 500 && why.contains("cannot be less than"), "{why}");
+}
+
+#[test]
 fn a_wrong_binding_rule_is_refused_when_it_is_written() {
     let mut c = Cluster::new();
     let root = &c.first();
