@@ -307,3 +307,14 @@ fn an_id_given_by_flag_is_kept() {
     let text = fs::read_to_string(spec.data().join("node-id")).expect("the file");
     assert_eq!(text.trim(), id);
 }
+
+#[test]
+fn no_other_user_can_open_the_lock() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let Some(lab) = lab!() else { return };
+    let dir = lab.path("private");
+    fs::create_dir(&dir).unwrap();
+    let _open = DataDir::open(&dir, None).unwrap();
+    assert_eq!(fs::metadata(dir.join("lock")).unwrap().permissions().mode() & 0o077, 0);
+}

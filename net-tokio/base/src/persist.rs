@@ -481,8 +481,9 @@ fn refuse_newer(dir: &Path) -> Result<(), PersistError> {
 
 fn lock(dir: &Path) -> Result<File, PersistError> {
     let path = dir.join(LOCK);
-    let file = File::open_with(&path, WriteOptions { create: true, ..WriteOptions::IN_PLACE });
-    let file = file.map_err(|e| io_error("create", &path, e))?;
+    // Whoever can read it can lock it, and keep the agent from starting.
+    let options = WriteOptions { create: true, secret: true, ..WriteOptions::IN_PLACE };
+    let file = File::open_with(&path, options).map_err(|e| io_error("create", &path, e))?;
     match file.try_lock().map_err(|e| io_error("lock", &path, e))? {
         true => Ok(file),
         false => Err(PersistError::InUse { path: dir.to_owned() }),
