@@ -145,12 +145,22 @@ async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, String> {
         if issuer.trim_end_matches('/') != provider {
             return Err(format!("it says that it is {issuer:?}"));
         }
-        found["jwks_uri"].as_str().ok_or("it has no jwks_uri")?.clone_into(&mut set);
+        place_of_keys(provider, &found)?.clone_into(&mut set);
     }
     let found = get(set).await?;
     let keys = found["keys"].as_array().ok_or("the answer has no list of keys")?;
     // Systems have keys for other purposes, too.
     Ok(keys.iter().filter_map(Key::from_jwk).collect())
+}
+
+/// Where a provider says that its keys are. Over plain HTTP, anybody on the way could replace them.
+fn place_of_keys<'a>(provider: &str, about: &'a Value) -> Result<&'a str, String> {
+    let is_tls = |url: &str| url.get(..8).is_some_and(|s| s.eq_ignore_ascii_case("https://"));
+    let place = about["jwks_uri"].as_str().ok_or("it has no jwks_uri")?;
+    if is_tls(provider) && !is_tls(place) {
+        return Err(format!("its jwks_uri {place:?} does not begin with https://"));
+    }
+    Ok(place)
 }
 
 /// Checks the configuration for Kubernetes, as far as this is possible without asking it.

@@ -202,6 +202,19 @@ async fn a_provider_says_where_its_keys_are() {
     assert!(e.contains("invalid issuer"), "{e}");
 }
 
+#[test]
+fn a_provider_with_https_has_no_keys_over_plain_http() {
+    for (provider, place, is_right) in [
+        ("https://a", "https://b/keys", true),
+        ("https://a", "http://a/keys", false),
+        ("HTTPS://a", "a/keys", false),
+        ("http://a", "http://a/keys", true),
+    ] {
+        let about = json!({ "jwks_uri": place });
+        assert_eq!(place_of_keys(provider, &about).is_ok(), is_right, "{provider} {place}");
+    }
+}
+
 /// The API of Kubernetes, for one service account.
 fn kubernetes(request: &str) -> Option<Value> {
     let (head, body) = request.split_once("\r\n\r\n")?;
