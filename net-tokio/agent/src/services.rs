@@ -257,7 +257,7 @@ impl Local {
     ///
     /// # Errors
     /// As [`Local::deregister`].
-    pub(crate) async fn set_tags(
+    pub async fn set_tags(
         self: &Arc<Self>,
         id: &str,
         tags: Vec<String>,

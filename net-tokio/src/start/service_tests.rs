@@ -3,7 +3,6 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use quorate_agent::services::*;
-use quorate_catalog::record::CheckStatus;
 use quorate_core::{Label, Name};
 use tokio::time::sleep;
 

@@ -23,8 +23,6 @@ use super::{
     registry::{Outcome, Service, Source},
 };
 
-#[cfg(test)]
-pub(super) use files::JOURNAL;
 pub(super) use files::save;
 
 /// The name of the file in the data directory.
