@@ -4,6 +4,7 @@
 mod ci;
 
 use std::{
+    collections::BTreeSet,
     fmt::Write as _,
     fs,
     path::{Path, PathBuf},
@@ -239,9 +240,7 @@ fn core_is_deterministic() {
 fn the_simulator_is_deterministic() {
     let mut findings = Findings::default();
     for s in sources().iter().filter(|s| s.is_in("sim/src/") && !s.is_test()) {
-        // The command line may show how long a run has taken. `turmoil` has simulated sockets with
-        // the same names as the real ones.
-        let layer_two = s.is_in("sim/src/turmoil");
+        // The command line may show how long a run has taken.
         let shows_progress = s.is_in("sim/src/cli") || s.path == "sim/src/main.rs";
         for (i, line) in s.code() {
             let clock = line.contains("Instant::now") || line.contains("SystemTime::now");
@@ -249,8 +248,7 @@ fn the_simulator_is_deterministic() {
                 findings.add(s, i, "wall clock in the simulator");
             }
             for word in ["HashMap", "HashSet", "UdpSocket", "TcpStream", "TcpListener"] {
-                let simulated = layer_two && !word.starts_with("Hash");
-                if line.contains(word) && !simulated {
+                if line.contains(word) {
                     findings.add(s, i, &format!("{word} in the simulator"));
                 }
             }
@@ -329,6 +327,11 @@ fn dependencies_between_packages() {
     let outside = ["tokio", "net-tokio", "sim", "hyper", "hickory"];
     for line in uses("core").lines() {
         assert!(!outside.iter().any(|o| line.starts_with(o)), "core/Cargo.toml: {line}");
+    }
+    let with_io = ["tokio", "hyper", "quorate-host"];
+    for line in uses("net-tokio/catalog").lines() {
+        let wrong = with_io.iter().any(|name| line.starts_with(name));
+        assert!(!wrong, "net-tokio/catalog/Cargo.toml: {line}");
     }
     for (package, forbidden) in [("net-tokio", ["sim", "quorate "]), ("bin", ["sim", "turmoil"])] {
         for line in uses(package).lines() {
@@ -418,19 +421,32 @@ fn module<'a>(file: &'a Source, src: &str) -> &'a str {
     if matches!(path, "lib" | "main") { "" } else { path }
 }
 
-/// The rooms of a package form layers, and so do the modules of most rooms. So one can be
+/// The `src` directories of the crates whose modules form layers.
+fn layered_crates(all: &[Source]) -> BTreeSet<String> {
+    let dirs = ["bin/src/", "store/src/", "sim/agent/src/", "net-tokio/"];
+    let files = all.iter().filter(|s| dirs.iter().any(|dir| s.is_in(dir)));
+    let crates = files.filter_map(|s| s.path.split_once("/src/"));
+    crates.map(|(dir, _)| format!("{dir}/src/")).collect()
+}
+
+/// The modules of a crate form layers, and so do the submodules of most modules. So one can be
 /// understood without those above it.
 #[test]
 fn modules_use_only_those_below_them() {
     let all = sources();
     let mut findings = Findings::default();
-    for src in ["bin/src/", "net-tokio/src/", "store/src/"] {
-        layers_of(src, &all, &mut findings);
+    let (mut lists, mut arrows) = (0, 0);
+    for src in layered_crates(&all) {
+        let (more_lists, more_arrows) = layers_of(&src, &all, &mut findings);
+        lists += more_lists;
+        arrows += more_arrows;
     }
     findings.assert_none();
+    assert!(lists > 20 && arrows > 500, "{lists} lists with {arrows} uses");
 }
 
-fn layers_of(src: &str, all: &[Source], findings: &mut Findings) {
+/// Checks the lists of one crate. Returns the number of lists, and of uses between their modules.
+fn layers_of(src: &str, all: &[Source], findings: &mut Findings) -> (usize, usize) {
     let (mut lists, mut arrows) = (0, 0);
     for list in all.iter().filter(|s| s.is_in(src)) {
         let layers = layers(list);
@@ -440,10 +456,12 @@ fn layers_of(src: &str, all: &[Source], findings: &mut Findings) {
         lists += 1;
         let (dir, above) = match module(list, src) {
             "" => (src.to_owned(), String::new()),
-            room => (format!("{src}{room}/"), format!("{}::", room.replace('/', "::"))),
+            path => (format!("{src}{path}/"), format!("{}::", path.replace('/', "::"))),
         };
         let layer = |module: &str| layers.iter().position(|l| l.iter().any(|name| name == module));
-        for s in all.iter().filter(|s| s.is_in(&dir) && s.path != list.path && !s.is_test()) {
+        let files = all.iter().filter(|s| s.is_in(&dir) && s.path != list.path && !s.is_test());
+        // `main.rs` beside `lib.rs` is no module of the library.
+        for s in files.filter(|s| !module(s, src).is_empty()) {
             let name = s.path[dir.len()..].split(['/', '.']).next().unwrap_or_default();
             let Some(own) = layer(name) else {
                 findings.add(s, 1, &format!("{name} is not in the list of {}", list.path));
@@ -460,5 +478,5 @@ fn layers_of(src: &str, all: &[Source], findings: &mut Findings) {
             }
         }
     }
-    assert!(lists > 1 && arrows > 100, "{src}: {lists} lists with {arrows} uses");
+    (lists, arrows)
 }

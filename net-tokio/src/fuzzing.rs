@@ -1,7 +1,9 @@
 //! Private parsers, for the targets in `fuzz`. This module is no part of the public API.
 //!
 //! The checks of a parser are beside it, in a file `fuzz_tests.rs`. They sign and checksum the
-//! input where the parser would otherwise refpub use quorate_agent::servers::fuzz_tests::{RPC, snapshot_requests};
+//! input where the parser would otherwise refuse nearly all of it.
+
+pub use quorate_agent::servers::fuzz_tests::{RPC, snapshot_requests};
 pub use quorate_certificates::{fuzzing::Parser, tls::fuzz_tests::X509};
 pub use quorate_http::acme::fuzz_tests::ACME;
 

@@ -33,8 +33,6 @@ pub mod shrink;
 pub mod store;
 pub mod sweep;
 pub mod trace;
-#[cfg(feature = "turmoil")]
-pub mod turmoil;
 pub mod world;
 
 pub use program::Program;

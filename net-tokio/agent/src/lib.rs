@@ -8,7 +8,7 @@
 //! - [`proxy_config`] tells proxies what they need.
 //! - [`handle`] is what the servers and the program have of a running agent.
 //! - [`services`] has this node's services, and runs their health checks.
-//! - [`servers`] has the KV store, sessions and ACLs: the Raft server, and the client of all agents.
+//! - [`servers`] has the KV store, sessions and ACLs: the Raft server and its clients.
 //! - [`pool`] is the gossip with other agents.
 //! - [`rpc`] has the other connections between agents.
 //! - [`catalog`] publishes what the agent knows of the cluster.

@@ -3,7 +3,7 @@
 //! Every agent takes every request. `Store` passes it to the leader, through a connection to its
 //! server port if the leader is another agent.
 //!
-//! - `leader_client` asks the leader, and repeats what is in doubt. `writes` has the names of writes.
+//! - `leader_client` asks the leader, and repeats what is in doubt. `writes` names the writes.
 //! - `hand_over` lets another server lead, before this one stops and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
 //! - `disk` writes in the background, many changes at a time.

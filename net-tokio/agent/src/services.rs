@@ -257,11 +257,7 @@ impl Local {
     ///
     /// # Errors
     /// As [`Local::deregister`].
-    pub async fn set_tags(
-        self: &Arc<Self>,
-        id: &str,
-        tags: Vec<String>,
-    ) -> Result<(), LocalError> {
+    pub async fn set_tags(self: &Arc<Self>, id: &str, tags: Vec<String>) -> Result<(), LocalError> {
         let line = format!("tags changed through the catalog: id={id} tags={tags:?}");
         if self.define(|r| Ok(r.set_tags(id, tags))).await? {
             tracing::info!("{line}");

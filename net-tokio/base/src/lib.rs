@@ -1,4 +1,4 @@
-//! What all crates of the agent need: files, sockets, time and text. Nothing here knows the cluster.
+//! What all crates of the agent need: files, connections, time and text.
 //!
 //! A module uses only those below it in this list:
 //!

@@ -4,7 +4,7 @@
 //! Files: `node-id` (a UUID as text, as Consul keeps it), two slots `state.0` and `state.1`,
 //! `serf/local.keyring` (the keys, if the agent is encrypted), `catalog` (a copy of all services
 //! and checks, see `base/persist/catalog.rs`), `services.json` and `services.journal` (those of
-//! this agent, see [`quorate_agent::services`]), and `lock`, held by the running agent.
+//! this agent), and `lock`, held by the running agent.
 //!
 //! A save writes the slot that does not hold the newest state: a temporary file, fsync, rename,
 //! fsync of the directory. A load takes the valid slot with the highest sequence number. If the

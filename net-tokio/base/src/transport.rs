@@ -1,5 +1,4 @@
-//! Traits for sockets, so that tests can simulate the network. [`quorate_agent::pool::gossip`] implements
-//! them for the system's sockets.
+//! Traits for the sockets of the gossip driver.
 
 use std::{future::Future, io, net::SocketAddr};
 

@@ -45,7 +45,7 @@ pub const ALL_DATACENTERS: &str = "*";
 /// The members and the catalog at one moment.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// Increases with every visible change, see [`quorate_agent::catalog::changes`].
+    /// Increases with every visible change, see [`crate::topics`].
     pub index: u64,
     /// This agent's node ID.
     pub local_id: NodeId,

@@ -7,6 +7,7 @@
 //! - [`issuer`] signs certificates for agents.
 //! - [`names`] says which names agents cannot have.
 //! - [`tls`] has the certificates for HTTPS and the server port.
+//! - `fuzzing` has what the checks of parsers share. The agent is built without it.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]
 

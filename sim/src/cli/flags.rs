@@ -86,7 +86,7 @@ impl ProgramFlags {
     }
 
     /// The flags as text, with a space before each.
-    fn flags(&self) -> String {
+    pub(super) fn flags(&self) -> String {
         let profile = match self.profile {
             Profile::Quorate => "",
             Profile::Memberlist => " --profile memberlist",

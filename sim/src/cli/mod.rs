@@ -7,6 +7,8 @@ macro_rules! println {
     };
 }
 
+#[cfg(feature = "turmoil")]
+mod agent;
 mod corpus;
 mod files;
 mod find;
@@ -14,8 +16,6 @@ mod flags;
 mod out;
 mod show;
 mod trace;
-#[cfg(feature = "turmoil")]
-mod turmoil;
 
 use std::{
     path::{Path, PathBuf},
@@ -37,10 +37,10 @@ struct Cli {
 /// What runs a scenario.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 enum Layer {
-    /// The protocol in a discrete-event simulation. Supports every step.
+    /// The protocol in a discrete-event simulation.
     #[default]
     World,
-    /// The real agent with DNS and HTTP on simulated sockets. Up to 20 hosts and fewer steps.
+    /// Whole agents, for files that end in `.agent`.
     #[cfg(feature = "turmoil")]
     Turmoil,
 }
@@ -83,6 +83,18 @@ enum Command {
         /// Print every event of the first seed, and run no other.
         #[arg(long)]
         events: bool,
+    },
+    /// Generate clusters of whole agents with faults, and check what their users see.
+    #[cfg(feature = "turmoil")]
+    Agent {
+        #[command(flatten)]
+        range: SeedFlags,
+        /// Folder for the scenarios that fail.
+        #[arg(long, value_name = "FOLDER", default_value = ".")]
+        keep: PathBuf,
+        /// List the steps of scenario files, and run nothing.
+        #[arg(long)]
+        words: bool,
     },
     /// Reduce a failing scenario to a few lines.
     Shrink {
@@ -216,18 +228,54 @@ type Error = String;
 
 /// Parses the command line and runs the command.
 pub(crate) fn main() -> ExitCode {
-    let result = match Cli::parse().command {
-        Command::Run { files, trace, events, layer: Layer::World, run_flags } => {
+    let command = Cli::parse().command;
+    #[cfg(feature = "turmoil")]
+    if let Some(result) = for_agents(&command) {
+        return exit_code(result);
+    }
+    exit_code(for_others(command))
+}
+
+/// Runs the command if it is for the agent layer.
+#[cfg(feature = "turmoil")]
+fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
+    let without = |has_other_flags: bool| match has_other_flags {
+        true => Err("scenarios of agents take only --events, --keep, --budget and --html".into()),
+        false => Ok(()),
+    };
+    Some(match command {
+        Command::Agent { words: true, .. } => agent::words(),
+        Command::Agent { range, keep, .. } => agent::sweep(range, keep),
+        Command::Run { files, trace, events, layer, run_flags }
+            if matches!(layer, Layer::Turmoil) || files.iter().any(|f| agent::is_scenario(f)) =>
+        {
+            without(trace.is_some() || !run_flags.flags().is_empty())
+                .and_then(|()| agent::run(files, *events))
+        }
+        Command::Shrink { file: Some(file), keep, budget, program_flags, .. }
+            if agent::is_scenario(file) =>
+        {
+            without(!program_flags.flags().is_empty())
+                .and_then(|()| agent::shrink(file, keep.clone(), *budget))
+        }
+        Command::Render { file: Some(file), html, causes_of, node, trace, run_flags, .. }
+            if agent::is_scenario(file) =>
+        {
+            let filters = causes_of.is_some() || node.is_some() || trace.is_some();
+            without(filters || !run_flags.flags().is_empty())
+                .and_then(|()| agent::render(file, html.as_deref()))
+        }
+        _ => return None,
+    })
+}
+
+fn for_others(command: Command) -> Result<bool, Error> {
+    match command {
+        Command::Run { files, trace, events, run_flags, .. } => {
             show::run(&files, trace.as_deref(), events, &run_flags)
         }
         #[cfg(feature = "turmoil")]
-        Command::Run { trace: Some(_), layer: Layer::Turmoil, .. } => {
-            Err("--trace is not supported with --layer turmoil; use --events".into())
-        }
-        #[cfg(feature = "turmoil")]
-        Command::Run { files, trace: None, events, layer: Layer::Turmoil, run_flags } => {
-            turmoil::run(&files, events, &run_flags)
-        }
+        Command::Agent { .. } => unreachable!("it is for the agent layer"),
         Command::Sweep { aim, range, keep, program_flags } => {
             find::sweep(aim, &range, keep.as_deref(), &program_flags)
         }
@@ -269,7 +317,10 @@ pub(crate) fn main() -> ExitCode {
         Command::Growth { sizes, profiles } => find::growth(&sizes, &profiles),
         Command::Corpus { folder, files, seeds } => corpus::write(&folder, &files, seeds),
         Command::List { words, faults, seed, aim, .. } => show::list(words, faults, (aim, seed)),
-    };
+    }
+}
+
+fn exit_code(result: Result<bool, Error>) -> ExitCode {
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,

@@ -338,12 +338,6 @@ pub fn decode(bytes: &[u8]) -> Result<&str, ParseError> {
     parse::decode(bytes)
 }
 
-/// The text without a byte order mark.
-#[cfg(feature = "turmoil")]
-pub(crate) fn without_mark(text: &str) -> &str {
-    parse::without_mark(text)
-}
-
 impl Scenario {
     /// Parses and checks a whole file. A byte order mark is ignored.
     ///

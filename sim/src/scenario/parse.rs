@@ -63,7 +63,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<&str, ParseError> {
 const BOM: char = '\u{feff}';
 
 /// The text without a byte order mark.
-pub(super) fn without_mark(text: &str) -> &str {
+fn without_mark(text: &str) -> &str {
     text.strip_prefix(BOM).unwrap_or(text)
 }
 

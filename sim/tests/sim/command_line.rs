@@ -156,22 +156,20 @@ fn no_flag_is_ignored() {
 fn an_invalid_file_does_not_stop_the_others() {
     let folder = folder();
     let files = ["ok.scn", "bad.scn", "fails.scn", "none.scn", "ok.scn"];
-    for layer in ["world", "turmoil"] {
-        let run = [&["run", "--layer", layer], &files[..]].concat();
-        let (code, out, error) = said(folder.path(), &run);
-        let lines = |start: &str| out.lines().filter(|l| l.starts_with(start)).count();
-        assert_eq!((lines("pass ok.scn"), lines("FAIL fails.scn")), (2, 1), "{out}");
-        let last = out.lines().last().unwrap_or_default();
-        assert!(last.starts_with("2 of 5 scenarios pass") || last.starts_with("2 pass, 1 fail"));
-        let errors: Vec<&str> = error.lines().collect();
-        assert!(errors[0].starts_with("sim: bad.scn: line 1, column 1: "), "{error}");
-        assert!(errors[1].starts_with("sim: none.scn: "), "{error}");
-        assert_eq!(errors[2..], ["sim: 2 of 5 scenarios cannot be run"]);
-        assert_eq!(code, Some(2));
-        // A single file needs no summary.
-        let (code, out, error) = said(folder.path(), &["run", "--layer", layer, "bad.scn"]);
-        assert_eq!((code, out.as_str(), error.lines().count()), (Some(2), "", 1));
-    }
+    let run = [&["run", "--layer", "world"], &files[..]].concat();
+    let (code, out, error) = said(folder.path(), &run);
+    let lines = |start: &str| out.lines().filter(|l| l.starts_with(start)).count();
+    assert_eq!((lines("pass ok.scn"), lines("FAIL fails.scn")), (2, 1), "{out}");
+    let last = out.lines().last().unwrap_or_default();
+    assert!(last.starts_with("2 of 5 scenarios pass"));
+    let errors: Vec<&str> = error.lines().collect();
+    assert!(errors[0].starts_with("sim: bad.scn: line 1, column 1: "), "{error}");
+    assert!(errors[1].starts_with("sim: none.scn: "), "{error}");
+    assert_eq!(errors[2..], ["sim: 2 of 5 scenarios cannot be run"]);
+    assert_eq!(code, Some(2));
+    // A single file needs no summary.
+    let (code, out, error) = said(folder.path(), &["run", "--layer", "world", "bad.scn"]);
+    assert_eq!((code, out.as_str(), error.lines().count()), (Some(2), "", 1));
 }
 
 #[test]

@@ -5,6 +5,8 @@ use std::{
     process::{Command, Output},
 };
 
+#[cfg(feature = "turmoil")]
+mod agent;
 mod bootstrap;
 mod clusters;
 mod command_line;
@@ -15,7 +17,6 @@ mod limits;
 mod reproduce;
 mod scenarios;
 mod store;
-mod turmoil;
 
 /// Fails; its three members are all alive.
 const FAILS: &str = "cluster 3 seed 4\nat 0s join all via n1\nat 5s heal\n\

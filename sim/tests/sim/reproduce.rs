@@ -73,20 +73,6 @@ fn a_scenario_that_fails_names_its_trace_and_its_page() {
     }
 }
 
-/// The turmoil layer has no trace of causes, but prints every change of a view.
-#[test]
-fn the_turmoil_layer_names_a_command_that_prints_all_changes() {
-    let folder = tempfile::tempdir().expect("a folder");
-    fs::write(folder.path().join("not so.scn"), FAILS).expect("it is written");
-    let run = ["run", "not so.scn", "--layer", "turmoil", "--seed", "5"];
-    let text = said(&sim(folder.path(), &run));
-    let words = told(&text, "events:");
-    let again = said(&sim(folder.path(), &words.iter().map(String::as_str).collect::<Vec<_>>()));
-    let failure = text.lines().find(|l| l.contains("within-failed at ")).expect("a failure");
-    assert!(again.contains(failure) && again.contains(": n3 Alive at "), "{again}");
-    assert!(!text.contains(" Alive at ") && again.contains("--seed 5"), "{text}");
-}
-
 #[test]
 fn a_trace_that_was_written_is_named() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -180,7 +166,6 @@ fn invalid_utf8_is_reported_with_its_position() {
         r"sim: bad.scn: line 2, column 6: expected UTF-8 (at byte 16 of the file), found `\xe9`";
     for args in [
         &["run", "bad.scn"][..],
-        &["run", "bad.scn", "--layer", "turmoil"],
         &["shrink", "bad.scn"],
         &["render", "bad.scn"],
         &["render", "bad.scn", "--html", "x.html"],

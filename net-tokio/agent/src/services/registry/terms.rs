@@ -9,7 +9,7 @@ pub enum Source {
     Api,
     /// The open HTTP request with this number. It is gone with it.
     Connection(u64),
-    /// The program with this name, such as Docker. See [`net_tokio::registration`].
+    /// The program with this name, such as Docker.
     Found(&'static str),
 }
 

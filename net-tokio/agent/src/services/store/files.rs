@@ -3,7 +3,7 @@
 //! `services.json` has the whole content. Writing all of it for each change would cost more with
 //! every service, so changes are added to `services.journal`, one line for each write. Now and then
 //! the file is written anew, and an empty journal begins. It also happens at the end of the agent,
-//! so that versions without a journal find everything. See `downgrade` for what happens after a crash.
+//! so that versions without a journal find everything. `downgrade` handles a crash before that.
 //!
 //! A journal begins with the number that is in its file. One with another number is older than the
 //! file, and does not count.

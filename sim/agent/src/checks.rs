@@ -1,0 +1,210 @@
+//! The record of a run, and the invariants that hold at all times.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// All invariants. docs/simulator.md says what they mean.
+pub const INVARIANTS: [&str; 12] = [
+    "foreign-instance",
+    "empty-answer",
+    "not-linearizable",
+    "written-twice",
+    "two-holders",
+    "deleted-token",
+    "catalog",
+    "blocking-query",
+    "no-leader",
+    "acl",
+    "intention",
+    "certificate",
+];
+
+/// Something that has happened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// Virtual time since the start, without outages.
+    pub at: Duration,
+    /// The process, or `world`.
+    pub source: String,
+    /// A log line, a step, or what a client has seen.
+    pub text: String,
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:8.2}s {:6} {}", self.at.as_secs_f64(), self.source, self.text)
+    }
+}
+
+/// A broken invariant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// One of [`INVARIANTS`], or `exit`, `operator` or `panic`.
+    pub invariant: &'static str,
+    /// What a user has seen.
+    pub message: String,
+}
+
+/// The result of a run.
+#[derive(Clone, Debug, Default)]
+pub struct Outcome {
+    /// Virtual time, without outages.
+    pub elapsed: Duration,
+    /// Of all that clients have seen, with its times. Logs do not count: they name random keys.
+    pub hash: u64,
+    /// The first failure, which ends the run.
+    pub failure: Option<Failure>,
+    /// The steps that were applied, and the invariants that were checked.
+    pub reached: BTreeSet<&'static str>,
+    /// All events, if they were asked for.
+    pub events: Vec<Event>,
+}
+
+/// The versions of a KV key that clients have seen.
+#[derive(Debug, Default)]
+struct Register {
+    values: BTreeMap<u64, String>,
+    indexes: BTreeMap<String, u64>,
+}
+
+/// What the clients of a run know together.
+#[derive(Debug, Default)]
+pub(crate) struct Checks {
+    pub(crate) outcome: Outcome,
+    pub(crate) keeps_events: bool,
+    /// Counts restores. A restore takes back what was written after its snapshot.
+    pub(crate) epoch: u32,
+    pub(crate) is_restoring: bool,
+    registers: BTreeMap<String, Register>,
+    /// Who believes to hold the lock, and until when.
+    holder: Option<(usize, Duration)>,
+    /// Whether an operator has begun to delete the token, and whether that was acknowledged.
+    pub(crate) revoked: Option<bool>,
+    /// The hosts that have refused it since.
+    refusing: BTreeSet<usize>,
+    /// Whether all steps so far leave services in DNS.
+    pub(crate) is_gentle: bool,
+    /// The last acknowledged intention. `None`: a later one may have taken effect.
+    pub(crate) is_allowed: Option<bool>,
+    /// What the blocking query of each host has returned last.
+    pub(crate) watched: BTreeMap<usize, BTreeSet<u16>>,
+}
+
+impl Checks {
+    pub(crate) fn log(&mut self, source: &str, text: String) {
+        if self.keeps_events {
+            self.outcome.events.push(Event {
+                at: self.outcome.elapsed,
+                source: source.into(),
+                text,
+            });
+        }
+    }
+
+    /// Notes something that a user sees.
+    pub(crate) fn see(&mut self, source: &str, text: String) {
+        let seed = self.outcome.hash ^ self.outcome.elapsed.as_millis() as u64;
+        self.outcome.hash = xxh3_64_with_seed(text.as_bytes(), seed);
+        self.log(source, text);
+    }
+
+    pub(crate) fn check(
+        &mut self,
+        invariant: &'static str,
+        holds: bool,
+        why: impl FnOnce() -> String,
+    ) {
+        self.outcome.reached.insert(invariant);
+        if !holds && self.outcome.failure.is_none() {
+            let message = why();
+            self.log("world", format!("FAIL {invariant}: {message}"));
+            self.outcome.failure = Some(Failure { invariant, message });
+        }
+    }
+
+    /// The epoch for a request that begins now. `None`: its answer says nothing.
+    pub(crate) const fn begin(&self) -> Option<u32> {
+        if self.is_restoring { None } else { Some(self.epoch) }
+    }
+
+    pub(crate) fn begin_restore(&mut self) {
+        (self.epoch, self.is_restoring, self.holder) = (self.epoch + 1, true, None);
+        self.registers.clear();
+    }
+
+    /// The highest index of a key that a finished request has seen.
+    pub(crate) fn floor(&self, key: &str) -> u64 {
+        self.registers.get(key).and_then(|r| r.values.keys().next_back().copied()).unwrap_or(0)
+    }
+
+    /// A request has read or written a version of a key. Values are unique, and indexes order all
+    /// writes. So the history is linearizable if none is below the `floor` at its beginning.
+    pub(crate) fn version(&mut self, key: &str, (index, value): (u64, &str), floor: u64) {
+        let register = self.registers.entry(key.into()).or_default();
+        let first_index = *register.indexes.entry(value.into()).or_insert(index);
+        let first_value = register.values.entry(index).or_insert_with(|| value.into()).clone();
+        self.check("written-twice", first_index == index, || {
+            format!("{key} has had the value {value} at the indexes {first_index} and {index}")
+        });
+        self.check("not-linearizable", index >= floor && first_value == value, || {
+            format!("{key} is {value:?} at index {index}, after {first_value:?} and index {floor}")
+        });
+    }
+
+    /// A client has got the lock, with a session that lasts at least `until` then.
+    pub(crate) fn acquire(&mut self, host: usize, until: Duration) {
+        let now = self.outcome.elapsed;
+        if until > now {
+            let other = self.holder.replace((host, until)).filter(|(_, until)| *until > now);
+            self.check("two-holders", other.is_none(), || {
+                format!("n{} has got the lock of n{}", host + 1, other.map_or(0, |(n, _)| n + 1))
+            });
+        }
+    }
+
+    pub(crate) fn release(&mut self, host: usize) {
+        self.holder.take_if(|(holder, _)| *holder == host);
+    }
+
+    /// An agent has accepted the revocable token, or has said that it does not exist.
+    pub(crate) fn token(&mut self, host: usize, works: bool) {
+        if self.revoked.is_some() && !works {
+            self.refusing.insert(host);
+        }
+        if self.refusing.contains(&host) {
+            self.check("deleted-token", !works, || format!("it works again at n{}", host + 1));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn broken(history: impl FnOnce(&mut Checks)) -> Option<&'static str> {
+        let mut checks = Checks::default();
+        checks.version("k", (5, "a"), 0);
+        history(&mut checks);
+        checks.outcome.failure.map(|failure| failure.invariant)
+    }
+
+    #[test]
+    fn wrong_histories_break_their_invariants() {
+        assert_eq!(broken(|c| c.version("k", (6, "b"), c.floor("k"))), None);
+        assert_eq!(broken(|c| c.version("k", (4, "b"), c.floor("k"))), Some("not-linearizable"));
+        assert_eq!(broken(|c| c.version("k", (5, "b"), 0)), Some("not-linearizable"));
+        assert_eq!(broken(|c| c.version("k", (7, "a"), 0)), Some("written-twice"));
+        let hold = |c: &mut Checks| (0..2).for_each(|host| c.acquire(host, Duration::MAX));
+        assert_eq!(broken(hold), Some("two-holders"));
+        let revive = |c: &mut Checks| {
+            c.revoked = Some(true);
+            [true, false, true].into_iter().for_each(|works| c.token(0, works));
+        };
+        assert_eq!(broken(revive), Some("deleted-token"));
+    }
+}

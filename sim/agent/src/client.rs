@@ -1,0 +1,126 @@
+//! Ordinary HTTP and DNS clients. Each asks the agent of its own host.
+
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+
+use hickory_proto::{
+    op::{Message, Query, ResponseCode},
+    rr::{Name, RData, RecordType},
+};
+use http_body_util::{BodyExt as _, Full};
+use hyper::{Request, body::Bytes, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use quorate_host::net::TcpStream;
+use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    time::timeout,
+};
+
+use crate::{cluster::MANAGEMENT, lock, socket::Stack};
+
+const HTTP_TIMEOUT: Duration = Duration::from_secs(40);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An HTTP response.
+#[derive(Debug)]
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    /// `X-Consul-Index`.
+    pub(crate) index: u64,
+    pub(crate) body: Bytes,
+}
+
+impl Response {
+    pub(crate) fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap_or_default()
+    }
+
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).trim().into()
+    }
+}
+
+/// The clients of one host. Errors are texts for the report.
+#[derive(Clone, Debug)]
+pub(crate) struct Client(pub(crate) Stack);
+
+impl Client {
+    async fn connect(&self, port: u16) -> Result<TcpStream, String> {
+        if lock(&self.0.network).links[self.0.host].is_off {
+            return Err("the host is off".into());
+        }
+        let stream = self.0.connect(SocketAddr::from(([127, 0, 0, 1], port))).await;
+        stream.map(TcpStream::Simulated).map_err(|e| e.to_string())
+    }
+
+    /// Sends a request such as `GET /v1/kv/a`.
+    pub(crate) async fn send(
+        &self,
+        line: &str,
+        token: &str,
+        body: Bytes,
+    ) -> Result<Response, String> {
+        let (method, path) = line.split_once(' ').expect("a method and a path");
+        let request = Request::builder().method(method).uri(path).header("host", "localhost");
+        let request = request.header("x-consul-token", token).body(Full::new(body));
+        let exchange = async {
+            let stream = TokioIo::new(self.connect(8500).await?);
+            let (mut sender, connection) =
+                http1::handshake(stream).await.map_err(|e| e.to_string())?;
+            tokio::spawn(connection);
+            let response = sender.send_request(request.expect("a valid request")).await;
+            let (head, body) = response.map_err(|e| e.to_string())?.into_parts();
+            let index =
+                head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok());
+            let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
+            Ok(Response { status: head.status.as_u16(), index: index.unwrap_or(0), body })
+        };
+        timeout(HTTP_TIMEOUT, exchange).await.unwrap_or_else(|_| Err("no answer".into()))
+    }
+
+    /// The same with the management token. Any status but 200 is an error.
+    pub(crate) async fn ask(&self, line: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+        match self.send(line, MANAGEMENT, body.into()).await {
+            Ok(response) if response.status == 200 => Ok(response),
+            Ok(response) => Err(format!("{line}: {} {}", response.status, response.text())),
+            Err(why) => Err(format!("{line}: {why}")),
+        }
+    }
+
+    /// The ports in the SRV records of a name.
+    pub(crate) async fn lookup(&self, name: &str) -> Result<BTreeSet<u16>, String> {
+        let mut query = Message::query();
+        query.add_query(Query::query(Name::from_ascii(name).expect("a name"), RecordType::SRV));
+        let query = query.to_vec().expect("a valid query");
+        let exchange = async {
+            let mut stream = self.connect(8600).await.ok()?;
+            stream
+                .write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat())
+                .await
+                .ok()?;
+            let mut reply = vec![0; stream.read_u16().await.ok()?.into()];
+            stream.read_exact(&mut reply).await.ok()?;
+            Message::from_vec(&reply).ok()
+        };
+        let reply = timeout(SHORT_TIMEOUT, exchange).await.ok().flatten();
+        let reply = reply.ok_or(format!("{name}: no answer"))?;
+        let ports = reply.answers.iter().filter_map(|record| match &record.data {
+            RData::SRV(srv) => Some(srv.port),
+            _ => None,
+        });
+        match reply.metadata.response_code {
+            ResponseCode::NoError | ResponseCode::NXDomain => Ok(ports.collect()),
+            code => Err(format!("{name}: {code}")),
+        }
+    }
+
+    /// Whether a program behind a local port sends back what it gets.
+    pub(crate) async fn echoes(&self, port: u16) -> bool {
+        let exchange = async {
+            let mut stream = self.connect(port).await.ok()?;
+            stream.write_u32(7).await.ok()?;
+            stream.read_u32().await.ok()
+        };
+        timeout(SHORT_TIMEOUT, exchange).await == Ok(Some(7))
+    }
+}

@@ -1,0 +1,102 @@
+//! The configuration files and command lines of a cluster.
+//!
+//! Each host of the first datacenter has an instance of `web` with a TCP check. Its last host has
+//! the only instance of `solo`. In the mesh, that host's `web` connects to `db` on the first host.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+
+use crate::scenario::Scenario;
+
+pub(crate) const CONFIG_FILE: &str = "/etc/quorate.d/agent.json";
+pub(crate) const DATA_DIR: &str = "/var/lib/quorate";
+/// The token of operators, agents and proxies.
+pub(crate) const MANAGEMENT: &str = "00000000-0000-4000-8000-000000000001";
+/// The token that the step `revoke` deletes.
+pub(crate) const REVOCABLE: &str = "00000000-0000-4000-8000-000000000002";
+pub(crate) const ACCESSOR: &str = "00000000-0000-4000-8000-000000000003";
+/// The port of `web` on the first host. Each host has its own, so that an answer names it.
+pub(crate) const WEB_PORT: u16 = 7000;
+pub(crate) const DB_PORT: u16 = 5432;
+pub(crate) const UPSTREAM_PORT: u16 = 9191;
+/// Files of which the agent can get a new copy.
+pub(crate) const COPIES: [&str; 5] =
+    ["access.json", "catalog", "history", "certificates.pem", "service-certificates"];
+
+pub(crate) fn gossip_key(number: u8) -> String {
+    STANDARD.encode([number; 32])
+}
+
+/// The configuration file of a host, with the gossip key of this number.
+pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
+    let (is_primary, is_foreign) = (host < scenario.primary(), host >= scenario.members());
+    let is_server = !is_primary || host < scenario.servers;
+    let servers: Vec<_> = (1..=scenario.servers).map(|n| format!("n{n}")).collect();
+    let mut config = json!({
+        "data_dir": DATA_DIR,
+        "datacenter": if is_primary || is_foreign { "dc1" } else { "dc2" },
+        "server": is_server,
+        "leave_on_terminate": false,
+        "retry_interval": "2s",
+        "encrypt": gossip_key(key),
+        "services": services(scenario, host),
+    });
+    if is_server {
+        config["bootstrap_expect"] = json!(if is_primary { scenario.servers } else { 1 });
+    }
+    if is_primary {
+        config["retry_join"] = json!(servers);
+    } else if !is_foreign {
+        config["retry_join_wan"] = json!(servers);
+        config["retry_interval_wan"] = json!("2s");
+    }
+    if scenario.has("wan") {
+        config["primary_datacenter"] = json!("dc1");
+    }
+    if scenario.has("acl") && !is_foreign {
+        let mut tokens = json!({"agent": MANAGEMENT, "default": MANAGEMENT});
+        if is_server {
+            tokens[if is_primary { "initial_management" } else { "replication" }] =
+                json!(MANAGEMENT);
+        }
+        config["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
+    }
+    // Two datacenters would need a CA from the operator.
+    if scenario.has("tls") && !scenario.has("wan") {
+        config["auto_encrypt"] = json!({if is_server { "allow_tls" } else { "tls" }: true});
+        config["verify_server_hostname"] = json!(true);
+        config["verify_incoming_rpc"] = json!(is_server);
+    }
+    config.to_string()
+}
+
+fn services(scenario: &Scenario, host: usize) -> Vec<Value> {
+    let port = WEB_PORT + host as u16;
+    let check = json!({"tcp": format!("127.0.0.1:{port}"), "interval": "2s"});
+    let mut all = vec![json!({"name": "web", "port": port, "check": check})];
+    let is_last = host + 1 == scenario.primary();
+    if is_last {
+        all.push(json!({"name": "solo", "port": 1}));
+    }
+    if is_last && scenario.has("mesh") {
+        let upstream = json!({"destination_name": "db", "local_bind_port": UPSTREAM_PORT});
+        all[0]["connect"] = json!({"sidecar_service": {"proxy": {"upstreams": [upstream]}}});
+    }
+    if host == 0 && scenario.has("mesh") {
+        all.push(json!({"name": "db", "port": DB_PORT, "connect": {"sidecar_service": {}}}));
+    }
+    all
+}
+
+/// Each program of the cluster: its host, its name, and its arguments.
+pub(crate) fn programs(scenario: &Scenario) -> Vec<(usize, String, String)> {
+    let hosts = scenario.members() + usize::from(scenario.has("foreign"));
+    let agent =
+        |host| (host, format!("n{}", host + 1), format!("agent -config-file={CONFIG_FILE}"));
+    let proxy = |(host, service): (usize, &str)| {
+        let name = format!("n{}-proxy-{service}", host + 1);
+        (host, name, format!("connect proxy -sidecar-for={service}"))
+    };
+    let proxies = [(0, "db"), (scenario.primary() - 1, "web")].map(proxy);
+    (0..hosts).map(agent).chain(proxies.into_iter().filter(|_| scenario.has("mesh"))).collect()
+}

@@ -1,0 +1,88 @@
+//! Makes the scenario of a seed.
+
+use crate::{
+    random::Random,
+    scenario::{FEATURES, Kind, Scenario, Step},
+};
+
+/// The steps during which a service must stay in DNS.
+pub(crate) const GENTLE: [Kind; 3] = [Kind::Upgrade, Kind::Reload, Kind::RotateKey];
+
+/// The scenario of a seed. Each uses only a few kinds of steps, so that these meet each other.
+pub fn generate(seed: u64) -> Scenario {
+    let mut random = Random::new(seed, "scenario");
+    let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
+    let features = FEATURES.into_iter().filter(|_| random.percent(50)).collect();
+    let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
+    let is_useful = |kind: &Kind| match kind {
+        Kind::Reuse => scenario.has("foreign"),
+        Kind::Revoke => scenario.has("acl"),
+        _ => true,
+    };
+    let useful: Vec<_> = Kind::ALL.iter().copied().filter(is_useful).collect();
+    let kinds: Vec<_> = match random.percent(10) {
+        true => GENTLE.into(),
+        false => (0..random.between(2, 5)).map(|_| random.pick(&useful)).collect(),
+    };
+    if scenario.has("acl") && kinds.contains(&Kind::Fill) {
+        scenario.steps = stale_copy(random.bits() as usize % scenario.members());
+    }
+    let mut at_ms = scenario.steps.last().map_or(0, |step| step.at_ms);
+    for _ in 0..random.between(3, 9) {
+        let longest = random.pick(&[30, 300, 800]);
+        at_ms += 10 * random.between(0, longest);
+        let kind = random.pick(&kinds);
+        let (_, has_host, range) = kind.form();
+        let host = if has_host { random.bits() as usize % scenario.members() } else { 0 };
+        let number = match kind {
+            Kind::Outage => random.pick(&[1, 30, 73, 100, 2000]),
+            Kind::Block => random.pick(&[8300, 8300, 8301, 8302]),
+            Kind::Lose => random.pick(&[5, 20, 50]),
+            Kind::Clock => random.pick(&[-3600, -90, -5, 5, 90, 3600]),
+            _ => range.map_or(0, |range| random.between(0, *range.end() as u64) as i64),
+        };
+        let step = Step { at_ms, kind, host, number };
+        scenario.steps.push(step);
+        let sequel = match kind {
+            Kind::Crash | Kind::Poweroff | Kind::Damage | Kind::Fill => Kind::Restart,
+            Kind::Isolate | Kind::Block | Kind::Lose | Kind::Unplug => Kind::Heal,
+            _ => continue,
+        };
+        if random.percent(70) {
+            let (at_ms, host) =
+                (at_ms + 10 * random.between(1, 1200), host * usize::from(sequel.form().1));
+            scenario.steps.push(Step { at_ms, kind: sequel, host, number: 0 });
+        }
+    }
+    scenario.steps.sort_by_key(|step| step.at_ms);
+    scenario
+}
+
+/// A host cannot save a change of the ACLs at first, and later restarts without its servers. Random
+/// steps seldom have this order.
+fn stale_copy(host: usize) -> Vec<Step> {
+    let steps = [
+        (0, Kind::Fill, host),
+        (1, Kind::Revoke, 0),
+        (6, Kind::Heal, 0),
+        (13, Kind::Isolate, host),
+        (14, Kind::Restart, host),
+    ];
+    steps.map(|(seconds, kind, host)| Step { at_ms: seconds * 1000, kind, host, number: 0 }).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generated_scenarios_read_back_and_have_every_step() {
+        let all: Vec<_> = (0..200).map(generate).collect();
+        for scenario in &all {
+            assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));
+        }
+        for kind in Kind::ALL {
+            assert!(all.iter().flat_map(|s| &s.steps).any(|step| step.kind == *kind), "{kind:?}");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Runs whole agents and proxies on simulated hosts, from configuration files, and checks what
+//! their users see over DNS and HTTP. It knows nothing of an agent's inside.
+//!
+//! turmoil gives each process an event loop in virtual time. Hosts have a network and a disk of our
+//! own: turmoil's cannot block a port, move an address, or keep a connection through a partition.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `shrink` reduces a failing scenario, and `render` draws a run.
+//! - `run` starts the cluster and applies the steps.
+//! - `generate` makes the scenario of a seed.
+//! - `operator` does what takes requests, and `converge` checks the cluster after the faults.
+//! - `workload` has the clients.
+//! - `checks` has the invariants that hold at all times.
+//! - `client` speaks HTTP and DNS.
+//! - `cluster` has the configuration files.
+//! - `scenario` is the language of scenario files.
+//! - `process` is a host as one program sees it, and `log` takes its log.
+//! - `socket` has the sockets of a process.
+//! - `network` and `disk` are the hardware.
+//! - `random` decides for all, and the function `lock` locks a mutex.
+#![forbid(unsafe_code)]
+
+mod checks;
+mod client;
+mod cluster;
+mod converge;
+mod disk;
+mod generate;
+mod log;
+mod network;
+mod operator;
+mod process;
+mod random;
+mod render;
+mod run;
+mod scenario;
+mod shrink;
+mod socket;
+mod workload;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use checks::{Event, Failure, INVARIANTS, Outcome};
+pub use generate::generate;
+pub use render::html;
+pub use run::run;
+pub use scenario::{ParseError, STEPS, Scenario};
+pub use shrink::shrink;
+
+/// The directory with the scenarios of this layer.
+pub const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
+
+/// A run has one thread. The locks exist because the agent's tasks must be `Send`.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

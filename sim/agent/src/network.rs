@@ -1,0 +1,360 @@
+//! The network between hosts. Packets arrive at the start of a tick.
+//!
+//! No length of a TCP segment decides anything, because the lengths of signatures are random.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    io::{self, ErrorKind},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    task::Waker,
+    time::Duration,
+};
+
+use crate::random::Random;
+
+/// Virtual time advances in steps of this length.
+pub(crate) const TICK: Duration = Duration::from_millis(10);
+/// Time between two transmissions of a TCP segment, in ticks.
+const RETRANSMISSION: u64 = 20;
+/// Linux gives up on a connection after these times, unless a program has set its own.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(127);
+const SEND_TIMEOUT: Duration = Duration::from_secs(925);
+/// The largest datagram that passes a path with a small MTU.
+const SMALL_DATAGRAM_BYTES: usize = 548;
+
+pub(crate) const fn ticks(time: Duration) -> u64 {
+    (time.as_millis() / TICK.as_millis()) as u64
+}
+
+/// A host's connection to the network.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Link {
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) is_off: bool,
+    pub(crate) faults: Faults,
+}
+
+/// What is wrong with a [`Link`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Faults {
+    /// Hosts reach only those on their side of a partition.
+    pub(crate) side: bool,
+    /// A firewall drops what other hosts send to this port.
+    pub(crate) blocked_port: Option<u16>,
+    pub(crate) has_small_mtu: bool,
+    pub(crate) loss_percent: u64,
+}
+
+#[derive(Debug)]
+pub(crate) enum Segment {
+    Syn,
+    Accepted,
+    Data(Vec<u8>),
+    Fin,
+    Reset,
+}
+
+/// One end of a TCP connection.
+#[derive(Debug)]
+pub(crate) struct End {
+    /// `None`: nobody has accepted the connection yet.
+    pub(crate) host: Option<usize>,
+    pub(crate) address: SocketAddr,
+    pub(crate) received: VecDeque<Vec<u8>>,
+    /// What is not acknowledged, with the tick at which it was first sent.
+    sent: VecDeque<(u64, Segment)>,
+    next_attempt: u64,
+    last_heard: u64,
+    pub(crate) is_established: bool,
+    pub(crate) has_fin: bool,
+    pub(crate) is_shut_down: bool,
+    /// No process has it any more. The kernel answers data with a reset.
+    pub(crate) is_closed: bool,
+    pub(crate) resets: bool,
+    pub(crate) error: Option<ErrorKind>,
+    pub(crate) keepalive: Option<Duration>,
+    pub(crate) send_timeout: Duration,
+    pub(crate) waker: Option<Waker>,
+}
+
+impl End {
+    fn new(host: Option<usize>, address: SocketAddr, now: u64) -> Self {
+        Self {
+            host,
+            address,
+            received: VecDeque::new(),
+            sent: VecDeque::new(),
+            next_attempt: 0,
+            last_heard: now,
+            is_established: false,
+            has_fin: false,
+            is_shut_down: false,
+            is_closed: host.is_none(),
+            resets: false,
+            error: None,
+            keepalive: None,
+            send_timeout: CONNECT_TIMEOUT,
+            waker: None,
+        }
+    }
+
+    fn wake(&mut self) {
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+
+    fn fail(&mut self, kind: ErrorKind) {
+        self.error.get_or_insert(kind);
+        self.sent.clear();
+        self.wake();
+    }
+}
+
+/// The end that has opened it, and the other one.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) ends: [End; 2],
+    /// A firewall drops all its packets.
+    is_forgotten: bool,
+}
+
+/// A bound port, with what waits there.
+#[derive(Debug)]
+pub(crate) struct Port<T> {
+    pub(crate) bound: IpAddr,
+    pub(crate) waiting: VecDeque<T>,
+    pub(crate) waker: Option<Waker>,
+}
+
+impl<T> Port<T> {
+    pub(crate) const fn new(bound: IpAddr) -> Self {
+        Self { bound, waiting: VecDeque::new(), waker: None }
+    }
+
+    fn takes(&self, to: IpAddr) -> bool {
+        self.bound.is_unspecified() || self.bound == to
+    }
+
+    fn push(&mut self, item: T) {
+        self.waiting.push_back(item);
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Datagram {
+    pub(crate) from: SocketAddr,
+    pub(crate) to: SocketAddr,
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(crate) struct Network {
+    /// The current tick.
+    pub(crate) now: u64,
+    pub(crate) links: Vec<Link>,
+    /// By host and port.
+    pub(crate) udp: BTreeMap<(usize, u16), Port<Datagram>>,
+    pub(crate) listeners: BTreeMap<(usize, u16), Port<u64>>,
+    pub(crate) connections: BTreeMap<u64, Connection>,
+    /// The connections with unacknowledged segments.
+    busy: BTreeSet<u64>,
+    /// With their senders.
+    pub(crate) datagrams: Vec<(usize, Datagram)>,
+    next_id: u64,
+    random: Random,
+}
+
+impl Network {
+    pub(crate) fn new(seed: u64, links: Vec<Link>) -> Self {
+        let (udp, listeners, connections) = Default::default();
+        let (busy, datagrams, random) = (BTreeSet::new(), Vec::new(), Random::new(seed, "network"));
+        Self { now: 0, links, udp, listeners, connections, busy, datagrams, next_id: 0, random }
+    }
+
+    pub(crate) fn has_address(&self, host: usize, ip: IpAddr) -> bool {
+        ip.is_loopback() || ip.is_unspecified() || self.links[host].address == Some(ip)
+    }
+
+    /// The address from which a host sends.
+    pub(crate) fn source(&self, host: usize, to: IpAddr) -> io::Result<IpAddr> {
+        let own = self.links[host].address.ok_or_else(|| ErrorKind::NetworkUnreachable.into());
+        if to.is_loopback() { Ok(Ipv4Addr::LOCALHOST.into()) } else { own }
+    }
+
+    /// A port that no other socket has got lately.
+    pub(crate) const fn ephemeral_port(&mut self) -> u16 {
+        self.next_id += 1;
+        32_768 + (self.next_id % 28_000) as u16
+    }
+
+    /// The host that gets a packet. `None`: it is lost.
+    fn route(&self, sender: usize, (from, to): (SocketAddr, SocketAddr), id: u64) -> Option<usize> {
+        let own = &self.links[sender];
+        if own.is_off || !self.has_address(sender, from.ip()) {
+            return None;
+        } else if self.has_address(sender, to.ip()) {
+            return Some(sender);
+        }
+        let host = self.links.iter().position(|l| !l.is_off && l.address == Some(to.ip()))?;
+        let (own, other) = (&own.faults, &self.links[host].faults);
+        let loss = own.loss_percent.max(other.loss_percent);
+        let is_lost = loss > 0 && self.random.of(id << 32 | self.now) % 100 < loss;
+        (own.side == other.side && other.blocked_port != Some(to.port()) && !is_lost)
+            .then_some(host)
+    }
+
+    /// Begins to open a connection, and returns its ID.
+    pub(crate) fn connect(&mut self, host: usize, to: SocketAddr) -> io::Result<u64> {
+        let from = SocketAddr::new(self.source(host, to.ip())?, self.ephemeral_port());
+        let ends = [End::new(Some(host), from, self.now), End::new(None, to, self.now)];
+        self.connections.insert(self.next_id, Connection { ends, is_forgotten: false });
+        self.send(self.next_id, 0, Segment::Syn);
+        Ok(self.next_id)
+    }
+
+    pub(crate) fn end(&mut self, id: u64, side: usize) -> &mut End {
+        &mut self.connections.get_mut(&id).expect("it stays until both ends close").ends[side]
+    }
+
+    pub(crate) fn send(&mut self, id: u64, side: usize, segment: Segment) {
+        let now = self.now;
+        let end = self.end(id, side);
+        if end.error.is_none() {
+            end.sent.push_back((now, segment));
+            self.busy.insert(id);
+        }
+    }
+
+    /// A process closes its end. Unread data causes a reset, as on Linux.
+    pub(crate) fn close(&mut self, id: u64, side: usize) {
+        let end = self.end(id, side);
+        end.is_closed = true;
+        if end.resets || !end.received.is_empty() || !end.is_established {
+            end.sent.clear();
+            self.send(id, side, Segment::Reset);
+        } else if !end.is_shut_down {
+            self.send(id, side, Segment::Fin);
+        }
+    }
+
+    /// A host loses power, and with it the state of its connections.
+    pub(crate) fn power_off(&mut self, host: usize) {
+        self.links[host].is_off = true;
+        let ends = self.connections.values_mut().flat_map(|c| &mut c.ends);
+        ends.filter(|end| end.host == Some(host)).for_each(|e| e.fail(ErrorKind::ConnectionReset));
+    }
+
+    /// A firewall forgets the connections between this host and others.
+    pub(crate) fn forget_connections(&mut self, host: usize) {
+        for Connection { ends: [a, b], is_forgotten } in self.connections.values_mut() {
+            *is_forgotten |= b.host.is_some() && (a.host == Some(host)) != (b.host == Some(host));
+        }
+    }
+
+    /// Begins the next tick.
+    pub(crate) fn advance(&mut self) {
+        self.now += 1;
+        for (n, (sender, datagram)) in std::mem::take(&mut self.datagrams).into_iter().enumerate() {
+            let Datagram { from, to, .. } = datagram;
+            let Some(host) = self.route(sender, (from, to), !(n as u64)) else { continue };
+            let is_narrow = [sender, host].iter().any(|h| self.links[*h].faults.has_small_mtu);
+            let fits = host == sender || !is_narrow || datagram.bytes.len() <= SMALL_DATAGRAM_BYTES;
+            match self.udp.get_mut(&(host, to.port())) {
+                Some(port) if fits && port.takes(to.ip()) => port.push(datagram),
+                _ => {}
+            }
+        }
+        // An answer leaves in the next tick.
+        let due = std::mem::take(&mut self.busy).into_iter().flat_map(|id| [(id, 0), (id, 1)]);
+        for (id, side) in due.collect::<Vec<_>>() {
+            self.transmit(id, side);
+            if !self.end(id, side).sent.is_empty() {
+                self.busy.insert(id);
+            }
+        }
+        if self.now.is_multiple_of(ticks(Duration::from_secs(1))) {
+            self.probe_idle_connections();
+        }
+    }
+
+    /// The host that gets a packet from one end, and whether it knows the connection.
+    fn reach(&self, id: u64, side: usize) -> Option<(usize, bool)> {
+        let connection = self.connections.get(&id).filter(|c| !c.is_forgotten)?;
+        let (own, other) = (&connection.ends[side], &connection.ends[1 - side]);
+        let host = self.route(own.host?, (own.address, other.address), id * 2 + side as u64)?;
+        Some((host, other.host == Some(host) && other.error.is_none()))
+    }
+
+    fn transmit(&mut self, id: u64, side: usize) {
+        let now = self.now;
+        let end = self.end(id, side);
+        let Some(since) = end.sent.front().map(|(since, _)| *since) else { return };
+        if now < end.next_attempt || since == now {
+            return;
+        }
+        let Some((host, is_known)) = self.reach(id, side) else {
+            let end = self.end(id, side);
+            end.next_attempt = now + RETRANSMISSION.max((now - since) / 2);
+            if now - since >= ticks(end.send_timeout) || end.is_closed && end.resets {
+                end.fail(ErrorKind::TimedOut);
+            }
+            end.next_attempt = end.next_attempt.min(since + ticks(end.send_timeout));
+            return;
+        };
+        self.end(id, side).last_heard = now;
+        while let Some((_, segment)) = self.end(id, side).sent.pop_front() {
+            let other = self.end(id, 1 - side);
+            match segment {
+                Segment::Syn => self.accept(id, host),
+                Segment::Reset if !is_known => {}
+                Segment::Reset => other.fail(ErrorKind::ConnectionReset),
+                Segment::Data(bytes) if is_known && !other.is_closed => {
+                    other.received.push_back(bytes);
+                }
+                Segment::Fin if is_known => other.has_fin = true,
+                Segment::Accepted if is_known && !other.is_closed => {
+                    (other.is_established, other.send_timeout) = (true, SEND_TIMEOUT);
+                }
+                _ => self.end(id, side).fail(ErrorKind::ConnectionReset),
+            }
+        }
+        let other = self.end(id, 1 - side);
+        other.last_heard = now;
+        other.wake();
+    }
+
+    fn accept(&mut self, id: u64, host: usize) {
+        let to = self.end(id, 1).address;
+        match self.listeners.get_mut(&(host, to.port())).filter(|port| port.takes(to.ip())) {
+            Some(port) => port.push(id),
+            None => return self.end(id, 0).fail(ErrorKind::ConnectionRefused),
+        }
+        let end = self.end(id, 1);
+        (end.host, end.is_closed, end.is_established) = (Some(host), false, true);
+        end.send_timeout = SEND_TIMEOUT;
+        self.send(id, 1, Segment::Accepted);
+    }
+
+    /// Sends keepalive probes, and forgets connections that have ended.
+    fn probe_idle_connections(&mut self) {
+        let is_over = |c: &Connection| c.ends.iter().all(|e| e.is_closed && e.sent.is_empty());
+        self.connections.retain(|_, connection| !is_over(connection));
+        self.busy.retain(|id| self.connections.contains_key(id));
+        let now = self.now;
+        let all: Vec<_> = self.connections.keys().flat_map(|id| [(*id, 0), (*id, 1)]).collect();
+        for (id, side) in all {
+            let reach = self.reach(id, side);
+            let end = self.end(id, side);
+            let silence = now - end.last_heard;
+            let limit = end.keepalive.map(ticks).filter(|limit| silence >= limit / 2);
+            match (limit, reach) {
+                (None, _) => {}
+                (_, Some((_, true))) => end.last_heard = now,
+                (_, Some((_, false))) => end.fail(ErrorKind::ConnectionReset),
+                (Some(limit), None) if silence >= limit => end.fail(ErrorKind::TimedOut),
+                _ => {}
+            }
+        }
+    }
+}

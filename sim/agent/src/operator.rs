@@ -1,0 +1,98 @@
+//! The requests of an operator.
+
+use std::time::Duration;
+
+use hyper::body::Bytes;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    client::Response,
+    cluster::{ACCESSOR, REVOCABLE, gossip_key},
+    workload::User,
+};
+
+/// How long an operator repeats a request that must succeed.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// The config entry that says whether `web` may connect to `db`.
+fn intention(is_allowed: bool) -> String {
+    let source = json!({"Name": "web", "Action": if is_allowed { "allow" } else { "deny" }});
+    json!({"Kind": "service-intentions", "Name": "db", "Sources": [source]}).to_string()
+}
+
+impl User {
+    /// Repeats a request until it succeeds. Otherwise the run fails.
+    pub(crate) async fn insist(&self, line: &str, body: impl Into<Bytes>) -> Option<Response> {
+        let (body, end) = (body.into(), Instant::now() + PATIENCE);
+        loop {
+            match self.client.ask(line, body.clone()).await {
+                Ok(response) => return Some(response),
+                Err(why) if Instant::now() >= end => {
+                    self.checks().check("operator", false, || why);
+                    return None;
+                }
+                Err(_) => sleep(Duration::from_millis(500)).await,
+            }
+        }
+    }
+
+    /// Creates the revocable token.
+    pub(crate) async fn set_up(&self) -> Option<()> {
+        self.insist("PUT /v1/kv/ready", "").await?;
+        if self.scenario.has("acl") {
+            let policy = json!({"Name": "read", "Rules": r#"agent_prefix "" { policy = "read" }"#});
+            self.insist("PUT /v1/acl/policy", policy.to_string()).await?;
+            let policies = json!([{"Name": "read"}]);
+            let token =
+                json!({"AccessorID": ACCESSOR, "SecretID": REVOCABLE, "Policies": policies});
+            self.insist("PUT /v1/acl/token", token.to_string()).await?;
+        }
+        Some(())
+    }
+
+    /// Writes the first intention as soon as this agent takes it. It is the opposite of the
+    /// default, so that its loss shows.
+    pub(crate) async fn set_first_intention(&self) {
+        let is_allowed = self.scenario.has("acl");
+        if self.insist("PUT /v1/config", intention(is_allowed)).await.is_some() {
+            self.checks().is_allowed = Some(is_allowed);
+        }
+    }
+
+    pub(crate) async fn set_intention(&self, is_allowed: bool) {
+        self.checks().is_allowed = None;
+        if self.client.ask("PUT /v1/config", intention(is_allowed)).await.is_ok() {
+            self.checks().is_allowed = Some(is_allowed);
+            self.see(format!("web may connect to db: {is_allowed}"));
+        }
+    }
+
+    pub(crate) async fn revoke(&self) {
+        self.checks().revoked.get_or_insert(false);
+        if self.client.ask(&format!("DELETE /v1/acl/token/{ACCESSOR}"), "").await.is_ok() {
+            self.checks().revoked = Some(true);
+            self.see("the token is deleted".into());
+        }
+    }
+
+    /// Returns a snapshot. New servers begin with the latest gossip key, so a rotation that has
+    /// failed is finished first.
+    pub(crate) async fn prepare_restore(&self, key: u8) -> Option<Response> {
+        if key > 0 {
+            let body = json!({"Key": gossip_key(key)}).to_string();
+            self.insist("POST /v1/operator/keyring", body.clone()).await?;
+            self.insist("PUT /v1/operator/keyring", body).await?;
+        }
+        self.insist("GET /v1/snapshot", "").await
+    }
+
+    /// Installs and uses a key. Stops at the first error.
+    pub(crate) async fn rotate_key(&self, number: u8) -> Result<(), String> {
+        let body = json!({"Key": gossip_key(number)}).to_string();
+        self.client.ask("POST /v1/operator/keyring", body.clone()).await?;
+        self.client.ask("PUT /v1/operator/keyring", body).await?;
+        self.see(format!("gossip key {number} is in use"));
+        Ok(())
+    }
+}

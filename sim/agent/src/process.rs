@@ -1,0 +1,284 @@
+//! A host as one of its processes sees it: the simulator's side of [`quorate_host`].
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    fmt,
+    io::{self, ErrorKind},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use quorate_host::simulated::{
+    self, Connecting, Datagrams, Host, Listener, Locals, Metadata, Signal, WriteOptions,
+};
+use tokio::{
+    runtime::{Handle, Id},
+    sync::Notify,
+};
+
+use crate::{disk::Disk, lock, network::TICK, random::Random, socket::Stack};
+
+/// When each run begins: 2027-01-15, in milliseconds since 1970.
+const START_MS: i64 = 1_800_000_000_000;
+
+/// The hardware of a host.
+#[derive(Debug)]
+pub(crate) struct Machine {
+    pub(crate) name: String,
+    pub(crate) stack: Stack,
+    pub(crate) disk: Mutex<Disk>,
+    /// How far its wall clock is ahead of the run's.
+    pub(crate) clock_offset_ms: AtomicI64,
+}
+
+impl Machine {
+    fn now(&self) -> SystemTime {
+        let elapsed = lock(&self.stack.network).now as i64 * TICK.as_millis() as i64;
+        let ms = START_MS + elapsed + self.clock_offset_ms.load(Relaxed);
+        UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs())
+    }
+}
+
+/// A running program.
+pub(crate) struct Process {
+    pub(crate) machine: Arc<Machine>,
+    /// Its name in the log.
+    pub(crate) name: String,
+    random: Mutex<Random>,
+    signals: Mutex<BTreeMap<Signal, Arc<Notify>>>,
+    locals: Locals,
+    /// A killed process writes nothing, although its destructors run.
+    pub(crate) is_killed: Arc<AtomicBool>,
+    /// The last thing that it has printed.
+    pub(crate) printed: Mutex<String>,
+    pub(crate) has_exited: AtomicBool,
+}
+
+thread_local! {
+    /// The processes of this thread's run, by their event loops.
+    static RUNNING: RefCell<Vec<(Id, Arc<Process>)>> = const { RefCell::new(Vec::new()) };
+    /// The process outside of these, such as one that is being killed.
+    static OTHER: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
+}
+
+/// The process that is running right now.
+pub(crate) fn current() -> Arc<Process> {
+    let id = Handle::try_current().ok().map(|handle| handle.id());
+    let find = |all: &Vec<(Id, Arc<Process>)>| {
+        all.iter().rfind(|(own, _)| Some(*own) == id).map(|(_, process)| Arc::clone(process))
+    };
+    RUNNING.with_borrow(find).or_else(|| OTHER.with_borrow(Clone::clone)).expect("a run has begun")
+}
+
+/// Lets this thread run simulated hosts until it is dropped.
+pub(crate) struct Installed;
+
+impl Installed {
+    /// `other`: the process for code that runs on no event loop of a process.
+    pub(crate) fn new(other: Arc<Process>) -> Self {
+        OTHER.set(Some(other));
+        simulated::install(Some(|| current()));
+        Self
+    }
+}
+
+impl Drop for Installed {
+    fn drop(&mut self) {
+        simulated::install(None);
+        drop((OTHER.take(), RUNNING.take()));
+    }
+}
+
+impl Process {
+    pub(crate) fn new(machine: &Arc<Machine>, name: String, seed: u64) -> Arc<Self> {
+        Arc::new(Self {
+            machine: Arc::clone(machine),
+            random: Mutex::new(Random::new(seed, &name)),
+            name,
+            signals: Mutex::default(),
+            locals: Locals::default(),
+            is_killed: Arc::default(),
+            printed: Mutex::default(),
+            has_exited: AtomicBool::new(false),
+        })
+    }
+
+    /// Makes the current event loop that of this process.
+    pub(crate) fn enter(self: &Arc<Self>) {
+        RUNNING.with_borrow_mut(|all| {
+            all.retain(|(_, process)| !process.is_killed.load(Relaxed));
+            all.push((Handle::current().id(), Arc::clone(self)));
+        });
+    }
+
+    fn disk(&self) -> io::Result<MutexGuard<'_, Disk>> {
+        usable(&self.machine, &self.is_killed)
+    }
+}
+
+fn usable<'a>(machine: &'a Machine, is_killed: &AtomicBool) -> io::Result<MutexGuard<'a, Disk>> {
+    if is_killed.load(Relaxed) { Err(ErrorKind::Other.into()) } else { Ok(lock(&machine.disk)) }
+}
+
+impl Host for Process {
+    fn now(&self) -> SystemTime {
+        self.machine.now()
+    }
+
+    fn fill_random(&self, bytes: &mut [u8]) {
+        let mut random = lock(&self.random);
+        for part in bytes.chunks_mut(8) {
+            part.copy_from_slice(&random.bits().to_le_bytes()[..part.len()]);
+        }
+    }
+
+    fn blocking_time(&self) -> Duration {
+        let mut random = lock(&self.random);
+        let most = if random.percent(2) { 200 } else { 5 };
+        Duration::from_millis(random.between(1, most))
+    }
+
+    fn name(&self) -> String {
+        self.machine.name.clone()
+    }
+
+    fn signal(&self, signal: Signal) -> Arc<Notify> {
+        Arc::clone(lock(&self.signals).entry(signal).or_default())
+    }
+
+    fn print(&self, text: &str) {
+        text.trim().clone_into(&mut lock(&self.printed));
+    }
+
+    fn locals(&self) -> &Locals {
+        &self.locals
+    }
+}
+
+impl simulated::Network for Process {
+    fn addresses(&self) -> Vec<IpAddr> {
+        let Stack { network, host } = &self.machine.stack;
+        Vec::from_iter(lock(network).links[*host].address)
+    }
+
+    fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        let of_host = || {
+            let number: usize = name.strip_prefix('n')?.parse().ok()?;
+            lock(&self.machine.stack.network).links.get(number.checked_sub(1)?)?.address
+        };
+        let found = if name == "localhost" { Some(Ipv4Addr::LOCALHOST.into()) } else { of_host() };
+        Ok(vec![found.ok_or(ErrorKind::NotFound)?])
+    }
+
+    fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        self.machine.stack.listen(addr)
+    }
+
+    fn connect(&self, to: SocketAddr, _: Option<IpAddr>) -> Connecting {
+        self.machine.stack.connect(to)
+    }
+
+    fn bind_udp(&self, addr: SocketAddr) -> io::Result<Box<dyn Datagrams>> {
+        self.machine.stack.bind_udp(addr)
+    }
+}
+
+impl simulated::Disk for Process {
+    fn open(
+        &self,
+        path: &Path,
+        write: Option<WriteOptions>,
+    ) -> io::Result<Box<dyn simulated::File>> {
+        let inode = self.disk()?.open(path, write)?;
+        let (machine, is_killed) = (Arc::clone(&self.machine), Arc::clone(&self.is_killed));
+        let appends = write.is_some_and(|options| options.append);
+        Ok(Box::new(OpenFile { machine, is_killed, path: path.into(), inode, appends }))
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        let mut disk = self.disk()?;
+        disk.open(path, None).map(|inode| disk.stat(inode))
+    }
+
+    fn read_dir(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        self.disk()?.read_dir(path)
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.disk().map(|mut disk| disk.create_dir_all(path))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut disk = self.disk()?;
+        disk.link(from, to).and_then(|()| disk.remove(from))
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.disk()?.link(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.disk()?.remove(path)
+    }
+}
+
+struct OpenFile {
+    machine: Arc<Machine>,
+    is_killed: Arc<AtomicBool>,
+    path: PathBuf,
+    /// `None`: it is a directory.
+    inode: Option<usize>,
+    appends: bool,
+}
+
+impl fmt::Debug for OpenFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.fmt(f)
+    }
+}
+
+impl OpenFile {
+    fn file(&self) -> io::Result<(MutexGuard<'_, Disk>, usize)> {
+        Ok((usable(&self.machine, &self.is_killed)?, self.inode.ok_or(ErrorKind::IsADirectory)?))
+    }
+}
+
+impl simulated::File for OpenFile {
+    fn metadata(&self) -> io::Result<Metadata> {
+        Ok(lock(&self.machine.disk).stat(self.inode))
+    }
+
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.file().map(|(disk, inode)| disk.read(inode, out, offset as usize))
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        let (mut disk, inode) = self.file()?;
+        let offset = if self.appends { disk.stat(self.inode).len } else { offset };
+        disk.write(inode, (offset as usize, bytes), self.machine.now()).map(|()| bytes.len())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file().and_then(|(mut disk, inode)| disk.set_len(inode, len as usize))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let mut disk = usable(&self.machine, &self.is_killed)?;
+        match self.inode {
+            Some(inode) => disk.sync_file(inode),
+            None => disk.sync_dir(&self.path),
+        }
+        Ok(())
+    }
+
+    /// A host runs one agent at a time.
+    fn try_lock(&self) -> io::Result<bool> {
+        Ok(true)
+    }
+}

@@ -1,0 +1,458 @@
+//! Runs a scenario: starts the cluster, applies the steps, ends all faults, and checks that the
+//! cluster converges.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    pin::Pin,
+    rc::Rc,
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use quorate_host::{
+    net::TcpListener,
+    simulated::{Host as _, Signal},
+};
+use tokio::sync::{mpsc, oneshot};
+use turmoil::Sim;
+
+use crate::{
+    checks::{Checks, Outcome},
+    client::Client,
+    cluster::{self, CONFIG_FILE, COPIES, DATA_DIR, DB_PORT, WEB_PORT},
+    disk::Disk,
+    generate::GENTLE,
+    lock,
+    log::Log,
+    network::{Faults, Link, Network, TICK},
+    process::{self, Installed, Machine, Process},
+    random::Random,
+    scenario::{Kind, Scenario, Step},
+    socket::Stack,
+    workload::{User, echo},
+};
+
+/// Time for a cluster to converge, at its start and after the faults.
+const CONVERGENCE: Duration = Duration::from_secs(120);
+/// Time for which the last step's fault lasts.
+const LAST_STEP: Duration = Duration::from_secs(5);
+
+type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+/// Runs a scenario. A panic becomes a failure.
+pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
+    let checks = Arc::new(Mutex::new(Checks::default()));
+    lock(&checks).keeps_events = keeps_events;
+    let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
+    lock(&checks).check("panic", cfg!(tokio_unstable), why);
+    let log = Arc::clone(&checks);
+    let log = Log(move |line| lock(&log).log(&process::current().name, line));
+    let _log = tracing::subscriber::set_default(log);
+    if let Err(payload) = catch_unwind(AssertUnwindSafe(|| World::new(scenario, &checks).run())) {
+        let text = payload.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
+        lock(&checks).check("panic", false, || text.unwrap_or_default().into());
+    }
+    std::mem::take(&mut lock(&checks).outcome)
+}
+
+/// An agent or a proxy.
+struct Program {
+    host: usize,
+    name: String,
+    /// Its process, if it runs. turmoil starts it.
+    process: Rc<RefCell<Option<Arc<Process>>>>,
+    /// Whether it was told to exit, and starts again then.
+    is_upgrading: bool,
+}
+
+struct World {
+    sim: Sim<'static>,
+    scenario: Arc<Scenario>,
+    checks: Arc<Mutex<Checks>>,
+    network: Arc<Mutex<Network>>,
+    machines: Vec<Arc<Machine>>,
+    /// The agent of each host, and then the proxies.
+    programs: Vec<Program>,
+    users: Vec<User>,
+    /// Runs tasks on the event loop of all users.
+    tasks: mpsc::UnboundedSender<Task>,
+    /// The hosts on which `web` listens. Dropping a value stops it.
+    listening: BTreeMap<usize, oneshot::Sender<()>>,
+    /// The address that each host gets from DHCP.
+    leases: Vec<IpAddr>,
+    /// The requests of the operator, one after the other.
+    operator: Arc<tokio::sync::Mutex<()>>,
+    /// The number of the latest gossip key, and that of the latest new address.
+    key: u8,
+    moves: u8,
+    /// How far the true time is ahead of the run's, after outages.
+    skipped_ms: i64,
+    random: Random,
+    /// It is dropped after the processes.
+    _installed: Installed,
+}
+
+impl World {
+    fn new(scenario: &Scenario, checks: &Arc<Mutex<Checks>>) -> Self {
+        let hosts = scenario.members() + usize::from(scenario.has("foreign"));
+        let leases: Vec<IpAddr> = (1..=hosts).map(|n| [10, 0, 0, n as u8].into()).collect();
+        let links = leases.iter().map(|ip| Link { address: Some(*ip), ..Link::default() });
+        let network = Arc::new(Mutex::new(Network::new(scenario.seed, links.collect())));
+        let machine = |host| {
+            let (name, stack) =
+                (format!("n{}", host + 1), Stack { network: network.clone(), host });
+            Arc::new(Machine { name, stack, disk: Mutex::default(), clock_offset_ms: 0.into() })
+        };
+        let machines: Vec<_> = (0..hosts).map(machine).collect();
+        // Destructors of killed processes may run as this one.
+        let nobody = Process::new(&machines[0], "world".into(), scenario.seed);
+        nobody.is_killed.store(true, Relaxed);
+        let _installed = Installed::new(nobody);
+        let mut builder = turmoil::Builder::new();
+        builder.tick_duration(TICK).rng_seed(scenario.seed).simulation_duration(Duration::MAX);
+        let mut sim = builder.build();
+        let (tasks, mut waiting) = mpsc::unbounded_channel::<Task>();
+        sim.client("users", async move {
+            while let Some(task) = waiting.recv().await {
+                tokio::task::spawn_local(task);
+            }
+            Ok(())
+        });
+        let programs = cluster::programs(scenario).into_iter();
+        let programs = programs.map(|program| Program::new(&mut sim, program)).collect();
+        let (scenario, checks) = (Arc::new(scenario.clone()), Arc::clone(checks));
+        let user = |machine: &Arc<Machine>| User {
+            client: Client(machine.stack.clone()),
+            scenario: Arc::clone(&scenario),
+            checks: Arc::clone(&checks),
+        };
+        Self {
+            users: machines[..scenario.members()].iter().map(user).collect(),
+            random: Random::new(scenario.seed, "world"),
+            listening: BTreeMap::new(),
+            operator: Arc::default(),
+            key: 0,
+            moves: 0,
+            skipped_ms: 0,
+            sim,
+            scenario,
+            checks,
+            network,
+            machines,
+            programs,
+            tasks,
+            leases,
+            _installed,
+        }
+    }
+
+    /// Like all methods that let time pass, it returns `None` after a failure.
+    fn run(mut self) -> Option<()> {
+        for host in 0..self.machines.len() {
+            self.replace_disk(host);
+            self.toggle(host);
+            self.start(host);
+        }
+        let db = self.machines[0].stack.listen(SocketAddr::from(([0; 4], DB_PORT))).ok()?;
+        self.spawn(echo(TcpListener::Simulated(db)));
+        // The last host may be in the second datacenter, which is just joining.
+        let (first, last) = (self.users[0].clone(), self.users.last()?.clone());
+        self.wait_for(
+            async move { tokio::join!(biased; first.set_up(), last.set_first_intention()) },
+        )?;
+        self.users.iter().for_each(|user| self.spawn(user.clone().work()));
+        self.converge()?;
+        lock(&self.checks).is_gentle = self.scenario.steps.iter().all(|s| GENTLE.contains(&s.kind));
+        let mut last_ms = 0;
+        for step in self.scenario.steps.clone() {
+            self.wait(Duration::from_millis(step.at_ms - last_ms))?;
+            last_ms = step.at_ms;
+            lock(&self.checks).see("world", step.to_string());
+            lock(&self.checks).outcome.reached.insert(step.kind.form().0);
+            self.apply(step)?;
+        }
+        self.wait(LAST_STEP)?;
+        self.recover()
+    }
+
+    fn now(&self) -> Duration {
+        lock(&self.checks).outcome.elapsed
+    }
+
+    fn tick(&mut self) -> Option<()> {
+        lock(&self.network).advance();
+        lock(&self.checks).outcome.elapsed += TICK;
+        self.sim.step().expect("no process returns");
+        for index in 0..self.programs.len() {
+            let Program { host, name, process, is_upgrading } = &self.programs[index];
+            let exited = process.borrow().clone().filter(|p| p.has_exited.load(Relaxed));
+            let Some(process) = exited else { continue };
+            // A proxy exits if its agent is not up yet. Its supervisor starts it again.
+            let (host, restarts) = (*host, *is_upgrading || index >= self.machines.len());
+            let why = format!("{name} has exited: {}", lock(&process.printed));
+            // It may refuse to start without space or an address.
+            let has_address = lock(&self.network).links[host].address.is_some();
+            let is_excused = restarts || !has_address || lock(&process.machine.disk).is_full;
+            lock(&self.checks).log("world", why.clone());
+            lock(&self.checks).check("exit", is_excused, || why);
+            self.kill(index);
+            if restarts {
+                self.start(host);
+            }
+        }
+        lock(&self.checks).outcome.failure.is_none().then_some(())
+    }
+
+    fn wait(&mut self, time: Duration) -> Option<()> {
+        let end = self.now() + time;
+        while self.now() < end {
+            self.tick()?;
+        }
+        Some(())
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        assert!(self.tasks.send(Box::pin(task)).is_ok(), "the users' event loop runs");
+    }
+
+    fn wait_for<T: 'static>(&mut self, task: impl Future<Output = T> + 'static) -> Option<T> {
+        let (sender, mut result) = oneshot::channel();
+        self.spawn(async move { drop(sender.send(task.await)) });
+        loop {
+            self.tick()?;
+            if let Ok(result) = result.try_recv() {
+                return Some(result);
+            }
+        }
+    }
+
+    /// Lets the operator do something in the background, after what was begun before.
+    fn operate<F: Future<Output = ()> + 'static>(&mut self, work: impl FnOnce(User) -> F) {
+        let host = self.random.bits() as usize % self.scenario.primary();
+        let (work, turn) = (work(self.users[host].clone()), Arc::clone(&self.operator));
+        self.spawn(async move {
+            let _turn = turn.lock().await;
+            work.await;
+        });
+    }
+
+    /// Waits until all agents answer correctly at the same time.
+    fn converge(&mut self) -> Option<()> {
+        let end = self.now() + CONVERGENCE;
+        loop {
+            let (users, turn) = (self.users.clone(), Arc::clone(&self.operator));
+            let listening = self.listening.keys().copied().collect();
+            let all = self.wait_for(async move {
+                let _turn = turn.lock().await;
+                for user in &users {
+                    user.converged(&listening).await?;
+                }
+                Ok(())
+            })?;
+            let Err((invariant, why)) = all else {
+                lock(&self.checks).see("world", "converged".into());
+                return Some(());
+            };
+            let has_time = self.now() < end;
+            lock(&self.checks).check(invariant, has_time, || why);
+            self.wait(Duration::from_secs(1))?;
+        }
+    }
+
+    /// Ends all faults, starts what does not run, and waits for the cluster.
+    fn recover(&mut self) -> Option<()> {
+        lock(&self.checks).see("world", "all faults end".into());
+        self.heal();
+        (0..self.machines.len()).for_each(|host| self.start(host));
+        self.converge()
+    }
+
+    fn heal(&mut self) {
+        for (link, lease) in lock(&self.network).links.iter_mut().zip(&self.leases) {
+            (link.faults, link.address) = (Faults::default(), Some(*lease));
+        }
+        for machine in &self.machines {
+            lock(&machine.disk).is_full = false;
+            machine.clock_offset_ms.store(self.skipped_ms, Relaxed);
+        }
+    }
+
+    /// Switches a host on, and starts those of its programs that do not run.
+    fn start(&mut self, host: usize) {
+        lock(&self.network).links[host].is_off = false;
+        for program in self.programs.iter().filter(|program| program.host == host) {
+            if program.process.borrow().is_none() {
+                let seed = self.random.bits();
+                let process = Process::new(&self.machines[host], program.name.clone(), seed);
+                program.process.replace(Some(process));
+                self.sim.bounce(program.name.as_str());
+            }
+        }
+    }
+
+    fn kill(&mut self, index: usize) {
+        let program = &mut self.programs[index];
+        program.is_upgrading = false;
+        if let Some(process) = program.process.take() {
+            process.is_killed.store(true, Relaxed);
+            self.sim.crash(program.name.as_str());
+        }
+    }
+
+    fn power_off(&mut self, host: usize) {
+        lock(&self.network).power_off(host);
+        for index in 0..self.programs.len() {
+            if self.programs[index].host == host {
+                self.kill(index);
+            }
+        }
+        lock(&self.machines[host].disk).lose_power(&mut self.random);
+    }
+
+    fn replace_disk(&self, host: usize) {
+        let mut disk = Disk::default();
+        disk.install(Path::new(CONFIG_FILE), &cluster::config(&self.scenario, host, self.key));
+        *lock(&self.machines[host].disk) = disk;
+    }
+
+    fn signal(&mut self, host: usize, signal: Signal) {
+        let program = &mut self.programs[host];
+        if let Some(process) = &*program.process.borrow() {
+            process.signal(signal).notify_one();
+            program.is_upgrading |= signal == Signal::Terminate;
+        }
+    }
+
+    fn toggle(&mut self, host: usize) {
+        let address = SocketAddr::from(([0; 4], WEB_PORT + host as u16));
+        if self.listening.remove(&host).is_none()
+            && let Ok(listener) = self.machines[host].stack.listen(address)
+        {
+            let (stop, stopped) = oneshot::channel();
+            self.listening.insert(host, stop);
+            self.spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = stopped => {}
+                    () = echo(TcpListener::Simulated(listener)) => {}
+                }
+            });
+        }
+    }
+
+    fn lease(&mut self, host: usize, address: Option<IpAddr>) {
+        self.moves = self.moves.wrapping_add(1);
+        self.leases[host] = address.unwrap_or([10, 0, 1, self.moves].into());
+        lock(&self.network).links[host].address = Some(self.leases[host]);
+    }
+
+    fn apply(&mut self, Step { kind, host, number, .. }: Step) -> Option<()> {
+        let (network, machine) = (Arc::clone(&self.network), Arc::clone(&self.machines[host]));
+        match kind {
+            Kind::Crash => self.kill(host),
+            Kind::Restart => {
+                self.kill(host);
+                self.start(host);
+            }
+            Kind::Upgrade => self.signal(host, Signal::Terminate),
+            Kind::Reload => self.signal(host, Signal::Hangup),
+            Kind::Poweroff => self.power_off(host),
+            Kind::Outage => self.outage(number * 3_600_000),
+            Kind::Isolate => lock(&network).links[host].faults.side ^= true,
+            Kind::Block => lock(&network).links[host].faults.blocked_port = Some(number as u16),
+            Kind::Lose => lock(&network).links[host].faults.loss_percent = number as u64,
+            Kind::Narrow => lock(&network).links[host].faults.has_small_mtu = true,
+            Kind::Forget => lock(&network).forget_connections(host),
+            Kind::Unplug => lock(&network).links[host].address = None,
+            Kind::Move => self.lease(host, None),
+            Kind::Reuse if self.scenario.has("foreign") => {
+                let (foreign, address) = (self.scenario.members(), self.leases[host]);
+                self.power_off(host);
+                self.lease(host, None);
+                self.lease(foreign, Some(address));
+            }
+            Kind::Fill => lock(&machine.disk).is_full = true,
+            Kind::Damage => {
+                self.kill(host);
+                let file = Path::new(DATA_DIR).join(COPIES[number as usize / 2]);
+                lock(&machine.disk).damage(&file, number % 2 == 1);
+            }
+            Kind::Clock => machine.clock_offset_ms.store(self.skipped_ms + number * 1000, Relaxed),
+            Kind::Heal => self.heal(),
+            Kind::Toggle => self.toggle(host),
+            Kind::Revoke if self.scenario.has("acl") => {
+                self.operate(|u| async move { u.revoke().await })
+            }
+            Kind::Intention => {
+                self.operate(|user| async move { user.set_intention(number == 1).await })
+            }
+            Kind::RotateKey => {
+                self.key = self.key.wrapping_add(1);
+                let number = self.key;
+                self.operate(|user| async move { drop(user.rotate_key(number).await) });
+            }
+            Kind::Restore => self.restore()?,
+            Kind::Reuse | Kind::Revoke => {}
+        }
+        Some(())
+    }
+
+    /// No process runs meanwhile, so only the wall clocks advance.
+    fn outage(&mut self, ms: i64) {
+        self.skipped_ms += ms;
+        for host in 0..self.machines.len() {
+            self.power_off(host);
+            self.machines[host].clock_offset_ms.fetch_add(ms, Relaxed);
+        }
+        (0..self.machines.len()).for_each(|host| self.start(host));
+    }
+
+    /// Replaces all servers of a healthy cluster. Nobody touches a client.
+    fn restore(&mut self) -> Option<()> {
+        self.recover()?;
+        let (user, operator, key) = (self.users[0].clone(), self.users[0].clone(), self.key);
+        let snapshot = self.wait_for(async move { user.prepare_restore(key).await })??;
+        lock(&self.checks).begin_restore();
+        for host in 0..self.scenario.servers {
+            self.power_off(host);
+            self.replace_disk(host);
+            self.start(host);
+        }
+        self.wait_for(async move { operator.insist("PUT /v1/snapshot", snapshot.body).await })??;
+        lock(&self.checks).is_restoring = false;
+        Some(())
+    }
+}
+
+impl Program {
+    /// Adds a program to turmoil. It does not run yet.
+    fn new(sim: &mut Sim<'_>, (host, name, arguments): (usize, String, String)) -> Self {
+        let process: Rc<RefCell<Option<Arc<Process>>>> = Rc::default();
+        let (slot, words): (_, Vec<_>) =
+            (Rc::clone(&process), arguments.split(' ').map(Into::into).collect());
+        sim.host(name.as_str(), move || {
+            let (process, words) = (slot.borrow().clone(), words.clone());
+            async move {
+                if let Some(process) = process {
+                    process.enter();
+                    quorate::serve(&words).await;
+                    process.has_exited.store(true, Relaxed);
+                }
+                std::future::pending().await
+            }
+        });
+        Self { host, name, process, is_upgrading: false }
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        let running = self.programs.iter().filter_map(|program| program.process.take());
+        running.for_each(|process| process.is_killed.store(true, Relaxed));
+    }
+}

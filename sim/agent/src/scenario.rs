@@ -1,0 +1,185 @@
+//! The language of scenario files: a line that describes the cluster, and one for each step.
+//!
+//! Any step can be removed without breaking the others. One that does not apply does nothing.
+
+use std::{fmt, ops::RangeInclusive};
+
+/// Most hosts of the first datacenter.
+const MAX_HOSTS: usize = 18;
+/// The latest time of a step.
+const MAX_SECONDS: u64 = 3600;
+
+macro_rules! steps {
+    ($($kind:ident $word:literal $has_host:literal $range:expr, $about:literal;)+) => {
+        /// What a step does.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Kind { $($kind,)+ }
+
+        impl Kind {
+            pub(crate) const ALL: &[Self] = &[$(Self::$kind,)+];
+
+            /// Its word, whether a host follows it, and the range of the number after that.
+            pub(crate) const fn form(self) -> (&'static str, bool, Option<RangeInclusive<i64>>) {
+                match self { $(Self::$kind => ($word, $has_host, $range),)+ }
+            }
+        }
+
+        /// The word of each step, and what it does.
+        pub const STEPS: &[(&str, &str)] = &[$(($word, $about),)+];
+    };
+}
+
+steps! {
+    Crash "crash" true None, "HOST: kill the agent";
+    Restart "restart" true None, "HOST: switch the host on, and start or kill and start the agent";
+    Upgrade "upgrade" true None, "HOST: send SIGTERM, and start the agent when it has exited";
+    Reload "reload" true None, "HOST: send SIGHUP";
+    Poweroff "poweroff" true None, "HOST: cut the power, which loses unsynced writes";
+    Outage "outage" false Some(1..=2400), "HOURS: all hosts are without power for this long";
+    Isolate "isolate" true None, "HOST: move the host to the other side of a partition";
+    Block "block" true Some(1..=65535), "HOST PORT: a firewall drops packets to the port";
+    Lose "lose" true Some(1..=100), "HOST PERCENT: its link loses packets";
+    Narrow "narrow" true None, "HOST: its link drops large datagrams";
+    Forget "forget" true None, "HOST: a firewall forgets its open connections";
+    Unplug "unplug" true None, "HOST: its address disappears";
+    Move "move" true None, "HOST: it gets another address";
+    Reuse "reuse" true None, "HOST: it loses power, and its address goes to the foreign host";
+    Fill "fill" true None, "HOST: its disk is full";
+    Damage "damage" true Some(0..=9), "HOST N: kill the agent, and damage the Nth of its copies";
+    Clock "clock" true Some(-3600..=3600), "HOST SECONDS: its wall clock steps";
+    Heal "heal" false None, "end all faults of links, disks and clocks";
+    Toggle "toggle" true None, "HOST: its instance of web stops or starts listening";
+    Revoke "revoke" false None, "delete the token that clients use";
+    Intention "intention" false Some(0..=1), "0 or 1: deny or allow connections from web to db";
+    RotateKey "rotate-key" false None, "rotate the gossip key";
+    Restore "restore" false None, "save a snapshot, lose all servers' disks, and restore it";
+}
+
+/// One step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Step {
+    /// Since the cluster was ready.
+    pub(crate) at_ms: u64,
+    pub(crate) kind: Kind,
+    /// Counted from 0.
+    pub(crate) host: usize,
+    pub(crate) number: i64,
+}
+
+/// What a cluster has: ACLs, TLS, the mesh, a second datacenter, and a host of another cluster.
+pub(crate) const FEATURES: [&str; 5] = ["acl", "tls", "mesh", "wan", "foreign"];
+
+/// A cluster, and what happens to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scenario {
+    pub(crate) servers: usize,
+    pub(crate) clients: usize,
+    pub(crate) seed: u64,
+    pub(crate) features: Vec<&'static str>,
+    pub(crate) steps: Vec<Step>,
+}
+
+/// Why a text is no scenario.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: expected {expected}")]
+pub struct ParseError {
+    line: usize,
+    expected: String,
+}
+
+impl Scenario {
+    /// Reads a scenario file.
+    ///
+    /// # Errors
+    /// The first line that is wrong.
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
+        let lines = text.trim_start_matches('\u{feff}').lines().zip(1..);
+        let words = |text: &'_ str| -> Vec<String> {
+            text.split('#').next().unwrap_or_default().split_whitespace().map(Into::into).collect()
+        };
+        let mut lines = lines.map(|(text, n)| (words(text), n)).filter(|(w, _)| !w.is_empty());
+        let (first, line) = lines.next().unwrap_or((Vec::new(), 1));
+        let expected = format!(
+            "`servers 1..5 clients N seed N`, with up to {MAX_HOSTS} hosts, and any of {}",
+            FEATURES.join(", ")
+        );
+        let mut scenario = Self::cluster(&first).ok_or(ParseError { line, expected })?;
+        for (words, line) in lines {
+            let step = scenario.step(&words).map_err(|expected| ParseError { line, expected })?;
+            scenario.steps.push(step);
+        }
+        scenario.steps.sort_by_key(|step| step.at_ms);
+        Ok(scenario)
+    }
+
+    fn cluster(words: &[String]) -> Option<Self> {
+        let [a, servers, b, clients, c, seed, rest @ ..] = words else { return None };
+        let (servers, clients): (usize, usize) = (servers.parse().ok()?, clients.parse().ok()?);
+        let features = rest.iter().map(|word| FEATURES.into_iter().find(|known| known == word));
+        let features = features.collect::<Option<_>>()?;
+        let is_valid = [a, b, c] == ["servers", "clients", "seed"]
+            && (1..=5).contains(&servers)
+            && clients <= MAX_HOSTS - servers;
+        let seed = seed.parse().ok().filter(|_| is_valid)?;
+        Some(Self { servers, clients, seed, features, steps: Vec::new() })
+    }
+
+    fn step(&self, words: &[String]) -> Result<Step, String> {
+        let time = || {
+            let seconds: f64 =
+                words.get(1).filter(|_| words[0] == "at")?.strip_suffix('s')?.parse().ok()?;
+            (0.0..=MAX_SECONDS as f64).contains(&seconds).then(|| (seconds * 1000.0).round() as u64)
+        };
+        let at_ms = time().ok_or(format!("a time up to {MAX_SECONDS}s, as in `at 1.5s heal`"))?;
+        let known = STEPS.iter().position(|(word, _)| words.get(2).is_some_and(|w| w == word));
+        let known = known.ok_or("one of the steps that `sim agent --words` lists")?;
+        let (kind, mut rest) = (Kind::ALL[known], words[3..].iter());
+        let (word, has_host, range) = kind.form();
+        let mut step = Step { at_ms, kind, host: 0, number: 0 };
+        if has_host {
+            let number = rest.next().and_then(|word| word.strip_prefix('n')?.parse().ok());
+            let number: Option<usize> = number.filter(|n| (1..=self.members()).contains(n));
+            step.host = number.ok_or(format!("a host from n1 to n{}", self.members()))? - 1;
+        }
+        if let Some(range) = range {
+            let number = rest.next().and_then(|word| word.parse().ok());
+            let expected = format!("a number from {} to {}", range.start(), range.end());
+            step.number = number.filter(|n| range.contains(n)).ok_or(expected)?;
+        }
+        rest.next().map_or(Ok(step), |_| Err(format!("nothing more after `{word}`")))
+    }
+
+    pub(crate) fn has(&self, feature: &str) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// Number of hosts in the first datacenter. Its servers come first.
+    pub(crate) const fn primary(&self) -> usize {
+        self.servers + self.clients
+    }
+
+    /// The same with the server of the second one. The foreign host follows.
+    pub(crate) fn members(&self) -> usize {
+        self.primary() + usize::from(self.has("wan"))
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (word, has_host, range) = self.kind.form();
+        write!(f, "at {}s {word}", self.at_ms as f64 / 1000.0)?;
+        if has_host {
+            write!(f, " n{}", self.host + 1)?;
+        }
+        range.map_or(Ok(()), |_| write!(f, " {}", self.number))
+    }
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "servers {} clients {} seed {}", self.servers, self.clients, self.seed)?;
+        self.features.iter().try_for_each(|feature| write!(f, " {feature}"))?;
+        self.steps.iter().try_for_each(|step| write!(f, "\n{step}"))?;
+        writeln!(f)
+    }
+}

@@ -1,0 +1,128 @@
+//! The commands for the agent layer: `agent`, and `run`, `shrink` and `render` for its files.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use sim_agent::{INVARIANTS, Outcome, SCENARIOS, STEPS, Scenario, generate};
+
+use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
+
+/// A sweep of this many seeds must reach every step and every invariant.
+const COMPLETE_SWEEP: u64 = 100;
+
+/// Whether a file is a scenario of this layer.
+pub(super) fn is_scenario(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "agent")
+}
+
+fn read(path: &Path) -> Result<Scenario, Error> {
+    Scenario::parse(&show::text(path)?).map_err(|e| format!("{}: {e}", path.display()))
+}
+
+fn write(path: &Path, text: &str) -> Result<(), Error> {
+    fs::write(path, text).map_err(|e| format!("{}: {e}", path.display()))
+}
+
+/// Lists the steps of the language.
+pub(super) fn words() -> Result<bool, Error> {
+    print_lines(STEPS.iter().map(|(word, about)| format!("{word:11} {about}"))).map(|()| true)
+}
+
+/// Runs generated scenarios, and saves those that fail. Returns true if none does.
+pub(super) fn sweep(range: &SeedFlags, keep: &Path) -> Result<bool, Error> {
+    let SeedFlags { seeds, first, jobs, max_failures } = *range;
+    find::silence_panics();
+    let (began, next, failures) = (stopwatch(), AtomicU64::new(0), AtomicUsize::new(0));
+    let all = Mutex::new(Vec::new());
+    let work = || {
+        while failures.load(Relaxed) < max_failures
+            && let Some(seed) = Some(next.fetch_add(1, Relaxed)).filter(|n| *n < seeds)
+        {
+            let outcome = sim_agent::run(&generate(first.wrapping_add(seed)), false);
+            failures.fetch_add(usize::from(outcome.failure.is_some()), Relaxed);
+            let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
+            all.push((first.wrapping_add(seed), outcome));
+        }
+    };
+    std::thread::scope(|scope| (0..find::threads(jobs)).for_each(|_| drop(scope.spawn(work))));
+    let mut all = all.into_inner().unwrap_or_else(PoisonError::into_inner);
+    all.sort_by_key(|(seed, _)| *seed);
+    let elapsed: f64 = all.iter().map(|(_, outcome)| outcome.elapsed.as_secs_f64()).sum();
+    println!(
+        "{} seeds from {first}: {} failed; {elapsed:.0} s virtual in {:.1} s, hash {:016x}",
+        all.len(),
+        failures.load(Relaxed),
+        began.elapsed().as_secs_f64(),
+        all.iter().fold(0_u64, |hash, (_, outcome)| hash.rotate_left(1) ^ outcome.hash)
+    );
+    for (seed, failure) in all.iter().filter_map(|(seed, o)| Some((seed, o.failure.as_ref()?))) {
+        let path = keep.join(format!("seed-{seed}.agent"));
+        write(&path, &generate(*seed).to_string())?;
+        println!("seed {seed}: {}: {}", failure.invariant, failure.message);
+        println!("  shrink: sim shrink {0}\n  events: sim render {0}", shown(&path));
+    }
+    let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
+    let goals = STEPS.iter().map(|(word, _)| *word).chain(INVARIANTS);
+    let missed: Vec<_> = goals.filter(|goal| !reached.contains(goal)).collect();
+    let is_incomplete = all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();
+    if is_incomplete {
+        println!("never reached: {}", missed.join(", "));
+    }
+    Ok(failures.into_inner() == 0 && !is_incomplete)
+}
+
+/// Prints the result of a run. Returns true if it has passed.
+fn summary(path: &Path, outcome: &Outcome) -> bool {
+    let verdict = if outcome.failure.is_none() { "pass" } else { "FAIL" };
+    let seconds = outcome.elapsed.as_secs_f64();
+    println!("{verdict} {}  {seconds:.2}s virtual, hash {:016x}", shown(path), outcome.hash);
+    outcome.failure.iter().for_each(|f| println!("  {} at the end: {}", f.invariant, f.message));
+    outcome.failure.is_none()
+}
+
+/// Runs scenario files, or all of this layer. Returns true if all pass.
+pub(super) fn run(files: &[PathBuf], events: bool) -> Result<bool, Error> {
+    let mut files = files.to_vec();
+    if files.is_empty() {
+        let all = fs::read_dir(SCENARIOS).map_err(|e| format!("{SCENARIOS}: {e}"))?;
+        files.extend(all.flatten().map(|entry| entry.path()));
+        files.sort();
+    }
+    let mut has_passed = true;
+    for path in &files {
+        let outcome = sim_agent::run(&read(path)?, events);
+        print_lines(outcome.events.iter().map(ToString::to_string))?;
+        has_passed &= summary(path, &outcome);
+    }
+    Ok(has_passed)
+}
+
+/// Reduces a failing scenario, and saves it among the regression scenarios.
+pub(super) fn shrink(path: &Path, keep: Option<PathBuf>, budget: usize) -> Result<bool, Error> {
+    find::silence_panics();
+    let scenario = read(path)?;
+    let failure = sim_agent::run(&scenario, false).failure;
+    let failure = failure.ok_or_else(|| format!("{}: it passes", path.display()))?;
+    let small = sim_agent::shrink(scenario, failure.invariant, budget);
+    let hash = xxhash_rust::xxh3::xxh3_64(small.to_string().as_bytes()) as u32;
+    let name = format!("{}-{hash:08x}.agent", failure.invariant);
+    let saved = keep.unwrap_or_else(|| SCENARIOS.into()).join(name);
+    write(&saved, &format!("# Broke {}.\n{small}", failure.invariant))?;
+    println!("{small}saved as {}", shown(&saved));
+    Ok(true)
+}
+
+/// Prints the events of a scenario, or draws them on a web page.
+pub(super) fn render(path: &Path, html: Option<&Path>) -> Result<bool, Error> {
+    let Some(html) = html else { return run(&[path.into()], true).map(|_| true) };
+    super::files::spare(html, [path].into_iter())?;
+    let scenario = read(path)?;
+    write(html, &sim_agent::html(&scenario, &sim_agent::run(&scenario, true))).map(|()| true)
+}

@@ -1,0 +1,46 @@
+//! Whole agents on simulated hosts: the scenarios of this layer, and its commands.
+
+use std::fs;
+
+use sim_agent::{SCENARIOS, Scenario, run};
+
+use super::sim;
+
+#[test]
+fn all_scenarios_pass() {
+    let files: Vec<_> = fs::read_dir(SCENARIOS).unwrap().map(|e| e.unwrap().path()).collect();
+    assert!(!files.is_empty());
+    for path in files {
+        let scenario = Scenario::parse(&fs::read_to_string(&path).unwrap()).unwrap();
+        assert_eq!(run(&scenario, false).failure, None, "{}", path.display());
+    }
+}
+
+#[test]
+fn a_seed_gives_the_same_run_each_time() {
+    let hash = |seed: u64, keeps_events| {
+        let text = format!("servers 1 clients 1 seed {seed} acl tls mesh\nat 1s crash n1\n");
+        let outcome = run(&Scenario::parse(&text).unwrap(), keeps_events);
+        assert_eq!(outcome.failure, None);
+        outcome.hash
+    };
+    let first = hash(1, false);
+    assert_eq!(first, hash(1, true));
+    assert_ne!(first, hash(2, false));
+}
+
+#[test]
+fn a_file_is_run_and_drawn_and_a_wrong_line_is_named() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str| folder.path().join(name);
+    fs::write(at("ok.agent"), "\u{feff}# Alone.\r\nservers 1 clients 0 seed 1\r\nat 1s heal\r\n")
+        .unwrap();
+    let ran = sim(folder.path(), &["run", "ok.agent"]);
+    assert!(String::from_utf8_lossy(&ran.stdout).starts_with("pass ok.agent"), "{ran:?}");
+    assert!(sim(folder.path(), &["render", "ok.agent", "--html", "ok.html"]).status.success());
+    assert!(fs::read_to_string(at("ok.html")).unwrap().contains("<td>at 1s heal"));
+    fs::write(at("bad.agent"), "servers 1 clients 0 seed 1\n\nat 1s crash n2\n").unwrap();
+    let error = sim(folder.path(), &["shrink", "bad.agent"]).stderr;
+    let expected = "sim: bad.agent: line 3: expected a host from n1 to n1\n";
+    assert_eq!(String::from_utf8_lossy(&error), expected);
+}
