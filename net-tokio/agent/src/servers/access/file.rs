@@ -14,7 +14,7 @@ use quorate_base::persist::{
     checksum::{Checksum, write_json},
     replace_file_with,
 };
-use quorate_host::fs::File;
+use quorate_host::fs::{self, File};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{MapAccess, Visitor},
@@ -110,7 +110,11 @@ pub(super) fn saved(copy: &Copy) -> Saved<Written> {
     }
 }
 
-/// Writes it.
+/// Writes it. If that fails, the outdated file is removed, which needs no space: after a restart,
+/// it would bring deleted tokens back.
 pub(super) fn save(dir: &Path, saved: &Saved<Written>) -> Result<(), PersistError> {
-    replace_file_with(dir, FILE, true, |file| write_json(file, saved))
+    replace_file_with(dir, FILE, true, |file| write_json(file, saved)).inspect_err(|_| {
+        // If this fails as well, the disk takes no change at all.
+        let _ = fs::remove_file(dir.join(FILE)).and_then(|()| File::open(dir)?.sync_all());
+    })
 }
