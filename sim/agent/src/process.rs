@@ -55,7 +55,7 @@ pub(crate) struct Process {
     locals: Locals,
     /// A killed process writes nothing, although its destructors run.
     pub(crate) is_killed: Arc<AtomicBool>,
-    /// The last thing that it has printed.
+    /// The first line of the last thing that it has printed.
     pub(crate) printed: Mutex<String>,
     pub(crate) has_exited: AtomicBool,
 }
@@ -153,7 +153,7 @@ impl Host for Process {
     }
 
     fn print(&self, text: &str) {
-        text.trim().clone_into(&mut lock(&self.printed));
+        text.trim().lines().next().unwrap_or_default().clone_into(&mut lock(&self.printed));
     }
 
     fn locals(&self) -> &Locals {

@@ -66,8 +66,8 @@ struct Program {
     name: String,
     /// Its process, if it runs. turmoil starts it.
     process: Rc<RefCell<Option<Arc<Process>>>>,
-    /// Whether it was told to exit, and starts again then.
-    is_upgrading: bool,
+    /// When it starts again, if it was told to exit.
+    returns_at: Option<Duration>,
 }
 
 struct World {
@@ -189,20 +189,28 @@ impl World {
         lock(&self.checks).outcome.elapsed += TICK;
         self.sim.step().expect("no process returns");
         for index in 0..self.programs.len() {
-            let Program { host, name, process, is_upgrading } = &self.programs[index];
-            let exited = process.borrow().clone().filter(|p| p.has_exited.load(Relaxed));
-            let Some(process) = exited else { continue };
+            let Program { host, name, process, returns_at } = &self.programs[index];
+            let (host, returns_at, running) = (*host, *returns_at, process.borrow().clone());
+            if running.is_none() && returns_at.is_some_and(|at| at <= self.now()) {
+                self.launch(index);
+                continue;
+            }
+            let Some(process) = running.filter(|p| p.has_exited.load(Relaxed)) else { continue };
             // A proxy exits if its agent is not up yet. Its supervisor starts it again.
-            let (host, restarts) = (*host, *is_upgrading || index >= self.machines.len());
+            let is_proxy = index >= self.machines.len();
             let why = format!("{name} has exited: {}", lock(&process.printed));
             // It may refuse to start without space or an address.
             let has_address = lock(&self.network).links[host].address.is_some();
-            let is_excused = restarts || !has_address || lock(&process.machine.disk).is_full;
+            let is_excused = is_proxy
+                || returns_at.is_some()
+                || !has_address
+                || lock(&process.machine.disk).is_full;
             lock(&self.checks).log("world", why.clone());
             lock(&self.checks).check("exit", is_excused, || why);
             self.kill(index);
-            if restarts {
-                self.start(host);
+            self.programs[index].returns_at = returns_at;
+            if is_proxy {
+                self.launch(index);
             }
         }
         lock(&self.checks).outcome.failure.is_none().then_some(())
@@ -285,19 +293,26 @@ impl World {
     /// Switches a host on, and starts those of its programs that do not run.
     fn start(&mut self, host: usize) {
         lock(&self.network).links[host].is_off = false;
-        for program in self.programs.iter().filter(|program| program.host == host) {
-            if program.process.borrow().is_none() {
-                let seed = self.random.bits();
-                let process = Process::new(&self.machines[host], program.name.clone(), seed);
-                program.process.replace(Some(process));
-                self.sim.bounce(program.name.as_str());
+        for index in 0..self.programs.len() {
+            if self.programs[index].host == host {
+                self.launch(index);
             }
+        }
+    }
+
+    fn launch(&mut self, index: usize) {
+        let Program { host, name, process, returns_at } = &mut self.programs[index];
+        if process.borrow().is_none() {
+            *returns_at = None;
+            let seed = self.random.bits();
+            process.replace(Some(Process::new(&self.machines[*host], name.clone(), seed)));
+            self.sim.bounce(name.as_str());
         }
     }
 
     fn kill(&mut self, index: usize) {
         let program = &mut self.programs[index];
-        program.is_upgrading = false;
+        program.returns_at = None;
         if let Some(process) = program.process.take() {
             process.is_killed.store(true, Relaxed);
             self.sim.crash(program.name.as_str());
@@ -320,11 +335,13 @@ impl World {
         *lock(&self.machines[host].disk) = disk;
     }
 
-    fn signal(&mut self, host: usize, signal: Signal) {
+    /// Sends a signal to an agent that runs. After SIGTERM, it starts again this much later.
+    fn signal(&mut self, host: usize, signal: Signal, seconds: u64) {
+        let at = self.now() + Duration::from_secs(seconds);
         let program = &mut self.programs[host];
         if let Some(process) = &*program.process.borrow() {
             process.signal(signal).notify_one();
-            program.is_upgrading |= signal == Signal::Terminate;
+            program.returns_at = program.returns_at.or((signal == Signal::Terminate).then_some(at));
         }
     }
 
@@ -359,8 +376,8 @@ impl World {
                 self.kill(host);
                 self.start(host);
             }
-            Kind::Upgrade => self.signal(host, Signal::Terminate),
-            Kind::Reload => self.signal(host, Signal::Hangup),
+            Kind::Upgrade => self.signal(host, Signal::Terminate, number as u64),
+            Kind::Reload => self.signal(host, Signal::Hangup, 0),
             Kind::Poweroff => self.power_off(host),
             Kind::Outage => self.outage(number * 3_600_000),
             Kind::Isolate => lock(&network).links[host].faults.side ^= true,
@@ -446,7 +463,7 @@ impl Program {
                 std::future::pending().await
             }
         });
-        Self { host, name, process, is_upgrading: false }
+        Self { host, name, process, returns_at: None }
     }
 }
 

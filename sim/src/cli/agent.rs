@@ -122,7 +122,7 @@ pub(super) fn shrink(path: &Path, keep: Option<PathBuf>, budget: usize) -> Resul
 /// Prints the events of a scenario, or draws them on a web page.
 pub(super) fn render(path: &Path, html: Option<&Path>) -> Result<bool, Error> {
     let Some(html) = html else { return run(&[path.into()], true).map(|_| true) };
-    super::files::spare(html, [path].into_iter())?;
+    super::files::spare(html, [path])?;
     let scenario = read(path)?;
     write(html, &sim_agent::html(&scenario, &sim_agent::run(&scenario, true))).map(|()| true)
 }
