@@ -11,12 +11,12 @@ use store::login::{Config, Method};
 #[path = "../../net-tokio/agent/src/servers/login/jwt.rs"]
 mod jwt;
 
-/// Instead of the agent's module. Random data has no valid signatures, so none is verified here.
-mod certificates {
-    pub(crate) mod tls {
-        pub(crate) const fn verify_es512(_: &[u8], _: &[u8], _: &[u8]) -> bool {
-            false
-        }
+extern crate self as quorate_certificates;
+
+/// Instead of that crate's module. Random data has no valid signatures, so none is verified here.
+mod tls {
+    pub(crate) const fn verify_es512(_: &[u8], _: &[u8], _: &[u8]) -> bool {
+        false
     }
 }
 

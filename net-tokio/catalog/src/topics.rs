@@ -52,7 +52,7 @@ pub enum Topic {
     /// The same, and who was seen to connect to whom.
     Pairs,
     /// User events. They have indexes of their own, see
-    /// [`crate::catalog::events::EventLog::index`].
+    /// `EventLog::index`.
     Events,
 }
 

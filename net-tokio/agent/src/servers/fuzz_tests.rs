@@ -124,7 +124,9 @@ fn frames(mut data: &[u8]) -> bool {
 /// The examples of one type that releases have written, each behind `head`.
 fn examples(kind: &str, head: &[u8]) -> Vec<Vec<u8>> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../store/src/formats");
-    let read = |name| std::fs::read_to_string(format!("{directory}/{name}.txt")).expect("examples");
+    let read = |name| {
+        quorate_host::fs::read_to_string(format!("{directory}/{name}.txt")).expect("examples")
+    };
     let all = ["0.2.0", "0.3.0", "0.4.0", "next"].map(read).concat();
     let example = |line: &str| {
         let digits = line.strip_prefix(kind)?.rsplit(' ').next()?;

@@ -192,7 +192,7 @@ impl Log {
     }
 
     /// A number for the changes in a span. If two logs have the same, so are the changes. Both
-    /// times are multiples of [`STEP`].
+    /// times are multiples of `STEP`.
     pub fn sum(&self, (from, to): Span) -> u64 {
         let sums = self.sums.range(from / STEP..to.max(from) / STEP);
         sums.fold(0, |all, (_, sum)| all.wrapping_add(*sum))

@@ -1,5 +1,5 @@
 //! Agents that know only a name and a token find each other through a meeting point: an agent that
-//! remembers their addresses for a minute ([`Meetings`]).
+//! remembers their addresses for a minute (`Meetings`).
 //!
 //! An agent sends its own address, and gets those of a few others with the same name and token. The
 //! oldest one is the same for all of them, so that they form one cluster. Both messages are
@@ -8,7 +8,7 @@
 //! - question: `quorate-rendezvous-1`, a random number, the hash of name and token, and the address
 //! - answer: the random number and the addresses
 //!
-//! Name and token themselves are never sent. A question is padded to [`QUESTION_BYTES`], and no
+//! Name and token themselves are never sent. A question is padded to `QUESTION_BYTES`, and no
 //! answer is longer, so that nobody can use a meeting point to multiply traffic.
 
 use std::{
