@@ -32,7 +32,7 @@ macro_rules! steps {
 steps! {
     Crash "crash" true None, "HOST: kill the agent";
     Restart "restart" true None, "HOST: switch the host on, and start or kill and start the agent";
-    Upgrade "upgrade" true Some(0..=5), "HOST SECONDS: send SIGTERM, and start the agent again then";
+    Upgrade "upgrade" true Some(0..=5), "HOST SECONDS: SIGTERM, and a start this much later";
     Reload "reload" true None, "HOST: send SIGHUP";
     Poweroff "poweroff" true None, "HOST: cut the power, which loses unsynced writes";
     Outage "outage" false Some(1..=2400), "HOURS: all hosts are without power for this long";

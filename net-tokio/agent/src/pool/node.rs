@@ -209,7 +209,7 @@ pub enum Stopped {
         /// The cause.
         reason: String,
     },
-    /// [`Agent::shutdown`](net_tokio::start::Agent::shutdown) was called.
+    /// `Agent::shutdown` was called.
     Shutdown,
 }
 
