@@ -168,6 +168,14 @@ fn the_ports_of_a_sidecar_belong_to_its_service() {
         done(&agent, &web, REGISTER, &at("192.0.2.1", taken));
         done(&agent, &web, REGISTER, &at("", in_allocation));
     }
+    let named = json!({ "Name": "db", "ID": "named", "Address": "db.example", "Port": 7300 });
+    done(&agent, MANAGEMENT, REGISTER, &named);
+    lacks(&agent, &web, REGISTER, &at("127.1", 7300), DB);
+    let upstream = json!({ "Upstreams": [{ "DestinationName": "mail", "LocalBindPort": 7200 }] });
+    for proxy in [upstream, json!({ "LocalServicePort": 7200 })] {
+        let connect = json!({ "SidecarService": { "Proxy": proxy } });
+        lacks(&agent, &web, REGISTER, &json!({ "Name": "web", "Connect": connect }), DB);
+    }
     for address in ["240.1.2.3", "::ffff:240.1.2.3"] {
         lacks(&agent, &web, REGISTER, &at(address, 1), ("node:write", "one"));
     }
@@ -198,6 +206,10 @@ fn only_a_login_of_nomad_shares_a_port_with_its_services() {
     lacks(&agent, &nomad, REGISTER, &service("web", "web", 5432), DB);
     lacks(&agent, &nomad, REGISTER, &service("web", "_nomad-task-web", 5433), DB);
     done(&agent, &nomad, REGISTER, &shared);
+    let mut bridged = service("web", "_nomad-task-bridged", 5433);
+    bridged["Connect"] = json!({ "SidecarService": {} });
+    lacks(&agent, &web, REGISTER, &bridged, DB);
+    done(&agent, &nomad, REGISTER, &bridged);
 }
 
 #[test]

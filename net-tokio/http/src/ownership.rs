@@ -141,7 +141,11 @@ impl Ownership<'_> {
             self.register_record(&one.id, &one.record)?;
             self.claim_programs(&one.record)?;
             self.claim_listeners(&one.id, &one.record)?;
-            self.claim_port(&one.id, &one.record, is_nomad)?;
+            // With a sidecar, the ports of a Nomad service are inside its allocation.
+            if !is_nomad || service.sidecar.is_none() {
+                self.claim_port(&one.id, &one.record, is_nomad)?;
+                self.claim_proxy_ports(&one.id, &one.record)?;
+            }
             for check in &one.checks {
                 self.take_check_id(&check.id, &one.id)?;
                 self.follow_alias(check, &own)?;
@@ -230,11 +234,27 @@ impl Ownership<'_> {
             self.change_node()?;
         }
         let node = self.node_ip();
-        let all = self.registry.into_iter().flat_map(|registry| registry.services());
+        let all = self.registry.into_iter().flat_map(Endpoint::registered);
         // Nomad has a token for each service, and several services with one port.
-        let others = all.filter(|(other, _)| !(is_nomad && other.starts_with(NOMAD)));
-        let mut taken = others.flat_map(|(other, one)| Endpoint::all(other, &one.record));
-        taken.try_for_each(|at| self.refuse_if(&at.service, || at.is_reached_by(record, node)))
+        let mut taken = all.filter(|(other, _)| !(is_nomad && other.starts_with(NOMAD)));
+        taken.try_for_each(|(_, at)| self.refuse_if(&at.service, || at.is_reached_by(record, node)))
+    }
+
+    /// The ports that a sidecar names are reserved for its service. With the port of another
+    /// service, it would keep that one from registering again.
+    fn claim_proxy_ports(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
+        let Some(registry) = self.registry else { return Ok(()) };
+        if record.is_ordinary() || self.instance(HOST_PROXY).is_none() {
+            return Ok(());
+        }
+        let known = self.instance(id).map(|old| Endpoint::all(id, &old)).unwrap_or_default();
+        let mut new = Endpoint::all(id, record);
+        new.retain(|at| !known.contains(at));
+        let node = self.node_ip();
+        let others = Endpoint::registered(registry).map(|(id, _)| &registry.services()[id].record);
+        others.filter(|other| other.is_ordinary()).try_for_each(|other| {
+            self.refuse_if(&other.name, || new.iter().any(|at| at.is_reached_by(other, node)))
+        })
     }
 
     /// Fails if the caller may not change a service, and the registration affects it.

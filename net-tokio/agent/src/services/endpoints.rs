@@ -5,12 +5,15 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use quorate_catalog::record::{PROXY, ServiceRecord};
+use quorate_catalog::{
+    record::{PROXY, ServiceRecord},
+    services::proxy::sidecar_id,
+};
 use quorate_host::net::is_local;
 use serde_json::Value;
 use store::names;
 
-use super::{Found, Local, Source};
+use super::{Found, Local, Registry, Source};
 
 /// The beginning of the IDs of services in jobs of Nomad.
 pub const NOMAD: &str = "_nomad-task-";
@@ -18,7 +21,7 @@ pub const NOMAD: &str = "_nomad-task-";
 pub const THIS_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Where a service is reached, or where its proxy connects under its name.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// The name of the service.
     pub service: String,
@@ -56,12 +59,20 @@ impl Endpoint {
         listeners.chain(exposed).chain([at(local, &proxy["LocalServicePort"])]).flatten().collect()
     }
 
+    /// Those of all instances on this agent, each with the ID of its instance.
+    pub fn registered(registry: &Registry) -> impl Iterator<Item = (&String, Self)> {
+        let all = registry.services();
+        // With a sidecar, the port of a Nomad service is inside its allocation.
+        let is_inside = |id: &str| id.starts_with(NOMAD) && all.contains_key(&sidecar_id(id));
+        let on_host = all.iter().filter(move |(id, _)| !is_inside(id));
+        on_host.flat_map(|(id, one)| Self::all(id, &one.record).into_iter().map(move |at| (id, at)))
+    }
+
     /// Whether the clients of an instance can arrive here. `node`: the address of this agent.
     pub fn is_reached_by(&self, record: &ServiceRecord, node: Option<IpAddr>) -> bool {
         self.port == record.port
             && match (host(&record.address, node), host(&self.address, node)) {
                 (Some(theirs), Some(own)) => own == theirs,
-                (None, None) => names::same(&record.address, &self.address),
                 // A name can resolve to any address.
                 _ => true,
             }
@@ -88,11 +99,8 @@ impl Local {
         let (view, registry) = (self.view.load(), self.registry());
         let node = view.by_name(&registry.node).map(|own| own.record.addr.ip());
         let services = registry.services();
-        let mut foreign = Vec::new();
-        for (id, one) in services {
-            let theirs = Endpoint::all(id, &one.record).into_iter();
-            foreign.extend(theirs.filter(|at| !is_allowed(&at.service)).map(|at| (at, one.source)));
-        }
+        let foreign = Endpoint::registered(&registry).filter(|(_, at)| !is_allowed(&at.service));
+        let foreign: Vec<_> = foreign.map(|(id, at)| (at, services[id].source)).collect();
         let exists = |name: &str| {
             view.services.get(name).is_some()
                 || services.values().any(|one| names::same(&one.record.name, name))
