@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use hyper::body::Bytes;
 use net_tokio::http::{LogRequest, LogSource};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tracing::{Event, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{Layer, Registry, filter::Targets, layer::Context, reload};
 
@@ -20,6 +20,8 @@ struct Listener {
     request: LogRequest,
     filter: Targets,
     lines: mpsc::Sender<Bytes>,
+    /// Number of lines that it has missed.
+    missed: watch::Sender<u64>,
 }
 
 /// Passes log lines to clients. Clones share them.
@@ -53,13 +55,27 @@ impl LogSource for Monitor {
         let (lines, receiver) = mpsc::channel(CAPACITY);
         let filter = targets(LevelFilter::from_level(request.level));
         let closed = lines.clone();
-        self.change(|all| all.push(Listener { request, filter, lines }));
+        let (missed, misses) = watch::channel(0);
+        self.change(|all| all.push(Listener { request, filter, lines, missed }));
         let monitor = self.clone();
         tokio::spawn(async move {
-            closed.closed().await;
+            tokio::select! {
+                () = closed.closed() => {}
+                () = report_gaps(&closed, misses) => {}
+            }
             monitor.change(|all| all.retain(|l| !l.lines.is_closed()));
         });
         receiver
+    }
+}
+
+/// Logs how many lines a client has missed, once it has room for that. Ends with the client.
+async fn report_gaps(lines: &mpsc::Sender<Bytes>, mut missed: watch::Receiver<u64>) {
+    let mut reported = 0;
+    while missed.changed().await.is_ok() && lines.reserve_many(CAPACITY / 2).await.is_ok() {
+        let all = *missed.borrow_and_update();
+        let count = all - std::mem::replace(&mut reported, all);
+        tracing::warn!("a monitor has missed log lines: count={count} (it reads too slowly)");
     }
 }
 
@@ -68,7 +84,9 @@ impl<S: Subscriber> Layer<S> for Monitor {
         let meta = event.metadata();
         let listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
         for l in listeners.iter().filter(|l| l.filter.would_enable(meta.target(), meta.level())) {
-            let _ = l.lines.try_send(line(event, l.request.json).into());
+            if l.lines.try_send(line(event, l.request.json).into()).is_err() {
+                l.missed.send_modify(|count| *count += 1);
+            }
         }
     }
 }
@@ -97,5 +115,7 @@ mod tests {
         assert!((1..=512).all(|n| is_next(&mut slow, n)));
         tracing::info!("line 514");
         assert!(is_next(&mut slow, 514));
+        let told = String::from_utf8(slow.recv().await.unwrap().into()).unwrap();
+        assert!(told.contains("a monitor has missed log lines: count=1 "), "{told}");
     }
 }

@@ -124,6 +124,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     let answer = client.read(&path, READ_TIMEOUT).await.map_err(|e| e.to_string());
     let all = answer.and_then(|(headers, body)| {
         let all: Vec<Change> = serde_json::from_slice(&body).map_err(|e| e.to_string())?;
+        if headers.contains_key("x-quorate-history-truncated") {
+            eprintln!("These are the latest {} changes. -until shows earlier ones.", all.len());
+        }
         let begin = headers.get("x-quorate-history-since").and_then(|time| time.to_str().ok());
         Ok((all, begin.and_then(|time| time.parse::<Timestamp>().ok())))
     });

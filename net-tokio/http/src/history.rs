@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use jiff::Timestamp;
 use quorate_agent::{
     catalog::history::{Change, Counts, EventState, Key, Log, NodeState, What, now},
@@ -32,6 +33,8 @@ use crate::{
 
 /// Number of changes in an answer at most: the latest ones.
 const LIMIT: usize = 10_000;
+/// Says that a response lacks older changes.
+const TRUNCATED: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
 /// The usual length of a timeline, in seconds.
 const HOUR: u64 = 3600;
 /// The beginnings of the IDs of checks that mean maintenance.
@@ -283,13 +286,16 @@ pub(super) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let changes = log.within((from, to)).rev();
     let shown = changes.filter_map(|(key, change)| Shown::new(key, change, &names));
     let limit = call.query.get("limit").and_then(|text| text.parse().ok()).unwrap_or(LIMIT);
-    let shown = shown.filter(|s| fits(s) && sees(s)).take(limit.min(LIMIT));
-    let mut all: Vec<Shown> = shown.collect();
+    let mut shown = shown.filter(|s| fits(s) && sees(s));
+    let mut all: Vec<Shown> = shown.by_ref().take(limit.min(LIMIT)).collect();
+    let is_truncated = shown.next().is_some();
     all.reverse();
     all.sort_by(|a, b| (&a.time, a.rank()).cmp(&(&b.time, b.rank())));
     // At first, it does not even know that.
     let since = time(if log.since == 0 { now() } else { log.since });
-    Ok(Reply::json(&all, call.layout()).with_header("x-quorate-history-since", since))
+    let reply = Reply::json(&all, call.layout()).with_header("x-quorate-history-since", since);
+    let flag = || HeaderMap::from_iter([(TRUNCATED, HeaderValue::from_static("true"))]);
+    Ok(Reply { headers: is_truncated.then(|| Arc::new(flag())), ..reply })
 }
 
 #[derive(Serialize)]
@@ -365,6 +371,7 @@ mod tests {
                 api.answer(&Method::GET, &Uri::from_static(path), &HeaderMap::new(), b"").await;
             let text = String::from_utf8_lossy(&reply.body);
             assert_eq!(text.matches('{').count(), 10_000, "{text:.300}");
+            assert!(reply.headers.is_some_and(|all| all.contains_key(TRUNCATED)));
             assert!(text.starts_with(&format!("[{{\"Time\":\"{}\"", time(2))), "{text:.300}");
         }
     }

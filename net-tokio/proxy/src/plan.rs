@@ -179,6 +179,8 @@ pub struct Reach {
     /// For targets that are the proxy of a host: the `selector` of each instance that a prepared
     /// query has found there. Without an entry, that proxy chooses among all healthy ones.
     pub selectors: BTreeMap<String, Vec<String>>,
+    /// Number of instances that are missing in `selectors`, because their host has too many.
+    pub omitted: usize,
     /// Whether no instance is healthy, and the targets are those on failed nodes.
     pub is_last_resort: bool,
 }

@@ -100,6 +100,12 @@ impl Proxy {
     /// because Envoy at the other end would keep them.
     pub fn set_reach(&self, targets: &Targets, reach: Reach) {
         let (service, rules) = (reach.service.clone(), reach.rules.clone());
+        if reach.omitted > 0 {
+            self.warn(format!(
+                "{} instances of {service} get no connections: their host has too many",
+                reach.omitted
+            ));
+        }
         targets.set(reach);
         if let Some(rules) = rules {
             self.ledger.enforce(Side::Near, &service, |source| rules.allow(source));

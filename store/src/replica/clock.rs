@@ -34,6 +34,8 @@ pub(super) struct ExpiryClock {
     offset: Option<u64>,
     /// The index of the latest rebase of this leader, and the offset before it.
     rebase: Option<(u64, Option<u64>)>,
+    /// Whether this leader has left out a rebase that was too large.
+    is_rebase_skipped: bool,
     /// The latest timestamp of another leader, and whether it is from a moment ago.
     timestamp: Option<(u64, bool)>,
     ticks_without_leader: u64,
@@ -104,6 +106,11 @@ impl Replica {
         self.clock.now()
     }
 
+    /// Whether the deadlines stay in the time before a clock step, because there are too many.
+    pub const fn has_skipped_rebase(&self) -> bool {
+        self.clock.is_rebase_skipped
+    }
+
     /// Brings the deadlines back to the wall clock, and notes which entries are recent.
     pub(super) fn tick_clock(&mut self) {
         let (has_leader, last) = (self.leader().is_some(), self.last().index);
@@ -123,8 +130,11 @@ impl Replica {
         }
         if self.state.keys().expiry().is_empty() {
             clock.set(clock.wall);
-        } else if is_leader && clock.now().abs_diff(clock.wall) >= MIN_STEP_MS {
+        }
+        if is_leader && clock.now().abs_diff(clock.wall) >= MIN_STEP_MS {
             self.rebase();
+        } else {
+            clock.is_rebase_skipped = false;
         }
     }
 
@@ -133,9 +143,12 @@ impl Replica {
         let (before, wall) = (self.clock.now(), self.clock.wall);
         let expiry = self.state.keys().expiry();
         // A rebase that is too large would be measured with every tick.
-        let is_due = self.now.is_multiple_of(super::REVIEW);
-        let bytes = || expiry.iter().map(|(key, _)| key.len() + OP_BYTES).sum::<usize>();
-        if !is_due || bytes() > MAX_REBASE_BYTES {
+        if !self.now.is_multiple_of(super::REVIEW) {
+            return;
+        }
+        let bytes: usize = expiry.iter().map(|(key, _)| key.len() + OP_BYTES).sum();
+        self.clock.is_rebase_skipped = bytes > MAX_REBASE_BYTES;
+        if self.clock.is_rebase_skipped {
             return;
         }
         let ops = |now_ms: u64| {

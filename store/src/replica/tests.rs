@@ -542,5 +542,6 @@ fn a_clock_step_rewrites_the_deadlines_of_up_to_16_mib_of_keys() {
         assert_eq!(Vec::from_iter(deadlines), [deadline; 256]);
         let left = deadline - cluster.leader().set_clocks(START + STEP, 0);
         assert_eq!(left, TTL, "the TTL holds");
+        assert_eq!(cluster.leader().has_skipped_rebase(), excess > 0);
     }
 }

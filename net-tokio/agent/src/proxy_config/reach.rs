@@ -275,6 +275,7 @@ fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> (Reach, BTreeMap<S
         if is_selective && way == Way::Proxy && instance.record().is_ordinary() {
             let named = reach.selectors.entry(target.clone()).or_default();
             if named.len() == MAX_SELECTORS {
+                reach.omitted += 1;
                 continue;
             }
             named.push(selector(instance.id()));
@@ -393,6 +394,7 @@ mod tests {
             let (reach, _) = targets(&view, &wanted, false);
             let proxy = "127.0.0.11:80";
             assert_eq!((reach.selectors[proxy].len(), reach.weights[proxy]), (256, 256));
+            assert_eq!(reach.omitted, count - 256);
         }
     }
 }

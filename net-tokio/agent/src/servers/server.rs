@@ -195,6 +195,7 @@ struct Driver {
     /// The members that the server knows.
     members: MembersVersion,
     is_announcing: Arc<AtomicBool>,
+    has_skipped_rebase: bool,
     ticks: u64,
     started: Instant,
 }
@@ -216,6 +217,7 @@ impl Driver {
             peers,
             members: view.members_version(),
             is_announcing: Arc::default(),
+            has_skipped_rebase: false,
             ticks: 0,
             started: Instant::now(),
             node,
@@ -282,6 +284,13 @@ impl Driver {
         self.store.stats.look(self.server.replica());
         self.server.tick(&|session| health(&view, session));
         self.store.stats.set_progress(self.server.replica());
+        let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);
+        if !std::mem::replace(&mut self.has_skipped_rebase, is_skipped) && is_skipped {
+            tracing::warn!(
+                "store: too many keys have a TTL to rewrite their expiry times after the clock \
+                 step; they hold until the servers restart"
+            );
+        }
         if self.ticks.is_multiple_of(RELIEVING)
             && let Some(replica) = self.server.replica()
             && let Some(leader) = older_leader(&view, replica)
