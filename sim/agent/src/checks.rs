@@ -9,7 +9,7 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// All invariants. docs/simulator.md says what they mean.
-pub const INVARIANTS: [&str; 12] = [
+pub const INVARIANTS: [&str; 14] = [
     "foreign-instance",
     "empty-answer",
     "not-linearizable",
@@ -18,7 +18,9 @@ pub const INVARIANTS: [&str; 12] = [
     "deleted-token",
     "catalog",
     "blocking-query",
+    "registration",
     "no-leader",
+    "voters",
     "acl",
     "intention",
     "certificate",
@@ -91,6 +93,10 @@ pub(crate) struct Checks {
     pub(crate) is_gentle: bool,
     /// The last acknowledged intention. `None`: a later one may have taken effect.
     pub(crate) is_allowed: Option<bool>,
+    /// Whether a token that expires was created.
+    pub(crate) has_expiring_token: bool,
+    /// Whether `api` must be registered on a host. `None`: the last request has got no answer.
+    pub(crate) registered: BTreeMap<usize, Option<bool>>,
     /// What the blocking query of each host has returned last.
     pub(crate) watched: BTreeMap<usize, BTreeSet<u16>>,
 }
@@ -137,6 +143,12 @@ impl Checks {
         self.registers.clear();
     }
 
+    /// A host gets an empty disk, so its agent is a new one.
+    pub(crate) fn forget(&mut self, host: usize) {
+        self.refusing.remove(&host);
+        self.registered.remove(&host);
+    }
+
     /// The highest index of a key that a finished request has seen.
     pub(crate) fn floor(&self, key: &str) -> u64 {
         self.registers.get(key).and_then(|r| r.values.keys().next_back().copied()).unwrap_or(0)
@@ -156,11 +168,12 @@ impl Checks {
         });
     }
 
-    /// A client has got the lock, with a session that lasts at least `until` then.
+    /// A client has got or kept the lock, with a session that lasts at least `until` then.
     pub(crate) fn acquire(&mut self, host: usize, until: Duration) {
         let now = self.outcome.elapsed;
         if until > now {
-            let other = self.holder.replace((host, until)).filter(|(_, until)| *until > now);
+            let other = self.holder.replace((host, until));
+            let other = other.filter(|(holder, until)| *holder != host && *until > now);
             self.check("two-holders", other.is_none(), || {
                 format!("n{} has got the lock of n{}", host + 1, other.map_or(0, |(n, _)| n + 1))
             });

@@ -6,7 +6,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::scenario::Scenario;
+use crate::{network::PUBLISHED_PORT, scenario::Scenario};
 
 pub(crate) const CONFIG_FILE: &str = "/etc/quorate.d/agent.json";
 pub(crate) const DATA_DIR: &str = "/var/lib/quorate";
@@ -15,6 +15,8 @@ pub(crate) const MANAGEMENT: &str = "00000000-0000-4000-8000-000000000001";
 /// The token that the step `revoke` deletes.
 pub(crate) const REVOCABLE: &str = "00000000-0000-4000-8000-000000000002";
 pub(crate) const ACCESSOR: &str = "00000000-0000-4000-8000-000000000003";
+/// The token that the step `expire` creates.
+pub(crate) const EXPIRING: &str = "00000000-0000-4000-8000-000000000004";
 /// The port of `web` on the first host. Each host has its own, so that an answer names it.
 pub(crate) const WEB_PORT: u16 = 7000;
 pub(crate) const DB_PORT: u16 = 5432;
@@ -50,19 +52,22 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
         config["retry_join_wan"] = json!(servers);
         config["retry_interval_wan"] = json!("2s");
     }
+    if scenario.is_behind_nat(host) {
+        config["advertise_addr"] = json!(format!("10.0.0.{}:{}", host + 1, PUBLISHED_PORT.1));
+    }
     if scenario.has("wan") {
         config["primary_datacenter"] = json!("dc1");
     }
     if scenario.has("acl") && !is_foreign {
         let mut tokens = json!({"agent": MANAGEMENT, "default": MANAGEMENT});
-        if is_server {
-            tokens[if is_primary { "initial_management" } else { "replication" }] =
-                json!(MANAGEMENT);
+        if is_server && is_primary {
+            tokens["initial_management"] = json!(MANAGEMENT);
+        } else if is_server && scenario.has("replication") {
+            tokens["replication"] = json!(MANAGEMENT);
         }
         config["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
     }
-    // Two datacenters would need a CA from the operator.
-    if scenario.has("tls") && !scenario.has("wan") {
+    if scenario.has("tls") {
         config["auto_encrypt"] = json!({if is_server { "allow_tls" } else { "tls" }: true});
         config["verify_server_hostname"] = json!(true);
         config["verify_incoming_rpc"] = json!(is_server);

@@ -1,9 +1,13 @@
 //! What must hold at every agent once the faults have ended.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::UNIX_EPOCH};
+
+use serde_json::Value;
+use x509_parser::pem::parse_x509_pem;
 
 use crate::{
-    cluster::{UPSTREAM_PORT, WEB_PORT},
+    cluster::{EXPIRING, REVOCABLE, UPSTREAM_PORT, WEB_PORT},
+    scenario::Kind,
     workload::{User, ports},
 };
 
@@ -52,15 +56,20 @@ impl User {
                 (client.lookup("web.service.dc2.consul.").await, healthy(false)),
             )?;
         }
-        let (revoked, is_allowed) = {
+        self.has_registrations().await?;
+        self.has_voters().await?;
+        let (revoked, is_allowed, has_expiring_token) = {
             let checks = self.checks();
-            (checks.revoked, checks.is_allowed)
+            (checks.revoked, checks.is_allowed, checks.has_expiring_token)
         };
         if self.scenario.has("acl") && revoked != Some(false) {
-            self.expect("acl", (self.token_works().await, revoked.is_none()))?;
+            self.expect("acl", (self.token_works(REVOCABLE).await, revoked.is_none()))?;
         }
-        let leaf = client.ask("GET /v1/agent/connect/ca/leaf/web", "").await;
-        self.expect("certificate", (leaf.map(drop), ()))?;
+        // A leader whose clock is ahead sets a later expiry.
+        if has_expiring_token && !self.scenario.has_step(Kind::Clock) {
+            self.expect("acl", (self.token_works(EXPIRING).await, false))?;
+        }
+        self.expect("certificate", (self.has_certificate().await, ()))?;
         let Some(is_allowed) = is_allowed else { return Ok(()) };
         let check =
             client.ask("GET /v1/connect/intentions/check?source=web&destination=db", "").await;
@@ -69,5 +78,52 @@ impl User {
             self.expect("intention", (Ok(client.echoes(UPSTREAM_PORT).await), is_allowed))?;
         }
         Ok(())
+    }
+
+    /// The instances of `api` are those that were registered and not abandoned, and they pass.
+    async fn has_registrations(&self) -> Result<(), Pending> {
+        let (registered, primary) = (self.checks().registered.clone(), self.scenario.primary());
+        let here =
+            registered.into_iter().filter(|(n, _)| (*n < primary) == (self.host() < primary));
+        for (host, is_wanted) in here.filter_map(|(host, is)| Some((host, is?))) {
+            let filter = if is_wanted { "?passing" } else { "" };
+            let listed = self.client.ask(&format!("GET /v1/health/service/api{filter}"), "").await;
+            let is_listed = listed.map(|r| ports(&r.json()).contains(&(WEB_PORT + host as u16)));
+            self.expect(
+                "registration",
+                (is_listed.map(|is| (host + 1, is)), (host + 1, is_wanted)),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Each server of the first datacenter votes, and nothing else does.
+    async fn has_voters(&self) -> Result<(), Pending> {
+        let listed = self.client.ask("GET /v1/operator/raft/configuration?dc=dc1", "").await;
+        let voters = listed.map(|response| {
+            let servers = response.json()["Servers"].as_array().cloned().unwrap_or_default();
+            servers.iter().map(|server| server["Voter"] == true).collect()
+        });
+        self.expect("voters", (voters, vec![true; self.scenario.servers]))
+    }
+
+    /// A service gets a certificate that is valid now, from the CA that signs now.
+    async fn has_certificate(&self) -> Result<(), String> {
+        let leaf = self.client.ask("GET /v1/agent/connect/ca/leaf/web", "").await?.json();
+        let roots = self.client.ask("GET /v1/connect/ca/roots?dc=dc1&consistent", "").await?.json();
+        let root = roots["Roots"].as_array().into_iter().flatten().find(|r| r["Active"] == true);
+        let pem = |text: &Value| {
+            let parsed = parse_x509_pem(text.as_str().unwrap_or_default().as_bytes());
+            parsed.map(|(_, pem)| pem).map_err(|e| e.to_string())
+        };
+        let (leaf, root) = (pem(&leaf["CertPEM"])?, pem(&root.ok_or("no active CA")?["RootCert"])?);
+        let leaf = leaf.parse_x509().map_err(|e| e.to_string())?;
+        let root = root.parse_x509().map_err(|e| e.to_string())?;
+        let now = self.machine.now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let (from, to) = (leaf.validity().not_before, leaf.validity().not_after);
+        if !(from.timestamp()..to.timestamp()).contains(&(now as i64)) {
+            return Err(format!("the certificate is valid from {from} to {to}"));
+        }
+        leaf.verify_signature(Some(root.public_key())).map_err(|_| "an old CA has signed".into())
     }
 }

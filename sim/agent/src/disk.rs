@@ -58,9 +58,18 @@ pub(crate) struct Disk {
     synced_names: BTreeMap<PathBuf, usize>,
     directories: BTreeSet<PathBuf>,
     pub(crate) is_full: bool,
+    /// The power fails when this reaches zero.
+    pub(crate) operations_left: Option<u32>,
 }
 
 impl Disk {
+    /// Counts an operation. After the last one, nothing reaches the disk, and the host is switched
+    /// off before it can send a packet.
+    pub(crate) fn has_power(&mut self) -> bool {
+        self.operations_left = self.operations_left.map(|left| left.saturating_sub(1));
+        self.operations_left != Some(0)
+    }
+
     /// Returns the inode, or `None` for a directory.
     pub(crate) fn open(
         &mut self,
@@ -180,6 +189,7 @@ impl Disk {
 
     /// Each file keeps none, the first half, or all of its unsynced changes.
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
+        self.operations_left = None;
         let halves = Random::new(random.bits(), "torn");
         for (n, inode) in self.inodes.iter_mut().enumerate() {
             if !inode.unsynced.is_empty() {

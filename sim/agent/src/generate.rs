@@ -15,15 +15,22 @@ pub fn generate(seed: u64) -> Scenario {
     let features = FEATURES.into_iter().filter(|_| random.percent(50)).collect();
     let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
     let is_useful = |kind: &Kind| match kind {
-        Kind::Reuse => scenario.has("foreign"),
-        Kind::Revoke => scenario.has("acl"),
+        Kind::Reuse | Kind::Clone => scenario.has("foreign"),
+        Kind::Revoke | Kind::Expire => scenario.has("acl"),
         _ => true,
     };
-    let useful: Vec<_> = Kind::ALL.iter().copied().filter(is_useful).collect();
+    let mut useful: Vec<_> = Kind::ALL.iter().copied().filter(is_useful).collect();
+    // These steps go through the most code.
+    useful.extend([Kind::Outage, Kind::Restore, Kind::Tear]);
     let kinds: Vec<_> = match random.percent(10) {
         true => GENTLE.into(),
         false => (0..random.between(2, 5)).map(|_| random.pick(&useful)).collect(),
     };
+    // Both are harmless unless certificates depend on the store.
+    let needs_tls = kinds.contains(&Kind::Outage) || kinds.contains(&Kind::Restore);
+    if needs_tls && !scenario.has("tls") && random.percent(70) {
+        scenario.features.push("tls");
+    }
     if scenario.has("acl") && kinds.contains(&Kind::Fill) {
         scenario.steps = stale_copy(random.bits() as usize % scenario.members());
     }
@@ -35,7 +42,7 @@ pub fn generate(seed: u64) -> Scenario {
         let (_, has_host, range) = kind.form();
         let host = if has_host { random.bits() as usize % scenario.members() } else { 0 };
         let number = match kind {
-            Kind::Outage => random.pick(&[1, 30, 73, 100, 2000]),
+            Kind::Outage => random.pick(&[1, 30, 50, 73, 100, 2000]),
             Kind::Block => random.pick(&[8300, 8300, 8301, 8302]),
             Kind::Lose => random.pick(&[5, 20, 50]),
             Kind::Clock => random.pick(&[-3600, -90, -5, 5, 90, 3600]),
@@ -44,7 +51,7 @@ pub fn generate(seed: u64) -> Scenario {
         let step = Step { at_ms, kind, host, number };
         scenario.steps.push(step);
         let sequel = match kind {
-            Kind::Crash | Kind::Poweroff | Kind::Damage | Kind::Fill => Kind::Restart,
+            Kind::Crash | Kind::Poweroff | Kind::Tear | Kind::Damage | Kind::Fill => Kind::Restart,
             Kind::Isolate | Kind::Block | Kind::Lose | Kind::Unplug => Kind::Heal,
             _ => continue,
         };

@@ -22,6 +22,11 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(925);
 /// The largest datagram that passes a path with a small MTU.
 const SMALL_DATAGRAM_BYTES: usize = 548;
 
+/// The address that a host behind NAT has on its interface.
+const PRIVATE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 1, 2));
+/// Its gossip port, and the port under which others reach it. Other ports keep their numbers.
+pub(crate) const PUBLISHED_PORT: (u16, u16) = (8301, 31234);
+
 pub(crate) const fn ticks(time: Duration) -> u64 {
     (time.as_millis() / TICK.as_millis()) as u64
 }
@@ -31,7 +36,31 @@ pub(crate) const fn ticks(time: Duration) -> u64 {
 pub(crate) struct Link {
     pub(crate) address: Option<IpAddr>,
     pub(crate) is_off: bool,
+    pub(crate) is_behind_nat: bool,
     pub(crate) faults: Faults,
+}
+
+impl Link {
+    /// An address as the processes of this host see it. The network has only public addresses.
+    pub(crate) fn inside(&self, addr: SocketAddr) -> SocketAddr {
+        let Some(public) = self.address else { return addr };
+        self.translate(addr, (public, PRIVATE_ADDRESS), (PUBLISHED_PORT.1, PUBLISHED_PORT.0))
+    }
+
+    /// The inverse of [`Self::inside`].
+    pub(crate) fn outside(&self, addr: SocketAddr) -> SocketAddr {
+        let Some(public) = self.address else { return addr };
+        self.translate(addr, (PRIVATE_ADDRESS, public), PUBLISHED_PORT)
+    }
+
+    fn translate(&self, addr: SocketAddr, ips: (IpAddr, IpAddr), ports: (u16, u16)) -> SocketAddr {
+        let port = if addr.port() == ports.0 { ports.1 } else { addr.port() };
+        match addr.ip() {
+            ip if self.is_behind_nat && ip == ips.0 => SocketAddr::new(ips.1, port),
+            ip if self.is_behind_nat && ip.is_unspecified() => SocketAddr::new(ip, port),
+            _ => addr,
+        }
+    }
 }
 
 /// What is wrong with a [`Link`].

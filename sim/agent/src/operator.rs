@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use hyper::body::Bytes;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     client::Response,
-    cluster::{ACCESSOR, REVOCABLE, gossip_key},
+    cluster::{ACCESSOR, EXPIRING, REVOCABLE, WEB_PORT, gossip_key},
     workload::User,
 };
 
@@ -76,15 +77,50 @@ impl User {
         }
     }
 
-    /// Returns a snapshot. New servers begin with the latest gossip key, so a rotation that has
-    /// failed is finished first.
-    pub(crate) async fn prepare_restore(&self, key: u8) -> Option<Response> {
+    pub(crate) async fn create_expiring_token(&self) {
+        let policies = json!([{"Name": "read"}]);
+        let token = json!({"SecretID": EXPIRING, "ExpirationTTL": "1m", "Policies": policies});
+        if self.client.ask("PUT /v1/acl/token", token.to_string()).await.is_ok() {
+            self.checks().has_expiring_token = true;
+        }
+    }
+
+    /// Removes `api` from this host (0), adds it (1), or adds it and sends no heartbeat (2).
+    pub(crate) async fn register(&self, how: i64) {
+        let mut check = json!({"TTL": "8s", "Status": "passing"});
+        if how == 2 {
+            check["DeregisterCriticalServiceAfter"] = json!("1m");
+        }
+        let service = json!({"Name": "api", "Port": WEB_PORT + self.host() as u16, "Check": check});
+        let request = if how == 0 { "deregister/api" } else { "register" };
+        self.checks().registered.insert(self.host(), None);
+        let request = format!("PUT /v1/agent/service/{request}");
+        if self.client.ask(&request, service.to_string()).await.is_ok() {
+            self.checks().registered.insert(self.host(), Some(how == 1));
+            self.see(format!("{request} succeeds"));
+        }
+    }
+
+    /// Replaces the service CA by a new one with this name.
+    pub(crate) async fn rotate_ca(&self, name: String) {
+        let (key, mut ca) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+        ca.distinguished_name.push(DnType::CommonName, &name);
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let root = ca.self_signed(&key).expect("a certificate").pem();
+        let body = json!({"Config": {"RootCert": root, "PrivateKey": key.serialize_pem()}});
+        if self.client.ask("PUT /v1/connect/ca/configuration", body.to_string()).await.is_ok() {
+            self.see(format!("{name} signs"));
+        }
+    }
+
+    /// Finishes a rotation that has failed. A new host begins with the latest gossip key.
+    pub(crate) async fn finish_rotation(&self, key: u8) -> Option<()> {
         if key > 0 {
             let body = json!({"Key": gossip_key(key)}).to_string();
             self.insist("POST /v1/operator/keyring", body.clone()).await?;
             self.insist("PUT /v1/operator/keyring", body).await?;
         }
-        self.insist("GET /v1/snapshot", "").await
+        Some(())
     }
 
     /// Installs and uses a key. Stops at the first error.

@@ -38,7 +38,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    fn now(&self) -> SystemTime {
+    pub(crate) fn now(&self) -> SystemTime {
         let elapsed = lock(&self.stack.network).now as i64 * TICK.as_millis() as i64;
         let ms = START_MS + elapsed + self.clock_offset_ms.load(Relaxed);
         UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs())
@@ -123,7 +123,12 @@ impl Process {
 }
 
 fn usable<'a>(machine: &'a Machine, is_killed: &AtomicBool) -> io::Result<MutexGuard<'a, Disk>> {
-    if is_killed.load(Relaxed) { Err(ErrorKind::Other.into()) } else { Ok(lock(&machine.disk)) }
+    let mut disk = lock(&machine.disk);
+    if is_killed.load(Relaxed) || !disk.has_power() {
+        Err(ErrorKind::Other.into())
+    } else {
+        Ok(disk)
+    }
 }
 
 impl Host for Process {
@@ -164,7 +169,8 @@ impl Host for Process {
 impl simulated::Network for Process {
     fn addresses(&self) -> Vec<IpAddr> {
         let Stack { network, host } = &self.machine.stack;
-        Vec::from_iter(lock(network).links[*host].address)
+        let link = &lock(network).links[*host];
+        Vec::from_iter(link.address.map(|ip| link.inside(SocketAddr::new(ip, 0)).ip()))
     }
 
     fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {

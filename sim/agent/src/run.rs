@@ -1,6 +1,8 @@
 //! Runs a scenario: starts the cluster, applies the steps, ends all faults, and checks that the
 //! cluster converges.
 
+mod steps;
+
 use std::{
     cell::RefCell,
     collections::BTreeMap,
@@ -13,17 +15,14 @@ use std::{
     time::Duration,
 };
 
-use quorate_host::{
-    net::TcpListener,
-    simulated::{Host as _, Signal},
-};
+use quorate_host::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use turmoil::Sim;
 
 use crate::{
     checks::{Checks, Outcome},
     client::Client,
-    cluster::{self, CONFIG_FILE, COPIES, DATA_DIR, DB_PORT, WEB_PORT},
+    cluster::{self, CONFIG_FILE, DB_PORT},
     disk::Disk,
     generate::GENTLE,
     lock,
@@ -31,7 +30,7 @@ use crate::{
     network::{Faults, Link, Network, TICK},
     process::{self, Installed, Machine, Process},
     random::Random,
-    scenario::{Kind, Scenario, Step},
+    scenario::Scenario,
     socket::Stack,
     workload::{User, echo},
 };
@@ -90,6 +89,8 @@ struct World {
     /// The number of the latest gossip key, and that of the latest new address.
     key: u8,
     moves: u8,
+    /// Whether the foreign host runs a copy of a member.
+    has_clone: bool,
     /// How far the true time is ahead of the run's, after outages.
     skipped_ms: i64,
     random: Random,
@@ -101,7 +102,11 @@ impl World {
     fn new(scenario: &Scenario, checks: &Arc<Mutex<Checks>>) -> Self {
         let hosts = scenario.members() + usize::from(scenario.has("foreign"));
         let leases: Vec<IpAddr> = (1..=hosts).map(|n| [10, 0, 0, n as u8].into()).collect();
-        let links = leases.iter().map(|ip| Link { address: Some(*ip), ..Link::default() });
+        let links = leases.iter().enumerate().map(|(host, ip)| Link {
+            address: Some(*ip),
+            is_behind_nat: scenario.is_behind_nat(host),
+            ..Link::default()
+        });
         let network = Arc::new(Mutex::new(Network::new(scenario.seed, links.collect())));
         let machine = |host| {
             let (name, stack) =
@@ -128,6 +133,7 @@ impl World {
         let (scenario, checks) = (Arc::new(scenario.clone()), Arc::clone(checks));
         let user = |machine: &Arc<Machine>| User {
             client: Client(machine.stack.clone()),
+            machine: Arc::clone(machine),
             scenario: Arc::clone(&scenario),
             checks: Arc::clone(&checks),
         };
@@ -138,6 +144,7 @@ impl World {
             operator: Arc::default(),
             key: 0,
             moves: 0,
+            has_clone: false,
             skipped_ms: 0,
             sim,
             scenario,
@@ -155,8 +162,8 @@ impl World {
     fn run(mut self) -> Option<()> {
         for host in 0..self.machines.len() {
             self.replace_disk(host);
-            self.toggle(host);
             self.start(host);
+            self.toggle(host);
         }
         let db = self.machines[0].stack.listen(SocketAddr::from(([0; 4], DB_PORT))).ok()?;
         self.spawn(echo(TcpListener::Simulated(db)));
@@ -188,6 +195,11 @@ impl World {
         lock(&self.network).advance();
         lock(&self.checks).outcome.elapsed += TICK;
         self.sim.step().expect("no process returns");
+        for host in 0..self.machines.len() {
+            if lock(&self.machines[host].disk).operations_left == Some(0) {
+                self.power_off(host);
+            }
+        }
         for index in 0..self.programs.len() {
             let Program { host, name, process, returns_at } = &self.programs[index];
             let (host, returns_at, running) = (*host, *returns_at, process.borrow().clone());
@@ -276,6 +288,9 @@ impl World {
     fn recover(&mut self) -> Option<()> {
         lock(&self.checks).see("world", "all faults end".into());
         self.heal();
+        if std::mem::take(&mut self.has_clone) {
+            self.replace_disk(self.scenario.members());
+        }
         (0..self.machines.len()).for_each(|host| self.start(host));
         self.converge()
     }
@@ -285,7 +300,8 @@ impl World {
             (link.faults, link.address) = (Faults::default(), Some(*lease));
         }
         for machine in &self.machines {
-            lock(&machine.disk).is_full = false;
+            let mut disk = lock(&machine.disk);
+            (disk.is_full, disk.operations_left) = (false, None);
             machine.clock_offset_ms.store(self.skipped_ms, Relaxed);
         }
     }
@@ -329,120 +345,12 @@ impl World {
         lock(&self.machines[host].disk).lose_power(&mut self.random);
     }
 
-    fn replace_disk(&self, host: usize) {
+    fn replace_disk(&mut self, host: usize) {
+        self.power_off(host);
+        lock(&self.checks).forget(host);
         let mut disk = Disk::default();
         disk.install(Path::new(CONFIG_FILE), &cluster::config(&self.scenario, host, self.key));
         *lock(&self.machines[host].disk) = disk;
-    }
-
-    /// Sends a signal to an agent that runs. After SIGTERM, it starts again this much later.
-    fn signal(&mut self, host: usize, signal: Signal, seconds: u64) {
-        let at = self.now() + Duration::from_secs(seconds);
-        let program = &mut self.programs[host];
-        if let Some(process) = &*program.process.borrow() {
-            process.signal(signal).notify_one();
-            program.returns_at = program.returns_at.or((signal == Signal::Terminate).then_some(at));
-        }
-    }
-
-    fn toggle(&mut self, host: usize) {
-        let address = SocketAddr::from(([0; 4], WEB_PORT + host as u16));
-        if self.listening.remove(&host).is_none()
-            && let Ok(listener) = self.machines[host].stack.listen(address)
-        {
-            let (stop, stopped) = oneshot::channel();
-            self.listening.insert(host, stop);
-            self.spawn(async move {
-                tokio::select! {
-                    biased;
-                    _ = stopped => {}
-                    () = echo(TcpListener::Simulated(listener)) => {}
-                }
-            });
-        }
-    }
-
-    fn lease(&mut self, host: usize, address: Option<IpAddr>) {
-        self.moves = self.moves.wrapping_add(1);
-        self.leases[host] = address.unwrap_or([10, 0, 1, self.moves].into());
-        lock(&self.network).links[host].address = Some(self.leases[host]);
-    }
-
-    fn apply(&mut self, Step { kind, host, number, .. }: Step) -> Option<()> {
-        let (network, machine) = (Arc::clone(&self.network), Arc::clone(&self.machines[host]));
-        match kind {
-            Kind::Crash => self.kill(host),
-            Kind::Restart => {
-                self.kill(host);
-                self.start(host);
-            }
-            Kind::Upgrade => self.signal(host, Signal::Terminate, number as u64),
-            Kind::Reload => self.signal(host, Signal::Hangup, 0),
-            Kind::Poweroff => self.power_off(host),
-            Kind::Outage => self.outage(number * 3_600_000),
-            Kind::Isolate => lock(&network).links[host].faults.side ^= true,
-            Kind::Block => lock(&network).links[host].faults.blocked_port = Some(number as u16),
-            Kind::Lose => lock(&network).links[host].faults.loss_percent = number as u64,
-            Kind::Narrow => lock(&network).links[host].faults.has_small_mtu = true,
-            Kind::Forget => lock(&network).forget_connections(host),
-            Kind::Unplug => lock(&network).links[host].address = None,
-            Kind::Move => self.lease(host, None),
-            Kind::Reuse if self.scenario.has("foreign") => {
-                let (foreign, address) = (self.scenario.members(), self.leases[host]);
-                self.power_off(host);
-                self.lease(host, None);
-                self.lease(foreign, Some(address));
-            }
-            Kind::Fill => lock(&machine.disk).is_full = true,
-            Kind::Damage => {
-                self.kill(host);
-                let file = Path::new(DATA_DIR).join(COPIES[number as usize / 2]);
-                lock(&machine.disk).damage(&file, number % 2 == 1);
-            }
-            Kind::Clock => machine.clock_offset_ms.store(self.skipped_ms + number * 1000, Relaxed),
-            Kind::Heal => self.heal(),
-            Kind::Toggle => self.toggle(host),
-            Kind::Revoke if self.scenario.has("acl") => {
-                self.operate(|u| async move { u.revoke().await })
-            }
-            Kind::Intention => {
-                self.operate(|user| async move { user.set_intention(number == 1).await })
-            }
-            Kind::RotateKey => {
-                self.key = self.key.wrapping_add(1);
-                let number = self.key;
-                self.operate(|user| async move { drop(user.rotate_key(number).await) });
-            }
-            Kind::Restore => self.restore()?,
-            Kind::Reuse | Kind::Revoke => {}
-        }
-        Some(())
-    }
-
-    /// No process runs meanwhile, so only the wall clocks advance.
-    fn outage(&mut self, ms: i64) {
-        self.skipped_ms += ms;
-        for host in 0..self.machines.len() {
-            self.power_off(host);
-            self.machines[host].clock_offset_ms.fetch_add(ms, Relaxed);
-        }
-        (0..self.machines.len()).for_each(|host| self.start(host));
-    }
-
-    /// Replaces all servers of a healthy cluster. Nobody touches a client.
-    fn restore(&mut self) -> Option<()> {
-        self.recover()?;
-        let (user, operator, key) = (self.users[0].clone(), self.users[0].clone(), self.key);
-        let snapshot = self.wait_for(async move { user.prepare_restore(key).await })??;
-        lock(&self.checks).begin_restore();
-        for host in 0..self.scenario.servers {
-            self.power_off(host);
-            self.replace_disk(host);
-            self.start(host);
-        }
-        self.wait_for(async move { operator.insist("PUT /v1/snapshot", snapshot.body).await })??;
-        lock(&self.checks).is_restoring = false;
-        Some(())
     }
 }
 

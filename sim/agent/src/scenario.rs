@@ -35,6 +35,7 @@ steps! {
     Upgrade "upgrade" true Some(0..=5), "HOST SECONDS: SIGTERM, and a start this much later";
     Reload "reload" true None, "HOST: send SIGHUP";
     Poweroff "poweroff" true None, "HOST: cut the power, which loses unsynced writes";
+    Tear "tear" true Some(0..=40), "HOST N: the power fails after N more disk operations";
     Outage "outage" false Some(1..=2400), "HOURS: all hosts are without power for this long";
     Isolate "isolate" true None, "HOST: move the host to the other side of a partition";
     Block "block" true Some(1..=65535), "HOST PORT: a firewall drops packets to the port";
@@ -44,14 +45,20 @@ steps! {
     Unplug "unplug" true None, "HOST: its address disappears";
     Move "move" true None, "HOST: it gets another address";
     Reuse "reuse" true None, "HOST: it loses power, and its address goes to the foreign host";
+    Clone "clone" true None, "HOST: the foreign host boots from a copy of this client's disk";
     Fill "fill" true None, "HOST: its disk is full";
     Damage "damage" true Some(0..=9), "HOST N: kill the agent, and damage the Nth of its copies";
     Clock "clock" true Some(-3600..=3600), "HOST SECONDS: its wall clock steps";
     Heal "heal" false None, "end all faults of links, disks and clocks";
     Toggle "toggle" true None, "HOST: its instance of web stops or starts listening";
+    Register "register" true Some(0..=2), "HOST N: 0 removes api, 1 adds it, 2 abandons it";
+    Leave "leave" true Some(0..=20), "HOST SECONDS: the agent leaves, and starts this much later";
+    Replace "replace" true None, "HOST: once the cluster is healthy, it gets an empty disk";
+    Expire "expire" false None, "create a token that expires after a minute";
     Revoke "revoke" false None, "delete the token that clients use";
     Intention "intention" false Some(0..=1), "0 or 1: deny or allow connections from web to db";
     RotateKey "rotate-key" false None, "rotate the gossip key";
+    RotateCa "rotate-ca" false None, "replace the service CA";
     Restore "restore" false None, "save a snapshot, lose all servers' disks, and restore it";
 }
 
@@ -66,8 +73,9 @@ pub(crate) struct Step {
     pub(crate) number: i64,
 }
 
-/// What a cluster has: ACLs, TLS, the mesh, a second datacenter, and a host of another cluster.
-pub(crate) const FEATURES: [&str; 5] = ["acl", "tls", "mesh", "wan", "foreign"];
+/// What a cluster has. docs/simulator.md describes each.
+pub(crate) const FEATURES: [&str; 7] =
+    ["acl", "tls", "mesh", "wan", "replication", "nat", "foreign"];
 
 /// A cluster, and what happens to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,6 +159,15 @@ impl Scenario {
 
     pub(crate) fn has(&self, feature: &str) -> bool {
         self.features.contains(&feature)
+    }
+
+    pub(crate) fn has_step(&self, kind: Kind) -> bool {
+        self.steps.iter().any(|step| step.kind == kind)
+    }
+
+    /// Whether a host is the client behind NAT.
+    pub(crate) fn is_behind_nat(&self, host: usize) -> bool {
+        self.has("nat") && self.clients > 0 && host + 1 == self.primary()
     }
 
     /// Number of hosts in the first datacenter. Its servers come first.

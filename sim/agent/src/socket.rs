@@ -31,8 +31,13 @@ impl fmt::Debug for Stack {
 }
 
 impl Stack {
+    fn inside(&self, addr: SocketAddr) -> SocketAddr {
+        lock(&self.network).links[self.host].inside(addr)
+    }
+
     /// Checks the address, and chooses a port if there is none.
     fn bind(&self, network: &mut Network, addr: SocketAddr) -> io::Result<SocketAddr> {
+        let addr = network.links[self.host].outside(addr);
         match addr.port() {
             _ if !network.has_address(self.host, addr.ip()) => {
                 Err(ErrorKind::AddrNotAvailable.into())
@@ -65,6 +70,7 @@ impl Stack {
     pub(crate) fn connect(&self, to: SocketAddr) -> Connecting {
         let stack = self.clone();
         Box::pin(async move {
+            let to = lock(&stack.network).links[stack.host].outside(to);
             let id = lock(&stack.network).connect(stack.host, to)?;
             let socket = TcpSocket { stack, id, side: 0 };
             let established = poll_fn(|cx| {
@@ -88,7 +94,7 @@ struct TcpPort(Stack, SocketAddr);
 
 impl Listener for TcpPort {
     fn local_addr(&self) -> SocketAddr {
-        self.1
+        self.0.inside(self.1)
     }
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Arc<dyn Stream>>> {
@@ -122,8 +128,11 @@ struct TcpSocket {
 
 impl Stream for TcpSocket {
     fn ends(&self) -> (SocketAddr, SocketAddr) {
-        let mut network = lock(&self.stack.network);
-        (network.end(self.id, self.side).address, network.end(self.id, 1 - self.side).address)
+        let address = |side| {
+            let public = lock(&self.stack.network).end(self.id, side).address;
+            self.stack.inside(public)
+        };
+        (address(self.side), address(1 - self.side))
     }
 
     fn poll_read(
@@ -198,7 +207,7 @@ impl UdpPort {
 
 impl Datagrams for UdpPort {
     fn local_addr(&self) -> SocketAddr {
-        self.1
+        self.0.inside(self.1)
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
@@ -213,7 +222,7 @@ impl Datagrams for UdpPort {
         let Datagram { from, to, bytes } = datagram.ok_or(ErrorKind::WouldBlock)?;
         let len = bytes.len().min(out.len());
         out[..len].copy_from_slice(&bytes[..len]);
-        Ok(Received { len, from, to: Some(to.ip()) })
+        Ok(Received { len, from, to: Some(self.0.inside(to).ip()) })
     }
 
     fn send(&self, bytes: &[u8], to: SocketAddr, _: Option<IpAddr>) -> io::Result<()> {

@@ -16,6 +16,7 @@ use crate::{
     client::Client,
     cluster::{MANAGEMENT, REVOCABLE, WEB_PORT},
     lock,
+    process::Machine,
     random::Random,
     scenario::Scenario,
 };
@@ -26,6 +27,7 @@ const SESSION_TTL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(crate) struct User {
     pub(crate) client: Client,
+    pub(crate) machine: Arc<Machine>,
     pub(crate) scenario: Arc<Scenario>,
     pub(crate) checks: Arc<Mutex<Checks>>,
 }
@@ -64,6 +66,7 @@ impl User {
             biased;
             self.look(random("look")),
             self.watch(),
+            self.heartbeat(),
             self.write(random("write")),
             self.lock(random("lock")),
         );
@@ -100,20 +103,31 @@ impl User {
                 }
             }
             if self.checks().revoked.is_some()
-                && let Ok(works) = self.token_works().await
+                && let Ok(works) = self.token_works(REVOCABLE).await
             {
                 self.checks().token(self.host(), works);
             }
         }
     }
 
-    /// Whether the agent accepts the revocable token, or says that it does not exist.
-    pub(crate) async fn token_works(&self) -> Result<bool, String> {
-        let response = self.client.send("GET /v1/agent/self", REVOCABLE, "".into()).await?;
+    /// Whether the agent accepts a token, or says that it does not exist.
+    pub(crate) async fn token_works(&self, token: &str) -> Result<bool, String> {
+        let response = self.client.send("GET /v1/agent/self", token, "".into()).await?;
         match response.status {
             200 => Ok(true),
             403 if response.text().contains("ACL not found") => Ok(false),
             status => Err(format!("{status} {}", response.text())),
+        }
+    }
+
+    /// Keeps the TTL check of `api` passing.
+    async fn heartbeat(&self) {
+        loop {
+            sleep(Duration::from_secs(3)).await;
+            if self.checks().registered.get(&self.host()) == Some(&Some(true)) {
+                // The next one follows soon.
+                let _ = self.client.ask("PUT /v1/agent/check/pass/service:api", "").await;
+            }
         }
     }
 
@@ -202,6 +216,13 @@ impl User {
                 self.see("has the lock".into());
                 self.checks().acquire(self.host(), until);
                 sleep(Duration::from_millis(random.between(500, 4000))).await;
+                let until = self.checks().outcome.elapsed + SESSION_TTL;
+                let renewed = self.client.ask(&format!("PUT /v1/session/renew/{id}"), "").await;
+                if renewed.is_ok() && self.checks().begin() == epoch {
+                    self.checks().acquire(self.host(), until);
+                    let longest = random.pick(&[1000, 1000, 12_000]);
+                    sleep(Duration::from_millis(random.between(0, longest))).await;
+                }
                 self.checks().release(self.host());
             }
             // If this fails, the TTL ends the session.

@@ -1,0 +1,187 @@
+//! What each step does to the cluster.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use quorate_host::{
+    net::TcpListener,
+    simulated::{Host as _, Signal},
+};
+use tokio::sync::oneshot;
+
+use super::World;
+use crate::{
+    cluster::{COPIES, DATA_DIR, WEB_PORT},
+    lock,
+    scenario::{Kind, Scenario, Step},
+    workload::echo,
+};
+
+impl World {
+    /// Sends a signal to an agent that runs. After SIGTERM, it starts again this much later.
+    fn signal(&mut self, host: usize, signal: Signal, seconds: u64) {
+        let at = self.now() + Duration::from_secs(seconds);
+        let program = &mut self.programs[host];
+        if let Some(process) = &*program.process.borrow() {
+            process.signal(signal).notify_one();
+            program.returns_at = program.returns_at.or((signal == Signal::Terminate).then_some(at));
+        }
+    }
+
+    pub(super) fn toggle(&mut self, host: usize) {
+        let address = SocketAddr::from(([0; 4], WEB_PORT + host as u16));
+        if self.listening.remove(&host).is_none()
+            && let Ok(listener) = self.machines[host].stack.listen(address)
+        {
+            let (stop, stopped) = oneshot::channel();
+            self.listening.insert(host, stop);
+            self.spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = stopped => {}
+                    () = echo(TcpListener::Simulated(listener)) => {}
+                }
+            });
+        }
+    }
+
+    fn lease(&mut self, host: usize, address: Option<IpAddr>) {
+        self.moves = self.moves.wrapping_add(1);
+        self.leases[host] = address.unwrap_or([10, 0, 1, self.moves].into());
+        lock(&self.network).links[host].address = Some(self.leases[host]);
+    }
+
+    pub(super) fn apply(&mut self, step: Step) -> Option<()> {
+        let Step { kind, host, number, .. } = step;
+        let (user, has_acls) = (self.users[host].clone(), self.scenario.has("acl"));
+        match kind {
+            Kind::Toggle => self.toggle(host),
+            Kind::Register => self.operate(|_| async move { user.register(number).await }),
+            Kind::Leave => {
+                let at = self.now() + Duration::from_secs(number as u64);
+                self.programs[host].returns_at = Some(at);
+                self.spawn(async move { drop(user.client.ask("PUT /v1/agent/leave", "").await) });
+            }
+            Kind::Replace => self.replace(host)?,
+            Kind::Expire if has_acls => {
+                self.operate(|user| async move { user.create_expiring_token().await });
+            }
+            Kind::Revoke if has_acls => self.operate(|user| async move { user.revoke().await }),
+            Kind::Intention => {
+                self.operate(|user| async move { user.set_intention(number == 1).await });
+            }
+            Kind::RotateKey => {
+                self.key = self.key.wrapping_add(1);
+                let number = self.key;
+                self.operate(|user| async move { drop(user.rotate_key(number).await) });
+            }
+            Kind::RotateCa => {
+                let name = format!("CA {}", self.random.bits());
+                self.operate(|user| async move { user.rotate_ca(name).await });
+            }
+            Kind::Restore => self.restore()?,
+            _ => self.inject(step),
+        }
+        Some(())
+    }
+
+    /// Applies a step that is a fault of a process, a host or the network.
+    fn inject(&mut self, Step { kind, host, number, .. }: Step) {
+        let (network, machine) = (Arc::clone(&self.network), Arc::clone(&self.machines[host]));
+        // The configuration file of a host behind NAT has its address.
+        let may_move = !self.scenario.is_behind_nat(host);
+        let is_client = (self.scenario.servers..self.scenario.primary()).contains(&host);
+        match kind {
+            Kind::Crash => self.kill(host),
+            Kind::Restart => {
+                self.kill(host);
+                self.start(host);
+            }
+            Kind::Upgrade => self.signal(host, Signal::Terminate, number as u64),
+            Kind::Reload => self.signal(host, Signal::Hangup, 0),
+            Kind::Poweroff => self.power_off(host),
+            Kind::Tear => lock(&machine.disk).operations_left = Some(number as u32 + 1),
+            Kind::Outage => self.outage(number * 3_600_000),
+            Kind::Isolate => lock(&network).links[host].faults.side ^= true,
+            Kind::Block => lock(&network).links[host].faults.blocked_port = Some(number as u16),
+            Kind::Lose => lock(&network).links[host].faults.loss_percent = number as u64,
+            Kind::Narrow => lock(&network).links[host].faults.has_small_mtu = true,
+            Kind::Forget => lock(&network).forget_connections(host),
+            Kind::Unplug => lock(&network).links[host].address = None,
+            Kind::Move if may_move => self.lease(host, None),
+            Kind::Reuse if may_move && self.scenario.has("foreign") => {
+                let (foreign, address) = (self.scenario.members(), self.leases[host]);
+                self.power_off(host);
+                self.lease(host, None);
+                self.lease(foreign, Some(address));
+            }
+            // No protocol protects a server that returns with an old copy of its votes.
+            Kind::Clone if is_client && may_move && self.scenario.has("foreign") => {
+                let foreign = self.scenario.members();
+                self.power_off(foreign);
+                let mut copy = lock(&machine.disk).clone();
+                copy.lose_power(&mut self.random);
+                *lock(&self.machines[foreign].disk) = copy;
+                self.has_clone = true;
+                self.start(foreign);
+            }
+            Kind::Fill => lock(&machine.disk).is_full = true,
+            Kind::Damage => {
+                self.kill(host);
+                let file = Path::new(DATA_DIR).join(COPIES[number as usize / 2]);
+                lock(&machine.disk).damage(&file, number % 2 == 1);
+            }
+            Kind::Clock => machine.clock_offset_ms.store(self.skipped_ms + number * 1000, Relaxed),
+            Kind::Heal => self.heal(),
+            _ => {}
+        }
+    }
+
+    /// No process runs meanwhile, so only the wall clocks advance.
+    fn outage(&mut self, ms: i64) {
+        self.skipped_ms += ms;
+        for host in 0..self.machines.len() {
+            self.power_off(host);
+            self.machines[host].clock_offset_ms.fetch_add(ms, Relaxed);
+        }
+        (0..self.machines.len()).for_each(|host| self.start(host));
+    }
+
+    /// Waits until the cluster is healthy, and accepts new hosts.
+    fn prepare_new_hosts(&mut self) -> Option<()> {
+        self.recover()?;
+        let (user, key) = (self.users[0].clone(), self.key);
+        self.wait_for(async move { user.finish_rotation(key).await })?
+    }
+
+    /// Replaces a client, or a server that the others can do without.
+    fn replace(&mut self, host: usize) -> Option<()> {
+        let Scenario { servers, .. } = *self.scenario;
+        if host < self.scenario.primary() && (host >= servers || servers >= 3) {
+            self.prepare_new_hosts()?;
+            self.replace_disk(host);
+            self.start(host);
+        }
+        Some(())
+    }
+
+    /// Replaces all servers of a healthy cluster. Nobody touches a client.
+    fn restore(&mut self) -> Option<()> {
+        self.prepare_new_hosts()?;
+        let (user, operator) = (self.users[0].clone(), self.users[0].clone());
+        let snapshot =
+            self.wait_for(async move { user.insist("GET /v1/snapshot", "").await })??;
+        lock(&self.checks).begin_restore();
+        for host in 0..self.scenario.servers {
+            self.replace_disk(host);
+            self.start(host);
+        }
+        self.wait_for(async move { operator.insist("PUT /v1/snapshot", snapshot.body).await })??;
+        lock(&self.checks).is_restoring = false;
+        Some(())
+    }
+}
