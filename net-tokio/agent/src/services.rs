@@ -13,7 +13,6 @@
 pub mod endpoints;
 pub mod listening;
 mod obey;
-mod output;
 mod probe;
 mod registry;
 mod runner;
@@ -32,7 +31,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_base::{persist::set_aside, task::Task};
-use quorate_catalog::view::View;
+use quorate_catalog::{services::output::shorten, view::View};
 use quorate_certificates::tls::Certificates;
 use tokio::{
     sync::watch,
@@ -41,23 +40,20 @@ use tokio::{
 
 use crate::{catalog::changes::Changes, pool::node::NodeHandle};
 use obey::obey;
-use output::shorten;
+use registry::{log_status, log_sync};
 use store::{StoreError, Stored};
 
 pub use quorate_catalog::services::{
     AddressFields, CheckDefinition, CheckFields, DefinitionError, Fields, LocalError, MIN_INTERVAL,
-    OUTPUT_LIMIT, PortFields, Probe, ServiceDefinition, ServiceFields, Slot, Tls, WeightFields,
-    missing_feature, proxy_settings,
+    NODE_MAINTENANCE, OUTPUT_LIMIT, PortFields, Probe, SERVICE_MAINTENANCE, ServiceDefinition,
+    ServiceFields, Slot, Tls, WeightFields, missing_feature, proxy_settings,
 };
-pub use registry::Found;
-pub use registry::{Check, CheckSettings, Outcome, Registry, Scripts, Service, Source};
+pub use registry::{
+    Check, CheckSettings, Found, HostRuntime, Outcome, Registry, Scripts, Service, Source,
+};
 
 /// Time at shutdown to save the last results.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The check of the node's maintenance mode.
-pub const NODE_MAINTENANCE: &str = "_node_maintenance";
-/// The check of a service's maintenance mode has this ID, followed by a colon and the service's.
-pub const SERVICE_MAINTENANCE: &str = "_service_maintenance";
 
 /// What the configuration says about services and checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -308,7 +304,7 @@ impl Local {
             let Some(change) = registry.report(id, result) else { return Ok(()) };
             (change, self.signal(&mut registry))
         };
-        change.log(id);
+        log_status(id, &change);
         match reached(&self.published, number).await? {
             Some(e) => Err(LocalError::Node(e)),
             None => Ok(()),
@@ -326,7 +322,7 @@ impl Local {
         if let Some(change) = result.and_then(|result| registry.report(id, result)) {
             self.signal(&mut registry);
             drop(registry);
-            change.log(id);
+            log_status(id, &change);
         }
         Some(seen)
     }
@@ -339,7 +335,7 @@ impl Local {
             registry.room = Some(room);
             registry.set_found(source, found)
         });
-        done.log();
+        log_sync(source, &done);
         done.refused
     }
 

@@ -8,29 +8,7 @@ use base64::{
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-/// How the output of a program in Python begins if it has failed. The reason is its last line.
-pub const TRACEBACK: &str = "Traceback ";
-
-/// How a line with an error begins, in lower case.
-const ERRORS: [&str; 3] = ["error", "critical", "fatal"];
-
-/// The line of an output that says most: an error, or the first one.
-pub fn gist(output: &str) -> &str {
-    let mut lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
-    let Some(first) = lines.next() else { return "" };
-    // What follows may be a page, in which any word can stand.
-    if first.contains(" Output: ") {
-        return first;
-    }
-    if first.starts_with(TRACEBACK) {
-        return lines.next_back().unwrap_or(first);
-    }
-    let begins = |line: &str, word: &str| {
-        line.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
-    };
-    let mut lines = std::iter::once(first).chain(lines);
-    lines.find(|line| ERRORS.iter().any(|word| begins(line, word))).unwrap_or(first)
-}
+pub use quorate_catalog::services::output::gist;
 
 /// Characters that need no code in a part of a URL, beside letters and digits.
 const PLAIN: &AsciiSet =
@@ -95,17 +73,6 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeE
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_gist_of_an_output_is_a_line() {
-        assert_eq!(gist("\n connection refused\nand more"), "connection refused");
-        let failed = "Traceback (most recent call last):\n  File \"a.py\"\nKeyError: 'a'\n\n";
-        assert_eq!((gist(failed), gist("")), ("KeyError: 'a'", ""));
-        let log = "Checking the queue\nlength: 5\nERROR: cannot connect to mx1\nerrors: 1";
-        assert_eq!(gist(log), "ERROR: cannot connect to mx1");
-        let page = "HTTP GET http://a: 503 Service Unavailable Output: <html>\nError 503\n</html>";
-        assert_eq!(gist(page), page.lines().next().unwrap());
-    }
 
     #[test]
     fn parts_of_urls_are_escaped() {

@@ -2,12 +2,15 @@
 //!
 //! - [`fields`] has what they ask for, and [`definition`] checks it.
 //! - [`proxy`] has the rules for sidecars, and [`unsupported`] what of Consul's mesh is refused.
+//! - [`registry`] has those of this agent, and [`output`] shortens what its checks print.
 
 pub mod definition;
 pub mod error;
 pub mod fields;
 pub mod listening;
+pub mod output;
 pub mod proxy;
+pub mod registry;
 mod target;
 pub mod unsupported;
 
@@ -20,3 +23,8 @@ pub use fields::{
 };
 pub use proxy::proxy_settings;
 pub use unsupported::missing_feature;
+
+/// The check of the node's maintenance mode.
+pub const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// The check of a service's maintenance mode has this ID, followed by a colon and the service's.
+pub const SERVICE_MAINTENANCE: &str = "_service_maintenance";

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::catalog::{Body, OWN_RECORDS, RESERVED_RECORDS, RecordKey, TooManyRecords};
 
-use super::{Outcome, Registry, Source, checks::memory, record};
+use super::{Outcome, Registry, Runtime, Source, checks::memory, record};
 use crate::services::{
     CheckDefinition, LocalError, NODE_MAINTENANCE, SERVICE_MAINTENANCE, ServiceDefinition,
 };
@@ -18,7 +18,7 @@ fn is_maintenance(check: &str) -> bool {
     check == NODE_MAINTENANCE || of_service.is_some_and(|rest| rest.starts_with(':'))
 }
 
-impl Registry {
+impl<R: Runtime> Registry<R> {
     /// The services, each followed by the proxy that is registered with it. A proxy without a port
     /// gets the one that it had, or the first that no service of this node has.
     pub(super) fn with_proxies(

@@ -7,6 +7,23 @@ use quorate_core::catalog::{OWN_RECORDS, TooManyRecords};
 use super::*;
 use crate::services::{CheckFields, ServiceFields};
 
+/// A runtime whose clocks stand still.
+#[derive(Debug, Default)]
+pub(super) struct Frozen;
+
+impl Runtime for Frozen {
+    type Instant = ();
+    type Task = ();
+
+    fn now() {}
+
+    fn unix_seconds() -> u64 {
+        1_800_000_000
+    }
+}
+
+type Registry = super::Registry<Frozen>;
+
 fn ttl(id: &str, seconds: u64) -> CheckFields {
     let (id, ttl) = (Some(id.to_owned()), Some(Duration::from_secs(seconds)));
     CheckFields { id, ttl, ..CheckFields::default() }

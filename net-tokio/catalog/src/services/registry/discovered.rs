@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_catalog::record::{HOST_PROXY, ServiceRecord};
 use serde::{Deserialize, Serialize};
 
-use super::{Outcome, Registry, Source, StatusChange};
-use crate::services::{CheckDefinition, Probe, ServiceDefinition, output::shorten};
+use super::{Outcome, Registry, Runtime, Source, StatusChange};
+use crate::{
+    record::{HOST_PROXY, ServiceRecord},
+    services::{CheckDefinition, Probe, ServiceDefinition, output::shorten},
+};
 
 /// A service that a source has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,27 +51,22 @@ impl Found {
 
 /// What [`Registry::set_found`] has done.
 #[derive(Debug, Default)]
-pub(in crate::services) struct Done {
-    lines: Vec<String>,
-    changes: Vec<(String, StatusChange)>,
+pub struct SyncReport {
+    /// The names and IDs of new services.
+    pub registered: Vec<(String, String)>,
+    /// The IDs of removed services.
+    pub deregistered: Vec<String>,
+    /// New results, with the IDs of their checks.
+    pub changes: Vec<(String, StatusChange)>,
     /// A line for each service that is not registered.
-    pub(in crate::services) refused: Vec<String>,
+    pub refused: Vec<String>,
 }
 
-impl Done {
-    /// Writes the changes to the log.
-    pub(in crate::services) fn log(&self) {
-        self.lines.iter().for_each(|line| tracing::info!("{line}"));
-        self.changes.iter().for_each(|(id, change)| change.log(id));
-    }
-}
-
-impl Registry {
+impl<R: Runtime> Registry<R> {
     /// Makes the services of a source equal to `all`. What has not changed keeps its state. What
     /// has another source stays as it is, even if it has the same ID.
-    pub(in crate::services) fn set_found(&mut self, source: Source, all: &[Found]) -> Done {
-        let mut done = Done::default();
-        let by = if let Source::Found(name) = source { name } else { "" };
+    pub fn set_found(&mut self, source: Source, all: &[Found]) -> SyncReport {
+        let mut done = SyncReport::default();
         let (mut services, mut checks) = (BTreeSet::new(), BTreeSet::new());
         for found in all {
             let (id, name) = (found.id.as_str(), &found.record.name);
@@ -82,8 +79,7 @@ impl Registry {
                 Ok(()) => {
                     services.insert(id);
                     checks.extend(found.checks.iter().map(|check| check.id.as_str()));
-                    let line = || format!("service registered: {name} id={id} (by {by})");
-                    done.lines.extend(is_new.then(line));
+                    done.registered.extend(is_new.then(|| (name.clone(), id.to_owned())));
                 }
                 Err(why) => done.refused.push(format!("service not registered: id={id}: {why}")),
             }
@@ -92,7 +88,7 @@ impl Registry {
         let old = own.map(|(id, _)| id).filter(|id| !services.contains(id.as_str()));
         for id in old.cloned().collect::<Vec<_>>() {
             self.remove_service(&id);
-            done.lines.push(format!("service deregistered: id={id} (by {by})"));
+            done.deregistered.push(id);
         }
         let own = self.checks.iter().filter(|(_, check)| check.source == source);
         let old = own.map(|(id, _)| id).filter(|id| !checks.contains(id.as_str()));
@@ -109,7 +105,12 @@ impl Registry {
         old.iter().for_each(|id| drop(self.remove_check(id)));
     }
 
-    fn put_found(&mut self, source: Source, found: &Found, done: &mut Done) -> Result<(), String> {
+    fn put_found(
+        &mut self,
+        source: Source,
+        found: &Found,
+        done: &mut SyncReport,
+    ) -> Result<(), String> {
         let known = self.services.get(&found.id);
         if known.is_some_and(|known| known.source != source) {
             return Err("a service from a file or from HTTP has this ID, and stays; remove it \

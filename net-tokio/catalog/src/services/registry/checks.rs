@@ -5,7 +5,7 @@ use std::{
     ops::Deref,
 };
 
-use super::{Check, CheckDefinition};
+use super::{Check, CheckDefinition, Runtime};
 
 /// The memory that the definition of a check claims, in bytes: its own size, and that of the output
 /// if it sets one.
@@ -15,29 +15,29 @@ pub(super) fn memory(check: &CheckDefinition) -> usize {
 
 /// The checks of an agent.
 #[derive(Debug, Default)]
-pub(super) struct Checks {
-    all: BTreeMap<String, Check>,
+pub(super) struct Checks<R: Runtime> {
+    all: BTreeMap<String, Check<R>>,
     /// IDs of checks by service. Those of the node have an empty one.
     of_service: BTreeMap<String, BTreeSet<String>>,
     bytes: usize,
 }
 
-impl Deref for Checks {
-    type Target = BTreeMap<String, Check>;
+impl<R: Runtime> Deref for Checks<R> {
+    type Target = BTreeMap<String, Check<R>>;
 
     fn deref(&self) -> &Self::Target {
         &self.all
     }
 }
 
-impl Checks {
+impl<R: Runtime> Checks<R> {
     /// The [`memory`] of all checks.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Adds a check. One with the same ID is replaced.
-    pub(super) fn insert(&mut self, id: String, check: Check) {
+    pub(super) fn insert(&mut self, id: String, check: Check<R>) {
         self.remove(&id);
         self.bytes += memory(&check.definition);
         let service = check.definition.service_id.clone();
@@ -45,7 +45,7 @@ impl Checks {
         self.all.insert(id, check);
     }
 
-    pub(super) fn remove(&mut self, id: &str) -> Option<Check> {
+    pub(super) fn remove(&mut self, id: &str) -> Option<Check<R>> {
         let check = self.all.remove(id)?;
         self.bytes -= memory(&check.definition);
         let service = &check.definition.service_id;
@@ -59,17 +59,17 @@ impl Checks {
     }
 
     /// A check to change. It must keep its definition.
-    pub(super) fn get_mut(&mut self, id: &str) -> Option<&mut Check> {
+    pub(super) fn get_mut(&mut self, id: &str) -> Option<&mut Check<R>> {
         self.all.get_mut(id)
     }
 
     /// As [`Checks::get_mut`], for all checks.
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Check> {
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Check<R>> {
         self.all.values_mut()
     }
 
     /// The checks of a service, or those of the node if `service` is empty. Sorted by ID.
-    pub(super) fn of(&self, service: &str) -> impl Iterator<Item = &Check> {
+    pub(super) fn of(&self, service: &str) -> impl Iterator<Item = &Check<R>> {
         let ids = self.of_service.get(service).into_iter().flatten();
         ids.filter_map(|id| self.all.get(id))
     }
@@ -78,7 +78,9 @@ impl Checks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::Source;
+    use crate::services::registry::{Source, tests::Frozen};
+
+    type Checks = super::Checks<Frozen>;
 
     #[test]
     fn a_check_moves_with_its_service() {

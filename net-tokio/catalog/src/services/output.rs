@@ -1,11 +1,33 @@
 //! What other agents see of the outputs of checks.
 
-use quorate_base::text::{TRACEBACK, gist};
-
 /// Size of the output that other agents see, in bytes.
 pub(super) const SHOWN_OUTPUT: usize = 300;
 /// Shortest time between two outputs, in seconds.
 const PAUSE: u64 = 10;
+
+/// How the output of a program in Python begins if it has failed. The reason is its last line.
+const TRACEBACK: &str = "Traceback ";
+
+/// How a line with an error begins, in lower case.
+const ERRORS: [&str; 3] = ["error", "critical", "fatal"];
+
+/// The line of an output that says most: an error, or the first one.
+pub fn gist(output: &str) -> &str {
+    let mut lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
+    let Some(first) = lines.next() else { return "" };
+    // What follows may be a page, in which any word can stand.
+    if first.contains(" Output: ") {
+        return first;
+    }
+    if first.starts_with(TRACEBACK) {
+        return lines.next_back().unwrap_or(first);
+    }
+    let begins = |line: &str, word: &str| {
+        line.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
+    };
+    let mut lines = std::iter::once(first).chain(lines);
+    lines.find(|line| ERRORS.iter().any(|word| begins(line, word))).unwrap_or(first)
+}
 
 /// Whether others should see a new output of a check that is still not passing. Times are in
 /// seconds since 1970: when the check got its status, when others got an output, and now. The
@@ -38,7 +60,7 @@ pub(super) fn abridge(text: &mut String, max: usize) {
 }
 
 /// Cuts a text to at most `max` bytes, between two characters.
-pub(super) fn shorten(text: &mut String, max: usize) {
+pub fn shorten(text: &mut String, max: usize) {
     text.truncate(text.floor_char_boundary(max));
     text.shrink_to(max);
 }
@@ -46,6 +68,17 @@ pub(super) fn shorten(text: &mut String, max: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_gist_of_an_output_is_a_line() {
+        assert_eq!(gist("\n connection refused\nand more"), "connection refused");
+        let failed = "Traceback (most recent call last):\n  File \"a.py\"\nKeyError: 'a'\n\n";
+        assert_eq!((gist(failed), gist("")), ("KeyError: 'a'", ""));
+        let log = "Checking the queue\nlength: 5\nERROR: cannot connect to mx1\nerrors: 1";
+        assert_eq!(gist(log), "ERROR: cannot connect to mx1");
+        let page = "HTTP GET http://a: 503 Service Unavailable Output: <html>\nError 503\n</html>";
+        assert_eq!(gist(page), page.lines().next().unwrap());
+    }
 
     #[test]
     fn a_new_reason_is_told_and_a_new_number_is_not() {

@@ -1,0 +1,560 @@
+//! The services and checks of this agent in memory, without IO.
+//!
+//! The registry remembers which records have changed since the node was told of them.
+
+mod capacity;
+mod checks;
+mod discovered;
+mod ports;
+mod settings;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
+};
+
+use quorate_core::catalog::{Body, RecordKey, RecordKind};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    CheckDefinition, LocalError, Probe, ServiceDefinition,
+    output::{SHOWN_OUTPUT, abridge, is_news},
+    proxy::{is_sidecar, sidecar_id},
+};
+use crate::record::{CheckRecord, CheckStatus, ServiceRecord};
+use checks::Checks;
+use ports::Ports;
+
+pub use discovered::{Found, SyncReport};
+pub use settings::{CheckSettings, Scripts, Source};
+
+/// The clocks and tasks of the program that has a registry.
+pub trait Runtime: Debug + Default + 'static {
+    /// A point on the monotonic clock.
+    type Instant: Copy + Debug;
+    /// A task that ends when it is dropped.
+    type Task: Debug;
+
+    /// The monotonic clock.
+    fn now() -> Self::Instant;
+
+    /// The wall clock, in seconds since 1970.
+    fn unix_seconds() -> u64;
+}
+
+/// A service instance of this agent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Service {
+    /// What the catalog tells about it.
+    pub record: ServiceRecord,
+    /// Where it comes from.
+    pub source: Source,
+    /// The tags that it was registered with, if it got others through the catalog.
+    pub first_tags: Option<Vec<String>>,
+}
+
+/// The result of a check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The status.
+    pub status: CheckStatus,
+    /// What the check printed.
+    pub output: String,
+}
+
+/// A check of this agent.
+#[derive(Debug)]
+pub struct Check<R: Runtime> {
+    /// Its definition.
+    pub definition: CheckDefinition,
+    /// Where it comes from.
+    pub source: Source,
+    /// The latest result.
+    pub latest: Outcome,
+    /// What other agents see: the status, and its latest reason in a few words.
+    pub shown: Outcome,
+    /// When `shown` changed, in seconds since 1970. 0: before the start of the agent.
+    told: u64,
+    /// When the status changed to that of `shown`, in seconds since 1970.
+    pub since: u64,
+    /// When it was registered, or its application reported a result.
+    pub reported: R::Instant,
+    /// When it became critical.
+    pub critical_since: Option<R::Instant>,
+    /// It runs the check.
+    pub runner: Option<R::Task>,
+    /// It removes the service when the check was critical for too long.
+    pub removal: Option<R::Task>,
+}
+
+impl<R: Runtime> Check<R> {
+    fn new(definition: CheckDefinition, source: Source) -> Self {
+        let latest = Outcome { status: definition.status, output: String::new() };
+        let (shown, critical_since) = (latest.clone(), latest.critical_since::<R>(None));
+        let (reported, since) = (R::now(), R::unix_seconds());
+        Self {
+            definition,
+            source,
+            latest,
+            shown,
+            told: since,
+            since,
+            reported,
+            critical_since,
+            runner: None,
+            removal: None,
+        }
+    }
+}
+
+impl Outcome {
+    /// Since when a check with this result is critical.
+    fn critical_since<R: Runtime>(&self, before: Option<R::Instant>) -> Option<R::Instant> {
+        let is_critical = self.status == CheckStatus::Critical;
+        is_critical.then(|| before.unwrap_or_else(R::now))
+    }
+}
+
+/// A check has another status.
+#[derive(Debug, PartialEq, Eq)]
+pub struct StatusChange {
+    /// The status before.
+    pub old: CheckStatus,
+    /// The result that other agents see now.
+    pub new: Outcome,
+}
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub struct Registry<R: Runtime> {
+    services: BTreeMap<String, Service>,
+    ports: Ports,
+    checks: Checks<R>,
+    /// Settings for all checks.
+    pub settings: CheckSettings,
+    /// Bytes that the catalog has left for new services and checks. `None`: it does not matter.
+    pub room: Option<usize>,
+    /// Name of this node.
+    pub node: String,
+    /// Records that the node has not been told of.
+    unpublished: BTreeSet<RecordKey>,
+    /// Services and checks that have changed since they were saved.
+    unsaved: BTreeSet<RecordKey>,
+    /// Checks that are new, or have another definition or status.
+    unsettled: Vec<String>,
+    /// What an earlier run has left and nobody has registered again.
+    restored: BTreeSet<RecordKey>,
+}
+
+impl<R: Runtime> Registry<R> {
+    /// An empty registry of the node with this name.
+    pub fn new(node: &str) -> Self {
+        Self { node: node.to_owned(), ..Self::default() }
+    }
+
+    /// The services by ID.
+    pub const fn services(&self) -> &BTreeMap<String, Service> {
+        &self.services
+    }
+
+    /// The checks by ID.
+    pub fn checks(&self) -> &BTreeMap<String, Check<R>> {
+        &self.checks
+    }
+
+    /// The checks of a service instance, and those of the node.
+    pub fn checks_for(&self, service_id: &str) -> impl Iterator<Item = &Check<R>> {
+        let own = self.checks.of(service_id).filter(|_| !service_id.is_empty());
+        let mut all: Vec<_> = self.checks.of("").chain(own).collect();
+        all.sort_by(|a, b| a.definition.id.cmp(&b.definition.id));
+        all.into_iter()
+    }
+
+    /// A check to change. It must keep its definition.
+    pub fn check_mut(&mut self, id: &str) -> Option<&mut Check<R>> {
+        self.checks.get_mut(id)
+    }
+
+    /// Adds or replaces a service with its checks and its proxy. Checks that exist keep their
+    /// status. Others of the service stay, unless `replace_checks` is set.
+    ///
+    /// # Errors
+    /// [`LocalError`]. Nothing has changed then.
+    pub fn put_service(
+        &mut self,
+        service: ServiceDefinition,
+        source: Source,
+        replace_checks: bool,
+    ) -> Result<(), LocalError> {
+        let all = self.with_proxies(vec![service])?;
+        all.iter().try_for_each(|s| admit_service(&s.id, &s.record).map(drop))?;
+        all.iter().flat_map(|s| &s.checks).try_for_each(|c| self.admit(c, source))?;
+        self.check_count(&all, &[])?;
+        self.check_room(&all, &[])?;
+        for service in all {
+            let key = admit_service(&service.id, &service.record)?;
+            self.write_service(key, service, source, replace_checks);
+        }
+        Ok(())
+    }
+
+    fn write_service(
+        &mut self,
+        key: RecordKey,
+        ServiceDefinition { id, record, checks, .. }: ServiceDefinition,
+        source: Source,
+        replace_checks: bool,
+    ) {
+        self.displace_found(&id, source);
+        if replace_checks {
+            let is_old = |c: &&Check<R>| !checks.iter().any(|new| new.id == c.definition.id);
+            let old = self.checks.of(&id).filter(is_old).map(|c| c.definition.id.clone());
+            old.collect::<Vec<_>>().iter().for_each(|id| drop(self.remove_check(id)));
+        }
+        self.restored.remove(&key);
+        let service = Service { record, source, first_tags: None };
+        // Some programs register everything again and again.
+        if self.services.get(&id) != Some(&service) {
+            self.unsaved.insert(key.clone());
+        }
+        self.unpublished.insert(key);
+        self.ports.add(service.record.port);
+        if let Some(old) = self.services.insert(id, service) {
+            self.ports.remove(old.record.port);
+        }
+        checks.into_iter().for_each(|c| self.insert(c, source));
+    }
+
+    /// Gives a service other tags, if it allows that. Returns whether something has changed.
+    pub fn set_tags(&mut self, id: &str, tags: Vec<String>) -> bool {
+        let Ok(key) = RecordKey::service(id) else { return false };
+        let Some(service) = self.services.get_mut(id) else { return false };
+        let record = &mut service.record;
+        if !record.enable_tag_override || record.tags == tags {
+            return false;
+        }
+        let old = std::mem::replace(&mut record.tags, tags);
+        if record.encode().is_err() {
+            record.tags = old;
+            return false;
+        }
+        service.first_tags.get_or_insert(old);
+        self.touch(key);
+        true
+    }
+
+    /// Adds or replaces a check. One that exists keeps its status.
+    ///
+    /// # Errors
+    /// [`LocalError`]. Nothing has changed then.
+    pub fn put_check(&mut self, check: CheckDefinition, source: Source) -> Result<(), LocalError> {
+        if !check.service_id.is_empty() && !self.services.contains_key(&check.service_id) {
+            return Err(LocalError::of_nothing(&check));
+        }
+        self.admit(&check, source)?;
+        self.check_count(&[], std::slice::from_ref(&check))?;
+        self.check_room(&[], std::slice::from_ref(&check))?;
+        self.insert(check, source);
+        Ok(())
+    }
+
+    /// Whether a check may exist.
+    fn admit(&self, check: &CheckDefinition, source: Source) -> Result<(), LocalError> {
+        let too_long = |e| LocalError::TooLong(check.id.clone(), e);
+        RecordKey::check(&check.id).map_err(too_long)?;
+        let output = "x".repeat(SHOWN_OUTPUT);
+        let outcome = Outcome { status: check.status, output };
+        record(check, &outcome, u64::MAX).encode().map_err(too_long)?;
+        match (self.settings.scripts, source) {
+            _ if !check.probe.is_script() => Ok(()),
+            (Scripts::Never, _) => Err(LocalError::Scripts(check.id.clone())),
+            (Scripts::Files, Source::Api | Source::Connection(_)) => Err(LocalError::ApiScripts),
+            _ => Ok(()),
+        }
+    }
+
+    fn insert(&mut self, definition: CheckDefinition, source: Source) {
+        let id = definition.id.clone();
+        let mut check = Check::<R>::new(definition, source);
+        let mut is_same = false;
+        if let Some(old) = self.checks.remove(&id) {
+            // A TTL begins again with each registration.
+            if old.definition == check.definition && !matches!(old.definition.probe, Probe::Ttl(_))
+            {
+                check.runner = old.runner;
+            }
+            is_same = old.definition == check.definition && old.source == source;
+            (check.latest, check.shown) = (old.latest, old.shown);
+            (check.told, check.since) = (old.told, old.since);
+            check.critical_since = old.critical_since;
+        }
+        if let Ok(key) = RecordKey::check(&id) {
+            if !is_same {
+                self.unsaved.insert(key.clone());
+            }
+            self.restored.remove(&key);
+            self.unpublished.insert(key);
+        }
+        self.checks.insert(id.clone(), check);
+        self.unsettled.push(id);
+    }
+
+    /// Notes that an earlier run has left this service or check.
+    pub fn mark_restored(&mut self, key: Result<RecordKey, quorate_core::TooLong>) {
+        self.restored.extend(key);
+    }
+
+    /// Whether it has this service or check.
+    pub fn has(&self, key: &RecordKey) -> bool {
+        match key.kind {
+            RecordKind::SERVICE => self.services.contains_key(key.id()),
+            _ => self.checks().contains_key(key.id()),
+        }
+    }
+
+    /// Whether an earlier run has left this service or check, and nobody has registered it again.
+    pub fn is_restored(&self, key: &RecordKey) -> bool {
+        self.restored.contains(key)
+    }
+
+    /// Removes a service, its checks, and the proxy that was registered with it. Returns whether it
+    /// existed.
+    pub fn remove_service(&mut self, id: &str) -> bool {
+        let Some(old) = self.services.remove(id) else { return false };
+        self.ports.remove(old.record.port);
+        RecordKey::service(id).into_iter().for_each(|key| self.touch(key));
+        let checks = self.checks.of(id);
+        let checks: Vec<_> = checks.map(|c| c.definition.id.clone()).collect();
+        checks.iter().for_each(|id| drop(self.remove_check(id)));
+        let proxy = sidecar_id(id);
+        if self.services.get(&proxy).is_some_and(|s| is_sidecar(&s.record)) {
+            self.remove_service(&proxy);
+        }
+        true
+    }
+
+    /// Removes a check. Returns it if it existed.
+    pub fn remove_check(&mut self, id: &str) -> Option<Check<R>> {
+        self.touch_check(id);
+        self.checks.remove(id)
+    }
+
+    /// Stores a result. Returns the change if others should know it.
+    pub fn report(&mut self, id: &str, mut outcome: Outcome) -> Option<StatusChange> {
+        let check = self.checks.get_mut(id)?;
+        if self.settings.discard_output {
+            outcome.output.clear();
+        }
+        let old = check.latest.status;
+        check.latest = outcome;
+        check.critical_since = check.latest.critical_since::<R>(check.critical_since);
+        // The first result of a bad check has the reason.
+        let has_reason = old != CheckStatus::Passing && !check.latest.output.is_empty();
+        let is_same = check.latest.status == old;
+        if is_same && !has_reason {
+            return None;
+        }
+        let (mut new, now) = (check.latest.clone(), R::unix_seconds());
+        abridge(&mut new.output, SHOWN_OUTPUT);
+        let (shown, times) = (&check.shown.output, (check.since, check.told, now));
+        if is_same && !shown.is_empty() && !is_news(times, shown, &new.output) {
+            return None;
+        }
+        if !is_same {
+            check.since = now;
+        }
+        (check.shown, check.told) = (new.clone(), now);
+        self.touch_check(id);
+        self.unsettled.push(id.to_owned());
+        Some(StatusChange { old, new })
+    }
+
+    /// Size of the output that is kept of a check, in bytes.
+    pub const fn output_bytes(&self, check: &CheckDefinition) -> usize {
+        match check.output_max_size {
+            0 => self.settings.output_max_size,
+            own => own,
+        }
+    }
+
+    /// Whether an alias check is about another node.
+    pub fn is_elsewhere(&self, node: &str) -> bool {
+        !node.is_empty() && !node.eq_ignore_ascii_case(&self.node)
+    }
+
+    /// The result of an alias check: that of a service of this node, or of the node itself if
+    /// `service` is empty.
+    pub fn aliased(&self, alias: &str, service: &str) -> Outcome {
+        let outcome = |status, output| Outcome { status, output };
+        if !service.is_empty() && !self.services.contains_key(service) {
+            let output = format!("Service \"{service}\" is not registered with this agent");
+            return outcome(CheckStatus::Critical, output);
+        }
+        // Aliases of the node would depend on themselves.
+        let counts = |c: &&Check<R>| {
+            let c = &c.definition;
+            c.id != alias && !(c.service_id.is_empty() && matches!(c.probe, Probe::Alias { .. }))
+        };
+        let worst = self.checks_for(service).filter(counts).max_by_key(|c| c.latest.status);
+        match worst {
+            None => outcome(CheckStatus::Passing, "No checks found.".into()),
+            Some(Check { definition, latest, .. }) if latest.status != CheckStatus::Passing => {
+                let (name, output) = (&definition.name, &latest.output);
+                let output = format!("Aliased check \"{name}\" failing: {output}");
+                outcome(latest.status, output)
+            }
+            Some(_) => outcome(CheckStatus::Passing, "All checks passing.".into()),
+        }
+    }
+
+    /// Restores a result from before a restart.
+    pub fn restore(&mut self, id: &str, shown: Outcome, since: u64) {
+        if let Some(check) = self.checks.get_mut(id) {
+            check.since = since;
+            check.critical_since = shown.critical_since::<R>(check.critical_since);
+            check.latest = shown.clone();
+            (check.shown, check.told) = (shown, 0);
+        }
+    }
+
+    /// Notes that a service or check has changed.
+    fn touch(&mut self, key: RecordKey) {
+        self.unsaved.insert(key.clone());
+        self.unpublished.insert(key);
+    }
+
+    fn touch_check(&mut self, id: &str) {
+        RecordKey::check(id).into_iter().for_each(|key| self.touch(key));
+    }
+
+    /// Replaces everything that comes from files. What has not changed keeps its state. Returns
+    /// what is wrong with the definitions. Nothing has changed then.
+    pub fn set_files(
+        &mut self,
+        services: Vec<ServiceDefinition>,
+        checks: Vec<CheckDefinition>,
+    ) -> Vec<LocalError> {
+        let services = match self.with_proxies(services) {
+            Ok(services) => services,
+            Err(e) => return vec![e],
+        };
+        let mut errors = self.mistakes(&services, &checks);
+        if !errors.is_empty() {
+            return errors;
+        }
+        let own = services.iter().flat_map(|s| &s.checks);
+        let wanted: BTreeSet<&str> = own.chain(&checks).map(|c| c.id.as_str()).collect();
+        let is_old =
+            |c: &&Check<R>| c.source == Source::File && !wanted.contains(c.definition.id.as_str());
+        let old = self.checks.values().filter(is_old).map(|c| c.definition.id.clone());
+        old.collect::<Vec<_>>().iter().for_each(|id| drop(self.remove_check(id)));
+        let wanted: BTreeSet<&str> = services.iter().map(|s| s.id.as_str()).collect();
+        let is_old = |(id, s): &(&String, &Service)| {
+            s.source == Source::File && !wanted.contains(id.as_str())
+        };
+        let old = self.services.iter().filter(is_old).map(|(id, _)| id.clone());
+        for id in old.collect::<Vec<_>>() {
+            self.remove_service(&id);
+        }
+
+        for mut service in services {
+            let is_known = |c: &CheckDefinition| {
+                let known = self.checks.get(&c.id);
+                known.is_some_and(|k| k.source == Source::File && k.definition == *c)
+            };
+            service.checks.retain(|c| !is_known(c));
+            let is_same = |s: &&Service| {
+                s.source == Source::File && s.first_tags.as_ref() == Some(&service.record.tags)
+            };
+            let old = self.services.get(&service.id).filter(is_same);
+            let changed = old.map(|s| (service.id.clone(), s.record.tags.clone()));
+            errors.extend(self.put_service(service, Source::File, false).err());
+            if let Some((id, tags)) = changed {
+                self.set_tags(&id, tags);
+            }
+        }
+        for check in checks {
+            let known = self.checks.get(&check.id);
+            if !known.is_some_and(|k| k.source == Source::File && k.definition == check) {
+                errors.extend(self.put_check(check, Source::File).err());
+            }
+        }
+        errors
+    }
+
+    /// What is wrong with definitions in files.
+    fn mistakes(
+        &self,
+        services: &[ServiceDefinition],
+        checks: &[CheckDefinition],
+    ) -> Vec<LocalError> {
+        let of_services = services.iter().flat_map(|s| &s.checks);
+        let refused = of_services.chain(checks).filter_map(|c| self.admit(c, Source::File).err());
+        let ids: BTreeSet<&str> = services.iter().map(|s| s.id.as_str()).collect();
+        let exists = |id: &str| {
+            let old = self.services.get(id).is_some_and(|s| s.source != Source::File);
+            id.is_empty() || old || ids.contains(id)
+        };
+        let alone = checks.iter().filter(move |c| !exists(&c.service_id));
+        let long = services.iter().filter_map(|s| admit_service(&s.id, &s.record).err());
+        let crowd = self.room_for_files(services, checks).err();
+        refused.chain(alone.map(LocalError::of_nothing)).chain(long).chain(crowd).collect()
+    }
+
+    /// The records that have changed since the last call.
+    pub fn take_changes(&mut self) -> Vec<(RecordKey, Option<Body>)> {
+        let keys = std::mem::take(&mut self.unpublished);
+        keys.into_iter().map(|key| (key.clone(), self.body(&key))).collect()
+    }
+
+    /// The services and checks that have changed since the last call.
+    pub fn take_unsaved(&mut self) -> BTreeSet<RecordKey> {
+        std::mem::take(&mut self.unsaved)
+    }
+
+    /// The content of a record, or `None` if it does not exist. [`Registry::admit`] and
+    /// [`Registry::put_service`] have checked the size.
+    fn body(&self, key: &RecordKey) -> Option<Body> {
+        if *key == RecordKey::service(key.id()).ok()? {
+            return self.services.get(key.id())?.record.encode().ok();
+        }
+        let check = self.checks.get(key.id())?;
+        record(&check.definition, &check.shown, check.since).encode().ok()
+    }
+
+    /// The checks whose tasks may have to be started or ended.
+    pub fn take_unsettled(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.unsettled)
+    }
+
+    /// Ends all runners.
+    pub fn stop(&mut self) {
+        for check in self.checks.values_mut() {
+            (check.runner, check.removal) = (None, None);
+        }
+    }
+}
+
+/// The key of a service, if it may exist.
+fn admit_service(id: &str, record: &ServiceRecord) -> Result<RecordKey, LocalError> {
+    let too_long = |e| LocalError::TooLong(id.to_owned(), e);
+    record.encode().map_err(too_long)?;
+    RecordKey::service(id).map_err(too_long)
+}
+
+/// The record of a check.
+fn record(check: &CheckDefinition, shown: &Outcome, since: u64) -> CheckRecord {
+    CheckRecord {
+        name: check.name.clone(),
+        service_id: check.service_id.clone(),
+        status: shown.status,
+        notes: check.notes.clone(),
+        output: shown.output.clone(),
+        kind: check.probe.kind().to_owned(),
+        since,
+        ..CheckRecord::default()
+    }
+}
+
+#[cfg(test)]
+mod tests;
