@@ -5,7 +5,9 @@
 //!
 //! - `testing` has a small cluster for the tests of all crates.
 //! - [`dns`] computes DNS answers.
-//! - [`services`] has the definitions of services and checks.
+//! - [`services`] has the definitions of services and checks, and the registry of an agent.
+//! - [`history`] knows what has changed, and what would have been answered before.
+//! - [`events`] has user events and their filters.
 //! - [`lead`] knows which server leads, and why none can.
 //! - [`prepared`] finds the instances for prepared queries.
 //! - [`consul`] derives Consul's tags from a member's record.
@@ -17,6 +19,8 @@
 
 pub mod consul;
 pub mod dns;
+pub mod events;
+pub mod history;
 pub mod lead;
 pub mod prepared;
 pub mod record;

@@ -2,9 +2,8 @@
 //!
 //! As in Consul, filters are sent with the event. Each receiver checks whether they match.
 
-mod filter;
 mod log;
 
-pub(crate) use filter::Wrapped;
-pub use filter::{FilterError, Filters};
-pub use log::{EventLog, FiredEvent};
+pub use log::EventLog;
+pub(crate) use quorate_catalog::events::Wrapped;
+pub use quorate_catalog::events::{FilterError, Filters, FiredEvent};

@@ -1,7 +1,7 @@
 //! What has changed in the cluster: nodes, services, checks and the leader, and all user events.
 //!
 //! The driver tells [`History`] each change with the state before and after it. So an agent can say
-//! what it would have answered at an earlier time (`past`). `log` has the changes in memory, `file`
+//! what it would have answered at an earlier time (`past`). `Log` has the changes in memory, `file`
 //! on disk. Agents compare their histories with that of the leader (`servers/history.rs`), which
 //! also fills what they have missed.
 //!
@@ -9,9 +9,7 @@
 //! beginning.
 
 mod file;
-mod log;
 mod past;
-mod timeline;
 
 use std::{
     collections::BTreeMap,
@@ -20,28 +18,30 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    task::Wake,
     time::Duration,
 };
 
 use quorate_catalog::{
-    record::{CheckRecord, NodeRecord, ServiceRecord},
+    history::encode,
+    record::{CheckRecord, ServiceRecord},
     topics::index_at,
     view::{Member, Services, Status, View},
 };
 use quorate_core::{
-    EventId, NodeId, Record, Version,
-    catalog::{Body, RecordChange, RecordKey, RecordKind},
+    EventId, NodeId,
+    catalog::{RecordChange, RecordKind},
 };
 use quorate_host::clock;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::catalog::events::Filters;
 use file::File;
 
-pub use log::Log;
-pub(crate) use log::{STEP, Span};
-pub use timeline::Counts;
+pub use quorate_catalog::history::{
+    Change, EventState, Key, Log, NodeState, What, timeline::Counts,
+};
+pub(crate) use quorate_catalog::history::{STEP, Span};
 
 /// An agent that has just found its cluster learns for so many seconds what there is. Nothing of
 /// that is a change, apart from what happens to its own services and checks.
@@ -52,98 +52,6 @@ const PATIENCE: u64 = 5;
 const REASON: u64 = 1800;
 /// Bytes of an event's payload that are kept.
 const PAYLOAD: usize = 256;
-
-/// What a change is about. Changes of the same second are shown in this order.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum What {
-    /// A user event.
-    Event(EventId),
-    /// Who leads the store. The node is always the same one.
-    Leader,
-    /// The node itself.
-    Node,
-    /// A service or check of the node.
-    Record(RecordKey),
-}
-
-/// Names a change.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Key {
-    /// In seconds since 1970.
-    pub at: u64,
-    /// What has changed.
-    pub what: What,
-    /// The node that it belongs to.
-    pub node: NodeId,
-}
-
-/// The state before and after a change. `None`: it did not exist.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    /// The record before the change.
-    pub before: Option<Body>,
-    /// The record after it.
-    pub after: Option<Body>,
-}
-
-/// The state of a node. It may grow at its end.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct NodeState {
-    /// The member's record.
-    pub record: Record,
-    /// Whether it has failed.
-    pub has_failed: bool,
-    /// What was registered, if it is a node without an agent.
-    pub host: Option<NodeRecord>,
-}
-
-impl NodeState {
-    /// `None`: it has left, or there is none.
-    fn of(member: Option<&Member>) -> Option<Body> {
-        let m = member.filter(|m| m.status != Status::Left)?;
-        // The rest of the version changes without a visible difference.
-        let version = Version { generation: m.record.version.generation, incarnation: 0 };
-        let record = Record { version, name_epoch: 0, ..Record::clone(&m.record) };
-        encode(&Self { record, has_failed: !m.is_passing(), host: m.external.as_deref().cloned() })
-    }
-
-    /// Reads it from an entry of the history.
-    pub fn decode(body: &Body) -> Option<Self> {
-        postcard::take_from_bytes(body).ok().map(|(state, _)| state)
-    }
-}
-
-/// A user event. It may grow at its end.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct EventState {
-    /// Its name.
-    pub name: String,
-    /// The beginning.
-    pub payload: Vec<u8>,
-    /// For whom it was sent.
-    filters: Filters,
-}
-
-impl EventState {
-    /// Reads it from an entry of the history.
-    pub fn decode(body: &Body) -> Option<Self> {
-        postcard::take_from_bytes(body).ok().map(|(event, _)| event)
-    }
-
-    /// The name, with those for whom it was sent.
-    pub fn title(&self) -> String {
-        let to = |what, pattern: &str| match pattern {
-            "" => String::new(),
-            pattern => format!(" to {what} {pattern}"),
-        };
-        let Filters { node, service, .. } = &self.filters;
-        self.name.clone() + &to("service", service) + &to("node", node)
-    }
-}
-
-fn encode(state: &impl Serialize) -> Option<Body> {
-    Body::new(postcard::to_allocvec(state).ok()?).ok()
-}
 
 /// The time in seconds since 1970.
 pub fn now() -> u64 {
@@ -161,11 +69,22 @@ pub struct Expiring {
     pub why: String,
 }
 
+/// Wakes the task that saves the log.
+struct SaveWaker(Arc<Notify>);
+
+impl Wake for SaveWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
 /// See the module documentation.
 #[derive(Debug)]
 pub struct History {
     log: Mutex<Log>,
     file: Mutex<Option<File>>,
+    /// See [`History::news`].
+    unsaved: Arc<Notify>,
     /// This agent.
     own: NodeId,
     /// Whether all services and checks that it had at its start are known.
@@ -191,6 +110,7 @@ impl History {
         Self {
             log: Mutex::default(),
             file: Mutex::default(),
+            unsaved: Arc::default(),
             own,
             knows_own: AtomicBool::new(false),
             expects_cluster: AtomicBool::new(false),
@@ -260,7 +180,12 @@ impl History {
 
     /// Reads what an earlier run has saved, and saves later changes there.
     pub fn open(&self, dir: PathBuf) {
-        let (file, log) = File::open(dir);
+        let (file, mut log) = File::open(dir);
+        log.saver = Some(Arc::new(SaveWaker(self.news())).into());
+        if log.bytes() > 0 {
+            // The end of the file may be damaged.
+            self.unsaved.notify_one();
+        }
         *self.log() = log;
         *self.file.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
     }
@@ -273,7 +198,7 @@ impl History {
 
     /// Wakes one task when there is something to save.
     pub fn news(&self) -> Arc<Notify> {
-        Arc::clone(&self.log().has_news)
+        Arc::clone(&self.unsaved)
     }
 
     /// All services and checks are known that this agent had at its start. Whatever happens to them

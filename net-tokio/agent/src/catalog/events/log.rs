@@ -8,28 +8,11 @@ use std::{
 use quorate_catalog::topics::Topic;
 use quorate_core::{EventId, UserEvent};
 
-use super::Filters;
+use super::FiredEvent;
 use crate::catalog::changes::Changes;
 
 /// Number of events to keep, as in Consul.
 const KEPT: usize = 256;
-
-/// A user event.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FiredEvent {
-    /// The event's ID.
-    pub id: EventId,
-    /// The event's name.
-    pub name: String,
-    /// The payload.
-    pub payload: Vec<u8>,
-    /// The agents that should receive it.
-    pub filters: Filters,
-    /// The version of the event's format, currently 1.
-    pub version: u8,
-    /// The event's Lamport time.
-    pub time: u64,
-}
 
 /// The last 256 events, in the order of their arrival.
 #[derive(Debug, Default)]
@@ -88,6 +71,7 @@ impl EventLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::events::Filters;
 
     fn event(n: u8, time: u64, name: &str) -> FiredEvent {
         let (id, name) = (EventId::from_bytes([n; 16]), name.to_owned());

@@ -1,38 +1,15 @@
-//! What an agent would have answered at an earlier time.
-
-use std::collections::BTreeMap;
+//! Answers about the past. They are computed after the lock on the log is released.
 
 use quorate_catalog::{
-    topics::{Touched, index_of},
-    view::{Member, Status, View, server_service},
+    history::{
+        Span,
+        past::restore,
+        timeline::{Row, rows},
+    },
+    view::View,
 };
-use quorate_core::{
-    NodeId,
-    catalog::{Body, RecordChange},
-};
 
-use super::{History, Log, NodeState, What};
-
-/// The state of something at an earlier time, and since when it was like that, in seconds since
-/// 1970. 0: for longer than the history goes back.
-type State = (Option<Body>, u64);
-
-impl Log {
-    /// Everything that has changed after this time, as it was then.
-    fn states(&self, at: u64) -> BTreeMap<(&What, NodeId), State> {
-        let mut found = BTreeMap::new();
-        for (key, change) in self.within((at + 1, u64::MAX)) {
-            let state = || (change.before.clone(), 0);
-            found.entry((&key.what, key.node)).or_insert_with(state);
-        }
-        for (key, _) in self.within((0, at + 1)) {
-            if let Some((_, since)) = found.get_mut(&(&key.what, key.node)) {
-                *since = key.at;
-            }
-        }
-        found
-    }
-}
+use super::History;
 
 impl History {
     /// The view as it was at this time, in seconds since 1970. `now`: the current one.
@@ -40,62 +17,78 @@ impl History {
     /// # Errors
     /// When the history begins.
     pub fn view_at(&self, now: &View, at: u64) -> Result<View, u64> {
-        let log = self.log();
-        if at < log.since || log.since == 0 {
-            return Err(log.since);
-        }
-        let states = log.states(at).into_iter().map(|((what, node), (body, since))| {
-            let index = index_of(now.index, if since == 0 { at } else { since });
-            (what.clone(), node, body, index)
-        });
-        let states: Vec<_> = states.collect();
-        drop(log);
+        let states = self.log().states_at(now, at)?;
         Ok(restore(now, states))
     }
+
+    /// All services in a span. `now`: the current view. Returns when the span really begins, if the
+    /// agent does not know all of it.
+    pub fn timeline(&self, now: &View, (from, to): Span) -> (u64, Vec<Row>) {
+        let (from, changes) = self.log().state_changes(from);
+        (from, rows(now, (from, to), &changes))
+    }
 }
 
-/// Gives everything in a view another state, with the index at which that has begun.
-pub(super) fn restore(now: &View, states: Vec<(What, NodeId, Option<Body>, u64)>) -> View {
-    let (mut view, mut records) = (now.clone(), Vec::new());
-    for (what, id, body, index) in states {
-        match what {
-            What::Node => {
-                let member = body.as_ref().and_then(|body| restored(body, index));
-                let offer = member.as_ref().filter(|m| m.external.is_none());
-                records.extend(server_service(id, offer).map(|change| (change, index)));
-                let is_host = member.as_ref().is_some_and(|m| m.external.is_some());
-                if is_host || now.hosts.get(id).is_some() {
-                    view.hosts.set(id, member);
-                } else {
-                    view.set_member(id, member);
-                }
-            }
-            What::Record(key) => records.push((RecordChange { owner: id, key, body }, index)),
-            What::Event(_) | What::Leader => {}
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use quorate_core::{
+        Label, Name, NodeId, Record,
+        catalog::{RecordChange, RecordKey},
+    };
+
+    use super::*;
+    use quorate_catalog::{
+        record::{CheckRecord, CheckStatus, ServiceRecord},
+        topics::Touched,
+        view::{Member, Status},
+    };
+
+    #[test]
+    fn each_change_of_health_is_a_step() {
+        let id = NodeId::from_bytes([1; 16]);
+        let record = Record::of_client(id, Name::new("a").unwrap(), ([127, 0, 0, 1], 1).into());
+        let member = Member::new(Arc::new(record), Status::Alive);
+        let mut view = View::new(1, id, Label::new("dc1").unwrap(), vec![member.clone()]);
+        let history = History::new(NodeId::from_bytes([1; 16]));
+        let web = ServiceRecord { name: "Web".into(), ..ServiceRecord::default() }.encode();
+        let check = |status| {
+            let service_id = "w".into();
+            CheckRecord { service_id, status, ..CheckRecord::default() }.encode().ok()
+        };
+        let (service, http) = (RecordKey::service("w").unwrap(), RecordKey::check("http").unwrap());
+        drop(history.at(Duration::from_secs(90), true));
+        for (at, key, body) in [
+            (100, &service, web.ok()),
+            (101, &http, check(CheckStatus::Passing)),
+            (110, &http, check(CheckStatus::Critical)),
+            (120, &http, check(CheckStatus::Warning)),
+            (130, &service, None),
+        ] {
+            let change = RecordChange { owner: id, key: key.clone(), body };
+            let mut changes = history.at(Duration::from_secs(at), true).unwrap();
+            changes.records(&view.services, std::slice::from_ref(&change));
+            drop(changes);
+            view.services.apply(vec![change], at, |_| None, &mut Touched::default());
         }
-    }
-    let (nodes, mut services) = (view.clone(), std::mem::take(&mut view.services));
-    let name = |id| nodes.by_id(id).map(|m| m.record.name.to_string());
-    // What appears anew has the time of its change.
-    let gone = records.iter().map(|(change, _)| RecordChange { body: None, ..change.clone() });
-    services.apply(gone.collect(), now.index, name, &mut Touched::default());
-    for (change, index) in records {
-        services.apply(vec![change], index, name, &mut Touched::default());
-    }
-    view.services = services;
-    view
-}
+        let shown = |from, to| {
+            let (from, rows) = history.timeline(&view, (from, to));
+            (from, rows.into_iter().map(|(name, steps)| format!("{name} {steps:?}")).collect())
+        };
+        let web = |steps: &str| vec![format!("web [{steps}]")];
+        let all = "(93, [0, 0, 0]), (100, [1, 0, 0]), (110, [0, 0, 1]), (120, [0, 1, 0]), \
+                   (130, [0, 0, 0])";
+        assert_eq!(shown(0, 1000), (93, web(all)));
+        assert_eq!(shown(105, 115), (105, web("(105, [1, 0, 0]), (110, [0, 0, 1])")));
 
-/// The node with this state.
-fn restored(body: &Body, index: u64) -> Option<Member> {
-    let NodeState { record, has_failed, host } = NodeState::decode(body)?;
-    let status = if has_failed { Status::Failed } else { Status::Alive };
-    Some(Member {
-        create_index: index,
-        modify_index: index,
-        check_index: index,
-        status_index: index,
-        external: host.map(Into::into),
-        ..Member::new(record.into(), status)
-    })
+        // A node that fails takes its services with it.
+        let failed = Member { status: Status::Failed, ..member.clone() };
+        let mut changes = history.at(Duration::from_secs(105), true).unwrap();
+        changes.node(id, Some(&member), Some(&failed));
+        drop(changes);
+        view.set_member(id, Some(failed));
+        let (_, rows) = history.timeline(&view, (102, 108));
+        assert_eq!(rows, [("web".to_owned(), vec![(102, [1, 0, 0]), (105, [0, 0, 1])])]);
+    }
 }

@@ -1,17 +1,33 @@
-//! Event filters: regular expressions on node names, services and their tags.
+//! User events and their filters: regular expressions on node names, services and their tags.
 //!
 //! Patterns arrive over the network. Their memory is limited, and matching takes linear time.
 
-use quorate_catalog::record::ServiceRecord;
-use quorate_core::UserEvent;
+use quorate_core::{EventId, UserEvent};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
-use super::FiredEvent;
+use crate::record::ServiceRecord;
 
 /// Largest size of a compiled pattern. It is small because the driver compiles patterns between
 /// two packets.
 const COMPILED_BYTES: usize = 64 << 10;
+
+/// A user event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FiredEvent {
+    /// The event's ID.
+    pub id: EventId,
+    /// The event's name.
+    pub name: String,
+    /// The payload.
+    pub payload: Vec<u8>,
+    /// The agents that should receive it.
+    pub filters: Filters,
+    /// The version of the event's format, currently 1.
+    pub version: u8,
+    /// The event's Lamport time.
+    pub time: u64,
+}
 
 /// Regular expressions that select agents. An empty one matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +97,7 @@ impl Filters {
     }
 
     /// Whether an event with these filters can be about a service.
-    pub(crate) fn may_mean(&self, service: &str) -> bool {
+    pub fn may_mean(&self, service: &str) -> bool {
         let pattern = compile("service", &self.service).ok().flatten();
         pattern.is_none_or(|pattern| pattern.is_match(service.as_bytes()))
     }
@@ -109,7 +125,7 @@ impl Filters {
 
 /// The content of an event on the network: its payload and filters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Wrapped {
+pub struct Wrapped {
     version: u8,
     node: String,
     service: String,
@@ -119,33 +135,39 @@ pub(crate) struct Wrapped {
 
 impl Wrapped {
     /// The current version of this format. Consul's events have the same number.
-    pub(crate) const VERSION: u8 = 1;
+    pub const VERSION: u8 = 1;
 
-    pub(crate) fn new(f: &Filters, payload: Vec<u8>) -> Self {
+    /// Combines filters and a payload.
+    pub fn new(f: &Filters, payload: Vec<u8>) -> Self {
         let (node, service, tag) = (f.node.clone(), f.service.clone(), f.tag.clone());
         Self { version: Self::VERSION, node, service, tag, payload }
     }
 
-    pub(crate) fn payload(&self) -> &[u8] {
+    /// What the sender has given.
+    pub fn payload(&self) -> &[u8] {
         &self.payload
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    /// The bytes for the network.
+    pub fn encode(&self) -> Vec<u8> {
         // Encoding strings and bytes cannot fail.
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    /// `None`: the bytes are damaged, or of another version.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         let all = postcard::take_from_bytes::<Self>(bytes).ok();
         all.filter(|(w, rest)| w.version == Self::VERSION && rest.is_empty()).map(|(w, _)| w)
     }
 
-    pub(crate) fn filters(&self) -> Filters {
+    /// For whom the event is.
+    pub fn filters(&self) -> Filters {
         let Self { node, service, tag, .. } = self.clone();
         Filters { node, service, tag }
     }
 
-    pub(crate) fn into_event(self, e: &UserEvent) -> FiredEvent {
+    /// The event that had this content.
+    pub fn into_event(self, e: &UserEvent) -> FiredEvent {
         let filters = self.filters();
         let (id, name, time) = (e.id, e.name.as_str().to_owned(), e.time);
         FiredEvent { id, name, payload: self.payload, filters, version: self.version, time }

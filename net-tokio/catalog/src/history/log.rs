@@ -6,12 +6,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::Hasher as _,
-    sync::Arc,
+    task::Waker,
 };
 
 use quorate_core::{EventId, NodeId, catalog::Body};
 use siphasher::sip::SipHasher13;
-use tokio::sync::Notify;
 
 use super::{Change, Key, NodeState, What};
 
@@ -20,13 +19,13 @@ const MAX_BYTES: usize = 15 << 20;
 /// Bytes that a change takes besides its content.
 const OVERHEAD: usize = 400;
 /// Changes are compared in steps of so many seconds.
-pub(crate) const STEP: u64 = 10;
+pub const STEP: u64 = 10;
 
 /// A check that fails within so many seconds around the return of its node fails because of that.
 const RETURN: u64 = 60;
 
 /// Times from the first to before the second one, in seconds since 1970.
-pub(crate) type Span = (u64, u64);
+pub type Span = (u64, u64);
 
 /// The first possible change at some time.
 fn first(at: u64) -> Key {
@@ -47,17 +46,17 @@ pub struct Log {
     /// Whether old changes were removed to make room.
     is_full: bool,
     /// Who leads the store.
-    pub(super) leader: Option<Body>,
+    pub leader: Option<Body>,
     /// When this agent knew what there is.
     pub ready: Option<u64>,
     /// The time before that of which an earlier run knows nothing.
-    pub(super) gap: Option<u64>,
+    pub gap: Option<u64>,
     /// Whether there is a file for the changes.
-    pub(super) is_saved: bool,
+    pub is_saved: bool,
     /// What the file lacks. `None`: removed.
-    pub(super) news: Vec<(Key, Option<Change>)>,
-    /// Is told when the file lacks something.
-    pub(super) has_news: Arc<Notify>,
+    pub news: Vec<(Key, Option<Change>)>,
+    /// Is woken when the file lacks something.
+    pub saver: Option<Waker>,
 }
 
 fn hash(key: &Key, change: &Change) -> u64 {
@@ -106,7 +105,7 @@ impl Log {
     }
 
     /// The second since 1970 at which a node has failed that has not come back. 0: it is unknown.
-    pub(crate) fn failed_since(&self, node: NodeId) -> u64 {
+    pub fn failed_since(&self, node: NodeId) -> u64 {
         let has_failed = |body: &Option<Body>| {
             body.as_ref().and_then(NodeState::decode).is_some_and(|state| state.has_failed)
         };
@@ -139,7 +138,7 @@ impl Log {
     }
 
     /// Adds or replaces a change.
-    pub(super) fn put(&mut self, key: Key, change: Change) {
+    pub fn put(&mut self, key: Key, change: Change) {
         self.take(&key);
         self.note(&key, Some(&change));
         let sum = self.sums.entry(key.at / STEP).or_default();
@@ -161,7 +160,8 @@ impl Log {
         self.bytes -= size(&change);
     }
 
-    pub(super) fn remove(&mut self, key: &Key) {
+    /// Removes a change.
+    pub fn remove(&mut self, key: &Key) {
         self.take(key);
         self.note(key, None);
     }
@@ -169,7 +169,7 @@ impl Log {
     fn note(&mut self, key: &Key, change: Option<&Change>) {
         if self.is_saved {
             self.news.push((key.clone(), change.cloned()));
-            self.has_news.notify_one();
+            self.saver.iter().for_each(Waker::wake_by_ref);
         }
     }
 
@@ -204,13 +204,13 @@ impl Log {
     }
 
     /// The time of which this agent knows nothing, because it was not running.
-    pub(crate) fn gap(&self) -> Span {
+    pub fn gap(&self) -> Span {
         self.gap.zip(self.ready).unwrap_or_default()
     }
 
     /// Replaces the changes in a span, apart from those that `keeps` chooses. `since`: from when on
     /// nothing is missing in the new ones.
-    pub(crate) fn adopt(
+    pub fn adopt(
         &mut self,
         span: Span,
         since: u64,
@@ -236,11 +236,12 @@ impl Log {
     }
 
     /// All changes, to save them.
-    pub(super) fn all(&self) -> impl Iterator<Item = (&Key, &Change)> {
+    pub fn all(&self) -> impl Iterator<Item = (&Key, &Change)> {
         self.changes.iter()
     }
 
-    pub(super) const fn bytes(&self) -> usize {
+    /// The approximate size in memory.
+    pub const fn bytes(&self) -> usize {
         self.bytes
     }
 }
@@ -251,7 +252,7 @@ mod tests {
     use quorate_core::{Record, catalog::RecordKey};
 
     use super::*;
-    use crate::catalog::history::encode;
+    use crate::history::encode;
 
     fn key(at: u64, id: u8) -> Key {
         let what = What::Record(RecordKey::check(&id.to_string()).unwrap());
