@@ -1,40 +1,23 @@
 //! What a proxy knows from its agent. While the agent does not answer, the last state counts.
 
-use std::{
-    collections::BTreeMap,
-    ops::ControlFlow,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use hyper::Method;
 use net_tokio::proxy::{
-    Caller, Proxy, Targets,
+    Proxy,
     changes::{HEARTBEAT, Line, apply},
-    plan::{Count, Destination},
+    destinations::Subscribe,
+    plan::Count,
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::{
-    task::AbortHandle,
-    time::{Instant, sleep},
-};
+use tokio::time::sleep;
 
 use super::purpose::SOON;
 use crate::{client::http::Client, text::escape};
 
 /// Time until an agent that has not answered is asked again.
 const AGAIN: Duration = Duration::from_millis(200);
-/// Time for which the instances of a service are followed after its last connection. While the
-/// agent is down, only these services can be reached.
-const KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Most known destinations. A new one takes the place of the one that was unused the longest.
-const MAX_DESTINATIONS: usize = 2000;
-/// Most virtual addresses of one caller for which the agent has named no service. Each counts for
-/// [`SOON`], so a scan of the range stops nobody else.
-const MAX_UNKNOWN_PER_CALLER: usize = 64;
-/// The same for all programs of one service, or of the host. One user can have many IDs.
-const MAX_UNKNOWN_PER_SERVICE: usize = 1024;
 
 /// Calls `each` with the state at a path, and again after each change, or with the reason why it is
 /// not known. Never returns.
@@ -100,78 +83,14 @@ pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Cou
     }
 }
 
-struct Followed {
-    targets: Arc<Targets>,
-    task: AbortHandle,
-    used: Instant,
-    /// Who has connected to this virtual address first.
-    caller: Option<Caller>,
-}
-
-impl Drop for Followed {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-/// The instances of all that programs want to reach.
-pub(super) struct Destinations {
-    client: Arc<Client>,
-    proxy: Arc<Proxy>,
-    all: Mutex<BTreeMap<Destination, Followed>>,
-}
-
-impl Destinations {
-    pub(super) fn new(client: Arc<Client>, proxy: Arc<Proxy>) -> Self {
-        Self { client, proxy, all: Mutex::default() }
-    }
-
-    fn all(&self) -> MutexGuard<'_, BTreeMap<Destination, Followed>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The instances of a destination. They are followed from now on.
-    pub(super) fn get(&self, to: &Destination) -> Arc<Targets> {
-        self.follow(to, None)
-    }
-
-    /// The same for a virtual address, which may belong to no service.
-    ///
-    /// # Errors
-    /// The caller has tried too many of those.
-    pub(super) fn get_for(&self, to: &Destination, who: &Caller) -> Result<Arc<Targets>, String> {
-        let all = self.all();
-        if !all.contains_key(to) {
-            let unknown = all.values().filter(|one| !one.targets.is_known());
-            let callers = unknown.filter_map(|one| one.caller.as_ref());
-            let same: Vec<_> = callers.filter(|other| other.name == who.name).collect();
-            let own = same.iter().filter(|other| other.about == who.about).count();
-            if own >= MAX_UNKNOWN_PER_CALLER || same.len() >= MAX_UNKNOWN_PER_SERVICE {
-                return Err(format!(
-                    "{} it has tried too many virtual addresses without a service (new ones work \
-                     again in {} seconds)",
-                    who.about,
-                    SOON.as_secs()
-                ));
-            }
-        }
-        drop(all);
-        Ok(self.follow(to, Some(who)))
-    }
-
-    fn follow(&self, to: &Destination, caller: Option<&Caller>) -> Arc<Targets> {
-        let mut all = self.all();
-        if let Some(known) = all.get_mut(to) {
-            known.used = Instant::now();
-            return Arc::clone(&known.targets);
-        }
-        let targets = Arc::new(Targets::new(to.name.clone()));
+/// Follows the instances of destinations at the agent.
+pub(super) fn subscriber(client: Arc<Client>, proxy: Arc<Proxy>) -> Subscribe {
+    Box::new(move |to, own| {
         let kind = if to.is_query { "&prepared" } else { "" };
         let (name, datacenter) = (escape(&to.name), escape(&to.datacenter));
         let path = format!("/v1/quorate/proxy/reach/{name}?in={datacenter}{kind}");
         let what = format!("the instances of {}", to.name);
-        let (client, proxy, own) =
-            (Arc::clone(&self.client), Arc::clone(&self.proxy), Arc::downgrade(&targets));
+        let (client, proxy) = (Arc::clone(&client), Arc::clone(&proxy));
         let task = tokio::spawn(async move {
             let each = |reach: Result<_, &str>| match (own.upgrade(), reach) {
                 (Some(targets), Ok(reach)) => proxy.set_reach(&targets, reach),
@@ -180,101 +99,6 @@ impl Destinations {
             };
             follow(&client, ((&Method::GET, &path), &what), each).await;
         });
-        let (task, used) = (task.abort_handle(), Instant::now());
-        let caller = caller.cloned();
-        all.insert(to.clone(), Followed { targets: Arc::clone(&targets), task, used, caller });
-        targets
-    }
-
-    /// Those that are known.
-    pub(super) fn known(&self) -> Vec<Destination> {
-        self.all()
-            .iter()
-            .filter(|(_, one)| one.targets.is_known())
-            .map(|(to, _)| to.clone())
-            .collect()
-    }
-
-    /// Forgets those that nobody uses.
-    pub(super) fn tidy(&self) {
-        let mut all = self.all();
-        let is_used = |one: &Followed| Arc::strong_count(&one.targets) > 1;
-        all.retain(|_, one| {
-            if is_used(one) {
-                one.used = Instant::now();
-            }
-            one.used.elapsed() < if one.targets.is_known() { KEPT } else { SOON }
-        });
-        let known = all.iter().filter(|(_, one)| one.targets.is_known());
-        let Some(excess @ 1..) = known.clone().count().checked_sub(MAX_DESTINATIONS) else {
-            return;
-        };
-        let idle = known.filter(|(_, one)| !is_used(one));
-        let mut idle: Vec<_> = idle.map(|(to, one)| (one.used, to.clone())).collect();
-        idle.sort();
-        idle.iter().take(excess).for_each(|(_, to)| drop(all.remove(to)));
-        self.proxy.warn(format!(
-            "more than {MAX_DESTINATIONS} destinations: the longest unused ones cannot be reached \
-             while the agent is down"
-        ));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use net_tokio::proxy::plan::Reach;
-
-    use super::*;
-    use crate::client::addr::Endpoint;
-
-    /// The tests never wait, so no task gets to ask an agent.
-    fn destinations() -> Destinations {
-        let client = Client::new(Endpoint::Unix("".into()), Vec::new());
-        Destinations::new(Arc::new(client), Arc::new(Proxy::new(false)))
-    }
-
-    fn to(n: usize) -> Destination {
-        Destination { name: n.to_string(), ..Destination::default() }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn above_2000_destinations_the_longest_unused_one_goes_with_a_warning() {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let lines = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
-        let _log = tracing::subscriber::set_default(lines);
-        let is_told =
-            || std::fs::read_to_string(&log).unwrap().contains("more than 2000 destinations");
-        let all = destinations();
-        let add = |n| all.proxy.set_reach(&all.get(&to(n)), Reach::default());
-        (0..2000).for_each(add);
-        let _in_use = all.get(&to(7));
-        for (n, seconds) in [(7, 3), (8, 2), (9, 1)] {
-            all.all().get_mut(&to(n)).unwrap().used -= Duration::from_secs(seconds);
-        }
-        all.tidy();
-        assert_eq!((all.known().len(), is_told()), (2000, false));
-        add(2000);
-        all.tidy();
-        assert_eq!((all.known().len(), is_told()), (2000, true));
-        assert!(!all.known().contains(&to(8)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_caller_may_try_64_unknown_addresses_and_a_service_1024() {
-        let all = destinations();
-        let ask = |n: usize, name: &str, user: usize| {
-            let who =
-                Caller { name: name.into(), about: format!("user {user}"), candidates: Vec::new() };
-            all.get_for(&to(n), &who).map(drop)
-        };
-        assert!((0..64).all(|n| ask(n, "web", 0).is_ok()));
-        assert!(ask(64, "web", 0).unwrap_err().contains("too many virtual addresses"));
-        assert!((64..1024).all(|n| ask(n, "web", n / 64).is_ok()));
-        assert!(ask(1024, "web", 99).is_err());
-        assert!(ask(0, "web", 99).is_ok(), "it is no new address");
-        assert!(ask(2000, "db", 0).is_ok(), "it is another service");
-        all.all().values_mut().for_each(|one| one.used -= SOON);
-        all.tidy();
-        assert!(ask(1024, "web", 0).is_ok());
-    }
+        task.abort_handle()
+    })
 }

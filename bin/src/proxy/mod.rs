@@ -5,8 +5,6 @@
 //! thread talks to the agent and accepts connections. The others carry them.
 //!
 //! - `run` starts a proxy, and replaces it by a new program.
-//! - `listeners` has the ports, and `listener` is one of them.
-//! - `handover` passes them to a new process.
 //! - `feed` brings certificates, rules and instances from the agent.
 //! - `envoy` reads the arguments and the file of Envoy.
 //! - `purpose` says what a proxy is for.
@@ -14,16 +12,12 @@
 #[expect(clippy::disallowed_methods, reason = "starts real processes")]
 mod envoy;
 mod feed;
-#[expect(clippy::disallowed_methods, reason = "starts real processes")]
-mod handover;
-mod listener;
-mod listeners;
 mod purpose;
 mod run;
 
 use std::{path::Path, process::ExitCode};
 
-use net_tokio::proxy::kernel;
+use net_tokio::proxy::{handover::Start, kernel};
 use quorate_host::process;
 
 use crate::{
@@ -32,7 +26,6 @@ use crate::{
     client::{http::Client, options},
     output,
 };
-use handover::Start;
 use purpose::Options;
 
 /// Runs a proxy until it gets a signal.

@@ -13,7 +13,11 @@ use std::{
 
 use hyper::Method;
 use net_tokio::proxy::{
-    Callers, Proxy, kernel,
+    Callers, Proxy,
+    destinations::Destinations,
+    handover::{self, Legacy, Start},
+    kernel,
+    listeners::{Listeners, Role, Shared, wanted},
     plan::{Address, Destination, Setup},
 };
 use quorate_host::process::{Signal, Signals};
@@ -26,9 +30,7 @@ use tokio::{
 };
 
 use super::{
-    feed::{self, Destinations},
-    handover::{self, Legacy, Start},
-    listeners::{Listeners, Role, Shared, wanted},
+    feed,
     purpose::{Options, Purpose, SOON},
 };
 use crate::agent::{files::raise_limit, run::watch_stdin, systemd::notify};
@@ -77,7 +79,8 @@ async fn serve(
     let (mut listeners, mut callers) = (Listeners::default(), Callers::default());
     callers.containers.clone_from(&options.containers);
     callers.port_owners = Arc::clone(proxy.port_owners());
-    let destinations = Destinations::new(Arc::clone(&client), Arc::clone(&proxy));
+    let subscribe = feed::subscriber(Arc::clone(&client), Arc::clone(&proxy));
+    let destinations = Destinations::new(subscribe, Arc::clone(&proxy));
     let mut old = None;
     if let Start::Heir(legacy, sockets, line) = start {
         legacy

@@ -3,6 +3,9 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - [`listeners`] has the ports, and [`handover`] passes them to a new process.
+//! - `listener` is one of them.
+//! - [`destinations`] has the services that programs connect to.
 //! - `incoming` accepts connections of other services, and `outgoing` those of the own programs.
 //! - `revocation` stops connections that the token of the proxy does not cover.
 //! - `state` has the latest certificates and rules.
@@ -22,7 +25,7 @@
 //! - [`kernel`] gives one socket all connections to virtual addresses.
 //! - [`plan`] has what an agent tells a proxy, and [`changes`] how.
 //!
-//! Nothing here listens, or talks to an agent. The program `quorate` does both.
+//! Nothing here talks to an agent. The program `quorate` does that.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 #[expect(clippy::disallowed_methods, reason = "only for sockets that netlink has named")]
@@ -32,12 +35,17 @@ mod balance;
 mod callers;
 pub mod changes;
 mod delivery;
+pub mod destinations;
+#[expect(clippy::disallowed_methods, reason = "starts real processes")]
+pub mod handover;
 mod handshake;
 mod identity;
 mod incoming;
 #[expect(clippy::disallowed_methods, reason = "needs netlink, which a simulated host refuses")]
 pub mod kernel;
 mod ledger;
+mod listener;
+pub mod listeners;
 mod outgoing;
 mod pipe;
 pub mod plan;

@@ -21,16 +21,18 @@ use std::{
     process::Command,
 };
 
-use net_tokio::proxy::{
-    Holders, PortOwner,
-    plan::{Address, Destination},
-};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::{
+    callers::Holders,
+    plan::{Address, Destination},
+    port_owners::PortOwner,
+};
 
 /// Says which of the two new processes this is.
 const STEP: &str = "QUORATE_PROXY_STEP";
@@ -39,19 +41,21 @@ const ROOM: usize = rustix::cmsg_space!(ScmRights(1));
 /// What a new process has to know.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Legacy {
+pub struct Legacy {
     /// Those of the sockets that follow.
-    pub(super) addresses: Vec<Address>,
+    pub addresses: Vec<Address>,
     /// What programs have connected to.
-    pub(super) destinations: Vec<Destination>,
-    pub(super) holders: Holders,
+    pub destinations: Vec<Destination>,
+    /// The units that held the ports of instances.
+    pub holders: Holders,
     /// Whether a proxy has prepared the host for virtual addresses, and has to take that back.
-    pub(super) has_prepared: bool,
-    pub(super) port_owners: BTreeMap<String, PortOwner>,
+    pub has_prepared: bool,
+    /// The first owner of each port.
+    pub port_owners: BTreeMap<String, PortOwner>,
 }
 
 /// How this process was started.
-pub(super) enum Start {
+pub enum Start {
     /// By an operator.
     Fresh,
     /// Only to start the new proxy, which it has done.
@@ -71,7 +75,7 @@ fn again(program: &Path, step: &str) -> Command {
 ///
 /// # Errors
 /// The old process is gone.
-pub(super) fn start(program: &Path) -> io::Result<Start> {
+pub fn start(program: &Path) -> io::Result<Start> {
     match env::var(STEP).as_deref() {
         Ok("first") => return again(program, "second").spawn().map(|_| Start::Done),
         Ok("second") => {}
@@ -98,7 +102,7 @@ pub(super) fn start(program: &Path) -> io::Result<Start> {
 }
 
 /// Lets the runtime drive the line between the two processes.
-pub(super) fn drive(line: UnixStream) -> io::Result<tokio::net::UnixStream> {
+pub fn drive(line: UnixStream) -> io::Result<tokio::net::UnixStream> {
     line.set_nonblocking(true)?;
     tokio::net::UnixStream::from_std(line)
 }
@@ -107,7 +111,7 @@ pub(super) fn drive(line: UnixStream) -> io::Result<tokio::net::UnixStream> {
 ///
 /// # Errors
 /// The old process is gone, or has started yet another one.
-pub(super) async fn take_over(old: &mut tokio::net::UnixStream) -> io::Result<()> {
+pub async fn take_over(old: &mut tokio::net::UnixStream) -> io::Result<()> {
     old.write_u32(std::process::id()).await?;
     old.read_u8().await.map(drop)
 }
@@ -117,11 +121,7 @@ pub(super) async fn take_over(old: &mut tokio::net::UnixStream) -> io::Result<()
 ///
 /// # Errors
 /// It cannot be started, or has exited.
-pub(super) async fn pass_on(
-    program: Box<Path>,
-    legacy: Legacy,
-    sockets: Vec<OwnedFd>,
-) -> io::Result<u32> {
+pub async fn pass_on(program: Box<Path>, legacy: Legacy, sockets: Vec<OwnedFd>) -> io::Result<u32> {
     let send = move || {
         let (mut line, other) = UnixStream::pair()?;
         again(&program, "first").stdin(OwnedFd::from(other)).status()?;

@@ -9,7 +9,6 @@ use std::{
     },
 };
 
-use net_tokio::proxy::{Stream, prepare, watch};
 use quorate_host::{
     fs,
     net::{TcpListener, TcpStream, lookup_host_blocking, unix},
@@ -17,6 +16,8 @@ use quorate_host::{
 };
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{Interest, unix::AsyncFd};
+
+use super::socket::{Stream, prepare, watch};
 
 /// The system may allow fewer connections to wait.
 const BACKLOG: i32 = 4096;

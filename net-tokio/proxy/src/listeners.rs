@@ -12,11 +12,6 @@ use std::{
     time::Duration,
 };
 
-use net_tokio::proxy::{
-    Caller, Callers, Proxy, Socket as _, Stream, System, Targets, kernel,
-    plan::{Address, Destination, PATIENCE_MS, Setup, Upstream, join},
-    watch,
-};
 use quorate_host::thread;
 use tokio::{
     runtime::Handle,
@@ -25,8 +20,14 @@ use tokio::{
 };
 
 use super::{
-    feed::Destinations,
+    callers::{Caller, Callers},
+    destinations::Destinations,
+    kernel,
     listener::{Accepted, Listener},
+    plan::{Address, Destination, PATIENCE_MS, Setup, Upstream, join},
+    socket::{Socket as _, Stream, System, watch},
+    state::Proxy,
+    targets::Targets,
 };
 
 /// Time after an error of the system, such as too many open files.
@@ -38,7 +39,7 @@ const VIRTUAL: &str = "virtual";
 
 /// What the connections to a socket are.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub enum Role {
     /// From other services, to the registration with this ID, or to any service of the host.
     Incoming(Option<Arc<str>>),
     /// From the programs of a service.
@@ -48,10 +49,13 @@ pub(super) enum Role {
 }
 
 /// What all listeners share.
-pub(super) struct Shared {
-    pub(super) proxy: Arc<Proxy>,
-    pub(super) destinations: Destinations,
-    pub(super) callers: Mutex<Callers>,
+pub struct Shared {
+    /// Carries the connections.
+    pub proxy: Arc<Proxy>,
+    /// Where outgoing connections go.
+    pub destinations: Destinations,
+    /// Identifies the programs that connect to virtual addresses.
+    pub callers: Mutex<Callers>,
     /// The threads for connections. Each has an event loop of its own, so they never wait for each
     /// other.
     threads: Vec<Handle>,
@@ -60,7 +64,7 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Starts so many threads.
-    pub(super) fn new(
+    pub fn new(
         proxy: Arc<Proxy>,
         destinations: Destinations,
         callers: Callers,
@@ -171,11 +175,7 @@ impl Shared {
 }
 
 /// The listeners that a setup needs. `host`: where the proxy of a host listens.
-pub(super) fn wanted(
-    setup: &Setup,
-    host: Option<&Address>,
-    is_virtual: bool,
-) -> BTreeMap<Address, Role> {
+pub fn wanted(setup: &Setup, host: Option<&Address>, is_virtual: bool) -> BTreeMap<Address, Role> {
     let mut all = BTreeMap::new();
     for (id, sidecar) in &setup.sidecars {
         let incoming = Role::Incoming(Some(id.as_str().into()));
@@ -215,33 +215,33 @@ impl Drop for Open {
 
 /// See the module documentation.
 #[derive(Default)]
-pub(super) struct Listeners {
+pub struct Listeners {
     open: BTreeMap<Address, Open>,
     /// Why an address cannot be used, as the log has it.
     problems: BTreeMap<Address, String>,
     /// Whether a proxy has prepared the host for virtual addresses.
-    pub(super) has_prepared: bool,
+    pub has_prepared: bool,
     /// When this process last checked the range of virtual addresses.
     range_checked: Option<Instant>,
 }
 
 impl Listeners {
     /// Adds a socket that listens.
-    pub(super) fn add(&mut self, address: Address, socket: OwnedFd) -> io::Result<()> {
+    pub fn add(&mut self, address: Address, socket: OwnedFd) -> io::Result<()> {
         let socket = Arc::new(Listener::Os(watch(socket)?));
         self.open.insert(address, Open { socket, task: None });
         Ok(())
     }
 
     /// The sockets with their addresses, for another process.
-    pub(super) fn copies(&self) -> io::Result<(Vec<Address>, Vec<OwnedFd>)> {
+    pub fn copies(&self) -> io::Result<(Vec<Address>, Vec<OwnedFd>)> {
         let copy =
             |(address, open): (&Address, &Open)| Ok((address.clone(), open.socket.duplicate()?));
         self.open.iter().map(copy).collect()
     }
 
     /// Opens and closes sockets. Call it again and again: an address may be taken for a while.
-    pub(super) fn set(&mut self, wanted: &BTreeMap<Address, Role>, shared: &Arc<Shared>) {
+    pub fn set(&mut self, wanted: &BTreeMap<Address, Role>, shared: &Arc<Shared>) {
         self.open.retain(|address, _| wanted.contains_key(address));
         self.problems.retain(|address, _| wanted.contains_key(address));
         for (address, role) in wanted {
