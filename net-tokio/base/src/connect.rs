@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, error::Error, io, net::SocketAddr, pin::Pin, time::Duration};
 
-use quorate_catalog::url::host_and_port;
+use quorate_catalog::url::{UrlError, host_and_port};
 use quorate_host::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::rustls;
@@ -134,6 +134,39 @@ where
     })
 }
 
+/// A step has not ended within its [`Limit`].
+#[derive(Debug, thiserror::Error)]
+#[error("{missing} within {time:?}")]
+pub struct TimedOut {
+    missing: &'static str,
+    time: Duration,
+}
+
+/// Why `host:port` has no address, in Consul's words.
+#[derive(Debug, thiserror::Error)]
+pub enum ResolveError {
+    /// It cannot be parsed.
+    #[error(transparent)]
+    Syntax(#[from] UrlError),
+    /// The lookup of this host has failed.
+    #[error("{}", no_host(.0, .1))]
+    Lookup(String, io::Error),
+}
+
+/// Why there is no connection to a target, in Consul's words. Each variant begins with the target.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    /// It has no address.
+    #[error("dial tcp {0}: {1}")]
+    Resolve(String, ResolveError),
+    /// It has not answered in time.
+    #[error("dial tcp {0}: i/o timeout")]
+    Timeout(String),
+    /// It has refused the connection, or is unreachable.
+    #[error("dial tcp {}: connect: {}", .0, words(.1, ToString::to_string))]
+    Connect(String, io::Error),
+}
+
 /// The time for something with several steps.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
@@ -150,9 +183,13 @@ impl Limit {
     }
 
     /// Waits for a step. `missing`: what there is not in time.
-    pub async fn wait<T>(self, missing: &str, work: impl Future<Output = T>) -> Result<T, String> {
+    pub async fn wait<T>(
+        self,
+        missing: &'static str,
+        work: impl Future<Output = T>,
+    ) -> Result<T, TimedOut> {
         let done = timeout_at(self.end, work).await;
-        done.map_err(|_| format!("{missing} within {:?}", self.time))
+        done.map_err(|_| TimedOut { missing, time: self.time })
     }
 }
 
@@ -160,24 +197,20 @@ impl Limit {
 ///
 /// # Errors
 /// Why there is no connection, in Consul's words.
-pub async fn dial(target: &str, limit: Limit) -> Result<TcpStream, String> {
-    let connected = async {
-        let (host, port) = host_and_port(target)?;
-        open(host, port, limit.end).await.map_err(|e| match e {
-            ConnectError::Lookup { host, cause } => no_host(&host, &cause),
-            ConnectError::Address { cause, .. } if is_late(&cause) => "i/o timeout".into(),
-            ConnectError::Address { cause, .. } => {
-                format!("connect: {}", words(&cause, ToString::to_string))
-            }
-        })
-    };
-    connected.await.map_err(|e| format!("dial tcp {target}: {e}"))
+pub async fn dial(target: &str, limit: Limit) -> Result<TcpStream, DialError> {
+    let unresolved = |e| DialError::Resolve(target.to_owned(), e);
+    let (host, port) = host_and_port(target).map_err(|e| unresolved(ResolveError::Syntax(e)))?;
+    open(host, port, limit.end).await.map_err(|e| match e {
+        ConnectError::Lookup { host, cause } => unresolved(ResolveError::Lookup(host, cause)),
+        ConnectError::Address { cause, .. } if is_late(&cause) => DialError::Timeout(target.into()),
+        ConnectError::Address { cause, .. } => DialError::Connect(target.into(), cause),
+    })
 }
 
 /// The addresses of `host:port`. Without a host, it is this one.
-pub async fn resolve(target: &str, limit: Limit) -> Result<Vec<SocketAddr>, String> {
+pub async fn resolve(target: &str, limit: Limit) -> Result<Vec<SocketAddr>, ResolveError> {
     let (host, port) = host_and_port(target)?;
-    lookup(host, port, limit.end).await.map_err(|e| no_host(host, &e))
+    lookup(host, port, limit.end).await.map_err(|e| ResolveError::Lookup(host.to_owned(), e))
 }
 
 fn is_late(e: &io::Error) -> bool {

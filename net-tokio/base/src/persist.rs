@@ -47,7 +47,7 @@ pub use catalog::{CATALOG, load_catalog};
 pub use format::SlotFault;
 pub use keyring::{KEYRING, KeyringFault};
 pub use retry::write_until_saved;
-pub use sealed::{read_sealed, write_sealed};
+pub use sealed::{SealedError, read_sealed, write_sealed};
 pub use writer::Writer;
 
 /// Generations added when a slot could not be read.

@@ -1,10 +1,11 @@
 //! HTTP requests to other systems: for checks, watches and logins.
 //!
 //! - `proxy` knows which of them go through a proxy.
-//! - `url` reads URLs.
+//! - `error` says why one has no answer.
 //! - `after` is a connection that reads nothing before it has written.
 
 mod after;
+mod error;
 mod proxy;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,8 @@ use crate::{
     task::Task,
     transport::Duplex,
 };
+
+pub use error::SendError;
 
 /// Number of redirects that are followed, as in Go.
 const REDIRECTS: usize = 10;
@@ -111,7 +114,7 @@ pub trait Secure: Sync {
 /// Becomes the answer to a request. The type of the future is hidden, because the compiler limits
 /// how deeply types are nested.
 type Sending<'a> =
-    Pin<Box<dyn Future<Output = Result<(Response<Incoming>, Task), String>> + Send + 'a>>;
+    Pin<Box<dyn Future<Output = Result<(Response<Incoming>, Task), SendError>> + Send + 'a>>;
 
 /// Sends a request, and follows redirects. The body arrives while the task runs.
 ///
@@ -130,7 +133,7 @@ async fn send_through(
     outgoing: Outgoing<'_>,
     tls: &impl Secure,
     limit: Limit,
-) -> Result<(Response<Incoming>, Task), String> {
+) -> Result<(Response<Incoming>, Task), SendError> {
     let Outgoing { url, mut method, mut headers, mut body, disable_redirects, is_confined } =
         outgoing;
     let mut at = url::parse(url)?;
@@ -157,7 +160,7 @@ async fn send_through(
             body.clear();
         }
     }
-    Err(format!("stopped after {REDIRECTS} redirects"))
+    Err(SendError::TooManyRedirects(REDIRECTS))
 }
 
 /// Sends a request on a connection, and waits for the head of the answer.
@@ -200,7 +203,7 @@ fn request(
     method: &str,
     headers: &[(String, Vec<String>)],
     body: &Bytes,
-) -> Result<Request<Full<Bytes>>, String> {
+) -> Result<Request<Full<Bytes>>, SendError> {
     let given = |name: &str| headers.iter().find(|(given, _)| given.eq_ignore_ascii_case(name));
     let path = url.path_and_query().map_or("/", |p| p.as_str());
     // The query can follow the host directly.
@@ -241,11 +244,11 @@ fn request(
             request = request.header(name, value);
         }
     }
-    request.body(Full::from(body.clone())).map_err(|e| format!("invalid request: {e}"))
+    request.body(Full::from(body.clone())).map_err(SendError::Request)
 }
 
 /// The URL to which a response redirects.
-pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri, String>> {
+pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri, SendError>> {
     if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
         return None;
     }
@@ -261,20 +264,19 @@ pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri,
             format!("{scheme}://{authority}{directory}/{to}")
         }
     };
-    Some(url::parse(&whole).map_err(|e| format!("redirected to {whole}: {e}")))
+    Some(url::parse(&whole).map_err(|e| SendError::Redirect(whole, e)))
 }
 
 /// Why there is no answer.
-fn reason(e: &hyper::Error, is_tls: bool, tls: &impl Secure) -> String {
+fn reason(e: &hyper::Error, is_tls: bool, tls: &impl Secure) -> SendError {
     if e.is_parse_too_large() {
-        return format!("the answer has more than {HEADERS} headers, or they are too long");
+        return SendError::TooManyHeaders(HEADERS);
     }
     if e.is_parse() && !is_tls {
-        return "the answer is not HTTP; if the server expects TLS, use https://".into();
+        return SendError::NotHttp;
     }
     if e.is_incomplete_message() || is_closed(e) {
-        let hint = if is_tls { "" } else { "; if it expects TLS, use https://" };
-        return format!("the server closed the connection without an answer{hint}");
+        return if is_tls { SendError::Closed } else { SendError::ClosedPlain };
     }
-    words(e, |e| tls.words(e))
+    SendError::Transport(words(e, |e| tls.words(e)))
 }

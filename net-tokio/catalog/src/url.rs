@@ -4,8 +4,25 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{Uri, header::HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-/// What is wrong with a URL such as `localhost:80/health`.
-const NO_SCHEME: &str = "the URL must begin with http:// or https://";
+/// What is wrong with a URL, or with `host:port`.
+#[derive(Debug, thiserror::Error)]
+pub enum UrlError {
+    /// It is like `localhost:80/health`, or has another scheme.
+    #[error("the URL must begin with http:// or https://")]
+    NoScheme,
+    /// It cannot be parsed.
+    #[error("invalid URL: {0}")]
+    Syntax(#[from] http::uri::InvalidUri),
+    /// The host is missing.
+    #[error("the URL has no host")]
+    NoHost,
+    /// The port is missing.
+    #[error("missing port in address")]
+    NoPort,
+    /// This port is not a number up to 65535.
+    #[error("invalid port {0:?}")]
+    Port(String),
+}
 
 /// Characters that must not be in a URL. Other programs take them as they are.
 const ODD: &AsciiSet = &CONTROLS
@@ -21,11 +38,11 @@ const ODD: &AsciiSet = &CONTROLS
     .add(b'}');
 
 /// Reads the URL of a request.
-pub fn parse(url: &str) -> Result<Uri, String> {
+pub fn parse(url: &str) -> Result<Uri, UrlError> {
     if !url.contains("://") {
-        return Err(NO_SCHEME.into());
+        return Err(UrlError::NoScheme);
     }
-    utf8_percent_encode(url, ODD).to_string().parse().map_err(|e| format!("invalid URL: {e}"))
+    utf8_percent_encode(url, ODD).to_string().parse().map_err(UrlError::Syntax)
 }
 
 /// Where a URL leads.
@@ -41,17 +58,17 @@ pub struct Target {
 
 impl Target {
     /// That of an `http` or `https` URL.
-    pub fn of(url: &Uri) -> Result<Self, String> {
+    pub fn of(url: &Uri) -> Result<Self, UrlError> {
         match url.scheme_str().map(str::to_ascii_lowercase).as_deref() {
             Some("http") => Self::with_port(url, "80", false),
             Some("https") => Self::with_port(url, "443", true),
-            _ => Err(NO_SCHEME.into()),
+            _ => Err(UrlError::NoScheme),
         }
     }
 
     /// `default`: the port if the URL has none.
-    pub fn with_port(url: &Uri, default: &str, is_tls: bool) -> Result<Self, String> {
-        let host = url.host().ok_or("the URL has no host")?.to_owned();
+    pub fn with_port(url: &Uri, default: &str, is_tls: bool) -> Result<Self, UrlError> {
+        let host = url.host().ok_or(UrlError::NoHost)?.to_owned();
         // The library has no port if the number is too large.
         let port =
             match authority(url).strip_prefix(&*host).map_or("", |rest| rest.trim_matches(':')) {
@@ -94,13 +111,13 @@ pub fn basic(url: &Uri) -> Option<HeaderValue> {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn check_url(url: &str) -> Result<(), String> {
+pub fn check_url(url: &str) -> Result<(), UrlError> {
     Target::of(&parse(url)?).map(drop)
 }
 
 /// Splits `host:port`. Without a host, it is this one.
-pub fn host_and_port(target: &str) -> Result<(&str, u16), String> {
-    let (host, port) = target.rsplit_once(':').ok_or("missing port in address")?;
-    let port = port.parse().map_err(|_| format!("invalid port {port:?}"))?;
+pub fn host_and_port(target: &str) -> Result<(&str, u16), UrlError> {
+    let (host, port) = target.rsplit_once(':').ok_or(UrlError::NoPort)?;
+    let port = port.parse().map_err(|_| UrlError::Port(port.to_owned()))?;
     Ok((if host.is_empty() { "localhost" } else { host.trim_matches(['[', ']']) }, port))
 }

@@ -95,7 +95,8 @@ impl Client {
         path: &str,
         limit: Limit,
     ) -> Result<Response<Incoming>, Failure> {
-        let response = limit.wait("no answer", self.send(path, limit)).await??;
+        let response =
+            limit.wait("no answer", self.send(path, limit)).await.map_err(|e| e.to_string())??;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
@@ -138,7 +139,11 @@ impl Client {
         // A connection with half an answer is of no use.
         let open = self.open.take();
         let (mut body, mut bytes) = (answer.into_body(), Vec::new());
-        while limit.wait("no complete answer", read_more(&mut body, &mut bytes)).await?? {}
+        while limit
+            .wait("no complete answer", read_more(&mut body, &mut bytes))
+            .await
+            .map_err(|e| e.to_string())??
+        {}
         self.open = open;
         Ok(bytes)
     }
@@ -174,9 +179,9 @@ impl Api {
             },
             Address::Tcp(target) | Address::Tls(target) => target,
         };
-        let stream = dial(target, limit).await?;
+        let stream = dial(target, limit).await.map_err(|e| e.to_string())?;
         let Some((certificates, name)) = &self.tls else { return Ok(Box::new(stream)) };
-        let name = name.as_deref().unwrap_or(host_and_port(target)?.0);
+        let name = name.as_deref().unwrap_or(host_and_port(target).map_err(|e| e.to_string())?.0);
         certificates.connect(stream, name).await.map_err(|e| format!("TLS: {}", tls::words(&e)))
     }
 }

@@ -253,6 +253,7 @@ impl Keeper {
                 sleep(RETRY).await;
                 error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
             }
+            let error = error.map(|e| e.to_string());
             let is_refused = error.as_ref().is_some_and(|e| e.ends_with("connection refused"));
             (id, is_tcp && (is_reachable || is_refused), error)
         };

@@ -5,7 +5,7 @@
 use quorate_core::{ClusterIdentity, Durable};
 use quorate_host::fs;
 
-use super::{DataDir, PersistError, read_sealed, write_sealed};
+use super::{DataDir, PersistError, SealedError, read_sealed, write_sealed};
 
 const CLUSTER: &str = "cluster";
 const VERSION: u32 = 3;
@@ -19,7 +19,7 @@ impl DataDir {
             let _ = fs::remove_file(&path);
             return ClusterIdentity::default();
         }
-        let damaged = |e: &String| {
+        let damaged = |e: &SealedError| {
             tracing::warn!(
                 "{} is damaged: {e} (other members have the cluster ID)",
                 path.display()

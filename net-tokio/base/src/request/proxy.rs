@@ -17,7 +17,7 @@ use quorate_catalog::url::{self, Target};
 use quorate_host::process;
 use tower_service::Service;
 
-use super::{Secure, Secured};
+use super::{Secure, Secured, SendError};
 use crate::{
     connect::{Limit, dial},
     task::Task,
@@ -109,13 +109,13 @@ impl Proxies {
         url: &Uri,
         tls: &impl Secure,
         limit: Limit,
-    ) -> Result<Way, String> {
+    ) -> Result<Way, SendError> {
         let to = Target::of(url)?;
         let proxy = self.find(&to);
         let stream = match proxy {
             Some(proxy) => {
                 let opened = proxy.open(&to, tls, limit).await;
-                opened.map_err(|e| format!("proxy {}: {e}", proxy.target.address()))?
+                opened.map_err(|e| SendError::Proxy(proxy.target.address(), Box::new(e)))?
             }
             None => Box::new(dial(&to.address(), limit).await?),
         };
@@ -125,8 +125,10 @@ impl Proxies {
             let is_read_by_proxy = reader.is_some();
             return Ok(Way { stream, is_http2: false, is_read_by_proxy, authorization });
         }
-        let Secured { stream, is_http2 } =
-            tls.start(stream, &to.host, &["h2", "http/1.1"], limit).await?;
+        let Secured { stream, is_http2 } = tls
+            .start(stream, &to.host, &["h2", "http/1.1"], limit)
+            .await
+            .map_err(SendError::Tls)?;
         Ok(Way { stream, is_http2, is_read_by_proxy: false, authorization: None })
     }
 }
@@ -138,30 +140,39 @@ impl Proxy {
         let url: Uri = whole.parse().map_err(|e| format!("this is no URL: {e}"))?;
         let scheme = url.scheme_str().map(str::to_ascii_lowercase);
         let target = match scheme.as_deref() {
-            Some("socks5" | "socks5h") => Target::with_port(&url, "1080", false)?,
-            Some("http" | "https") => Target::of(&url)?,
+            Some("socks5" | "socks5h") => Target::with_port(&url, "1080", false),
+            Some("http" | "https") => Target::of(&url),
             _ => return Err("use a URL that begins with http://, https:// or socks5://".into()),
         };
         let is_socks = scheme.is_some_and(|scheme| scheme.starts_with("socks"));
-        Ok(Self { target, is_socks, url })
+        Ok(Self { target: target.map_err(|e| e.to_string())?, is_socks, url })
     }
 
     /// Connects to the proxy. If the request is for TLS, the connection leads to its host.
-    async fn open(&self, to: &Target, tls: &impl Secure, limit: Limit) -> Result<Stream, String> {
+    async fn open(
+        &self,
+        to: &Target,
+        tls: &impl Secure,
+        limit: Limit,
+    ) -> Result<Stream, SendError> {
         let mut stream: Stream = Box::new(dial(&self.target.address(), limit).await?);
         if self.is_socks {
             return limit.wait("no answer", self.socks(stream, to)).await?;
         }
         if self.target.is_tls {
-            stream = tls.start(stream, &self.target.host, &["http/1.1"], limit).await?.stream;
+            stream = tls
+                .start(stream, &self.target.host, &["http/1.1"], limit)
+                .await
+                .map_err(SendError::Tls)?
+                .stream;
         }
         if to.is_tls { limit.wait("no answer", self.tunnel(stream, to)).await? } else { Ok(stream) }
     }
 
     /// Asks an HTTP proxy for a connection to a host.
-    async fn tunnel(&self, stream: Stream, to: &Target) -> Result<Stream, String> {
+    async fn tunnel(&self, stream: Stream, to: &Target) -> Result<Stream, SendError> {
         let opened = http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = opened.map_err(|e| e.to_string())?;
+        let (mut sender, connection) = opened.map_err(|e| SendError::Tunnel(e.into()))?;
         // Its errors reach the sender as well.
         let _connection = Task::start(async { drop(connection.with_upgrades().await) });
         let mut request =
@@ -169,26 +180,28 @@ impl Proxy {
         if let Some(password) = url::basic(&self.url) {
             request = request.header(PROXY_AUTHORIZATION, password);
         }
-        let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
-        let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
+        let request =
+            request.body(Empty::<Bytes>::new()).map_err(|e| SendError::Tunnel(e.into()))?;
+        let response =
+            sender.send_request(request).await.map_err(|e| SendError::Tunnel(e.into()))?;
         let status = response.status();
         if !status.is_success() {
-            return Err(format!("no connection to {}: {status}", to.address()));
+            return Err(SendError::TunnelRefused(to.address(), status));
         }
-        let stream = upgrade::on(response).await.map_err(|e| e.to_string())?;
+        let stream = upgrade::on(response).await.map_err(|e| SendError::Tunnel(e.into()))?;
         Ok(Box::new(TokioIo::new(stream)))
     }
 
     /// Asks a SOCKS proxy for a connection to a host.
-    async fn socks(&self, stream: Stream, to: &Target) -> Result<Stream, String> {
+    async fn socks(&self, stream: Stream, to: &Target) -> Result<Stream, SendError> {
         let mut handshake = SocksV5::new(self.url.clone(), Opened(Some(stream)));
         if let Some((user, password)) = url::credentials(&self.url) {
             let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
             handshake = handshake.with_auth(text(user), text(password));
         }
         let to = format!("http://{}/", to.address());
-        let to = to.parse().map_err(|e| format!("{to}: {e}"))?;
-        let stream = handshake.call(to).await.map_err(|e| e.to_string())?;
+        let to = to.parse().map_err(|e| SendError::TunnelTarget(to, e))?;
+        let stream = handshake.call(to).await.map_err(|e| SendError::Tunnel(e.into()))?;
         Ok(Box::new(stream.into_inner()))
     }
 }

@@ -138,7 +138,8 @@ async fn get(
     let headers = headers.collect();
     let outgoing = Outgoing { url, method: "GET", headers, ..Outgoing::default() };
     let limit = Limit::new(Duration::from_secs(60));
-    let (response, _connection) = send_through(proxies, outgoing, trust, limit).await?;
+    let (response, _connection) =
+        send_through(proxies, outgoing, trust, limit).await.map_err(|e| e.to_string())?;
     let body = response.into_body().collect().await.map_err(|e| e.to_string())?;
     Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
 }

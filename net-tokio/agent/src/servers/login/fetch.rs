@@ -93,14 +93,15 @@ async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, Stri
         disable_redirects: true,
         is_confined: false,
     };
-    let (response, _connection) = send(outgoing, &Trust(wanted.authorities), limit).await?;
+    let (response, _connection) =
+        send(outgoing, &Trust(wanted.authorities), limit).await.map_err(|e| e.to_string())?;
     let status = response.status();
     // A request with content is not sent to anybody else.
     if let Some(next) = redirect(url, &response).filter(|_| wanted.body.is_none()) {
-        return next.map(Reply::Elsewhere);
+        return next.map(Reply::Elsewhere).map_err(|e| e.to_string());
     }
     let body = Limited::new(response.into_body(), BYTES).collect();
-    let body = limit.wait("no end of the answer", body).await?;
+    let body = limit.wait("no end of the answer", body).await.map_err(|e| e.to_string())?;
     let body = body.map_err(|e| format!("the answer is not complete: {e}"))?.to_bytes();
     if !status.is_success() {
         let text = String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
@@ -122,7 +123,10 @@ impl Secure for Trust<'_> {
         limit: Limit,
     ) -> Result<Secured, String> {
         let started = Secured::start(trusting(self.0).await?, stream, host, protocols);
-        let started = limit.wait("no answer to the TLS handshake", started).await?;
+        let started = limit
+            .wait("no answer to the TLS handshake", started)
+            .await
+            .map_err(|e| e.to_string())?;
         started.map_err(|e| words(&e))
     }
 

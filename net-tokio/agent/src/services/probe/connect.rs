@@ -1,6 +1,6 @@
 //! Connections of checks, and why they fail. The errors are in Consul's words.
 
-use std::{error::Error, net::SocketAddr};
+use std::{error::Error, fmt::Display, net::SocketAddr};
 
 use quorate_base::{
     connect::{dial, first, resolve},
@@ -27,7 +27,7 @@ pub(super) async fn tcp(target: &str, tls: Option<&Tls>, terms: Terms<'_>) -> Ru
 
 /// Sends an empty datagram to `host:port`, and waits for an answer.
 pub(super) async fn udp(target: &str, terms: Terms<'_>) -> Run {
-    let failed = |what: &str| format!("dial udp {target}: {what}");
+    let failed = |what: &dyn Display| format!("dial udp {target}: {what}");
     let addresses = resolve(target, terms.limit).await.map_err(|e| failed(&e))?;
     let ask = |address: SocketAddr| async move {
         let socket = UdpClient::connect(address).await?;
@@ -62,7 +62,7 @@ pub(super) async fn open(
     protocols: &[&str],
     terms: Terms<'_>,
 ) -> Result<Box<dyn Stream>, String> {
-    let stream = Box::new(dial(target, terms.limit).await?);
+    let stream = Box::new(dial(target, terms.limit).await.map_err(|e| e.to_string())?);
     let Some(tls) = tls else { return Ok(stream) };
     let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
     let trust = Trust { tls, own: terms.tls, is_anonymous: terms.is_confined };

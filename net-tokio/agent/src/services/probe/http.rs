@@ -36,7 +36,8 @@ pub(super) async fn get(probe: &Probe, output_bytes: usize, terms: Terms<'_>) ->
     let url = url.split_once('?').filter(|_| is_confined).map_or(url.as_str(), |(url, _)| url);
     let failed = |e: String| format!("{method} \"{url}\": {e}");
     let trust = Trust { tls, own: terms.tls, is_anonymous: is_confined };
-    let (response, _connection) = send(outgoing, &trust, terms.limit).await.map_err(failed)?;
+    let (response, _connection) =
+        send(outgoing, &trust, terms.limit).await.map_err(|e| failed(e.to_string()))?;
     let (status, can_be_endless) = (response.status(), can_be_endless(&response));
     let is_redirect = status.is_redirection() && response.headers().contains_key(LOCATION);
     if is_redirect && is_confined && !disable_redirects {

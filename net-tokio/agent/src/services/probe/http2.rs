@@ -46,13 +46,20 @@ const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNO
 pub(super) async fn ping(target: &str, tls: Option<&Tls>, terms: Terms<'_>) -> Run {
     let stream = open(target, tls, &["h2"], terms).await?;
     let failed = |e: h2::Error| format!("HTTP2 ping failed: {}", reason(&e));
-    let started = terms.limit.wait("no HTTP/2 connection", client::handshake(stream)).await?;
+    let started = terms
+        .limit
+        .wait("no HTTP/2 connection", client::handshake(stream))
+        .await
+        .map_err(|e| e.to_string())?;
     // Dropping the first part would end the connection.
     let (_requests, mut connection) = started.map_err(failed)?;
     let mut pings = connection.ping_pong().ok_or("HTTP2 ping failed")?;
     let _connection = Task::start(async { drop(connection.await) });
-    let answered =
-        terms.limit.wait("HTTP2 ping failed: no answer", pings.ping(Ping::opaque())).await?;
+    let answered = terms
+        .limit
+        .wait("HTTP2 ping failed: no answer", pings.ping(Ping::opaque()))
+        .await
+        .map_err(|e| e.to_string())?;
     answered.map_err(failed)?;
     Ok((CheckStatus::Passing, "HTTP2 ping was successful".into()))
 }
@@ -75,7 +82,12 @@ pub(super) async fn health(target: &str, tls: Option<&Tls>, terms: Terms<'_>) ->
         let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>((head, body))
     };
-    let (head, body) = terms.limit.wait("no answer", answer).await?.map_err(|e| reason(&*e))?;
+    let (head, body) = terms
+        .limit
+        .wait("no answer", answer)
+        .await
+        .map_err(|e| e.to_string())?
+        .map_err(|e| reason(&*e))?;
     // An error without a message has no trailers, but more headers.
     let trailer = |name| body.trailers().and_then(|t| t.get(name)).or(head.headers.get(name));
     let text = |name| trailer(name).and_then(|v| v.to_str().ok()).unwrap_or_default();

@@ -59,7 +59,10 @@ impl Secure for Trust<'_> {
             let config = config(*self).await?;
             Secured::start(config, stream, host, protocols).await
         };
-        let started = limit.wait("TLS: no answer to the handshake", started).await?;
+        let started = limit
+            .wait("TLS: no answer to the handshake", started)
+            .await
+            .map_err(|e| e.to_string())?;
         started.map_err(|e| match is_closed(&e) {
             true => {
                 "TLS: the server closed the connection; it may not expect TLS on this port".into()

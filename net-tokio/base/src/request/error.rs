@@ -1,0 +1,59 @@
+//! Why a request has no answer.
+
+use hyper::{StatusCode, http::uri::InvalidUri};
+use quorate_catalog::url::UrlError;
+
+use crate::connect::{DialError, TimedOut};
+
+/// Why a request has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    /// The URL is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// The method or a header is invalid.
+    #[error("invalid request: {0}")]
+    Request(hyper::http::Error),
+    /// There is no connection.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// A step has taken too long.
+    #[error(transparent)]
+    Timeout(#[from] TimedOut),
+    /// The handshake has failed, as the caller's [`super::Secure`] explains it.
+    #[error("{0}")]
+    Tls(String),
+    /// The proxy at this address has failed.
+    #[error("proxy {0}: {1}")]
+    Proxy(String, Box<Self>),
+    /// The CONNECT or SOCKS handshake has failed.
+    #[error(transparent)]
+    Tunnel(Box<dyn std::error::Error + Send + Sync>),
+    /// A SOCKS proxy cannot be asked for this URL.
+    #[error("{0}: {1}")]
+    TunnelTarget(String, InvalidUri),
+    /// A proxy has refused to connect to this address.
+    #[error("no connection to {0}: {1}")]
+    TunnelRefused(String, StatusCode),
+    /// A redirect names this invalid URL.
+    #[error("redirected to {0}: {1}")]
+    Redirect(String, UrlError),
+    /// There are more redirects than this.
+    #[error("stopped after {0} redirects")]
+    TooManyRedirects(usize),
+    /// The head of the answer is too large.
+    #[error("the answer has more than {0} headers, or they are too long")]
+    TooManyHeaders(usize),
+    /// An answer in plain text cannot be parsed.
+    #[error("the answer is not HTTP; if the server expects TLS, use https://")]
+    NotHttp,
+    /// A TLS connection has ended early.
+    #[error("the server closed the connection without an answer")]
+    Closed,
+    /// A connection without TLS has ended early.
+    #[error("the server closed the connection without an answer; if it expects TLS, use https://")]
+    ClosedPlain,
+    /// The connection has failed with this innermost cause.
+    #[error("{0}")]
+    Transport(String),
+}
