@@ -99,7 +99,7 @@ fn certificate(p: &Parsed) -> Result<String, String> {
     let signer = CaSigner::from_pem(&authority, &read(&ca_key)?);
     let signer = signer.map_err(|e| wrong(&format!("{ca} and {ca_key}"), &e))?;
     let key = new_key().map_err(|e| e.to_string())?;
-    let made = signer.sign(&params, &key.subject_public_key_info())?;
+    let made = signer.sign(&params, &key.subject_public_key_info()).map_err(|e| e.to_string())?;
     check_signed(&authority, &made).map_err(|e| wrong(&ca, &e))?;
     let files = |n: u32| {
         let start = format!("{datacenter}-{kind}-{domain}-{n}");

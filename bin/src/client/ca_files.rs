@@ -31,7 +31,7 @@ pub(super) fn read(
         }
     };
     let (certificates, key) = (both(certificate_file)?.0, both(key_file)?.1);
-    CaSigner::from_pem(&certificates, &key)?;
+    CaSigner::from_pem(&certificates, &key).map_err(|e| e.to_string())?;
     Ok((certificates, key))
 }
 

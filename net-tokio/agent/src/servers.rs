@@ -343,9 +343,9 @@ impl Store {
                 let proof = self.logins.answer(question).await?;
                 Ok(Proof::Login(Box::new(proof)))
             }
-            Question::Sign(order) => {
-                service::make(order, &self.domain).map(|made| Proof::Made(Box::new(made)))
-            }
+            Question::Sign(order) => service::make(order, &self.domain)
+                .map(|made| Proof::Made(Box::new(made)))
+                .map_err(|e| e.to_string()),
         }
     }
 

@@ -9,7 +9,10 @@ use quorate_host::clock;
 use rcgen::SubjectPublicKeyInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::{names::is_reserved, tls::Authority};
+use crate::{
+    names::is_reserved,
+    tls::{Authority, CaError},
+};
 
 /// How a server issues certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,15 +82,13 @@ impl Issuer {
     ///
     /// # Errors
     /// That of the operator is not valid, and there is no other one.
-    pub fn needs_another(&self, known: &[Known]) -> Result<bool, String> {
+    pub fn needs_another(&self, known: &[Known]) -> Result<bool, CaError> {
         let Some(own) = &self.settings.authority else {
             return Ok(known.last().is_none_or(|(_, newest)| newest.is_old(now())));
         };
         let is_valid = own.is_valid(now());
         if !is_valid && known.is_empty() {
-            return Err("the authority in connect.ca_config has expired, or is not valid yet; \
-                        replace it, or correct the clock of this host"
-                .into());
+            return Err(CaError::AgentCaNotValid);
         }
         Ok(is_valid && known.iter().all(|(_, a)| a.certificate() != own.certificate()))
     }
@@ -160,6 +161,7 @@ mod tests {
                 IssuerSettings { authority: Some(own.clone()), ..IssuerSettings::default() };
             Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true }
                 .needs_another(known)
+                .map_err(|e| e.to_string())
         };
         let (expired, valid) = (make(0), make(900));
         assert!(

@@ -14,8 +14,8 @@ use x509_parser::{
 };
 
 use crate::tls::{
-    CaSigner, EARLY, check_signed, for_agent, for_authority, is_same_ca, is_valid_now, new_key,
-    pem,
+    CaError, CaSigner, EARLY, check_signed, for_agent, for_authority, is_same_ca, is_valid_now,
+    new_key, pem,
     signer::{is_self_issued, key_id, parse},
 };
 
@@ -32,9 +32,9 @@ pub fn uri(trust_domain: &str, datacenter: &str, service: &str) -> String {
 ///
 /// # Errors
 /// The operator's certificate and key cannot sign, or the public key is none.
-pub fn make(order: Order, domain: &str) -> Result<Made, String> {
+pub fn make(order: Order, domain: &str) -> Result<Made, CaError> {
     let root = if order.replaces { Some(new_root(&order, domain)?) } else { None };
-    let signer = root.as_ref().or(order.current.as_ref()).ok_or("there is no authority")?;
+    let signer = root.as_ref().or(order.current.as_ref()).ok_or(CaError::Missing)?;
     let certificate = match &order.leaf {
         Some(leaf) => sign(signer, leaf, &order, domain)?,
         None => String::new(),
@@ -42,16 +42,14 @@ pub fn make(order: Order, domain: &str) -> Result<Made, String> {
     Ok(Made { root, certificate, order })
 }
 
-fn new_root(order: &Order, domain: &str) -> Result<Root, String> {
+fn new_root(order: &Order, domain: &str) -> Result<Root, CaError> {
     let given = &order.given;
     let trust_domain = match &order.current {
         Some(current) => current.domain.clone(),
         None => format!("{}.consul", order.id),
     };
     let (certificate, key) = match given.0.as_str() {
-        "" => {
-            create(&order.id, &trust_domain, life(order.lifetimes.0)).map_err(|e| e.to_string())?
-        }
+        "" => create(&order.id, &trust_domain, life(order.lifetimes.0))?,
         _ => given.clone(),
     };
     let signer = CaSigner::from_pem(&certificate, &key)?;
@@ -79,43 +77,36 @@ fn create(id: &str, trust_domain: &str, life: Duration) -> Result<(String, Strin
 }
 
 /// Fails if clients would refuse what a CA signs. `domain`: that of DNS names.
-fn check(signer: &CaSigner, domain: &str) -> Result<(), String> {
+fn check(signer: &CaSigner, domain: &str) -> Result<(), CaError> {
     for der in signer.chain() {
         let ca = parse(der)?;
         let may_sign = (ca.is_ca() || ca.version() == X509Version::V1)
             && ca.key_usage().is_ok_and(|usage| usage.is_none_or(|u| u.value.key_cert_sign()));
         let (name, valid) = (ca.subject(), ca.validity());
         if !may_sign {
-            return Err(format!(
-                "the certificate of \"{name}\" is not that of a CA; it needs CA:TRUE in \
-                 basicConstraints, and keyCertSign if it has keyUsage"
-            ));
+            return Err(CaError::NotCa(name.to_string()));
         }
         if !is_valid_now(valid) {
-            return Err(format!(
-                "the CA \"{name}\" is only valid from {} to {}; use one that is valid now",
-                valid.not_before, valid.not_after
-            ));
+            return Err(CaError::NotValidNow(name.to_string(), valid.not_before, valid.not_after));
         }
     }
     let name = format!("web.service.{domain}");
-    let params = for_agent(vec![name.clone()], &name, EARLY).map_err(|e| e.to_string())?;
-    let key = new_key().map_err(|e| e.to_string())?.subject_public_key_info();
-    check_signed(&pem::bundle(&signer.chain()[..1]), &signer.sign(&params, &key)?).map_err(|e| {
-        format!("the CA cannot sign for names such as {name}; check its name constraints: {e}")
-    })
+    let params = for_agent(vec![name.clone()], &name, EARLY)?;
+    let key = new_key()?.subject_public_key_info();
+    check_signed(&pem::bundle(&signer.chain()[..1]), &signer.sign(&params, &key)?)
+        .map_err(|e| CaError::NameConstraints(name, Box::new(e)))
 }
 
 /// The cross-certificate: the old CA signs the top of the new CA's chain. So there is one chain
 /// without branches for all clients, whichever of the CAs they trust. Empty: both chains meet.
-fn cross(old: &Root, new: &CaSigner) -> Result<String, String> {
+fn cross(old: &Root, new: &CaSigner) -> Result<String, CaError> {
     let old = CaSigner::from_pem(&old.certificate, &old.key)?;
     let is_shared = |der: &CertificateDer<'_>| old.chain().iter().any(|o| is_same_ca(o, der));
     let Some(top) = new.chain().last().filter(|_| !new.chain().iter().any(is_shared)) else {
         return Ok(String::new());
     };
     let top = parse(top)?;
-    let mut params = for_authority("", Duration::ZERO).map_err(|e| e.to_string())?;
+    let mut params = for_authority("", Duration::ZERO)?;
     params.not_after = expiry(&top).min(end_of(&old)?).into();
     params.use_authority_key_identifier_extension = true;
     params.key_identifier_method = key_id(&top);
@@ -133,10 +124,9 @@ fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
 }
 
 /// When the first certificate in the chain of a CA expires.
-fn end_of(signer: &CaSigner) -> Result<SystemTime, String> {
+fn end_of(signer: &CaSigner) -> Result<SystemTime, CaError> {
     let ends = signer.chain().iter().filter_map(|der| parse(der).ok()).map(|ca| expiry(&ca));
-    let expired = "the CA has expired; set another one with 'quorate connect ca set-config'";
-    ends.min().filter(|end| *end > clock::now()).ok_or_else(|| expired.into())
+    ends.min().filter(|end| *end > clock::now()).ok_or(CaError::Expired)
 }
 
 /// What a service sends behind its certificate: intermediate CAs, and the cross-certificate.
@@ -154,7 +144,7 @@ fn intermediates(root: &Root, signer: &CaSigner) -> Vec<CertificateDer<'static>>
 }
 
 /// The certificate of a service, followed by its chain.
-fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String, String> {
+fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String, CaError> {
     let signer = CaSigner::from_pem(&root.certificate, &root.key)?;
     let (now, mut chain) = (clock::now(), intermediates(root, &signer));
     let is_acme = !leaf.names.is_empty();
@@ -164,7 +154,7 @@ fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String,
         true => for_acme(leaf, order, life),
         false => for_service(root, &leaf.service, order, domain),
     };
-    let mut params = params.map_err(|e| e.to_string())?;
+    let mut params = params?;
     // Clients would renew a certificate at once if most of its time were over.
     params.not_before = (now - EARLY.min(life / 4)).into();
     params.not_after = (now + life).into();

@@ -4,6 +4,7 @@
 //! and the log says why.
 
 mod authority;
+mod ca_error;
 mod direct;
 mod files;
 #[cfg(feature = "fuzzing")]
@@ -44,6 +45,7 @@ pub use authority::{IssuedAuthority, issued_authorities, read_authority};
 pub use files::trusting;
 pub use host::{client_builder, is_valid_now, server_builder, trusted_by_host};
 
+pub use ca_error::CaError;
 pub use files::{TlsError, check_signed};
 pub use keys::{is_signed_by, key_type, provider, verify_es512};
 pub use pem::{PKCS12, armor};

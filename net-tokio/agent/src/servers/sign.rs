@@ -28,7 +28,7 @@ impl Store {
     /// Why there is none.
     async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<Known>>, String> {
         let Some(known) = self.known_cas().await else { return Ok(None) };
-        if !issuer.needs_another(&known)? {
+        if !issuer.needs_another(&known).map_err(|e| e.to_string())? {
             return Ok(Some(known));
         }
         let new = match &issuer.settings.authority {

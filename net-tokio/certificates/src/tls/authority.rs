@@ -108,8 +108,9 @@ impl Authority {
     /// [`TlsError::Authority`]: it cannot sign for agents.
     pub fn read(certificate: &str, key: &str) -> Result<Self, TlsError> {
         let wrong = |e: &dyn std::fmt::Display| TlsError::Authority(e.to_string());
-        let (certificate, key) =
-            CaSigner::from_pem(certificate, key).map_err(TlsError::Authority)?.to_pem();
+        let (certificate, key) = CaSigner::from_pem(certificate, key)
+            .map_err(|e| TlsError::Authority(e.to_string()))?
+            .to_pem();
         let made = Self::from_pem(&(key + &certificate));
         let made = made.ok_or_else(|| wrong(&"root_cert has no certificate"))?;
         // What it signs tells whether others will accept it.
@@ -159,8 +160,9 @@ impl Authority {
         let mut params = for_agent(names, name, life)?;
         let end = (UNIX_EPOCH + Duration::from_secs(self.end)).into();
         params.not_after = params.not_after.min(end);
-        let signer = CaSigner::from_pem(&self.certificate, &self.key).map_err(Error::X509)?;
-        signer.sign(&params, &key.subject_public_key_info()).map_err(Error::X509)
+        CaSigner::from_pem(&self.certificate, &self.key)
+            .and_then(|signer| signer.sign(&params, &key.subject_public_key_info()))
+            .map_err(|e| Error::X509(e.to_string()))
     }
 }
 

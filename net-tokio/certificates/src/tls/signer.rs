@@ -19,6 +19,7 @@ use tokio_rustls::rustls::{
 use x509_parser::{certificate::X509Certificate, extensions::ParsedExtension, prelude::FromDer};
 
 use super::{
+    CaError,
     keys::{certified, key_type, to_pkcs8},
     pem,
 };
@@ -35,9 +36,9 @@ const SCHEMES: [(SignatureScheme, AlgorithmIdentifier); 5] = [
 ];
 
 /// Parses a certificate.
-pub fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+pub fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CaError> {
     let parsed = X509Certificate::from_der(der).map(|(_, parsed)| parsed);
-    parsed.map_err(|e| format!("a certificate is damaged ({e}); copy it again"))
+    parsed.map_err(CaError::Damaged)
 }
 
 /// Whether two certificates in DER have the same subject and public key, as a root certificate and
@@ -97,11 +98,10 @@ impl CaSigner {
     ///
     /// # Errors
     /// What is wrong with them, and what to do.
-    pub fn from_pem(certificates: &str, key: &str) -> Result<Self, String> {
+    pub fn from_pem(certificates: &str, key: &str) -> Result<Self, CaError> {
         let mut all = pem::certificates(certificates)
-            .map_err(|e| format!("the CA {}", pem::explain(certificates, &e)))?;
-        let secret =
-            pem::private_key(key).map_err(|e| format!("the CA's key {}", pem::explain(key, &e)))?;
+            .map_err(|e| CaError::CertificatePem(pem::explain(certificates, &e)))?;
+        let secret = pem::private_key(key).map_err(|e| CaError::KeyPem(pem::explain(key, &e)))?;
         all.iter().try_for_each(|der| parse(der).map(drop))?;
         let with_key = |(at, der): (usize, &CertificateDer<'static>)| {
             Some((at, certified(vec![der.clone()], &secret).ok()?.key))
@@ -112,15 +112,14 @@ impl CaSigner {
                 kind.is_some_and(|(_, bits)| bits <= 4096)
             };
             return Err(match all.iter().all(can_sign) {
-                true => "the private key belongs to none of the CA's certificates".into(),
-                false => "the CA's key cannot sign; use RSA with 2048 to 4096 bits, P-256, P-384, \
-                          P-521 or Ed25519"
-                    .into(),
+                true => CaError::KeyMismatch,
+                false => CaError::KeyType,
             });
         };
         all[..=at].rotate_right(1);
         let chain_length = sort_chain(&mut all)?;
-        let pkcs8 = to_pkcs8(&secret, parse(&all[0])?.public_key()).map_err(|e| e.to_string())?;
+        let pkcs8 =
+            to_pkcs8(&secret, parse(&all[0])?.public_key()).map_err(CaError::KeyEncoding)?;
         let key_pem = pem::encode("PRIVATE KEY", &pkcs8);
         Ok(Self { certificates: all, chain_length, key, key_pem })
     }
@@ -139,7 +138,7 @@ impl CaSigner {
     ///
     /// # Errors
     /// The key is of a type that TLS does not accept, or `params` are not valid.
-    pub fn sign(&self, params: &CertificateParams, public_key: &[u8]) -> Result<String, String> {
+    pub fn sign(&self, params: &CertificateParams, public_key: &[u8]) -> Result<String, CaError> {
         self.sign_as(params, public_key, None)
     }
 
@@ -149,19 +148,18 @@ impl CaSigner {
         params: &CertificateParams,
         public_key: &[u8],
         subject: Option<&[u8]>,
-    ) -> Result<String, String> {
-        key_type(public_key).ok_or("the public key is of a type that TLS does not accept")?;
+    ) -> Result<String, CaError> {
+        key_type(public_key).ok_or(CaError::PublicKeyType)?;
         let ca = parse(&self.certificates[0])?;
         let mut issuer = CertificateParams::default();
         issuer.key_identifier_method = key_id(&ca);
         let issuer = Issuer::new(issuer, Placeholder(&[]));
-        let draft =
-            params.signed_by(&Placeholder(public_key), &issuer).map_err(|e| e.to_string())?;
+        let draft = params.signed_by(&Placeholder(public_key), &issuer)?;
         let (signer, algorithm) = SCHEMES
             .iter()
             .find_map(|(scheme, id)| Some((self.key.choose_scheme(&[*scheme])?, id)))
-            .ok_or("the CA's key cannot sign certificates")?;
-        let encoding = |e: der::Error| format!("cannot encode the certificate: {e}");
+            .ok_or(CaError::NoScheme)?;
+        let encoding = CaError::Encoding;
         let algorithm = AnyRef::new(Tag::Sequence, algorithm.as_ref()).map_err(encoding)?;
         let draft = parse(draft.der())?;
         let body = draft.tbs_certificate.as_ref();
@@ -175,7 +173,7 @@ impl CaSigner {
         }
         let body = fields.to_der().map_err(encoding)?;
         // A bit string begins with the number of its unused bits.
-        let signature = [vec![0], signer.sign(&body).map_err(|e| e.to_string())?].concat();
+        let signature = [vec![0], signer.sign(&body)?].concat();
         let signature = AnyRef::new(Tag::BitString, &signature).map_err(encoding)?;
         let whole = vec![AnyRef::try_from(&body[..]).map_err(encoding)?, algorithm, signature];
         Ok(pem::encode("CERTIFICATE", &whole.to_der().map_err(encoding)?))
@@ -183,7 +181,7 @@ impl CaSigner {
 }
 
 /// Moves the issuers of the first certificate behind it, in order. Returns the length of the chain.
-fn sort_chain(all: &mut [CertificateDer<'static>]) -> Result<usize, String> {
+fn sort_chain(all: &mut [CertificateDer<'static>]) -> Result<usize, CaError> {
     for length in 1..=MAX_CHAIN_CERTIFICATES {
         let last = parse(&all[length - 1])?;
         let is_issuer = |der: &CertificateDer<'_>| {
@@ -193,7 +191,7 @@ fn sort_chain(all: &mut [CertificateDer<'static>]) -> Result<usize, String> {
         let Some(next) = next else { return Ok(length) };
         all[length..=length + next].rotate_right(1);
     }
-    Err(format!("the CA's chain has more than {MAX_CHAIN_CERTIFICATES} certificates"))
+    Err(CaError::ChainTooLong(MAX_CHAIN_CERTIFICATES))
 }
 
 #[cfg(test)]
@@ -203,7 +201,7 @@ mod tests {
     use super::*;
 
     /// A root with intermediate CAs, and the key of the last one.
-    fn chain(length: usize) -> Result<CaSigner, String> {
+    fn chain(length: usize) -> Result<CaSigner, CaError> {
         let (mut all, mut secret, mut issuer) = (String::new(), String::new(), None);
         for n in 0..length {
             let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
@@ -223,6 +221,9 @@ mod tests {
     #[test]
     fn a_chain_has_up_to_8_certificates() {
         assert_eq!(chain(8).unwrap().chain().len(), 8);
-        assert_eq!(chain(9).err().unwrap(), "the CA's chain has more than 8 certificates");
+        assert_eq!(
+            chain(9).err().unwrap().to_string(),
+            "the CA's chain has more than 8 certificates"
+        );
     }
 }

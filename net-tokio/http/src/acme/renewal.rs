@@ -74,7 +74,7 @@ impl Server<'_> {
             return Err(Problem::new("badRevocationReason", &what));
         }
         let der = decode(payload["certificate"].as_str().unwrap_or_default())?;
-        let certificate = parse(&der).map_err(|e| malformed(&e))?;
+        let certificate = parse(&der).map_err(|e| malformed(&e.to_string()))?;
         let serial = certificate.raw_serial();
         let find = || {
             let is_own = self.api.access().with_book(|book| is_issued(book, &certificate));
