@@ -322,7 +322,9 @@ impl Client {
                 if let (Some(owners), None) = (&self.port_owners, &self.tls) {
                     let known = |end: io::Result<_>| end.map_err(|e| reason(&e));
                     let (own, other) = (known(stream.local_addr())?, known(stream.peer_addr())?);
-                    owners.confirm_agent(own, other, !self.token().is_empty())?;
+                    owners
+                        .confirm_agent(own, other, !self.token().is_empty())
+                        .map_err(|e| e.to_string())?;
                 }
                 self.secure(stream, host).await?
             }

@@ -10,16 +10,44 @@ use tokio::time::timeout;
 use super::{
     kernel,
     plan::{Address, Instance, Setup, Sidecar, join},
-    port_owners::{Claim, PortOwner, PortOwners},
+    port_owners::{Claim, OwnerError, PortOwner, PortOwners},
     socket::{Network, Socket as _},
 };
 
 const LOOPBACK_V4: &str = "127.0.0.1";
 const LOOPBACK_V6: &str = "::1";
-const VIRTUAL: &str = "it is a virtual address; register the address at which the service listens";
+
+/// Why a service on this host gets no connection.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BackendError {
+    #[error("it has no healthy instance here")]
+    NoInstance,
+    #[error("it has {0} connections (max_inbound_connections)")]
+    Full(usize),
+    #[error("{0}: {1}")]
+    At(String, HopError),
+}
+
+/// The same for one of its addresses.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HopError {
+    #[error("it is a virtual address; register the address at which the service listens")]
+    Virtual,
+    #[error(
+        "the service would take every client for a local one (run 'quorate connect prepare' as \
+         root, or let it listen on 127.0.0.1)"
+    )]
+    LooksLocal,
+    #[error(transparent)]
+    Owner(OwnerError),
+    #[error(transparent)]
+    Connect(std::io::Error),
+    #[error("no answer in time")]
+    Timeout,
+}
 
 /// Who listens at an address, if anybody does, or why it gets no connections.
-type Listening = Result<Option<PortOwner>, String>;
+type Listening = Result<Option<PortOwner>, OwnerError>;
 
 /// An instance on this host.
 #[derive(Debug)]
@@ -91,23 +119,21 @@ impl<'a> Backend<'a> {
         (setup, owners): (&Setup, &PortOwners),
         source: &str,
         patience: Duration,
-    ) -> Result<N::Socket, String> {
-        let (mut failed, mut refused) = (String::new(), None);
+    ) -> Result<N::Socket, BackendError> {
+        let (mut failed, mut refused) = (None, None);
         for (address, listening) in self.survey(owners) {
             let from = origin(setup, address, source);
-            let at = |why: String| format!("{}: {why}", join(&address.0, address.1));
+            let at = |cause| BackendError::At(join(&address.0, address.1), cause);
             let is_fallback = self.addresses.len() > 1 && address.0 == LOOPBACK_V6;
             let before = match listening {
                 _ if address.0.parse().is_ok_and(|ip| is_virtual(setup, ip)) => {
-                    Err(VIRTUAL.to_owned())
+                    Err(HopError::Virtual)
                 }
                 Ok(None) if is_fallback => continue,
                 Ok(_) if is_fallback && from.and_then(kernel::source_v6).is_none() => {
-                    Err("the service would take every client for a local one (run 'quorate \
-                         connect prepare' as root, or let it listen on 127.0.0.1)"
-                        .to_owned())
+                    Err(HopError::LooksLocal)
                 }
-                other => other,
+                other => other.map_err(HopError::Owner),
             };
             let checked = match before {
                 Ok(before) => match timeout(patience, N::connect(address, from)).await {
@@ -115,15 +141,15 @@ impl<'a> Backend<'a> {
                         let confirm = |ends: (SocketAddr, SocketAddr)| {
                             // A host name can resolve to one.
                             if is_virtual(setup, ends.1.ip()) {
-                                return Err(VIRTUAL.to_owned());
+                                return Err(HopError::Virtual);
                             }
-                            owners.confirm(&self.claim, ends, before)
+                            owners.confirm(&self.claim, ends, before).map_err(HopError::Owner)
                         };
                         socket.ends().map_or(Ok(()), confirm).map(|()| socket)
                     }
                     other => {
-                        let e = other.ok().and_then(Result::err).map(|e| e.to_string());
-                        failed = at(e.unwrap_or_else(|| "no answer in time".to_owned()));
+                        let e = other.ok().and_then(Result::err);
+                        failed = Some(at(e.map_or(HopError::Timeout, HopError::Connect)));
                         continue;
                     }
                 },
@@ -134,7 +160,7 @@ impl<'a> Backend<'a> {
                 Err(why) => refused = Some(at(why)),
             }
         }
-        Err(refused.unwrap_or(failed))
+        Err(refused.or(failed).unwrap_or(BackendError::NoInstance))
     }
 }
 
@@ -160,6 +186,8 @@ mod tests {
     use std::io;
 
     use super::*;
+
+    const VIRTUAL: &str = "register the address at which the service listens";
     use crate::socket::Stream;
 
     /// A network in which no connection succeeds.
@@ -186,7 +214,7 @@ mod tests {
             let one = Instance { address: address.into(), port: 1, ..Instance::default() };
             let backend = Backend::of_instance("web", &one, ("10.0.0.1", true));
             let tried = backend.connect::<Closed>((&setup, &owners), "client", patience).await;
-            let why = tried.unwrap_err();
+            let why = tried.unwrap_err().to_string();
             assert!(why.ends_with(want), "{why}");
         }
     }

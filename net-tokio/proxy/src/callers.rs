@@ -25,9 +25,29 @@ use super::{
 
 /// The beginnings of the names that container engines give their bridges.
 const BRIDGES: [&str; 7] = ["cni", "docker", "incusbr", "lxcbr", "lxdbr", "nomad", "podman"];
-/// Why a program is refused of which the kernel does not say enough.
-const UNIDENTIFIED: &str = "the program was gone before it could be identified (let it wait for an \
-                            answer, or see what 'quorate connect prepare' says)";
+
+/// Why a connection to a virtual address is refused.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallerError {
+    /// The kernel does not say enough about the program.
+    #[error(
+        "the program was gone before it could be identified (let it wait for an answer, or see \
+         what 'quorate connect prepare' says)"
+    )]
+    Gone,
+    /// It comes from another host.
+    #[error(
+        "it comes from neither this host nor one of its containers (name other networks of \
+         containers with -containers)"
+    )]
+    Foreign,
+    /// This caller must wait for so many seconds.
+    #[error(
+        "{0} it has tried too many virtual addresses without a service (new ones work again in \
+         {1} seconds)"
+    )]
+    Scanning(String, u64),
+}
 
 /// The units that held the ports of instances when the proxy first saw them: the port and the unit,
 /// by the ID of the instance.
@@ -137,7 +157,9 @@ impl Callers {
         from: SocketAddrV4,
         to: SocketAddrV4,
     ) -> Result<(String, String), String> {
-        self.identify(setup, from, to).map(|caller| (caller.name, caller.about))
+        self.identify(setup, from, to)
+            .map(|caller| (caller.name, caller.about))
+            .map_err(|e| e.to_string())
     }
 
     /// Who has opened a connection to a virtual address. Call it at once: the control group of a
@@ -150,7 +172,7 @@ impl Callers {
         setup: &Setup,
         from: SocketAddrV4,
         to: SocketAddrV4,
-    ) -> Result<Caller, String> {
+    ) -> Result<Caller, CallerError> {
         let socket = kernel::owner(from.into(), Some(to.into()), kernel::LOOPBACK);
         let open = socket.filter(|owner| owner.user.is_some());
         let closed = || kernel::opener(from, to).or(socket.filter(|owner| owner.group > 0));
@@ -167,18 +189,16 @@ impl Callers {
                     // The service may have started a moment ago.
                     self.learn(setup);
                 }
-                self.decide(setup, user, known.as_deref()).ok_or(UNIDENTIFIED)?
+                self.decide(setup, user, known.as_deref()).ok_or(CallerError::Gone)?
             }
             None if kernel::local_interface((*from.ip()).into()).is_some() => {
-                return Err(UNIDENTIFIED.into());
+                return Err(CallerError::Gone);
             }
             None if self.is_container(*from.ip()) => {
                 services(setup, |_, _, one| one.address.parse() == Ok(*from.ip()))
             }
             None => {
-                return Err("it comes from neither this host nor one of its containers (name \
-                            other networks of containers with -containers)"
-                    .into());
+                return Err(CallerError::Foreign);
             }
         };
         if found.iter().any(|name| setup.services.contains_key(*name)) {

@@ -8,7 +8,12 @@ use std::{
 
 use tokio::{task::AbortHandle, time::Instant};
 
-use super::{callers::Caller, plan::Destination, state::Proxy, targets::Targets};
+use super::{
+    callers::{Caller, CallerError},
+    plan::Destination,
+    state::Proxy,
+    targets::Targets,
+};
 
 /// Time for which the instances of a service are followed after its last connection. While the
 /// agent is down, only these services can be reached.
@@ -66,7 +71,11 @@ impl Destinations {
     ///
     /// # Errors
     /// The caller has tried too many of those.
-    pub(super) fn get_for(&self, to: &Destination, who: &Caller) -> Result<Arc<Targets>, String> {
+    pub(super) fn get_for(
+        &self,
+        to: &Destination,
+        who: &Caller,
+    ) -> Result<Arc<Targets>, CallerError> {
         let all = self.all();
         if !all.contains_key(to) {
             let unknown = all.values().filter(|one| !one.targets.is_known());
@@ -74,12 +83,7 @@ impl Destinations {
             let same: Vec<_> = callers.filter(|other| other.name == who.name).collect();
             let own = same.iter().filter(|other| other.about == who.about).count();
             if own >= MAX_UNKNOWN_PER_CALLER || same.len() >= MAX_UNKNOWN_PER_SERVICE {
-                return Err(format!(
-                    "{} it has tried too many virtual addresses without a service (new ones work \
-                     again in {} seconds)",
-                    who.about,
-                    UNKNOWN_TTL.as_secs()
-                ));
+                return Err(CallerError::Scanning(who.about.clone(), UNKNOWN_TTL.as_secs()));
             }
         }
         drop(all);
@@ -179,7 +183,7 @@ mod tests {
             all.get_for(&to(n), &who).map(drop)
         };
         assert!((0..64).all(|n| ask(n, "web", 0).is_ok()));
-        assert!(ask(64, "web", 0).unwrap_err().contains("too many virtual addresses"));
+        assert!(ask(64, "web", 0).unwrap_err().to_string().contains("too many virtual addresses"));
         assert!((64..1024).all(|n| ask(n, "web", n / 64).is_ok()));
         assert!(ask(1024, "web", 99).is_err());
         assert!(ask(0, "web", 99).is_ok(), "it is no new address");

@@ -20,9 +20,13 @@ use tokio_rustls::rustls::{
         verify_server_cert_signed_by_trust_anchor,
     },
     crypto::{CryptoProvider, ring::Ticketer, verify_tls12_signature, verify_tls13_signature},
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    pki_types::{
+        CertificateDer, PrivateKeyDer, ServerName, UnixTime,
+        pem::{self, PemObject},
+    },
     server::{
-        NoServerSessionStorage, ParsedCertificate, UnbufferedServerConnection, WebPkiClientVerifier,
+        NoServerSessionStorage, ParsedCertificate, UnbufferedServerConnection,
+        VerifierBuilderError, WebPkiClientVerifier,
     },
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -38,6 +42,19 @@ use super::{
 const INSTANCES: usize = 256;
 /// Most sessions with one of them. Each serves one connection, which brings the next one.
 const SESSIONS: usize = 32;
+
+/// Why the certificate of a service cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum IdentityError {
+    #[error("a certificate cannot be read: {0}")]
+    Certificate(pem::Error),
+    #[error("the key cannot be read: {0}")]
+    Key(pem::Error),
+    #[error(transparent)]
+    Tls(#[from] Error),
+    #[error(transparent)]
+    Verifier(#[from] VerifierBuilderError),
+}
 
 /// A certificate with its key, and the authorities of services.
 pub(super) struct Identity {
@@ -77,32 +94,31 @@ impl Identity {
     pub(super) fn renew(
         before: Option<&Arc<Self>>,
         texts: [&String; 3],
-    ) -> Result<Arc<Self>, String> {
+    ) -> Result<Arc<Self>, IdentityError> {
         if let Some(same) = before.filter(|before| before.texts.each_ref() == texts) {
             return Ok(Arc::clone(same));
         }
-        let wrong = |e: Error| e.to_string();
-        let read = |pem: &str| -> Result<Vec<_>, String> {
+        let read = |pem: &str| -> Result<Vec<_>, IdentityError> {
             let all = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>();
-            all.map_err(|e| format!("a certificate cannot be read: {e}"))
+            all.map_err(IdentityError::Certificate)
         };
         let key = PrivateKeyDer::from_pem_slice(texts[0].as_bytes());
-        let key = key.map_err(|e| format!("the key cannot be read: {e}"))?;
+        let key = key.map_err(IdentityError::Key)?;
         let mut roots = RootCertStore::empty();
-        read(texts[2])?.into_iter().try_for_each(|one| roots.add(one)).map_err(wrong)?;
+        read(texts[2])?.into_iter().try_for_each(|one| roots.add(one))?;
         let (authorities, provider) = (Arc::new(roots), algorithms());
-        let own = CertifiedKey::from_der(read(texts[1])?, key, &provider).map_err(wrong)?;
+        let own = CertifiedKey::from_der(read(texts[1])?, key, &provider)?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let verifier = WebPkiClientVerifier::builder_with_provider(
             Arc::clone(&authorities),
             Arc::clone(&provider),
         );
-        let verifier = verifier.build().map_err(|e| e.to_string())?;
+        let verifier = verifier.build()?;
         let server = server_builder(Arc::clone(&provider));
-        let server = server.with_safe_default_protocol_versions().map_err(wrong)?;
+        let server = server.with_safe_default_protocol_versions()?;
         let mut server = server.with_client_cert_verifier(verifier).with_cert_resolver(own.clone());
         // With new keys for tickets, each client has to show a certificate that is good now.
-        server.ticketer = Ticketer::new().map_err(wrong)?;
+        server.ticketer = Ticketer::new()?;
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 1;
         let mut with_verdict = server.clone();

@@ -10,7 +10,7 @@ use quorate_base::limit::CountedConnection;
 use tokio::time::timeout;
 
 use super::{
-    backend::Backend,
+    backend::{Backend, BackendError},
     handshake::{Opening, Verdict, hello},
     identity::owner,
     ledger::{Side, forbidden},
@@ -113,18 +113,17 @@ async fn connect<N: Network>(
     (name, service, own): (&str, &Service, &Own),
     (sidecar, selectors): (Option<&str>, &[String]),
     source: &str,
-) -> Result<(N::Socket, CountedConnection), String> {
+) -> Result<(N::Socket, CountedConnection), BackendError> {
     let setup = &state.setup;
     let max = if service.most == 0 { usize::MAX } else { service.most as usize };
-    let full = || format!("it has {max} connections (max_inbound_connections)");
-    let counted = own.inbound.add_up_to(max).ok_or_else(full)?;
+    let counted = own.inbound.add_up_to(max).ok_or(BackendError::Full(max))?;
     let of_instance = |one| Backend::of_instance(name, one, (&setup.address, state.has_address));
     let backends: Vec<_> = match sidecar.map(|id| setup.sidecars.get(id)) {
         Some(found) => found.map(|one| Backend::of_sidecar(setup, one)).into_iter().collect(),
         None => own.turn.instances(service, selectors).into_iter().map(of_instance).collect(),
     };
     let patience = Duration::from_millis(service.patience_ms.into());
-    let mut why = "it has no healthy instance here".to_owned();
+    let mut why = BackendError::NoInstance;
     for backend in &backends {
         match backend.connect::<N>((setup, owners), source, patience).await {
             Ok(socket) => return Ok((socket, counted)),

@@ -58,10 +58,10 @@ mod targets;
 mod tests;
 mod tls;
 
-pub use callers::{Caller, Callers, Holders};
+pub use callers::{Caller, CallerError, Callers, Holders};
 pub use delivery::Delivery;
 pub use delivery::PEER_KEEPALIVE;
-pub use port_owners::{PortOwner, PortOwners};
+pub use port_owners::{OwnerConflict, OwnerError, PortOwner, PortOwners};
 pub use socket::{Network, Socket, Stream, System, prepare, watch};
 pub use state::Proxy;
 pub use targets::Targets;

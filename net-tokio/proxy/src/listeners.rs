@@ -107,7 +107,10 @@ impl Shared {
                     let source = (caller.name.as_str(), targets);
                     Arc::clone(&proxy).let_out::<System>(stream, source, patience).await
                 }
-                refused => refused.inspect_err(|_| stream.reset()),
+                Err(refused) => {
+                    stream.reset();
+                    Err(refused.to_string())
+                }
             };
             if let Err(line) = done {
                 proxy.warn(format!("{line} {}", caller.about));

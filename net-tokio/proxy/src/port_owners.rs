@@ -27,6 +27,46 @@ const AGENT: &str = "agent";
 const AGENT_OWNERS: [&str; 2] = ["quorate", "consul"];
 const AGENT_OWNER_VARIABLES: [&str; 2] = ["QUORATE_AGENT_USER", "SUDO_UID"];
 
+/// Why the process on a port gets no connection.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OwnerError {
+    /// It has exited.
+    #[error("whoever listened there is gone")]
+    Gone,
+    /// This user does not count as the agent.
+    #[error("uid={0} listens there, but {1} (if that is the agent, restart the proxy)")]
+    NotAgent(u32, OwnerConflict),
+    /// This user does not count as the service.
+    #[error(
+        "uid={0} listens there, but {1} (if that is the service, name it in connect.user, or \
+         restart the proxy)"
+    )]
+    NotService(u32, OwnerConflict),
+    /// This user must not see the proxy's token.
+    #[error(
+        "uid={0} listens there, and gets no token (if that is the agent, set \
+         QUORATE_AGENT_USER={0} for the proxy)"
+    )]
+    Untrusted(u32),
+}
+
+/// Why a port belongs to somebody else.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OwnerConflict {
+    /// A trusted process has the same port number.
+    #[error("the service listens on another address")]
+    OtherAddress,
+    /// This user listened earlier.
+    #[error("uid={0} had the port first")]
+    NotFirst(u32),
+    /// Several users have an equal claim.
+    #[error("another user has the same port")]
+    SharedPort,
+    /// `connect.user` or `connect.unit` does not fit.
+    #[error("the definition names somebody else")]
+    NotNamed,
+}
+
 /// Who listens on a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -51,7 +91,7 @@ impl PortOwner {
     fn of_peer(
         ends: (SocketAddr, SocketAddr),
         before: Option<Self>,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, OwnerError> {
         let [own, other] = [ends.0, ends.1].map(|at| (at.ip().to_canonical(), at.port()).into());
         let other: SocketAddr = other;
         let Some(interface) = kernel::local_interface(other.ip()) else { return Ok(None) };
@@ -59,7 +99,7 @@ impl PortOwner {
         let found = kernel::owner(other, None, interface);
         let found = found.or_else(|| kernel::owner(other, Some(own), interface));
         match found.and_then(Self::of).or(before) {
-            None if found.is_some() => Err("whoever listened there is gone".into()),
+            None if found.is_some() => Err(OwnerError::Gone),
             // Without one, NAT has sent it to a container, and only root can arrange that.
             owner => Ok(owner),
         }
@@ -160,26 +200,23 @@ impl PortOwners {
         claim: &Claim<'_>,
         owner: &PortOwner,
         all: &[&PortOwner],
-    ) -> Result<(), String> {
+    ) -> Result<(), OwnerError> {
         let mut first = self.all().get(&claim.key).cloned();
         if let Some(chosen) = first.is_none().then(|| claim.choose(all)).flatten() {
             first = Some(self.all().entry(claim.key.clone()).or_insert(chosen.clone()).clone());
         }
         let why = match first {
             _ if claim.names(owner) => return Ok(()),
-            _ if all.iter().any(|other| claim.names(other)) => {
-                "the service listens on another address".to_owned()
-            }
+            _ if all.iter().any(|other| claim.names(other)) => OwnerConflict::OtherAddress,
             Some(first) if first.is_same(owner) => return Ok(()),
-            Some(first) => format!("uid={} had the port first", first.user),
-            None if all.len() > 1 => "another user has the same port".to_owned(),
-            None => "the definition names somebody else".to_owned(),
+            Some(first) => OwnerConflict::NotFirst(first.user),
+            None if all.len() > 1 => OwnerConflict::SharedPort,
+            None => OwnerConflict::NotNamed,
         };
-        let advice = match claim.key.as_str() {
-            AGENT => "if that is the agent, restart the proxy",
-            _ => "if that is the service, name it in connect.user, or restart the proxy",
-        };
-        Err(format!("uid={} listens there, but {why} ({advice})", owner.user))
+        Err(match claim.key.as_str() {
+            AGENT => OwnerError::NotAgent(owner.user, why),
+            _ => OwnerError::NotService(owner.user, why),
+        })
     }
 
     /// Checks who has got a connection, before anything is sent. `before`: who listened a moment
@@ -192,7 +229,7 @@ impl PortOwners {
         claim: &Claim<'_>,
         ends: (SocketAddr, SocketAddr),
         before: Option<PortOwner>,
-    ) -> Result<(), String> {
+    ) -> Result<(), OwnerError> {
         PortOwner::of_peer(ends, before)?
             .map_or(Ok(()), |owner| self.check(claim, &owner, &[&owner]))
     }
@@ -207,7 +244,7 @@ impl PortOwners {
         own: SocketAddr,
         other: SocketAddr,
         has_token: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), OwnerError> {
         let Some(owner) = PortOwner::of_peer((own, other), None)? else { return Ok(()) };
         if !has_token {
             return self.check(&Claim { key: AGENT.into(), ..Claim::default() }, &owner, &[&owner]);
@@ -217,11 +254,7 @@ impl PortOwners {
         if owner.is_privileged() || names.any(|name| owner.runs_as(name, name)) {
             return Ok(());
         }
-        Err(format!(
-            "uid={0} listens there, and gets no token (if that is the agent, set \
-             QUORATE_AGENT_USER={0} for the proxy)",
-            owner.user
-        ))
+        Err(OwnerError::Untrusted(owner.user))
     }
 }
 

@@ -10,6 +10,20 @@ use super::{
     targets::Targets,
 };
 
+/// Why a program may not connect under its name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScreenError {
+    #[error("connection refused: the proxy leaves out {0}: {1}")]
+    LeftOut(String, String),
+    #[error("connection failed: {0}: {1}")]
+    NoIntentions(String, String),
+    #[error(
+        "connection refused: the program fits {0}, and not all of them may connect to {1} (set \
+         connect.unit or connect.user for one)"
+    )]
+    Ambiguous(String, String),
+}
+
 impl Proxy {
     /// Takes the reason why the agent sends no setup. If it refuses the token, all connections end,
     /// and new ones are refused until the next setup. The ports stay, so that nobody takes them.
@@ -49,30 +63,28 @@ impl Proxy {
     ///
     /// # Errors
     /// A line for the log.
-    pub async fn screen(
+    pub(super) async fn screen(
         &self,
         caller: &Caller,
         targets: &Targets,
         patience: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), ScreenError> {
         let name = &caller.name;
         if let Some(why) = self.setup().problems.get(name) {
-            return Err(format!("connection refused: the proxy leaves out {name}: {why}"));
+            return Err(ScreenError::LeftOut(name.clone(), why.clone()));
         }
         if caller.candidates.is_empty() {
             return Ok(());
         }
         // It counts as the host, which must not take it past an intention for one of its services.
         targets.wait(patience).await;
-        let known = targets.latest().map_err(|why| format!("connection failed: {name}: {why}"))?;
+        let known = targets.latest().map_err(|why| ScreenError::NoIntentions(name.clone(), why))?;
         let rules = known.reach.rules.as_ref();
         let is_denied = |one| rules.is_none_or(|rules| rules.sources.get(one) == Some(&false));
         match caller.candidates.iter().any(is_denied) {
-            true => Err(format!(
-                "connection refused: the program fits {}, and not all of them may connect to {} \
-                 (set connect.unit or connect.user for one)",
+            true => Err(ScreenError::Ambiguous(
                 caller.candidates.join(" and "),
-                known.reach.service
+                known.reach.service.clone(),
             )),
             false => Ok(()),
         }
