@@ -8,6 +8,7 @@
 //! - `elsewhere` asks other datacenters.
 //! - `token` tells a revoked token from one that cannot be checked.
 //! - `news` sends what has changed.
+//! - `error` says why there is nothing to send.
 //!
 //! A proxy gets nothing until everything is known, and keeps the last state while something is
 //! missing. So a restart of the agent, or an outage of the servers, ends no connection. A
@@ -15,12 +16,14 @@
 //! registered a service does not count.
 
 mod elsewhere;
+mod error;
 mod news;
 mod reach;
 mod setup;
 mod sidecar;
 mod token;
 
+pub use error::ProxyConfigError;
 pub use news::News;
 pub use reach::{local, reach, wait_for_instances};
 pub use setup::Wanted;

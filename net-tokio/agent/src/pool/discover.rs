@@ -1,6 +1,7 @@
 //! Finds the addresses of other agents.
 
 mod aws;
+mod error;
 mod exec;
 pub mod mdns;
 pub mod rendezvous;
@@ -13,6 +14,7 @@ use sha2::{Digest, Sha256};
 
 use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
 
+pub(crate) use error::DiscoverError;
 pub use rendezvous::{DEFAULT_PORT as DEFAULT_RENDEZVOUS_PORT, MeetingPoint};
 
 /// What an agent tells those that it asks for others.
@@ -96,9 +98,9 @@ impl Source {
     ///
     /// # Errors
     /// Why there is no address, for the log.
-    pub(crate) async fn addresses(&self, own: &Own) -> Result<Vec<SocketAddr>, String> {
+    pub(crate) async fn addresses(&self, own: &Own) -> Result<Vec<SocketAddr>, DiscoverError> {
         match self {
-            Self::Addr(addr) => addr.candidates().await.map_err(|e| e.to_string()),
+            Self::Addr(addr) => addr.candidates().await.map_err(DiscoverError::Address),
             Self::Exec { command, variables, port } => {
                 exec::addresses(command, variables, *port).await
             }
@@ -110,13 +112,13 @@ impl Source {
 
 /// The addresses in a text, separated by white space. Names are resolved. One that does not exist
 /// counts only if there is nothing else.
-async fn parse_list(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
+async fn parse_list(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, AddressError> {
     let (mut out, mut error) = (Vec::new(), None);
     for word in text.split_whitespace() {
-        let addr = parse_join_addr(word, default_port).map_err(|e| e.to_string())?;
+        let addr = parse_join_addr(word, default_port)?;
         match addr.candidates().await {
             Ok(found) => out.extend(found),
-            Err(e) => error = Some(e.to_string()),
+            Err(e) => error = Some(e),
         }
     }
     error.filter(|_| out.is_empty()).map_or(Ok(out), Err)

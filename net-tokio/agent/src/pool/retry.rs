@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::pool::{
     address::AddressError,
-    discover::{MeetingPoint, Own, Source},
+    discover::{DiscoverError, MeetingPoint, Own, Source},
     node::{RequestError, Stopped},
 };
 
@@ -137,7 +137,7 @@ pub const fn is_whole(role: Role) -> bool {
 
 /// The result for each address of a target, or why there is no address. An address that needs no
 /// join has no result.
-type TargetResult = Result<Vec<(SocketAddr, Option<Result<usize, RequestError>>)>, String>;
+type TargetResult = Result<Vec<(SocketAddr, Option<Result<usize, RequestError>>)>, DiscoverError>;
 
 /// What earlier rounds have found out.
 #[derive(Clone, Debug, Default)]
@@ -374,7 +374,7 @@ async fn addresses(
     agent: &impl Join,
     target: &Target,
     known: &Known,
-) -> Result<Vec<SocketAddr>, String> {
+) -> Result<Vec<SocketAddr>, DiscoverError> {
     if let Some(printed) = known.printed.get(&target.text) {
         return Ok(printed.clone());
     }
@@ -423,7 +423,7 @@ async fn contact(
 fn add_results(out: &mut Round, text: &str, results: TargetResult) {
     let results = match results {
         Ok(r) => r,
-        Err(why) => return out.failures.push((text.to_owned(), why)),
+        Err(why) => return out.failures.push((text.to_owned(), why.to_string())),
     };
     for (addr, result) in results {
         match result {
@@ -441,7 +441,7 @@ fn add_results(out: &mut Round, text: &str, results: TargetResult) {
                 }
                 let addr = addr.to_string();
                 let why = if addr == text { e.to_string() } else { format!("{addr}: {e}") };
-                out.failures.push((text.to_owned(), why));
+                out.failures.push((text.to_owned(), why.to_string()));
                 continue;
             }
         }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use store::access::{Caller, NOBODY};
 use tokio::time::{Instant, timeout};
 
+use super::error::ProxyConfigError;
 use crate::{
     handle::AgentHandle,
     rpc::message::{Asked, Replied},
@@ -24,22 +25,23 @@ pub(super) async fn get<T: DeserializeOwned>(
     handle: &AgentHandle,
     caller: &Caller,
     (there, target): (&str, String),
-) -> Result<(String, T), String> {
+) -> Result<(String, T), ProxyConfigError> {
     let gate = handle.access();
     let caller = gate.elsewhere(&gate.caller(caller)).await;
     let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
     let headers = vec![("x-consul-token".into(), token.into())];
     let asked = Asked::Http { method: "GET".into(), target, headers, body: Bytes::new() };
-    match handle.store().pass(&caller, there, asked).await.map_err(|e| e.to_string())? {
+    match handle.store().pass(&caller, there, asked).await? {
         Replied::Http { status: 200, headers, body } => {
             let index = headers.into_iter().find(|(name, _)| name == "x-consul-index");
-            let found = serde_json::from_slice(&body).map_err(|e| e.to_string())?;
+            let found = serde_json::from_slice(&body)?;
             Ok((index.map_or("0".into(), |(_, index)| index), found))
         }
-        Replied::Http { body, .. } => {
-            Err(format!("{there} answers: {}", String::from_utf8_lossy(&body)))
-        }
-        _ => Err(format!("{there} has answered something else")),
+        Replied::Http { body, .. } => Err(ProxyConfigError::RemoteRefused(
+            there.into(),
+            String::from_utf8_lossy(&body).into(),
+        )),
+        _ => Err(ProxyConfigError::RemoteUnexpected(there.into())),
     }
 }
 

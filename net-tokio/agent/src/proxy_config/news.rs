@@ -7,6 +7,8 @@ use quorate_proxy::plan::Rules;
 use store::{access::Book, intentions::ALL};
 use tokio::{sync::mpsc, time::sleep};
 
+use super::error::ProxyConfigError;
+
 /// Shortest time between two looks at a state. Changes in between come together.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -19,7 +21,7 @@ pub(super) trait Source: Send + 'static {
     type State: PartialEq + Send + Sync;
 
     /// The state now, or why there is none.
-    fn look(&mut self) -> impl Future<Output = Result<Arc<Self::State>, String>> + Send;
+    fn look(&mut self) -> impl Future<Output = Result<Arc<Self::State>, ProxyConfigError>> + Send;
 
     /// Waits until the state may have changed since the last look.
     fn wait(&mut self) -> impl Future<Output = ()> + Send;
@@ -32,7 +34,7 @@ pub(super) fn follow<S: Source>(mut source: S) -> News<S::State> {
         let mut last = None;
         let each = async {
             loop {
-                let state = source.look().await;
+                let state = source.look().await.map_err(|e| e.to_string());
                 let is_same = match (&last, &state) {
                     (Some(Ok(old)), Ok(new)) if Arc::ptr_eq(old, new) => true,
                     _ => last.as_ref() == Some(&state),

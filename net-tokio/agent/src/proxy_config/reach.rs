@@ -23,6 +23,7 @@ use tokio::time::sleep;
 
 use super::{
     elsewhere,
+    error::ProxyConfigError,
     news::{News, Source, follow, rules},
 };
 use crate::{
@@ -60,9 +61,9 @@ enum Next {
 impl Source for Feed {
     type State = Reach;
 
-    async fn look(&mut self) -> Result<Arc<Reach>, String> {
+    async fn look(&mut self) -> Result<Arc<Reach>, ProxyConfigError> {
         let before = std::mem::replace(&mut self.next, Next::Later);
-        let who = self.handle.access().who(&self.caller).await.map_err(|e| e.to_string())?;
+        let who = self.handle.access().who(&self.caller).await?;
         let (name, there) = (&self.to.name, &self.to.datacenter);
         if self.to.is_query {
             return self.prepared(who).await.map(Arc::new);
@@ -97,7 +98,7 @@ impl Source for Feed {
 
 impl Feed {
     /// The name of the service, in lower case.
-    async fn service(&self) -> Result<String, String> {
+    async fn service(&self) -> Result<String, ProxyConfigError> {
         let Ok(address) = self.to.name.parse() else {
             return Ok(store::names::key(&self.to.name));
         };
@@ -106,17 +107,17 @@ impl Feed {
         if read().is_none() {
             gate.catch_up().await;
         }
-        read().ok_or_else(|| format!("no service has the virtual address {address}"))
+        read().ok_or(ProxyConfigError::UnknownAddress(address))
     }
 
     /// What a prepared query finds here, or in the first datacenter that has a healthy instance.
-    async fn prepared(&self, client: Who) -> Result<Reach, String> {
+    async fn prepared(&self, client: Who) -> Result<Reach, ProxyConfigError> {
         let (gate, there) = (self.handle.access(), &self.to.datacenter);
         if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
             return Ok(self.ask(there, &self.to.name, "prepared").await?.1);
         }
-        let query = gate.prepared(&self.to.name).await.map_err(|e| e.to_string())?;
-        let who = gate.asker(&query, client).map_err(|e| e.to_string())?;
+        let query = gate.prepared(&self.to.name).await?;
+        let who = gate.asker(&query, client)?;
         let wanted = &query.service;
         let mut best = local(&self.handle, &who, wanted, false)?;
         let is_empty = |reach: &Reach| reach.targets.values().all(|way| *way == Way::Plain);
@@ -135,7 +136,12 @@ impl Feed {
     }
 
     /// Asks another datacenter. Also returns the index of its answer.
-    async fn ask(&self, there: &str, name: &str, more: &str) -> Result<(String, Reach), String> {
+    async fn ask(
+        &self,
+        there: &str,
+        name: &str,
+        more: &str,
+    ) -> Result<(String, Reach), ProxyConfigError> {
         let outside = if self.handle.info.translates { "&outside" } else { "" };
         let path = format!("/v1/quorate/instances/{}?{more}{outside}", escape(name));
         let (index, mut reach) =
@@ -177,20 +183,25 @@ pub async fn wait_for_instances(
 }
 
 /// The view, if somebody may look for a service in it.
-fn view_for(handle: &AgentHandle, who: &Who, service: &str) -> Result<Arc<View>, String> {
+fn view_for(handle: &AgentHandle, who: &Who, service: &str) -> Result<Arc<View>, ProxyConfigError> {
     let view = handle.view();
     // Rights are for the name as it was registered.
     let first = view.services.get(service).and_then(|found| found.instances().iter().next());
     let name = first.map_or_else(|| service.to_owned(), |instance| instance.record().name);
-    who.check(Kind::Service, &name, Access::Read).map_err(|e| e.to_string())?;
+    who.check(Kind::Service, &name, Access::Read)?;
     match handle.is_complete(&view) {
         true => Ok(view),
-        false => Err("the agent does not know the services of its cluster yet".into()),
+        false => Err(ProxyConfigError::CatalogIncomplete),
     }
 }
 
 /// The instances of a service in this datacenter. They are computed once for all proxies.
-fn shared(handle: &AgentHandle, who: &Who, name: &str, index: u64) -> Result<Arc<Found>, String> {
+fn shared(
+    handle: &AgentHandle,
+    who: &Who,
+    name: &str,
+    index: u64,
+) -> Result<Arc<Found>, ProxyConfigError> {
     let view = view_for(handle, who, name)?;
     let mut all = handle.proxies().found.lock().unwrap_or_else(PoisonError::into_inner);
     let before = all.get(name).and_then(Weak::upgrade);
@@ -231,7 +242,7 @@ pub fn local(
     who: &Who,
     wanted: &Wanted,
     is_outside: bool,
-) -> Result<Reach, String> {
+) -> Result<Reach, ProxyConfigError> {
     let view = view_for(handle, who, &wanted.service)?;
     Ok(targets(&view, wanted, is_outside).0)
 }

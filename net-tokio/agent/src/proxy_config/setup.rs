@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use super::{
     elsewhere,
+    error::ProxyConfigError,
     news::{News, Source, follow, rules},
     sidecar::{self, Defaults},
     token,
@@ -86,7 +87,7 @@ struct Feed {
 impl Source for Feed {
     type State = Setup;
 
-    async fn look(&mut self) -> Result<Arc<Setup>, String> {
+    async fn look(&mut self) -> Result<Arc<Setup>, ProxyConfigError> {
         self.local.mark_unchanged();
         self.claims.mark_unchanged();
         if let Wanted::Sidecar(id) = &self.wanted {
@@ -100,8 +101,8 @@ impl Source for Feed {
         self.index = self.handle.changes().index(&Topic::Intentions);
         let gate = self.handle.access();
         let who = token::resolve(&self.handle, &self.caller).await?;
-        let roots = gate.roots().await.map_err(|e| e.to_string())?;
-        let root = roots.last().ok_or("the servers have no authority for services yet")?;
+        let roots = gate.roots().await?;
+        let root = roots.last().ok_or(ProxyConfigError::NoCa)?;
         let (mut setup, optional) = gate.with_book(|book| self.services(book))?;
         setup.trust_domain.clone_from(&root.domain);
         setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
@@ -110,7 +111,7 @@ impl Source for Feed {
         // A proxy cannot work without these, so it keeps the certificates that it has.
         let needs = |name: &str| setup.host.is_empty() || name == setup.host;
         if let Some((_, why)) = setup.problems.iter().find(|(name, _)| needs(name)) {
-            return Err(why.clone());
+            return Err(ProxyConfigError::Certificate(why.clone()));
         }
         setup.sidecars.retain(|_, sidecar| setup.services.contains_key(&sidecar.service));
         if !self.has_begun {
@@ -145,7 +146,7 @@ impl Source for Feed {
 
 impl Feed {
     /// Everything except the certificates, and what [`add_host`] returns.
-    fn services(&self, book: &Book) -> Result<(Setup, BTreeSet<String>), String> {
+    fn services(&self, book: &Book) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
         let (info, registry) = (&self.handle.info, self.handle.local().registry());
         let mut setup = Setup {
             datacenter: info.label.as_str().to_owned(),
@@ -157,10 +158,9 @@ impl Feed {
             Wanted::Service(name) => drop(add(&mut setup, book, name, &Value::Null)),
             Wanted::Sidecar(id) => {
                 let found = self.as_proxy.as_ref().or(self.record.as_ref());
-                let found = found.ok_or_else(|| format!("no service has the ID {id:?} here"))?;
+                let found = found.ok_or_else(|| ProxyConfigError::Unregistered(id.clone()))?;
                 let sidecar = sidecar::read(book, found);
-                let sidecar =
-                    sidecar.ok_or_else(|| format!("the service {id:?} is not a proxy"))?;
+                let sidecar = sidecar.ok_or_else(|| ProxyConfigError::NotProxy(id.clone()))?;
                 let service = add(&mut setup, book, given_name(&sidecar), &sidecar.settings);
                 let behind = sidecar.settings["DestinationServiceID"].as_str().unwrap_or_default();
                 if let Some(known) = registry.services().get(behind) {
@@ -230,7 +230,7 @@ impl Feed {
     }
 
     /// Notes that this proxy runs.
-    async fn begin(&self) -> Result<(), String> {
+    async fn begin(&self) -> Result<(), ProxyConfigError> {
         match &self.wanted {
             Wanted::Service(_) => Ok(()),
             Wanted::Sidecar(id) => {
@@ -346,7 +346,7 @@ fn add_host(
 
 /// Tells other hosts where the proxy of this one listens. That stays while the proxy is restarted:
 /// without it, others could take this for a host that has none, and send plain text.
-async fn register(handle: &AgentHandle, port: u16) -> Result<(), String> {
+async fn register(handle: &AgentHandle, port: u16) -> Result<(), ProxyConfigError> {
     let check = CheckFields {
         name: Some("The proxy of this host listens".into()),
         tcp: Some(quorate_proxy::plan::join(&handle.info.advertise.ip().to_string(), port)),
@@ -365,6 +365,6 @@ async fn register(handle: &AgentHandle, port: u16) -> Result<(), String> {
     let (name, port) = (Some(HOST_PROXY.to_owned()), Some(port.into()));
     let fields =
         ServiceFields { name, port, checks: vec![check, complete], ..ServiceFields::default() };
-    let service = ServiceDefinition::new(fields).map_err(|e| e.to_string())?;
-    handle.local().register(service, true).await.map_err(|e| e.to_string())
+    let service = ServiceDefinition::new(fields)?;
+    handle.local().register(service, true).await.map_err(ProxyConfigError::Register)
 }

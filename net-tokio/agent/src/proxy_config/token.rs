@@ -5,6 +5,7 @@ use store::{
     manage::Manage,
 };
 
+use super::error::ProxyConfigError;
 use crate::{
     handle::AgentHandle,
     servers::{StoreError, access::AccessError},
@@ -14,13 +15,16 @@ use crate::{
 ///
 /// # Errors
 /// It does not exist, or the agent cannot check it now.
-pub(super) async fn resolve(handle: &AgentHandle, caller: &Caller) -> Result<Who, String> {
+pub(super) async fn resolve(
+    handle: &AgentHandle,
+    caller: &Caller,
+) -> Result<Who, ProxyConfigError> {
     let gate = handle.access();
     let is_current = gate.is_confirmed();
     let why = match gate.who(caller).await {
         Ok(who) => return Ok(who),
-        Err(e @ AccessError::NoCopy(_)) => return Err(e.to_string()),
-        Err(e) => e.to_string(),
+        Err(e @ AccessError::NoCopy(_)) => return Err(e.into()),
+        Err(e) => e.into(),
     };
     let caller = gate.caller(caller);
     if caller.secret().is_empty() || is_current && is_uuid(caller.secret()) {
@@ -33,7 +37,7 @@ pub(super) async fn resolve(handle: &AgentHandle, caller: &Caller) -> Result<Who
     match handle.store().manage(&caller, request).await {
         Err(StoreError::Denied(_)) => Err(why),
         Ok((_, answer)) if answer.status == 403 => Err(why),
-        Ok(_) => Err("the agent has not received the token yet".into()),
-        Err(e) => Err(format!("only the leader can check this token: {e}")),
+        Ok(_) => Err(ProxyConfigError::TokenNotReplicated),
+        Err(e) => Err(ProxyConfigError::TokenUnchecked(e)),
     }
 }

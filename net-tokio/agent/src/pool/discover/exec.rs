@@ -8,7 +8,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::parse_list;
+use super::{DiscoverError, parse_list};
 
 /// Time for the program to finish.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -20,24 +20,27 @@ pub(super) async fn addresses(
     command: &[String],
     variables: &[(&'static str, String)],
     port: u16,
-) -> Result<Vec<SocketAddr>, String> {
+) -> Result<Vec<SocketAddr>, DiscoverError> {
     let done = timeout(TIMEOUT, run(command, variables)).await;
-    let output = done.map_err(|_| format!("the program has not finished within {TIMEOUT:?}"))??;
-    parse_list(&output, port).await.map_err(|e| format!("the program has printed: {e}"))
+    let output = done.map_err(|_| DiscoverError::ProgramTimeout(TIMEOUT))??;
+    parse_list(&output, port).await.map_err(DiscoverError::Output)
 }
 
 /// Returns the standard output.
-async fn run(command: &[String], variables: &[(&'static str, String)]) -> Result<String, String> {
-    let (program, args) = command.split_first().ok_or("no program")?;
+async fn run(
+    command: &[String],
+    variables: &[(&'static str, String)],
+) -> Result<String, DiscoverError> {
+    let (program, args) = command.split_first().ok_or(DiscoverError::NoProgram)?;
     let mut child = Program::start(program, args, variables, (Stdio::piped(), Stdio::piped()))
-        .map_err(|e| format!("cannot run '{program}': {e}"))?;
+        .map_err(|e| DiscoverError::Spawn(program.clone(), e))?;
     let (stdout, stderr) = (child.0.stdout.take(), child.0.stderr.take());
-    let lost = |e: io::Error| format!("cannot read from '{program}': {e}");
+    let lost = |e: io::Error| DiscoverError::Read(program.clone(), e);
     let (output, errors) = tokio::try_join!(read(stdout), read(stderr)).map_err(lost)?;
     let status = child.0.wait().await.map_err(lost)?;
     if !status.success() {
         let last = errors.trim_end().lines().last().unwrap_or("no message on standard error");
-        return Err(format!("the program has failed: {last} ({status})"));
+        return Err(DiscoverError::ProgramFailed(last.to_owned(), status));
     }
     Ok(output)
 }
@@ -60,7 +63,8 @@ mod tests {
 
     async fn found(text: &str) -> Result<Vec<String>, String> {
         let own = Own { addr: ([10, 0, 0, 9], 8301).into(), clusters: Vec::new() };
-        let found = Source::parse(text, 8301).unwrap().addresses(&own).await?;
+        let found =
+            Source::parse(text, 8301).unwrap().addresses(&own).await.map_err(|e| e.to_string())?;
         Ok(found.iter().map(ToString::to_string).collect())
     }
 

@@ -24,7 +24,7 @@ use hickory_proto::{
 use quorate_host::net::bind_multicast;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Own;
+use super::{DiscoverError, Own};
 
 /// Where all hosts of a network listen.
 const GROUP: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
@@ -62,20 +62,21 @@ pub(super) fn parse(words: &str) -> Option<Service> {
 }
 
 /// Returns the addresses of some agents that answer. This one is among them if it is the only one.
-pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, String> {
-    let name = wanted.clone().or_else(|| service(own.clusters.first()?)).ok_or("no name")?;
+pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, DiscoverError> {
+    let name =
+        wanted.clone().or_else(|| service(own.clusters.first()?)).ok_or(DiscoverError::NoName)?;
     let mut question = Message::new(0, MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name.clone(), RecordType::PTR));
-    let packet = question.to_vec().map_err(|e| e.to_string())?;
+    let packet = question.to_vec()?;
 
-    let socket = bind_multicast(GROUP, own.addr.ip()).map_err(|e| e.to_string())?;
+    let socket = bind_multicast(GROUP, own.addr.ip())?;
     let (mut found, mut buffer) = (BTreeSet::new(), vec![0; PACKET_BYTES]);
     for wait in WAITS {
         let sent = socket.send_to(&packet, GROUP).await;
-        sent.map_err(|e| format!("cannot send to {}: {e}", GROUP.0))?;
+        sent.map_err(|e| DiscoverError::Multicast(GROUP.0, e))?;
         let end = Instant::now() + wait;
         while let Ok(got) = timeout_at(end, socket.recv(&mut buffer)).await {
-            let len = got.map_err(|e| e.to_string())?;
+            let len = got?;
             found.extend(addresses(&buffer[..len], &name));
             while found.len() > CHOSEN {
                 found.pop_last();
@@ -83,7 +84,7 @@ pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, 
         }
     }
     if found.is_empty() {
-        return Err("no answer, not even from this host; check that it allows multicast".into());
+        return Err(DiscoverError::NoMulticast);
     }
     Ok(found.into_iter().collect())
 }

@@ -26,6 +26,7 @@ use quorate_host::{
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout};
 
+use super::DiscoverError;
 use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
 
 /// The port of a meeting point, UDP. It was the port of Atlas, too.
@@ -106,19 +107,19 @@ impl MeetingPoint {
     }
 
     /// Tells the own address, and returns those of others. The own one is among them.
-    pub(super) async fn ask(&self, own: SocketAddr) -> Result<Vec<SocketAddr>, String> {
+    pub(super) async fn ask(&self, own: SocketAddr) -> Result<Vec<SocketAddr>, DiscoverError> {
         let mut nonce = [0; 8];
-        random::fill(&mut nonce).map_err(|e| e.to_string())?;
+        random::fill(&mut nonce).map_err(DiscoverError::Random)?;
         let nonce = format!("{:016x}", u64::from_be_bytes(nonce));
         let mut question = format!("{MAGIC} {nonce} {} {own} ", self.group).into_bytes();
         question.resize(QUESTION_BYTES, b'.');
 
-        let (mut found, mut error) = (None, String::new());
-        for to in self.addr.candidates().await.map_err(|e| e.to_string())? {
+        let (mut found, mut error) = (None, DiscoverError::NoName);
+        for to in self.addr.candidates().await? {
             match timeout(TIMEOUT, exchange(to, &question, &nonce)).await {
                 Ok(Ok(addrs)) => found.get_or_insert_with(BTreeSet::new).extend(addrs),
-                Ok(Err(e)) => error = format!("{to}: {e}"),
-                Err(_) => error = format!("{to}: no answer within {TIMEOUT:?}"),
+                Ok(Err(e)) => error = DiscoverError::Rendezvous(to, e),
+                Err(_) => error = DiscoverError::RendezvousTimeout(to, TIMEOUT),
             }
         }
         found.map(|addrs| addrs.into_iter().collect()).ok_or(error)

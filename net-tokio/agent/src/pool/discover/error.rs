@@ -1,0 +1,45 @@
+//! Why auto-join has found no address.
+
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    process::ExitStatus,
+    time::Duration,
+};
+
+use crate::pool::address::AddressError;
+
+/// See the module documentation.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DiscoverError {
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(transparent)]
+    Socket(#[from] io::Error),
+    #[error("{0}")]
+    Random(quorate_host::random::Error),
+    #[error("no program")]
+    NoProgram,
+    #[error("cannot run '{0}': {1}")]
+    Spawn(String, io::Error),
+    #[error("cannot read from '{0}': {1}")]
+    Read(String, io::Error),
+    #[error("the program has not finished within {0:?}")]
+    ProgramTimeout(Duration),
+    #[error("the program has failed: {0} ({1})")]
+    ProgramFailed(String, ExitStatus),
+    #[error("the program has printed: {0}")]
+    Output(AddressError),
+    #[error("no name")]
+    NoName,
+    #[error(transparent)]
+    Encode(#[from] hickory_proto::ProtoError),
+    #[error("cannot send to {0}: {1}")]
+    Multicast(Ipv4Addr, io::Error),
+    #[error("no answer, not even from this host; check that it allows multicast")]
+    NoMulticast,
+    #[error("{0}: {1}")]
+    Rendezvous(SocketAddr, io::Error),
+    #[error("{0}: no answer within {1:?}")]
+    RendezvousTimeout(SocketAddr, Duration),
+}

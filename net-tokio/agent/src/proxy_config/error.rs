@@ -1,0 +1,66 @@
+//! Why a proxy gets no configuration.
+
+use std::net::Ipv4Addr;
+
+use store::{access::Denied, prepared::NotPrepared};
+
+use crate::{
+    servers::{StoreError, access::AccessError},
+    services::{DefinitionError, LocalError},
+};
+
+/// Why a proxy gets no configuration. Proxies of all versions recognize some of these messages.
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyConfigError {
+    /// Its token cannot be resolved.
+    #[error(transparent)]
+    Token(#[from] AccessError),
+    /// Only the leader knows its token.
+    #[error("the agent has not received the token yet")]
+    TokenNotReplicated,
+    /// The leader has not said whether its token exists.
+    #[error("only the leader can check this token: {0}")]
+    TokenUnchecked(StoreError),
+    /// Its token lacks a permission.
+    #[error(transparent)]
+    Denied(#[from] Denied),
+    /// The servers have not answered.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A prepared query cannot be used.
+    #[error(transparent)]
+    Query(#[from] NotPrepared),
+    /// There is no CA.
+    #[error("the servers have no authority for services yet")]
+    NoCa,
+    /// Its own service has this entry in `Setup::problems`.
+    #[error("{0}")]
+    Certificate(String),
+    /// The sidecar with this ID is not registered.
+    #[error("no service has the ID {0:?} here")]
+    Unregistered(String),
+    /// This ID belongs to an ordinary service.
+    #[error("the service {0:?} is not a proxy")]
+    NotProxy(String),
+    /// This virtual IP is not assigned.
+    #[error("no service has the virtual address {0}")]
+    UnknownAddress(Ipv4Addr),
+    /// The agent is still joining.
+    #[error("the agent does not know the services of its cluster yet")]
+    CatalogIncomplete,
+    /// The service for the host's proxy is invalid.
+    #[error(transparent)]
+    Definition(#[from] DefinitionError),
+    /// That service cannot be registered.
+    #[error(transparent)]
+    Register(#[from] LocalError),
+    /// This datacenter has answered with an error.
+    #[error("{0} answers: {1}")]
+    RemoteRefused(String, String),
+    /// This datacenter has not answered with HTTP.
+    #[error("{0} has answered something else")]
+    RemoteUnexpected(String),
+    /// The answer of another datacenter cannot be parsed.
+    #[error(transparent)]
+    RemoteJson(#[from] serde_json::Error),
+}
