@@ -198,6 +198,7 @@ fn log_files_and_json_have_the_same_lines() {
         assert!(json["@timestamp"].as_str().is_some_and(|t| t.ends_with('Z')), "{line}");
     }
     assert!(text.contains("member alive: agent-one 127.0.0.10:8301"), "{text}");
+    assert!(text.contains(r#""node":"agent-one","addr":"127.0.0.10:8301""#), "{text}");
     assert!(text.contains("member left: agent-one"), "{text}");
 }
 

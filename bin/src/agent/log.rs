@@ -120,6 +120,7 @@ pub(super) fn init(plan: &LogPlan) -> io::Result<Sink> {
     let _ = tracing_subscriber::registry().with(layers).try_init();
     if is_missing {
         warn!(
+            path = %DEV_LOG,
             "syslog is not available: no daemon listens at {DEV_LOG} (trying again with each line)"
         );
     }

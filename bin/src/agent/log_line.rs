@@ -1,5 +1,7 @@
 //! The form of log lines: `2026-11-23T22:00:00.000Z [INFO]  agent: member alive: web-1
 //! 10.0.0.5:8301`, or JSON with the field names of hclog, as in Consul's log.
+//!
+//! quorate's messages are complete without their fields, so only JSON has those.
 
 use std::fmt::{self, Write as _};
 
@@ -18,6 +20,13 @@ use crate::text::printable;
 
 /// How the names of this repository's crates begin. Events of all others count as library events.
 const OWN: [&str; 2] = ["quorate", "net_tokio"];
+
+/// Begins the name of a field that the text format shows, too. No format shows the prefix.
+const TEXT_PREFIX: &str = "text.";
+
+fn is_own(target: &str) -> bool {
+    OWN.iter().any(|own| target.starts_with(own))
+}
 
 /// What is logged at a level.
 pub(super) fn targets(level: LevelFilter) -> Targets {
@@ -70,29 +79,37 @@ pub(super) fn line(event: &Event<'_>, json: bool) -> String {
 /// The source and the fields of an event: the message, then `name=value`. It is always one line:
 /// names and outputs from other members cannot begin another one.
 pub(super) fn text(event: &Event<'_>) -> String {
-    let mut text = Text(format!("{}:", source(event.metadata().target())));
+    let target = event.metadata().target();
+    let mut text = Text { line: format!("{}:", source(target)), shows_all: !is_own(target) };
     event.record(&mut text);
-    printable(&text.0, &[]).into_owned()
+    printable(&text.line, &[]).into_owned()
 }
 
-struct Text(String);
+struct Text {
+    line: String,
+    /// The messages of libraries need their fields.
+    shows_all: bool,
+}
 
 impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         // Writing to a string cannot fail.
-        let _ = match field.name() {
-            "message" => write!(self.0, " {value:?}"),
-            name => write!(self.0, " {name}={value:?}"),
+        let _ = match (field.name(), field.name().strip_prefix(TEXT_PREFIX)) {
+            ("message", _) => write!(self.line, " {value:?}"),
+            (_, None) if !self.shows_all => Ok(()),
+            (_, Some(name)) | (name, None) => write!(self.line, " {name}={value:?}"),
         };
     }
 }
 
-/// The fields of an event. Its message is called `@message`.
+/// The fields of an event. Its message is called `@message`. Names are constants in the source
+/// code, so no value can add or replace a field.
 struct Fields(serde_json::Map<String, serde_json::Value>);
 
 impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
         let name = if field.name() == "message" { "@message" } else { field.name() };
+        let name = name.strip_prefix(TEXT_PREFIX).unwrap_or(name);
         // JSON has a form of its own for these.
         self.0.insert(name.to_owned(), printable(value, &['\n', '\r', '\t']).into());
     }
@@ -108,7 +125,7 @@ fn source(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next().unwrap_or(target), parts.next()) {
         ("quorate_proxy", _) | ("quorate", Some("proxy")) => "proxy",
-        (krate, _) if OWN.iter().any(|own| krate.starts_with(own)) => "agent",
+        (krate, _) if is_own(krate) => "agent",
         (krate, _) => krate,
     }
 }
@@ -137,6 +154,29 @@ mod tests {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
             self.0.lock().unwrap().extend([line(event, false), line(event, true)]);
         }
+    }
+
+    #[test]
+    fn json_has_fields_beside_the_message() {
+        static LINES: Lines = Lines(Mutex::new(Vec::new()));
+        let id = r#"web @level=error","@message":"x"#;
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(&LINES), || {
+            tracing::info!(service_id = %id, text.count = 2, "gone: id={id}");
+            tracing::warn!(target: "hyper", count = 2, "lost");
+        });
+        let lines = LINES.0.lock().unwrap();
+        assert!(lines[0].ends_with(&format!(" agent: gone: id={id} count=2\n")), "{}", lines[0]);
+        let json: serde_json::Value = serde_json::from_str(&lines[1]).unwrap();
+        let expected = serde_json::json!({
+            "@level": "info",
+            "@module": "agent",
+            "@timestamp": json["@timestamp"],
+            "@message": format!("gone: id={id}"),
+            "service_id": id,
+            "count": "2",
+        });
+        assert_eq!(json, expected);
+        assert!(lines[2].ends_with(" hyper: lost count=2\n"), "{}", lines[2]);
     }
 
     #[test]

@@ -78,7 +78,7 @@ fn run(jobs: &Receiver<Job>, lost: &AtomicU64, mut write: impl FnMut(&[u8])) {
         let count = lost.swap(0, Relaxed);
         if count > 0 {
             // It becomes the last line of the queue, behind which lines are missing.
-            warn!("log lines missing here: count={count} (nothing has read them in time)");
+            warn!(%count, "log lines missing here: count={count} (nothing has read them in time)");
         }
     }
 }

@@ -75,7 +75,10 @@ async fn report_gaps(lines: &mpsc::Sender<Bytes>, mut missed: watch::Receiver<u6
     while missed.changed().await.is_ok() && lines.reserve_many(CAPACITY / 2).await.is_ok() {
         let all = *missed.borrow_and_update();
         let count = all - std::mem::replace(&mut reported, all);
-        tracing::warn!("a monitor has missed log lines: count={count} (it reads too slowly)");
+        tracing::warn!(
+            %count,
+            "a monitor has missed log lines: count={count} (it reads too slowly)"
+        );
     }
 }
 

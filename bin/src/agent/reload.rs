@@ -41,7 +41,10 @@ impl Reloader {
         match run_blocking(&self.sink, Sink::reopen).await {
             Ok(true) => info!("log file reopened"),
             Ok(false) => {}
-            Err(e) => warn!("cannot reopen the log file: {e} (the old one stays in use)"),
+            Err(e) => warn!(
+                error = %e,
+                "cannot reopen the log file: {e} (the old one stays in use)"
+            ),
         }
         let Some(handle) = &self.handle else { return Ok(String::new()) };
         let replan = run_blocking(&self.replan, |replan| {
@@ -59,7 +62,7 @@ impl Reloader {
             match e {
                 // The new services and checks are in effect.
                 LocalError::NotSaved(_) | LocalError::Node(_) | LocalError::Stopped => {
-                    warn!("{e}");
+                    warn!(error = %e, "{e}");
                     late = Some(e.to_string());
                 }
                 e => return Err(refused(e)),
@@ -83,7 +86,7 @@ impl Reloader {
         restart.retain(|key| *key != "encrypt" || !has_key);
         let restart = restart.join(", ");
         if !restart.is_empty() {
-            warn!("restart required: {restart}");
+            warn!(settings = %restart, "restart required: {restart}");
         }
         late.map_or(Ok(restart), Err)
     }
@@ -95,11 +98,11 @@ impl Reloader {
         }
         // Logged while the more verbose of the two levels is set, so that the line appears.
         if level > old {
-            info!("log_level changed: {level:?}");
+            info!(log_level = ?level, "log_level changed: {level:?}");
         }
         self.sink.set_level(level);
         if level < old {
-            info!("log_level changed: {level:?}");
+            info!(log_level = ?level, "log_level changed: {level:?}");
         }
     }
 }
@@ -107,7 +110,7 @@ impl Reloader {
 /// Logs why a reload has changed nothing.
 fn refused(why: impl ToString) -> String {
     let why = why.to_string();
-    warn!("reload failed: {why} (the previous configuration stays in effect)");
+    warn!(error = %why, "reload failed: {why} (the previous configuration stays in effect)");
     why
 }
 

@@ -200,9 +200,7 @@ pub(super) async fn run(
         Ok(requests) => requests,
         Err(e) => return refuse(&format!("cannot install signal handlers: {e}")),
     };
-    for w in &plan.warnings {
-        warn!("{w}");
-    }
+    plan.warnings.iter().for_each(|w| warn!("{w}"));
     // Dropping it removes the file, on every return path.
     let pid_file = match plan.pid_file.as_deref().map(PidFile::open).transpose() {
         Ok(file) => file,
@@ -210,9 +208,7 @@ pub(super) async fn run(
     };
     warn_about_files(&plan);
     let (connections, warning) = files::raise_limit();
-    if let Some(w) = warning {
-        warn!("{w}");
-    }
+    warning.iter().for_each(|w| warn!("{w}"));
     let leave_on = plan.leave_on;
     let mut reloader =
         Reloader { replan, plan: plan.clone(), sink, handle: None, watches: Watches::default() };
@@ -249,11 +245,17 @@ pub(super) async fn run(
         Err(stopped) => return report_stop(agent, requests, handlers, &stopped).await,
     };
     if !leaves(request, leave_on) {
-        info!("exiting without a leave: cause={request:?} (other members will see a failure)");
+        info!(
+            cause = ?request,
+            "exiting without a leave: cause={request:?} (other members will see a failure)"
+        );
         close(agent, requests, handlers).await;
         return ExitCode::FAILURE;
     }
-    info!("leaving the cluster: cause={request:?} (a second signal exits at once)");
+    info!(
+        cause = ?request,
+        "leaving the cluster: cause={request:?} (a second signal exits at once)"
+    );
     leave(agent, requests, handlers, &mut reloader).await
 }
 
@@ -284,7 +286,7 @@ async fn start(
     match begun {
         Some(begun) => Ok((begun.map_err(refused)?, Some(request))),
         None => {
-            warn!("exiting before the agent had started: cause={request:?}");
+            warn!(cause = ?request, "exiting before the agent had started: cause={request:?}");
             Err(ExitCode::FAILURE)
         }
     }
@@ -309,7 +311,7 @@ async fn leave(
     let gone = async {
         if let Err(e) = handle.leave().await {
             // The agent may be leaving already, by command. Wait for it to stop in any case.
-            warn!("cannot start a leave: {e}");
+            warn!(error = %e, "cannot start a leave: {e}");
         }
         agent.stopped().await
     };
@@ -317,14 +319,18 @@ async fn leave(
         biased;
         stopped = timeout(LEAVE_TIMEOUT, gone) => stopped,
         request = requests.next_exit(reloader) => {
-            warn!("exiting before the leave was complete: cause={request:?}");
+            warn!(cause = ?request, "exiting before the leave was complete: cause={request:?}");
             return ExitCode::FAILURE;
         }
     };
     match stopped {
         Ok(stopped) => report_stop(agent, requests, handlers, &stopped).await,
         Err(_) => {
-            error!("leave timed out: timeout_s={}", LEAVE_TIMEOUT.as_secs());
+            error!(
+                timeout_s = %LEAVE_TIMEOUT.as_secs(),
+                "leave timed out: timeout_s={}",
+                LEAVE_TIMEOUT.as_secs()
+            );
             ExitCode::FAILURE
         }
     }
@@ -344,7 +350,11 @@ async fn close(agent: Agent, mut requests: Requests, handlers: impl Future<Outpu
         biased;
         closed = work => {
             if closed.is_err() {
-                warn!("shutdown timed out: timeout_s={}", SHUTDOWN_TIMEOUT.as_secs());
+                warn!(
+                    timeout_s = %SHUTDOWN_TIMEOUT.as_secs(),
+                    "shutdown timed out: timeout_s={}",
+                    SHUTDOWN_TIMEOUT.as_secs()
+                );
             }
         }
         () = cut_short => {}

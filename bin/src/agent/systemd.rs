@@ -47,7 +47,7 @@ pub(crate) fn notify(state: &[NotifyState<'_>]) {
         socket.send(text.as_bytes())
     });
     if let Err(e) = sent {
-        warn!("cannot notify systemd: {e}");
+        warn!(error = %e, "cannot notify systemd: {e}");
     }
 }
 

@@ -112,7 +112,7 @@ async fn run(server: Arc<HttpStreams>, watch: Watch, news: News, ended: oneshot:
     let mut failed = |e: &HttpError| {
         let text = Some(e.to_string());
         if text == last && text != reported {
-            warn!("{what}: {e}");
+            warn!(subject = %what, error = %e, "{what}: {e}");
             reported.clone_from(&text);
         }
         last = text;
@@ -161,8 +161,8 @@ async fn serve(
             }
         };
         match done {
-            Ok(()) => info!("watch handler done: {handler} index={index}"),
-            Err(e) => warn!("watch handler failed: {handler}: {e}"),
+            Ok(()) => info!(%handler, %index, "watch handler done: {handler} index={index}"),
+            Err(e) => warn!(%handler, error = %e, "watch handler failed: {handler}: {e}"),
         }
     }
 }
@@ -178,7 +178,10 @@ async fn write(
     let mut last = String::new();
     while let Err(why) = renew(files, client, state).await {
         if why != last {
-            warn!("certificate not written, trying again: {files}: {why}");
+            warn!(
+                path = %files, error = %why,
+                "certificate not written, trying again: {files}: {why}"
+            );
             last = why;
         }
         if let Ok(changed) = timeout(AGAIN, states.changed()).await {
@@ -188,7 +191,7 @@ async fn write(
             return false;
         }
     }
-    info!("new certificate: {files}");
+    info!(path = %files, "new certificate: {files}");
     true
 }
 
@@ -241,7 +244,7 @@ async fn run_program(
     let mut others = states.clone();
     let patience = async {
         sleep(SLOW).await;
-        warn!("watch handler still running: {handler} after_s={}", SLOW.as_secs());
+        warn!(%handler, "watch handler still running: {handler} after_s={}", SLOW.as_secs());
         sleep(HANGS - SLOW).await;
         if states.changed().await.is_err() {
             future::pending().await
@@ -267,7 +270,7 @@ async fn run_program(
         }
     };
     if group.0.is_running() && timeout(LEFTOVERS, group.0.gone()).await.is_err() {
-        warn!("watch handler has left processes behind, which were ended: {handler}");
+        warn!(%handler, "watch handler has left processes behind, which were ended: {handler}");
         group.0.stop(Signal::TERM).await;
     }
     let Err(e) = ended else { return Ok(()) };
@@ -287,7 +290,11 @@ fn pipe(command: &mut tokio::process::Command) -> io::Result<Receiver> {
 async fn log_output(handler: String, mut output: Receiver) -> String {
     let (mut last, mut buffer) = (Vec::new(), [0; 4096]);
     while let Ok(n @ 1..) = output.read(&mut buffer).await {
-        debug!("watch handler output: {handler}: {}", String::from_utf8_lossy(&buffer[..n]));
+        debug!(
+            %handler,
+            "watch handler output: {handler}: {}",
+            String::from_utf8_lossy(&buffer[..n])
+        );
         last.extend_from_slice(&buffer[..n]);
         last.drain(..last.len().saturating_sub(OUTPUT_BYTES));
     }

@@ -30,13 +30,16 @@ pub(super) async fn follow<T: DeserializeOwned>(
     let mut take = |state: Result<T, String>| match state {
         Ok(state) => {
             if told.take().is_some() {
-                tracing::info!("received {what}");
+                tracing::info!(subject = %what, "received {what}");
             }
             each(Ok(state));
         }
         Err(why) if told.as_ref() == Some(&why) => {}
         Err(why) => {
-            tracing::warn!("cannot get {what}: {why} (trying again)");
+            tracing::warn!(
+                subject = %what, error = %why,
+                "cannot get {what}: {why} (trying again)"
+            );
             each(Err(told.insert(why)));
         }
     };

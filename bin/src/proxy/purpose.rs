@@ -192,7 +192,7 @@ impl Purpose {
         let Self::Given(_, Some(id)) = self else { return };
         let path = format!("/v1/agent/service/deregister/{}", escape(id));
         if let Err(e) = client.send(Method::PUT, &path, SOON).await {
-            tracing::warn!("{id} still registered: {e}");
+            tracing::warn!(service_id = %id, error = %e, "{id} still registered: {e}");
         }
     }
 }

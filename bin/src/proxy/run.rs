@@ -133,14 +133,17 @@ fn take(mut setup: Setup, options: &Options, proxy: &Proxy) -> BTreeMap<Address,
     for (name, why) in
         setup.problems.iter().filter(|(name, why)| old.problems.get(*name) != Some(why))
     {
-        tracing::warn!("service left out: {name}: {why}");
+        tracing::warn!(service = %name, error = %why, "service left out: {name}: {why}");
     }
     for (id, _) in setup
         .sidecars
         .iter()
         .filter(|(id, one)| exposes(&one.settings) && !old.sidecars.contains_key(*id))
     {
-        tracing::warn!("expose has no effect: {id} (only Envoy exposes single paths)");
+        tracing::warn!(
+            service_id = %id,
+            "expose has no effect: {id} (only Envoy exposes single paths)"
+        );
     }
     let mut host = None;
     match &options.purpose {
@@ -203,14 +206,17 @@ impl Running<'_> {
                 done = &mut heir => match done {
                     Ok(id) => break id,
                     Err(e) => {
-                        tracing::error!("reload failed: {e} (this process goes on)");
+                        tracing::error!(error = %e, "reload failed: {e} (this process goes on)");
                         heir = Box::pin(pending());
                     }
                 },
             }
         };
         notify(&[NotifyState::MainPid(id)]);
-        tracing::info!("replaced: pid={id} (this process exits with its last connection)");
+        tracing::info!(
+            pid = %id,
+            "replaced: pid={id} (this process exits with its last connection)"
+        );
         (self.listeners, self.is_in_charge) = Default::default();
         self.drain().await;
         Ok(())
@@ -227,7 +233,11 @@ impl Running<'_> {
     }
 
     fn start_heir(&self) -> Handover {
-        tracing::info!("reload: starting {}", self.program.display());
+        tracing::info!(
+            path = %self.program.display(),
+            "reload: starting {}",
+            self.program.display()
+        );
         let (addresses, sockets) = match self.listeners.copies() {
             Ok(copies) => copies,
             Err(e) => return Box::pin(async { Err(e) }),

@@ -203,7 +203,7 @@ impl Local {
         service: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), LocalError> {
-        let line = format!("service registered: {} id={}", service.record.name, service.id);
+        let name = service.record.name.clone();
         let (id, mut is_new) = (service.id.clone(), false);
         let change = |r: &mut Registry| {
             is_new = !r.services().contains_key(&service.id);
@@ -218,7 +218,7 @@ impl Local {
             }
             done => done?,
         }
-        tracing::info!("{line}");
+        tracing::info!(service = %name, service_id = %id, "service registered: {name} id={id}");
         Ok(())
     }
 
@@ -230,11 +230,15 @@ impl Local {
     pub async fn hold(self: &Arc<Self>, service: ServiceDefinition) -> Result<Held, LocalError> {
         let number = self.connections.fetch_add(1, Ordering::Relaxed);
         let (id, source) = (service.id.clone(), Source::Connection(number));
-        let line = format!("service registered: {} id={id} (by connection)", service.record.name);
+        let name = service.record.name.clone();
         // It also cleans up if the caller is gone before this has finished.
         let held = Held { local: Arc::clone(self), id, source };
         self.define(|r| r.put_service(service, source, true)).await?;
-        tracing::info!("{line}");
+        let id = &held.id;
+        tracing::info!(
+            service = %name, service_id = %id,
+            "service registered: {name} id={id} (by connection)"
+        );
         Ok(held)
     }
 
@@ -244,7 +248,7 @@ impl Local {
     /// [`LocalError::NotSaved`], [`LocalError::Node`] or [`LocalError::Stopped`].
     pub async fn deregister(self: &Arc<Self>, id: &str) -> Result<(), LocalError> {
         if self.define(|r| Ok(r.remove_service(id))).await? {
-            tracing::info!("service deregistered: id={id}");
+            tracing::info!(service_id = %id, "service deregistered: id={id}");
         }
         Ok(())
     }
@@ -256,7 +260,7 @@ impl Local {
     pub async fn set_tags(self: &Arc<Self>, id: &str, tags: Vec<String>) -> Result<(), LocalError> {
         let line = format!("tags changed through the catalog: id={id} tags={tags:?}");
         if self.define(|r| Ok(r.set_tags(id, tags))).await? {
-            tracing::info!("{line}");
+            tracing::info!(service_id = id, "{line}");
         }
         Ok(())
     }
@@ -351,7 +355,7 @@ impl Local {
     fn expel(self: &Arc<Self>, id: &str) {
         let (_, number) = self.edit(|registry| registry.remove_service(id));
         self.urgent.send_replace(number);
-        tracing::info!("service deregistered: id={id}");
+        tracing::info!(service_id = %id, "service deregistered: id={id}");
     }
 
     /// Turns the maintenance mode of a service, or of the node (`None`), on or off. In this mode,
@@ -504,6 +508,7 @@ fn load(dir: &Path) -> Result<Stored, LocalError> {
         Err(e) => {
             let kept = set_aside(&path);
             tracing::error!(
+                path = %path.display(), error = %e,
                 "services registered over HTTP are lost: cannot read {}: {e} ({kept}); \
                  register them again",
                 path.display()
@@ -527,7 +532,7 @@ async fn publish(local: Arc<Local>, node: NodeHandle, done: watch::Sender<Progre
         };
         replace = false;
         if let Err(e) = &result {
-            tracing::error!("services and checks not updated: {e}");
+            tracing::error!(error = %e, "services and checks not updated: {e}");
         }
         done.send_replace((number, result.err().map(|e| e.to_string())));
         if changes.changed().await.is_err() {

@@ -85,7 +85,10 @@ impl<K: Ord, V> BoundedCache<K, V> {
         }
         if !has_room(self) && is_due(&mut self.warned, WARNING_INTERVAL) {
             let count = self.slots.len();
-            tracing::warn!("cache is full: {what} entries={count} ({consequence})");
+            tracing::warn!(
+                subject = %what, %count,
+                "cache is full: {what} entries={count} ({consequence})"
+            );
         }
         has_room(self)
     }

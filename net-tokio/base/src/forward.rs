@@ -54,9 +54,9 @@ impl Forwarder {
                         ResponseCode::ServFail | ResponseCode::Refused => {}
                         _ => complaint = complaint.or(Some(m)),
                     }
-                    debug!(recursor = %to, %code, "recursor failed");
+                    debug!(text.recursor = %to, text.code = %code, "recursor failed");
                 }
-                Err(error) => debug!(recursor = %to, %error, "recursor failed"),
+                Err(error) => debug!(text.recursor = %to, text.error = %error, "recursor failed"),
             }
         }
         complaint

@@ -286,7 +286,7 @@ impl DataDir {
         match self.write_file(SLOTS[slot], &bytes) {
             Err(e) if e.is_full() && has_space(&self.path.join(SLOTS[slot]), bytes.len()) => {
                 if !self.is_full {
-                    tracing::error!("{e}");
+                    tracing::error!(error = %e, "{e}");
                 }
                 self.is_full = true;
                 self.slots[slot] = None;
@@ -321,7 +321,11 @@ impl DataDir {
                     }
                 }
                 Err(fault) => {
-                    tracing::warn!("{} is damaged: {fault}", path.display());
+                    tracing::warn!(
+                        path = %path.display(), error = %fault,
+                        "{} is damaged: {fault}",
+                        path.display()
+                    );
                     faults.push(format!("{name}: {fault}"));
                 }
             }
@@ -333,6 +337,7 @@ impl DataDir {
                 if !faults.is_empty() {
                     state.generation = state.generation.saturating_add(DAMAGE_STEP);
                     tracing::warn!(
+                        path = %self.path.display(),
                         "{}: using the other copy; the generation goes up by {DAMAGE_STEP} to be \
                          above any that was used",
                         self.path.display()

@@ -111,7 +111,10 @@ async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Op
             asked.spawn(async move {
                 let reply = timeout(TIMEOUT, exchange(server, &query, is_tcp)).await;
                 reply.map_err(io::Error::from).flatten().inspect_err(|error| {
-                    debug!(%server, %error, "DNS server of this host failed");
+                    debug!(
+                        text.server = %server, text.error = %error,
+                        "DNS server of this host failed"
+                    );
                 })
             });
         }

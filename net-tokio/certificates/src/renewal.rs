@@ -81,7 +81,7 @@ where
                 Err(why) => {
                     failures += 1;
                     if failures == PATIENCE {
-                        tracing::warn!("no certificate from the cluster: {why}");
+                        tracing::warn!(error = %why, "no certificate from the cluster: {why}");
                     }
                 }
             }
@@ -98,7 +98,11 @@ where
         let content = Checksum::LINE.verify(&bytes);
         if let Some(e) = content.err().filter(|_| !self.is_damaged) {
             let path = self.dir.join(ISSUED);
-            tracing::warn!("certificates not read: {}: {e} (getting new ones)", path.display());
+            tracing::warn!(
+                path = %path.display(), error = %e,
+                "certificates not read: {}: {e} (getting new ones)",
+                path.display()
+            );
         }
         self.is_damaged = content.is_err();
         self.saved = String::from_utf8_lossy(content.ok().flatten().unwrap_or_default()).into();

@@ -311,7 +311,10 @@ impl Certificates {
                 }
                 Err(why) => {
                     if refused.as_ref() != Some(&why) {
-                        tracing::warn!("new certificates not used: {why} (the old ones stay)");
+                        tracing::warn!(
+                            error = %why,
+                            "new certificates not used: {why} (the old ones stay)"
+                        );
                         refused = Some(why);
                     }
                 }

@@ -41,7 +41,10 @@ pub(super) fn registered(
                 ));
             }
             _ if take(name, field)? || is_empty => {}
-            _ => tracing::warn!("field ignored: {given:?} of a {what} (quorate does not have it)"),
+            _ => tracing::warn!(
+                field = %given, subject = %what,
+                "field ignored: {given:?} of a {what} (quorate does not have it)"
+            ),
         }
         Ok(true)
     })

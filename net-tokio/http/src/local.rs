@@ -65,7 +65,11 @@ pub(super) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         if !service.id.starts_with(NOMAD) {
             return Err(ApiError::Body(why));
         }
-        tracing::warn!("envoy cannot work for {}: {why}", service.id.escape_debug());
+        tracing::warn!(
+            service_id = %service.id, error = %why,
+            "envoy cannot work for {}: {why}",
+            service.id.escape_debug()
+        );
     }
     let is_set =
         |name| call.query.has(name) && !matches!(call.query.get(name), Some("false" | "0"));

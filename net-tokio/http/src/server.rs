@@ -285,7 +285,7 @@ async fn serve(
             Ok(stream) => serve_stream(stream, Sender::Client(Some(from), true), &api, stop).await,
             Err(e) => {
                 count(&api.counters.http_connections_broken);
-                tracing::debug!("https: connection failed: {e}");
+                tracing::debug!(error = %e, "https: connection failed: {e}");
             }
         },
         Accepted::Unix(stream) => {
@@ -368,7 +368,7 @@ where
     }
     if let Err(e) = result {
         count(&api.counters.http_connections_broken);
-        tracing::debug!("http: connection failed: {e}");
+        tracing::debug!(error = %e, "http: connection failed: {e}");
     }
 }
 
@@ -396,6 +396,7 @@ async fn respond(
         Sender::Agent { .. } => api.refuse(ApiError::BodyBroken),
     };
     tracing::debug!(
+        method = %head.method, url = %without_secrets(&head.uri),
         "http: request finished: method={} url={} from={} latency={:?}",
         head.method,
         without_secrets(&head.uri),

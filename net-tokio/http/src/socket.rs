@@ -112,7 +112,7 @@ impl Acceptor {
             Self::Busy(addr, free, tls) => {
                 let bind = || {
                     TcpListener::bind(*addr)
-                        .inspect(|_| tracing::info!("port is free: HTTP {addr}"))
+                        .inspect(|_| tracing::info!(%addr, "port is free: HTTP {addr}"))
                 };
                 accept(free.get_or_init(|| bind_when_free(bind)).await, tls).await
             }

@@ -40,7 +40,10 @@ impl Proxy {
             other => other.map(drop),
         };
         if let Err(why) = done {
-            self.warn(format!("connection refused: from={from} {why}"));
+            let line = format!("connection refused: from={from} {why}");
+            if self.ledger.admit_warning(&line) {
+                tracing::warn!(%from, error = %why, "{line}");
+            }
         }
     }
 

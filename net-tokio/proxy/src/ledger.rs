@@ -116,6 +116,7 @@ impl Ledger {
                 && let count @ 1.. = pair.end()
             {
                 tracing::warn!(
+                    %source, %destination, %count,
                     "connections ended: {} count={count}",
                     forbidden(source, destination)
                 );
@@ -130,6 +131,7 @@ impl Ledger {
                 && let count @ 1.. = pair.end()
             {
                 tracing::warn!(
+                    %source, %destination, %count,
                     "connections ended: {source} to {destination} count={count} (the token of this \
                      proxy does not allow them)"
                 );
@@ -171,12 +173,20 @@ impl Ledger {
 
     /// Writes a warning, unless the log has just got the same. Programs try again and again.
     pub(super) fn warn(&self, line: String) {
+        if self.admit_warning(&line) {
+            tracing::warn!("{line}");
+        }
+    }
+
+    /// Whether to write this warning now. If so, it counts as written.
+    pub(super) fn admit_warning(&self, line: &str) -> bool {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         told.retain(|_, at| at.elapsed() < REPETITION);
-        if told.len() < LINES && !told.contains_key(&line) {
-            tracing::warn!("{line}");
-            told.insert(line, Instant::now());
+        let is_new = told.len() < LINES && !told.contains_key(line);
+        if is_new {
+            told.insert(line.to_owned(), Instant::now());
         }
+        is_new
     }
 }
 

@@ -104,7 +104,7 @@ impl Shared {
             let patience = Duration::from_millis(ms.into());
             let done = match proxy.screen(&caller, &targets, patience).await {
                 Ok(()) => {
-                    let source = (caller.name.as_str(), targets);
+                    let source = (caller.name.as_str(), Arc::clone(&targets));
                     Arc::clone(&proxy).let_out::<System>(stream, source, patience).await
                 }
                 Err(refused) => {
@@ -113,7 +113,10 @@ impl Shared {
                 }
             };
             if let Err(line) = done {
-                proxy.warn(format!("{line} {}", caller.about));
+                let line = format!("{line} {}", caller.about);
+                if proxy.ledger.admit_warning(&line) {
+                    tracing::warn!(source = caller.name, destination = targets.name, "{line}");
+                }
             }
         });
     }
@@ -135,7 +138,10 @@ impl Shared {
             Err(why) => {
                 // The program gets a reset, unless it is gone.
                 let _ = socket.set_linger(Some(Duration::ZERO));
-                self.proxy.warn(format!("connection refused: from={} {why}", from.ip()));
+                let line = format!("connection refused: from={} {why}", from.ip());
+                if self.proxy.ledger.admit_warning(&line) {
+                    tracing::warn!(from = %from.ip(), error = %why, "{line}");
+                }
             }
         }
     }
@@ -189,6 +195,7 @@ pub fn wanted(setup: &Setup, host: Option<&Address>, is_virtual: bool) -> BTreeM
             if let Some(Role::Outgoing(first, _)) = all.get(&upstream.listen) {
                 let at = join(&upstream.listen.0, upstream.listen.1);
                 tracing::error!(
+                    addr = %at, service = %sidecar.service,
                     "upstream left out: {at} of {} ({first} has that port)",
                     sidecar.service
                 );
@@ -275,6 +282,7 @@ impl Listeners {
             Ok(()) => drop(self.problems.remove(address)),
             Err(e) if self.problems.insert(address.clone(), e.to_string()).is_none() => {
                 tracing::error!(
+                    error = %e,
                     "virtual addresses hide a network: {e} (move that network, or stop the proxy \
                      and run 'quorate connect prepare -remove')"
                 );
@@ -295,11 +303,11 @@ impl Listeners {
             Ok(socket) => {
                 self.open.insert(address.clone(), Open { socket: Arc::new(socket), task: None });
                 self.problems.remove(address);
-                tracing::info!("listening on {name}");
+                tracing::info!(addr = %name, "listening on {name}");
             }
             Err(e) => {
                 if self.problems.insert(address.clone(), e.to_string()) != Some(e.to_string()) {
-                    tracing::error!("cannot listen on {name}: {e}");
+                    tracing::error!(addr = %name, error = %e, "cannot listen on {name}: {e}");
                 }
             }
         }

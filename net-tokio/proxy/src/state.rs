@@ -82,7 +82,10 @@ impl Proxy {
                     own.insert(name.clone(), Own { identity, turn, inbound });
                 }
                 Err(e) => {
-                    tracing::error!("certificate not used: {name}: {e}");
+                    tracing::error!(
+                        service = %name, error = %e,
+                        "certificate not used: {name}: {e}"
+                    );
                     own.extend(before.map(|own| (name.clone(), own.clone())));
                 }
             }

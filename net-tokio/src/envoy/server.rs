@@ -102,7 +102,7 @@ async fn listen(listener: Acceptor, server: Arc<Server>) {
 
 fn warn(warned: &mut Option<Instant>, problem: &str) {
     if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-        tracing::warn!("grpc: {problem}");
+        tracing::warn!(error = %problem, "grpc: {problem}");
         *warned = Some(Instant::now());
     }
 }
@@ -134,7 +134,7 @@ async fn serve(server: &Arc<Server>, accepted: Accepted, from: IpAddr) -> Option
     if first != HTTP2 {
         server.http.serve_proxy(stream, ip, is_tls).await;
     } else if let Err(e) = serve_http2(server, stream, ip).await {
-        tracing::debug!("grpc: connection failed: {e}");
+        tracing::debug!(error = %e, "grpc: connection failed: {e}");
     }
     None
 }

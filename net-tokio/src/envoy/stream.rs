@@ -81,7 +81,7 @@ pub(super) async fn serve(
     let first = first.map_err(|_| End::invalid("no request within a minute"))??;
     let id = first.node.as_ref().map(|node| node.id.clone()).filter(|id| !id.is_empty());
     let id = id.ok_or(End::invalid("node.id is missing; set it to the ID of the proxy"))?;
-    tracing::debug!("envoy connected: {}", shown(&id));
+    tracing::debug!(service_id = %shown(&id), "envoy connected: {}", shown(&id));
     let metadata = first.node.as_ref().and_then(|node| node.metadata.as_ref());
     let has_rto_max = metadata.is_some_and(|all| all.fields.contains_key(HAS_RTO_MAX));
     let mut setups = feed::setup(handle, &caller, Wanted::Sidecar(id.clone()));
@@ -130,7 +130,11 @@ impl Stream<'_> {
             }
             let why = shown(error.message.trim());
             if is_news(self.refusals.entry(kind).or_default(), &why) {
-                tracing::warn!("envoy has refused its settings: {} ({why})", shown(&self.id));
+                tracing::warn!(
+                    service_id = %shown(&self.id), error = %why,
+                    "envoy has refused its settings: {} ({why})",
+                    shown(&self.id)
+                );
             }
         }
         self.delta.read(request).map_err(End::invalid)
@@ -141,13 +145,22 @@ impl Stream<'_> {
         match setup.and_then(|setup| self.rebuild(&setup).map(|()| setup)) {
             Ok(setup) => {
                 if !std::mem::take(&mut self.told).is_empty() {
-                    tracing::info!("envoy no longer waits: {}", shown(&self.id));
+                    tracing::info!(
+                        service_id = %shown(&self.id),
+                        "envoy no longer waits: {}",
+                        shown(&self.id)
+                    );
                 }
                 self.setup = Some(setup);
             }
             Err(why) => {
                 if is_news(&mut self.told, &why) {
-                    tracing::warn!("envoy waits: {} ({})", shown(&self.id), shown(&why));
+                    tracing::warn!(
+                        service_id = %shown(&self.id), error = %shown(&why),
+                        "envoy waits: {} ({})",
+                        shown(&self.id),
+                        shown(&why)
+                    );
                 }
             }
         }
@@ -195,7 +208,10 @@ impl Stream<'_> {
             Err(why) => {
                 if is_news(&mut followed.told, &why) {
                     let (id, name, why) = (shown(&self.id), shown(&to.name), shown(&why));
-                    tracing::warn!("envoy waits for instances: {id} upstream={name} ({why})");
+                    tracing::warn!(
+                        service_id = %id, destination = %name, error = %why,
+                        "envoy waits for instances: {id} upstream={name} ({why})"
+                    );
                 }
             }
         }

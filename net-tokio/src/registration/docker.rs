@@ -96,7 +96,10 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
             && fs::metadata(first).ok() != fs::metadata(second).ok()
         {
             let (first, second) = (first.display(), second.display());
-            tracing::warn!("docker uses {first}, not {second}; set docker.address to choose");
+            tracing::warn!(
+                addr = %first,
+                "docker uses {first}, not {second}; set docker.address to choose"
+            );
         }
         // Another engine on this host must not take the place of one that restarts.
         config.address = config.address.or_else(|| first.cloned().map(Address::Unix));

@@ -213,7 +213,7 @@ impl Keeper {
     /// Notes that the source has told everything.
     pub(super) fn connected(&mut self, address: &dyn std::fmt::Display) {
         if !self.is_connected {
-            tracing::info!("{} connected: {address}", self.name);
+            tracing::info!(by = %self.name, addr = %address, "{} connected: {address}", self.name);
             (self.is_connected, self.outage, self.due) = (true, None, Instant::now());
             self.state.closed.clear();
             self.open.clear();
@@ -291,7 +291,12 @@ fn load(path: &Path) -> Option<State> {
     let bytes = read_file(path, FILE_BYTES).map_err(|e| e.to_string()).transpose()?;
     let state = bytes.and_then(|bytes| checksum::from_json(&bytes).map_err(|e| e.to_string()));
     let path = path.display();
-    let tell = |e: &String| tracing::warn!("cannot read {path}: {e} (its source is asked again)");
+    let tell = |e: &String| {
+        tracing::warn!(
+            %path, error = %e,
+            "cannot read {path}: {e} (its source is asked again)"
+        )
+    };
     state.inspect_err(tell).ok()
 }
 
@@ -303,6 +308,12 @@ async fn save(dir: PathBuf, file: String, mut content: watch::Receiver<Vec<u8>>)
             let bytes = latest.borrow().clone();
             replace_file(&dir, &name, &bytes, true)
         };
-        write_until_saved(write, |e| tracing::error!("{file} not saved: {e} (trying again)")).await;
+        write_until_saved(write, |e| {
+            tracing::error!(
+                path = %file, error = %e,
+                "{file} not saved: {e} (trying again)"
+            )
+        })
+        .await;
     }
 }

@@ -138,12 +138,13 @@ pub(super) async fn report_lost(info: Arc<AgentInfo>) {
             if !host_has(*ip) {
                 if lost.insert(ip) {
                     tracing::warn!(
+                        addr = %ip,
                         "client address lost: {ip} (HTTP and DNS cannot be reached there; if this \
                          host has another address now, restart the agent)"
                     );
                 }
             } else if lost.remove(ip) {
-                tracing::info!("client address available again: {ip}");
+                tracing::info!(addr = %ip, "client address available again: {ip}");
             }
         }
     }
@@ -169,21 +170,32 @@ pub(super) async fn follow(
                 if lost.take().is_some() {
                     // Binds nothing, so it cannot fail.
                     let _ = sockets.move_to(None, addrs.source());
-                    tracing::info!("address available again: {}", addrs.source());
+                    tracing::info!(
+                        addr = %addrs.source(),
+                        "address available again: {}",
+                        addrs.source()
+                    );
                 }
             }
             Step::Lost(why) => {
                 if lost.as_ref() != Some(&why) {
                     sockets.silence();
                     let ip = addrs.source();
-                    tracing::warn!("address lost: {ip} (other members cannot reach it; {why})");
+                    tracing::warn!(
+                        addr = %ip, error = %why,
+                        "address lost: {ip} (other members cannot reach it; {why})"
+                    );
                     lost = Some(why);
                 }
             }
             Step::Move(next) => {
                 let listen = (next.bind != addrs.bind).then_some(next.bind);
                 if let Err(e) = sockets.move_to(listen, next.source()) {
-                    tracing::warn!("cannot listen on a new address: {} error={e}", next.bind);
+                    tracing::warn!(
+                        addr = %next.bind, error = %e,
+                        "cannot listen on a new address: {} error={e}",
+                        next.bind
+                    );
                     continue;
                 }
                 let (old, new) = (addrs.advertise, next.advertise);
@@ -191,7 +203,7 @@ pub(super) async fn follow(
                     // The agent is leaving.
                     return;
                 }
-                tracing::info!("address changed: {new} old={old}");
+                tracing::info!(addr = %new, old_addr = %old, "address changed: {new} old={old}");
                 (current, lost) =
                     (Current { has_moved: true, ..Current::new(next, &*choice) }, None);
             }

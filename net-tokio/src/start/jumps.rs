@@ -30,7 +30,7 @@ pub(super) async fn follow(node: NodeHandle) {
         if jump < JUMP || random::fill(&mut seed).is_err() {
             continue;
         }
-        tracing::debug!("clock changed by {jump:?}: gossip gets a new key");
+        tracing::debug!(?jump, "clock changed by {jump:?}: gossip gets a new key");
         if node.reseed(seed).await.is_err() {
             return;
         }

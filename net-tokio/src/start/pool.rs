@@ -152,17 +152,20 @@ impl Stored {
             Some(given) if given.primary() == stored.primary() => {}
             Some(_) if !self.durable.keys_proven => {
                 tracing::info!(
+                    path = %file.display(),
                     "replacing the saved keyring, which never worked: {}",
                     file.display()
                 );
                 return given;
             }
             Some(_) => tracing::warn!(
+                path = %file.display(),
                 "-encrypt has no effect: the saved keyring has another primary key: {} (move the \
                  file away to use -encrypt)",
                 file.display()
             ),
             None => tracing::info!(
+                path = %file.display(),
                 "using the saved keyring: {} (move the file away to run without encryption)",
                 file.display()
             ),
@@ -228,7 +231,7 @@ impl Pool {
         // The metadata that the node's own record has no room for.
         let changes = meta_entry(&meta).into_iter().collect();
         if let Err(e) = node.command(clock.now(), Command::SetRecords { changes, replace: false }) {
-            tracing::warn!("node_meta is incomplete in the catalog: {e}");
+            tracing::warn!(error = %e, "node_meta is incomplete in the catalog: {e}");
         }
         let publisher = Publisher::with_keys(&mut node, label, origin(&clock), keys.clone());
         let (mut handle, requests) = NodeHandle::new(info, publisher.published().clone());

@@ -68,7 +68,11 @@ fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
         return Vec::new();
     }
     for addr in &busy {
-        tracing::warn!("port in use: {} {addr} (waiting until it is free)", service.name());
+        tracing::warn!(
+            listener = %service.name(), %addr,
+            "port in use: {} {addr} (waiting until it is free)",
+            service.name()
+        );
     }
     busy
 }
@@ -143,6 +147,7 @@ impl GrpcSockets {
                     all.info.sockets.push(socket.path.clone());
                 }
                 Err(e) => tracing::warn!(
+                    path = %socket.path.display(), error = %e,
                     "cannot listen for proxies: {} ({e}; check addresses.grpc)",
                     socket.path.display()
                 ),
@@ -161,12 +166,15 @@ impl GrpcSockets {
                 Some(SocketAddr::new(addr.ip(), port))
             }
             Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
-                tracing::warn!("port in use: gRPC {addr} (waiting until it is free)");
+                tracing::warn!(%addr, "port in use: gRPC {addr} (waiting until it is free)");
                 self.listeners.push(Acceptor::Busy(addr, OnceCell::new(), tls.cloned()));
                 Some(addr)
             }
             Err(e) => {
-                tracing::warn!("cannot listen for proxies: {addr} ({e}; check addresses.grpc)");
+                tracing::warn!(
+                    %addr, error = %e,
+                    "cannot listen for proxies: {addr} ({e}; check addresses.grpc)"
+                );
                 None
             }
         }
@@ -215,7 +223,12 @@ impl Sockets {
             failed(service, config.pool.bind)(e)
         })?;
         let addrs = pool.addrs;
-        tracing::debug!("gossip socket bound: {} advertise={}", addrs.bind, addrs.advertise);
+        tracing::debug!(
+            addr = %addrs.bind, advertise = %addrs.advertise,
+            "gossip socket bound: {} advertise={}",
+            addrs.bind,
+            addrs.advertise
+        );
         let dns = DnsSockets::bind(&config.dns.addrs)?;
         let http = HttpSockets::bind(&config.http, tls.https.as_ref())?;
         let server = match config.role {

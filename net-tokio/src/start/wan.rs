@@ -44,6 +44,7 @@ pub(super) fn bind(config: &AgentConfig) -> Option<PoolSockets> {
     let wan = config.wan.as_ref().filter(|_| config.role.is_server())?;
     let failed = |(_, e): &_| {
         tracing::info!(
+            addr = %wan.bind, error = %e,
             "this server cannot join other datacenters: cannot listen on {}: {e} (choose another \
              port with -serf-wan-port)",
             wan.bind
@@ -124,7 +125,10 @@ impl Wan {
     pub(super) fn start(self, handle: &AgentHandle) -> Running {
         let mut running = self.pool.start(|stopped| match stopped {
             Stopped::Fatal { reason } => {
-                tracing::error!("this server has lost the other datacenters: {reason}");
+                tracing::error!(
+                    error = %reason,
+                    "this server has lost the other datacenters: {reason}"
+                );
             }
             Stopped::StartJoinFailed { .. } | Stopped::RetryJoinExhausted { .. } => {
                 tracing::warn!(
@@ -143,7 +147,7 @@ impl Wan {
 /// The usual constants count if those of `gossip_wan` do not fit together.
 fn tuning(given: &Tuning) -> Tuning {
     let Err(e) = given.check() else { return given.clone() };
-    tracing::warn!("gossip_wan has no effect: {e}");
+    tracing::warn!(error = %e, "gossip_wan has no effect: {e}");
     let Tuning { protocol, coordinates, reconnect_timeout, .. } = *given;
     Tuning { protocol, coordinates, reconnect_timeout, ..Tuning::wan() }
 }
@@ -175,6 +179,7 @@ async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
         for (id, _) in strangers.iter().filter(|(_, looks)| **looks == STRANGE) {
             let name = pool.by_id(*id).map_or("", |m| m.record.name.as_str());
             tracing::warn!(
+                datacenter = %here.label, node = %name,
                 "two clusters are called {}: {name} is not a member of this one, and other \
                  datacenters may ask it instead; start its cluster with another -datacenter",
                 here.label

@@ -29,7 +29,7 @@ impl<F: Fn(String) + 'static> Subscriber for Log<F> {
             // Writing to a string cannot fail.
             let _ = match field.name() {
                 "message" => write!(line, " {value:?}"),
-                name => write!(line, " {name}={value:?}"),
+                _ => Ok(()),
             };
         });
         self.0(line);

@@ -361,7 +361,7 @@ impl Responder {
         metadata.recursion_available = !self.zone.config.recursors.is_empty();
         metadata.authentic_data = reply.authentic;
         if let Err(error) = fit(&mut reply, &metadata, &request.queries, edns.as_ref(), limit) {
-            debug!(%error, "cannot encode DNS reply");
+            debug!(text.error = %error, "cannot encode DNS reply");
             reply = Answer::bare(ResponseCode::ServFail);
         }
         metadata.authoritative = reply.authoritative;
@@ -371,7 +371,7 @@ impl Responder {
         match encode(&reply, all, &metadata, &request.queries, edns.as_ref(), limit) {
             Ok((_, bytes)) => bytes,
             Err(error) => {
-                debug!(%error, "cannot encode DNS reply");
+                debug!(text.error = %error, "cannot encode DNS reply");
                 Vec::new()
             }
         }

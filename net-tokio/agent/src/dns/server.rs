@@ -132,7 +132,7 @@ impl DnsServer {
         let (responder, passing) = (Arc::clone(&self.responder), relay.clone());
         self.tasks.spawn(async move {
             let socket = bind_when_free(|| DatagramSocket::bind(addr)).await;
-            tracing::info!("port is free: DNS {addr}");
+            tracing::info!(%addr, "port is free: DNS {addr}");
             serve_udp(Arc::new(socket), responder, passing).await;
         });
         let (responder, limit) = (Arc::clone(&self.responder), self.limit.clone());
@@ -297,7 +297,7 @@ async fn serve_udp(
         let got = match socket.recv(&mut buf).await {
             Ok(got) => got,
             Err(error) => {
-                debug!(%error, "cannot read DNS socket");
+                debug!(text.error = %error, "cannot read DNS socket");
                 sleep(PAUSE).await;
                 continue;
             }
@@ -329,7 +329,7 @@ async fn send(socket: &DatagramSocket, bytes: &[u8], query: Received) {
         return;
     }
     if let Err(error) = socket.send(bytes, query.from, query.to).await {
-        debug!(%error, client = %query.from, "cannot send DNS reply");
+        debug!(text.error = %error, text.client = %query.from, "cannot send DNS reply");
     }
 }
 
@@ -352,13 +352,13 @@ async fn serve_tcp(
                 connections.spawn(async move {
                     let served = serve_connection(stream, from, &responder, relay.as_ref());
                     if let Err(error) = served.await {
-                        debug!(%error, client = %from, "DNS connection closed");
+                        debug!(text.error = %error, text.client = %from, "DNS connection closed");
                     }
                     drop(permit);
                 });
             }
             Err(error) => {
-                debug!(%error, "cannot accept DNS connection");
+                debug!(text.error = %error, "cannot accept DNS connection");
                 sleep(PAUSE).await;
             }
         }

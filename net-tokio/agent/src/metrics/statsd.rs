@@ -152,8 +152,11 @@ impl Receiver {
         let problem = send(to, lines).await.err().map(|e| e.to_string());
         if problem != self.problem {
             match &problem {
-                Some(why) => tracing::warn!("metrics are not sent to {to}: {why}"),
-                None => tracing::info!("metrics are sent to {to} again"),
+                Some(why) => tracing::warn!(
+                    addr = %to, error = %why,
+                    "metrics are not sent to {to}: {why}"
+                ),
+                None => tracing::info!(addr = %to, "metrics are sent to {to} again"),
             }
         }
         self.problem = problem;

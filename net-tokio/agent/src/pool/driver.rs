@@ -449,7 +449,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 }
                 Err(e) => {
                     count(&self.io.io_send_errors);
-                    tracing::debug!("cannot send datagram: {to} error={e}");
+                    tracing::debug!(addr = %to, error = %e, "cannot send datagram: {to} error={e}");
                 }
             }
         }

@@ -59,7 +59,11 @@ impl Allowed {
             let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
             if logged.is_none_or(|at| at.elapsed() >= PAUSE) {
                 *logged = Some(Instant::now());
-                tracing::warn!("a host is not allowed to join: {ip} is not in {}", self.key);
+                tracing::warn!(
+                    addr = %ip, setting = %self.key,
+                    "a host is not allowed to join: {ip} is not in {}",
+                    self.key
+                );
             }
         }
         has
@@ -93,7 +97,10 @@ impl Bound {
                 // The port that was free for UDP is taken for TCP. Try another one.
                 Err(e) if addr.port() == 0 && attempt < ATTEMPTS => {
                     attempt += 1;
-                    tracing::debug!("gossip port free for UDP only: {port} error={e}");
+                    tracing::debug!(
+                        %port, error = %e,
+                        "gossip port free for UDP only: {port} error={e}"
+                    );
                 }
                 Err(e) => return Err((false, e)),
             }

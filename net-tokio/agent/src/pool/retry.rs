@@ -250,6 +250,7 @@ async fn retry_rounds(
                 if r.found_self {
                     // The other agents have this one in their lists and will join it.
                     tracing::warn!(
+                        rounds = %attempts,
                         "retry_join: giving up: rounds={attempts} (other agents can still join \
                          this one)"
                     );
@@ -260,7 +261,11 @@ async fn retry_rounds(
             if r.failures.is_empty() {
                 tracing::info!("retry_join: no other agent was found");
             }
-            tracing::info!("retry_join: trying again: wait={:?}", policy.interval);
+            tracing::info!(
+                wait = ?policy.interval,
+                "retry_join: trying again: wait={:?}",
+                policy.interval
+            );
         }
         sleep(policy.interval).await;
         let mut waited = 1_u32;
@@ -310,17 +315,24 @@ pub async fn meet(agent: impl Join, point: MeetingPoint) {
 fn log_round(setting: &str, r: &Round) {
     let others = r.failures.len().saturating_sub(LOGGED_FAILURES);
     if others > 0 {
-        tracing::info!("{setting}: further addresses have failed as well: count={others}");
+        tracing::info!(
+            %setting, count = %others,
+            "{setting}: further addresses have failed as well: count={others}"
+        );
     }
     for (target, why) in r.failures.iter().take(LOGGED_FAILURES) {
         if r.joined > 0 {
-            tracing::info!("{setting}: {target}: {why}");
+            tracing::info!(%setting, %target, error = %why, "{setting}: {target}: {why}");
         } else {
-            tracing::warn!("{setting}: {target}: {why}");
+            tracing::warn!(%setting, %target, error = %why, "{setting}: {target}: {why}");
         }
     }
     if r.joined > 0 {
-        tracing::info!("{setting}: joined the cluster: contacted={}", r.joined);
+        tracing::info!(
+            %setting, count = %r.joined,
+            "{setting}: joined the cluster: contacted={}",
+            r.joined
+        );
     }
 }
 

@@ -47,7 +47,10 @@ impl Failures {
         let may_pass = e.kind() == io::ErrorKind::NotFound;
         let is_lasting = may_pass || e.kind() == io::ErrorKind::InvalidData;
         if !is_lasting {
-            tracing::debug!("store: {what} failed: {with} error={e}");
+            tracing::debug!(
+                subject = %what, addr = %with, error = %e,
+                "store: {what} failed: {with} error={e}"
+            );
         }
         if !is_lasting && !is_closed(e) {
             return;
@@ -60,7 +63,10 @@ impl Failures {
         let new = || Failure { at: Instant::now(), is_logged: !is_lasting };
         let failure = recent.entry(key).or_insert_with(new);
         if !failure.is_logged && (!may_pass || failure.at.elapsed() >= STARTING) {
-            tracing::warn!("store: {what} failed: {ip} ({why})");
+            tracing::warn!(
+                subject = %what, addr = %ip, error = %why,
+                "store: {what} failed: {ip} ({why})"
+            );
             failure.is_logged = true;
         }
     }

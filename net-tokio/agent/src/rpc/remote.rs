@@ -311,7 +311,10 @@ async fn feed(
             () = route.changed(&view) => Ok(()),
         };
         if let Err(e) = sent {
-            tracing::debug!("store: connection to server lost: {route} error={e}");
+            tracing::debug!(
+                addr = %route, error = %e,
+                "store: connection to server lost: {route} error={e}"
+            );
         }
     }
 }

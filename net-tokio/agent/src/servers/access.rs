@@ -275,8 +275,13 @@ impl Gate {
             self.unsaved.notified().await;
             let (gate, dir) = (Arc::clone(self), dir.clone());
             let save = move || gate.kept.lock().unwrap_or_else(PoisonError::into_inner).save(&dir);
-            write_until_saved(save, |e| tracing::warn!("tokens not saved: {e} (trying again)"))
-                .await;
+            write_until_saved(save, |e| {
+                tracing::warn!(
+                    error = %e,
+                    "tokens not saved: {e} (trying again)"
+                )
+            })
+            .await;
         }
     }
 
@@ -478,7 +483,7 @@ impl Gate {
                 let mut has_failed = false;
                 let report = |e| {
                     has_failed = true;
-                    tracing::warn!("access rules not saved: {e} (trying again)");
+                    tracing::warn!(error = %e, "access rules not saved: {e} (trying again)");
                 };
                 write_until_saved(save, report).await;
                 saved = index;

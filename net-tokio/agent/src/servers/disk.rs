@@ -169,10 +169,14 @@ impl Work {
             let copy = self.file.with_extension("redb.replaced");
             match fs::copy(&self.file, &copy) {
                 Ok(()) => tracing::warn!(
+                    path = %copy.display(),
                     "store: a copy of the data as it was until now is in {}",
                     copy.display()
                 ),
-                Err(e) => tracing::warn!("store: cannot copy the data that is replaced: {e}"),
+                Err(e) => tracing::warn!(
+                    error = %e,
+                    "store: cannot copy the data that is replaced: {e}"
+                ),
             }
             self.has_data = false;
         }
@@ -191,7 +195,10 @@ impl Work {
             let e = Some(e.to_string());
             if let Some(e) = e.as_ref().filter(|_| *problem.borrow() != e) {
                 let file = self.file.display();
-                tracing::error!("store: cannot write {file}, trying again: {e}");
+                tracing::error!(
+                    path = %file, error = %e,
+                    "store: cannot write {file}, trying again: {e}"
+                );
             }
             problem.send_replace(e);
             if done.is_closed() {
@@ -228,7 +235,11 @@ impl Work {
         }
         self.is_copying = disk.step().unwrap_or_else(|e| {
             // The log still has everything. The next snapshot follows when it has grown.
-            tracing::warn!("store: cannot write a snapshot to {}: {e}", self.file.display());
+            tracing::warn!(
+                path = %self.file.display(), error = %e,
+                "store: cannot write a snapshot to {}: {e}",
+                self.file.display()
+            );
             false
         });
     }

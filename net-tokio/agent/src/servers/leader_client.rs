@@ -125,7 +125,7 @@ impl Store {
                 }
                 let why = why.unwrap_or_else(|| self.why_not(unreachable));
                 if unreachable.is_some() {
-                    tracing::warn!("store: {why}");
+                    tracing::warn!(error = %why, "store: {why}");
                 }
                 return Err(StoreError::NoLeader(why));
             }

@@ -172,7 +172,10 @@ impl Leaves {
         let path = dir.join(FILE);
         let saved = read_sealed::<Vec<Saved<String>>>(&path, VERSION).unwrap_or_else(|why| {
             let name = path.display();
-            tracing::warn!("certificates of services not read: {name}: {why} (they get new ones)");
+            tracing::warn!(
+                path = %name, error = %why,
+                "certificates of services not read: {name}: {why} (they get new ones)"
+            );
             None
         });
         let now = now_ms() / 1000;
@@ -201,7 +204,7 @@ impl Leaves {
         match write_sealed(dir, FILE, VERSION, &saved.collect::<Vec<_>>()) {
             Ok(bytes) => LOOK.mul_f64(1.0 + bytes as f64 / PACE as f64),
             Err(e) => {
-                tracing::warn!("certificates of services not saved, trying again: {e}");
+                tracing::warn!(error = %e, "certificates of services not saved, trying again: {e}");
                 self.known().has_news = true;
                 Duration::from_secs(PAUSE)
             }

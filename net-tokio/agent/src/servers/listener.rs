@@ -72,7 +72,7 @@ pub(super) async fn listen(port: Port, mut listener: TcpListener, most: usize) {
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(e) => {
-                tracing::warn!("store: cannot accept a connection: {e}");
+                tracing::warn!(error = %e, "store: cannot accept a connection: {e}");
                 sleep(LOOK).await;
                 continue;
             }
@@ -144,7 +144,10 @@ async fn admit(
         if Instant::now() >= end {
             // An agent that has just started knows nobody yet.
             if port.node.view().members().count() > 1 {
-                tracing::warn!("store: connection refused: {from} (not the address of a member)");
+                tracing::warn!(
+                    %from,
+                    "store: connection refused: {from} (not the address of a member)"
+                );
             }
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -123,7 +123,10 @@ impl Logins {
             }
             // The system is down. What it has signed still counts.
             (Err(e), Some((_, keys))) if oldest > Duration::ZERO => {
-                tracing::warn!("login: the keys of {address} could not be fetched again: {e}");
+                tracing::warn!(
+                    addr = %address, error = %e,
+                    "login: the keys of {address} could not be fetched again: {e}"
+                );
                 Ok(keys)
             }
             (Err(e), _) => Err(format!("error checking {field}: {e}")),

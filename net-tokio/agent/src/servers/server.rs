@@ -140,6 +140,7 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
         data_dir.as_ref().map(|dir| dir.join(PEERS)).filter(|path| fs::exists(path))
     {
         tracing::warn!(
+            path = %peers.display(),
             "store: {} is not read; after the loss of a quorum, run 'quorate operator raft \
              recover' on one remaining server, and remove the file",
             peers.display()
@@ -273,7 +274,10 @@ impl Driver {
         let monotonic = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         if let Some(step) = self.server.set_clocks(now_ms(), monotonic) {
             let seconds = step.saturating_add(500).div_euclid(1000);
-            tracing::warn!("store: the clock has stepped by {seconds:+} s; keys keep their TTLs");
+            tracing::warn!(
+                %seconds,
+                "store: the clock has stepped by {seconds:+} s; keys keep their TTLs"
+            );
         }
         view
     }
@@ -323,7 +327,10 @@ impl Driver {
         for member in view.members().filter(is_replaced) {
             let (node, store) = (self.node.clone(), Arc::clone(&self.store));
             let name = member.record.name.clone();
-            tracing::info!("store: another server has replaced {name}, which is removed");
+            tracing::info!(
+                node = %name,
+                "store: another server has replaced {name}, which is removed"
+            );
             task::spawn(async move {
                 if let Some(all) = store.datacenters() {
                     all.force_leave(name.as_str(), node.info.label.as_str(), false).await;
@@ -393,7 +400,7 @@ impl Driver {
             if let Err(RequestError::Command(e)) = node.set_records(vec![record], false).await
                 && e != CommandError::Leaving
             {
-                tracing::error!("store: no agent learns who leads the servers: {e}");
+                tracing::error!(error = %e, "store: no agent learns who leads the servers: {e}");
                 sleep(ANNOUNCING).await;
             }
             is_busy.store(false, Ordering::Relaxed);
@@ -407,17 +414,22 @@ fn log(view: &View, event: &Event) {
         Event::Awaits(id) => {
             let name = name(*id);
             tracing::warn!(
+                node = %name,
                 "store: this server has no data, and waits for {name}, which may have it: start it \
                  again, or remove it with 'quorate force-leave {name}'"
             );
         }
         Event::Elected(id, term) => {
-            tracing::info!("store leader elected: {} term={term}", name(*id))
+            tracing::info!(
+                node = %name(*id), %term,
+                "store leader elected: {} term={term}",
+                name(*id)
+            )
         }
         Event::Leaderless(obstacle) => {
             let why = obstacle.as_ref().map(|o| lead::explain(view, o));
             let why = why.unwrap_or_else(|| "the servers are electing one".into());
-            tracing::warn!("store leader lost: {why}");
+            tracing::warn!(error = %why, "store leader lost: {why}");
         }
         Event::Replaced(Why::Outdated) => tracing::warn!(
             "store: this server was removed, or its disk has lost data: it begins anew with a copy \
@@ -430,6 +442,7 @@ fn log(view: &View, event: &Event) {
         Event::Outdated(servers) => {
             let names: Vec<_> = servers.iter().map(|id| name(*id)).collect();
             tracing::error!(
+                names = %names.join(", "),
                 "acl: access control is not on yet, because these servers are too old: {} (upgrade \
                  them)",
                 names.join(", ")
@@ -448,8 +461,16 @@ fn take_reset(path: &Path) -> Option<u64> {
     let text = fs::read_to_string(path).ok()?;
     let index = text.trim().parse().ok();
     match (index, fs::remove_file(path)) {
-        (Some(_), Err(e)) => tracing::warn!("not removed: {}: {e}", path.display()),
-        (None, _) => tracing::warn!("no reset index in {}: it needs a number", path.display()),
+        (Some(_), Err(e)) => tracing::warn!(
+            path = %path.display(), error = %e,
+            "not removed: {}: {e}",
+            path.display()
+        ),
+        (None, _) => tracing::warn!(
+            path = %path.display(),
+            "no reset index in {}: it needs a number",
+            path.display()
+        ),
         (Some(_), Ok(())) => {}
     }
     index

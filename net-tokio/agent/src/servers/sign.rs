@@ -76,7 +76,7 @@ impl Store {
         match issuer.sign(&known, application) {
             Ok(pem) => Response::Signed(pem),
             Err(e) => {
-                tracing::warn!("no certificate for {from}: {e}");
+                tracing::warn!(%from, error = %e, "no certificate for {from}: {e}");
                 server::Response::NotLeader.into()
             }
         }

@@ -144,7 +144,10 @@ impl Store {
                 false
             }
             Err(why) => {
-                tracing::debug!("a token is unknown here, and {name} does not say more: {why}");
+                tracing::debug!(
+                    node = %name, error = %why,
+                    "a token is unknown here, and {name} does not say more: {why}"
+                );
                 false
             }
         }

@@ -56,7 +56,11 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
                     _ => local.deregister_check(key.id()).await,
                 };
                 if let Err(e) = done {
-                    tracing::error!("{} not removed, as asked through the catalog: {e}", key.id());
+                    tracing::error!(
+                        id = %key.id(), error = %e,
+                        "{} not removed, as asked through the catalog: {e}",
+                        key.id()
+                    );
                 }
             } else if !is_gone(*owner) {
                 continue;
@@ -141,7 +145,10 @@ async fn change_tags(
     if (is_in_file || counts(local, view, &target.1, tags.generation))
         && let Err(e) = local.set_tags(id, tags.to.clone()).await
     {
-        tracing::error!("tags of {id} not changed, as asked through the catalog: {e}");
+        tracing::error!(
+            service_id = %id, error = %e,
+            "tags of {id} not changed, as asked through the catalog: {e}"
+        );
     }
     obeyed.insert(target.clone(), (tags.clone(), Instant::now()));
     false

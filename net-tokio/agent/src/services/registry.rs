@@ -39,19 +39,22 @@ pub(super) fn log_status(check: &str, change: &StatusChange) {
     let (old, new, escaped) = (old.as_str(), status.as_str(), output.escape_debug());
     let line = format!("check {new}: {check} was={old} output=\"{escaped}\"");
     if *status == CheckStatus::Critical {
-        tracing::warn!("{line}");
+        tracing::warn!(check_id = check, status = new, old_status = old, output, "{line}");
     } else {
-        tracing::info!("{line}");
+        tracing::info!(check_id = check, status = new, old_status = old, output, "{line}");
     }
 }
 
 pub(super) fn log_sync(source: Source, report: &SyncReport) {
     let by = if let Source::Found(name) = source { name } else { "" };
     for (service, id) in &report.registered {
-        tracing::info!("service registered: {service} id={id} (by {by})");
+        tracing::info!(
+            %service, service_id = %id, %by,
+            "service registered: {service} id={id} (by {by})"
+        );
     }
     for id in &report.deregistered {
-        tracing::info!("service deregistered: id={id} (by {by})");
+        tracing::info!(service_id = %id, %by, "service deregistered: id={id} (by {by})");
     }
     report.changes.iter().for_each(|(id, change)| log_status(id, change));
 }

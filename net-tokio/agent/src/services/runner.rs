@@ -47,7 +47,7 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
             Some(Task::start(async move {
                 sleep_until(since + after).await;
                 if let Some(local) = local.upgrade() {
-                    tracing::warn!("service critical for {after:?}: {service}");
+                    tracing::warn!(?after, service_id = %service, "service critical for {after:?}: {service}");
                     local.expel(&service);
                 }
             }))

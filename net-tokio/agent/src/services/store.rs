@@ -195,7 +195,7 @@ impl Stored {
         checks: Vec<CheckDefinition>,
     ) -> Vec<super::LocalError> {
         let dropped = |what: &str, e: super::LocalError| {
-            tracing::warn!("saved {what} not restored: {e}");
+            tracing::warn!(subject = %what, error = %e, "saved {what} not restored: {e}");
         };
         for (id, record) in self.services {
             let key = RecordKey::service(&id);

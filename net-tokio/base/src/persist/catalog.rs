@@ -40,7 +40,10 @@ pub fn load_catalog(dir: &Path) -> Option<CatalogCopy> {
     let path = dir.join(CATALOG);
     let unusable = |why: &dyn std::fmt::Display| {
         let (name, kept) = (path.display(), set_aside(&path));
-        tracing::info!("fetching all services from other members: {name}: {why} ({kept})");
+        tracing::info!(
+            path = %name, error = %why,
+            "fetching all services from other members: {name}: {why} ({kept})"
+        );
     };
     let bytes = read_file(&path, MAX_BYTES).map_err(|e| unusable(&e)).ok()??;
     let (version, _, payload) = format::unseal(&bytes).map_err(|e| unusable(&e)).ok()?;
@@ -110,7 +113,7 @@ impl CatalogFile {
             let bytes = format::seal(VERSION, 0, &copy, MAX_BYTES);
             let written = bytes.and_then(|b| replace_file(&path, CATALOG, &b, true));
             if let Err(e) = &written {
-                tracing::warn!("the copy of the services is not saved: {e}");
+                tracing::warn!(error = %e, "the copy of the services is not saved: {e}");
             }
             drop(dir);
             // Sending fails if the agent ends.

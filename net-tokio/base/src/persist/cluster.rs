@@ -21,6 +21,7 @@ impl DataDir {
         }
         let damaged = |e: &SealedError| {
             tracing::warn!(
+                path = %path.display(), error = %e,
                 "{} is damaged: {e} (other members have the cluster ID)",
                 path.display()
             );

@@ -69,6 +69,7 @@ impl DataDir {
         let ring = parse(&bytes).map_err(|fault| PersistError::Keyring { path, fault })?;
         if !self.has_checksum_of(&ring) {
             tracing::warn!(
+                path = %self.path.join(KEYRING).display(),
                 "{} is damaged or was edited: the checksum is wrong; if this agent cannot reach \
                  its cluster, copy the file from another agent; if it can, remove {CHECKSUM}",
                 self.path.join(KEYRING).display()
@@ -93,6 +94,7 @@ impl DataDir {
         self.forgets_keys = true;
         if self.keys.take().is_some() {
             tracing::warn!(
+                path = %self.path.join(KEYRING).display(),
                 "the saved keyring has no effect, because disable_keyring_file is set: {} (remove \
                  it if no key may be on disk)",
                 self.path.join(KEYRING).display()

@@ -115,7 +115,7 @@ async fn run(
                     break;
                 }
                 Err(e) => {
-                    tracing::error!("the state is not saved, trying again: {e}");
+                    tracing::error!(error = %e, "the state is not saved, trying again: {e}");
                     sleep(pause).await;
                     pause = (pause * 2).min(LONGEST_PAUSE);
                 }
@@ -133,7 +133,12 @@ async fn save_cluster(
     let dir = Arc::clone(dir);
     let saved = spawn_blocking(move || {
         let dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let failed = |e: &PersistError| tracing::warn!("the cluster ID is not saved: {e}");
+        let failed = |e: &PersistError| {
+            tracing::warn!(
+                error = %e,
+                "the cluster ID is not saved: {e}"
+            )
+        };
         dir.save_cluster(&identity).inspect_err(failed).ok().map(|()| identity)
     });
     saved.await.ok().flatten()

@@ -84,7 +84,14 @@ impl Proxies {
         };
         let proxy = |name| {
             let proxy = Proxy::parse(get(name)?.trim());
-            proxy.inspect_err(|e| tracing::warn!("{name} in the environment is ignored: {e}")).ok()
+            proxy
+                .inspect_err(|e| {
+                    tracing::warn!(
+                        variable = %name, error = %e,
+                        "{name} in the environment is ignored: {e}"
+                    )
+                })
+                .ok()
         };
         // In programs that a web server starts, clients choose this variable.
         let http = if get("REQUEST_METHOD").is_some() { None } else { proxy("HTTP_PROXY") };

@@ -265,7 +265,11 @@ impl Server<'_> {
         let leaf = AcmeLeaf { key, ..self.permit(by, names).await? };
         let account = Some(("account", by.id.clone()));
         let answer = self.ask_leader(("POST", "/v1/acme/sign", ""), account, &leaf).await?;
-        tracing::info!("certificate for {}: given over ACME", names.join(", "));
+        tracing::info!(
+            names = %names.join(", "),
+            "certificate for {}: given over ACME",
+            names.join(", ")
+        );
         Ok(answer["CertPEM"].as_str().unwrap_or_default().to_owned())
     }
 

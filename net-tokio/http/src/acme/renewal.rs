@@ -101,7 +101,11 @@ impl Server<'_> {
             answer => answer?,
         };
         self.api.access().catch_up().await;
-        tracing::info!("certificate for {}: revoked over ACME", certificate.subject());
+        tracing::info!(
+            subject = %certificate.subject(),
+            "certificate for {}: revoked over ACME",
+            certificate.subject()
+        );
         Ok(Done::new(StatusCode::OK, Body::Nothing))
     }
 }

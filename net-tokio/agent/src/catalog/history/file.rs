@@ -73,7 +73,7 @@ impl File {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return (new(dir), log),
             Err(e) => {
-                tracing::warn!("the history begins anew: {e} ({})", set_aside(&path));
+                tracing::warn!(error = %e, "the history begins anew: {e} ({})", set_aside(&path));
                 return (new(dir), log);
             }
         };
@@ -126,7 +126,7 @@ impl File {
         if let Err(e) = &done
             && !self.has_failed
         {
-            tracing::warn!("the history is not saved: {e}");
+            tracing::warn!(error = %e, "the history is not saved: {e}");
         }
         self.has_failed = done.is_err();
         self.size = done.is_ok().then_some(size.unwrap_or(0) + out.len());

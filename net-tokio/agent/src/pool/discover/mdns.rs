@@ -96,7 +96,7 @@ pub async fn respond(services: Vec<Service>, own: impl Fn() -> Own) {
         let Err(e) = respond_for_a_while(&services, &own).await else { continue };
         let error = Some(e.to_string());
         if error != last {
-            tracing::warn!("mdns: other agents cannot find this one: {e}");
+            tracing::warn!(error = %e, "mdns: other agents cannot find this one: {e}");
             last = error;
         }
         sleep(REFRESH).await;

@@ -156,7 +156,7 @@ async fn serve(socket: DatagramSocket) {
                 }
             }
             Err(e) => {
-                tracing::warn!("rendezvous: cannot receive: {e}");
+                tracing::warn!(error = %e, "rendezvous: cannot receive: {e}");
                 tokio::time::sleep(TIMEOUT).await;
             }
         }
@@ -197,7 +197,10 @@ impl Meetings {
             let was_full = std::mem::replace(&mut self.is_full, self.groups.len() >= MAX_GROUPS);
             if self.is_full {
                 if !was_full {
-                    tracing::warn!("rendezvous: too many names: limit={MAX_GROUPS}");
+                    tracing::warn!(
+                        limit = %MAX_GROUPS,
+                        "rendezvous: too many names: limit={MAX_GROUPS}"
+                    );
                 }
                 return vec![addr];
             }

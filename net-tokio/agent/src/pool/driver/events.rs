@@ -7,23 +7,23 @@ mod bootstrap;
 use std::{borrow::Cow, net::SocketAddr, sync::Arc};
 
 use quorate_core::{ClusterIdentity, Event, KeyringReport, Node, NodeId, Record};
-use tracing::Level;
+use tracing::{Level, field};
 
 /// `member alive: NAME ADDR`
 pub(super) fn alive(record: &Record, pool: Option<&str>) {
-    emit(Level::INFO, &alive_line(record), pool);
+    emit(Level::INFO, &alive_line(record), Some(record), pool);
 }
 
 /// `member left: NAME`
 pub(super) fn left(record: &Record, pool: Option<&str>) {
-    emit(Level::INFO, &left_line(record), pool);
+    emit(Level::INFO, &left_line(record), Some(record), pool);
 }
 
 /// `cluster ID: ID`
 pub(super) fn cluster(identity: &ClusterIdentity, pool: Option<&str>) {
     match pool {
-        None => tracing::info!("cluster ID: {identity}"),
-        Some(_) => tracing::debug!("ID of the WAN pool: {identity}"),
+        None => tracing::info!(cluster_id = %identity, "cluster ID: {identity}"),
+        Some(_) => tracing::debug!(pool_id = %identity, "ID of the WAN pool: {identity}"),
     }
 }
 
@@ -52,11 +52,35 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
         _ => describe(event, node.local().record.id),
     };
     if let Some((level, line)) = line {
-        emit(level, &line, pool);
+        let subject = subject(event);
+        let reaped = subject.filter(|_| matches!(event, Event::Reaped { .. }));
+        let new = reaped.and_then(|gone| successor(node, gone));
+        emit(level, &line, new.as_deref().or(subject), pool);
     }
     if let Event::Suspected { record, by, evidence } = event {
         let by = name_of(node, *by);
-        tracing::debug!("suspicion details: {} by={by} evidence={evidence:?}", record.name);
+        tracing::debug!(
+            node = %record.name, %by, ?evidence,
+            "suspicion details: {} by={by} evidence={evidence:?}",
+            record.name
+        );
+    }
+}
+
+/// The member that an event is about.
+fn subject(event: &Event) -> Option<&Record> {
+    match event {
+        Event::Alive { record }
+        | Event::Left { record }
+        | Event::Updated { record }
+        | Event::Suspected { record, .. }
+        | Event::SuspicionRefuted { record }
+        | Event::Failed { record }
+        | Event::Reaped { record }
+        | Event::Refused { record, .. }
+        | Event::Degraded { record, .. }
+        | Event::NameConflict { holder: record, .. } => Some(record),
+        _ => None,
     }
 }
 
@@ -75,7 +99,7 @@ fn name_of(node: &Node, id: NodeId) -> String {
 
 /// `pool`: the own datacenter, if these are the servers of all datacenters. Tools that read
 /// `member` know only one, and of that one, the log says the same already.
-fn emit(level: Level, line: &str, pool: Option<&str>) {
+fn emit(level: Level, line: &str, member: Option<&Record>, pool: Option<&str>) {
     let line = match pool {
         Some(_) => &*line.replace(OTHER_KEY, OTHER_POOL_KEY),
         None => line,
@@ -92,11 +116,14 @@ fn emit(level: Level, line: &str, pool: Option<&str>) {
     // While a line is cut, there would be one each second, and the important ones among them.
     let is_doubt = line.starts_with("server suspected") || line.starts_with("suspicion refuted");
     let level = if pool.is_some() && is_doubt { Level::DEBUG } else { level };
+    let node = member.map(|m| field::display(&m.name));
+    let addr = member.map(|m| field::display(m.addr));
+    let node_id = member.map(|m| field::display(m.id));
     match level {
-        Level::ERROR => tracing::error!("{line}"),
-        Level::WARN => tracing::warn!("{line}"),
-        Level::INFO => tracing::info!("{line}"),
-        _ => tracing::debug!("{line}"),
+        Level::ERROR => tracing::error!(node, addr, node_id, "{line}"),
+        Level::WARN => tracing::warn!(node, addr, node_id, "{line}"),
+        Level::INFO => tracing::info!(node, addr, node_id, "{line}"),
+        _ => tracing::debug!(node, addr, node_id, "{line}"),
     }
 }
 

@@ -275,6 +275,7 @@ async fn accept_loop<N: Net>(
             Err(e) => {
                 if io.io_accept_errors.fetch_add(1, Ordering::Relaxed) == 0 {
                     tracing::warn!(
+                        error = %e,
                         "cannot accept a gossip stream: {e} (further errors only increase the \
                          counter io_accept_errors)"
                     );

@@ -68,6 +68,7 @@ impl UserEvents {
         let name = event.name.escape_debug();
         let Some(wrapped) = Wrapped::decode(&event.payload) else {
             tracing::warn!(
+                event = %name, event_id = %event.id,
                 "event ignored: {name} id={} (unknown format; upgrade this agent)",
                 event.id
             );
@@ -83,11 +84,19 @@ impl UserEvents {
         let services = services.filter_map(|(_, body)| ServiceRecord::decode(body));
         match wrapped.filters().matches(local.name.as_str(), services) {
             Ok(true) => {
-                tracing::debug!("event received: {name} id={}", event.id);
+                tracing::debug!(
+                    event = %name, event_id = %event.id,
+                    "event received: {name} id={}",
+                    event.id
+                );
                 self.log.push(wrapped.into_event(event));
             }
             Ok(false) => {}
-            Err(e) => tracing::warn!("event ignored: {name} id={} error={e}", event.id),
+            Err(e) => tracing::warn!(
+                event = %name, event_id = %event.id, error = %e,
+                "event ignored: {name} id={} error={e}",
+                event.id
+            ),
         }
     }
 }

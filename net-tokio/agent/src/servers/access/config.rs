@@ -61,7 +61,11 @@ impl AgentTokens {
             Err(e) => Err(e.to_string()),
         };
         read.unwrap_or_else(|e| {
-            tracing::warn!("tokens not read: {}: {e}; set them again", path.display());
+            tracing::warn!(
+                path = %path.display(), error = %e,
+                "tokens not read: {}: {e}; set them again",
+                path.display()
+            );
             Self::default()
         })
     }

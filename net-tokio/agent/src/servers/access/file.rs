@@ -82,7 +82,10 @@ pub(super) fn load(dir: &Path) -> Option<Copy> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         Err(e) => {
             let path = path.display();
-            tracing::warn!("access rules not read: {path}: {e} (fetching them from the servers)");
+            tracing::warn!(
+                %path, error = %e,
+                "access rules not read: {path}: {e} (fetching them from the servers)"
+            );
             None
         }
     }

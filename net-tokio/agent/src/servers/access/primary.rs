@@ -31,12 +31,21 @@ impl Report {
         let what = self.what;
         match &result {
             Some(why) if result != self.last && why == NO_TOKEN => {
-                tracing::info!("this datacenter has its own {what}, not those of {primary}: {why}");
+                tracing::info!(
+                    subject = %what, datacenter = %primary, error = %why,
+                    "this datacenter has its own {what}, not those of {primary}: {why}"
+                );
             }
             Some(why) if result != self.last => {
-                tracing::warn!("{what} of {primary} are not copied: {why}");
+                tracing::warn!(
+                    subject = %what, datacenter = %primary, error = %why,
+                    "{what} of {primary} are not copied: {why}"
+                );
             }
-            None if self.last.is_some() => tracing::info!("{what} of {primary} are copied again"),
+            None if self.last.is_some() => tracing::info!(
+                subject = %what, datacenter = %primary,
+                "{what} of {primary} are copied again"
+            ),
             _ => {}
         }
         self.last = result;

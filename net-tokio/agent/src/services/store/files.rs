@@ -61,7 +61,10 @@ pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
         Err(e) => {
             if e.kind() != io::ErrorKind::NotFound {
                 let path = path.display();
-                tracing::error!("the latest registrations are lost: cannot read {path}: {e}");
+                tracing::error!(
+                    %path, error = %e,
+                    "the latest registrations are lost: cannot read {path}: {e}"
+                );
             }
             return Vec::new();
         }
@@ -70,7 +73,10 @@ pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
     let header = lines.next().map(|line| from_json::<Header>(line.trim_ascii_end()));
     let header = header.transpose().unwrap_or_else(|e| {
         let path = path.display();
-        tracing::error!("the latest registrations are lost: cannot read {path}: {e}; repeat them");
+        tracing::error!(
+            %path, error = %e,
+            "the latest registrations are lost: cannot read {path}: {e}; repeat them"
+        );
         None
     });
     if number == 0 || header.is_none_or(|h| h.journal != number) {
@@ -82,6 +88,7 @@ pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
         Ok(changed) => Some(changed),
         Err(e) => {
             tracing::error!(
+                path = %path.display(), error = %e,
                 "a registration is lost: cannot read a line of {}: {e}; repeat it",
                 path.display()
             );
@@ -217,7 +224,7 @@ pub(in crate::services) async fn save(
             };
             files = open;
             if let Err(e) = result {
-                tracing::error!("services and checks not saved: {e}");
+                tracing::error!(error = %e, "services and checks not saved: {e}");
                 error = Some(e);
             }
         }
