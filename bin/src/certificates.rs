@@ -16,7 +16,7 @@ use crate::{cli::parse::Parsed, output, pem::key_pem};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Largest number of days.
-const DAYS: u32 = 36_500;
+const MAX_DAYS: u32 = 36_500;
 
 const SERVER_WARNING: &str = "\
 ==> WARNING: Server Certificates grants authority to become a
@@ -114,8 +114,8 @@ fn certificate(p: &Parsed) -> Result<String, String> {
 /// The time of `-days`.
 fn days(p: &Parsed, default: u32) -> Result<Duration, String> {
     let Some(text) = p.one("days") else { return Ok(DAY * default) };
-    let number = text.parse().ok().filter(|n| (1..=DAYS).contains(n));
-    Ok(DAY * number.ok_or_else(|| format!("-days cannot be '{text}'; use 1 to {DAYS}"))?)
+    let number = text.parse().ok().filter(|n| (1..=MAX_DAYS).contains(n));
+    Ok(DAY * number.ok_or_else(|| format!("-days cannot be '{text}'; use 1 to {MAX_DAYS}"))?)
 }
 
 fn read(file: &str) -> Result<String, String> {

@@ -14,7 +14,7 @@ use tokio::{
 /// nobody else gets a lost lock.
 const GRACE: Duration = Duration::from_secs(5);
 /// How often to look whether the program has ended.
-const POLL: Duration = Duration::from_millis(20);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A program with its arguments. A shell gets them as one text.
 pub(crate) fn command(program: &[&str], is_shell: bool) -> Command {
@@ -131,7 +131,7 @@ impl Child {
     /// Waits until the program and all others of its group have ended.
     pub(crate) async fn gone(&mut self) {
         while self.is_running() {
-            sleep(POLL).await;
+            sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 

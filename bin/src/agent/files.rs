@@ -3,9 +3,9 @@
 use net_tokio::http::MAX_CONNECTIONS;
 
 /// Open files that the agent needs for everything except HTTP.
-const OTHERS: u64 = 5_000;
+const RESERVED_FILES: u64 = 5_000;
 /// With fewer HTTP connections than this, waiting clients can keep out others.
-const ENOUGH: usize = 10_000;
+const MIN_HTTP_CONNECTIONS: usize = 10_000;
 
 /// Raises the limit of open files as far as the system permits, as Go programs do. Returns the
 /// number of HTTP connections that fit, and a warning if there are few.
@@ -15,12 +15,13 @@ pub(crate) fn raise_limit() -> (usize, Option<String>) {
 
 fn connections(files: Option<u64>) -> (usize, Option<String>) {
     let Some(files) = files else { return (MAX_CONNECTIONS, None) };
-    let fit = usize::try_from(files.saturating_sub(OTHERS).max(files / 2)).unwrap_or(usize::MAX);
-    let warning = (fit < ENOUGH).then(|| {
+    let fit =
+        usize::try_from(files.saturating_sub(RESERVED_FILES).max(files / 2)).unwrap_or(usize::MAX);
+    let warning = (fit < MIN_HTTP_CONNECTIONS).then(|| {
         format!(
             "few open files allowed: limit={files} http_connections={fit} (raise it to {} with \
              LimitNOFILE in systemd, or with ulimit -Hn)",
-            ENOUGH as u64 + OTHERS
+            MIN_HTTP_CONNECTIONS as u64 + RESERVED_FILES
         )
     });
     (fit.min(MAX_CONNECTIONS), warning)

@@ -12,12 +12,12 @@ use tokio::{sync::oneshot, time::sleep};
 use crate::config::{files::Format, settings::Given};
 
 /// Time between two looks at the files. Those that are still being written change in the meantime.
-const PAUSE: Duration = Duration::from_secs(1);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Each file with its inode, size and time. `None`: it cannot be read.
-type Seen = Vec<(PathBuf, Option<Metadata>)>;
+type FileStamps = Vec<(PathBuf, Option<Metadata>)>;
 
-fn look(given: &[Given]) -> Seen {
+fn look(given: &[Given]) -> FileStamps {
     let files = |given: &Given| {
         // Other files in a directory do not count, such as a log.
         let counts = |path: &PathBuf| given.has_any_name || Format::of_file(path).is_some();
@@ -60,7 +60,7 @@ pub(super) async fn reload_on_change(paths: Vec<Given>, reloads: ReloadSender) {
                 let _ = result.await;
             }
         }
-        sleep(PAUSE).await;
+        sleep(FILE_POLL_INTERVAL).await;
     }
 }
 
@@ -77,9 +77,9 @@ mod tests {
         let (sender, mut reloads) = mpsc::channel(1);
         let given = Given { path: dir.path().to_owned(), has_any_name: false };
         let task = tokio::spawn(reload_on_change(vec![given], sender));
-        sleep(3 * PAUSE).await;
+        sleep(3 * FILE_POLL_INTERVAL).await;
         fs::write(dir.path().join("agent.log"), "a line").unwrap();
-        sleep(3 * PAUSE).await;
+        sleep(3 * FILE_POLL_INTERVAL).await;
         assert!(reloads.try_recv().is_err(), "no file with settings has changed");
         for change in ["a", "new", "remove"] {
             match change {
@@ -89,7 +89,7 @@ mod tests {
             }
             let done = reloads.recv().await.unwrap();
             done.send(Ok(String::new())).unwrap();
-            sleep(3 * PAUSE).await;
+            sleep(3 * FILE_POLL_INTERVAL).await;
             assert!(reloads.try_recv().is_err(), "{change}: one reload is enough");
         }
         drop(reloads);

@@ -42,7 +42,7 @@ use crate::{
         addr::Host,
         error::ConfigError,
         files::Format,
-        key::Target,
+        key::KeyBinding,
         keys,
         plan::{Mode, Plan, log::LogPlan},
         settings::Settings,
@@ -113,7 +113,7 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
     }
     let mut settings = Settings::default();
     // As in Consul, the items of flags come first in a list, and other flags replace the files.
-    add_flags(&mut settings, p, |target| matches!(target, Target::List(_)))?;
+    add_flags(&mut settings, p, |target| matches!(target, KeyBinding::List(_)))?;
     let image = Image::new(process::variable);
     image.add_files(&mut settings)?;
     let format = Format::of_flag(p.one("config-format"))?;
@@ -124,7 +124,7 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
         settings.add_path(Path::new(path), format)?;
     }
     image.add_interfaces(&mut settings, host)?;
-    add_flags(&mut settings, p, |target| !matches!(target, Target::List(_)))?;
+    add_flags(&mut settings, p, |target| !matches!(target, KeyBinding::List(_)))?;
     for text in p.many("hcl") {
         settings.add_text(Path::new("-hcl"), Format::Hcl, text)?;
     }
@@ -141,7 +141,7 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
 fn add_flags(
     settings: &mut Settings,
     p: &Parsed,
-    wanted: fn(Target<Settings>) -> bool,
+    wanted: fn(KeyBinding<Settings>) -> bool,
 ) -> Result<(), ConfigError> {
     for (key, flag) in keys::flags() {
         if !keys::find(key).is_some_and(|k| wanted(k.target)) {
@@ -288,7 +288,7 @@ mod tests {
                 let flag = flag.unwrap_or_else(|| panic!("there is no flag -{name}"));
                 let key = keys::flags().find(|(_, known)| known.name == name);
                 let target = key.and_then(|(key, _)| keys::find(key)).map(|key| key.target);
-                let is_idle = matches!(target, Some(Target::Protection | Target::Idle(_)));
+                let is_idle = matches!(target, Some(KeyBinding::Protection | KeyBinding::Idle(_)));
                 assert_eq!(row.works, !is_idle, "-{name}");
                 if row.works {
                     let line = row.example.replace("/etc/", &format!("{}/", dir.path().display()));

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 /// Time between two messages while the agent starts.
-const STARTING: Duration = Duration::from_secs(2);
+const STARTUP_NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 /// Microseconds that each of them adds to the time that systemd allows for the start.
 const MORE_TIME_USEC: u32 = 30_000_000;
 
@@ -24,7 +24,7 @@ pub(super) async fn starting<T>(start: impl Future<Output = T>) -> T {
     let mut start = pin!(start);
     let mut status = "";
     loop {
-        if let Ok(started) = timeout(STARTING, &mut start).await {
+        if let Ok(started) = timeout(STARTUP_NOTIFY_INTERVAL, &mut start).await {
             if !status.is_empty() {
                 notify(&[NotifyState::Status("running")]);
             }

@@ -21,29 +21,29 @@ use tracing::{debug, info, warn};
 
 use crate::{
     client::{
-        certificate::{AGAIN, renew},
+        certificate::{WRITE_RETRY_INTERVAL, renew},
         http::{Client, HttpError},
-        watch::{States, WAIT, feed, news::News, start},
+        watch::{States, WAIT, feed, news::SeenEvents, start},
     },
     config::settings::{CertificateFiles, Handler, Watch},
     program::{self, Child},
 };
 
 /// Time after which a program that is still running is reported.
-const SLOW: Duration = Duration::from_secs(60);
+const SLOW_HANDLER_AFTER: Duration = Duration::from_secs(60);
 /// Time after which a program is ended if the state has changed again.
-const HANGS: Duration = Duration::from_secs(300);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for processes that a program has left behind to end.
-const LEFTOVERS: Duration = Duration::from_secs(2);
+const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Time for a program to finish its work after its watch has ended. After it, it gets SIGTERM.
-const LAST: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// Size of the output that the log shows of a failed program.
 const OUTPUT_BYTES: usize = 400;
 
 /// The running watches.
 #[derive(Default)]
 pub(super) struct Watches {
-    running: Vec<(Watch, Running)>,
+    running: Vec<(Watch, RunningWatch)>,
     /// Answers their requests.
     server: Option<Arc<HttpStreams>>,
     /// Whether they were set before.
@@ -51,7 +51,7 @@ pub(super) struct Watches {
 }
 
 /// A watch that follows its state until `ends` is dropped. A handler that runs then may finish.
-struct Running {
+struct RunningWatch {
     ends: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
@@ -73,18 +73,19 @@ impl Watches {
                         Arc::new(HttpStreams::new(handle.clone(), HttpConfig::default()))
                     });
                     let (ends, ended) = oneshot::channel();
-                    let news = News::after(events.iter().map(|e| e.id.to_string()), &watch.path);
+                    let news =
+                        SeenEvents::after(events.iter().map(|e| e.id.to_string()), &watch.path);
                     let task = tokio::spawn(run(Arc::clone(server), watch.clone(), news, ended));
-                    (watch.clone(), Running { ends, task })
+                    (watch.clone(), RunningWatch { ends, task })
                 }
             });
         }
     }
 
     /// Ends all watches. The result waits until the handlers that run have finished, which takes
-    /// at most [`LAST`] and the time that a program gets after a signal.
+    /// at most [`SHUTDOWN_GRACE`] and the time that a program gets after a signal.
     pub(super) fn finish(self) -> impl Future<Output = ()> {
-        let end = |(_, Running { ends, task })| {
+        let end = |(_, RunningWatch { ends, task })| {
             drop(ends);
             task
         };
@@ -99,7 +100,12 @@ impl Watches {
 }
 
 /// Follows a state, and hands it to the handler, until `ended`.
-async fn run(server: Arc<HttpStreams>, watch: Watch, news: News, ended: oneshot::Receiver<()>) {
+async fn run(
+    server: Arc<HttpStreams>,
+    watch: Watch,
+    news: SeenEvents,
+    ended: oneshot::Receiver<()>,
+) {
     let token = watch.token.iter().map(|token| ("x-consul-token", token.clone()));
     let client = Client::own(server, token.collect());
     let (latest, states) = watch::channel(None);
@@ -139,7 +145,7 @@ async fn run(server: Arc<HttpStreams>, watch: Watch, news: News, ended: oneshot:
 async fn serve(
     handler: &Handler,
     client: &Client,
-    mut news: News,
+    mut news: SeenEvents,
     mut states: watch::Receiver<Option<(u64, Bytes)>>,
 ) {
     // An error means that the watch has ended. A state that has just come does not count then.
@@ -184,7 +190,7 @@ async fn write(
             );
             last = why;
         }
-        if let Ok(changed) = timeout(AGAIN, states.changed()).await {
+        if let Ok(changed) = timeout(WRITE_RETRY_INTERVAL, states.changed()).await {
             if changed.is_ok() {
                 states.mark_changed();
             }
@@ -212,9 +218,9 @@ async fn send(check: &CheckDefinition, index: u64, state: &[u8]) -> Result<(), S
 }
 
 /// The process group of a program. Dropping it kills the group.
-struct Group(Child);
+struct ProcessGroup(Child);
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if self.0.is_running() {
             self.0.signal(Signal::KILL);
@@ -234,7 +240,7 @@ async fn run_program(
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let mut command = program::command(&words, is_shell);
     let output = pipe(&mut command).map_err(|e| e.to_string())?;
-    let mut group = Group(start(command, index).map_err(|e| format!("cannot start: {e}"))?);
+    let mut group = ProcessGroup(start(command, index).map_err(|e| format!("cannot start: {e}"))?);
     // A service that the program has started may keep the pipe open and write into it.
     let output = tokio::spawn(log_output(handler.to_string(), output));
     let ended = async {
@@ -243,9 +249,9 @@ async fn run_program(
     };
     let mut others = states.clone();
     let patience = async {
-        sleep(SLOW).await;
-        warn!(%handler, "watch handler still running: {handler} after_s={}", SLOW.as_secs());
-        sleep(HANGS - SLOW).await;
+        sleep(SLOW_HANDLER_AFTER).await;
+        warn!(%handler, "watch handler still running: {handler} after_s={}", SLOW_HANDLER_AFTER.as_secs());
+        sleep(HANDLER_TIMEOUT - SLOW_HANDLER_AFTER).await;
         if states.changed().await.is_err() {
             future::pending().await
         }
@@ -253,12 +259,12 @@ async fn run_program(
     };
     let last_chance = async {
         while others.changed().await.is_ok() {}
-        sleep(LAST).await;
+        sleep(SHUTDOWN_GRACE).await;
     };
     let ended = tokio::select! {
         ended = ended => Ok(ended),
         () = patience => {
-            Err(format!("ended after {} s, because there is a new state", HANGS.as_secs()))
+            Err(format!("ended after {} s, because there is a new state", HANDLER_TIMEOUT.as_secs()))
         }
         () = last_chance => Err("ended, because its watch has ended".to_owned()),
     };
@@ -269,13 +275,13 @@ async fn run_program(
             return Err(why);
         }
     };
-    if group.0.is_running() && timeout(LEFTOVERS, group.0.gone()).await.is_err() {
+    if group.0.is_running() && timeout(ORPHAN_GRACE, group.0.gone()).await.is_err() {
         warn!(%handler, "watch handler has left processes behind, which were ended: {handler}");
         group.0.stop(Signal::TERM).await;
     }
     let Err(e) = ended else { return Ok(()) };
     // All that could write have ended, apart from services.
-    let last = timeout(LEFTOVERS, output).await.ok().and_then(Result::ok).unwrap_or_default();
+    let last = timeout(ORPHAN_GRACE, output).await.ok().and_then(Result::ok).unwrap_or_default();
     Err(if last.is_empty() { e } else { format!("{e}: {last}") })
 }
 

@@ -10,7 +10,7 @@ use super::{
 use crate::flag::Flag;
 
 /// Flags that at least this many commands have are described once.
-const COMMON: usize = 10;
+const COMMON_FLAG_MIN_COMMANDS: usize = 10;
 
 const DESCRIPTION: &str = "\
 quorate is service discovery, health checking, a KV store and an mTLS service mesh in one binary. \
@@ -43,7 +43,7 @@ pub(crate) fn page() -> String {
     for flag in COMMANDS.iter().flat_map(|spec| spec.flags()).filter(|f| !f.help.is_empty()) {
         uses.entry((flag.name, flag.help)).or_insert((0, flag)).0 += 1;
     }
-    uses.retain(|_, (count, _)| *count >= COMMON);
+    uses.retain(|_, (count, _)| *count >= COMMON_FLAG_MIN_COMMANDS);
 
     let version = env!("CARGO_PKG_VERSION");
     let mut out = format!(".TH QUORATE 1 \"\" \"quorate {version}\"\n.nh\n.SH NAME\n");

@@ -140,11 +140,11 @@ pub(super) async fn services(p: &Parsed, client: &Client) -> ExitCode {
 
 /// An instance, as a target for Prometheus.
 #[derive(Debug, Deserialize)]
-struct Target {
+struct ScrapeTarget {
     labels: BTreeMap<String, String>,
 }
 
-impl Target {
+impl ScrapeTarget {
     fn label(&self, name: &str) -> &str {
         self.labels.get(&format!("__meta_consul_{name}")).map_or("", String::as_str)
     }
@@ -153,7 +153,7 @@ impl Target {
 /// The number of instances of each service, by their health.
 fn health(body: &[u8], node: Option<&str>, is_tagged: bool) -> Result<Table, String> {
     const STATES: [&str; 3] = ["passing", "warning", "critical"];
-    let targets: Vec<Target> =
+    let targets: Vec<ScrapeTarget> =
         serde_json::from_slice(body).map_err(|e| HttpError::Body(e.to_string()).to_string())?;
     let mut all: BTreeMap<&str, ([usize; 3], BTreeSet<&str>)> = BTreeMap::new();
     for t in targets.iter().filter(|t| node.is_none_or(|n| n.eq_ignore_ascii_case(t.label("node"))))

@@ -212,7 +212,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
                 return ExitCode::FAILURE;
             }
             last = e;
-            sleep(AGAIN).await;
+            sleep(WRITE_RETRY_INTERVAL).await;
         }
         output::print(&format!("new certificate for {files}\n"));
         if !files.reload.is_empty() {
@@ -242,7 +242,7 @@ fn wanted(p: &Parsed) -> Result<CertificateFiles, String> {
 }
 
 /// Time until files are written again, if that has failed.
-pub(crate) const AGAIN: Duration = Duration::from_secs(10);
+pub(crate) const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Writes a certificate, as the agent has sent it, into its files.
 ///
@@ -263,14 +263,14 @@ pub(crate) async fn renew(
 }
 
 /// Time after which a program that is still running does not hold up the next certificate.
-const SLOW: Duration = Duration::from_secs(300);
+const HANDLER_WAIT: Duration = Duration::from_secs(300);
 
 async fn run(command: &str) {
     let mut started = program::command(&[command], true);
     let ended = match started.stdin(Stdio::null()).spawn() {
-        Ok(mut child) => match tokio::time::timeout(SLOW, child.wait()).await {
+        Ok(mut child) => match tokio::time::timeout(HANDLER_WAIT, child.wait()).await {
             Ok(status) => status.map_err(|e| e.to_string()).and_then(program::success),
-            Err(_) => Err(format!("it still runs after {} s", SLOW.as_secs())),
+            Err(_) => Err(format!("it still runs after {} s", HANDLER_WAIT.as_secs())),
         },
         Err(e) => Err(e.to_string()),
     };

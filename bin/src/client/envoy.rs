@@ -44,7 +44,7 @@ type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     let env = |name: &str| variable(&|name| std::env::var(name).ok(), name);
     let file = find(p, client, &env).await.and_then(|proxy| {
-        let way = way::Way::new(p, &env, proxy.ports.as_deref())?;
+        let way = way::XdsEndpoint::new(p, &env, proxy.ports.as_deref())?;
         bootstrap::file(p, &proxy, &way, client.token())
     });
     match file {

@@ -76,13 +76,13 @@ pub(crate) enum HttpError {
 
 /// Where requests go.
 #[derive(Clone, Debug)]
-enum Way {
+enum AgentRoute {
     Endpoint(Endpoint),
     /// The agent of this process, without a socket.
     Own(Arc<HttpStreams>),
 }
 
-impl Way {
+impl AgentRoute {
     /// The host in URLs and headers.
     fn authority(&self) -> String {
         match self {
@@ -95,7 +95,7 @@ impl Way {
 /// Sends requests to one agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    way: Way,
+    way: AgentRoute,
     /// Sent with each request, with names in lower case.
     headers: Vec<(&'static str, String)>,
     /// For HTTPS: the certificates to trust, and the name that the agent must have one for, if it
@@ -108,7 +108,7 @@ pub(crate) struct Client {
 impl Client {
     /// Creates a client that sends these headers with each request.
     pub(crate) fn new(endpoint: Endpoint, headers: Vec<(&'static str, String)>) -> Self {
-        Self { way: Way::Endpoint(endpoint), headers, tls: None, port_owners: None }
+        Self { way: AgentRoute::Endpoint(endpoint), headers, tls: None, port_owners: None }
     }
 
     /// The same over HTTPS. `name`: the one in the agent's certificate, if it is not the host.
@@ -129,7 +129,7 @@ impl Client {
 
     /// Creates a client for the agent of this process.
     pub(crate) fn own(server: Arc<HttpStreams>, headers: Vec<(&'static str, String)>) -> Self {
-        Self { way: Way::Own(server), headers, tls: None, port_owners: None }
+        Self { way: AgentRoute::Own(server), headers, tls: None, port_owners: None }
     }
 
     /// Sends a request without a body. Returns the body of the answer.
@@ -317,7 +317,7 @@ impl Client {
     ) -> Result<Response<Incoming>, String> {
         let mut authority = self.way.authority();
         let stream: Box<dyn Duplex> = match &self.way {
-            Way::Endpoint(Endpoint::Tcp { host, port }) => {
+            AgentRoute::Endpoint(Endpoint::Tcp { host, port }) => {
                 let stream = connect(host, *port).await?;
                 if let (Some(owners), None) = (&self.port_owners, &self.tls) {
                     let known = |end: io::Result<_>| end.map_err(|e| reason(&e));
@@ -328,13 +328,13 @@ impl Client {
                 }
                 self.secure(stream, host).await?
             }
-            Way::Endpoint(Endpoint::Unix(file)) => {
+            AgentRoute::Endpoint(Endpoint::Unix(file)) => {
                 let failed = |e| format!("dial unix {}: connect: {}", file.display(), reason(&e));
                 authority = "localhost".into();
                 let stream = unix::connect(file).await.map_err(failed)?;
                 self.secure(stream, &authority).await?
             }
-            Way::Own(server) => {
+            AgentRoute::Own(server) => {
                 let (stream, other) = duplex(PIPE_BYTES);
                 let server = Arc::clone(server);
                 // It ends with the answer.

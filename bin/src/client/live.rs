@@ -26,9 +26,9 @@ use screen::Screen;
 /// later, the agent hangs.
 const WAIT: (&str, Duration) = ("&wait=10s", Duration::from_secs(15));
 /// Shortest time between two requests. Changes in the meantime appear together.
-const PAUSE: Duration = Duration::from_millis(250);
+const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// The same if the agent does not answer, or answers without waiting for a change.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A table. The first cell of a row identifies it.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ pub(super) async fn run(
         };
         live.borrow_mut().take(answer, failure)?;
         // Without an index, the next answer comes at once.
-        sleep(if index == 0 { RETRY } else { PAUSE }).await;
+        sleep(if index == 0 { RETRY_INTERVAL } else { MIN_REQUEST_INTERVAL }).await;
         ControlFlow::Continue(())
     });
     let is_terminal = matches!(live.borrow().output, Output::Terminal(..));

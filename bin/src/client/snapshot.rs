@@ -32,7 +32,7 @@ const PATH: &str = "/v1/snapshot";
 /// The longest time without progress while a snapshot is sent or received.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of parts that wait to be checked.
-const PARTS: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 /// What `inspect` calls the kinds of the cluster's own records.
 const KINDS: [(&str, &str); 11] = [
     ("token", "ACL tokens"),
@@ -99,7 +99,7 @@ fn open(p: &Parsed) -> Result<File, String> {
 fn verified(input: impl Read + Send) -> Result<Inventory, String> {
     let mut extras = None;
     let keep = |found| extras = Some(found);
-    let (parts, unpacked) = sync_channel(PARTS);
+    let (parts, unpacked) = sync_channel(MAX_QUEUED_CHUNKS);
     let (read, found) = thread::scope(|scope| {
         let reading = scope
             .spawn(move || archive::unpack_with(input, |part, _| parts.send(part).is_ok(), keep));
@@ -116,9 +116,9 @@ fn verified(input: impl Read + Send) -> Result<Inventory, String> {
 }
 
 /// Counts what is read.
-struct Counted<R>(R, u64);
+struct CountingReader<R>(R, u64);
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let count = self.0.read(out)?;
         self.1 += count as u64;
@@ -129,7 +129,7 @@ impl<R: Read> Read for Counted<R> {
 /// Shows what a file contains. No agent is needed.
 pub(crate) fn inspect(p: &Parsed) -> ExitCode {
     let found = open(p).and_then(|file| {
-        let mut input = Counted(BufReader::new(file), 0);
+        let mut input = CountingReader(BufReader::new(file), 0);
         let found = verified(&mut input)?;
         let rest = io::copy(&mut input.0, &mut io::sink()).unwrap_or(0);
         Ok((input.1 + rest, found))
@@ -172,7 +172,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
         Ok(path) => path,
         Err(what) => return output::fail(&what),
     };
-    let (parts, received) = sync_channel(PARTS);
+    let (parts, received) = sync_channel(MAX_QUEUED_CHUNKS);
     let checking = thread::spawn(move || verified(Joined::new(received.into_iter().map(Ok))));
     let (mut target, mut written) = (None, Ok(()));
     let url = with_query(PATH, p, &[]);
@@ -192,7 +192,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
         (.., checked) => checked.map(|found| found.index),
     };
     let finished = index.and_then(|index| {
-        target.take().map_or(Ok(()), Target::finish).map_err(cannot_write)?;
+        target.take().map_or(Ok(()), SnapshotFile::finish).map_err(cannot_write)?;
         Ok(index)
     });
     match finished {
@@ -201,15 +201,15 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
     }
 }
 
-/// A file that only its owner can read. The old one stays as it is until [`Target::finish`].
-struct Target {
+/// A file that only its owner can read. The old one stays as it is until [`SnapshotFile::finish`].
+struct SnapshotFile {
     file: File,
     /// The name until it is complete, and the one after that. `None`: it is a pipe or a device,
     /// such as /dev/stdout.
     names: Option<(PathBuf, PathBuf)>,
 }
 
-impl Target {
+impl SnapshotFile {
     fn create(path: &Path) -> io::Result<Self> {
         if fs::metadata(path).is_ok_and(|m| !m.is_file() && !m.is_dir()) {
             return Ok(Self { file: OpenOptions::new().write(true).open(path)?, names: None });
@@ -231,7 +231,7 @@ impl Target {
     }
 }
 
-impl Drop for Target {
+impl Drop for SnapshotFile {
     fn drop(&mut self) {
         if let Some((new, _)) = &self.names {
             // The first error says more.
@@ -241,10 +241,10 @@ impl Drop for Target {
 }
 
 /// Writes a part. The first one creates the file.
-fn write(target: &mut Option<Target>, path: &Path, part: &[u8]) -> io::Result<()> {
+fn write(target: &mut Option<SnapshotFile>, path: &Path, part: &[u8]) -> io::Result<()> {
     let target = match target {
         Some(target) => target,
-        None => target.insert(Target::create(path)?),
+        None => target.insert(SnapshotFile::create(path)?),
     };
     target.file.write_all(part)
 }
@@ -257,7 +257,7 @@ mod tests {
     fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut target = None;
         write(&mut target, path, bytes)?;
-        target.map_or(Ok(()), Target::finish)
+        target.map_or(Ok(()), SnapshotFile::finish)
     }
 
     #[test]

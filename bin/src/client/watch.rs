@@ -24,7 +24,7 @@ use crate::{
     output,
     program::{self, Child, Signals},
 };
-use news::News;
+use news::SeenEvents;
 
 /// The agent answers after 5 minutes at the latest, also without a change.
 pub(crate) const WAIT: Duration = Duration::from_secs(330);
@@ -66,7 +66,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         !matches!(e, HttpError::Status { code: 400, .. })
     };
     let mut states = States::new(client, &path, WAIT);
-    let mut news = News::new(&path);
+    let mut news = SeenEvents::new(&path);
     loop {
         let next = tokio::select! {
             next = states.changed(failed) => next,

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Number of services of a node that are named.
-const NAMES: usize = 5;
+const MAX_LISTED_SERVICES: usize = 5;
 
 /// An instance, as returned by `/v1/health/service`.
 #[derive(Debug, Deserialize)]
@@ -292,7 +292,8 @@ fn summary(p: &Problem, now: Duration) -> String {
         ("service", ..) | (_, _, "") if *instances == 1 => "its only instance is not in DNS".into(),
         ("service", ..) | (_, _, "") => format!("none of {instances} instances is in DNS"),
         (_, "", _) if p.status == "critical" && !p.services.is_empty() => {
-            let names: Vec<&str> = p.services.iter().take(NAMES).map(String::as_str).collect();
+            let names: Vec<&str> =
+                p.services.iter().take(MAX_LISTED_SERVICES).map(String::as_str).collect();
             let more = p.services.len() - names.len();
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
             format!("not in DNS, with {}{more}", names.join(", "))

@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use super::{
     error::ConfigError,
-    key::{Found, Key, Target::One, key},
+    key::{Found, Key, KeyBinding::One, key},
     settings::{CertificateFiles, Handler, Settings, Watch},
     value::Secret,
 };

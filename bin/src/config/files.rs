@@ -20,7 +20,7 @@ use store::text::{
 
 use super::{
     error::ConfigError,
-    key::{Found, Key, Target},
+    key::{Found, Key, KeyBinding},
     keys,
     settings::{Given, Settings, check_inside},
     value::{Source, is_meta_key, set},
@@ -168,7 +168,7 @@ impl Settings {
                 let near = keys::nearest(section, &path);
                 return Err(ConfigError::UnknownKey { place: source.place(at), key: path, near });
             };
-            if !seen.insert(key.path) && matches!(key.target, Target::One(_)) {
+            if !seen.insert(key.path) && matches!(key.target, KeyBinding::One(_)) {
                 let file = source.path.display();
                 let warning = format!("{file}: {} is set twice; the last value counts", key.path);
                 if !self.warnings.contains(&warning) {
@@ -178,16 +178,16 @@ impl Settings {
             match (key.target, value) {
                 // `null` means not set.
                 (_, Tree::Null) => {}
-                (Target::Protection, value) => {
+                (KeyBinding::Protection, value) => {
                     let shown = || format!("{} ({})", key.path, source.place(at));
                     self.protect(key.path, &value, shown);
                 }
-                (Target::Idle(idle), value) => {
+                (KeyBinding::Idle(idle), value) => {
                     check_inside(source, key.path, at, &value)?;
                     self.ignore(idle, key.path.to_owned(), &value);
                 }
                 (_, value) => {
-                    if !matches!(key.target, Target::Section | Target::Objects(_)) {
+                    if !matches!(key.target, KeyBinding::Section | KeyBinding::Objects(_)) {
                         self.defined.set(key.path, Some(source.place(at)));
                     }
                     self.add_value(key, Found { source, name: key.path, at, value })?;
@@ -199,21 +199,21 @@ impl Settings {
 
     fn add_value(&mut self, key: Key<Settings>, found: Found<'_>) -> Result<(), ConfigError> {
         let source = found.source;
-        if let Target::Section = key.target {
+        if let KeyBinding::Section = key.target {
             self.mention(key.path);
             let mut each = found.objects()?.into_iter();
             return each.try_for_each(|(_, i)| self.add_entries(source, key.path, i));
         }
-        if let Target::One(_) | Target::List(_) = key.target {
+        if let KeyBinding::One(_) | KeyBinding::List(_) = key.target {
             self.check_variables(key.path, &found.value);
         }
         let value = match (key.target, found.value) {
             // Consul wants a list here, but a single value cannot mean anything else.
-            (Target::List(_), value @ Tree::Text(_)) => Tree::List(vec![value]),
+            (KeyBinding::List(_), value @ Tree::Text(_)) => Tree::List(vec![value]),
             (_, value) => value,
         };
         Found { value, ..found }.store(key.target, self)?;
-        if let Target::List(field) = key.target {
+        if let KeyBinding::List(field) = key.target {
             field(self).retain(|item| !item.is_empty());
             // It would count as not set, and allow every name.
             if key.path.ends_with(".allowed_services") && field(self).is_empty() {
@@ -256,7 +256,7 @@ impl Settings {
             return Err(ConfigError::Flag { name, value: value.into(), expected: "no such key" });
         };
         self.defined.set(path, None);
-        let expected = if matches!(target, Target::Map(_)) {
+        let expected = if matches!(target, KeyBinding::Map(_)) {
             "key:value, with letters, digits, dashes and underscores in the key"
         } else {
             target.expects()
@@ -264,7 +264,7 @@ impl Settings {
         let wrong = || ConfigError::Flag { name, value: value.into(), expected };
         match target {
             _ if value.is_empty() => target.unset(self),
-            Target::One(at) => {
+            KeyBinding::One(at) => {
                 let field = at(self);
                 let number = value.parse().map(Tree::Int);
                 field
@@ -272,8 +272,8 @@ impl Settings {
                     .or_else(|found| number.map_or(Err(found), |n| field.set(n)))
                     .map_err(|_| wrong())?;
             }
-            Target::List(at) => at(self).push(value.to_owned()),
-            Target::Map(at) => {
+            KeyBinding::List(at) => at(self).push(value.to_owned()),
+            KeyBinding::Map(at) => {
                 // As in Consul, a key can stand alone.
                 let (k, v) = value.split_once(':').unwrap_or((value, ""));
                 if !is_meta_key(k) {
@@ -281,11 +281,14 @@ impl Settings {
                 }
                 set(at(self), k.to_owned(), v.to_owned());
             }
-            Target::Idle(idle) => {
+            KeyBinding::Idle(idle) => {
                 self.ignore(idle, format!("-{name}"), &Tree::Text(value.to_owned()));
             }
             // They have no flags.
-            Target::Section | Target::Objects(_) | Target::Durations(_) | Target::Protection => {}
+            KeyBinding::Section
+            | KeyBinding::Objects(_)
+            | KeyBinding::Durations(_)
+            | KeyBinding::Protection => {}
         }
         Ok(())
     }

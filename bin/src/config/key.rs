@@ -7,7 +7,7 @@ use store::text::{Entry, Tree};
 
 use super::{
     error::ConfigError,
-    idle::Idle,
+    idle::IgnoredKeys,
     value::{Source, Value, is_meta_key, set},
 };
 use crate::flag::Flag;
@@ -19,7 +19,7 @@ type Field<S, T> = fn(&mut S) -> &mut T;
 type Reader<S> = fn(&mut S, Found<'_>) -> Result<(), ConfigError>;
 
 /// The type of a key and the field of `S` that it sets.
-pub(crate) enum Target<S: 'static> {
+pub(crate) enum KeyBinding<S: 'static> {
     /// A single value. The type of the field says which ones it takes.
     One(fn(&mut S) -> &mut (dyn Value + 'static)),
     /// A list of strings. Later lists are appended.
@@ -35,19 +35,19 @@ pub(crate) enum Target<S: 'static> {
     /// Restricts access in Consul.
     Protection,
     /// A key of Consul without effect here.
-    Idle(&'static Idle),
+    Idle(&'static IgnoredKeys),
 }
 
 // Deriving them would need a `Copy` type `S`.
-impl<S> Clone for Target<S> {
+impl<S> Clone for KeyBinding<S> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<S> Copy for Target<S> {}
+impl<S> Copy for KeyBinding<S> {}
 
-impl<S: Default> Target<S> {
+impl<S: Default> KeyBinding<S> {
     /// Gives a single value its default. Lists and objects keep what they have, because others add
     /// to them.
     pub(crate) fn unset(self, settings: &mut S) {
@@ -74,7 +74,7 @@ pub(crate) struct Key<S: 'static> {
     /// The full name, such as `ports.http`.
     pub(crate) path: &'static str,
     /// Its type and field.
-    pub(crate) target: Target<S>,
+    pub(crate) target: KeyBinding<S>,
     /// The flag of `agent` that sets it.
     pub(super) flag: Option<Flag>,
     /// Whether a reload changes it. If not, the agent needs a restart.
@@ -99,7 +99,7 @@ impl<S> Key<S> {
     }
 }
 
-pub(super) const fn key<S>(path: &'static str, target: Target<S>) -> Key<S> {
+pub(super) const fn key<S>(path: &'static str, target: KeyBinding<S>) -> Key<S> {
     Key { path, target, flag: None, is_at_once: false }
 }
 
@@ -203,13 +203,13 @@ impl Found<'_> {
     /// The value does not have the type of the field.
     pub(super) fn fill(self, slot: Slot<'_>) -> Result<(), ConfigError> {
         match slot {
-            Slot::Text(to) => self.store(Target::One(|to| to), to),
-            Slot::Number(to) => self.store(Target::One(|to| to), to),
-            Slot::Flag(to) => self.store(Target::One(|to| to), to),
-            Slot::Time(to) => self.store(Target::One(|to| to), to),
-            Slot::Texts(to) => self.store(Target::List(|to| to), to),
-            Slot::Pairs(to) => self.store(Target::Map(|to| to), to),
-            Slot::Lists(to) => self.members(to, |one, to| one.store(Target::List(|to| to), to)),
+            Slot::Text(to) => self.store(KeyBinding::One(|to| to), to),
+            Slot::Number(to) => self.store(KeyBinding::One(|to| to), to),
+            Slot::Flag(to) => self.store(KeyBinding::One(|to| to), to),
+            Slot::Time(to) => self.store(KeyBinding::One(|to| to), to),
+            Slot::Texts(to) => self.store(KeyBinding::List(|to| to), to),
+            Slot::Pairs(to) => self.store(KeyBinding::Map(|to| to), to),
+            Slot::Lists(to) => self.members(to, |one, to| one.store(KeyBinding::List(|to| to), to)),
             Slot::Weights(to) => self.read((&[], |to| Some(to)), to),
             Slot::Addresses(to) => self.members(to, |one, to| one.read((&[], |to| Some(to)), to)),
         }
@@ -221,7 +221,7 @@ impl Found<'_> {
     /// The value does not have the type of the key.
     pub(super) fn store<S: Default>(
         self,
-        target: Target<S>,
+        target: KeyBinding<S>,
         into: &mut S,
     ) -> Result<(), ConfigError> {
         let Found { source, name, at, value } = self;
@@ -229,8 +229,8 @@ impl Found<'_> {
         let value = match (target, value) {
             // `null` means not set.
             (_, Tree::Null) => return Ok(()),
-            (Target::Objects(read), value) => return read(into, Found { value, ..self }),
-            (Target::List(field), Tree::List(items)) => {
+            (KeyBinding::Objects(read), value) => return read(into, Found { value, ..self }),
+            (KeyBinding::List(field), Tree::List(items)) => {
                 for (i, item) in items.into_iter().enumerate() {
                     match item.single() {
                         Tree::Text(text) => field(into).push(text),
@@ -245,13 +245,13 @@ impl Found<'_> {
             (_, value) => value.single(),
         };
         match (target, value) {
-            (Target::One(_), Tree::Text(text))
+            (KeyBinding::One(_), Tree::Text(text))
                 if text.trim_end_matches(['\r', '\n']).is_empty() =>
             {
                 target.unset(into);
             }
-            (Target::One(field), value) => return field(into).set(value).or_else(wrong),
-            (Target::Map(field), Tree::Object(entries)) => {
+            (KeyBinding::One(field), value) => return field(into).set(value).or_else(wrong),
+            (KeyBinding::Map(field), Tree::Object(entries)) => {
                 for Entry { key, at, value } in entries {
                     match value.single() {
                         Tree::Null => {}
@@ -270,11 +270,11 @@ impl Found<'_> {
                     }
                 }
             }
-            (Target::Durations(field), Tree::Object(entries)) => {
+            (KeyBinding::Durations(field), Tree::Object(entries)) => {
                 for Entry { key, at, value } in entries {
                     let mut time = None::<Duration>;
                     let found = Found { source, name: &format!("{name}.{key}"), at, value };
-                    found.store(Target::One(|time| time), &mut time)?;
+                    found.store(KeyBinding::One(|time| time), &mut time)?;
                     field(into).retain(|(old, _)| *old != key);
                     field(into).extend(time.map(|time| (key, time)));
                 }

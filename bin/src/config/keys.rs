@@ -7,7 +7,7 @@
 
 use super::{
     idle::IDLE,
-    key::{Key, Target, key},
+    key::{Key, KeyBinding, key},
     settings::Settings,
     table::{OTHER_FLAGS, OTHER_NAMES, PROTECTION, SECTIONS, SETTINGS, TLS},
 };
@@ -29,9 +29,9 @@ pub(crate) fn find(path: &str) -> Option<Key<Settings>> {
     let named = |names: &'static [&str], target| {
         names.iter().find(|k| is_it(k)).map(|path| key(path, target))
     };
-    let protected = || named(PROTECTION, Target::Protection);
-    let idle = || IDLE.iter().find_map(|idle| named(idle.keys, Target::Idle(idle)));
-    used.or_else(|| named(SECTIONS, Target::Section)).or_else(protected).or_else(idle)
+    let protected = || named(PROTECTION, KeyBinding::Protection);
+    let idle = || IDLE.iter().find_map(|idle| named(idle.keys, KeyBinding::Idle(idle)));
+    used.or_else(|| named(SECTIONS, KeyBinding::Section)).or_else(protected).or_else(idle)
 }
 
 /// The full names of all keys.
@@ -59,10 +59,10 @@ pub(crate) fn nearest(section: &str, path: &str) -> Option<&'static str> {
 /// The values of all settings that need a restart, to see which ones differ.
 pub(super) fn values_until_restart(s: &mut Settings) -> Vec<(&'static str, String)> {
     let value = |key: &Key<Settings>| match key.target {
-        Target::One(at) => Some(format!("{:?}", at(s))),
-        Target::List(at) => Some(format!("{:?}", at(s))),
-        Target::Map(at) => Some(format!("{:?}", at(s))),
-        Target::Durations(at) => Some(format!("{:?}", at(s))),
+        KeyBinding::One(at) => Some(format!("{:?}", at(s))),
+        KeyBinding::List(at) => Some(format!("{:?}", at(s))),
+        KeyBinding::Map(at) => Some(format!("{:?}", at(s))),
+        KeyBinding::Durations(at) => Some(format!("{:?}", at(s))),
         _ => None,
     };
     let late = settings().filter(|key| !key.is_at_once);
@@ -82,7 +82,7 @@ mod tests {
         for path in paths {
             // One name contains a version of Consul.
             if let Some((head, _)) = path.trim_end_matches("_1.9").rsplit_once('.') {
-                assert!(matches!(find(head).unwrap().target, Target::Section), "{path}");
+                assert!(matches!(find(head).unwrap().target, KeyBinding::Section), "{path}");
             }
         }
         for (path, flag) in flags() {

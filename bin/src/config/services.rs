@@ -8,7 +8,7 @@ use store::text::Tree;
 
 use super::{
     error::{ConfigError, Place},
-    idle::{self, Idle},
+    idle::{self, IgnoredKeys},
     key::{
         Found, Keys,
         Target::{List, Objects, One},
@@ -33,7 +33,7 @@ struct Service {
     /// Offsets of its checks.
     checks_at: Vec<usize>,
     /// Settings without effect: purpose, name and value.
-    idle: Vec<(&'static Idle, String, Tree)>,
+    idle: Vec<(&'static IgnoredKeys, String, Tree)>,
 }
 
 /// The keys of a service. The table has those that are not in [`ServiceFields`].

@@ -12,7 +12,7 @@ use store::text::Tree;
 use super::{
     addr::LOOPBACK,
     error::{ConfigError, Place},
-    idle::{self, Idle},
+    idle::{self, IgnoredKeys},
     value::{Secret, Source},
 };
 use crate::text::escape;
@@ -294,7 +294,7 @@ impl Settings {
     }
 
     /// Records a setting without effect, unless it is what quorate does anyway.
-    pub(super) fn ignore(&mut self, idle: &Idle, name: String, value: &Tree) {
+    pub(super) fn ignore(&mut self, idle: &IgnoredKeys, name: String, value: &Tree) {
         if (idle.is_same)(value) {
             return;
         }

@@ -9,7 +9,7 @@ use super::{
     authority, certificate, entries,
     key::{
         Key,
-        Target::{self, Durations, List, Map, Objects, One},
+        KeyBinding::{self, Durations, List, Map, Objects, One},
         key,
     },
     services,
@@ -19,7 +19,7 @@ use super::{
 use crate::flag::{Flag, many, one, switch};
 
 /// A key of [`Settings`].
-const fn setting(path: &'static str, target: Target<Settings>) -> Key<Settings> {
+const fn setting(path: &'static str, target: KeyBinding<Settings>) -> Key<Settings> {
     key(path, target)
 }
 

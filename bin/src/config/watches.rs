@@ -9,7 +9,7 @@ use super::{
     error::ConfigError,
     key::{
         Found, Key,
-        Target::{List, Objects, One},
+        KeyBinding::{List, Objects, One},
         key,
     },
     settings::{Handler, Settings, Watch},

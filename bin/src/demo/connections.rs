@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::{
     AgentAddrs, Agents, DemoError, READY_TIMEOUT, Screen,
-    web::{self, PAUSE, Web},
+    web::{self, POLL_INTERVAL, Web},
 };
 
 const NAME: &str = "web.virtual.consul";
@@ -97,7 +97,7 @@ async fn virtual_address(agents: &Agents, first: &AgentAddrs) -> Option<IpAddr> 
         {
             return Some(ip.0.into());
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     None
 }
@@ -126,6 +126,6 @@ async fn until(to: SocketAddr, count: usize) -> Result<String, DemoError> {
                 different.len()
             )));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

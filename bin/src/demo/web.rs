@@ -32,11 +32,11 @@ use crate::client::{
 /// The name in DNS.
 const NAME: &str = "web.service.consul";
 /// After this time, other agents notice the end of a new agent's process at once.
-const WATCHED: Duration = Duration::from_secs(1);
+const LIVENESS_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of a DNS query.
-const ANSWER: Duration = Duration::from_secs(1);
+const DNS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between two looks at something that is about to happen.
-pub(super) const PAUSE: Duration = Duration::from_millis(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An instance of the service.
 pub(super) struct Web {
@@ -84,7 +84,7 @@ pub(super) async fn tour(
         first.name,
         describe(&found).await
     ));
-    sleep(WATCHED).await;
+    sleep(LIVENESS_DELAY).await;
     agents.kill(all.len() - 1);
     let killed = Instant::now();
     let found = until(first, others.len() - 1).await?;
@@ -134,7 +134,7 @@ async fn until(agent: &AgentAddrs, count: usize) -> Result<Vec<(String, SocketAd
             let what = format!("{} has {} instances of {NAME}", agent.name, found.len());
             return Err(DemoError::Service(what));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn ask(dns: SocketAddr, name: &str, kind: RecordType) -> io::Re
     socket.connect(dns).await?;
     socket.send(&question.to_vec().map_err(io::Error::other)?).await?;
     let mut answer = vec![0; 4096];
-    let size = timeout(ANSWER, socket.recv(&mut answer)).await??;
+    let size = timeout(DNS_TIMEOUT, socket.recv(&mut answer)).await??;
     Message::from_vec(&answer[..size]).map_err(io::Error::other)
 }
 
@@ -174,7 +174,7 @@ async fn lookup(dns: SocketAddr) -> io::Result<Vec<(String, SocketAddr)>> {
 /// The answer at an address over HTTP.
 pub(super) async fn get(at: SocketAddr) -> Result<String, HttpError> {
     let endpoint = Endpoint::Tcp { host: at.ip().to_string(), port: at.port() };
-    let answer = Client::new(endpoint, Vec::new()).send(Method::GET, "/", ANSWER).await?;
+    let answer = Client::new(endpoint, Vec::new()).send(Method::GET, "/", DNS_TIMEOUT).await?;
     Ok(String::from_utf8_lossy(&answer).into())
 }
 

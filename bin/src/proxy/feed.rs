@@ -13,11 +13,11 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::purpose::SOON;
+use super::purpose::REQUEST_TIMEOUT;
 use crate::{client::http::Client, text::escape};
 
 /// Time until an agent that has not answered is asked again.
-const AGAIN: Duration = Duration::from_millis(200);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Calls `each` with the state at a path, and again after each change, or with the reason why it is
 /// not known. Never returns.
@@ -66,7 +66,7 @@ pub(super) async fn follow<T: DeserializeOwned>(
         if let Err(e) = client.follow(request, 3 * HEARTBEAT, read).await {
             take(Err(e.to_string()));
         }
-        sleep(AGAIN).await;
+        sleep(RECONNECT_INTERVAL).await;
     }
 }
 
@@ -79,7 +79,11 @@ pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Cou
     while !waiting.is_empty() {
         let rest = waiting.len().saturating_sub(500);
         let body = serde_json::to_vec(&waiting[rest..]).unwrap_or_default().into();
-        if client.send_body(Method::POST, "/v1/quorate/proxy/counts", body, SOON).await.is_err() {
+        if client
+            .send_body(Method::POST, "/v1/quorate/proxy/counts", body, REQUEST_TIMEOUT)
+            .await
+            .is_err()
+        {
             return;
         }
         waiting.truncate(rest);

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Longest time for a request that does not wait.
-pub(super) const SOON: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Where other hosts reach the proxy of a host. Those of single services follow.
 const PORT: u16 = 20_999;
 
@@ -177,7 +177,7 @@ impl Purpose {
                     });
                     let (path, body) = ("/v1/agent/service/register", service.to_string().into());
                     client
-                        .send_body(Method::PUT, path, body, SOON)
+                        .send_body(Method::PUT, path, body, REQUEST_TIMEOUT)
                         .await
                         .map_err(|e| e.to_string())?;
                 }
@@ -191,7 +191,7 @@ impl Purpose {
     pub(super) async fn end(&self, client: &Client) {
         let Self::Given(_, Some(id)) = self else { return };
         let path = format!("/v1/agent/service/deregister/{}", escape(id));
-        if let Err(e) = client.send(Method::PUT, &path, SOON).await {
+        if let Err(e) = client.send(Method::PUT, &path, REQUEST_TIMEOUT).await {
             tracing::warn!(service_id = %id, error = %e, "{id} still registered: {e}");
         }
     }
@@ -199,7 +199,7 @@ impl Purpose {
 
 /// The proxy that is registered for a service with this ID.
 async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
-    let body = client.send(Method::GET, "/v1/agent/services", SOON).await;
+    let body = client.send(Method::GET, "/v1/agent/services", REQUEST_TIMEOUT).await;
     let all: Value = serde_json::from_slice(&body.map_err(|e| e.to_string())?)
         .map_err(|e| format!("unexpected answer: {e}"))?;
     let all = all.as_object().into_iter().flatten();

@@ -15,9 +15,9 @@ use hyper::Method;
 use net_tokio::proxy::{
     Callers, Proxy,
     destinations::Destinations,
-    handover::{self, Legacy, Start},
+    handover::{self, HandoverState, Start},
     kernel,
-    listeners::{Listeners, Role, Shared, wanted},
+    listeners::{Dispatcher, Listeners, Role, wanted},
     plan::{Address, Destination, Setup},
 };
 use quorate_host::process::{Signal, Signals};
@@ -31,14 +31,14 @@ use tokio::{
 
 use super::{
     feed,
-    purpose::{Options, Purpose, SOON},
+    purpose::{Options, Purpose, REQUEST_TIMEOUT},
 };
 use crate::agent::{files::raise_limit, run::watch_stdin, systemd::notify};
 
 /// Time between two reports to the agent, and two attempts to use an address that is taken.
 const TICK: Duration = Duration::from_secs(1);
 /// Most threads for connections, unless an operator wants more.
-const THREADS: usize = 8;
+const DEFAULT_MAX_THREADS: usize = 8;
 
 /// Runs a proxy.
 ///
@@ -93,9 +93,9 @@ async fn serve(
         *proxy.port_owners().all() = legacy.port_owners;
         old = Some((handover::drive(line)?, legacy.destinations));
     }
-    let processors = || quorate_host::thread::parallelism().min(THREADS);
+    let processors = || quorate_host::thread::parallelism().min(DEFAULT_MAX_THREADS);
     let threads = options.threads.unwrap_or_else(processors);
-    let shared = Arc::new(Shared::new(Arc::clone(&proxy), destinations, callers, threads)?);
+    let shared = Arc::new(Dispatcher::new(Arc::clone(&proxy), destinations, callers, threads)?);
     let (ports, changes) = watch::channel(None);
     let each = |setup: Result<Setup, &str>| match setup {
         Ok(setup) => drop(ports.send_replace(Some(take(setup, &options, &proxy)))),
@@ -108,7 +108,7 @@ async fn serve(
             feed::report(&client, &proxy, &mut waiting).await;
         }
     };
-    let mut running = Running { shared, listeners, changes, program, is_in_charge: false };
+    let mut running = RunningProxy { shared, listeners, changes, program, is_in_charge: false };
     tokio::select! {
         () = feed::follow(&client, (request, "the settings of this proxy"), each) => {}
         () = reports => {}
@@ -164,8 +164,8 @@ fn exposes(settings: &serde_json::Value) -> bool {
     settings["Expose"].as_object().is_some_and(|fields| !fields.is_empty())
 }
 
-struct Running<'a> {
-    shared: Arc<Shared>,
+struct RunningProxy<'a> {
+    shared: Arc<Dispatcher>,
     listeners: Listeners,
     /// The listeners that are needed. `None`: the agent has not answered yet.
     changes: watch::Receiver<Option<BTreeMap<Address, Role>>>,
@@ -176,7 +176,7 @@ struct Running<'a> {
 
 type Handover = Pin<Box<dyn Future<Output = io::Result<u32>>>>;
 
-impl Running<'_> {
+impl RunningProxy<'_> {
     /// Returns when another process has taken over, and all connections have ended. `old`: the
     /// line to the process that this one replaces, and what its programs have connected to.
     async fn run(&mut self, old: Option<(UnixStream, Vec<Destination>)>) -> io::Result<()> {
@@ -185,7 +185,7 @@ impl Running<'_> {
             let ready = async {
                 let _ = self.changes.wait_for(Option::is_some).await;
                 for to in &destinations {
-                    self.shared.destinations.get(to).wait(SOON).await;
+                    self.shared.destinations.get(to).wait(REQUEST_TIMEOUT).await;
                 }
             };
             let given_up = |_| io::Error::other("the old proxy has stopped, or was reloaded again");
@@ -247,7 +247,7 @@ impl Running<'_> {
         let (destinations, has_prepared) =
             (self.shared.destinations.known(), self.listeners.has_prepared);
         let port_owners = self.shared.proxy.port_owners().all().clone();
-        let legacy = Legacy { addresses, destinations, holders, has_prepared, port_owners };
+        let legacy = HandoverState { addresses, destinations, holders, has_prepared, port_owners };
         Box::pin(handover::pass_on(self.program.into(), legacy, sockets))
     }
 

@@ -24,7 +24,7 @@ use super::*;
 /// The position of a state in [`Model::memories`].
 type Number = u16;
 /// What a server knows: its own state, and one that it has heard of each other server, or none.
-type Known = [Option<Number>; 4];
+type ServerKnowledge = [Option<Number>; 4];
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct World {
@@ -49,7 +49,7 @@ struct Bounds {
 }
 
 /// One number is compared much faster than four.
-fn packed(known: &Known) -> u64 {
+fn packed(known: &ServerKnowledge) -> u64 {
     known.iter().fold(0, |all, n| all << 16 | n.map_or(0xffff, u64::from))
 }
 
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// What is on all disks.
-    fn disks(&self) -> Known {
+    fn disks(&self) -> ServerKnowledge {
         core::array::from_fn(|i| (i < self.told.len()).then(|| self.now(i)))
     }
 
@@ -76,7 +76,7 @@ impl World {
     }
 
     /// All that server `i` may know.
-    fn knowledge(&self, i: usize) -> Vec<Known> {
+    fn knowledge(&self, i: usize) -> Vec<ServerKnowledge> {
         let mut all = vec![[None; 4]];
         all[0][i] = Some(self.now(i));
         for j in (0..self.told.len()).filter(|j| *j != i) {
@@ -102,7 +102,7 @@ struct Model {
     /// What a server may write next, and whether that is a proposal.
     writes: BTreeMap<(u64, usize, u32), Vec<(bool, Number)>>,
     /// The result of [`Model::lively`].
-    ends: BTreeMap<(u32, Known), Result<(), &'static str>>,
+    ends: BTreeMap<(u32, ServerKnowledge), Result<(), &'static str>>,
 }
 
 impl Model {
@@ -130,7 +130,7 @@ impl Model {
         World { told, proposals: 0 }
     }
 
-    fn server(&self, i: usize, known: &Known) -> Agreement {
+    fn server(&self, i: usize, known: &ServerKnowledge) -> Agreement {
         let own = self.memory(known[i].unwrap()).clone();
         let Bounds { servers, expect, without, .. } = self.bounds;
         let expect = if i < usize::from(servers - without) { expect } else { 0 };
@@ -161,7 +161,7 @@ impl Model {
     }
 
     /// All that server `i` may write next if it knows this.
-    fn writes(&self, i: usize, proposals: u32, known: &Known) -> Vec<(bool, Memory)> {
+    fn writes(&self, i: usize, proposals: u32, known: &ServerKnowledge) -> Vec<(bool, Memory)> {
         let b = &self.bounds;
         let s = self.server(i, known);
         let recovers = s.recover().filter(|m| round(m) <= b.rounds);

@@ -40,7 +40,7 @@ pub use key::{Body, RecordKey, RecordKind};
 pub use set::{Entry, Top};
 pub use shared::{is_shared, shared_owner};
 
-use self::{own::Own, set::Set};
+use self::{own::OwnRecords, set::Set};
 pub(crate) use self::{own::Publication, set::size};
 use crate::{
     bounded::BoundedVec,
@@ -118,7 +118,7 @@ pub struct Catalog {
     me: NodeId,
     /// What each owner has published, this agent included.
     sets: BTreeMap<NodeId, Set>,
-    own: Own,
+    own: OwnRecords,
     digest: Digest,
     bytes: usize,
     /// Records that the driver has not been told of.
@@ -133,7 +133,7 @@ impl Catalog {
         Self {
             me,
             sets: BTreeMap::new(),
-            own: Own::default(),
+            own: OwnRecords::default(),
             digest: Digest::default(),
             bytes: 0,
             changed: BTreeSet::new(),
@@ -252,7 +252,7 @@ impl Catalog {
         }
         old.into_iter().for_each(|f| self.digest.remove(f));
         new.into_iter().for_each(|f| self.digest.add(f));
-        if self.removed.len() > shared::REMOVED
+        if self.removed.len() > shared::MAX_TOMBSTONES
             && let Some(oldest) = self.removed.pop_front()
             && self.sets.get(&oldest).is_some_and(|s| s.len() == 0)
         {

@@ -22,7 +22,7 @@ const BURST: u32 = 32;
 const PACE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// An announcement repeats the changes since the last pause of this length, as far as they fit. So
 /// it does not matter in which order announcements arrive.
-const PAUSE: Duration = Duration::from_millis(500);
+const BURST_GAP: Duration = Duration::from_millis(500);
 /// Maximum size of the changes in an announcement, in bytes. It must fit into a datagram.
 const ANNOUNCED_BYTES: usize = 1200;
 /// Each generation begins this many numbers after the one before it.
@@ -41,7 +41,7 @@ pub(crate) enum Publication {
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub(super) struct Own {
+pub(super) struct OwnRecords {
     /// Changes that are not published yet.
     pub(super) waiting: BTreeMap<RecordKey, Option<Body>>,
     /// The burst is used up at this time, minus [`BURST`] times the pace.
@@ -54,7 +54,7 @@ pub(super) struct Own {
     disputed: Option<u64>,
 }
 
-impl Own {
+impl OwnRecords {
     /// Others know a change of this agent that it did not write, or does not remember.
     pub(super) fn dispute(&mut self, number: u64) {
         self.disputed = self.disputed.max(Some(number));
@@ -117,7 +117,7 @@ impl Catalog {
         }
         let last = self.top(self.me).number;
         let own = &mut self.own;
-        if now.since(own.published) >= PAUSE {
+        if now.since(own.published) >= BURST_GAP {
             own.before = last;
         }
         own.spent = own.spent.max(now) + pace;

@@ -13,7 +13,7 @@ use crate::identity::NodeId;
 
 /// Number of removed records that are remembered. An agent that was cut off while more were removed
 /// brings back the oldest ones.
-pub(super) const REMOVED: usize = 4096;
+pub(super) const MAX_TOMBSTONES: usize = 4096;
 
 /// The first half of the owner IDs. They are version 8 UUIDs (RFC 9562 §5.8), those of agents are
 /// not.

@@ -34,20 +34,20 @@ const REPORT_EVERY: Duration = Duration::from_millis(250);
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const MAX_CHECKS: u8 = 10;
 /// A server is in contact if its last answer is not older than this.
-const CONTACT: Duration = Duration::from_millis(1000);
+const CONTACT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The candidates must not have changed for this long before one of them proposes.
-const SETTLE: Duration = Duration::from_millis(100);
+const SETTLE_TIME: Duration = Duration::from_millis(100);
 /// The candidate with the lowest ID proposes first. Each following one waits this much longer,
 /// because the first may see too few candidates.
 const PROPOSE_STEP: Duration = Duration::from_millis(500);
 const MAX_PROPOSE_STEPS: usize = 6;
 /// A server that expects only itself gives a join this long to find an existing quorum.
-const ALONE: Duration = Duration::from_millis(200);
+const SINGLE_SERVER_WAIT: Duration = Duration::from_millis(200);
 /// Minimum time between a failed attempt and the next one. Up to twice as much is added at random.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// After this long without progress, the voter with the lowest ID begins a new round. Each
 /// following one waits one step longer.
-const STALLED: Duration = Duration::from_millis(600);
+const STALL_TIMEOUT: Duration = Duration::from_millis(600);
 const STALLED_STEP: Duration = Duration::from_millis(250);
 /// Maximum number of reports per round. If there are more servers, they take turns.
 const MAX_REPORTS: usize = 32;
@@ -59,7 +59,7 @@ const OBSERVER_WAIT: (Duration, Duration) = (Duration::from_millis(250), Duratio
 /// Time between two questions once the quorum is known.
 const OBSERVER_REFRESH: Duration = Duration::from_secs(60);
 /// Number of recent cookies that are accepted. Each round has its own.
-const COOKIES: usize = 8;
+const MAX_COOKIES: usize = 8;
 /// Servers without a number take part in a quorum of others from this protocol version on.
 const WITHOUT_NUMBER: u8 = 4;
 /// Maximum number of conflicts that are reported per server.
@@ -82,7 +82,7 @@ pub(crate) struct Bootstrap {
     agreement: Agreement,
     /// The state that is being written to disk.
     writing: Option<(PersistToken, Memory)>,
-    cookies: [Cookie; COOKIES],
+    cookies: [Cookie; MAX_COOKIES],
     peers: BTreeMap<NodeId, Peer>,
     answers_left: u32,
     started: Instant,
@@ -129,12 +129,12 @@ impl Bootstrap {
         Self {
             agreement: Agreement::new(me, expected(role), memory),
             writing: None,
-            cookies: [0; COOKIES],
+            cookies: [0; MAX_COOKIES],
             peers: BTreeMap::new(),
             answers_left: MAX_ANSWERS,
             started: Instant::ZERO,
             progress: Instant::ZERO,
-            patience: STALLED,
+            patience: STALL_TIMEOUT,
             candidates: Vec::new(),
             candidates_since: Instant::ZERO,
             enough_since: None,
@@ -376,7 +376,7 @@ impl Bootstrap {
     pub(crate) fn persisted(&mut self, cx: &mut Context, members: &Members, token: PersistToken) {
         let Some((_, memory)) = self.writing.take_if(|w| w.0 <= token) else { return };
         if matches!(self.memory().stage, Stage::Promised { .. }) && memory.stage == Stage::Free {
-            self.propose_after = cx.now + RETRY + jitter(cx, 2 * RETRY);
+            self.propose_after = cx.now + RETRY_BACKOFF + jitter(cx, 2 * RETRY_BACKOFF);
         }
         let stale = match &memory.stage {
             Stage::Final { attempt, voter: false } => attempt.voter(members.my_id()).is_some(),
@@ -389,7 +389,7 @@ impl Bootstrap {
             cx.event(Event::BootstrapConflict { server, conflict });
         }
         self.progress = cx.now;
-        self.patience = STALLED + jitter(cx, STALLED_STEP / 2);
+        self.patience = STALL_TIMEOUT + jitter(cx, STALLED_STEP / 2);
         for id in self.peers.keys().take(MAX_REPORTS) {
             self.report_to(cx, members, *id);
         }
@@ -398,7 +398,7 @@ impl Bootstrap {
 
     fn in_contact(&self, now: Instant, id: NodeId) -> bool {
         let answered = self.peers.get(&id).and_then(|p| p.answered);
-        answered.is_some_and(|at| now.since(at) <= CONTACT)
+        answered.is_some_and(|at| now.since(at) <= CONTACT_TIMEOUT)
     }
 
     /// Servers in contact that expect as many servers as this one, or no number, sorted by ID.
@@ -441,8 +441,8 @@ impl Bootstrap {
             |id: &NodeId| members.claim(*id).is_some_and(|c| expected(c.record.role) != 0);
         let rank = candidates.iter().filter(|id| **id < me && proposes(id)).count();
         let steps = u32::try_from(rank.min(MAX_PROPOSE_STEPS)).unwrap_or(0);
-        let settled = (self.candidates_since + SETTLE).max(enough + PROPOSE_STEP * steps);
-        let alone = if expect == 1 { self.started + ALONE } else { Instant::ZERO };
+        let settled = (self.candidates_since + SETTLE_TIME).max(enough + PROPOSE_STEP * steps);
+        let alone = if expect == 1 { self.started + SINGLE_SERVER_WAIT } else { Instant::ZERO };
         let at = settled.max(alone).max(self.propose_after);
         if cx.now < at {
             cx.timers.set_earlier(Timer::Bootstrap, at);

@@ -23,9 +23,9 @@ const GAIN_PPM: i64 = 250_000;
 /// 1 in parts per million.
 const ONE: i64 = 1_000_000;
 /// Number of measurements of one member whose median counts.
-const FILTER: usize = 3;
+const LATENCY_FILTER_SIZE: usize = 3;
 /// Number of measurements in the mean that is the adjustment.
-const WINDOW: usize = 20;
+const ADJUSTMENT_WINDOW: usize = 20;
 /// Lowest error that another member is believed to have, in parts per million.
 const MIN_ERROR_PPM: i64 = 100_000;
 /// Shorter round trips count as this long, in nanoseconds.
@@ -38,7 +38,7 @@ const GRAVITY_S: i64 = 150;
 struct Peer {
     place: Place,
     /// The last round trips in nanoseconds.
-    round_trips: [i64; FILTER],
+    round_trips: [i64; LATENCY_FILTER_SIZE],
     measured: usize,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Coordinates {
     peers: BTreeMap<NodeId, Peer>,
     next: usize,
     /// Errors of the last estimates in nanoseconds.
-    errors: [i64; WINDOW],
+    errors: [i64; ADJUSTMENT_WINDOW],
 }
 
 impl Coordinates {
@@ -97,16 +97,20 @@ impl Coordinates {
     }
 
     fn peer(&mut self, id: NodeId, place: Place) -> &mut Peer {
-        self.peers.entry(id).or_insert(Peer { place, round_trips: [0; FILTER], measured: 0 })
+        self.peers.entry(id).or_insert(Peer {
+            place,
+            round_trips: [0; LATENCY_FILTER_SIZE],
+            measured: 0,
+        })
     }
 
     /// Moves this node's coordinate after a round trip to a member at `other`.
     fn measure(&mut self, rng: &mut Random, id: NodeId, other: &Coordinate, ns: i64) {
         let p = self.peer(id, Place::from(other));
-        p.round_trips[p.measured % FILTER] = ns.max(SHORTEST_NS);
+        p.round_trips[p.measured % LATENCY_FILTER_SIZE] = ns.max(SHORTEST_NS);
         p.measured = p.measured.saturating_add(1);
         let mut known = p.round_trips;
-        let known = &mut known[..FILTER.min(p.measured)];
+        let known = &mut known[..LATENCY_FILTER_SIZE.min(p.measured)];
         known.sort_unstable();
         let median = known[known.len() / 2];
         self.pull(rng, other, median);
@@ -147,8 +151,8 @@ impl Coordinates {
     fn adjust(&mut self, other: &Coordinate, round_trip: i64) {
         let error = round_trip - self.own.raw_distance_ns(other);
         self.errors[self.next] = error;
-        self.next = (self.next + 1) % WINDOW;
-        let mean = self.errors.iter().sum::<i64>() / (2 * WINDOW as i64);
+        self.next = (self.next + 1) % ADJUSTMENT_WINDOW;
+        let mean = self.errors.iter().sum::<i64>() / (2 * ADJUSTMENT_WINDOW as i64);
         self.own.adjustment_ns = mean.clamp(-MAX_NS, MAX_NS);
     }
 

@@ -173,7 +173,7 @@ impl Node {
             Timer::SavePeers => self.life.save_peers(cx, members),
             Timer::Rejoin => self.life.on_rejoin_timer(cx, members),
             Timer::Join(id) => self.exchange.on_join_timer(cx, members, id),
-            Timer::Crowd => {
+            Timer::JoinStorm => {
                 let waiting = self.exchange.on_crowd_timer(cx);
                 self.resume_joins(waiting);
             }

@@ -37,11 +37,11 @@ use crate::{
 /// member pings another one each second, or every nine seconds at the worst health score.
 const IN_USE: Duration = Duration::from_secs(10);
 /// Maximum number of members that are contacted at once after this node switched to another key.
-const CONTACTS: usize = 128;
+const MAX_CONTACTS: usize = 128;
 /// Number of members that are asked at the same time.
-const PARALLEL: usize = 16;
+const MAX_IN_FLIGHT: usize = 16;
 /// Time for an answer. A member that does not answer is asked once more.
-const ANSWER: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Members that still receive packets with the key to remove are asked again this often, and for
 /// this long. The last packets of a process that has died count for [`IN_USE`].
 const RETRY: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(12));
@@ -135,7 +135,7 @@ impl Keyrings {
         cx.durable.keys_proven = true;
         if switched {
             // The other members should see at once that the old key is out of use here.
-            for id in members.random_live(&mut cx.rng, CONTACTS, |_| true) {
+            for id in members.random_live(&mut cx.rng, MAX_CONTACTS, |_| true) {
                 cx.act(Action::Probe(id, Reason::Contact));
             }
         }
@@ -216,7 +216,7 @@ impl Keyrings {
                     continue;
                 }
             }
-            if r.asked.len() >= PARALLEL {
+            if r.asked.len() >= MAX_IN_FLIGHT {
                 return;
             }
             let Some(id) = r.waiting.pop_front() else { return };
@@ -237,7 +237,7 @@ impl Keyrings {
             }
             return;
         }
-        match members.addr(id).and_then(|to| cx.open(to, Owner::Keyring, ANSWER)) {
+        match members.addr(id).and_then(|to| cx.open(to, Owner::Keyring, ANSWER_TIMEOUT)) {
             Some(stream) => {
                 self.members.insert(stream, id);
                 self.wait_for(id);

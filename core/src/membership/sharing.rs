@@ -48,27 +48,27 @@ use crate::{
 };
 
 /// Members understand messages about the catalog from this protocol version on.
-const CATALOG: u8 = 2;
+const CATALOG_VERSION: u8 = 2;
 /// Size of a digest message in bytes.
 pub(super) const DIGEST_BYTES: usize = 27;
 /// Number of owners whose records are asked for at a time, since the answers wait in memory.
 const BATCH: usize = 64;
 /// Maximum number of streams on which this node compares or fetches records.
-const STREAMS: usize = 3;
+const MAX_STREAMS: usize = 3;
 /// A stream that this node opened ends if nothing arrives for this long.
 pub(super) const STALL: Duration = Duration::from_secs(3);
 /// Time from a digest that differs until the catalogs are compared. A change that is on its way
 /// needs less.
-const DIFFERS: Duration = Duration::from_millis(250);
+const COMPARE_DELAY: Duration = Duration::from_millis(250);
 /// Time until the next comparison after one that changed nothing.
-const AGAIN: Duration = Duration::from_secs(1);
+const COMPARE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Longest time until a node tries another member for its first comparison.
 const CATCH_UP_AGAIN: Duration = Duration::from_millis(200);
 /// A node expects records for this long after its join has told it that there are some.
-const EXPECTED: Duration = Duration::from_secs(10);
+const EXPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A join tells that from this protocol version on.
-const EXPECTING: u8 = 4;
+const EXPECT_VERSION: u8 = 4;
 
 /// An exchange of records on one stream.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ const WITHOUT_CATALOG: &str = "0.1.0";
 /// Whether a member understands messages about the catalog.
 pub(super) fn understands(cx: &Context, members: &Members, id: NodeId) -> bool {
     let build = members.get(id).and_then(|m| m.claim.record.tags.get(BUILD_TAG));
-    members.version_with(cx, id) >= Some(CATALOG) && build != Some(WITHOUT_CATALOG)
+    members.version_with(cx, id) >= Some(CATALOG_VERSION) && build != Some(WITHOUT_CATALOG)
 }
 
 /// Shared records stay, others as long as their owner is in the member list and has not left.
@@ -261,7 +261,8 @@ impl Sharing {
     pub(crate) fn promise(&self, cx: &Context, members: &Members, to: &Record) -> Option<Message> {
         let digest = CatalogDigest { from: members.my_id(), root: self.catalog.digest() };
         let has_records = self.catalog.is_synced() && digest.root != 0;
-        let understands = common_version(cx.config.tuning.protocol, to.protocol) >= Some(EXPECTING);
+        let understands =
+            common_version(cx.config.tuning.protocol, to.protocol) >= Some(EXPECT_VERSION);
         let tells = understands && (has_records || self.expects_records(cx.now));
         tells.then_some(Message::CatalogDigest(digest))
     }
@@ -269,7 +270,7 @@ impl Sharing {
     /// A join has told this node that the cluster has records.
     pub(crate) fn on_promise(&mut self, cx: &Context) {
         if self.expects_until == Instant::ZERO {
-            self.expects_until = cx.now + EXPECTED;
+            self.expects_until = cx.now + EXPECT_TIMEOUT;
         }
     }
 
@@ -292,9 +293,11 @@ impl Sharing {
             }
             return;
         }
-        if self.differing.is_none() && self.fruitless.is_none_or(|at| cx.now >= at + AGAIN) {
+        if self.differing.is_none()
+            && self.fruitless.is_none_or(|at| cx.now >= at + COMPARE_BACKOFF)
+        {
             self.differing = Some(d);
-            cx.timers.set(Timer::Compare, cx.now + DIFFERS);
+            cx.timers.set(Timer::Compare, cx.now + COMPARE_DELAY);
         }
     }
 
@@ -345,7 +348,7 @@ impl Sharing {
 
     fn open(&mut self, cx: &mut Context, s: Session) -> bool {
         let opened = self.sessions.keys().filter(|id| !id.is_accepted()).count();
-        if opened >= STREAMS || cx.is_busy() || !cx.is_running() {
+        if opened >= MAX_STREAMS || cx.is_busy() || !cx.is_running() {
             return false;
         }
         let id = cx.open(s.remote, Owner::Catalog, STALL);

@@ -44,7 +44,7 @@ pub(crate) enum Timer {
     /// Try a join again.
     Join(JoinId),
     /// Send the member list to a crowd of new agents.
-    Crowd,
+    JoinStorm,
     /// A stream takes too long.
     Stream(StreamId),
     /// A stream does not connect: open another one beside it.

@@ -29,7 +29,7 @@ pub(super) const ENCRYPTION_HEAD_BYTES: usize = 4 + SALT_BYTES + 8;
 /// Number of counters below the newest one that are still accepted.
 const WINDOW: u64 = 1024;
 /// Number of earlier boot IDs that a node recognizes as its own.
-const EARLIER: usize = 16;
+const MAX_OLD_BOOT_IDS: usize = 16;
 /// Number of words in a window.
 const WORDS: usize = (WINDOW / 64) as usize;
 
@@ -299,7 +299,7 @@ impl Encryptor {
 
     /// Encrypts with a new key from now on, as after a start. `boot` must be random.
     pub fn restart(&mut self, boot: Salt) {
-        self.earlier.truncate(EARLIER - 1);
+        self.earlier.truncate(MAX_OLD_BOOT_IDS - 1);
         self.earlier.insert(0, core::mem::replace(&mut self.boot, boot));
         self.counter = 0;
         self.set_ring(self.ring.clone());

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_catalog::view::{AgentInfo, View};
 use quorate_core::{NodeId, wire::Keyring};
-use quorate_proxy::plan::Reach;
+use quorate_proxy::plan::Endpoints;
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -49,16 +49,16 @@ pub(crate) struct Proxies {
     /// When other datacenters were last asked for their authorities, and these by datacenter.
     pub authorities: watch::Sender<(Option<Instant>, BTreeMap<String, String>)>,
     /// The instances of the services that they connect to.
-    pub found: Mutex<BTreeMap<String, Weak<Found>>>,
+    pub found: Mutex<BTreeMap<String, Weak<CachedEndpoints>>>,
 }
 
 /// The instances of a service at an index.
 #[derive(Debug)]
-pub struct Found {
+pub struct CachedEndpoints {
     /// The index of the view that it comes from.
     pub index: u64,
     /// The instances.
-    pub reach: Arc<Reach>,
+    pub reach: Arc<Endpoints>,
     /// The node of each target.
     pub nodes: BTreeMap<String, NodeId>,
 }

@@ -38,7 +38,7 @@ pub const PORT: u16 = 53;
 /// Maximum number of servers that are asked.
 const MAX_SERVERS: usize = 8;
 /// Time after which the next server is asked, too.
-const NEXT: Duration = Duration::from_millis(400);
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
 /// Time for the reply of each server. Programs wait for five seconds.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REPLY_BYTES: usize = 65_535;
@@ -105,7 +105,7 @@ async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Op
     let (mut asked, mut failed) = (JoinSet::new(), None);
     loop {
         let next = servers.next();
-        let time = if next.is_some() { NEXT } else { TIMEOUT };
+        let time = if next.is_some() { HEDGE_DELAY } else { TIMEOUT };
         if let Some(server) = next {
             let query = query.to_vec();
             asked.spawn(async move {

@@ -20,15 +20,15 @@ use hyper::{
     header::{AUTHORIZATION, CONNECTION, HOST, LOCATION, PROXY_AUTHORIZATION},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use quorate_catalog::url::{self, Target};
+use quorate_catalog::url::{self, Origin};
 use tokio_rustls::{
     TlsConnector,
     rustls::{self, ClientConfig, pki_types::ServerName},
 };
 
 use self::{
-    after::AfterRequest,
-    proxy::{Proxies, Way},
+    after::WriteFirst,
+    proxy::{HttpConnection, Proxies},
 };
 use crate::{
     connect::{Limit, is_closed, words},
@@ -39,12 +39,12 @@ use crate::{
 pub use error::SendError;
 
 /// Number of redirects that are followed, as in Go.
-const REDIRECTS: usize = 10;
+const MAX_REDIRECTS: usize = 10;
 /// Headers that another host gets after a redirect. All others can be passwords.
-const HARMLESS: [&str; 5] =
+const REDIRECT_SAFE_HEADERS: [&str; 5] =
     ["accept", "accept-encoding", "accept-language", "content-type", "user-agent"];
 /// Number of headers in an answer. Their total size has a limit in the library, too.
-const HEADERS: usize = 4000;
+const MAX_HEADERS: usize = 4000;
 /// Total size of the headers in an answer over HTTP/2, in bytes.
 const HEADER_BYTES: u32 = 400 << 10;
 
@@ -137,8 +137,8 @@ async fn send_through(
     let Outgoing { url, mut method, mut headers, mut body, disable_redirects, is_confined } =
         outgoing;
     let mut at = url::parse(url)?;
-    for _ in 0..=REDIRECTS {
-        let is_tls = Target::of(&at)?.is_tls;
+    for _ in 0..=MAX_REDIRECTS {
+        let is_tls = Origin::of(&at)?.is_tls;
         let way = proxies.open(&at, tls, limit).await?;
         let request = request(&at, &way, method, &headers, &body)?;
         let sent = limit.wait("no answer", exchange(way.stream, way.is_http2, request)).await?;
@@ -147,12 +147,13 @@ async fn send_through(
             return Ok((response, connection));
         };
         let next = next?;
-        if is_confined && Target::of(&next)?.address() != Target::of(&at)?.address() {
+        if is_confined && Origin::of(&next)?.address() != Origin::of(&at)?.address() {
             return Ok((response, connection));
         }
         let is_downgrade = is_tls && next.scheme_str() != at.scheme_str();
         if next.host() != at.host() || is_downgrade {
-            headers.retain(|(name, _)| HARMLESS.contains(&&*name.to_ascii_lowercase()));
+            headers
+                .retain(|(name, _)| REDIRECT_SAFE_HEADERS.contains(&&*name.to_ascii_lowercase()));
         }
         at = next;
         if !matches!(response.status().as_u16(), 307 | 308) {
@@ -160,7 +161,7 @@ async fn send_through(
             body.clear();
         }
     }
-    Err(SendError::TooManyRedirects(REDIRECTS))
+    Err(SendError::TooManyRedirects(MAX_REDIRECTS))
 }
 
 /// Sends a request on a connection, and waits for the head of the answer.
@@ -191,15 +192,15 @@ pub async fn begin_http1(stream: Box<dyn Duplex>) -> hyper::Result<Sender> {
         .allow_obsolete_multiline_headers_in_responses(true)
         .allow_spaces_after_header_name_in_responses(true)
         .ignore_invalid_headers_in_responses(true)
-        .max_headers(HEADERS)
-        .handshake(TokioIo::new(AfterRequest::new(stream)))
+        .max_headers(MAX_HEADERS)
+        .handshake(TokioIo::new(WriteFirst::new(stream)))
         .await?;
     Ok((sender, Task::start(async { drop(connection.await) })))
 }
 
 fn request(
     url: &Uri,
-    way: &Way,
+    way: &HttpConnection,
     method: &str,
     headers: &[(String, Vec<String>)],
     body: &Bytes,
@@ -270,7 +271,7 @@ pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri,
 /// Why there is no answer.
 fn reason(e: &hyper::Error, is_tls: bool, tls: &impl Secure) -> SendError {
     if e.is_parse_too_large() {
-        return SendError::TooManyHeaders(HEADERS);
+        return SendError::TooManyHeaders(MAX_HEADERS);
     }
     if e.is_parse() && !is_tls {
         return SendError::NotHttp;

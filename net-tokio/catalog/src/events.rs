@@ -125,7 +125,7 @@ impl Filters {
 
 /// The content of an event on the network: its payload and filters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wrapped {
+pub struct EventBody {
     version: u8,
     node: String,
     service: String,
@@ -133,7 +133,7 @@ pub struct Wrapped {
     payload: Vec<u8>,
 }
 
-impl Wrapped {
+impl EventBody {
     /// The current version of this format. Consul's events have the same number.
     pub const VERSION: u8 = 1;
 
@@ -232,13 +232,13 @@ mod tests {
             (node, service, tag) in ("\\PC{0,9}", "\\PC{0,9}", "\\PC{0,9}"),
             payload in proptest::collection::vec(any::<u8>(), 0..300),
         ) {
-            let w = Wrapped::new(&filters(&node, &service, &tag), payload);
-            prop_assert_eq!(Wrapped::decode(&w.encode()), Some(w));
+            let w = EventBody::new(&filters(&node, &service, &tag), payload);
+            prop_assert_eq!(EventBody::decode(&w.encode()), Some(w));
         }
 
         #[test]
         fn any_bytes_can_be_decoded(bytes in proptest::collection::vec(any::<u8>(), 0..99)) {
-            if let Some(w) = Wrapped::decode(&bytes) {
+            if let Some(w) = EventBody::decode(&bytes) {
                 let _ = w.filters().matches("n", []);
             }
         }

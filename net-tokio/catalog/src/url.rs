@@ -25,7 +25,7 @@ pub enum UrlError {
 }
 
 /// Characters that must not be in a URL. Other programs take them as they are.
-const ODD: &AsciiSet = &CONTROLS
+const MUST_ESCAPE: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
     .add(b'<')
@@ -42,12 +42,12 @@ pub fn parse(url: &str) -> Result<Uri, UrlError> {
     if !url.contains("://") {
         return Err(UrlError::NoScheme);
     }
-    utf8_percent_encode(url, ODD).to_string().parse().map_err(UrlError::Syntax)
+    utf8_percent_encode(url, MUST_ESCAPE).to_string().parse().map_err(UrlError::Syntax)
 }
 
 /// Where a URL leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct Origin {
     /// The name or address. An IPv6 address is in brackets.
     pub host: String,
     /// A number, unless the URL is invalid.
@@ -56,7 +56,7 @@ pub struct Target {
     pub is_tls: bool,
 }
 
-impl Target {
+impl Origin {
     /// That of an `http` or `https` URL.
     pub fn of(url: &Uri) -> Result<Self, UrlError> {
         match url.scheme_str().map(str::to_ascii_lowercase).as_deref() {
@@ -112,7 +112,7 @@ pub fn basic(url: &Uri) -> Option<HeaderValue> {
 /// # Errors
 /// What is wrong with it.
 pub fn check_url(url: &str) -> Result<(), UrlError> {
-    Target::of(&parse(url)?).map(drop)
+    Origin::of(&parse(url)?).map(drop)
 }
 
 /// Splits `host:port`. Without a host, it is this one.

@@ -37,7 +37,8 @@ pub use member::{Member, Status};
 pub use member::{OUTSIDE_TAG, version_tag};
 pub use members::Place;
 pub use server::SERF_PROTOCOL;
-pub use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, SERVER_SERVICE, server_service};
+pub(crate) use server::server_service;
+pub use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, SERVER_SERVICE};
 
 /// The label of the pool in which the servers of all datacenters are. No datacenter has this name.
 pub const ALL_DATACENTERS: &str = "*";

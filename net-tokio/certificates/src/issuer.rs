@@ -70,7 +70,7 @@ impl Application {
 }
 
 /// An authority, and when it came into the log.
-pub type Known = (u64, Authority);
+pub type StoredCa = (u64, Authority);
 
 /// The time in seconds since 1970.
 pub fn now() -> u64 {
@@ -82,7 +82,7 @@ impl Issuer {
     ///
     /// # Errors
     /// That of the operator is not valid, and there is no other one.
-    pub fn needs_another(&self, known: &[Known]) -> Result<bool, CaError> {
+    pub fn needs_another(&self, known: &[StoredCa]) -> Result<bool, CaError> {
         let Some(own) = &self.settings.authority else {
             return Ok(known.last().is_none_or(|(_, newest)| newest.is_old(now())));
         };
@@ -94,9 +94,13 @@ impl Issuer {
     }
 
     /// Signs a certificate. Those of all authorities follow it.
-    pub fn sign(&self, known: &[Known], application: &Application) -> Result<String, rcgen::Error> {
+    pub fn sign(
+        &self,
+        known: &[StoredCa],
+        application: &Application,
+    ) -> Result<String, rcgen::Error> {
         let is_known_to_all =
-            |(since, _): &&Known| since + self.settings.lifetime.as_secs() <= now();
+            |(since, _): &&StoredCa| since + self.settings.lifetime.as_secs() <= now();
         let signer = known.iter().rfind(is_known_to_all).or_else(|| known.first());
         let (_, signer) = signer.ok_or(rcgen::Error::CouldNotParseCertificate)?;
         let kind = if application.is_server { "server" } else { "client" };
@@ -139,11 +143,11 @@ mod tests {
         let make =
             |age| (now() - age, Authority::create("dc1.consul", Duration::from_secs(900)).unwrap());
         let (old, new) = (make(life + 5), make(life - 5));
-        let signer = |known: &[Known]| {
+        let signer = |known: &[StoredCa]| {
             let signed = issuer.sign(known, &application(&["a"], false)).unwrap();
             let (own, all) = parts(&signed);
             assert_eq!(all.matches("BEGIN").count(), known.len());
-            let is_from = |(_, a): &Known| check_signed(a.certificate(), own).is_ok();
+            let is_from = |(_, a): &StoredCa| check_signed(a.certificate(), own).is_ok();
             known.iter().position(is_from)
         };
         assert_eq!(signer(&[old.clone(), new.clone()]), Some(0));
@@ -156,7 +160,7 @@ mod tests {
     #[test]
     fn an_authority_that_has_expired_is_not_added_again() {
         let make = |life| Authority::create("dc1.consul", Duration::from_secs(life)).unwrap();
-        let needs = |own: &Authority, known: &[Known]| {
+        let needs = |own: &Authority, known: &[StoredCa]| {
             let settings =
                 IssuerSettings { authority: Some(own.clone()), ..IssuerSettings::default() };
             Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true }

@@ -14,11 +14,11 @@ use crate::{
 };
 
 /// Time between two looks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After many failures, the time between two looks is this number of times longer.
 const MAX_PAUSE: u32 = 30;
 /// Number of failures before the log says why. An agent that starts knows no server yet.
-const PATIENCE: u32 = 5;
+const WARN_AFTER_FAILURES: u32 = 5;
 /// Shortest time between two renewals because a server has an unknown CA.
 const UNKNOWN_CA_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of the file in bytes.
@@ -80,12 +80,12 @@ where
                 Ok(()) => failures = 0,
                 Err(why) => {
                     failures += 1;
-                    if failures == PATIENCE {
+                    if failures == WARN_AFTER_FAILURES {
                         tracing::warn!(error = %why, "no certificate from the cluster: {why}");
                     }
                 }
             }
-            sleep(LOOK * failures.clamp(1, MAX_PAUSE)).await;
+            sleep(POLL_INTERVAL * failures.clamp(1, MAX_PAUSE)).await;
         }
     }
 

@@ -197,7 +197,7 @@ fn for_service(
 }
 
 /// The first byte of the serial number of certificates that tell their life in it.
-const TELLING: u8 = 0x51;
+const LIFETIME_SERIAL_TAG: u8 = 0x51;
 
 /// What the certificate of an ACME client says.
 fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificateParams, Error> {
@@ -207,7 +207,7 @@ fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificatePar
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let begin = clock::since_epoch().as_secs();
     let random = order.id.as_bytes().iter().copied().filter(u8::is_ascii_hexdigit).take(7);
-    let mut serial = vec![TELLING];
+    let mut serial = vec![LIFETIME_SERIAL_TAG];
     serial.extend(begin.to_be_bytes().into_iter().skip(3));
     serial.extend(u32::try_from(life.as_secs()).unwrap_or(u32::MAX).to_be_bytes());
     serial.extend(random);
@@ -217,7 +217,7 @@ fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificatePar
 
 /// When a certificate with this serial number began, and how long it lives, in seconds.
 pub fn begin_and_life(serial: &[u8]) -> Option<(u64, u64)> {
-    let (&TELLING, rest) = serial.split_first()? else { return None };
+    let (&LIFETIME_SERIAL_TAG, rest) = serial.split_first()? else { return None };
     let number = |bytes: &[u8]| bytes.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
     Some((number(rest.get(..5)?), number(rest.get(5..9)?)))
 }

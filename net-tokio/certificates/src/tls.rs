@@ -57,9 +57,9 @@ pub use words::{CLOSED, UNKNOWN_CA, words};
 /// those of all authorities.
 pub const ISSUED: &str = "certificates.pem";
 /// Time between two looks at the files.
-const LOOK: Duration = Duration::from_secs(10);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for a handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log warns this many days before a certificate expires.
 const WARNINGS: [u64; 3] = [1, 7, 30];
 const DAY: u64 = 86_400;
@@ -281,7 +281,7 @@ impl Certificates {
                 None => told = u64::MAX,
             }
             // Whether it is time or a request makes no difference.
-            let _ = timeout(LOOK, requested).await;
+            let _ = timeout(FILE_POLL_INTERVAL, requested).await;
             requested = Box::pin(reread.notified());
             let same = Arc::clone(&self);
             let others = self.others().clone();
@@ -335,7 +335,8 @@ impl Certificates {
     pub async fn accept(&self, stream: TcpStream) -> std::io::Result<(Box<dyn Duplex>, bool)> {
         let server = self.loaded.load().server.clone();
         let server = server.ok_or_else(|| std::io::Error::other("there is no certificate"))?;
-        let accepted = timeout(HANDSHAKE, TlsAcceptor::from(server).accept(stream)).await??;
+        let accepted =
+            timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream)).await??;
         let has_certificate = accepted.get_ref().1.peer_certificates().is_some();
         Ok((Box::new(accepted), has_certificate || !self.settings.verify_incoming))
     }
@@ -376,14 +377,14 @@ impl Certificates {
         let client = client.ok_or_else(missing)?;
         let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
         let connecting = TlsConnector::from(client).connect(name, stream);
-        Ok(Box::new(timeout(HANDSHAKE, connecting).await??))
+        Ok(Box::new(timeout(HANDSHAKE_TIMEOUT, connecting).await??))
     }
 }
 
 /// Whether the other side begins with TLS. It stays in the connection.
 pub async fn is_tls(stream: &TcpStream) -> std::io::Result<bool> {
     let mut first = [0];
-    timeout(HANDSHAKE, stream.peek(&mut first)).await??;
+    timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
     Ok(first == [FIRST_BYTE])
 }
 
@@ -423,7 +424,7 @@ mod tests {
         let certificates = Certificates::new(settings.clone()).unwrap();
         let days = || certificates.time_left().unwrap() / DAY;
         tokio::spawn(Arc::clone(&certificates).follow());
-        sleep(2 * LOOK).await;
+        sleep(2 * FILE_POLL_INTERVAL).await;
         assert_eq!(days(), 3);
         // Only one of the two files has arrived.
         let old = fs::read(&cert_file).unwrap();
@@ -431,15 +432,15 @@ mod tests {
         let new = fs::read(&cert_file).unwrap();
         fs::write(&cert_file, old).unwrap();
         assert!(matches!(settings.check(None), Err(TlsError::Mismatch { .. })));
-        sleep(2 * LOOK).await;
+        sleep(2 * FILE_POLL_INTERVAL).await;
         assert_eq!(days(), 3);
         fs::write(&cert_file, new).unwrap();
-        sleep(2 * LOOK).await;
+        sleep(2 * FILE_POLL_INTERVAL).await;
         assert_eq!(days(), 90);
         assert_eq!(settings.check(None).unwrap(), None);
         // An expired one does not replace it.
         write(dir.path(), 0);
-        sleep(2 * LOOK).await;
+        sleep(2 * FILE_POLL_INTERVAL).await;
         assert_eq!(days(), 90);
     }
 

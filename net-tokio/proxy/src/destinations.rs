@@ -17,7 +17,7 @@ use super::{
 
 /// Time for which the instances of a service are followed after its last connection. While the
 /// agent is down, only these services can be reached.
-const KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
+const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Most known destinations. A new one takes the place of the one that was unused the longest.
 const MAX_DESTINATIONS: usize = 2000;
 /// Most virtual addresses of one caller for which the agent has named no service. Each counts for
@@ -31,7 +31,7 @@ const UNKNOWN_TTL: Duration = Duration::from_secs(10);
 /// Starts a task that keeps the instances of a destination up to date.
 pub type Subscribe = Box<dyn Fn(&Destination, Weak<Targets>) -> AbortHandle + Send + Sync>;
 
-struct Followed {
+struct Subscription {
     targets: Arc<Targets>,
     task: AbortHandle,
     used: Instant,
@@ -39,7 +39,7 @@ struct Followed {
     caller: Option<Caller>,
 }
 
-impl Drop for Followed {
+impl Drop for Subscription {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -49,7 +49,7 @@ impl Drop for Followed {
 pub struct Destinations {
     subscribe: Subscribe,
     proxy: Arc<Proxy>,
-    all: Mutex<BTreeMap<Destination, Followed>>,
+    all: Mutex<BTreeMap<Destination, Subscription>>,
 }
 
 impl Destinations {
@@ -58,7 +58,7 @@ impl Destinations {
         Self { subscribe, proxy, all: Mutex::default() }
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<Destination, Followed>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<Destination, Subscription>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -99,7 +99,7 @@ impl Destinations {
         let targets = Arc::new(Targets::new(to.name.clone()));
         let (task, used) = ((self.subscribe)(to, Arc::downgrade(&targets)), Instant::now());
         let caller = caller.cloned();
-        all.insert(to.clone(), Followed { targets: Arc::clone(&targets), task, used, caller });
+        all.insert(to.clone(), Subscription { targets: Arc::clone(&targets), task, used, caller });
         targets
     }
 
@@ -115,12 +115,12 @@ impl Destinations {
     /// Forgets those that nobody uses.
     pub fn tidy(&self) {
         let mut all = self.all();
-        let is_used = |one: &Followed| Arc::strong_count(&one.targets) > 1;
+        let is_used = |one: &Subscription| Arc::strong_count(&one.targets) > 1;
         all.retain(|_, one| {
             if is_used(one) {
                 one.used = Instant::now();
             }
-            one.used.elapsed() < if one.targets.is_known() { KEPT } else { UNKNOWN_TTL }
+            one.used.elapsed() < if one.targets.is_known() { IDLE_TTL } else { UNKNOWN_TTL }
         });
         let known = all.iter().filter(|(_, one)| one.targets.is_known());
         let Some(excess @ 1..) = known.clone().count().checked_sub(MAX_DESTINATIONS) else {
@@ -141,7 +141,7 @@ impl Destinations {
 mod tests {
 
     use super::*;
-    use crate::plan::Reach;
+    use crate::plan::Endpoints;
 
     fn destinations() -> Destinations {
         let idle: Subscribe = Box::new(|_, _| tokio::spawn(async {}).abort_handle());
@@ -160,7 +160,7 @@ mod tests {
         let is_told =
             || std::fs::read_to_string(&log).unwrap().contains("more than 2000 destinations");
         let all = destinations();
-        let add = |n| all.proxy.set_reach(&all.get(&to(n)), Reach::default());
+        let add = |n| all.proxy.set_reach(&all.get(&to(n)), Endpoints::default());
         (0..2000).for_each(add);
         let _in_use = all.get(&to(7));
         for (n, seconds) in [(7, 3), (8, 2), (9, 1)] {

@@ -2,7 +2,7 @@
 //!
 //! 1. The old process starts the program with the same arguments, and a socket as its input. That
 //!    one starts it once more and exits, so that the new process belongs to the service manager.
-//! 2. The old process sends a [`Legacy`], and then one byte with each socket.
+//! 2. The old process sends a [`HandoverState`], and then one byte with each socket.
 //! 3. The new process sends its ID as soon as it has all that it needs from the agent.
 //! 4. The old one answers with one byte, and closes its listeners. Until then, nothing has changed.
 //!
@@ -36,12 +36,12 @@ use super::{
 
 /// Says which of the two new processes this is.
 const STEP: &str = "QUORATE_PROXY_STEP";
-const ROOM: usize = rustix::cmsg_space!(ScmRights(1));
+const CMSG_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
 
 /// What a new process has to know.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Legacy {
+pub struct HandoverState {
     /// Those of the sockets that follow.
     pub addresses: Vec<Address>,
     /// What programs have connected to.
@@ -61,7 +61,7 @@ pub enum Start {
     /// Only to start the new proxy, which it has done.
     Done,
     /// By a proxy that it replaces, with its sockets.
-    Heir(Legacy, Vec<OwnedFd>, UnixStream),
+    Heir(HandoverState, Vec<OwnedFd>, UnixStream),
 }
 
 /// The program with the arguments of this process. The file may be another one than before.
@@ -84,9 +84,10 @@ pub fn start(program: &Path) -> io::Result<Start> {
     let mut old = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut length = [0; 4];
     old.read_exact(&mut length)?;
-    let legacy: Legacy = serde_json::from_reader((&old).take(u32::from_be_bytes(length).into()))?;
+    let legacy: HandoverState =
+        serde_json::from_reader((&old).take(u32::from_be_bytes(length).into()))?;
     let receive = |_| {
-        let mut room = [MaybeUninit::uninit(); ROOM];
+        let mut room = [MaybeUninit::uninit(); CMSG_BYTES];
         let mut control = RecvAncillaryBuffer::new(&mut room);
         recvmsg(&old, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
         let socket = control.drain().find_map(|message| match message {
@@ -121,14 +122,18 @@ pub async fn take_over(old: &mut tokio::net::UnixStream) -> io::Result<()> {
 ///
 /// # Errors
 /// It cannot be started, or has exited.
-pub async fn pass_on(program: Box<Path>, legacy: Legacy, sockets: Vec<OwnedFd>) -> io::Result<u32> {
+pub async fn pass_on(
+    program: Box<Path>,
+    legacy: HandoverState,
+    sockets: Vec<OwnedFd>,
+) -> io::Result<u32> {
     let send = move || {
         let (mut line, other) = UnixStream::pair()?;
         again(&program, "first").stdin(OwnedFd::from(other)).status()?;
         let text = serde_json::to_vec(&legacy)?;
         line.write_all(&[&(text.len() as u32).to_be_bytes()[..], &text].concat())?;
         for socket in &sockets {
-            let (mut room, one) = ([MaybeUninit::uninit(); ROOM], [socket.as_fd()]);
+            let (mut room, one) = ([MaybeUninit::uninit(); CMSG_BYTES], [socket.as_fd()]);
             let mut control = SendAncillaryBuffer::new(&mut room);
             control.push(SendAncillaryMessage::ScmRights(&one));
             sendmsg(&line, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;

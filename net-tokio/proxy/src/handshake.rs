@@ -20,9 +20,9 @@ use super::{
 /// The name of that protocol (ALPN).
 pub(super) const PROTOCOL: &[u8] = b"quorate/1";
 /// Most bytes of a handshake that wait to be used.
-const LONGEST: usize = 64 << 10;
+const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
 /// Bytes that are read at once.
-const PART: usize = 4 << 10;
+const READ_BYTES: usize = 4 << 10;
 
 /// What has become of a connection at the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,10 +69,10 @@ fn invalid(e: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error 
 }
 
 async fn read(socket: &mut impl Socket, to: &mut Vec<u8>) -> io::Result<()> {
-    if to.len() > LONGEST {
+    if to.len() > MAX_HANDSHAKE_BYTES {
         return Err(invalid("the handshake is too long"));
     }
-    to.reserve(PART);
+    to.reserve(READ_BYTES);
     match socket.read_buf(to).await? {
         0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "closed during the handshake")),
         _ => Ok(()),
@@ -123,7 +123,7 @@ impl<S: Socket> Opening<S> {
 
     /// Takes what was read, and says something.
     async fn step(&mut self, say: Option<Say<'_>>) -> io::Result<Next> {
-        let mut out = Buffer::new(PART / 2);
+        let mut out = Buffer::new(READ_BYTES / 2);
         let step = self.tls.step(&mut self.begun, &mut self.data, &mut out, say);
         self.answer.extend_from_slice(out.take());
         match step {

@@ -34,14 +34,14 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::{
     handshake::PROTOCOL,
-    plan::{Address, Way},
+    plan::{Address, Transport},
     tls::Tls,
 };
 
 /// Most instances with which a service remembers sessions, to connect faster.
-const INSTANCES: usize = 256;
+const MAX_SESSION_PEERS: usize = 256;
 /// Most sessions with one of them. Each serves one connection, which brings the next one.
-const SESSIONS: usize = 32;
+const MAX_SESSIONS_PER_PEER: usize = 32;
 
 /// Why the certificate of a service cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +66,7 @@ pub(super) struct Identity {
     authorities: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
     /// What connections to each service at each address need.
-    clients: Mutex<BTreeMap<(String, Address, Way), Arc<ClientConfig>>>,
+    clients: Mutex<BTreeMap<(String, Address, Transport), Arc<ClientConfig>>>,
 }
 
 impl fmt::Debug for Identity {
@@ -138,7 +138,7 @@ impl Identity {
     pub(super) fn client(
         &self,
         service: &str,
-        (address, way): (&Address, Way),
+        (address, way): (&Address, Transport),
         name: String,
         selectors: &[String],
     ) -> Result<Tls, Error> {
@@ -148,7 +148,7 @@ impl Identity {
             Some(known) => Arc::clone(known),
             None => self.client_config(service, way)?,
         };
-        if clients.insert(key, Arc::clone(&config)).is_none() && clients.len() > INSTANCES {
+        if clients.insert(key, Arc::clone(&config)).is_none() && clients.len() > MAX_SESSION_PEERS {
             clients.clear();
         }
         drop(clients);
@@ -159,7 +159,7 @@ impl Identity {
         Ok(Tls::Client(Box::new(UnbufferedClientConnection::new_with_alpn(config, name, offered)?)))
     }
 
-    fn client_config(&self, service: &str, way: Way) -> Result<Arc<ClientConfig>, Error> {
+    fn client_config(&self, service: &str, way: Transport) -> Result<Arc<ClientConfig>, Error> {
         let (authorities, provider) = (Arc::clone(&self.authorities), Arc::clone(&self.provider));
         let verifier = Verifier { service: service.to_owned(), authorities, provider };
         let client = client_builder(Arc::clone(&self.provider));
@@ -167,7 +167,7 @@ impl Identity {
         let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut client = client.with_client_cert_resolver(self.own.clone());
         client.resumption = Resumption::store(Arc::new(Sessions::default()));
-        if way == Way::Proxy {
+        if way == Transport::Proxy {
             // Proxies in Go refuse a client that offers only protocols which they do not know.
             client.alpn_protocols = vec![PROTOCOL.to_vec(), b"http/1.1".to_vec()];
         }
@@ -189,7 +189,7 @@ impl Sessions {
 impl ClientSessionStore for Sessions {
     fn insert_tls13_ticket(&self, _: ServerName<'static>, ticket: Tls13ClientSessionValue) {
         let mut all = self.all();
-        if all.len() == SESSIONS {
+        if all.len() == MAX_SESSIONS_PER_PEER {
             all.remove(0);
         }
         all.push(ticket);

@@ -18,11 +18,11 @@ use super::{
     plan::Service,
     port_owners::PortOwners,
     socket::{Network, Socket},
-    state::{Own, Proxy, State},
+    state::{LocalService, Proxy, State},
 };
 
 /// Time for a handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Proxy {
     /// Lets another service in, or writes to the log why not. `sidecar`: the ID of the registration
@@ -34,7 +34,7 @@ impl Proxy {
         sidecar: Option<&str>,
         from: IpAddr,
     ) {
-        let greeted = timeout(HANDSHAKE, self.greet(socket, sidecar)).await;
+        let greeted = timeout(HANDSHAKE_TIMEOUT, self.greet(socket, sidecar)).await;
         let done = match greeted.unwrap_or_else(|_| Err("no handshake in time".into())) {
             Ok(Some((opening, service))) => self.admit::<N>(opening, &service, sidecar).await,
             other => other.map(drop),
@@ -113,7 +113,7 @@ impl Proxy {
 /// Connects to the service itself: to the first instance on this host that answers.
 async fn connect<N: Network>(
     (state, owners): (&State, &PortOwners),
-    (name, service, own): (&str, &Service, &Own),
+    (name, service, own): (&str, &Service, &LocalService),
     (sidecar, selectors): (Option<&str>, &[String]),
     source: &str,
 ) -> Result<(N::Socket, CountedConnection), BackendError> {

@@ -18,11 +18,11 @@ use super::{
 };
 
 /// Longest time between two reports of a pair that has open connections.
-const REMINDER: Duration = Duration::from_secs(3000);
+const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(3000);
 /// Shortest time between two lines in the log with the same text.
-const REPETITION: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Most different lines in that time.
-const LINES: usize = 100;
+const MAX_WARNINGS: usize = 100;
 
 /// Where the destination of a connection is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -150,8 +150,8 @@ impl Ledger {
             let (sent, received) = if is_incoming { (secure, plain) } else { (plain, secure) };
             let (refused, failed) = (pair.refused.swap(0, Relaxed), pair.failed.swap(0, Relaxed));
             let connections = open.count.0 - open.count.1;
-            let is_due =
-                !open.tasks.is_empty() && open.reported.is_none_or(|at| at.elapsed() > REMINDER);
+            let is_due = !open.tasks.is_empty()
+                && open.reported.is_none_or(|at| at.elapsed() > MAX_REPORT_INTERVAL);
             if is_due || [connections, refused, failed, sent, received] != [0; 5] {
                 (open.count.1, open.reported) = (open.count.0, Some(Instant::now()));
                 let (source, destination) = (source.clone(), destination.clone());
@@ -181,8 +181,8 @@ impl Ledger {
     /// Whether to write this warning now. If so, it counts as written.
     pub(super) fn admit_warning(&self, line: &str) -> bool {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|_, at| at.elapsed() < REPETITION);
-        let is_new = told.len() < LINES && !told.contains_key(line);
+        told.retain(|_, at| at.elapsed() < WARNING_INTERVAL);
+        let is_new = told.len() < MAX_WARNINGS && !told.contains_key(line);
         if is_new {
             told.insert(line.to_owned(), Instant::now());
         }

@@ -31,7 +31,7 @@ use super::{
 };
 
 /// Time after an error of the system, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Time between two looks at whether an interface has got an address in the virtual range.
 const RANGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Stands for the address of the socket that gets the connections to all virtual addresses.
@@ -49,7 +49,7 @@ pub enum Role {
 }
 
 /// What all listeners share.
-pub struct Shared {
+pub struct Dispatcher {
     /// Carries the connections.
     pub proxy: Arc<Proxy>,
     /// Where outgoing connections go.
@@ -62,7 +62,7 @@ pub struct Shared {
     next: AtomicUsize,
 }
 
-impl Shared {
+impl Dispatcher {
     /// Starts so many threads.
     pub fn new(
         proxy: Arc<Proxy>,
@@ -158,7 +158,7 @@ impl Shared {
                 Ok(accepted) => accepted,
                 Err(e) => {
                     self.proxy.warn(format!("connection not accepted: {e}"));
-                    sleep(PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
@@ -212,12 +212,12 @@ pub fn wanted(setup: &Setup, host: Option<&Address>, is_virtual: bool) -> BTreeM
 }
 
 /// A socket, and the task that accepts its connections.
-struct Open {
+struct OpenListener {
     socket: Arc<Listener>,
     task: Option<(Role, AbortHandle)>,
 }
 
-impl Drop for Open {
+impl Drop for OpenListener {
     fn drop(&mut self) {
         self.task.iter().for_each(|(_, task)| task.abort());
     }
@@ -226,7 +226,7 @@ impl Drop for Open {
 /// See the module documentation.
 #[derive(Default)]
 pub struct Listeners {
-    open: BTreeMap<Address, Open>,
+    open: BTreeMap<Address, OpenListener>,
     /// Why an address cannot be used, as the log has it.
     problems: BTreeMap<Address, String>,
     /// Whether a proxy has prepared the host for virtual addresses.
@@ -239,19 +239,20 @@ impl Listeners {
     /// Adds a socket that listens.
     pub fn add(&mut self, address: Address, socket: OwnedFd) -> io::Result<()> {
         let socket = Arc::new(Listener::Os(watch(socket)?));
-        self.open.insert(address, Open { socket, task: None });
+        self.open.insert(address, OpenListener { socket, task: None });
         Ok(())
     }
 
     /// The sockets with their addresses, for another process.
     pub fn copies(&self) -> io::Result<(Vec<Address>, Vec<OwnedFd>)> {
-        let copy =
-            |(address, open): (&Address, &Open)| Ok((address.clone(), open.socket.duplicate()?));
+        let copy = |(address, open): (&Address, &OpenListener)| {
+            Ok((address.clone(), open.socket.duplicate()?))
+        };
         self.open.iter().map(copy).collect()
     }
 
     /// Opens and closes sockets. Call it again and again: an address may be taken for a while.
-    pub fn set(&mut self, wanted: &BTreeMap<Address, Role>, shared: &Arc<Shared>) {
+    pub fn set(&mut self, wanted: &BTreeMap<Address, Role>, shared: &Arc<Dispatcher>) {
         self.open.retain(|address, _| wanted.contains_key(address));
         self.problems.retain(|address, _| wanted.contains_key(address));
         for (address, role) in wanted {
@@ -261,7 +262,7 @@ impl Listeners {
             if *role == Role::Virtual && self.open.contains_key(address) {
                 self.check_host(address);
             }
-            let Some(Open { socket, task }) = self.open.get_mut(address) else { continue };
+            let Some(OpenListener { socket, task }) = self.open.get_mut(address) else { continue };
             if task.as_ref().is_none_or(|(old, _)| old != role) {
                 let new = tokio::spawn(Arc::clone(shared).accept(Arc::clone(socket), role.clone()));
                 task.replace((role.clone(), new.abort_handle())).inspect(|(_, old)| old.abort());
@@ -301,7 +302,8 @@ impl Listeners {
         };
         match socket {
             Ok(socket) => {
-                self.open.insert(address.clone(), Open { socket: Arc::new(socket), task: None });
+                self.open
+                    .insert(address.clone(), OpenListener { socket: Arc::new(socket), task: None });
                 self.problems.remove(address);
                 tracing::info!(addr = %name, "listening on {name}");
             }

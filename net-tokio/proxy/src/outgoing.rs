@@ -12,15 +12,15 @@ use super::{
     handshake::{Opening, Verdict},
     ledger::{Side, forbidden},
     pipe::Pipe,
-    plan::{Reach, Way, join, server_name},
+    plan::{Endpoints, Transport, join, server_name},
     socket::{Network, Socket},
     state::Proxy,
-    targets::{Known, Target, Targets},
+    targets::{Peer, PeerSet, Targets},
     tls::Tls,
 };
 
 /// No other instance is tried after so many have not answered in time.
-const SILENT: u32 = 4;
+const MAX_TIMEOUTS: u32 = 4;
 
 /// Why there is no connection.
 enum Failure {
@@ -49,7 +49,7 @@ impl Proxy {
                 return Err(format!("connection failed: {source} to {}: {why}", targets.name));
             }
         };
-        let Reach { service, rules, .. } = &known.reach;
+        let Endpoints { service, rules, .. } = &known.reach;
         let side = if rules.is_some() { Side::Near } else { Side::Far };
         let pair = self.ledger.pair(side, source, service);
         let line = match self.find::<N>(source, (&targets, &known), patience).await {
@@ -82,7 +82,7 @@ impl Proxy {
     async fn find<N: Network>(
         &self,
         source: &str,
-        (targets, known): (&Targets, &Known),
+        (targets, known): (&Targets, &PeerSet),
         patience: Duration,
     ) -> Result<Opening<N::Socket>, Failure> {
         // Without a proxy at the other end, no rule could keep anybody out.
@@ -90,16 +90,16 @@ impl Proxy {
         let is_open = rules.is_some_and(|rules| rules.default && rules.allow(source));
         let mut why = match (known.plain.first(), self.allows_plain_text) {
             (None, _) => "it has no healthy instance".to_owned(),
-            (Some(Target { address: (host, _), .. }), false) => format!(
+            (Some(Peer { address: (host, _), .. }), false) => format!(
                 "the host {host} has no proxy (start 'quorate connect proxy' there, or this one \
                  with -plain-text)"
             ),
-            (Some(Target { address: (host, _), .. }), true) => format!(
+            (Some(Peer { address: (host, _), .. }), true) => format!(
                 "the host {host} has no proxy, and rules restrict the service (start 'quorate \
                  connect proxy' there)"
             ),
         };
-        let end = Instant::now() + patience * SILENT;
+        let end = Instant::now() + patience * MAX_TIMEOUTS;
         for target in targets.in_turn(known, self.allows_plain_text && is_open) {
             let address = &target.address;
             let opened = timeout(patience, self.open::<N>(source, &known.reach, target)).await;
@@ -127,12 +127,12 @@ impl Proxy {
     async fn open<N: Network>(
         &self,
         source: &str,
-        reach: &Reach,
-        Target { address, way, selectors, .. }: &Target,
+        reach: &Endpoints,
+        Peer { address, way, selectors, .. }: &Peer,
     ) -> io::Result<(Opening<N::Socket>, Verdict)> {
         let socket = N::connect(address, None).await?;
         let tls = match way {
-            Way::Plain => Tls::None,
+            Transport::Plain => Tls::None,
             _ => {
                 let state = self.state.load();
                 let own =
@@ -152,6 +152,6 @@ impl Proxy {
 /// Whether the latest rules allow a connection, as far as this side knows them.
 fn allows(targets: &Targets, source: &str) -> bool {
     let rules =
-        |known: Arc<Known>| known.reach.rules.as_ref().is_none_or(|rules| rules.allow(source));
+        |known: Arc<PeerSet>| known.reach.rules.as_ref().is_none_or(|rules| rules.allow(source));
     targets.latest().map_or(true, rules)
 }

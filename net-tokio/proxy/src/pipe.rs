@@ -61,7 +61,7 @@ pub(super) type Bytes = [AtomicU64; 2];
 
 /// Bytes that could not be written yet.
 #[derive(Debug, Default)]
-struct Rest {
+struct Unwritten {
     bytes: Vec<u8>,
     written: usize,
     /// Number of writes so far. The end counts as one.
@@ -70,7 +70,7 @@ struct Rest {
     error: Option<io::ErrorKind>,
 }
 
-impl Rest {
+impl Unwritten {
     /// Writes as much as possible now, and keeps the other bytes.
     fn send(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, bytes: &[u8]) {
         let written = if self.bytes.is_empty() { self.write(cx, to, bytes) } else { 0 };
@@ -101,11 +101,11 @@ impl Rest {
     }
 
     /// Tells the side that nothing more follows. Returns whether that is done.
-    fn end(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, way: &mut Way) -> bool {
+    fn end(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, way: &mut FlowState) -> bool {
         // If this fails, the side is gone. The other direction finds out how.
         let is_done = self.error.is_some() || Pin::new(to).poll_shutdown(cx).is_ready();
         if is_done {
-            (*way, self.writes) = (Way::Ended, self.writes + 1);
+            (*way, self.writes) = (FlowState::Ended, self.writes + 1);
         }
         is_done
     }
@@ -129,7 +129,7 @@ impl Rest {
 
 /// How far a direction is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum FlowState {
     Open,
     /// Nothing more can be read. What is left has to be written.
     Ending,
@@ -143,12 +143,12 @@ pub(super) struct Pipe<P: Socket, S: Socket> {
     plain: P,
     secure: S,
     tls: Tls,
-    to_plain: Rest,
-    to_secure: Rest,
+    to_plain: Unwritten,
+    to_secure: Unwritten,
     /// The beginning of a record.
     begun: Vec<u8>,
     /// From plain text to TLS, and back.
-    ways: [Way; 2],
+    ways: [FlowState; 2],
 }
 
 impl<P: Socket, S: Socket> Pipe<P, S> {
@@ -156,8 +156,9 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         let Opening { socket: secure, tls, answer, mut begun, data, is_ended, .. } = opening;
         secure.keep_alive();
         begun.shrink_to_fit();
-        let ways = [Way::Open, if is_ended { Way::Ending } else { Way::Open }];
-        let [to_secure, to_plain] = [answer, data].map(|bytes| Rest { bytes, ..Rest::default() });
+        let ways = [FlowState::Open, if is_ended { FlowState::Ending } else { FlowState::Open }];
+        let [to_secure, to_plain] =
+            [answer, data].map(|bytes| Unwritten { bytes, ..Unwritten::default() });
         Self { plain, secure, tls, to_plain, to_secure, begun, ways }
     }
 
@@ -184,7 +185,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
     }
 
     fn is_ended(&self) -> bool {
-        self.ways == [Way::Ended; 2]
+        self.ways == [FlowState::Ended; 2]
     }
 
     fn error(&self) -> Option<io::ErrorKind> {
@@ -194,8 +195,8 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
     /// Notes that the source of a direction is gone.
     fn fail(&mut self, way: usize, kind: io::ErrorKind) {
         [&mut self.to_plain, &mut self.to_secure][way].error.get_or_insert(kind);
-        if self.ways[way] == Way::Open {
-            self.ways[way] = Way::Broken;
+        if self.ways[way] == FlowState::Open {
+            self.ways[way] = FlowState::Broken;
         }
     }
 
@@ -209,7 +210,8 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                 Some(_) => (self.ways[0], &self.to_secure, self.secure.delivery()),
                 None => (self.ways[1], &self.to_plain, self.plain.delivery()),
             };
-            let is_written = matches!(way, Way::Ended | Way::Broken) && rest.bytes.is_empty();
+            let is_written =
+                matches!(way, FlowState::Ended | FlowState::Broken) && rest.bytes.is_empty();
             let progress = Some((rest.writes, delivery));
             if rest.error.is_some() {
                 return;
@@ -260,11 +262,11 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
             return Ok(false);
         }
         match self.ways[0] {
-            Way::Open => {
+            FlowState::Open => {
                 let read = self.to_plain.read(cx, &mut self.plain, &mut shared.input[..CHUNK]);
                 let Poll::Ready(read) = read? else { return Ok(false) };
                 if read == 0 {
-                    self.ways[0] = Way::Ending;
+                    self.ways[0] = FlowState::Ending;
                 }
                 // TLS may have failed, too.
                 if self.to_secure.error.is_some() {
@@ -282,8 +284,8 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                 self.to_secure.send(cx, &mut self.secure, shared.out.take());
                 Ok(true)
             }
-            Way::Ending => Ok(self.to_secure.end(cx, &mut self.secure, &mut self.ways[0])),
-            Way::Ended | Way::Broken => Ok(false),
+            FlowState::Ending => Ok(self.to_secure.end(cx, &mut self.secure, &mut self.ways[0])),
+            FlowState::Ended | FlowState::Broken => Ok(false),
         }
     }
 
@@ -298,7 +300,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
             return Ok(false);
         }
         match self.ways[1] {
-            Way::Open => {
+            FlowState::Open => {
                 let begun = self.begun.len();
                 let Some(free) = shared.input.get_mut(begun..begun + CHUNK) else {
                     return Err(io::ErrorKind::InvalidData.into());
@@ -306,7 +308,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                 let read = self.to_secure.read(cx, &mut self.secure, free);
                 let Poll::Ready(read) = read? else { return Ok(false) };
                 match (read, &self.tls) {
-                    (0, Tls::None) => self.ways[1] = Way::Ending,
+                    (0, Tls::None) => self.ways[1] = FlowState::Ending,
                     (0, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
                     _ => {
                         count.fetch_add(self.take_records(cx, shared, read)? as u64, Relaxed);
@@ -314,8 +316,8 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                 }
                 Ok(true)
             }
-            Way::Ending => Ok(self.to_plain.end(cx, &mut self.plain, &mut self.ways[1])),
-            Way::Ended | Way::Broken => Ok(false),
+            FlowState::Ending => Ok(self.to_plain.end(cx, &mut self.plain, &mut self.ways[1])),
+            FlowState::Ended | FlowState::Broken => Ok(false),
         }
     }
 
@@ -337,7 +339,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         let (used, next) = step.map_err(io::Error::other)?;
         self.begun = input[used..total].to_vec();
         if next == Next::Ended {
-            self.ways[1] = Way::Ending;
+            self.ways[1] = FlowState::Ending;
         }
         Ok(plain.len())
     }

@@ -161,7 +161,7 @@ pub struct Destination {
 /// How a [`Destination`] is reached now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Reach {
+pub struct Endpoints {
     /// The service in the certificates of the instances, in lower case. Empty: there is none.
     pub service: String,
     /// Their datacenter.
@@ -169,7 +169,7 @@ pub struct Reach {
     /// Who may connect. `None`: only the other side knows.
     pub rules: Option<Rules>,
     /// The healthy instances, by `host:port`. An IPv6 address is in brackets.
-    pub targets: BTreeMap<String, Way>,
+    pub targets: BTreeMap<String, Transport>,
     /// Whether the agent has seen no instance since its start. A proxy that knows some from before
     /// keeps them: their agents may be restarting, too.
     pub is_unseen: bool,
@@ -185,7 +185,11 @@ pub struct Reach {
     pub is_last_resort: bool,
 }
 
-impl Reach {
+/// The name of [`Endpoints`] in version 0.4.
+#[doc(hidden)]
+pub use Endpoints as Reach;
+
+impl Endpoints {
     /// The share of connections that a target gets.
     pub fn weight(&self, target: &str) -> u32 {
         self.weights.get(target).copied().unwrap_or(1)
@@ -195,7 +199,7 @@ impl Reach {
 /// What listens at the address of an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Way {
+pub enum Transport {
     /// A proxy. If it is for a whole host, the client has to send [`server_name`].
     Proxy,
     /// The service itself, with TLS.
@@ -203,6 +207,10 @@ pub enum Way {
     /// The service itself, without TLS. Its host has no proxy.
     Plain,
 }
+
+/// The name of [`Transport`] in version 0.4.
+#[doc(hidden)]
+pub use Transport as Way;
 
 /// The rules for connections to a service. By default, nobody may connect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -257,7 +265,7 @@ pub fn selector(id: &str) -> String {
     format!("{SELECTOR_PREFIX}{short:016x}")
 }
 
-/// Splits a key of [`Reach::targets`].
+/// Splits a key of [`Endpoints::targets`].
 pub fn split(target: &str) -> Option<Address> {
     let (host, port) = target.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))

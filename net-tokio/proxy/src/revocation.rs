@@ -5,7 +5,7 @@ use std::{mem::take, time::Duration};
 
 use super::{
     callers::Caller,
-    plan::{Reach, Rules, Setup, is_denial, is_permission_denied, is_unregistered},
+    plan::{Endpoints, Rules, Setup, is_denial, is_permission_denied, is_unregistered},
     state::Proxy,
     targets::Targets,
 };
@@ -54,7 +54,7 @@ impl Proxy {
         targets.set_problem(why);
         if let Some(known) = targets.latest().ok().filter(|_| is_permission_denied(why)) {
             let service = known.reach.service.clone();
-            self.set_reach(targets, Reach { service, ..Reach::default() });
+            self.set_reach(targets, Endpoints { service, ..Endpoints::default() });
         }
     }
 

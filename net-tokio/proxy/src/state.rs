@@ -10,7 +10,7 @@ use super::{
     balance::Turns,
     identity::Identity,
     ledger::{Ledger, Side},
-    plan::{Count, Reach, Setup},
+    plan::{Count, Endpoints, Setup},
     port_owners::PortOwners,
     targets::Targets,
 };
@@ -19,14 +19,14 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) setup: Arc<Setup>,
-    pub(super) own: BTreeMap<String, Own>,
+    pub(super) own: BTreeMap<String, LocalService>,
     /// Whether this host has the address at which others reach it. Behind NAT, it has not.
     pub(super) has_address: bool,
 }
 
 /// What belongs to a service of this proxy.
 #[derive(Clone, Debug)]
-pub(super) struct Own {
+pub(super) struct LocalService {
     pub(super) identity: Arc<Identity>,
     /// Which instance is next.
     pub(super) turn: Arc<Turns>,
@@ -79,7 +79,7 @@ impl Proxy {
                 Ok(identity) => {
                     let turn = before.map(|own| Arc::clone(&own.turn)).unwrap_or_default();
                     let inbound = before.map(|own| own.inbound.clone()).unwrap_or_default();
-                    own.insert(name.clone(), Own { identity, turn, inbound });
+                    own.insert(name.clone(), LocalService { identity, turn, inbound });
                 }
                 Err(e) => {
                     tracing::error!(
@@ -101,7 +101,7 @@ impl Proxy {
 
     /// Replaces the instances of a destination. Connections that its rules forbid end here, too,
     /// because Envoy at the other end would keep them.
-    pub fn set_reach(&self, targets: &Targets, reach: Reach) {
+    pub fn set_reach(&self, targets: &Targets, reach: Endpoints) {
         let (service, rules) = (reach.service.clone(), reach.rules.clone());
         if reach.omitted > 0 {
             self.warn(format!(

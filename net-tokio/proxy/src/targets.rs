@@ -17,29 +17,29 @@ use tokio::{
 
 use super::{
     balance::by_weight,
-    plan::{Address, Reach, Way, split},
+    plan::{Address, Endpoints, Transport, split},
 };
 
 /// Time for which an instance comes last after a connection to it has failed.
-const PAUSE: Duration = Duration::from_secs(5);
+const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 
 /// An instance, or the proxy of a host with several.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
+pub(super) struct Peer {
     pub(super) address: Address,
-    pub(super) way: Way,
+    pub(super) way: Transport,
     weight: u32,
-    /// See [`Reach::selectors`].
+    /// See [`Endpoints::selectors`].
     pub(super) selectors: Vec<String>,
 }
 
-/// A [`Reach`] whose targets can be taken in turns.
+/// A [`Endpoints`] whose targets can be taken in turns.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct PeerSet {
     /// Without its targets.
-    pub(super) reach: Reach,
-    secure: Vec<Target>,
-    pub(super) plain: Vec<Target>,
+    pub(super) reach: Endpoints,
+    secure: Vec<Peer>,
+    pub(super) plain: Vec<Peer>,
 }
 
 /// The healthy instances of a service, as far as the agent has told them.
@@ -47,7 +47,7 @@ pub(super) struct Known {
 pub struct Targets {
     /// What programs want to reach, for the log.
     pub(super) name: String,
-    known: watch::Sender<Result<Arc<Known>, String>>,
+    known: watch::Sender<Result<Arc<PeerSet>, String>>,
     next: AtomicUsize,
     /// Those that have failed, and when.
     failed: Mutex<BTreeMap<Address, Instant>>,
@@ -62,20 +62,21 @@ impl Targets {
         Self { name, known, next, failed: Mutex::default() }
     }
 
-    pub(super) fn set(&self, mut reach: Reach) {
+    pub(super) fn set(&self, mut reach: Endpoints) {
         let all = std::mem::take(&mut reach.targets).into_iter();
         let all = all.filter_map(|(target, way)| {
             let selectors = reach.selectors.remove(&target).unwrap_or_default();
-            Some(Target { address: split(&target)?, way, weight: reach.weight(&target), selectors })
+            Some(Peer { address: split(&target)?, way, weight: reach.weight(&target), selectors })
         });
-        let (plain, mut secure): (_, Vec<_>) = all.partition(|target| target.way == Way::Plain);
+        let (plain, mut secure): (_, Vec<_>) =
+            all.partition(|target| target.way == Transport::Plain);
         if let Ok(old) = self.latest()
             && reach.is_unseen
             && reach.service == old.reach.service
         {
             secure.clone_from(&old.secure);
         }
-        let _ = self.known.send_replace(Ok(Arc::new(Known { reach, secure, plain })));
+        let _ = self.known.send_replace(Ok(Arc::new(PeerSet { reach, secure, plain })));
     }
 
     /// Notes why the agent does not tell them. Those that are known stay.
@@ -92,7 +93,7 @@ impl Targets {
     }
 
     /// The latest ones, or why there are none.
-    pub(super) fn latest(&self) -> Result<Arc<Known>, String> {
+    pub(super) fn latest(&self) -> Result<Arc<PeerSet>, String> {
         self.known.borrow().clone()
     }
 
@@ -107,14 +108,14 @@ impl Targets {
     /// have just failed come last. `with_plain`: also those on hosts without a proxy.
     pub(super) fn in_turn<'a>(
         &self,
-        known: &'a Known,
+        known: &'a PeerSet,
         with_plain: bool,
-    ) -> impl Iterator<Item = &'a Target> + Send + use<'a> {
+    ) -> impl Iterator<Item = &'a Peer> + Send + use<'a> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let all = known.secure.iter().chain(known.plain.iter().filter(|_| with_plain));
         let all = all.map(|target| (target, target.weight));
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        failed.retain(|_, at| at.elapsed() < PAUSE);
+        failed.retain(|_, at| at.elapsed() < FAILURE_PENALTY);
         let (late, good) = all.partition(|(target, _)| failed.contains_key(&target.address));
         by_weight(good, turn).chain(by_weight(late, turn))
     }

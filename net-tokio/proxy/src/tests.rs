@@ -31,7 +31,7 @@ use super::{
     handshake::Opening,
     identity::Identity,
     pipe::Pipe,
-    plan::{Instance, Reach, Rules, Service, Setup, Way},
+    plan::{Endpoints, Instance, Rules, Service, Setup, Transport},
     *,
 };
 
@@ -80,9 +80,9 @@ fn proxy(setup: Setup) -> Arc<Proxy> {
     Arc::new(proxy)
 }
 
-fn reach(service: &str, targets: &[String]) -> Reach {
-    let targets = targets.iter().map(|target| (target.clone(), Way::Proxy)).collect();
-    Reach { service: service.into(), datacenter: "dc1".into(), targets, ..Reach::default() }
+fn reach(service: &str, targets: &[String]) -> Endpoints {
+    let targets = targets.iter().map(|target| (target.clone(), Transport::Proxy)).collect();
+    Endpoints { service: service.into(), datacenter: "dc1".into(), targets, ..Endpoints::default() }
 }
 
 /// A stream that notes whether it was reset.
@@ -137,7 +137,7 @@ async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream
         Identity::renew(None, [&service.key, &service.certificate, &setup.authorities]).unwrap()
     });
     let client =
-        web.client("db", (&Default::default(), Way::Native), "db.test".into(), &[]).unwrap();
+        web.client("db", (&Default::default(), Transport::Native), "db.test".into(), &[]).unwrap();
     // Sockets have room for a handshake.
     let (a, b) = duplex(between.max(4000));
     let ((program, near), (service, far)) = (duplex(near), duplex(far));
@@ -244,7 +244,7 @@ async fn ask(proxy: &Arc<Proxy>, targets: &Arc<Targets>) -> io::Result<TcpStream
     Ok(stream)
 }
 
-fn targets(proxy: &Proxy, reach: Reach) -> Arc<Targets> {
+fn targets(proxy: &Proxy, reach: Endpoints) -> Arc<Targets> {
     let targets = Targets::new(reach.service.clone());
     proxy.set_reach(&targets, reach);
     Arc::new(targets)
@@ -274,7 +274,7 @@ async fn a_rule_ends_what_it_forbids_on_either_side() {
     // Envoy would keep the connection.
     db.set(open);
     let with =
-        |default| Reach { rules: Some(Rules { default, ..Rules::default() }), ..found.clone() };
+        |default| Endpoints { rules: Some(Rules { default, ..Rules::default() }), ..found.clone() };
     web.set_reach(&to_db, with(true));
     let second = ask(&web, &to_db).await.unwrap();
     web.set_reach(&to_db, with(false));
@@ -342,8 +342,11 @@ async fn plain_text_needs_the_flag_and_a_service_without_rules() {
         let web = Arc::new(Proxy::new(flag));
         web.set(setup.clone());
         let rules = Some(Rules { sources: [("web".into(), true)].into(), default });
-        let old =
-            Reach { rules, targets: [(target.clone(), Way::Plain)].into(), ..reach("old", &[]) };
+        let old = Endpoints {
+            rules,
+            targets: [(target.clone(), Transport::Plain)].into(),
+            ..reach("old", &[])
+        };
         assert_eq!(ask(&web, &targets(&web, old)).await.is_ok(), works, "{flag} {default}");
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use bytes::BytesMut;
 use prost::Message as _;
 use quorate_certificates::fuzzing::Parser;
-use quorate_proxy::plan::{Reach, Setup};
+use quorate_proxy::plan::{Endpoints, Setup};
 use serde_json::{from_value, json};
 
 use super::{
@@ -37,7 +37,7 @@ fn resources(upstream: &str) -> Resources {
     let setup: Setup = from_value(setup).expect("a setup");
     let own = Own::new(&setup, "proxy", false).expect("a proxy");
     let mut all = Resources::new(own);
-    let reach = Reach { service: upstream.into(), ..Reach::default() };
+    let reach = Endpoints { service: upstream.into(), ..Endpoints::default() };
     all.set_destination(own, &own.sidecar.upstreams[0].destination, Some(&reach));
     all
 }

@@ -19,7 +19,7 @@ use quorate_agent::services::missing_feature;
 use quorate_certificates::service::uri;
 use quorate_proxy::{
     PEER_KEEPALIVE,
-    plan::{self, Destination, Reach, Rules, Service, Setup, Sidecar, Upstream, Way},
+    plan::{self, Destination, Endpoints, Rules, Service, Setup, Sidecar, Transport, Upstream},
 };
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
@@ -202,7 +202,7 @@ impl Resources {
         &mut self,
         own: Own<'_>,
         to: &Destination,
-        reach: Option<&Reach>,
+        reach: Option<&Endpoints>,
     ) {
         let (name, is_guess) = (cluster_name(to), reach.is_none());
         let upstreams = own.sidecar.upstreams.iter().filter(|upstream| upstream.destination == *to);
@@ -240,8 +240,8 @@ fn socket_option((level, name, value): (i64, i64, u32)) -> SocketOption {
 }
 
 /// The targets that Envoy can connect to.
-fn endpoints(reach: &Reach) -> impl Iterator<Item = LbEndpoint> {
-    let targets = reach.targets.iter().filter(|(_, way)| **way != Way::Plain);
+fn endpoints(reach: &Endpoints) -> impl Iterator<Item = LbEndpoint> {
+    let targets = reach.targets.iter().filter(|(_, way)| **way != Transport::Plain);
     targets.filter_map(|(target, _)| {
         // One host name would make Envoy refuse all instances.
         let at = plan::split(target)
@@ -259,7 +259,12 @@ fn cluster_name(to: &Destination) -> String {
 }
 
 /// The cluster of a destination. It accepts only certificates of that service.
-fn cluster(setup: &Setup, to: &Destination, reach: Option<&Reach>, patience_ms: u32) -> Cluster {
+fn cluster(
+    setup: &Setup,
+    to: &Destination,
+    reach: Option<&Endpoints>,
+    patience_ms: u32,
+) -> Cluster {
     let (service, datacenter) = match reach {
         Some(reach) => (reach.service.clone(), &reach.datacenter),
         None => (store::names::key(&to.name), &to.datacenter),

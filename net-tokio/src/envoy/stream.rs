@@ -18,7 +18,7 @@ use quorate_agent::{
     proxy_config as feed,
     proxy_config::{News, Wanted},
 };
-use quorate_proxy::plan::{Destination, Reach, Setup, is_denial, is_unregistered};
+use quorate_proxy::plan::{Destination, Endpoints, Setup, is_denial, is_unregistered};
 use store::access::Caller;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -42,8 +42,8 @@ type Update<T> = Result<Arc<T>, String>;
 
 /// A destination that the proxy has an upstream for.
 struct Followed {
-    news: News<Reach>,
-    latest: Option<Arc<Reach>>,
+    news: News<Endpoints>,
+    latest: Option<Arc<Endpoints>>,
     /// The problem that the log has named last.
     told: String,
 }
@@ -184,7 +184,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    fn poll_reach(&mut self, cx: &mut Context<'_>) -> Poll<(Destination, Update<Reach>)> {
+    fn poll_reach(&mut self, cx: &mut Context<'_>) -> Poll<(Destination, Update<Endpoints>)> {
         for (to, followed) in &mut self.followed {
             if let Poll::Ready(Some(reach)) = followed.news.poll_recv(cx) {
                 return Poll::Ready((to.clone(), reach));
@@ -194,7 +194,7 @@ impl Stream<'_> {
     }
 
     /// After an error, Envoy keeps the instances that it has.
-    fn on_reach(&mut self, to: &Destination, reach: Update<Reach>) {
+    fn on_reach(&mut self, to: &Destination, reach: Update<Endpoints>) {
         let Some(followed) = self.followed.get_mut(to) else { return };
         match reach {
             Ok(reach) => {

@@ -9,7 +9,7 @@ use quorate_agent::{
         driver::{Disk, Driver, Parts, Publisher, meta_entry},
         gossip::{Allowed, Gossip, GossipStreams},
         node::{NodeHandle, Stopped},
-        retry::{self, RetryPolicy, Target},
+        retry::{self, JoinTarget, RetryPolicy},
     },
     rpc::keys::Keys,
 };
@@ -184,8 +184,8 @@ async fn blocking<T: Send + 'static>(
 pub(super) struct Pool {
     pub(super) joiner: Joiner,
     pub(super) driver: Parts<GossipStreams, TokioClock>,
-    pub(super) start_join: Vec<Target>,
-    pub(super) retry_join: Vec<Target>,
+    pub(super) start_join: Vec<JoinTarget>,
+    pub(super) retry_join: Vec<JoinTarget>,
     policy: RetryPolicy,
     addrs: Addrs,
     choose_addrs: Option<Arc<dyn ChooseAddrs>>,
@@ -205,7 +205,7 @@ impl Pool {
         let PoolSockets { gossip, addrs } = sockets;
         let targets = |setting, texts: &[String]| {
             let parse = |text: &String| {
-                Target::parse(text, addrs.bind.port()).map_err(|e| StartError::JoinTarget {
+                JoinTarget::parse(text, addrs.bind.port()).map_err(|e| StartError::JoinTarget {
                     setting: format!("{setting}{}", suffix(&own.label)),
                     reason: e.to_string(),
                 })

@@ -215,7 +215,7 @@ impl Requests<'_> {
             format!("Error writing token to {}: {}", printable(sink, &[]), reason(&e))
         };
         // First, so that no token is created that nobody gets.
-        let file = Sink::new(sink).map_err(unwritable)?;
+        let file = SecretFile::new(sink).map_err(unwritable)?;
         let mut meta = Object::new();
         for pair in self.p.many("meta") {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -287,12 +287,12 @@ impl Requests<'_> {
 }
 
 /// A new file for a secret, which only its owner can read.
-struct Sink<'a> {
+struct SecretFile<'a> {
     path: &'a str,
     file: File,
 }
 
-impl<'a> Sink<'a> {
+impl<'a> SecretFile<'a> {
     fn new(path: &'a str) -> io::Result<Self> {
         if let Some(directory) = Path::new(path).parent() {
             fs::create_dir_all(directory)?;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use net_tokio::envoy::message::HAS_RTO_MAX;
 use serde_json::{Value, json};
 
-use super::{Proxy, way::Way};
+use super::{Proxy, way::XdsEndpoint};
 use crate::{cli::parse::Parsed, client::addr::Endpoint};
 
 const AGENT: &str = "local_agent";
@@ -26,7 +26,12 @@ const UPSTREAM_TAGS: [(&str, &str); 4] = [
 ///
 /// # Errors
 /// A flag or a setting of the proxy is wrong.
-pub(super) fn file(p: &Parsed, proxy: &Proxy, way: &Way, token: &str) -> Result<Value, String> {
+pub(super) fn file(
+    p: &Parsed,
+    proxy: &Proxy,
+    way: &XdsEndpoint,
+    token: &str,
+) -> Result<Value, String> {
     if proxy.text("envoy_bootstrap_json_tpl").is_some() {
         return Err("quorate has no templates for the bootstrap file; remove \
                     envoy_bootstrap_json_tpl, or change the output of -bootstrap"
@@ -129,7 +134,7 @@ fn cluster(name: &str, address: &Value) -> Value {
 }
 
 /// The cluster of the agent. It is the first one: quorate's own proxy reads it, too.
-fn agent(way: &Way) -> Result<Value, String> {
+fn agent(way: &XdsEndpoint) -> Result<Value, String> {
     let address = match &way.endpoint {
         Endpoint::Unix(path) => json!({ "pipe": { "path": path.to_string_lossy() } }),
         Endpoint::Tcp { host, port } => socket(match host.parse::<IpAddr>() {

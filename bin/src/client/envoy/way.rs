@@ -12,7 +12,7 @@ const HTTPS: &str = "https://";
 
 /// See the module documentation.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct XdsEndpoint {
     pub(super) endpoint: Endpoint,
     /// The certificates of the authorities, in PEM. `None`: the port has no TLS.
     pub(super) authorities: Option<String>,
@@ -20,7 +20,7 @@ pub(super) struct Way {
     pub(super) own: Option<(String, String)>,
 }
 
-impl Way {
+impl XdsEndpoint {
     /// Reads flags, variables and files. `ports`: the URLs of the agent's gRPC ports, if known.
     ///
     /// # Errors

@@ -15,11 +15,11 @@ const OLD_TEXT: usize = 24;
 #[derive(Debug, Default)]
 pub(super) struct History {
     head: Vec<String>,
-    rows: Vec<Known>,
+    rows: Vec<TrackedRow>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct TrackedRow {
     row: Row,
     is_removed: bool,
     change: Option<Change>,
@@ -38,7 +38,7 @@ impl History {
         let is_first = self.head.is_empty();
         self.head = table.head;
         // Two rows can have the same name. Then their order counts.
-        let mut old: HashMap<String, Vec<Known>> = HashMap::new();
+        let mut old: HashMap<String, Vec<TrackedRow>> = HashMap::new();
         for known in self.rows.drain(..).rev() {
             old.entry(known.row.cells[0].clone()).or_default().push(known);
         }
@@ -51,7 +51,7 @@ impl History {
                 }
                 Some(known) => Some(Change { at: now.clone(), before: Some(known.row.cells) }),
             };
-            self.rows.push(Known { row, is_removed: false, change });
+            self.rows.push(TrackedRow { row, is_removed: false, change });
         }
         let mut removed: Vec<_> = old.into_values().flatten().collect();
         removed.sort_by(|a, b| a.row.cells.cmp(&b.row.cells));
@@ -84,7 +84,7 @@ impl History {
     }
 }
 
-impl Known {
+impl TrackedRow {
     fn is_recent(&self, now: &Zoned) -> bool {
         self.change.as_ref().is_some_and(|c| now.duration_since(&c.at) < RECENT)
     }

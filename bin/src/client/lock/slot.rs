@@ -24,11 +24,11 @@ use crate::{
 /// The flags of a key that is a lock for one holder.
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 /// A session ends if it is not renewed for this time.
-const TTL: Duration = Duration::from_secs(15);
+const SESSION_TTL: Duration = Duration::from_secs(15);
 /// Time to wait after a failed request.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two attempts during a lock delay. It follows when a session expires.
-const DELAYED: Duration = Duration::from_secs(5);
+const LOCK_DELAY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What to lock, and how.
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ impl Watch<'_> {
                 Err(_) => {
                     failures += 1;
                     self.index = 0;
-                    sleep(RETRY).await;
+                    sleep(RETRY_INTERVAL).await;
                 }
             }
         }
@@ -113,7 +113,7 @@ impl<'a> Slot<'a> {
             id: String,
         }
         let behavior = if settings.limit == 1 { "release" } else { "delete" };
-        let ttl = format!("{}s", TTL.as_secs());
+        let ttl = format!("{}s", SESSION_TTL.as_secs());
         let body = json!({"Name": settings.name, "TTL": ttl, "Behavior": behavior});
         let path = with_query("/v1/session/create", keys.flags, &[]);
         let body = body.to_string().into();
@@ -133,16 +133,16 @@ impl<'a> Slot<'a> {
 
     /// Renews the session again and again. Returns when it has ended, or may have ended.
     pub(super) async fn keep_session(&self) {
-        let (mut renewed, mut pause) = (Instant::now(), TTL / 2);
+        let (mut renewed, mut pause) = (Instant::now(), SESSION_TTL / 2);
         loop {
             sleep(pause).await;
             let sent = Instant::now();
-            let rest = TTL.saturating_sub(sent - renewed);
+            let rest = SESSION_TTL.saturating_sub(sent - renewed);
             match self.change_session("renew", rest).await {
-                Ok(()) => (renewed, pause) = (sent, TTL / 2),
+                Ok(()) => (renewed, pause) = (sent, SESSION_TTL / 2),
                 Err(HttpError::Status { code: 404, .. }) => return,
-                Err(_) if renewed.elapsed() >= TTL => return,
-                Err(_) => pause = RETRY,
+                Err(_) if renewed.elapsed() >= SESSION_TTL => return,
+                Err(_) => pause = RETRY_INTERVAL,
             }
         }
     }
@@ -150,7 +150,7 @@ impl<'a> Slot<'a> {
     /// Ends the session. Others can get the lock at once if it was released before.
     pub(super) async fn end_session(&self) {
         // It ends by itself, too, but later.
-        let _ = self.change_session("destroy", TTL).await;
+        let _ = self.change_session("destroy", SESSION_TTL).await;
     }
 
     /// The key that decides who has the lock.
@@ -200,7 +200,7 @@ impl<'a> Slot<'a> {
                 Attempt::Raced => {}
                 Attempt::Delayed => tokio::select! {
                     () = &mut is_over => return Ok(false),
-                    () = sleep(DELAYED) => {}
+                    () = sleep(LOCK_DELAY_POLL_INTERVAL) => {}
                 },
             }
             watch.index = 0;

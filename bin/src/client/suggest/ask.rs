@@ -19,7 +19,7 @@ use tokio::{
 use super::{host::Port, known::Question};
 
 /// Time that a question may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that are read of an answer.
 const ANSWER_BYTES: usize = 16;
 /// `OP_QUERY` with the ID 1: `{isMaster: 1}` for `admin.$cmd`.
@@ -117,7 +117,7 @@ async fn get(schemes: &[&str], to: SocketAddr, path: &str) -> Answer {
             disable_redirects: true,
             tls: Tls { skip_verify: true, ..Tls::default() },
         };
-        let check = CheckDefinition { probe, timeout: PATIENCE, ..CheckDefinition::default() };
+        let check = CheckDefinition { probe, timeout: PROBE_TIMEOUT, ..CheckDefinition::default() };
         let outcome = run_once(&check, 0).await;
         let status = outcome.output.strip_prefix(&format!("HTTP GET {url}: "));
         let Some(status) = status.and_then(|rest| rest.get(..3)) else {
@@ -151,7 +151,7 @@ async fn speak(question: Question, to: SocketAddr) -> Answer {
         Question::Greeting("SSH-") => ("SSH", b""),
         _ => ("SMTP", b""),
     };
-    let Ok(Ok(mut stream)) = timeout(PATIENCE, TcpStream::connect(to)).await else {
+    let Ok(Ok(mut stream)) = timeout(PROBE_TIMEOUT, TcpStream::connect(to)).await else {
         return Answer::Refused;
     };
     let exchange = async {
@@ -167,7 +167,7 @@ async fn speak(question: Question, to: SocketAddr) -> Answer {
         }
         Some(())
     };
-    match (timeout(PATIENCE, exchange).await, question) {
+    match (timeout(PROBE_TIMEOUT, exchange).await, question) {
         (Err(_) | Ok(None), _) => Answer::Other,
         (_, Question::Postgres | Question::Redis | Question::Memcached) => {
             Answer::Active(Check::Tcp(to), format!("speaks {protocol}."))

@@ -11,7 +11,7 @@ use std::{
 use net_tokio::base::listening::{Protocol, Socket, sockets};
 use nix::unistd::{Uid, User};
 
-use super::known::{self, Known};
+use super::known::{self, KnownProgram};
 
 /// Number of bytes that are read of a file about a process. Java has long command lines.
 const FILE_BYTES: u64 = 256 << 10;
@@ -66,7 +66,7 @@ pub(super) struct Owner {
     pub(super) group: String,
     /// A name for its service. `None`: the port is all that is known.
     pub(super) name: Option<String>,
-    pub(super) known: Option<&'static Known>,
+    pub(super) known: Option<&'static KnownProgram>,
     /// Whether connections are passed on, so that the program sees another client address.
     pub(super) is_forwarded: bool,
     /// Whether it has asked not to be registered.

@@ -28,29 +28,29 @@ pub(super) enum Question {
 }
 
 /// A TCP port: its usual number, its name, and the question for it.
-pub(super) type Usual = (u16, &'static str, Question);
+pub(super) type DefaultPort = (u16, &'static str, Question);
 
 /// A program that is recognized.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct KnownProgram {
     /// The name of its service.
     pub(super) name: &'static str,
     /// Other names of its processes, units, images and users.
     aliases: &'static [&'static str],
     /// The first one is the default.
-    pub(super) ports: &'static [Usual],
+    pub(super) ports: &'static [DefaultPort],
 }
 
 const fn known(
     name: &'static str,
     aliases: &'static [&'static str],
-    ports: &'static [Usual],
-) -> Known {
-    Known { name, aliases, ports }
+    ports: &'static [DefaultPort],
+) -> KnownProgram {
+    KnownProgram { name, aliases, ports }
 }
 
 /// Ports that are assigned to the web. Web servers can pass other ports on to anything.
-const WEB: &[Usual] =
+const WEB: &[DefaultPort] =
     &[(80, "http", Web("http")), (443, "https", Web("https")), (8080, "http-alt", Web("http"))];
 
 /// Ports that are enough to choose a question, if the program cannot be seen. Many programs share
@@ -58,7 +58,7 @@ const WEB: &[Usual] =
 const TELLING: [u16; 8] = [22, 25, 3306, 5432, 5672, 6379, 11211, 27017];
 
 #[rustfmt::skip]
-const KNOWN: &[Known] = &[
+const KNOWN: &[KnownProgram] = &[
     known("postgresql", &["postgres", "postmaster", "postgis"], &[(5432, "sql", Postgres)]),
     known("pgbouncer", &[], &[(6432, "sql", Postgres)]),
     known("mysql", &["mysqld", "percona"], &[(3306, "sql", Mysql), (33060, "x", Silent)]),
@@ -95,31 +95,31 @@ const KNOWN: &[Known] = &[
 ];
 
 /// The program with this name.
-pub(super) fn by_name(name: &str) -> Option<&'static Known> {
+pub(super) fn by_name(name: &str) -> Option<&'static KnownProgram> {
     KNOWN.iter().find(|known| known.name == name || known.aliases.contains(&name))
 }
 
 /// The program that probably has this TCP port. `user`: the owner of its socket.
-pub(super) fn by_port(port: u16, user: &str) -> Option<&'static Known> {
+pub(super) fn by_port(port: u16, user: &str) -> Option<&'static KnownProgram> {
     // Nothing is sent to a port that is silent, so nothing could confirm the guess.
-    let has_port = |known: &&Known| known.usual(port).is_some_and(|usual| usual.2 != Silent);
+    let has_port = |known: &&KnownProgram| known.usual(port).is_some_and(|usual| usual.2 != Silent);
     let by_number = || KNOWN.iter().find(has_port).filter(|_| TELLING.contains(&port));
     by_name(user).filter(has_port).or_else(by_number)
 }
 
 /// The port of the web with this number.
-pub(super) fn web(port: u16) -> Option<Usual> {
+pub(super) fn web(port: u16) -> Option<DefaultPort> {
     WEB.iter().find(|usual| usual.0 == port).copied()
 }
 
-impl Known {
+impl KnownProgram {
     /// Its port with this usual number.
-    pub(super) fn usual(&self, port: u16) -> Option<Usual> {
+    pub(super) fn usual(&self, port: u16) -> Option<DefaultPort> {
         self.ports.iter().find(|usual| usual.0 == port).copied()
     }
 
     /// Its main port, if that may have any number.
-    pub(super) fn main(&self) -> Option<Usual> {
+    pub(super) fn main(&self) -> Option<DefaultPort> {
         self.ports.first().copied().filter(|_| self.ports != WEB)
     }
 }

@@ -11,14 +11,14 @@ use net_tokio::base::listening::Protocol;
 use super::{
     ask::{self, Finding},
     host::{self, Owner, Port},
-    known::{self, Known, Question, Usual},
+    known::{self, DefaultPort, KnownProgram, Question},
     registered::Registered,
 };
 
 /// Most ports of one service. Programs with more have a range for their connections.
-const MOST_PORTS: usize = 16;
+const MAX_PORTS: usize = 16;
 /// The usual port of gRPC. It is among those that the kernel chooses at random.
-const GRPC: u16 = 50_051;
+const GRPC_PORT: u16 = 50_051;
 /// Longest name in bytes. A label in DNS has 63, and a port may be added.
 const NAME_BYTES: usize = 50;
 /// Names and IDs that belong to the servers and to the host's proxy.
@@ -40,14 +40,14 @@ pub(super) struct Service {
     /// `None`: that of the node.
     pub(super) address: Option<IpAddr>,
     /// The first one is the default. There is at least one.
-    pub(super) ports: Vec<Named>,
+    pub(super) ports: Vec<SuggestedPort>,
     /// What people should know about it.
     pub(super) notes: Vec<&'static str>,
 }
 
 /// A port of a suggested service.
 #[derive(Debug)]
-pub(super) struct Named {
+pub(super) struct SuggestedPort {
     pub(super) name: String,
     pub(super) port: Port,
     pub(super) finding: Finding,
@@ -126,8 +126,8 @@ fn admit(
         _ if is_random && owners.fixed.contains(&port.owner.group) => {
             "its number is probably random, and its program has other ports"
         }
-        _ if !owners.is_among_first(port, MOST_PORTS) => {
-            return Err(format!("its program has more than {MOST_PORTS} ports"));
+        _ if !owners.is_among_first(port, MAX_PORTS) => {
+            return Err(format!("its program has more than {MAX_PORTS} ports"));
         }
         None => "it listens only on a link-local or multicast address",
         Some(ip) if ip.is_loopback() && !loopback => {
@@ -164,7 +164,7 @@ impl Owners {
     /// Whether a port probably gets another number at the next start.
     fn is_random(&self, port: &Port) -> bool {
         let is_meant = port.owner.is_forwarded || usual(port.owner.known, port).is_some();
-        let is_meant = is_meant && port.inner == port.number || port.number == GRPC;
+        let is_meant = is_meant && port.inner == port.number || port.number == GRPC_PORT;
         self.random.contains(&port.number) && !is_meant
     }
 
@@ -183,7 +183,7 @@ fn rank(port: &Port) -> Rank {
     let at = match at {
         Some(at) => 2 * at,
         // A program that has moved its main port can still have the others.
-        None if port.owner.known.and_then(Known::main).is_some() => 1,
+        None if port.owner.known.and_then(KnownProgram::main).is_some() => 1,
         None => usize::MAX,
     };
     (port.protocol, at, port.inner)
@@ -200,7 +200,7 @@ fn best_ip(port: &Port, node: Option<IpAddr>) -> Option<IpAddr> {
 }
 
 /// What the table says about a port of this program.
-fn usual(known: Option<&Known>, port: &Port) -> Option<Usual> {
+fn usual(known: Option<&KnownProgram>, port: &Port) -> Option<DefaultPort> {
     known?.usual(port.inner).filter(|_| port.protocol == Protocol::Tcp)
 }
 
@@ -209,10 +209,10 @@ async fn examine(
     mut ports: Vec<(Port, IpAddr)>,
     owners: &Owners,
     left_out: &mut Vec<(Port, String)>,
-) -> Option<(String, Vec<Named>)> {
+) -> Option<(String, Vec<SuggestedPort>)> {
     let owner = ports.first()?.0.owner.clone();
     ports.sort_by_key(|(port, _)| rank(port));
-    let (mut all, mut name) = (Vec::<Named>::new(), owner.name.clone());
+    let (mut all, mut name) = (Vec::<SuggestedPort>::new(), owner.name.clone());
     for (port, ip) in ports {
         if all.iter().any(|named| named.port.number == port.number) {
             left_out.push((port, "the service for its TCP port has this number".to_owned()));
@@ -240,13 +240,13 @@ async fn examine(
         let name = own.map_or_else(numbered, str::to_owned);
         let is_taken = all.iter().any(|named| named.name == name);
         let name = if is_taken { format!("{name}-{}", all.len() + 1) } else { name };
-        all.push(Named { name, port, finding });
+        all.push(SuggestedPort { name, port, finding });
     }
     Some((name?, all))
 }
 
 /// The program that a port probably belongs to, and what to ask it.
-fn expect(port: &Port, is_main: bool) -> (Option<&'static Known>, Option<Usual>) {
+fn expect(port: &Port, is_main: bool) -> (Option<&'static KnownProgram>, Option<DefaultPort>) {
     let owner = &port.owner;
     if port.protocol == Protocol::Udp {
         return (owner.known, None);

@@ -7,7 +7,7 @@ use net_tokio::base::listening::Protocol;
 use super::{
     ask::Check,
     host::Labeled,
-    plan::{Named, Plan, Service},
+    plan::{Plan, Service, SuggestedPort},
 };
 use crate::text::printable;
 
@@ -85,7 +85,7 @@ fn definition(out: &mut String, service: &Service) {
         let _ = writeln!(out, "  port = {}", first.port.number);
     } else {
         out.push_str("  ports = [\n");
-        for (at, Named { name, port, .. }) in service.ports.iter().enumerate() {
+        for (at, SuggestedPort { name, port, .. }) in service.ports.iter().enumerate() {
             let default = if at == 0 { ", default = true" } else { "" };
             let _ = writeln!(out, "    {{ name = \"{name}\", port = {}{default} }},", port.number);
         }
@@ -95,7 +95,7 @@ fn definition(out: &mut String, service: &Service) {
     out.push_str("}\n\n");
 }
 
-fn check(out: &mut String, Named { port, finding, .. }: &Named) {
+fn check(out: &mut String, SuggestedPort { port, finding, .. }: &SuggestedPort) {
     let title = format!("{} port {}", port.protocol.as_str().to_ascii_uppercase(), port.number);
     comment(out, "  ", &format!("{title} {}", finding.note));
     let mut fields = match &finding.check {

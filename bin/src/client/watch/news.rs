@@ -9,11 +9,11 @@ use crate::config::subject::EVENTS;
 
 /// Number of events to remember. An agent lists fewer, but the next answer may come from another
 /// one.
-const KNOWN: usize = 1024;
+const MAX_SEEN_EVENTS: usize = 1024;
 
 /// Keeps the events that a handler has had, or that are older than its watch.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum SeenEvents {
     /// Every state is new as a whole.
     State,
     /// Of a list of events, those are new that are not known.
@@ -25,7 +25,7 @@ pub(crate) enum News {
     },
 }
 
-impl News {
+impl SeenEvents {
     /// For a watch of this path that begins now.
     pub(crate) fn new(path: &str) -> Self {
         match path.starts_with(EVENTS) {
@@ -61,7 +61,7 @@ impl News {
             }
             is_new && !are_old
         });
-        known.drain(..known.len().saturating_sub(KNOWN));
+        known.drain(..known.len().saturating_sub(MAX_SEEN_EVENTS));
         (!events.is_empty()).then(|| Value::Array(events).to_string().into())
     }
 }
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn each_event_comes_once_also_from_another_agent() {
-        let mut news = News::new("/v1/event/list?");
+        let mut news = SeenEvents::new("/v1/event/list?");
         assert_eq!(news.of(list(&[1, 2])), None);
         assert_eq!(news.of(list(&[1, 2, 3, 4])), Some(list(&[3, 4])));
         // This agent was restarted, and the next answer comes from one that was not.
@@ -87,19 +87,19 @@ mod tests {
         for id in 6..3000 {
             news.of(list(&[id]));
         }
-        assert!(matches!(news, News::Events { known, .. } if known.len() == KNOWN));
+        assert!(matches!(news, SeenEvents::Events { known, .. } if known.len() == MAX_SEEN_EVENTS));
     }
 
     #[test]
     fn an_agent_knows_its_own_old_events() {
-        let after = |path| News::after(["1".to_owned()], path).of(list(&[1, 2]));
+        let after = |path| SeenEvents::after(["1".to_owned()], path).of(list(&[1, 2]));
         assert_eq!(after("/v1/event/list?name=deploy"), Some(list(&[2])));
         assert_eq!(after("/v1/event/list?name=deploy&dc=dc2"), None);
     }
 
     #[test]
     fn other_states_are_whole() {
-        let mut news = News::new("/v1/catalog/nodes?");
+        let mut news = SeenEvents::new("/v1/catalog/nodes?");
         assert_eq!(news.of(list(&[1])), Some(list(&[1])));
         assert_eq!(news.of(list(&[1])), Some(list(&[1])));
     }

@@ -10,7 +10,7 @@ use std::{
 use serde::Deserialize;
 use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
-use super::{Instance, NAMES};
+use super::{Instance, MAX_LISTED_SERVICES};
 use crate::{
     cli::parse::Parsed,
     client::{
@@ -21,11 +21,11 @@ use crate::{
 };
 
 /// Most instances whose ports are tried.
-const TRIED: usize = 32;
+const MAX_PROBED_INSTANCES: usize = 32;
 /// Longest time until a port answers. A firewall may drop the packets.
-const PATIENCE: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of refusals that are shown, and of services that depend on one.
-const SHOWN: usize = 20;
+const MAX_LISTED: usize = 20;
 /// The length of a day in seconds.
 const DAY: u64 = 86_400;
 
@@ -72,7 +72,7 @@ pub(super) async fn explain(
             "" => d.name.clone(),
             through => format!("{} (through {through})", d.name),
         });
-        lines.push(format!("These depend on {name}: {}", listed(all, SHOWN)));
+        lines.push(format!("These depend on {name}: {}", listed(all, MAX_LISTED)));
     }
     let is_restricted = !found.rules.is_empty() && !instances.is_empty();
     lines.extend(is_restricted.then(|| format!("Rules: {}", found.rules)));
@@ -84,7 +84,7 @@ pub(super) async fn explain(
             lines.push(format!(
                 "Everybody who reaches {} can go around the proxy and the rules; let {name} \
                  listen on 127.0.0.1 only, or close the port with a firewall",
-                listed(open.iter().map(SocketAddr::to_string), NAMES)
+                listed(open.iter().map(SocketAddr::to_string), MAX_LISTED_SERVICES)
             ));
         }
     }
@@ -116,8 +116,8 @@ fn refusals(found: &Connections, name: &str, now: u64) -> Vec<String> {
         format!("{source} may not connect to {destination}: {reason}; refused {when}")
     });
     let mut lines: Vec<String> = lines.collect();
-    if lines.len() > SHOWN {
-        let more = lines.split_off(SHOWN).len();
+    if lines.len() > MAX_LISTED {
+        let more = lines.split_off(MAX_LISTED).len();
         lines.push(format!("and {more} more; the page of {name} in the browser shows all"));
     }
     lines
@@ -142,9 +142,9 @@ fn outside(i: &Instance) -> Option<SocketAddr> {
 /// The ports of instances that accept a connection from this host. Nothing is sent.
 async fn answering(instances: &[Instance]) -> BTreeSet<SocketAddr> {
     let mut tries = JoinSet::new();
-    for address in instances.iter().filter_map(outside).take(TRIED) {
+    for address in instances.iter().filter_map(outside).take(MAX_PROBED_INSTANCES) {
         tries.spawn(async move {
-            let answer = timeout(PATIENCE, TcpStream::connect(address)).await;
+            let answer = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
             matches!(answer, Ok(Ok(_))).then_some(address)
         });
     }

@@ -7,7 +7,7 @@ use std::{
 
 use net_tokio::{
     http::IpNet,
-    pool::retry::Target,
+    pool::retry::JoinTarget,
     start::{AgentConfig, ChooseAddrs, PoolConfig},
 };
 use quorate_core::{PROTOCOL_VERSIONS, Tuning};
@@ -66,7 +66,7 @@ fn join_addrs(key: &'static str, given: &[String], cx: &mut Context<'_>) -> Resu
                 Some(why) => cx.warn(format!("{key} without effect: {why}")),
             }
         } else {
-            Target::parse(text, 0).map_err(|cause| ConfigError::Join { key, cause })?;
+            JoinTarget::parse(text, 0).map_err(|cause| ConfigError::Join { key, cause })?;
             out.push(text.clone());
         }
     }
@@ -78,7 +78,7 @@ fn without_cloud(text: &str, host: &Host) -> Option<String> {
     let provider = text.split_whitespace().find(|word| word.starts_with("provider="));
     let why = match provider {
         Some("provider=aws") if host.has_program("aws") => {
-            Target::parse(text, 0).err()?.to_string()
+            JoinTarget::parse(text, 0).err()?.to_string()
         }
         Some("provider=aws") => {
             "install Amazon's program 'aws' for that, or list the addresses or \

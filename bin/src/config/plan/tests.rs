@@ -1,7 +1,7 @@
 //! Tests of the defaults, and of every error.
 
 use super::{
-    super::{addr, files::Format, key::Target, keys},
+    super::{addr, files::Format, key::KeyBinding, keys},
     *,
 };
 use crate::compatibility;
@@ -503,8 +503,10 @@ fn the_documented_keys() {
     for row in compatibility::rows("Agent configuration reference") {
         for name in &row.names {
             let key = keys::find(name).unwrap_or_else(|| panic!("there is no key {name}"));
-            let is_used =
-                !matches!(key.target, Target::Protection | Target::Idle(_) | Target::Section);
+            let is_used = !matches!(
+                key.target,
+                KeyBinding::Protection | KeyBinding::Idle(_) | KeyBinding::Section
+            );
             assert_eq!(row.works, is_used, "{name}");
             if is_used {
                 let mut with = settings("{}");
@@ -512,10 +514,10 @@ fn the_documented_keys() {
                 with.add_text("example".as_ref(), Format::Hcl, text).unwrap();
                 let mut without = with.clone();
                 match key.target {
-                    Target::List(field) => field(&mut without).clear(),
-                    Target::Map(field) => field(&mut without).clear(),
-                    Target::Durations(field) => field(&mut without).clear(),
-                    Target::Objects(_) => {
+                    KeyBinding::List(field) => field(&mut without).clear(),
+                    KeyBinding::Map(field) => field(&mut without).clear(),
+                    KeyBinding::Durations(field) => field(&mut without).clear(),
+                    KeyBinding::Objects(_) => {
                         (without.services, without.checks) = (Vec::new(), Vec::new());
                         without.watches.clear();
                         without.agent.server.entries.clear();
@@ -532,13 +534,15 @@ fn the_documented_keys() {
         }
     }
     let target = |path: &str| keys::find(path).unwrap().target;
-    let is_section = |path: &&str| matches!(target(path), Target::Section);
+    let is_section = |path: &&str| matches!(target(path), KeyBinding::Section);
     // The row of an object stands for the keys in it. None of them works.
     let (objects, mut listed): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_section);
     let inside = |path: &&str| objects.iter().any(|o| path.starts_with(&format!("{o}.")));
     let (hidden, mut all): (Vec<_>, Vec<_>) =
         keys::all().filter(|path| !is_section(path)).partition(inside);
-    assert!(hidden.iter().all(|p| matches!(target(p), Target::Protection | Target::Idle(_))));
+    assert!(
+        hidden.iter().all(|p| matches!(target(p), KeyBinding::Protection | KeyBinding::Idle(_)))
+    );
     listed.sort_unstable();
     all.sort_unstable();
     assert_eq!(listed, all);

@@ -20,7 +20,7 @@ use crate::config::{
 };
 
 /// Shortest lifetime of a certificate. Agents look every second whether they need another one.
-const SHORTEST: Duration = Duration::from_secs(5);
+const MIN_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Sets what protects HTTPS, gRPC and the server port.
 ///
@@ -120,7 +120,7 @@ fn issuer(s: &AuthoritySettings) -> Result<IssuerSettings> {
     let lifetime = s.leaf_ttl.unwrap_or(defaults.lifetime);
     let authority_lifetime = s.root_ttl.unwrap_or(defaults.authority_lifetime);
     let wrong = |key, value, allowed| Err(ConfigError::Value { key, value, allowed });
-    if lifetime < SHORTEST {
+    if lifetime < MIN_LIFETIME {
         return wrong("connect.ca_config.leaf_cert_ttl", format!("{lifetime:?}"), "5s or more");
     }
     if authority_lifetime < 5 * lifetime {

@@ -15,7 +15,7 @@ use crate::{
 
 /// Number of probes in a row without a direct ack that make a member degraded. With packet loss, a
 /// single one is chance.
-const PROBES: u8 = 3;
+const DEGRADED_AFTER_PROBES: u8 = 3;
 
 /// Number of probes in a row without a direct ack, by member.
 #[derive(Debug, Default)]
@@ -24,12 +24,12 @@ pub(crate) struct Degraded(BTreeMap<NodeId, u8>);
 impl Degraded {
     /// The degraded members, sorted by ID.
     pub(crate) fn iter(&self) -> impl Iterator<Item = NodeId> {
-        self.0.iter().filter(|(_, n)| **n >= PROBES).map(|(id, _)| *id)
+        self.0.iter().filter(|(_, n)| **n >= DEGRADED_AFTER_PROBES).map(|(id, _)| *id)
     }
 
     /// A member that was answered for by others is probed again before the round continues.
     pub(crate) fn next_doubtful(&self) -> Option<NodeId> {
-        self.0.iter().find(|(_, n)| **n < PROBES).map(|(id, _)| *id)
+        self.0.iter().find(|(_, n)| **n < DEGRADED_AFTER_PROBES).map(|(id, _)| *id)
     }
 
     /// A regular probe was answered, directly or not.
@@ -48,7 +48,7 @@ impl Degraded {
         } else {
             self.0.insert(id, after);
         }
-        let (was, is) = (before >= PROBES, after >= PROBES);
+        let (was, is) = (before >= DEGRADED_AFTER_PROBES, after >= DEGRADED_AFTER_PROBES);
         if was != is {
             cx.stats.degraded = self.iter().count();
             if is {
@@ -61,14 +61,14 @@ impl Degraded {
 
     /// A member did not answer at all. That settles doubts about the way it answers.
     pub(crate) fn silent(&mut self, id: NodeId) {
-        if self.0.get(&id).is_some_and(|n| *n < PROBES) {
+        if self.0.get(&id).is_some_and(|n| *n < DEGRADED_AFTER_PROBES) {
             self.0.remove(&id);
         }
     }
 
     /// A member is gone.
     pub(crate) fn forget(&mut self, cx: &mut Context, id: NodeId) {
-        if self.0.remove(&id).is_some_and(|n| n >= PROBES) {
+        if self.0.remove(&id).is_some_and(|n| n >= DEGRADED_AFTER_PROBES) {
             cx.stats.degraded = self.iter().count();
         }
     }

@@ -29,7 +29,7 @@ use crate::{
 
 /// Observers are chosen this long after a change of the member list, or up to twice as long. So
 /// members that join together move the streams only once.
-const SETTLE: Duration = Duration::from_millis(500);
+const OBSERVER_DELAY: Duration = Duration::from_millis(500);
 /// After a failed attempt, wait this long before the next one. The wait doubles up to the second
 /// value.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
@@ -44,7 +44,7 @@ const PROBES_AFTER_BREAK: u32 = 8;
 /// An observer expects the next heartbeat within this margin: from a steady member, and others.
 const MARGIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(400));
 /// Members understand heartbeats from this protocol version on. Before, they are pinged instead.
-const HEARTBEATS: u8 = 4;
+const HEARTBEAT_VERSION: u8 = 4;
 
 /// A member that was asked to observe this one.
 #[derive(Clone, Copy, Debug)]
@@ -125,9 +125,9 @@ impl Liveness {
     /// Chooses observers soon.
     fn arm(cx: &mut Context) {
         if cx.config.tuning.observers > 0 && cx.is_running() {
-            let at = cx.now + SETTLE + cx.rng.part_of(SETTLE);
+            let at = cx.now + OBSERVER_DELAY + cx.rng.part_of(OBSERVER_DELAY);
             // A running timer may wait for the retry of a failed attempt, which is much later.
-            let later = |old| old > cx.now + 2 * SETTLE;
+            let later = |old| old > cx.now + 2 * OBSERVER_DELAY;
             if cx.timers.deadline(Timer::Observers).is_none_or(later) {
                 cx.timers.set(Timer::Observers, at);
             }
@@ -218,7 +218,7 @@ impl Liveness {
         let Some((&id, observer)) = accepted.min_by_key(|(_, o)| o.served) else { return false };
         observer.served = cx.now;
         match members.addr(id) {
-            Some(to) if members.version_with(cx, id) >= Some(HEARTBEATS) => {
+            Some(to) if members.version_with(cx, id) >= Some(HEARTBEAT_VERSION) => {
                 let next = health::scaled(cx, cx.config.tuning.probe_interval) * turns;
                 let next_ms = u32::try_from(next.as_millis()).unwrap_or(u32::MAX);
                 cx.send(Outgoing::Heartbeat { to, id, next_ms, steady });
@@ -286,7 +286,7 @@ impl Liveness {
 
     /// A live member pinged this node. Older ones do that in place of heartbeats.
     pub(crate) fn on_ping(&self, cx: &mut Context, members: &Members, from: NodeId) {
-        if self.observes(from) && members.version_with(cx, from) < Some(HEARTBEATS) {
+        if self.observes(from) && members.version_with(cx, from) < Some(HEARTBEAT_VERSION) {
             wait_long(cx, from);
         }
     }

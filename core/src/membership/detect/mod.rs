@@ -45,9 +45,9 @@ pub(crate) use probe::Answered;
 const LONG_PAUSE: Duration = Duration::from_secs(3);
 /// A node is steady if it has had no trouble for this long. Only then is its silence taken for a
 /// loss of power.
-const STEADY: Duration = Duration::from_secs(30);
+const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// A round trip is slow if it takes longer than the probe interval divided by this.
-const SLOW: u32 = 16;
+const SLOW_RTT_DIVISOR: u32 = 16;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -119,7 +119,7 @@ impl Detector {
 
     /// Whether this node has had no trouble lately.
     fn is_calm(&self, cx: &Context) -> bool {
-        self.troubled.is_none_or(|at| cx.now.since(at) >= STEADY)
+        self.troubled.is_none_or(|at| cx.now.since(at) >= STEADY_AFTER)
     }
 
     /// Sends a heartbeat, and a regular probe every other time. After a probe that did not go well,
@@ -225,7 +225,9 @@ impl Detector {
             health::better(cx);
             let round_trip = answered.round_trip.filter(|_| directly);
             self.may_rest = round_trip.is_some() && cx.stats.awareness == 0;
-            if round_trip.is_none_or(|took| took > cx.config.tuning.probe_interval / SLOW) {
+            if round_trip
+                .is_none_or(|took| took > cx.config.tuning.probe_interval / SLOW_RTT_DIVISOR)
+            {
                 self.troubled = Some(cx.now);
             }
         }

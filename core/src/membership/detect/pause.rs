@@ -9,7 +9,7 @@ use core::time::Duration;
 use crate::time::Instant;
 
 /// Maximum credit for delays. It grows by half of the time that passes.
-const CREDIT: Duration = Duration::from_secs(30);
+const MAX_DELAY_CREDIT: Duration = Duration::from_secs(30);
 /// Credit for pauses: the cost of one, and the maximum. It grows with time.
 const PAUSE_CREDIT: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
 
@@ -28,7 +28,7 @@ pub(crate) struct Delays {
 impl Default for Delays {
     fn default() -> Self {
         Self {
-            credit: CREDIT,
+            credit: MAX_DELAY_CREDIT,
             updated: Instant::ZERO,
             pause_credit: PAUSE_CREDIT.1,
             pause_updated: Instant::ZERO,
@@ -40,7 +40,7 @@ impl Default for Delays {
 impl Delays {
     /// The part of a short delay that extends all deadlines.
     pub(crate) fn extension(&mut self, now: Instant, delay: Duration) -> Duration {
-        self.credit = (self.credit + now.since(self.updated) / 2).min(CREDIT);
+        self.credit = (self.credit + now.since(self.updated) / 2).min(MAX_DELAY_CREDIT);
         self.updated = now;
         let granted = delay.min(self.credit);
         self.credit -= granted;
@@ -73,7 +73,11 @@ mod tests {
         let granted = [20, 20, 1].map(|delay| d.extension(now, SECS(delay)).as_secs());
         assert_eq!(granted, [20, 10, 0]);
         assert_eq!(d.extension(now + SECS(8), SECS(20)), SECS(4), "half of the time that passed");
-        assert_eq!(d.extension(now + SECS(1000), SECS(60)), CREDIT, "no more is saved up");
+        assert_eq!(
+            d.extension(now + SECS(1000), SECS(60)),
+            MAX_DELAY_CREDIT,
+            "no more is saved up"
+        );
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Agents follow a referral from this protocol version on.
-const REFERRALS: u8 = 4;
+const REFERRAL_VERSION: u8 = 4;
 /// Number of agents to which each one sends the list.
 const FANOUT: usize = 8;
 /// Joins are answered at once as long as their lists have fewer claims than this per second.
@@ -34,7 +34,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub(super) struct Crowd {
+pub(super) struct JoinStorm {
     /// The agents of the crowd that gathers here, in the order in which they came.
     gathered: Vec<SocketAddr>,
     began: Instant,
@@ -59,7 +59,7 @@ impl Exchange {
         let version = common_version(cx.config.tuning.protocol, h.record.protocol);
         let source = (place / FANOUT).checked_sub(1).map(|at| crowd.gathered[at]);
         let has_room = place < cx.config.limits.members && source != Some(h.record.addr);
-        if !is_crowded || version < Some(REFERRALS) || !has_room {
+        if !is_crowded || version < Some(REFERRAL_VERSION) || !has_room {
             let claims = u32::try_from(members.live_count()).unwrap_or(u32::MAX);
             crowd.spent = crowd.spent.max(cx.now) + SECOND / CLAIMS_PER_SECOND * claims;
             return true;

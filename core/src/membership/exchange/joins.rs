@@ -25,7 +25,7 @@ use crate::{
 /// Longest time before the second attempt.
 const FIRST_WAIT: Duration = Duration::from_millis(100);
 /// Maximum number of further attempts. The waits between them take 1.5 s on average.
-const REPEATS: u32 = 5;
+const MAX_RETRIES: u32 = 5;
 
 #[derive(Debug)]
 struct Join {
@@ -71,7 +71,7 @@ impl Joins {
             Err(_) => is_referred,
         };
         match self.running.get_mut(&id) {
-            Some(join) if may_work && join.repeats < REPEATS && cx.is_running() => {
+            Some(join) if may_work && join.repeats < MAX_RETRIES && cx.is_running() => {
                 let wait = cx.rng.part_of(FIRST_WAIT * (1 << join.repeats));
                 join.repeats += 1;
                 cx.timers.set(Timer::Join(id), cx.now + wait);

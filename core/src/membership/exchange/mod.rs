@@ -12,7 +12,7 @@ mod joins;
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
-use self::{crowd::Crowd, difference::Difference, held::holder_of, joins::Joins};
+use self::{crowd::JoinStorm, difference::Difference, held::holder_of, joins::Joins};
 use super::{
     connection::{Owner, Stream},
     context::{Action, Context, Origin, Reason},
@@ -35,7 +35,7 @@ use crate::{
 /// Maximum time between two exchanges that change nothing.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// Shortest time between two joins of a node that others inform without having been asked.
-const INVITATION: Duration = Duration::from_secs(1);
+const MIN_INVITATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An exchange on one stream.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ enum Kind {
 pub(crate) struct Exchange {
     sessions: BTreeMap<StreamId, Session>,
     joins: Joins,
-    crowd: Crowd,
+    crowd: JoinStorm,
     /// This node's digest after the last input.
     root: u64,
     /// When the digest changed last.
@@ -121,7 +121,10 @@ impl Exchange {
     /// joins, and does not just believe what it hears: it may have the ID of another live member.
     /// An agent with another cluster ID is contacted in the same way, and then admits it or not.
     pub(crate) fn on_invitation(&mut self, cx: &mut Context, members: &Members, by: SocketAddr) {
-        if self.sessions.is_empty() && cx.is_running() && cx.now >= self.last_sync + INVITATION {
+        if self.sessions.is_empty()
+            && cx.is_running()
+            && cx.now >= self.last_sync + MIN_INVITATION_INTERVAL
+        {
             self.last_sync = cx.now;
             self.contact(cx, members, by, None);
         }

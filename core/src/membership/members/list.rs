@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use crate::identity::NodeId;
 
 /// The parts are halved when they have this many entries on average.
-const FULL: usize = 16;
+const SPLIT_THRESHOLD: usize = 16;
 
 /// The key of a [`List`].
 pub(super) trait Key: Copy + Ord {
@@ -73,7 +73,7 @@ impl<K: Key, V> List<K, V> {
 
     /// The value of this key. `new` makes it if there is none.
     pub(super) fn get_or_insert(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
-        if self.len > FULL * self.parts.len() {
+        if self.len > SPLIT_THRESHOLD * self.parts.len() {
             self.halve();
         }
         let (n, at) = self.find(key);

@@ -6,9 +6,9 @@
 use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
 /// Maximum number of updates that are considered for one datagram.
-const SCAN: usize = 64;
+const MAX_SCANNED: usize = 64;
 /// No update is shorter, in bytes.
-const SHORTEST: usize = 40;
+const MIN_UPDATE_BYTES: usize = 40;
 
 /// How often an update was sent, and its position among those that were sent as often.
 type Place = (u32, i64);
@@ -89,9 +89,9 @@ impl<K: Copy + Ord> Queue<K> {
     /// sent at most `limit` times.
     pub(crate) fn fill(&mut self, skip: Option<K>, room: usize, limit: u32, out: &mut Vec<u8>) {
         let end = out.len() + room;
-        let mut taken = Vec::with_capacity(self.len().min(room / SHORTEST));
-        for (key, message) in self.order.values().take(SCAN) {
-            if out.len() + SHORTEST > end {
+        let mut taken = Vec::with_capacity(self.len().min(room / MIN_UPDATE_BYTES));
+        for (key, message) in self.order.values().take(MAX_SCANNED) {
+            if out.len() + MIN_UPDATE_BYTES > end {
                 break;
             }
             if Some(*key) != skip && out.len() + message.len() <= end {

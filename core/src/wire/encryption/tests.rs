@@ -61,7 +61,7 @@ fn after_a_restart_nothing_is_encrypted_with_the_same_key_and_counter() {
         assert_eq!(opened(&mut a, &own), Err(DecryptError::Replay), "our own, sent back");
     }
     (0..100).for_each(|n| a.restart([n; SALT_BYTES]));
-    assert_eq!(a.earlier.len(), EARLIER);
+    assert_eq!(a.earlier.len(), MAX_OLD_BOOT_IDS);
 }
 
 #[test]

@@ -5,5 +5,5 @@
 mod log;
 
 pub use log::EventLog;
-pub(crate) use quorate_catalog::events::Wrapped;
+pub(crate) use quorate_catalog::events::EventBody;
 pub use quorate_catalog::events::{FilterError, Filters, FiredEvent};

@@ -45,13 +45,13 @@ pub(crate) use quorate_catalog::history::{STEP, Span};
 
 /// An agent that has just found its cluster learns for so many seconds what there is. Nothing of
 /// that is a change, apart from what happens to its own services and checks.
-const LEARNING: u64 = 3;
+const WARMUP_SECONDS: u64 = 3;
 /// Seconds after which the silence of another datacenter counts. Connections take a moment.
-const PATIENCE: u64 = 5;
+const WAN_SILENCE_SECONDS: u64 = 5;
 /// An event can be the reason for what happens in so many seconds after it.
-const REASON: u64 = 1800;
+const EVENT_CAUSE_SECONDS: u64 = 1800;
 /// Bytes of an event's payload that are kept.
-const PAYLOAD: usize = 256;
+const MAX_PAYLOAD_BYTES: usize = 256;
 
 /// The time in seconds since 1970.
 pub fn now() -> u64 {
@@ -129,7 +129,7 @@ impl History {
         known.retain(|name, _| datacenters.contains(name));
         for name in datacenters {
             let (since, counts) = known.entry(name).or_insert_with(|| (now(), false));
-            *counts = *since + PATIENCE <= now();
+            *counts = *since + WAN_SILENCE_SECONDS <= now();
         }
         if known.values().filter(|(_, counts)| *counts).count() != counting {
             self.learned();
@@ -219,18 +219,18 @@ impl History {
 
     /// Changes follow that were seen at this time since 1970. `None`: they are none, because this
     /// agent still learns what there is. `is_synced`: whether it has heard from its cluster.
-    pub fn at(&self, time: Duration, is_synced: bool) -> Option<Changes<'_>> {
+    pub fn at(&self, time: Duration, is_synced: bool) -> Option<ChangeRecorder<'_>> {
         let (mut log, at) = (self.log(), time.as_secs());
         let mut is_learning = true;
         if self.is_complete(is_synced) {
-            let ready = *log.ready.get_or_insert(at + LEARNING);
+            let ready = *log.ready.get_or_insert(at + WARMUP_SECONDS);
             if log.since == 0 {
                 log.since = ready;
             }
             is_learning = at < ready;
         }
         let only = (is_learning && self.knows_own.load(Ordering::Relaxed)).then_some(self.own);
-        (only.is_some() || !is_learning).then_some(Changes { log, at, only })
+        (only.is_some() || !is_learning).then_some(ChangeRecorder { log, at, only })
     }
 
     /// Whether this agent knows its cluster, and so can compare its history with that of others.
@@ -313,7 +313,7 @@ impl History {
         fits: &dyn Fn(&str, &str) -> bool,
     ) -> Option<(u64, String, String)> {
         let log = self.log();
-        let near = log.within((second.saturating_sub(REASON), second + 1)).rev();
+        let near = log.within((second.saturating_sub(EVENT_CAUSE_SECONDS), second + 1)).rev();
         let events = near.filter_map(|(key, change)| {
             let event = EventState::decode(change.after.as_ref()?);
             let event = event.filter(|_| matches!(key.what, What::Event(_)))?;
@@ -330,14 +330,14 @@ impl History {
 }
 
 /// Takes changes of the same time.
-pub struct Changes<'a> {
+pub struct ChangeRecorder<'a> {
     log: MutexGuard<'a, Log>,
     at: u64,
     /// The agent whose services and checks are the only ones that count now.
     only: Option<NodeId>,
 }
 
-impl Changes<'_> {
+impl ChangeRecorder<'_> {
     fn add(&mut self, at: u64, what: What, node: NodeId, change: Change) {
         let is_own = self.only == Some(node) && matches!(what, What::Record(_));
         if self.only.is_none() || is_own {
@@ -390,7 +390,7 @@ impl Changes<'_> {
 
     /// Somebody has sent an event.
     pub(crate) fn event(&mut self, id: EventId, name: &str, payload: &[u8], filters: Filters) {
-        let payload = payload[..payload.len().min(PAYLOAD)].to_vec();
+        let payload = payload[..payload.len().min(MAX_PAYLOAD_BYTES)].to_vec();
         let after = encode(&EventState { name: name.to_owned(), payload, filters });
         let nobody = NodeId::from_bytes([0; 16]);
         self.add(self.at, What::Event(id), nobody, Change { before: None, after });

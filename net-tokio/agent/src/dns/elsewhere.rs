@@ -35,35 +35,37 @@ const CAPACITY: Capacity = Capacity {
 type Key = (String, String, RecordType);
 
 /// How long the names of the datacenters count.
-const NAMES: Duration = Duration::from_secs(10);
+const DATACENTERS_TTL: Duration = Duration::from_secs(10);
 /// Time that asking for them may take.
-const PATIENCE: Duration = Duration::from_secs(1);
+const DATACENTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is known of other datacenters.
 #[derive(Debug)]
-pub(super) struct Elsewhere {
+pub(super) struct RemoteDatacenters {
     /// Their last answers, which count again while they cannot be reached.
     answers: Mutex<BoundedCache<Key, (Instant, Answer)>>,
     names: Mutex<Option<(Instant, Vec<String>)>>,
 }
 
-impl Default for Elsewhere {
+impl Default for RemoteDatacenters {
     fn default() -> Self {
         Self { answers: Mutex::new(BoundedCache::new(&CAPACITY)), names: Mutex::default() }
     }
 }
 
-impl Elsewhere {
+impl RemoteDatacenters {
     /// Whether there is a datacenter with this name. If no server says it, there is none.
     pub(super) async fn knows(&self, handle: &AgentHandle, name: &str) -> bool {
         let names = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
         let is_in = |all: &[String]| all.iter().any(|known| known.eq_ignore_ascii_case(name));
         if let Some((then, all)) = &*names()
-            && then.elapsed() < NAMES
+            && then.elapsed() < DATACENTERS_TTL
         {
             return is_in(all);
         }
-        let all = timeout(PATIENCE, handle.store().datacenter_names()).await.unwrap_or_default();
+        let all = timeout(DATACENTERS_TIMEOUT, handle.store().datacenter_names())
+            .await
+            .unwrap_or_default();
         let found = is_in(&all);
         *names() = Some((Instant::now(), all));
         found
@@ -116,7 +118,7 @@ mod tests {
         let key = |n: usize| ("dc2".to_owned(), n.to_string(), RecordType::A);
         let answer = || (Instant::now(), Answer::bare(ResponseCode::NoError));
         for (count, bytes) in [(4096, 100), (512, 32 << 10)] {
-            let mut answers = Elsewhere::default().answers.into_inner().unwrap();
+            let mut answers = RemoteDatacenters::default().answers.into_inner().unwrap();
             assert!((0..count).all(|n| answers.insert(key(n), answer(), bytes)));
             tokio::time::advance(Duration::from_secs(599)).await;
             assert!(!answers.insert(key(count), answer(), 1));

@@ -11,7 +11,7 @@ use hickory_server::zone_handler::Queries;
 use quorate_catalog::dns::answer::Answer;
 
 /// Refers to the name of the question, which stands behind the header (RFC 1035 §4.1.4).
-const QUESTION: u16 = 0xc000 | 12;
+const QNAME_POINTER: u16 = 0xc000 | 12;
 
 /// The question as the client wrote it.
 struct Question<'a>(&'a [u8]);
@@ -34,7 +34,7 @@ impl<'a> Named<'a> {
 impl BinEncodable for Named<'_> {
     fn emit(&self, encoder: &mut BinEncoder<'_>) -> Result<(), ProtoError> {
         let Self(record, true) = self else { return self.0.emit(encoder) };
-        encoder.emit_u16(QUESTION)?;
+        encoder.emit_u16(QNAME_POINTER)?;
         record.record_type().emit(encoder)?;
         record.dns_class.emit(encoder)?;
         encoder.emit_u32(record.ttl)?;

@@ -22,7 +22,7 @@ use quorate_base::{counters::DnsCounters, forward::Forwarder};
 use quorate_catalog::{
     dns::{
         answer::{Answer, Context, Outcome, Question, address, answer, wants},
-        zone::{ParsedName, Target, Transport, Zone},
+        zone::{ParsedName, QueryTarget, Transport, Zone},
     },
     view::View,
 };
@@ -35,7 +35,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{
-    elsewhere::Elsewhere,
+    elsewhere::RemoteDatacenters,
     encode::encode,
     fit::{fit, limit_bytes},
 };
@@ -47,7 +47,7 @@ use crate::{
 /// The option that explains an error (RFC 8914).
 const EXTENDED_ERROR: EdnsCode = EdnsCode::Unknown(15);
 /// Number of host names that are followed, one after the other.
-const ALIASES: usize = 4;
+const MAX_CNAME_DEPTH: usize = 4;
 /// Time for the leader to give a service its virtual address.
 const LEADER_TIME: Duration = Duration::from_secs(2);
 
@@ -77,7 +77,7 @@ pub struct Responder {
     handle: AgentHandle,
     zone: Zone,
     forwarder: Forwarder,
-    elsewhere: Elsewhere,
+    elsewhere: RemoteDatacenters,
     seed: AtomicU64,
     /// The DNS server's counters.
     pub counters: Arc<DnsCounters>,
@@ -93,7 +93,7 @@ impl Responder {
     pub fn new(handle: AgentHandle, zone: Zone, seed: u64) -> Self {
         let recursors = zone.config.recursors.clone();
         let forwarder = Forwarder::new(recursors, zone.config.recursor_timeout);
-        let (elsewhere, seed) = (Elsewhere::default(), AtomicU64::new(seed));
+        let (elsewhere, seed) = (RemoteDatacenters::default(), AtomicU64::new(seed));
         Self { handle, zone, forwarder, elsewhere, seed, counters: Arc::default() }
     }
 
@@ -129,7 +129,7 @@ impl Responder {
         // These answers say nothing about the cluster, so they do not wait for its tokens.
         let is_public = || {
             let name = self.zone.parse(question.name);
-            matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, Target::Addr(_)))
+            matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, QueryTarget::Addr(_)))
         };
         let Some(who) = gate.somebody(&caller).or_else(|| is_public().then(Who::default)) else {
             return Answer::bare(ResponseCode::ServFail);
@@ -275,7 +275,7 @@ impl Responder {
     async fn reply(&self, request: &Request, max_bytes: u16, other: Option<&Other>) -> Answer {
         let mut reply = self.direct(request, max_bytes, other).await;
         let mut next = if other.is_none() { followed(request, &reply) } else { None };
-        for _ in 0..ALIASES {
+        for _ in 0..MAX_CNAME_DEPTH {
             let Some(question) = next else { break };
             let found = self.direct(&question, max_bytes, None).await;
             next = followed(&question, &found);

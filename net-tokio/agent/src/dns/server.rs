@@ -2,7 +2,7 @@
 //!
 //! Queries are answered immediately. Only one that waits for a recursor gets its own task, so
 //! others on the same TCP connection may be answered before it (RFC 7766 §6.2.1.1). A TCP
-//! connection is closed if the client sends no query, or does not read a reply, for [`IDLE`].
+//! connection is closed if the client sends no query, or does not read a reply, for [`TCP_IDLE_TIMEOUT`].
 
 use std::{
     future::{Future, poll_fn},
@@ -46,11 +46,11 @@ pub const MAX_CONNECTIONS: usize = 10_240;
 /// Largest accepted query. A question has at most 271 bytes, the rest is EDNS.
 const MAX_QUERY_BYTES: usize = 4096;
 /// Time after which an idle TCP connection is closed.
-const IDLE: Duration = Duration::from_secs(5);
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of queries of a TCP connection that can wait for recursors. Further ones are not read.
 const MAX_WAITING: usize = 64;
 /// Pause after a socket error.
-const PAUSE: Duration = Duration::from_millis(20);
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -298,7 +298,7 @@ async fn serve_udp(
             Ok(got) => got,
             Err(error) => {
                 debug!(text.error = %error, "cannot read DNS socket");
-                sleep(PAUSE).await;
+                sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
@@ -359,7 +359,7 @@ async fn serve_tcp(
             }
             Err(error) => {
                 debug!(text.error = %error, "cannot accept DNS connection");
-                sleep(PAUSE).await;
+                sleep(ERROR_BACKOFF).await;
             }
         }
     }
@@ -418,7 +418,7 @@ async fn next_query(
         tokio::select! {
             query = &mut query => return query,
             Some(sent) = waiting.join_next() => sent??,
-            () = sleep(IDLE), if waiting.is_empty() => return Err(io::ErrorKind::TimedOut.into()),
+            () = sleep(TCP_IDLE_TIMEOUT), if waiting.is_empty() => return Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }
@@ -437,7 +437,7 @@ async fn write_reply(writer: &Mutex<WriteHalf>, bytes: &[u8]) -> io::Result<()> 
     let len = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     let framed = [&len.to_be_bytes()[..], bytes].concat();
     let mut writer = writer.lock().await;
-    timeout(IDLE, writer.write_all(&framed)).await?
+    timeout(TCP_IDLE_TIMEOUT, writer.write_all(&framed)).await?
 }
 
 /// The reply to a UDP packet, if it is ready at once.

@@ -24,7 +24,7 @@ const UDP_BUFFER_BYTES: usize = 2 << 20;
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two lines in the log about hosts that are not allowed.
-const PAUSE: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The gossip sockets of an agent. Clones share them. The last one that is dropped closes them.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ impl Allowed {
         let has = self.networks.is_empty() || self.networks.iter().any(|net| net.contains(&ip));
         if !has {
             let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
-            if logged.is_none_or(|at| at.elapsed() >= PAUSE) {
+            if logged.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 *logged = Some(Instant::now());
                 tracing::warn!(
                     addr = %ip, setting = %self.key,

@@ -24,7 +24,7 @@ use crate::catalog::{
 /// Time for a living member to object to its removal.
 const OBJECTION_TIME: Duration = Duration::from_secs(1);
 /// Time between two looks at it.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A command to the driver, with a channel for the reply.
 #[derive(Debug)]
@@ -363,7 +363,7 @@ impl NodeHandle {
             loop {
                 let known = self.view().by_id(id).map(|m| (m.status, m.record.version));
                 match known {
-                    Some((Status::Alive, now)) if now <= version => sleep(LOOK).await,
+                    Some((Status::Alive, now)) if now <= version => sleep(POLL_INTERVAL).await,
                     Some((status, _)) => return status == Status::Alive,
                     None => return false,
                 }

@@ -44,12 +44,16 @@ const MEETING_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duratio
 
 /// Agents to join, with their text in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct JoinTarget {
     text: String,
     source: Source,
 }
 
-impl Target {
+/// The name of [`JoinTarget`] in version 0.4.
+#[doc(hidden)]
+pub use JoinTarget as Target;
+
+impl JoinTarget {
     /// Parses an address or another [`Source`]. Addresses without a port get the `default_port`.
     ///
     /// # Errors
@@ -72,14 +76,15 @@ fn without_secrets(text: &str) -> String {
 
 /// Whether the agent waits for others before it answers for all services. A cloud is no reason:
 /// version 0.2 ignored it, and the program that asks it may not be allowed to.
-pub fn awaits(start: &[Target], retry: &[Target]) -> bool {
-    let is_cloud = |t: &Target| t.text.split_whitespace().any(|word| word == "provider=aws");
+pub fn awaits(start: &[JoinTarget], retry: &[JoinTarget]) -> bool {
+    let is_cloud = |t: &JoinTarget| t.text.split_whitespace().any(|word| word == "provider=aws");
     start.iter().chain(retry).any(|target| !is_cloud(target))
 }
 
 /// The services for which an agent answers others, because it looks for them itself.
-pub fn mdns_services<'a>(targets: impl Iterator<Item = &'a Target>) -> Vec<Option<Name>> {
-    let service = |t: &Target| if let Source::Mdns(s) = &t.source { Some(s.clone()) } else { None };
+pub fn mdns_services<'a>(targets: impl Iterator<Item = &'a JoinTarget>) -> Vec<Option<Name>> {
+    let service =
+        |t: &JoinTarget| if let Source::Mdns(s) = &t.source { Some(s.clone()) } else { None };
     targets.filter_map(service).collect()
 }
 
@@ -141,7 +146,7 @@ type TargetResult = Result<Vec<(SocketAddr, Option<Result<usize, RequestError>>)
 
 /// What earlier rounds have found out.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct JoinProgress {
     /// Addresses that have answered.
     answered: BTreeSet<SocketAddr>,
     /// What programs have printed, by the text of their target. They may ask a cloud, which limits
@@ -151,7 +156,7 @@ struct Known {
     serverless_rounds: u32,
 }
 
-impl Known {
+impl JoinProgress {
     /// Forgets what has become stale. Programs run again in the rounds 1, 2, 4, 8, 16, 24 and so on
     /// without a server, because all clients of the cluster run them at that time.
     fn expire(&mut self, agent: &impl Join) {
@@ -175,7 +180,7 @@ struct Round {
     /// Whether the agent is leaving or has stopped.
     stopping: bool,
     /// What is known now.
-    known: Known,
+    known: JoinProgress,
     /// The targets that failed, and why.
     failures: Vec<(String, String)>,
     /// The addresses that belong to another cluster.
@@ -199,12 +204,12 @@ impl Round {
 /// Runs `start_join`, then `retry_join`. Returns a reason if the agent must stop.
 pub async fn run(
     agent: impl Join,
-    start: Vec<Target>,
-    mut retry: Vec<Target>,
+    start: Vec<JoinTarget>,
+    mut retry: Vec<JoinTarget>,
     policy: RetryPolicy,
 ) -> Option<Stopped> {
     if !start.is_empty() {
-        let r = round(&agent, &start, &Known::default()).await;
+        let r = round(&agent, &start, &JoinProgress::default()).await;
         if r.stopping {
             return None;
         }
@@ -221,15 +226,15 @@ pub async fn run(
 
 async fn retry_rounds(
     agent: &impl Join,
-    targets: &[Target],
+    targets: &[JoinTarget],
     policy: RetryPolicy,
 ) -> Option<Stopped> {
     let (mut attempts, mut has_joined, mut pause) = (0_u32, false, 1);
-    let mut known = Known::default();
+    let mut known = JoinProgress::default();
     loop {
         let is_alone = agent.is_alone();
         if is_alone {
-            known = Known::default();
+            known = JoinProgress::default();
             pause = 1;
         }
         let r = round(agent, targets, &known).await;
@@ -283,13 +288,13 @@ async fn retry_rounds(
 /// Joins the agents that a meeting point knows, as long as this one runs. Meeting points forget and
 /// restart, so they are asked again and again: often after a start or an error, rarely later.
 pub async fn meet(agent: impl Join, point: MeetingPoint) {
-    let target = Target { text: point.to_string(), source: Source::Meeting(point) };
+    let target = JoinTarget { text: point.to_string(), source: Source::Meeting(point) };
     let (mut changed, mut last) = (Instant::now(), None);
     loop {
         // The cluster itself looks for members that have failed.
         let answered = if agent.is_alone() { BTreeSet::new() } else { agent.others() };
         let is_new = answered.is_empty();
-        let known = Known { answered, ..Known::default() };
+        let known = JoinProgress { answered, ..JoinProgress::default() };
         let r = round(&agent, slice::from_ref(&target), &known).await;
         if r.stopping {
             return;
@@ -338,7 +343,7 @@ fn log_round(setting: &str, r: &Round) {
 
 /// Tries to join all targets, except for the addresses that have answered. For a host name, each of
 /// its addresses is tried.
-async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
+async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) -> Round {
     let mut out = Round::default();
     out.known.serverless_rounds = known.serverless_rounds;
     for some in targets.chunks(CONCURRENT_JOINS) {
@@ -347,7 +352,7 @@ async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
             let (agent, target, known) = (agent.clone(), target.clone(), known.clone());
             tasks.spawn(async move {
                 let found = addresses(&agent, &target, &known).await;
-                let printed = found.clone().ok().filter(|_| target.source.is_program());
+                let printed = found.as_ref().ok().cloned().filter(|_| target.source.is_program());
                 let results = match found {
                     Ok(found) => Ok(contact(&agent, found, &known.answered).await),
                     Err(why) => Err(why),
@@ -384,8 +389,8 @@ async fn round(agent: &impl Join, targets: &[Target], known: &Known) -> Round {
 /// The addresses of a target.
 async fn addresses(
     agent: &impl Join,
-    target: &Target,
-    known: &Known,
+    target: &JoinTarget,
+    known: &JoinProgress,
 ) -> Result<Vec<SocketAddr>, DiscoverError> {
     if let Some(printed) = known.printed.get(&target.text) {
         return Ok(printed.clone());

@@ -16,9 +16,9 @@ use crate::{
 };
 
 /// Time between two questions for the authorities of other datacenters.
-const AGAIN: Duration = Duration::from_secs(30);
+const CA_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Longest time that a proxy waits for them after the start of the agent.
-const FIRST: Duration = Duration::from_secs(1);
+const FIRST_CA_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads a path in another datacenter. Also returns the index of the answer.
 pub(super) async fn get<T: DeserializeOwned>(
@@ -56,14 +56,14 @@ pub(super) async fn authorities(handle: &AgentHandle) -> String {
     }
     let (all, mut before) = (&handle.proxies().authorities, None);
     let is_due = all.send_if_modified(|(asked, _)| {
-        let is_due = asked.is_none_or(|at| at.elapsed() > AGAIN);
+        let is_due = asked.is_none_or(|at| at.elapsed() > CA_POLL_INTERVAL);
         before = if is_due { asked.replace(Instant::now()) } else { None };
         is_due
     });
     if is_due {
         let asking = task::spawn(ask_all(handle.clone()));
         if before.is_none() {
-            let _ = timeout(FIRST, asking).await;
+            let _ = timeout(FIRST_CA_TIMEOUT, asking).await;
         }
     }
     all.borrow().1.values().map(String::as_str).collect()

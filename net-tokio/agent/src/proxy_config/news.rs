@@ -10,14 +10,14 @@ use tokio::{sync::mpsc, time::sleep};
 use super::error::ProxyConfigError;
 
 /// Shortest time between two looks at a state. Changes in between come together.
-const PAUSE: Duration = Duration::from_millis(10);
+const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// The complete state after each change, or why there is none now. It is followed as long as this
 /// exists.
 pub type News<T> = mpsc::Receiver<Result<Arc<T>, String>>;
 
 /// Something that changes.
-pub(super) trait Source: Send + 'static {
+pub(super) trait WatchedState: Send + 'static {
     type State: PartialEq + Send + Sync;
 
     /// The state now, or why there is none.
@@ -28,7 +28,7 @@ pub(super) trait Source: Send + 'static {
 }
 
 /// Follows a source in a task of its own.
-pub(super) fn follow<S: Source>(mut source: S) -> News<S::State> {
+pub(super) fn follow<S: WatchedState>(mut source: S) -> News<S::State> {
     let (to, news) = mpsc::channel(1);
     task::spawn(async move {
         let mut last = None;
@@ -43,7 +43,7 @@ pub(super) fn follow<S: Source>(mut source: S) -> News<S::State> {
                 if !is_same && to.send(state).await.is_err() {
                     return;
                 }
-                sleep(PAUSE).await;
+                sleep(DEBOUNCE).await;
                 source.wait().await;
             }
         };

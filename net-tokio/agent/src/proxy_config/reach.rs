@@ -14,7 +14,7 @@ use quorate_catalog::{
     view::{Instance, Member, View},
 };
 use quorate_core::NodeId;
-use quorate_proxy::plan::{Destination, Reach, Way, join, selector};
+use quorate_proxy::plan::{Destination, Endpoints, Transport, join, selector};
 use store::{
     access::{Access, Caller, Kind, Who},
     prepared::Wanted,
@@ -24,10 +24,10 @@ use tokio::time::sleep;
 use super::{
     elsewhere,
     error::ProxyConfigError,
-    news::{News, Source, follow, rules},
+    news::{News, WatchedState, follow, rules},
 };
 use crate::{
-    handle::{AgentHandle, Found},
+    handle::{AgentHandle, CachedEndpoints},
     servers::leaves::LOOK,
 };
 
@@ -35,18 +35,18 @@ use crate::{
 const MAX_SELECTORS: usize = 256;
 
 /// Follows the instances of a destination.
-pub fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Reach> {
+pub fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Endpoints> {
     let (handle, caller) = (handle.clone(), caller.clone());
-    follow(Feed { handle, caller, to, next: Next::Later, found: None })
+    follow(EndpointsWatch { handle, caller, to, next: Next::Later, found: None })
 }
 
-struct Feed {
+struct EndpointsWatch {
     handle: AgentHandle,
     caller: Caller,
     to: Destination,
     next: Next,
     /// Keeps what all proxies share alive.
-    found: Option<Arc<Found>>,
+    found: Option<Arc<CachedEndpoints>>,
 }
 
 /// When the next look is due.
@@ -58,10 +58,10 @@ enum Next {
     Later,
 }
 
-impl Source for Feed {
-    type State = Reach;
+impl WatchedState for EndpointsWatch {
+    type State = Endpoints;
 
-    async fn look(&mut self) -> Result<Arc<Reach>, ProxyConfigError> {
+    async fn look(&mut self) -> Result<Arc<Endpoints>, ProxyConfigError> {
         let before = std::mem::replace(&mut self.next, Next::Later);
         let who = self.handle.access().who(&self.caller).await?;
         let (name, there) = (&self.to.name, &self.to.datacenter);
@@ -81,7 +81,7 @@ impl Source for Feed {
         let reach = Arc::clone(&self.found.insert(found).reach);
         Ok(match who.may(Kind::Intention, &service, Access::Read) {
             true => reach,
-            false => Arc::new(Reach { rules: None, ..Reach::clone(&reach) }),
+            false => Arc::new(Endpoints { rules: None, ..Endpoints::clone(&reach) }),
         })
     }
 
@@ -96,7 +96,7 @@ impl Source for Feed {
     }
 }
 
-impl Feed {
+impl EndpointsWatch {
     /// The name of the service, in lower case.
     async fn service(&self) -> Result<String, ProxyConfigError> {
         let Ok(address) = self.to.name.parse() else {
@@ -111,7 +111,7 @@ impl Feed {
     }
 
     /// What a prepared query finds here, or in the first datacenter that has a healthy instance.
-    async fn prepared(&self, client: Who) -> Result<Reach, ProxyConfigError> {
+    async fn prepared(&self, client: Who) -> Result<Endpoints, ProxyConfigError> {
         let (gate, there) = (self.handle.access(), &self.to.datacenter);
         if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
             return Ok(self.ask(there, &self.to.name, "prepared").await?.1);
@@ -120,7 +120,8 @@ impl Feed {
         let who = gate.asker(&query, client)?;
         let wanted = &query.service;
         let mut best = local(&self.handle, &who, wanted, false)?;
-        let is_empty = |reach: &Reach| reach.targets.values().all(|way| *way == Way::Plain);
+        let is_empty =
+            |reach: &Endpoints| reach.targets.values().all(|way| *way == Transport::Plain);
         if is_empty(&best) || best.is_last_resort {
             let given = escape(&serde_json::to_string(wanted).unwrap_or_default());
             for datacenter in self.handle.store().datacenters_for(&wanted.failover).await {
@@ -141,12 +142,12 @@ impl Feed {
         there: &str,
         name: &str,
         more: &str,
-    ) -> Result<(String, Reach), ProxyConfigError> {
+    ) -> Result<(String, Endpoints), ProxyConfigError> {
         let outside = if self.handle.info.translates { "&outside" } else { "" };
         let path = format!("/v1/quorate/instances/{}?{more}{outside}", escape(name));
         let (index, mut reach) =
-            elsewhere::get::<Reach>(&self.handle, &self.caller, (there, path)).await?;
-        reach.targets.retain(|_, way| *way != Way::Plain);
+            elsewhere::get::<Endpoints>(&self.handle, &self.caller, (there, path)).await?;
+        reach.targets.retain(|_, way| *way != Transport::Plain);
         Ok((index, reach))
     }
 }
@@ -201,7 +202,7 @@ fn shared(
     who: &Who,
     name: &str,
     index: u64,
-) -> Result<Arc<Found>, ProxyConfigError> {
+) -> Result<Arc<CachedEndpoints>, ProxyConfigError> {
     let view = view_for(handle, who, name)?;
     let mut all = handle.proxies().found.lock().unwrap_or_else(PoisonError::into_inner);
     let before = all.get(name).and_then(Weak::upgrade);
@@ -215,18 +216,18 @@ fn shared(
         let is_silent = |node| view.services.of_node(node).is_none() || !is_alive(&view, node);
         nodes.clone_from(&before.nodes);
         reach.clone_from(&before.reach);
-        reach.targets.retain(|target, way| *way != Way::Plain && is_silent(nodes[target]));
+        reach.targets.retain(|target, way| *way != Transport::Plain && is_silent(nodes[target]));
         reach.weights.retain(|target, _| reach.targets.contains_key(target));
         nodes.retain(|target, _| reach.targets.contains_key(target));
         reach.is_last_resort = !nodes.is_empty();
     }
-    let reach = Arc::new(Reach {
+    let reach = Arc::new(Endpoints {
         rules: Some(handle.access().with_book(|book| rules(book, name))),
         is_unseen: before.is_none_or(|before| before.reach.is_unseen)
             && view.services.get(name).or(view.services.secure(name)).is_none(),
         ..reach
     });
-    let found = Arc::new(Found { index, reach, nodes });
+    let found = Arc::new(CachedEndpoints { index, reach, nodes });
     all.retain(|_, found| found.strong_count() > 0);
     all.insert(name.to_owned(), Arc::downgrade(&found));
     Ok(found)
@@ -242,7 +243,7 @@ pub fn local(
     who: &Who,
     wanted: &Wanted,
     is_outside: bool,
-) -> Result<Reach, ProxyConfigError> {
+) -> Result<Endpoints, ProxyConfigError> {
     let view = view_for(handle, who, &wanted.service)?;
     Ok(targets(&view, wanted, is_outside).0)
 }
@@ -255,7 +256,7 @@ fn is_alive(view: &View, node: NodeId) -> bool {
 struct Candidate {
     /// Where it accepts them.
     target: String,
-    way: Way,
+    way: Transport,
     instance: Arc<Instance>,
     weight: u16,
     is_healthy: bool,
@@ -264,26 +265,30 @@ struct Candidate {
 /// Where the healthy instances accept connections, and the node of each target. Those with weight 0
 /// count only if there are no others. If none is healthy, those count whose checks passed when
 /// their agent failed: their proxies may still work.
-fn targets(view: &View, wanted: &Wanted, is_outside: bool) -> (Reach, BTreeMap<String, NodeId>) {
+fn targets(
+    view: &View,
+    wanted: &Wanted,
+    is_outside: bool,
+) -> (Endpoints, BTreeMap<String, NodeId>) {
     let mut all = candidates(view, wanted, is_outside);
     let rank = |one: &Candidate| (one.is_healthy, one.weight > 0);
     // Most proxies do not connect in plain text, so such instances displace only failed ones.
-    let best = all.iter().filter(|one| one.way != Way::Plain).map(rank).max();
+    let best = all.iter().filter(|one| one.way != Transport::Plain).map(rank).max();
     let any = all.iter().map(rank).max();
     let is_healthy = any.is_some_and(|(is_healthy, _)| is_healthy);
     all.retain(|one| {
         one.is_healthy == is_healthy
-            && Some(rank(one)) == if one.way == Way::Plain { any } else { best }
+            && Some(rank(one)) == if one.way == Transport::Plain { any } else { best }
     });
-    let mut reach = Reach {
+    let mut reach = Endpoints {
         service: store::names::key(&wanted.service),
         datacenter: view.label.as_str().to_owned(),
         is_last_resort: !is_healthy && !all.is_empty(),
-        ..Reach::default()
+        ..Endpoints::default()
     };
     let (mut nodes, is_selective) = (BTreeMap::new(), is_selective(wanted));
     for Candidate { target, way, instance, weight, .. } in all {
-        if is_selective && way == Way::Proxy && instance.record().is_ordinary() {
+        if is_selective && way == Transport::Proxy && instance.record().is_ordinary() {
             let named = reach.selectors.entry(target.clone()).or_default();
             if named.len() == MAX_SELECTORS {
                 reach.omitted += 1;
@@ -335,7 +340,7 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
             let with_agent = wanted.ignore_check_ids.as_deref().unwrap_or_default();
             let status = health(view, member, &instance, with_agent);
             let weight = behind(view, &instance).unwrap_or(&instance).weight(status);
-            if is_healthy || way != Way::Plain {
+            if is_healthy || way != Transport::Plain {
                 all.push(Candidate { target, way, instance, weight, is_healthy });
             }
         }
@@ -362,8 +367,8 @@ fn address(member: &Member, instance: &Instance, is_outside: bool) -> String {
     }
 }
 
-fn secure(member: &Member, instance: &Instance, is_outside: bool) -> (String, Way) {
-    let way = if instance.record().is_ordinary() { Way::Native } else { Way::Proxy };
+fn secure(member: &Member, instance: &Instance, is_outside: bool) -> (String, Transport) {
+    let way = if instance.record().is_ordinary() { Transport::Native } else { Transport::Proxy };
     (address(member, instance, is_outside), way)
 }
 
@@ -373,11 +378,11 @@ fn ordinary(
     (member, instance): (&Member, &Instance),
     covered: &BTreeSet<(String, Option<String>)>,
     is_outside: bool,
-) -> Option<(String, Way)> {
+) -> Option<(String, Transport)> {
     instance.record().needs_host_proxy(instance.id(), covered).then_some(())?;
     Some(match view.services.of_node(instance.node).and_then(|node| node.instance(HOST_PROXY)) {
-        Some(proxy) => (address(member, proxy, is_outside), Way::Proxy),
-        None => (address(member, instance, is_outside), Way::Plain),
+        Some(proxy) => (address(member, proxy, is_outside), Transport::Proxy),
+        None => (address(member, instance, is_outside), Transport::Plain),
     })
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::{
     elsewhere,
     error::ProxyConfigError,
-    news::{News, Source, follow, rules},
+    news::{News, WatchedState, follow, rules},
     sidecar::{self, Defaults},
     token,
 };
@@ -36,7 +36,7 @@ const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
 /// The check that warns if it leaves out services. It does not expire: the other one says whether
 /// the proxy runs.
 const COMPLETE: &str = "quorate-proxy:services";
-const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const ENDLESS_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// What a proxy is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub enum Wanted {
 
 /// Follows what a proxy needs.
 pub fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setup> {
-    follow(Feed {
+    follow(SetupWatch {
         local: handle.local().changes(),
         claims: handle.proxies().claims.subscribe(),
         handle: handle.clone(),
@@ -65,7 +65,7 @@ pub fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setu
     })
 }
 
-struct Feed {
+struct SetupWatch {
     handle: AgentHandle,
     caller: Caller,
     wanted: Wanted,
@@ -84,7 +84,7 @@ struct Feed {
     told: Option<String>,
 }
 
-impl Source for Feed {
+impl WatchedState for SetupWatch {
     type State = Setup;
 
     async fn look(&mut self) -> Result<Arc<Setup>, ProxyConfigError> {
@@ -144,7 +144,7 @@ impl Source for Feed {
     }
 }
 
-impl Feed {
+impl SetupWatch {
     /// Everything except the certificates, and what [`add_host`] returns.
     fn services(&self, book: &Book) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
         let (info, registry) = (&self.handle.info, self.handle.local().registry());
@@ -243,7 +243,7 @@ impl Feed {
     }
 }
 
-impl Drop for Feed {
+impl Drop for SetupWatch {
     fn drop(&mut self) {
         let (Wanted::Sidecar(id), true) = (&self.wanted, self.has_begun) else { return };
         self.handle.proxies().claims.send_modify(|all| {
@@ -301,7 +301,7 @@ fn add_host(
         let Some(sidecar) = sidecar::read(book, &known.record) else { continue };
         let behind = sidecar.settings["DestinationServiceID"].as_str().map(str::to_owned);
         covered.insert((sidecar.service.clone(), behind.clone()));
-        if known.source != services::Source::File {
+        if known.source != services::WatchedState::File {
             foreign.extend(behind.map(|id| (sidecar.service, id)));
         } else if !claims.contains_key(id) {
             add(setup, book, given_name(&sidecar), &sidecar.settings);
@@ -321,7 +321,8 @@ fn add_host(
         // Such a port is in the network of an allocation. On the host, somebody else may have it.
         let port = if is_foreign && id.starts_with(NOMAD) { 0 } else { record.port };
         // A service sees the proxy's user on a Unix socket, so no client of the API may name one.
-        let socket_path = record.extra("SocketPath").filter(|_| *source == services::Source::File);
+        let socket_path =
+            record.extra("SocketPath").filter(|_| *source == services::WatchedState::File);
         let socket_path = socket_path.as_ref().and_then(Value::as_str).unwrap_or_default();
         let listens = record.port > 0 || !socket_path.is_empty();
         let status = registry.checks_for(id).map(|c| c.shown.status).max();
@@ -358,7 +359,7 @@ async fn register(handle: &AgentHandle, port: u16) -> Result<(), ProxyConfigErro
     let complete = CheckFields {
         id: Some(COMPLETE.into()),
         name: Some("The proxy has all services of this host".into()),
-        ttl: Some(NEVER),
+        ttl: Some(ENDLESS_TTL),
         status: Some("passing".into()),
         ..CheckFields::default()
     };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use quorate_catalog::view::View;
 use quorate_certificates::{
-    issuer::{Application, Issuer, Known, now},
+    issuer::{Application, Issuer, StoredCa, now},
     tls::{Authority, is_usable, words},
 };
 use store::{
@@ -26,7 +26,7 @@ impl Store {
     ///
     /// # Errors
     /// Why there is none.
-    async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<Known>>, String> {
+    async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, String> {
         let Some(known) = self.known_cas().await else { return Ok(None) };
         if !issuer.needs_another(&known).map_err(|e| e.to_string())? {
             return Ok(Some(known));
@@ -83,7 +83,7 @@ impl Store {
     }
 
     /// The CAs of agents that are valid now. `None`: this agent is no server, or has no data yet.
-    async fn known_cas(&self) -> Option<Vec<Known>> {
+    async fn known_cas(&self) -> Option<Vec<StoredCa>> {
         let (query, time) = (Query::Own(AGENT_CAS.into()), WRITE_TIME);
         let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
         let server::Response::Answer(_, Answer::Entries(all)) = self.ask_self(request).await?
@@ -100,7 +100,7 @@ impl Store {
 
     /// The same with their private keys, for a snapshot.
     pub async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
-        let entry = |(since, ca): Known| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
+        let entry = |(since, ca): StoredCa| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
         Some(self.known_cas().await?.into_iter().map(entry).collect())
     }
 

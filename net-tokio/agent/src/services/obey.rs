@@ -7,7 +7,7 @@ use quorate_catalog::{
     view::{
         Member, Status, View,
         shared::{
-            NewTags, Target, Temporary, coordinate_key, key_on, keys_of, node_key, of_agent,
+            NewTags, RecordOnNode, Temporary, coordinate_key, key_on, keys_of, node_key, of_agent,
             removal_key, tags_key, temporary_key,
         },
     },
@@ -23,10 +23,10 @@ use crate::pool::node::NodeHandle;
 
 /// Time between two searches for removals whose agent is gone for good. Temporary services and
 /// checks exist at least for this time.
-const CLEANING: Duration = Duration::from_secs(60);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// A request for new tags stays for this long after the agent has changed them. By then, everybody
 /// knows of the change.
-const SETTLING: Duration = Duration::from_secs(2);
+const TAG_REQUEST_TTL: Duration = Duration::from_secs(2);
 
 /// Whether this agent should obey a request from this generation. A registration after the start
 /// counts more than a request before it.
@@ -87,13 +87,13 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
             }
         }
         obeyed.retain(|target, _| view.tags.contains_key(target));
-        let pause = if obeyed.is_empty() { CLEANING } else { SETTLING };
+        let pause = if obeyed.is_empty() { CLEANUP_INTERVAL } else { TAG_REQUEST_TTL };
         if cleans {
             replace_node(&node, &view).await;
         }
         let index = view.index;
         node.changes().wait(&Topic::Removals, index, pause).await;
-        cleans = pause == CLEANING && node.changes().index(&Topic::Removals) <= index;
+        cleans = pause == CLEANUP_INTERVAL && node.changes().index(&Topic::Removals) <= index;
     }
 }
 
@@ -102,20 +102,20 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
 /// remembers since when it knows them. `agent`: whose to look at, or `None` for all.
 fn ended(
     all: &Temporary,
-    known: &mut BTreeMap<Target, Instant>,
+    known: &mut BTreeMap<RecordOnNode, Instant>,
     now: Instant,
     (me, agent): (NodeId, Option<NodeId>),
     has: impl Fn(&RecordKey) -> bool,
     is_gone: impl Fn(NodeId) -> bool,
-) -> Vec<Target> {
+) -> Vec<RecordOnNode> {
     known.retain(|target, _| all.contains_key(target));
-    let has_ended = |target: &&Target| {
+    let has_ended = |target: &&RecordOnNode| {
         let (owner, key) = target;
         if *owner != me {
             return is_gone(*owner);
         }
         let since = *known.entry((*target).clone()).or_insert(now);
-        now >= since + CLEANING || has(key)
+        now >= since + CLEANUP_INTERVAL || has(key)
     };
     of_agent(all, agent).map(|(target, _)| target).filter(has_ended).cloned().collect()
 }
@@ -124,12 +124,12 @@ fn ended(
 async fn change_tags(
     local: &Arc<Local>,
     view: &View,
-    target: &Target,
+    target: &RecordOnNode,
     tags: &NewTags,
-    obeyed: &mut BTreeMap<Target, (NewTags, Instant)>,
+    obeyed: &mut BTreeMap<RecordOnNode, (NewTags, Instant)>,
 ) -> bool {
     if let Some((_, at)) = obeyed.get(target).filter(|(old, _)| old == tags) {
-        let is_settled = at.elapsed() >= SETTLING;
+        let is_settled = at.elapsed() >= TAG_REQUEST_TTL;
         if is_settled {
             obeyed.remove(target);
         }

@@ -16,11 +16,11 @@ use quorate_catalog::record::CheckStatus;
 use super::{CheckDefinition, CheckTls, Outcome, Probe};
 
 /// The status and the output, or why there is no result.
-type Run = Result<(CheckStatus, String), String>;
+type ProbeResult = Result<(CheckStatus, String), String>;
 
 /// What a run has: its time, and certificates.
 #[derive(Clone, Copy)]
-struct Terms<'a> {
+struct ProbeContext<'a> {
     limit: Limit,
     /// Those of the agent, if checks may use them.
     tls: Option<&'a CheckTls>,
@@ -35,7 +35,7 @@ pub(super) async fn run(
     output_bytes: usize,
     tls: Option<&CheckTls>,
 ) -> Outcome {
-    let terms = Terms { limit: Limit::new(check.timeout), tls, is_confined: false };
+    let terms = ProbeContext { limit: Limit::new(check.timeout), tls, is_confined: false };
     run_with(check, output_bytes, terms).await
 }
 
@@ -46,11 +46,15 @@ pub(super) async fn run_confined(
     output_bytes: usize,
     tls: Option<&CheckTls>,
 ) -> Outcome {
-    let terms = Terms { limit: Limit::new(check.timeout), tls, is_confined: true };
+    let terms = ProbeContext { limit: Limit::new(check.timeout), tls, is_confined: true };
     run_with(check, output_bytes, terms).await
 }
 
-async fn run_with(check: &CheckDefinition, output_bytes: usize, terms: Terms<'_>) -> Outcome {
+async fn run_with(
+    check: &CheckDefinition,
+    output_bytes: usize,
+    terms: ProbeContext<'_>,
+) -> Outcome {
     let done = match &check.probe {
         Probe::Http { .. } => http::get(&check.probe, output_bytes, terms).await,
         Probe::Tcp(target) => connect::tcp(target, None, terms).await,

@@ -21,7 +21,7 @@ use super::{CheckDefinition, Local, Outcome, Probe, Registry, Source, probe};
 const REMOVAL_MIN: Duration = Duration::from_secs(60);
 
 /// Longest time between two looks at another node. Its changes are noticed at once.
-const REPEAT: Duration = Duration::from_secs(60);
+const ALIAS_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the tasks that a check needs, and ends those that it no longer needs.
 pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
@@ -47,7 +47,10 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
             Some(Task::start(async move {
                 sleep_until(since + after).await;
                 if let Some(local) = local.upgrade() {
-                    tracing::warn!(?after, service_id = %service, "service critical for {after:?}: {service}");
+                    tracing::warn!(
+                        ?after, service_id = %service,
+                        "service critical for {after:?}: {service}"
+                    );
                     local.expel(&service);
                 }
             }))
@@ -177,8 +180,8 @@ async fn follow_elsewhere(local: Weak<Local>, id: &str, node: &str, service: &st
         local.report_if(id, |_| ((), Some(outcome)));
         drop(local);
         tokio::select! {
-            () = changes.wait(&services, indexes.0, REPEAT) => {}
-            () = changes.wait(&checks, indexes.1, REPEAT) => {}
+            () = changes.wait(&services, indexes.0, ALIAS_POLL_INTERVAL) => {}
+            () = changes.wait(&checks, indexes.1, ALIAS_POLL_INTERVAL) => {}
         }
     }
 }

@@ -1,7 +1,7 @@
 //! What is kept of the services and checks: those that were registered over HTTP, and the last
 //! result of every check. So a restart changes no DNS answer.
 //!
-//! `files` writes it: [`Stored`] is the whole content, and [`Changed`] is a line of the journal.
+//! `files` writes it: [`Stored`] is the whole content, and [`JournalEntry`] is a line of the journal.
 
 mod downgrade;
 mod files;
@@ -41,7 +41,7 @@ pub(super) struct Stored {
     services: BTreeMap<String, ServiceRecord>,
     checks: Vec<CheckDefinition>,
     /// Results by the IDs of their checks, also of those in configuration files.
-    results: BTreeMap<String, Last>,
+    results: BTreeMap<String, SavedResult>,
     /// The tags that services in configuration files got through the catalog.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     tags: BTreeMap<String, Tags>,
@@ -65,14 +65,14 @@ impl Tags {
 /// What has changed: the new content, or `None` if it is no longer kept.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Changed {
+pub(super) struct JournalEntry {
     services: BTreeMap<String, Option<ServiceRecord>>,
     checks: BTreeMap<String, Option<CheckDefinition>>,
-    results: BTreeMap<String, Option<Last>>,
+    results: BTreeMap<String, Option<SavedResult>>,
     tags: BTreeMap<String, Option<Tags>>,
 }
 
-impl Changed {
+impl JournalEntry {
     /// What has to be kept of these services and checks.
     fn of(registry: &Registry, keys: &BTreeSet<RecordKey>) -> Self {
         let mut changed = Self::default();
@@ -87,7 +87,7 @@ impl Changed {
                 let check = registry.checks().get(&id);
                 let definition = check.filter(|c| c.source == Source::Api);
                 changed.checks.insert(id.clone(), definition.map(|c| c.definition.clone()));
-                changed.results.insert(id, check.and_then(Last::of));
+                changed.results.insert(id, check.and_then(SavedResult::of));
             }
         }
         changed
@@ -96,7 +96,7 @@ impl Changed {
 
 /// The last result of a check.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Last {
+struct SavedResult {
     #[serde(flatten)]
     shown: Outcome,
     /// When the check got this status, in seconds since 1970.
@@ -104,7 +104,7 @@ struct Last {
     since: u64,
 }
 
-impl Last {
+impl SavedResult {
     /// What has to be kept of a check's result.
     fn of(check: &Check) -> Option<Self> {
         let is_kept = !matches!(check.source, Source::Connection(_));
@@ -130,7 +130,8 @@ impl Stored {
         let tags =
             registry.services().iter().filter_map(|(id, s)| Some((id.clone(), Tags::of(s)?)));
         let checks = registry.checks().values();
-        let results = checks.clone().filter_map(|c| Some((c.definition.id.clone(), Last::of(c)?)));
+        let results =
+            checks.clone().filter_map(|c| Some((c.definition.id.clone(), SavedResult::of(c)?)));
         Self {
             version: VERSION,
             journal: 0,
@@ -169,7 +170,7 @@ impl Stored {
     }
 
     /// Applies later changes, the oldest first.
-    fn apply(&mut self, later: Vec<Changed>) {
+    fn apply(&mut self, later: Vec<JournalEntry>) {
         if later.is_empty() {
             return;
         }

@@ -31,9 +31,9 @@ const MAX_BYTES: usize = 1 << 29;
 /// Shortest time between two saves while the agent runs.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// The same after a change that no other file contains, for each started megabyte.
-const SOON: Duration = Duration::from_secs(1);
+const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
 /// Time until another attempt after an error.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The copy of the catalog that an earlier run left in this data directory, if it can be used.
 pub fn load_catalog(dir: &Path) -> Option<CatalogCopy> {
@@ -82,7 +82,7 @@ impl CatalogFile {
             // The disk may be full. The next copy is written even if nothing changes until then.
             Some(Ok(false) | Err(TryRecvError::Closed)) => {
                 self.saved = Some(!catalog.digest());
-                (self.next, self.retry) = (now + RETRY, now + RETRY);
+                (self.next, self.retry) = (now + RETRY_INTERVAL, now + RETRY_INTERVAL);
             }
         }
         self.writing = None;
@@ -94,7 +94,7 @@ impl CatalogFile {
     /// The catalog contains something that no other file has.
     pub(super) fn hurry(&mut self, now: Instant, catalog: &Catalog) {
         let megabytes = u32::try_from(catalog.bytes() >> 20).unwrap_or(u32::MAX);
-        let soon = now + SOON * megabytes.saturating_add(1);
+        let soon = now + URGENT_INTERVAL_PER_MB * megabytes.saturating_add(1);
         self.next = self.next.min(soon.max(self.retry));
     }
 

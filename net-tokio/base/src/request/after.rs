@@ -12,19 +12,19 @@ use crate::transport::Duplex;
 
 /// A connection that reads nothing before it has written. Small servers answer as soon as somebody
 /// connects, and the library takes that for an error.
-pub(super) struct AfterRequest {
+pub(super) struct WriteFirst {
     stream: Box<dyn Duplex>,
     has_written: bool,
     reader: Option<Waker>,
 }
 
-impl AfterRequest {
+impl WriteFirst {
     pub(super) const fn new(stream: Box<dyn Duplex>) -> Self {
         Self { stream, has_written: false, reader: None }
     }
 }
 
-impl AsyncRead for AfterRequest {
+impl AsyncRead for WriteFirst {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -38,7 +38,7 @@ impl AsyncRead for AfterRequest {
     }
 }
 
-impl AsyncWrite for AfterRequest {
+impl AsyncWrite for WriteFirst {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -13,7 +13,7 @@ use hyper::{
 };
 use hyper_util::{client::legacy::connect::proxy::SocksV5, rt::TokioIo};
 use ipnet::IpNet;
-use quorate_catalog::url::{self, Target};
+use quorate_catalog::url::{self, Origin};
 use quorate_host::process;
 use tower_service::Service;
 
@@ -37,7 +37,7 @@ pub(super) struct Proxies {
 
 #[derive(Clone, Debug)]
 struct Proxy {
-    target: Target,
+    target: Origin,
     is_socks: bool,
     /// Its address, with the password.
     url: Uri,
@@ -59,7 +59,7 @@ enum Exception {
 }
 
 /// A connection for a request.
-pub(super) struct Way {
+pub(super) struct HttpConnection {
     pub(super) stream: Stream,
     /// Whether the server speaks HTTP/2 on it.
     pub(super) is_http2: bool,
@@ -101,7 +101,7 @@ impl Proxies {
     }
 
     /// The proxy for a request. There is none for this host itself.
-    fn find(&self, to: &Target) -> Option<&Proxy> {
+    fn find(&self, to: &Origin) -> Option<&Proxy> {
         let proxy = self.each[usize::from(to.is_tls)].as_ref()?;
         let host = to.host.trim_matches(['[', ']']).to_ascii_lowercase();
         let ip: Option<IpAddr> = host.parse().ok();
@@ -116,8 +116,8 @@ impl Proxies {
         url: &Uri,
         tls: &impl Secure,
         limit: Limit,
-    ) -> Result<Way, SendError> {
-        let to = Target::of(url)?;
+    ) -> Result<HttpConnection, SendError> {
+        let to = Origin::of(url)?;
         let proxy = self.find(&to);
         let stream = match proxy {
             Some(proxy) => {
@@ -130,13 +130,13 @@ impl Proxies {
             let reader = proxy.filter(|proxy| !proxy.is_socks);
             let authorization = reader.and_then(|proxy| url::basic(&proxy.url));
             let is_read_by_proxy = reader.is_some();
-            return Ok(Way { stream, is_http2: false, is_read_by_proxy, authorization });
+            return Ok(HttpConnection { stream, is_http2: false, is_read_by_proxy, authorization });
         }
         let Secured { stream, is_http2 } = tls
             .start(stream, &to.host, &["h2", "http/1.1"], limit)
             .await
             .map_err(SendError::Tls)?;
-        Ok(Way { stream, is_http2, is_read_by_proxy: false, authorization: None })
+        Ok(HttpConnection { stream, is_http2, is_read_by_proxy: false, authorization: None })
     }
 }
 
@@ -147,8 +147,8 @@ impl Proxy {
         let url: Uri = whole.parse().map_err(|e| format!("this is no URL: {e}"))?;
         let scheme = url.scheme_str().map(str::to_ascii_lowercase);
         let target = match scheme.as_deref() {
-            Some("socks5" | "socks5h") => Target::with_port(&url, "1080", false),
-            Some("http" | "https") => Target::of(&url),
+            Some("socks5" | "socks5h") => Origin::with_port(&url, "1080", false),
+            Some("http" | "https") => Origin::of(&url),
             _ => return Err("use a URL that begins with http://, https:// or socks5://".into()),
         };
         let is_socks = scheme.is_some_and(|scheme| scheme.starts_with("socks"));
@@ -158,7 +158,7 @@ impl Proxy {
     /// Connects to the proxy. If the request is for TLS, the connection leads to its host.
     async fn open(
         &self,
-        to: &Target,
+        to: &Origin,
         tls: &impl Secure,
         limit: Limit,
     ) -> Result<Stream, SendError> {
@@ -177,7 +177,7 @@ impl Proxy {
     }
 
     /// Asks an HTTP proxy for a connection to a host.
-    async fn tunnel(&self, stream: Stream, to: &Target) -> Result<Stream, SendError> {
+    async fn tunnel(&self, stream: Stream, to: &Origin) -> Result<Stream, SendError> {
         let opened = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = opened.map_err(|e| SendError::Tunnel(e.into()))?;
         // Its errors reach the sender as well.
@@ -200,7 +200,7 @@ impl Proxy {
     }
 
     /// Asks a SOCKS proxy for a connection to a host.
-    async fn socks(&self, stream: Stream, to: &Target) -> Result<Stream, SendError> {
+    async fn socks(&self, stream: Stream, to: &Origin) -> Result<Stream, SendError> {
         let mut handshake = SocksV5::new(self.url.clone(), Opened(Some(stream)));
         if let Some((user, password)) = url::credentials(&self.url) {
             let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
@@ -295,7 +295,7 @@ mod tests {
             let proxies = all(&[("HTTP_PROXY", "p:1"), ("no_proxy", exceptions)]);
             let has_proxy = |host: &str| {
                 let url = format!("http://{host}/").parse().unwrap();
-                proxies.find(&Target::of(&url).unwrap()).is_some()
+                proxies.find(&Origin::of(&url).unwrap()).is_some()
             };
             for host in direct.split_whitespace() {
                 assert!(!has_proxy(host), "{host} with {exceptions}");
@@ -309,7 +309,7 @@ mod tests {
     #[test]
     fn each_scheme_has_its_variable() {
         let found = |variables: &[(&str, &str)], url: &str| {
-            let to = Target::of(&url.parse().unwrap()).unwrap();
+            let to = Origin::of(&url.parse().unwrap()).unwrap();
             all(variables).find(&to).map(|proxy| proxy.target.address())
         };
         let both = [("HTTP_PROXY", "http://a"), ("https_proxy", "socks5://u:p@b")];

@@ -17,7 +17,7 @@ use store::{
     prepared::Prepared,
 };
 
-use super::zone::{Domain, ParsedName, ServiceName, Target, Zone};
+use super::zone::{Domain, ParsedName, QueryTarget, ServiceName, Zone};
 use crate::view::{Member, Status, View};
 
 /// Maximum number of name servers in an answer.
@@ -244,7 +244,7 @@ pub(super) struct Lookup<'a> {
     pub zone: &'a Zone,
     pub view: &'a View,
     pub domain: &'a Domain,
-    /// How many of the last labels of the name are the nearest [`Target::Apex`].
+    /// How many of the last labels of the name are the nearest [`QueryTarget::Apex`].
     apex: usize,
     pub q: Question<'a>,
     pub cx: Context,
@@ -257,36 +257,36 @@ pub(super) fn sees(who: &Who, m: &Member) -> bool {
 }
 
 impl<'a> Lookup<'a> {
-    fn inside(&self, target: Target, prepared: Option<&Prepared>) -> Outcome {
+    fn inside(&self, target: QueryTarget, prepared: Option<&Prepared>) -> Outcome {
         let Self { zone, cx, .. } = self;
         let other = match &target {
-            Target::Virtual(name) if self.who.may(Kind::Service, name, Access::Read) => {
+            QueryTarget::Virtual(name) if self.who.may(Kind::Service, name, Access::Read) => {
                 Some(target.clone())
             }
             // Another datacenter wants to know what its query finds here.
             _ if prepared.is_some() || !cx.is_complete => None,
-            Target::Elsewhere(_) | Target::Datacenter(_) | Target::Prepared(_) => {
+            QueryTarget::Elsewhere(_) | QueryTarget::Datacenter(_) | QueryTarget::Prepared(_) => {
                 Some(target.clone())
             }
-            Target::Service(_) if zone.config.fallback_datacenters.is_empty() => None,
-            Target::Service(_) if zone.names_datacenter(self.domain, self.q.name) => None,
-            Target::Service(_) => Some(target.clone()),
+            QueryTarget::Service(_) if zone.config.fallback_datacenters.is_empty() => None,
+            QueryTarget::Service(_) if zone.names_datacenter(self.domain, self.q.name) => None,
+            QueryTarget::Service(_) => Some(target.clone()),
             _ => None,
         };
         let found = match &target {
             // Some instances are not enough: a load balancer would drop all others.
-            Target::Service(_) | Target::Prepared(_) if !cx.is_complete => None,
+            QueryTarget::Service(_) | QueryTarget::Prepared(_) if !cx.is_complete => None,
             _ if prepared.is_some() => prepared.and_then(|query| self.prepared(query)),
-            Target::Apex => Some(self.apex()),
-            Target::Empty => Some(Answer::found()),
-            Target::Node(name) => self.node(name),
-            Target::Service(name) => self.service(name),
-            Target::Addr(ip) => Some(self.addr(*ip)),
-            Target::Elsewhere(_)
-            | Target::Datacenter(_)
-            | Target::Prepared(_)
-            | Target::Virtual(_)
-            | Target::Nothing => None,
+            QueryTarget::Apex => Some(self.apex()),
+            QueryTarget::Empty => Some(Answer::found()),
+            QueryTarget::Node(name) => self.node(name),
+            QueryTarget::Service(name) => self.service(name),
+            QueryTarget::Addr(ip) => Some(self.addr(*ip)),
+            QueryTarget::Elsewhere(_)
+            | QueryTarget::Datacenter(_)
+            | QueryTarget::Prepared(_)
+            | QueryTarget::Virtual(_)
+            | QueryTarget::Nothing => None,
         };
         let found = found.or_else(|| self.has_below(&target).then(Answer::found));
         let mut reply = found.unwrap_or_else(|| match cx.is_complete {
@@ -297,14 +297,16 @@ impl<'a> Lookup<'a> {
             reply.authorities.push(self.soa());
         }
         match other {
-            Some(Target::Service(_)) if reply.code == ResponseCode::NXDomain => {
+            Some(QueryTarget::Service(_)) if reply.code == ResponseCode::NXDomain => {
                 Outcome::FallBack(reply)
             }
             // As in Consul, the domain is the same everywhere.
-            Some(Target::Elsewhere(name)) if reply.answers.is_empty() => Outcome::Pass(name, reply),
-            Some(Target::Virtual(name)) => Outcome::Virtual(name, reply),
-            Some(Target::Datacenter(name)) => Outcome::Datacenter(name, reply),
-            Some(Target::Prepared(name)) if reply.answers.is_empty() => {
+            Some(QueryTarget::Elsewhere(name)) if reply.answers.is_empty() => {
+                Outcome::Pass(name, reply)
+            }
+            Some(QueryTarget::Virtual(name)) => Outcome::Virtual(name, reply),
+            Some(QueryTarget::Datacenter(name)) => Outcome::Datacenter(name, reply),
+            Some(QueryTarget::Prepared(name)) if reply.answers.is_empty() => {
                 Outcome::Prepared(name, reply)
             }
             _ => Outcome::Reply(reply),
@@ -320,7 +322,7 @@ impl<'a> Lookup<'a> {
 
     /// Whether there are names below one that is nothing itself (RFC 8020). Resolvers that ask for
     /// one label after the other would stop at it.
-    fn has_below(&self, target: &Target) -> bool {
+    fn has_below(&self, target: &QueryTarget) -> bool {
         let is_below = |name: &str, above: &str| {
             let start = name.len().checked_sub(above.len() + 1);
             start.and_then(|at| name.as_bytes().get(at..)).is_some_and(|end| {
@@ -328,19 +330,21 @@ impl<'a> Lookup<'a> {
             })
         };
         match target {
-            Target::Service(ServiceName::Port(name, _)) => {
-                self.has_below(&Target::Service((**name).clone()))
+            QueryTarget::Service(ServiceName::Port(name, _)) => {
+                self.has_below(&QueryTarget::Service((**name).clone()))
             }
-            Target::Node(above) => {
+            QueryTarget::Node(above) => {
                 let mut all = self.view.nodes().filter(|m| m.status != Status::Left);
                 all.any(|m| is_below(m.record.name.as_str(), above) && sees(self.who, m))
             }
-            Target::Service(ServiceName::Plain(above)) | Target::Prepared(above)
+            QueryTarget::Service(ServiceName::Plain(above)) | QueryTarget::Prepared(above)
                 if above.starts_with('_') && !above.contains('.') =>
             {
                 true
             }
-            Target::Service(ServiceName::Plain(above)) => self.has_services_below(above, is_below),
+            QueryTarget::Service(ServiceName::Plain(above)) => {
+                self.has_services_below(above, is_below)
+            }
             _ => false,
         }
     }

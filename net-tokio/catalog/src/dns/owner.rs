@@ -4,7 +4,7 @@ use hickory_proto::rr::Name;
 
 use super::{
     service::{readings, split_tags},
-    zone::{ParsedName, ServiceName, Target, Zone},
+    zone::{ParsedName, QueryTarget, ServiceName, Zone},
 };
 use crate::view::View;
 
@@ -30,20 +30,20 @@ impl Zone {
             return Vec::new();
         };
         match target {
-            Target::Node(node) => {
+            QueryTarget::Node(node) => {
                 let in_full = self.node_suffixes.iter().map(|suffix| format!("{node}{suffix}"));
                 let all = std::iter::once(node.clone()).chain(in_full);
                 let known = all.filter(|name| view.by_name(name).is_some()).collect();
                 or_else(known, &node).map(Owner::Node).collect()
             }
-            Target::Addr(ip) => {
+            QueryTarget::Addr(ip) => {
                 let own = view.local().filter(|own| own.record.addr.ip() == ip);
                 let name = own.map(|own| own.record.name.as_str().to_ascii_lowercase());
                 name.into_iter().map(Owner::Node).collect()
             }
-            Target::Service(name) => services(view, &name),
-            Target::Virtual(service) => vec![Owner::Service(service)],
-            Target::Prepared(query) => vec![Owner::PreparedQuery(query)],
+            QueryTarget::Service(name) => services(view, &name),
+            QueryTarget::Virtual(service) => vec![Owner::Service(service)],
+            QueryTarget::Prepared(query) => vec![Owner::PreparedQuery(query)],
             _ => Vec::new(),
         }
     }

@@ -57,7 +57,7 @@ pub struct Zone {
 
 /// The meaning of a name in one of the agent's domains.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum QueryTarget {
     /// The domain itself, a datacenter, or a kind of names such as `service`. All names below it
     /// are answered here, so it has an SOA record of its own.
     Apex,
@@ -111,8 +111,8 @@ pub enum ServiceName {
 #[derive(Clone, Debug)]
 pub enum ParsedName<'a> {
     /// The name is in one of the agent's domains. The number says how many of its last labels are
-    /// the nearest [`Target::Apex`].
-    Inside(&'a Domain, usize, Target),
+    /// the nearest [`QueryTarget::Apex`].
+    Inside(&'a Domain, usize, QueryTarget),
     /// A reverse lookup of this address.
     Reverse(IpAddr),
     /// The name belongs to another domain.
@@ -156,20 +156,20 @@ impl Zone {
         reverse(&labels).map_or(ParsedName::Outside, ParsedName::Reverse)
     }
 
-    /// What labels before the domain mean, and how many are below the nearest [`Target::Apex`].
-    fn target(&self, labels: &[Vec<u8>]) -> (usize, Target) {
+    /// What labels before the domain mean, and how many are below the nearest [`QueryTarget::Apex`].
+    fn target(&self, labels: &[Vec<u8>]) -> (usize, QueryTarget) {
         // A dot inside a label is not a separator. No valid name contains one.
         let texts: Option<Vec<&str>> = labels
             .iter()
             .map(|l| std::str::from_utf8(l).ok().filter(|t| !t.contains('.')))
             .collect();
-        let Some(texts) = texts else { return (labels.len(), Target::Nothing) };
+        let Some(texts) = texts else { return (labels.len(), QueryTarget::Nothing) };
         self.with_port(&texts).unwrap_or_else(|| self.without_port(&texts))
     }
 
     /// Parses a name with `PORT.port` behind the kind. `None`: it has none, or `port` is the name
     /// of something else.
-    fn with_port(&self, labels: &[&str]) -> Option<(usize, Target)> {
+    fn with_port(&self, labels: &[&str]) -> Option<(usize, QueryTarget)> {
         let at = labels.iter().rposition(|label| *label == "port")?;
         let rest = &labels[at + 1..];
         let is_kind = |t: &&str| KINDS.contains(t) || matches!(*t, "connect" | "virtual");
@@ -178,24 +178,29 @@ impl Zone {
         }
         let Some((port, front)) = labels[..at].split_last() else {
             let is_place = !matches!(self.place(rest), Place::Nowhere);
-            return (is_place && !rest.iter().any(is_kind)).then_some((1, Target::Empty));
+            return (is_place && !rest.iter().any(is_kind)).then_some((1, QueryTarget::Empty));
         };
         let (below, target) = self.without_port(&[front, rest].concat());
         match target {
-            Target::Datacenter(_) if front.is_empty() => Some((labels.len(), target)),
+            QueryTarget::Datacenter(_) if front.is_empty() => Some((labels.len(), target)),
             // The kind is behind `port`.
             _ if below > front.len() || rest.iter().any(is_kind) => None,
-            Target::Service(name @ (ServiceName::Plain(_) | ServiceName::Underscored { .. })) => {
-                Some((below, Target::Service(ServiceName::Port(name.into(), (*port).to_owned()))))
+            QueryTarget::Service(
+                name @ (ServiceName::Plain(_) | ServiceName::Underscored { .. }),
+            ) => Some((
+                below,
+                QueryTarget::Service(ServiceName::Port(name.into(), (*port).to_owned())),
+            )),
+            QueryTarget::Apex | QueryTarget::Empty | QueryTarget::Elsewhere(_) => {
+                Some((below, target))
             }
-            Target::Apex | Target::Empty | Target::Elsewhere(_) => Some((below, target)),
             _ => None,
         }
     }
 
     /// As [`Zone::target`], for a name without a port.
-    fn without_port(&self, texts: &[&str]) -> (usize, Target) {
-        let nothing = (texts.len(), Target::Nothing);
+    fn without_port(&self, texts: &[&str]) -> (usize, QueryTarget) {
+        let nothing = (texts.len(), QueryTarget::Nothing);
         let kind = texts.iter().rposition(|t| KINDS.contains(t));
         let kind = kind.or_else(|| self.connect_kind(texts)).or_else(|| self.virtual_kind(texts));
         let Some(at) = kind else { return self.without_kind(texts) };
@@ -205,15 +210,19 @@ impl Zone {
             // The proxy would take it for a service of this datacenter.
             (Place::There(_), "virtual", _) => return nothing,
             // An address is the same everywhere.
-            (Place::There(datacenter), kind, _) if kind != "addr" => Target::Elsewhere(datacenter),
-            (.., []) => Target::Apex,
-            (_, "node", _) => Target::Node(parts.join(".")),
-            (_, "addr", [hex]) => encoded_address(hex).map_or(Target::Nothing, Target::Addr),
+            (Place::There(datacenter), kind, _) if kind != "addr" => {
+                QueryTarget::Elsewhere(datacenter)
+            }
+            (.., []) => QueryTarget::Apex,
+            (_, "node", _) => QueryTarget::Node(parts.join(".")),
+            (_, "addr", [hex]) => {
+                encoded_address(hex).map_or(QueryTarget::Nothing, QueryTarget::Addr)
+            }
             (_, "service", _) => service(parts),
-            (_, "connect", _) => Target::Service(ServiceName::Secure(parts.join("."))),
-            (_, "virtual", _) => Target::Virtual(parts.join(".")),
-            (_, "query", _) => Target::Prepared(query(parts)),
-            _ => Target::Nothing,
+            (_, "connect", _) => QueryTarget::Service(ServiceName::Secure(parts.join("."))),
+            (_, "virtual", _) => QueryTarget::Virtual(parts.join(".")),
+            (_, "query", _) => QueryTarget::Prepared(query(parts)),
+            _ => QueryTarget::Nothing,
         };
         (at, target)
     }
@@ -264,7 +273,7 @@ impl Zone {
     }
 
     /// Parses a datacenter, or `_NAME._tcp`, where the kind `service` may be left out.
-    fn without_kind(&self, labels: &[&str]) -> (usize, Target) {
+    fn without_kind(&self, labels: &[&str]) -> (usize, QueryTarget) {
         let below = labels.iter().take_while(|label| label.starts_with('_')).count();
         let target = match (&labels[..below], self.place(&labels[below..])) {
             // The rest of a name that ends with a namespace, a partition or `dc1.dc`.
@@ -274,18 +283,18 @@ impl Zone {
                     && rest.len().is_multiple_of(2)
                     && !matches!(self.place(rest), Place::Nowhere) =>
             {
-                return (1, Target::Empty);
+                return (1, QueryTarget::Empty);
             }
-            ([], Place::Here) => Target::Apex,
+            ([], Place::Here) => QueryTarget::Apex,
             ([], Place::There(datacenter)) => {
-                return (labels.len(), Target::Datacenter(datacenter));
+                return (labels.len(), QueryTarget::Datacenter(datacenter));
             }
-            ([_, ..], Place::There(datacenter)) => Target::Elsewhere(datacenter),
-            ([_], Place::Here) => Target::Empty,
+            ([_, ..], Place::There(datacenter)) => QueryTarget::Elsewhere(datacenter),
+            ([_], Place::Here) => QueryTarget::Empty,
             ([_, _, ..], Place::Here) => service(&labels[..below]),
             _ => {
                 let is_here = labels.last().is_some_and(|last| *last == self.datacenter);
-                return (labels.len() - usize::from(is_here), Target::Nothing);
+                return (labels.len() - usize::from(is_here), QueryTarget::Nothing);
             }
         };
         (below, target)
@@ -319,8 +328,8 @@ fn query(parts: &[&str]) -> String {
     }
 }
 
-fn service(parts: &[&str]) -> Target {
-    Target::Service(match parts {
+fn service(parts: &[&str]) -> QueryTarget {
+    QueryTarget::Service(match parts {
         [name @ .., last]
             if parts.len() > 1 && last.starts_with('_') && parts[0].starts_with('_') =>
         {

@@ -22,7 +22,7 @@ const OVERHEAD: usize = 400;
 pub const STEP: u64 = 10;
 
 /// A check that fails within so many seconds around the return of its node fails because of that.
-const RETURN: u64 = 60;
+const REJOIN_SECONDS: u64 = 60;
 
 /// Times from the first to before the second one, in seconds since 1970.
 pub type Span = (u64, u64);
@@ -129,10 +129,10 @@ impl Log {
             Some((at, is_up(&change.before), is_up(&change.after)))
         });
         let mut changes = changes.skip_while(|(at, was_up, is_up)| {
-            *at > second + RETURN || *at + RETURN >= second && (*was_up || !*is_up)
+            *at > second + REJOIN_SECONDS || *at + REJOIN_SECONDS >= second && (*was_up || !*is_up)
         });
         let (at, was_up, is_up) = changes.next()?;
-        let is_return = at + RETURN >= second && !was_up && is_up;
+        let is_return = at + REJOIN_SECONDS >= second && !was_up && is_up;
         let away = changes.take_while(|(_, _, is_up)| is_return && !is_up);
         away.map(|(at, ..)| at).last()
     }

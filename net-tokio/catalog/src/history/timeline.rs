@@ -8,7 +8,7 @@ use super::{Change, Key, Log, Span, What, past::restore};
 use crate::{record::CheckStatus, view::View};
 
 /// Number of changes that are looked at: the latest ones.
-const CHANGES: usize = 20_000;
+const MAX_CHANGES: usize = 20_000;
 
 /// The number of instances that pass, warn and fail.
 pub type Counts = [usize; 3];
@@ -71,8 +71,8 @@ impl Log {
         let is_state =
             |(key, _): &(&Key, &Change)| matches!(key.what, What::Node | What::Record(_));
         let latest = self.within((from + 1, u64::MAX)).rev().filter(is_state);
-        let mut changes: Vec<_> = latest.map(copy).take(CHANGES).collect();
-        if let (CHANGES, Some((oldest, _))) = (changes.len(), changes.last()) {
+        let mut changes: Vec<_> = latest.map(copy).take(MAX_CHANGES).collect();
+        if let (MAX_CHANGES, Some((oldest, _))) = (changes.len(), changes.last()) {
             from = oldest.at;
             changes.retain(|(key, _)| key.at > from);
         }

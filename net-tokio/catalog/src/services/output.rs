@@ -3,7 +3,7 @@
 /// Size of the output that other agents see, in bytes.
 pub(super) const SHOWN_OUTPUT: usize = 300;
 /// Shortest time between two outputs, in seconds.
-const PAUSE: u64 = 10;
+const MIN_UPDATE_SECONDS: u64 = 10;
 
 /// How the output of a program in Python begins if it has failed. The reason is its last line.
 const TRACEBACK: &str = "Traceback ";
@@ -38,7 +38,7 @@ pub(super) fn is_news((since, told, now): (u64, u64, u64), old: &str, new: &str)
         gist(text).split_whitespace().filter(|word| !word.contains(|c: char| c.is_ascii_digit()))
     }
     let age = now.saturating_sub(since);
-    now.saturating_sub(told) >= PAUSE.max(age / 5) && !words(old).eq(words(new))
+    now.saturating_sub(told) >= MIN_UPDATE_SECONDS.max(age / 5) && !words(old).eq(words(new))
 }
 
 /// Cuts a text to at most `max` bytes, if possible after a whole word, and marks that. What counts
@@ -46,14 +46,14 @@ pub(super) fn is_news((since, told, now): (u64, u64, u64), old: &str, new: &str)
 pub(super) fn abridge(text: &mut String, max: usize) {
     const MARK: &str = " …";
     /// Longest part of a word that is left out.
-    const WORD: usize = 40;
+    const MAX_CUT_BYTES: usize = 40;
     if text.len() > max && text.starts_with(TRACEBACK) {
         let head = format!("{}{MARK}\n", text.lines().next().unwrap_or_default());
         let start = text.ceil_char_boundary(text.len() + head.len().min(max) - max);
         *text = head + &text[start..];
     } else if text.len() > max {
         shorten(text, max - MARK.len());
-        let end = text.rfind(char::is_whitespace).filter(|end| end + WORD > text.len());
+        let end = text.rfind(char::is_whitespace).filter(|end| end + MAX_CUT_BYTES > text.len());
         text.truncate(end.unwrap_or(text.len()));
         text.push_str(MARK);
     }

@@ -26,7 +26,7 @@ use super::{Instance, Member, OfNode, Status, View};
 use crate::record::{NodeRecord, ServiceRecord};
 
 /// A service or check, and the node that it is on.
-pub type Target = (NodeId, RecordKey);
+pub type RecordOnNode = (NodeId, RecordKey);
 
 /// The key of a node without an agent. The case of its name does not matter.
 pub fn node_key(name: &str) -> Result<RecordKey, TooLong> {
@@ -59,22 +59,22 @@ pub fn key_on(node: &str, key: &RecordKey) -> Result<RecordKey, TooLong> {
     RecordKey::new(key.kind, &format!("{}\0{}", node.to_ascii_lowercase(), key.id()))
 }
 
-fn about(kind: RecordKind, (owner, key): &Target) -> Result<RecordKey, TooLong> {
+fn about(kind: RecordKind, (owner, key): &RecordOnNode) -> Result<RecordKey, TooLong> {
     RecordKey::new(kind, &format!("{owner}\0{}\0{}", key.kind.0, key.id()))
 }
 
 /// The key of the removal of a service or check.
-pub fn removal_key(target: &Target) -> Result<RecordKey, TooLong> {
+pub fn removal_key(target: &RecordOnNode) -> Result<RecordKey, TooLong> {
     about(RecordKind::REMOVAL, target)
 }
 
 /// The key of a temporary service or check on a node with an agent.
-pub fn temporary_key(target: &Target) -> Result<RecordKey, TooLong> {
+pub fn temporary_key(target: &RecordOnNode) -> Result<RecordKey, TooLong> {
     about(RecordKind::TEMPORARY, target)
 }
 
 /// The key of a request for new tags.
-pub fn tags_key((owner, key): &Target) -> Result<RecordKey, TooLong> {
+pub fn tags_key((owner, key): &RecordOnNode) -> Result<RecordKey, TooLong> {
     RecordKey::new(RecordKind::TAGS, &format!("{owner}\0{}", key.id()))
 }
 
@@ -105,10 +105,10 @@ enum About {
     /// The coordinate of a node without an agent.
     Coordinate(NodeId),
     /// A service or check on a node without an agent.
-    On(Target),
-    Removal(Target),
-    Temporary(Target),
-    Tags(Target),
+    On(RecordOnNode),
+    Removal(RecordOnNode),
+    Temporary(RecordOnNode),
+    Tags(RecordOnNode),
 }
 
 impl About {
@@ -174,7 +174,7 @@ pub(crate) type Located = RedBlackTreeMapSync<NodeId, Coordinate>;
 /// See [`Shared::temporary`].
 pub type Temporary = Requests<Body>;
 /// What concerns services and checks of agents. There can be many, so a change shares the others.
-pub(crate) type Requests<T> = RedBlackTreeMapSync<Target, T>;
+pub(crate) type Requests<T> = RedBlackTreeMapSync<RecordOnNode, T>;
 
 /// What a change of shared records was about.
 #[derive(Clone, Debug, Default)]
@@ -189,7 +189,7 @@ pub struct News {
 
 impl Shared {
     /// A service or check of an agent, as readers should see it.
-    fn as_seen(&self, target: &Target, body: Option<Body>) -> Option<Body> {
+    fn as_seen(&self, target: &RecordOnNode, body: Option<Body>) -> Option<Body> {
         let Some(body) = body.filter(|_| !self.removals.contains_key(target)) else {
             return self.temporary.get(target).cloned();
         };
@@ -258,7 +258,7 @@ impl Shared {
     }
 }
 
-fn set<T>(all: &mut Requests<T>, target: &Target, new: Option<T>) {
+fn set<T>(all: &mut Requests<T>, target: &RecordOnNode, new: Option<T>) {
     match new {
         Some(new) => all.insert_mut(target.clone(), new),
         None => drop(all.remove_mut(target)),
@@ -269,7 +269,7 @@ fn set<T>(all: &mut Requests<T>, target: &Target, new: Option<T>) {
 pub fn of_agent<T>(
     all: &Requests<T>,
     agent: Option<NodeId>,
-) -> impl Iterator<Item = (&Target, &T)> {
+) -> impl Iterator<Item = (&RecordOnNode, &T)> {
     // No key comes before that of a service without an ID.
     let first = agent.and_then(|agent| Some((agent, RecordKey::service("").ok()?)));
     let start = first.map_or(Bound::Unbounded, Bound::Included);

@@ -9,7 +9,7 @@ use std::{
 use super::steps::counted;
 
 /// Largest number of elements in a part.
-const PART: usize = 64;
+const MAX_PART_LEN: usize = 64;
 
 /// Something with an ID.
 pub trait HasId {
@@ -111,8 +111,8 @@ impl<T> Sorted<T> {
         }
         if part.is_empty() {
             self.0.remove(n);
-        } else if part.len() > PART {
-            let rest = part.split_off(PART / 2);
+        } else if part.len() > MAX_PART_LEN {
+            let rest = part.split_off(MAX_PART_LEN / 2);
             self.0.insert(n + 1, Arc::new(rest));
         }
     }

@@ -1,6 +1,6 @@
 //! Tests of the answers, with the requests that Envoy sends.
 
-use quorate_proxy::plan::Way;
+use quorate_proxy::plan::Transport;
 
 use super::*;
 use crate::envoy::resources::tests::{ID, reach, resources, setup};
@@ -41,7 +41,7 @@ fn answers(delta: &mut Delta, all: &Resources) -> Vec<String> {
 }
 
 fn usual() -> Resources {
-    resources(&setup(), Some(&reach(&[("10.0.0.1:21000", Way::Proxy)])))
+    resources(&setup(), Some(&reach(&[("10.0.0.1:21000", Transport::Proxy)])))
 }
 
 /// An Envoy that is up to date.
@@ -97,7 +97,7 @@ fn a_new_envoy_does_not_wait_for_unknown_instances() {
 fn a_changed_cluster_gets_its_instances_again() {
     let mut setup = setup();
     setup.sidecars.get_mut(ID).unwrap().upstreams[0].patience_ms = 9;
-    let all = resources(&setup, Some(&reach(&[("10.0.0.1:21000", Way::Proxy)])));
+    let all = resources(&setup, Some(&reach(&[("10.0.0.1:21000", Transport::Proxy)])));
     assert_eq!(answers(&mut settled(), &all), ["Cluster +service_DB", "Instances +service_DB"]);
 }
 

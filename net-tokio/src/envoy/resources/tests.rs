@@ -35,12 +35,12 @@ pub(in crate::envoy) fn setup() -> Setup {
     }
 }
 
-pub(in crate::envoy) fn reach(targets: &[(&str, Way)]) -> Reach {
+pub(in crate::envoy) fn reach(targets: &[(&str, Transport)]) -> Endpoints {
     let targets = targets.iter().map(|(target, way)| ((*target).to_owned(), *way)).collect();
-    Reach { service: "db".into(), datacenter: "dc1".into(), targets, ..Reach::default() }
+    Endpoints { service: "db".into(), datacenter: "dc1".into(), targets, ..Endpoints::default() }
 }
 
-pub(in crate::envoy) fn resources(setup: &Setup, reach: Option<&Reach>) -> Resources {
+pub(in crate::envoy) fn resources(setup: &Setup, reach: Option<&Endpoints>) -> Resources {
     let own = Own::new(setup, ID, false).unwrap();
     let mut all = Resources::new(own);
     all.set_destination(own, &db(), reach);
@@ -88,7 +88,8 @@ fn certificates_rules_and_instances_change_no_listener_and_no_cluster() {
     let web = setup.services.get_mut("web").unwrap();
     (web.certificate, web.rules.default) = ("renewed".into(), true);
     let rules = Some(Rules { sources: [("shop".into(), false)].into(), default: true });
-    let after = resources(&setup, Some(&Reach { rules, ..reach(&[("10.0.0.1:1", Way::Proxy)]) }));
+    let after =
+        resources(&setup, Some(&Endpoints { rules, ..reach(&[("10.0.0.1:1", Transport::Proxy)]) }));
     let is_changed = |kind: &Kind| versions(&before, *kind) != versions(&after, *kind);
     let changed: Vec<_> = Kind::ALL.into_iter().filter(is_changed).collect();
     assert_eq!(changed, [Kind::Secret, Kind::Instances, Kind::Filter]);
@@ -97,11 +98,11 @@ fn certificates_rules_and_instances_change_no_listener_and_no_cluster() {
 #[test]
 fn only_instances_with_tls_and_an_ip_address_are_sent() {
     let reach = reach(&[
-        ("10.0.0.1:21000", Way::Proxy),
-        ("10.0.0.2:5432", Way::Plain),
-        ("10.0.0.3:0", Way::Native),
-        ("[fd00::1]:443", Way::Native),
-        ("db.example:21000", Way::Proxy),
+        ("10.0.0.1:21000", Transport::Proxy),
+        ("10.0.0.2:5432", Transport::Plain),
+        ("10.0.0.3:0", Transport::Native),
+        ("[fd00::1]:443", Transport::Native),
+        ("db.example:21000", Transport::Proxy),
     ]);
     let got: Assignment = get(&resources(&setup(), Some(&reach)), "service_DB");
     let want = [("10.0.0.1".to_owned(), 21_000), ("fd00::1".to_owned(), 443)];
@@ -112,10 +113,10 @@ fn only_instances_with_tls_and_an_ip_address_are_sent() {
 fn each_endpoint_has_its_weight_and_offers_its_selectors() {
     let (one, two) = ("10.0.0.1:20999", "10.0.0.2:21000");
     let selectors = vec![plan::selector("a"), plan::selector("b")];
-    let reach = Reach {
+    let reach = Endpoints {
         weights: [(one.into(), 9)].into(),
         selectors: [(one.into(), selectors.clone())].into(),
-        ..reach(&[(one, Way::Proxy), (two, Way::Proxy)])
+        ..reach(&[(one, Transport::Proxy), (two, Transport::Proxy)])
     };
     let all = resources(&setup(), Some(&reach));
     let cluster: Cluster = get(&all, "service_DB");
@@ -153,7 +154,8 @@ fn the_address_for_all_of_ipv6_gets_ipv4_too() {
 
 #[test]
 fn a_cluster_accepts_only_its_service() {
-    let elsewhere = Reach { service: "pg".into(), datacenter: "dc2".into(), ..Reach::default() };
+    let elsewhere =
+        Endpoints { service: "pg".into(), datacenter: "dc2".into(), ..Endpoints::default() };
     for (reach, service, dc) in [(None, "db", "dc1"), (Some(&elsewhere), "pg", "dc2")] {
         let cluster: Cluster = get(&resources(&setup(), reach), "service_DB");
         assert_eq!(cluster.connect_timeout.map(|t| (t.seconds, t.nanos)), Some((1, 500_000_000)));
@@ -246,7 +248,7 @@ fn a_name_with_slashes_is_no_service() {
 fn a_forbidden_upstream_gets_another_listener() {
     let filters = |is_allowed| {
         let rules = Some(Rules { sources: [("web".into(), is_allowed)].into(), default: true });
-        let all = resources(&setup(), Some(&Reach { rules, ..reach(&[]) }));
+        let all = resources(&setup(), Some(&Endpoints { rules, ..reach(&[]) }));
         get::<Listener>(&all, "upstream:127.0.0.1:5000").filter_chains.remove(0).filters
     };
     let ([proxy], [refusal, _]) = (&filters(true)[..], &filters(false)[..]) else { panic!() };

@@ -6,13 +6,13 @@ use std::{
 };
 
 use quorate_catalog::topics::Topic;
-use quorate_core::{EventId, UserEvent};
+use quorate_core::UserEvent;
 
 use super::FiredEvent;
 use crate::catalog::changes::Changes;
 
 /// Number of events to keep, as in Consul.
-const KEPT: usize = 256;
+const MAX_EVENTS: usize = 256;
 
 /// The last 256 events, in the order of their arrival.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl EventLog {
     /// Adds an event, and wakes blocking queries.
     pub fn push(&self, e: FiredEvent) {
         let mut events = self.lock();
-        if events.len() >= KEPT {
+        if events.len() >= MAX_EVENTS {
             events.pop_front();
         }
         events.push_back(Arc::new(e));
@@ -47,7 +47,7 @@ impl EventLog {
         let events = self.lock();
         let key = (e.time, e.id);
         let oldest = events.iter().map(|x| (x.time, x.id)).min();
-        let newer = events.len() < KEPT || oldest.is_some_and(|oldest| key > oldest);
+        let newer = events.len() < MAX_EVENTS || oldest.is_some_and(|oldest| key > oldest);
         newer && !events.iter().any(|x| (x.time, x.id) == key)
     }
 
@@ -70,6 +70,8 @@ impl EventLog {
 
 #[cfg(test)]
 mod tests {
+    use quorate_core::EventId;
+
     use super::*;
     use crate::catalog::events::Filters;
 

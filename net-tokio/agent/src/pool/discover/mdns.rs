@@ -31,12 +31,12 @@ const GROUP: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 /// The question is sent twice, because packets can be lost. Time for answers after each.
 const WAITS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(700)];
 /// Shortest time between two answers. It is shorter than the one between the two questions.
-const PAUSE: Duration = Duration::from_millis(200);
+const MIN_ANSWER_INTERVAL: Duration = Duration::from_millis(200);
 /// Time after which the agent listens again, in case the host's network has changed.
-const REFRESH: Duration = Duration::from_secs(30);
+const REBIND_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of agents to join. All choose those with the lowest addresses, so that they form one
 /// cluster.
-const CHOSEN: usize = 5;
+const MAX_JOIN_TARGETS: usize = 5;
 /// Largest accepted packet.
 const PACKET_BYTES: usize = 9000;
 /// Seconds for which others may keep an answer.
@@ -78,7 +78,7 @@ pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, 
         while let Ok(got) = timeout_at(end, socket.recv(&mut buffer)).await {
             let len = got?;
             found.extend(addresses(&buffer[..len], &name));
-            while found.len() > CHOSEN {
+            while found.len() > MAX_JOIN_TARGETS {
                 found.pop_last();
             }
         }
@@ -99,13 +99,13 @@ pub async fn respond(services: Vec<Service>, own: impl Fn() -> Own) {
             tracing::warn!(error = %e, "mdns: other agents cannot find this one: {e}");
             last = error;
         }
-        sleep(REFRESH).await;
+        sleep(REBIND_INTERVAL).await;
     }
 }
 
 async fn respond_for_a_while(services: &[Service], own: &impl Fn() -> Own) -> io::Result<()> {
     let socket = bind_multicast(GROUP, own().addr.ip())?;
-    let (end, mut buffer) = (Instant::now() + REFRESH, vec![0; PACKET_BYTES]);
+    let (end, mut buffer) = (Instant::now() + REBIND_INTERVAL, vec![0; PACKET_BYTES]);
     let mut pause = Instant::now();
     while let Ok(got) = timeout_at(end, socket.recv_from(&mut buffer)).await {
         let (len, from) = got?;
@@ -119,7 +119,7 @@ async fn respond_for_a_while(services: &[Service], own: &impl Fn() -> Own) -> io
                 // It may be gone already.
                 let _ = socket.send_to(&direct, from).await;
             }
-            pause = Instant::now() + PAUSE;
+            pause = Instant::now() + MIN_ANSWER_INTERVAL;
         }
     }
     Ok(())

@@ -45,7 +45,7 @@ const MAX_GROUPS: usize = 1000;
 /// Number of addresses that it remembers for each of them. Further agents get an answer, too.
 const MAX_AGENTS: usize = 32;
 /// Number of the oldest addresses in an answer, and of the newest ones.
-const EACH: usize = 3;
+const ADDRESSES_PER_END: usize = 3;
 
 /// A hash of name and token.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -212,8 +212,8 @@ impl Meetings {
         } else if agents.len() < MAX_AGENTS {
             agents.push((addr, now));
         }
-        let newest = agents.len().saturating_sub(EACH).max(EACH);
-        let chosen = agents.iter().take(EACH).chain(agents.iter().skip(newest));
+        let newest = agents.len().saturating_sub(ADDRESSES_PER_END).max(ADDRESSES_PER_END);
+        let chosen = agents.iter().take(ADDRESSES_PER_END).chain(agents.iter().skip(newest));
         chosen.map(|(addr, _)| *addr).collect()
     }
 }
@@ -267,7 +267,10 @@ mod tests {
         }
         assert_eq!(all.groups[&group(0)].len(), MAX_AGENTS);
         // One that is not remembered hears of the others all the same.
-        assert_eq!(all.meet(group(0), addr(999), now)[..EACH], addrs(0..EACH));
+        assert_eq!(
+            all.meet(group(0), addr(999), now)[..ADDRESSES_PER_END],
+            addrs(0..ADDRESSES_PER_END)
+        );
         for i in 0..2 * MAX_GROUPS {
             assert!(all.meet(group(i), addr(0), now).contains(&addr(0)));
         }
@@ -305,12 +308,12 @@ mod tests {
         let endpoint = socket.socket().local_addr().unwrap().to_string();
         let server = tokio::spawn(serve(socket));
         let point = |token| MeetingPoint::new(&endpoint, "me/infrastructure", token).unwrap();
-        assert_eq!(point("t").ask(addr(1)).await, Ok(addrs([1])));
-        assert_eq!(point("t").ask(addr(2)).await, Ok(addrs([1, 2])));
-        assert_eq!(point("wrong").ask(addr(3)).await, Ok(addrs([3])));
+        assert_eq!(point("t").ask(addr(1)).await.map_err(|e| e.to_string()), Ok(addrs([1])));
+        assert_eq!(point("t").ask(addr(2)).await.map_err(|e| e.to_string()), Ok(addrs([1, 2])));
+        assert_eq!(point("wrong").ask(addr(3)).await.map_err(|e| e.to_string()), Ok(addrs([3])));
         server.abort();
         assert!(server.await.is_err());
-        let error = point("t").ask(addr(1)).await.unwrap_err();
+        let error = point("t").ask(addr(1)).await.map_err(|e| e.to_string()).unwrap_err();
         assert!(error.contains("refused"), "{error}");
     }
 }

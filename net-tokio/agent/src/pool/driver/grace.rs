@@ -19,12 +19,12 @@ use quorate_core::{
 /// Time for an agent that stopped without leaving to come back.
 const RETURN_TIME: Duration = Duration::from_secs(10);
 /// Number of members that must have fallen silent together before this agent counts as cut off.
-const SILENT: usize = 3;
+const MIN_SILENT_MEMBERS: usize = 3;
 /// Maximum time between the failures of those members.
-const TOGETHER: Duration = Duration::from_secs(60);
+const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// A connection that another host ends up to this long before the failures shows that the network
 /// works. The kernel of a host ends the connections of a killed process at once.
-const ANSWERED: Duration = Duration::from_secs(1);
+const PEER_CLOSE_WINDOW: Duration = Duration::from_secs(1);
 
 /// The record of an agent that stops without leaving.
 pub fn stopping() -> Result<RecordKey, TooLong> {
@@ -34,7 +34,7 @@ pub fn stopping() -> Result<RecordKey, TooLong> {
 /// See the module documentation. It counts members as they change, because a change must not cost
 /// more if there are many others.
 #[derive(Debug, Default)]
-pub(super) struct Spare {
+pub(super) struct FailureGrace {
     /// Since when each failed member has failed.
     failed: BTreeMap<NodeId, Instant>,
     /// The same by time.
@@ -55,14 +55,14 @@ pub(super) struct Spare {
 /// A member before all others, for a range.
 const FIRST: NodeId = NodeId::from_bytes([0; 16]);
 
-impl Spare {
+impl FailureGrace {
     /// Another host has refused or ended a connection.
     pub(super) fn host_answered(&mut self, now: Instant) {
         self.answered = Some(now);
         self.has_doubt = self.cut_off.is_some();
     }
 
-    /// Whether [`Spare::review`] may find something, although no member has changed.
+    /// Whether [`FailureGrace::review`] may find something, although no member has changed.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.has_doubt || self.ends.first().is_some_and(|(end, _)| *end <= now)
     }
@@ -103,13 +103,13 @@ impl Spare {
     pub(super) fn review(&mut self, now: Instant) -> Vec<NodeId> {
         self.has_doubt = false;
         let latest = self.times.last().map_or(Instant::ZERO, |(at, _)| *at);
-        let begin = Instant::ZERO + latest.since(Instant::ZERO).saturating_sub(TOGETHER);
+        let begin = Instant::ZERO + latest.since(Instant::ZERO).saturating_sub(FAILURE_WINDOW);
         let silent = || self.times.range((begin, FIRST)..);
         let first = silent().next().map(|(at, _)| *at);
         let is_answered =
-            self.answered.zip(first).is_some_and(|(at, first)| at + ANSWERED >= first);
+            self.answered.zip(first).is_some_and(|(at, first)| at + PEER_CLOSE_WINDOW >= first);
         let is_cut_off = self.heard == 0
-            && silent().take(SILENT).count() + self.suspects >= SILENT
+            && silent().take(MIN_SILENT_MEMBERS).count() + self.suspects >= MIN_SILENT_MEMBERS
             && !is_answered;
         let mut concerned: Vec<NodeId> = match (self.cut_off, is_cut_off) {
             (None, false) => Vec::new(),
@@ -164,7 +164,7 @@ mod tests {
 
     /// What the tests know of the members, and what they ask.
     #[derive(Default)]
-    struct Agent(Spare, Vec<Member>, Vec<bool>);
+    struct Agent(FailureGrace, Vec<Member>, Vec<bool>);
 
     /// Who is spared at this second. The fourth one has said that it comes back.
     fn spared(agent: &mut Agent, second: u32, statuses: &[Status]) -> Vec<bool> {

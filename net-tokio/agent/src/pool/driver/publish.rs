@@ -27,7 +27,7 @@ use store::server::Lead;
 use super::meta::Meta;
 use crate::{
     catalog::published::Published,
-    pool::driver::grace::{Spare, stopping},
+    pool::driver::grace::{FailureGrace, stopping},
     rpc::keys::Keys,
 };
 
@@ -37,7 +37,7 @@ const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of records that are taken at a time. Taking all of a large catalog would need twice as
 /// much memory.
-const RECORDS: usize = 16_384;
+const RECORD_BATCH: usize = 16_384;
 
 /// The tag with the role of a server in the pool of all datacenters: its port, how many servers it
 /// expects, and whether it begins alone.
@@ -73,7 +73,7 @@ pub struct Publisher {
     coordinate: (Coordinate, Instant),
     shared: Shared,
     meta: Meta,
-    spare: Spare,
+    spare: FailureGrace,
     published: Published,
     /// Where other connections than gossip find the current keys.
     keys: Keys,
@@ -102,7 +102,7 @@ impl Publisher {
             coordinate: (node.coordinate(), Instant::ZERO),
             shared: Shared::default(),
             meta: Meta::default(),
-            spare: Spare::default(),
+            spare: FailureGrace::default(),
             keys,
             replaced: Replaced::default(),
         };
@@ -167,11 +167,11 @@ impl Publisher {
         }
     }
 
-    /// Takes changes from the node, up to [`RECORDS`] of the catalog. Returns the topics that have
+    /// Takes changes from the node, up to [`RECORD_BATCH`] of the catalog. Returns the topics that have
     /// changed, or `None` if the view is up to date.
     fn update(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
         let records: Vec<RecordChange> =
-            std::iter::from_fn(|| node.poll_record()).take(RECORDS).collect();
+            std::iter::from_fn(|| node.poll_record()).take(RECORD_BATCH).collect();
         let (mut records, news) = self.shared.take(records, node.catalog());
         let is_synced = node.catalog().is_synced();
         let mut is_news = std::mem::replace(&mut self.view.is_synced, is_synced) != is_synced;

@@ -32,7 +32,7 @@ use tokio::{
 };
 
 /// Number of chunks that can wait for the driver.
-const CHUNKS: usize = 64;
+const MAX_QUEUED_CHUNKS: usize = 64;
 /// Size of the first chunk of a stream. Idle streams need no more memory.
 const FIRST_CHUNK_BYTES: usize = 512;
 /// Size of the following chunks.
@@ -144,7 +144,7 @@ impl<N: Net> Streams<N> {
         accepted_max: usize,
         io: Arc<IoCounters>,
     ) -> Self {
-        let (inputs_tx, inputs) = mpsc::channel(CHUNKS);
+        let (inputs_tx, inputs) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let waiting = Arc::new(AtomicUsize::new(0));
         let mut tasks = JoinSet::new();
         tasks.spawn(accept_loop::<N>(

@@ -8,7 +8,7 @@ use quorate_host::clock;
 
 use crate::{
     catalog::{
-        events::{EventLog, Filters, FiredEvent, Wrapped},
+        events::{EventBody, EventLog, Filters, FiredEvent},
         history::History,
     },
     pool::node::{FireReply, RequestError},
@@ -33,12 +33,12 @@ impl UserEvents {
         (name, payload, filters): (String, Vec<u8>, Filters),
         reply: FireReply,
     ) {
-        let wrapped = Wrapped::new(&filters, payload.clone());
+        let wrapped = EventBody::new(&filters, payload.clone());
         let command = Command::UserEvent { name: name.clone(), payload: wrapped.encode() };
         // The send fails if the requester has stopped waiting.
         drop(reply.send(match node.command(now, command) {
             Ok(CommandOutcome::Fired { id, time }) => {
-                Ok(FiredEvent { id, name, payload, filters, version: Wrapped::VERSION, time })
+                Ok(FiredEvent { id, name, payload, filters, version: EventBody::VERSION, time })
             }
             Ok(_) => Err(RequestError::Stopped),
             Err(e) => Err(e.into()),
@@ -66,7 +66,7 @@ impl UserEvents {
 
     fn log_event(&self, node: &Node, event: &UserEvent) {
         let name = event.name.escape_debug();
-        let Some(wrapped) = Wrapped::decode(&event.payload) else {
+        let Some(wrapped) = EventBody::decode(&event.payload) else {
             tracing::warn!(
                 event = %name, event_id = %event.id,
                 "event ignored: {name} id={} (unknown format; upgrade this agent)",

@@ -70,8 +70,8 @@ impl Join for Fake {
     fn found_only_itself(&self) {}
 }
 
-fn targets(ports: &[u16]) -> Vec<Target> {
-    ports.iter().map(|p| Target::parse(&format!("127.0.0.1:{p}"), 8301).unwrap()).collect()
+fn targets(ports: &[u16]) -> Vec<JoinTarget> {
+    ports.iter().map(|p| JoinTarget::parse(&format!("127.0.0.1:{p}"), 8301).unwrap()).collect()
 }
 
 fn policy(max: u32) -> RetryPolicy {
@@ -81,7 +81,7 @@ fn policy(max: u32) -> RetryPolicy {
 #[test]
 fn the_log_has_no_secrets() {
     let text = "provider=aws tag_key=a tag_value=b secret_access_key=c session_token=d";
-    let target = Target::parse(text, 8301).unwrap();
+    let target = JoinTarget::parse(text, 8301).unwrap();
     let want = "provider=aws tag_key=a tag_value=b secret_access_key=... session_token=...";
     assert_eq!(target.text, want);
     assert!(!awaits(&[], slice::from_ref(&target)));
@@ -127,7 +127,7 @@ async fn programs_run_again_only_if_the_agent_is_alone() {
     let (program, runs) = (dir.path().join("program"), dir.path().join("runs"));
     let text = format!("echo >>{}; echo 127.0.0.1:2 127.0.0.1:9", runs.display());
     std::fs::write(&program, text).unwrap();
-    let target = Target::parse(&format!("exec:/bin/sh {}", program.display()), 8301).unwrap();
+    let target = JoinTarget::parse(&format!("exec:/bin/sh {}", program.display()), 8301).unwrap();
     for (has_others, want) in [(true, 1), (false, 4)] {
         let fake = Fake { has_others, ..Fake::until(8) };
         assert_eq!(run(fake.clone(), vec![], vec![target.clone()], policy(0)).await, None);
@@ -183,7 +183,7 @@ async fn a_stopped_agent_does_not_try_again() {
 #[tokio::test]
 async fn another_cluster_is_followed_only_if_it_has_most_addresses() {
     for (ports, joined) in [(&[4000, 8, 9][..], 0), (&[4000, 9], 0), (&[1, 4000, 4001, 9], 1)] {
-        let r = round(&Fake::until(99), &targets(ports), &Known::default()).await;
+        let r = round(&Fake::until(99), &targets(ports), &JoinProgress::default()).await;
         assert_eq!(r.joined, joined, "{ports:?}");
     }
 }
@@ -207,7 +207,7 @@ async fn another_cluster_is_followed_if_it_has_most_addresses_of_the_lost_server
     let cases: [(&'static [u16], usize); 3] = [(&[4000], 1), (&[4000, 8], 0), (&[8], 0)];
     for (lost_servers, joined) in cases {
         let fake = Fake { lost_servers, ..Fake::until(99) };
-        let r = round(&fake, &targets(&[4000, 8, 9]), &Known::default()).await;
+        let r = round(&fake, &targets(&[4000, 8, 9]), &JoinProgress::default()).await;
         assert_eq!(r.joined, joined, "{lost_servers:?}");
     }
 }
@@ -224,7 +224,7 @@ async fn pauses_do_not_grow_without_servers() {
 #[test]
 fn programs_run_again_at_growing_intervals_without_servers() {
     let fake = Fake { has_others: true, lost_servers: &[9], ..Fake::until(99) };
-    let (mut known, mut runs) = (Known::default(), Vec::new());
+    let (mut known, mut runs) = (JoinProgress::default(), Vec::new());
     for number in 1..=30 {
         known.printed.insert("exec:find".to_owned(), Vec::new());
         known.expire(&fake);

@@ -13,20 +13,20 @@ use quorate_catalog::{
 use quorate_host::{net::UdpClient, thread::spawn_blocking};
 
 use super::{
-    Run, Terms,
+    ProbeContext, ProbeResult,
     tls::{self, Stream, Trust},
 };
 use crate::services::listening::{Socket, covers, sockets};
 
 /// Connects to `host:port`, and closes the connection again.
-pub(super) async fn tcp(target: &str, tls: Option<&Tls>, terms: Terms<'_>) -> Run {
+pub(super) async fn tcp(target: &str, tls: Option<&Tls>, terms: ProbeContext<'_>) -> ProbeResult {
     open(target, tls, &[], terms).await?;
     let kind = if tls.is_some() { "TCP+TLS" } else { "TCP" };
     Ok((CheckStatus::Passing, format!("{kind} connect {target}: Success")))
 }
 
 /// Sends an empty datagram to `host:port`, and waits for an answer.
-pub(super) async fn udp(target: &str, terms: Terms<'_>) -> Run {
+pub(super) async fn udp(target: &str, terms: ProbeContext<'_>) -> ProbeResult {
     let failed = |what: &dyn Display| format!("dial udp {target}: {what}");
     let addresses = resolve(target, terms.limit).await.map_err(|e| failed(&e))?;
     let ask = |address: SocketAddr| async move {
@@ -42,7 +42,7 @@ pub(super) async fn udp(target: &str, terms: Terms<'_>) -> Run {
 }
 
 /// Looks whether a socket of this host is open at `ip:port` or `ip:port/udp`.
-pub(super) async fn listening(target: &str) -> Run {
+pub(super) async fn listening(target: &str) -> ProbeResult {
     let (at, protocol) = parse_target(target).ok_or_else(|| format!("invalid address {target}"))?;
     let takes = move |s: &Socket| s.address.port() == at.port() && covers(s.address.ip(), at.ip());
     let look = move || sockets(protocol).map(|all| all.iter().any(takes));
@@ -60,7 +60,7 @@ pub(super) async fn open(
     target: &str,
     tls: Option<&Tls>,
     protocols: &[&str],
-    terms: Terms<'_>,
+    terms: ProbeContext<'_>,
 ) -> Result<Box<dyn Stream>, String> {
     let stream = Box::new(dial(target, terms.limit).await.map_err(|e| e.to_string())?);
     let Some(tls) = tls else { return Ok(stream) };

@@ -13,11 +13,15 @@ use quorate_base::{
 use quorate_catalog::record::CheckStatus;
 use tokio::time::timeout_at;
 
-use super::{Run, Tail, Terms, connect::words, tls::Trust};
+use super::{ProbeContext, ProbeResult, Tail, connect::words, tls::Trust};
 use crate::services::Probe;
 
 /// Runs an HTTP check.
-pub(super) async fn get(probe: &Probe, output_bytes: usize, terms: Terms<'_>) -> Run {
+pub(super) async fn get(
+    probe: &Probe,
+    output_bytes: usize,
+    terms: ProbeContext<'_>,
+) -> ProbeResult {
     let Probe::Http { url, method, headers, body, disable_redirects, tls } = probe else {
         return Err("this is not an HTTP check".into());
     };

@@ -11,7 +11,7 @@ use quorate_base::{connect::is_closed, request::exchange, task::Task};
 use quorate_catalog::{record::CheckStatus, services::definition::Tls};
 
 use super::{
-    Run, Terms,
+    ProbeContext, ProbeResult,
     connect::{open, words},
 };
 
@@ -43,7 +43,7 @@ const CODES: [&str; 17] = [
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 /// Sends a ping to `host:port`.
-pub(super) async fn ping(target: &str, tls: Option<&Tls>, terms: Terms<'_>) -> Run {
+pub(super) async fn ping(target: &str, tls: Option<&Tls>, terms: ProbeContext<'_>) -> ProbeResult {
     let stream = open(target, tls, &["h2"], terms).await?;
     let failed = |e: h2::Error| format!("HTTP2 ping failed: {}", reason(&e));
     let started = terms
@@ -65,7 +65,11 @@ pub(super) async fn ping(target: &str, tls: Option<&Tls>, terms: Terms<'_>) -> R
 }
 
 /// Asks the health service at `host:port` or `host:port/service`.
-pub(super) async fn health(target: &str, tls: Option<&Tls>, terms: Terms<'_>) -> Run {
+pub(super) async fn health(
+    target: &str,
+    tls: Option<&Tls>,
+    terms: ProbeContext<'_>,
+) -> ProbeResult {
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let scheme = if tls.is_some() { "https" } else { "http" };
     let url = format!("{scheme}://{address}{HEALTH_PATH}");

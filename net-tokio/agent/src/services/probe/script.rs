@@ -16,14 +16,18 @@ use quorate_host::{
 };
 use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver, time::sleep_until};
 
-use super::{Run, Tail, Terms, connect::words};
+use super::{ProbeContext, ProbeResult, Tail, connect::words};
 
 /// Maximum size of Docker's answer about the state of a container, which can contain warnings.
 const STATE_BYTES: usize = 4096;
 
 /// Runs a program until it exits. If the future is dropped before, or the time is over, the program
 /// and all processes that it has started are killed.
-pub(super) async fn run(args: &[String], output_bytes: usize, terms: Terms<'_>) -> Run {
+pub(super) async fn run(
+    args: &[String],
+    output_bytes: usize,
+    terms: ProbeContext<'_>,
+) -> ProbeResult {
     let Some((program, rest)) = args.split_first() else {
         return Err("args is empty".into());
     };
@@ -142,8 +146,8 @@ pub(super) async fn run_in_container(
     container: &str,
     args: &[String],
     output_bytes: usize,
-    terms: Terms<'_>,
-) -> Run {
+    terms: ProbeContext<'_>,
+) -> ProbeResult {
     let command = |words: &[&str]| -> Vec<String> {
         [docker].iter().chain(words).chain(&[container]).map(|word| (*word).to_owned()).collect()
     };

@@ -101,7 +101,8 @@ esac
     let write = "printf %s \"$1\" > \"$0\" && chmod +x \"$0\"";
     let written = std::process::Command::new("sh").args(["-c", write, &docker, fake]).status();
     assert!(written.unwrap().success());
-    let terms = Terms { limit: Limit::new(Duration::from_secs(60)), tls: None, is_confined: false };
+    let terms =
+        ProbeContext { limit: Limit::new(Duration::from_secs(60)), tls: None, is_confined: false };
     for (container, program, status, output) in [
         ("up", "true", CheckStatus::Passing, "fine\n"),
         ("up", "false", CheckStatus::Warning, "low\n"),

@@ -31,7 +31,7 @@ use crate::services::CheckTls;
 pub(super) use quorate_base::transport::Duplex as Stream;
 
 /// Time after which the certificates of this host are read again.
-const REREAD: Duration = Duration::from_secs(60);
+const SYSTEM_ROOTS_TTL: Duration = Duration::from_secs(60);
 
 /// The certificates that a check accepts, and its own one.
 #[derive(Clone, Copy)]
@@ -199,7 +199,7 @@ fn of_host(provider: Arc<CryptoProvider>) -> Result<Arc<dyn ServerCertVerifier>,
     static LAST: Mutex<Option<(Instant, Arc<dyn ServerCertVerifier>)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((read, verifier)) = &*last
-        && read.elapsed() < REREAD
+        && read.elapsed() < SYSTEM_ROOTS_TTL
     {
         return Ok(Arc::clone(verifier));
     }

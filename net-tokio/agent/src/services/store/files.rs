@@ -31,7 +31,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{Changed, FILE, Stored};
+use super::{FILE, JournalEntry, Stored};
 use crate::services::{Local, Progress, Registry, store::downgrade};
 
 /// The journal in the data directory.
@@ -39,11 +39,11 @@ pub(in crate::services) const JOURNAL: &str = "services.journal";
 /// Longest time until the status of a check is on disk.
 const STATUS_DELAY: Duration = Duration::from_secs(1);
 /// Shortest time between two writes of the whole content.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_REWRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time until another attempt after an error.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The whole content is written at most this fast on average, in bytes per second.
-const RATE: usize = 20_000;
+const MAX_BYTES_PER_SECOND: usize = 20_000;
 /// The journal may have this many bytes more than the file.
 const JOURNAL_BYTES: usize = 1 << 20;
 
@@ -54,7 +54,7 @@ struct Header {
 }
 
 /// Reads the changes that belong to the file with this number, the oldest first.
-pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
+pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<JournalEntry> {
     let path = dir.join(JOURNAL);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
@@ -101,7 +101,7 @@ pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<Changed> {
 /// What to write next.
 enum Work {
     Nothing,
-    Add(Changed),
+    Add(JournalEntry),
     Replace(Stored),
 }
 
@@ -130,7 +130,7 @@ impl Files {
         let keys = registry.take_unsaved();
         let (file, journal) = self.sizes;
         // A small file costs little more than a line, and versions without a journal can read it.
-        let is_behind = self.due().is_some() || !keys.is_empty() && file <= RATE;
+        let is_behind = self.due().is_some() || !keys.is_empty() && file <= MAX_BYTES_PER_SECOND;
         let is_due = is_behind && self.due <= Instant::now();
         let is_long = journal > file + JOURNAL_BYTES;
         let has_news = !keys.is_empty() || self.due().is_some();
@@ -139,7 +139,7 @@ impl Files {
         } else if keys.is_empty() {
             Work::Nothing
         } else {
-            Work::Add(Changed::of(registry, &keys))
+            Work::Add(JournalEntry::of(registry, &keys))
         }
     }
 
@@ -152,12 +152,12 @@ impl Files {
         };
         if done.is_err() {
             // The journal may end with half a line.
-            (self.journal, self.due) = (None, Instant::now() + RETRY);
+            (self.journal, self.due) = (None, Instant::now() + RETRY_INTERVAL);
         }
         done
     }
 
-    pub(super) fn add(&mut self, changed: &Changed) -> Result<(), PersistError> {
+    pub(super) fn add(&mut self, changed: &JournalEntry) -> Result<(), PersistError> {
         let Some(file) = &mut self.journal else { return Ok(()) };
         let line = line(changed)?;
         let written = file.write_all(&line).and_then(|()| file.sync_data());
@@ -166,8 +166,8 @@ impl Files {
             PersistError::Io { action: "write", path, source }
         })?;
         if self.sizes.1 == 0 {
-            let seconds = u64::try_from(self.sizes.0 / RATE).unwrap_or(u64::MAX);
-            self.due = Instant::now() + PAUSE + Duration::from_secs(seconds);
+            let seconds = u64::try_from(self.sizes.0 / MAX_BYTES_PER_SECOND).unwrap_or(u64::MAX);
+            self.due = Instant::now() + MIN_REWRITE_INTERVAL + Duration::from_secs(seconds);
         }
         self.sizes.1 += line.len();
         Ok(())
@@ -188,7 +188,7 @@ impl Files {
         let file = File::open_with(&path, WriteOptions::APPEND);
         let file = file.map_err(|source| PersistError::Io { action: "open", path, source })?;
         self.journal = Some(file);
-        self.due = Instant::now() + PAUSE;
+        self.due = Instant::now() + MIN_REWRITE_INTERVAL;
         Ok(())
     }
 }

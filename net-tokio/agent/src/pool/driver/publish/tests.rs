@@ -34,7 +34,7 @@ fn publisher() -> Publisher {
         coordinate: (Coordinate::ORIGIN, Instant::ZERO),
         shared: Shared::default(),
         meta: Meta::default(),
-        spare: Spare::default(),
+        spare: FailureGrace::default(),
         keys: Keys::default(),
         replaced: Replaced::default(),
     }

@@ -169,7 +169,7 @@ async fn a_slow_driver_makes_the_remote_end_wait() {
     // More than fits into all buffers together.
     let flood = vec![1; 64 << 20];
     assert!(timeout(Duration::from_millis(500), remote.write_all(&flood)).await.is_err());
-    assert!(s.inputs.len() <= CHUNKS);
+    assert!(s.inputs.len() <= MAX_QUEUED_CHUNKS);
 }
 
 #[tokio::test]
