@@ -23,7 +23,7 @@ use crate::{
     client::{
         certificate::{WRITE_RETRY_INTERVAL, renew},
         http::{Client, HttpError},
-        watch::{States, WAIT, feed, news::SeenEvents, start},
+        watch::{States, WAIT, feed, seen_events::SeenEvents, start},
     },
     config::settings::{CertificateFiles, Handler, Watch},
     program::{self, Child},
@@ -32,7 +32,7 @@ use crate::{
 /// Time after which a program that is still running is reported.
 const SLOW_HANDLER_AFTER: Duration = Duration::from_secs(60);
 /// Time after which a program is ended if the state has changed again.
-const HANDLER_TIMEOUT: Duration = Duration::from_secs(300);
+const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for processes that a program has left behind to end.
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Time for a program to finish its work after its watch has ended. After it, it gets SIGTERM.
@@ -250,8 +250,9 @@ async fn run_program(
     let mut others = states.clone();
     let patience = async {
         sleep(SLOW_HANDLER_AFTER).await;
-        warn!(%handler, "watch handler still running: {handler} after_s={}", SLOW_HANDLER_AFTER.as_secs());
-        sleep(HANDLER_TIMEOUT - SLOW_HANDLER_AFTER).await;
+        let after_s = SLOW_HANDLER_AFTER.as_secs();
+        warn!(%handler, "watch handler still running: {handler} after_s={after_s}");
+        sleep(HANG_TIMEOUT - SLOW_HANDLER_AFTER).await;
         if states.changed().await.is_err() {
             future::pending().await
         }
@@ -264,7 +265,7 @@ async fn run_program(
     let ended = tokio::select! {
         ended = ended => Ok(ended),
         () = patience => {
-            Err(format!("ended after {} s, because there is a new state", HANDLER_TIMEOUT.as_secs()))
+            Err(format!("ended after {} s, because there is a new state", HANG_TIMEOUT.as_secs()))
         }
         () = last_chance => Err("ended, because its watch has ended".to_owned()),
     };

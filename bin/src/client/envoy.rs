@@ -1,12 +1,12 @@
 //! `connect envoy`: writes Envoy's bootstrap file, and starts Envoy with it.
 //!
 //! - `bootstrap` has the content of the file.
-//! - `way` says how Envoy reaches the agent.
+//! - `xds_endpoint` says how Envoy reaches the agent.
 
 mod bootstrap;
 #[cfg(test)]
 mod tests;
-mod way;
+mod xds_endpoint;
 
 use std::{
     fs::File,
@@ -44,7 +44,7 @@ type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     let env = |name: &str| variable(&|name| std::env::var(name).ok(), name);
     let file = find(p, client, &env).await.and_then(|proxy| {
-        let way = way::XdsEndpoint::new(p, &env, proxy.ports.as_deref())?;
+        let way = xds_endpoint::XdsEndpoint::new(p, &env, proxy.ports.as_deref())?;
         bootstrap::file(p, &proxy, &way, client.token())
     });
     match file {

@@ -4,17 +4,17 @@
 //!
 //! - `print` writes the file.
 //! - `plan` decides which ports become services, and why others do not.
-//! - `ask` puts a question to a port, and chooses its check. `registered` knows what to leave out.
+//! - `probe` tests a port, and chooses its check. `registered` knows what to leave out.
 //! - `containers` asks container engines for published ports.
 //! - `host` finds ports and their programs.
-//! - `known` is the table of programs and their protocols.
+//! - `programs` is the table of programs and their protocols.
 
-mod ask;
 mod containers;
 mod host;
-mod known;
 mod plan;
 mod print;
+mod probe;
+mod programs;
 mod registered;
 
 use std::{collections::BTreeSet, process::ExitCode};

@@ -1,6 +1,6 @@
 //! `watch`: runs a program for each change of keys, nodes, services, checks or events.
 
-pub(crate) mod news;
+pub(crate) mod seen_events;
 
 use std::{
     io,
@@ -24,7 +24,7 @@ use crate::{
     output,
     program::{self, Child, Signals},
 };
-use news::SeenEvents;
+use seen_events::SeenEvents;
 
 /// The agent answers after 5 minutes at the latest, also without a change.
 pub(crate) const WAIT: Duration = Duration::from_secs(330);

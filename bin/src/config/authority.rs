@@ -2,10 +2,10 @@
 
 use super::{
     error::ConfigError,
-    idle::CONNECT,
+    ignored::CONNECT,
     key::{
         Found,
-        Target::{self, One},
+        KeyBinding::{self, One},
     },
     settings::Settings,
 };
@@ -17,16 +17,17 @@ pub(super) fn add_authority(settings: &mut Settings, found: Found<'_>) -> Result
     for (_, entries) in found.objects()? {
         for entry in entries {
             let shown = format!("connect.ca_config.{}", entry.key);
-            let target: Target<Settings> = match &*entry.key.replace('_', "").to_ascii_lowercase() {
-                "leafcertttl" => One(|s| &mut s.authority.leaf_ttl),
-                "rootcertttl" => One(|s| &mut s.authority.root_ttl),
-                "rootcert" => One(|s| &mut s.authority.certificate),
-                "privatekey" => One(|s| &mut s.authority.key),
-                _ => {
-                    settings.ignore(&CONNECT, shown, &entry.value);
-                    continue;
-                }
-            };
+            let target: KeyBinding<Settings> =
+                match &*entry.key.replace('_', "").to_ascii_lowercase() {
+                    "leafcertttl" => One(|s| &mut s.authority.leaf_ttl),
+                    "rootcertttl" => One(|s| &mut s.authority.root_ttl),
+                    "rootcert" => One(|s| &mut s.authority.certificate),
+                    "privatekey" => One(|s| &mut s.authority.key),
+                    _ => {
+                        settings.ignore(&CONNECT, shown, &entry.value);
+                        continue;
+                    }
+                };
             let found = Found { source, name: &shown, at: entry.at, value: entry.value };
             found.store(target, settings)?;
         }

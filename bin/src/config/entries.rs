@@ -2,7 +2,7 @@
 
 use store::{manage::check_entry, mesh::ENTRY_LISTS, text::Tree};
 
-use super::{error::ConfigError, idle::CONNECT, key::Found, settings::Settings};
+use super::{error::ConfigError, ignored::CONNECT, key::Found, settings::Settings};
 
 /// The kind that protects services. Others may contain settings that only other proxies know.
 const PROTECTS: &str = "service-intentions";

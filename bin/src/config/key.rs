@@ -7,7 +7,7 @@ use store::text::{Entry, Tree};
 
 use super::{
     error::ConfigError,
-    idle::IgnoredKeys,
+    ignored::Ignored,
     value::{Source, Value, is_meta_key, set},
 };
 use crate::flag::Flag;
@@ -35,7 +35,7 @@ pub(crate) enum KeyBinding<S: 'static> {
     /// Restricts access in Consul.
     Protection,
     /// A key of Consul without effect here.
-    Idle(&'static IgnoredKeys),
+    Idle(&'static Ignored),
 }
 
 // Deriving them would need a `Copy` type `S`.

@@ -6,7 +6,7 @@
 //! - All other keys are errors.
 
 use super::{
-    idle::IDLE,
+    ignored::IGNORED,
     key::{Key, KeyBinding, key},
     settings::Settings,
     table::{OTHER_FLAGS, OTHER_NAMES, PROTECTION, SECTIONS, SETTINGS, TLS},
@@ -30,14 +30,14 @@ pub(crate) fn find(path: &str) -> Option<Key<Settings>> {
         names.iter().find(|k| is_it(k)).map(|path| key(path, target))
     };
     let protected = || named(PROTECTION, KeyBinding::Protection);
-    let idle = || IDLE.iter().find_map(|idle| named(idle.keys, KeyBinding::Idle(idle)));
+    let idle = || IGNORED.iter().find_map(|idle| named(idle.keys, KeyBinding::Idle(idle)));
     used.or_else(|| named(SECTIONS, KeyBinding::Section)).or_else(protected).or_else(idle)
 }
 
 /// The full names of all keys.
 pub(super) fn all() -> impl Iterator<Item = &'static str> {
     let used = settings().map(|k| k.path).chain(OTHER_NAMES.iter().map(|(other, _)| *other));
-    let idle = IDLE.iter().flat_map(|idle| idle.keys);
+    let idle = IGNORED.iter().flat_map(|idle| idle.keys);
     used.chain(SECTIONS.iter().chain(PROTECTION).chain(idle).copied())
 }
 

@@ -14,7 +14,7 @@
 //! - `key` stores values in the fields of their keys.
 //! - `value` says which values a field takes.
 //! - `error` says what is wrong.
-//! - `addr` chooses addresses, `idle` lists keys without effect, and `subject` is what a watch
+//! - `addr` chooses addresses, `ignored` lists keys without effect, and `subject` is what a watch
 //!   looks at.
 
 pub(crate) mod addr;
@@ -23,7 +23,7 @@ mod certificate;
 mod entries;
 pub(crate) mod error;
 pub(crate) mod files;
-mod idle;
+mod ignored;
 pub(crate) mod key;
 pub(crate) mod keys;
 pub(crate) mod plan;

@@ -4,7 +4,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `grpc`
-//! - `dns`, `exposure`, `http`, `log`, `meeting`, `pool`, `registration`, `server`, `tls`
+//! - `dns`, `exposure`, `http`, `log`, `rendezvous`, `pool`, `registration`, `server`, `tls`
 //! - `values` checks what several of them have.
 
 mod dns;
@@ -12,9 +12,9 @@ mod exposure;
 mod grpc;
 mod http;
 pub(crate) mod log;
-mod meeting;
 mod pool;
 mod registration;
+mod rendezvous;
 mod server;
 mod tls;
 mod values;
@@ -120,7 +120,7 @@ impl Plan {
         grpc::plan(&s, &mut cx, &mut agent, used);
         cx.warnings.extend(exposure::warnings(&agent));
         cx.warnings.extend(ignored(&s));
-        meeting::plan(&s, &mut cx, &mut agent)?;
+        rendezvous::plan(&s, &mut cx, &mut agent)?;
         let is_server = agent.role.is_server();
         let leave_on = LeaveOn {
             interrupt: !s.skip_leave_on_interrupt.unwrap_or(is_server),

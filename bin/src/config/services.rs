@@ -8,11 +8,11 @@ use store::text::Tree;
 
 use super::{
     error::{ConfigError, Place},
-    idle::{self, IgnoredKeys},
+    ignored::{self, Ignored},
     key::{
-        Found, Keys,
-        Target::{List, Objects, One},
-        key,
+        Found,
+        KeyBinding::{List, Objects, One},
+        Keys, key,
     },
     settings::{Settings, check_inside},
 };
@@ -33,7 +33,7 @@ struct Service {
     /// Offsets of its checks.
     checks_at: Vec<usize>,
     /// Settings without effect: purpose, name and value.
-    idle: Vec<(&'static IgnoredKeys, String, Tree)>,
+    idle: Vec<(&'static Ignored, String, Tree)>,
 }
 
 /// The keys of a service. The table has those that are not in [`ServiceFields`].
@@ -236,7 +236,7 @@ fn add_connect(service: &mut Service, found: Found<'_>) -> Result<(), ConfigErro
     service.fields.native = connect.native.unwrap_or_default();
     (service.fields.unit, service.fields.user) = (connect.unit, connect.user);
     if connect.has_managed {
-        service.idle.push((&idle::CONNECT, "service.connect.proxy".into(), Tree::Bool(true)));
+        service.idle.push((&ignored::CONNECT, "service.connect.proxy".into(), Tree::Bool(true)));
     }
     if let Some(sidecar) = connect.sidecar {
         service.idle.extend(sidecar.idle);
@@ -260,7 +260,7 @@ fn add_sidecar(connect: &mut Connect, found: Found<'_>) -> Result<(), ConfigErro
 
 impl Service {
     fn ignore(&mut self, found: Found<'_>) -> Result<(), ConfigError> {
-        self.idle.push((&idle::CONNECT, found.name.to_owned(), found.value));
+        self.idle.push((&ignored::CONNECT, found.name.to_owned(), found.value));
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use store::text::Tree;
 use super::{
     addr::LOOPBACK,
     error::{ConfigError, Place},
-    idle::{self, IgnoredKeys},
+    ignored::{self, Ignored},
     value::{Secret, Source},
 };
 use crate::text::escape;
@@ -294,7 +294,7 @@ impl Settings {
     }
 
     /// Records a setting without effect, unless it is what quorate does anyway.
-    pub(super) fn ignore(&mut self, idle: &IgnoredKeys, name: String, value: &Tree) {
+    pub(super) fn ignore(&mut self, idle: &Ignored, name: String, value: &Tree) {
         if (idle.is_same)(value) {
             return;
         }
@@ -313,7 +313,7 @@ pub(super) fn check_inside(
     at: usize,
     value: &Tree,
 ) -> Result<(), ConfigError> {
-    let Some((section, keys)) = idle::inside(section) else { return Ok(()) };
+    let Some((section, keys)) = ignored::inside(section) else { return Ok(()) };
     match value {
         Tree::List(items) => {
             items.iter().try_for_each(|item| check_inside(source, section, at, item))

@@ -5,13 +5,13 @@
 //! thread talks to the agent and accepts connections. The others carry them.
 //!
 //! - `run` starts a proxy, and replaces it by a new program.
-//! - `feed` brings certificates, rules and instances from the agent.
+//! - `agent_client` brings certificates, rules and instances from the agent.
 //! - `envoy` reads the arguments and the file of Envoy.
 //! - `purpose` says what a proxy is for.
 
+mod agent_client;
 #[expect(clippy::disallowed_methods, reason = "starts real processes")]
 mod envoy;
-mod feed;
 mod purpose;
 mod run;
 

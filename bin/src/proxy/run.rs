@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use super::{
-    feed,
+    agent_client,
     purpose::{Options, Purpose, REQUEST_TIMEOUT},
 };
 use crate::agent::{files::raise_limit, run::watch_stdin, systemd::notify};
@@ -79,7 +79,7 @@ async fn serve(
     let (mut listeners, mut callers) = (Listeners::default(), Callers::default());
     callers.containers.clone_from(&options.containers);
     callers.port_owners = Arc::clone(proxy.port_owners());
-    let subscribe = feed::subscriber(Arc::clone(&client), Arc::clone(&proxy));
+    let subscribe = agent_client::subscriber(Arc::clone(&client), Arc::clone(&proxy));
     let destinations = Destinations::new(subscribe, Arc::clone(&proxy));
     let mut old = None;
     if let Start::Heir(legacy, sockets, line) = start {
@@ -105,19 +105,19 @@ async fn serve(
         let mut waiting = Vec::new();
         loop {
             sleep(TICK).await;
-            feed::report(&client, &proxy, &mut waiting).await;
+            agent_client::report(&client, &proxy, &mut waiting).await;
         }
     };
     let mut running = RunningProxy { shared, listeners, changes, program, is_in_charge: false };
     tokio::select! {
-        () = feed::follow(&client, (request, "the settings of this proxy"), each) => {}
+        () = agent_client::follow(&client, (request, "the settings of this proxy"), each) => {}
         () = reports => {}
         done = running.run(old) => done?,
         _ = async { watch_stdin().await }, if options.follows_input => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
-    let _ = timeout(TICK, feed::report(&client, &proxy, &mut Vec::new())).await;
+    let _ = timeout(TICK, agent_client::report(&client, &proxy, &mut Vec::new())).await;
     if running.is_in_charge {
         options.purpose.end(&client).await;
         if running.listeners.has_prepared {

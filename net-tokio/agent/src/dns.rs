@@ -14,11 +14,11 @@
 //! sample of a service's instances. Negative answers contain the SOA record. No packet causes a
 //! panic, or allocates much more than its reply takes.
 
-mod elsewhere;
 mod encode;
-mod fit;
+mod federation;
 mod responder;
 mod server;
+mod truncate;
 
 #[cfg(test)]
 mod tests;

@@ -3,11 +3,11 @@
 //! A module uses only those below it in this list:
 //!
 //! - `setup` has the services of a proxy, with their certificates, rules and ports.
-//! - `reach` has the instances of a service that a proxy connects to.
+//! - `endpoints` has the instances of a service that a proxy connects to.
 //! - `sidecar` reads the registration of a proxy.
-//! - `elsewhere` asks other datacenters.
+//! - `federation` asks other datacenters.
 //! - `token` tells a revoked token from one that cannot be checked.
-//! - `news` sends what has changed.
+//! - `updates` sends what has changed.
 //! - `error` says why there is nothing to send.
 //!
 //! A proxy gets nothing until everything is known, and keeps the last state while something is
@@ -15,16 +15,16 @@
 //! token that is refused does. All permissions are those of the proxy's own token. The one that has
 //! registered a service does not count.
 
-mod elsewhere;
+mod endpoints;
 mod error;
-mod news;
-mod reach;
+mod federation;
 mod setup;
 mod sidecar;
 mod token;
+mod updates;
 
+pub use endpoints::{local, reach, wait_for_instances};
 pub use error::ProxyConfigError;
-pub use news::News;
-pub use reach::{local, reach, wait_for_instances};
 pub use setup::Wanted;
 pub use setup::setup;
+pub use updates::News;

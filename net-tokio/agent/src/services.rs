@@ -10,9 +10,9 @@
 //! agents, and another one saves. Neither waits for the other, so a slow disk does not delay the
 //! news that a service is down.
 
+mod catalog_requests;
 pub mod endpoints;
 pub mod listening;
-mod obey;
 mod probe;
 mod registry;
 mod runner;
@@ -39,7 +39,7 @@ use tokio::{
 };
 
 use crate::{catalog::changes::Changes, pool::node::NodeHandle};
-use obey::obey;
+use catalog_requests::obey;
 use registry::{log_status, log_sync};
 use store::{StoreError, Stored};
 

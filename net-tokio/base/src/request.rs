@@ -2,13 +2,13 @@
 //!
 //! - `proxy` knows which of them go through a proxy.
 //! - `error` says why one has no answer.
-//! - `after` is a connection that reads nothing before it has written.
+//! - `write_first` is a connection that reads nothing before it has written.
 
-mod after;
 mod error;
 mod proxy;
 #[cfg(test)]
 mod tests;
+mod write_first;
 
 use std::{io, pin::Pin, sync::Arc};
 
@@ -27,8 +27,8 @@ use tokio_rustls::{
 };
 
 use self::{
-    after::WriteFirst,
     proxy::{HttpConnection, Proxies},
+    write_first::WriteFirst,
 };
 use crate::{
     connect::{Limit, is_closed, words},

@@ -5,6 +5,7 @@
 
 mod authority;
 mod ca_error;
+mod diagnosis;
 mod direct;
 mod files;
 #[cfg(feature = "fuzzing")]
@@ -14,7 +15,6 @@ mod keys;
 pub mod pem;
 pub mod signer;
 mod verifier;
-mod words;
 
 use std::{
     collections::BTreeMap,
@@ -46,12 +46,12 @@ pub use files::trusting;
 pub use host::{client_builder, is_valid_now, server_builder, trusted_by_host};
 
 pub use ca_error::CaError;
+pub use diagnosis::{CLOSED, UNKNOWN_CA, words};
 pub use files::{TlsError, check_signed};
 pub use keys::{is_signed_by, key_type, provider, verify_es512};
 pub use pem::{PKCS12, armor};
 pub use signer::{CaSigner, is_same_ca};
 pub use verifier::{Anybody, lenient};
-pub use words::{CLOSED, UNKNOWN_CA, words};
 
 /// The file in the data directory for what the cluster has issued: a key, its certificate, and
 /// those of all authorities.

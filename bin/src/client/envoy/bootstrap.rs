@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use net_tokio::envoy::message::HAS_RTO_MAX;
 use serde_json::{Value, json};
 
-use super::{Proxy, way::XdsEndpoint};
+use super::{Proxy, xds_endpoint::XdsEndpoint};
 use crate::{cli::parse::Parsed, client::addr::Endpoint};
 
 const AGENT: &str = "local_agent";

@@ -22,7 +22,7 @@ fn made(line: &str, ports: &[&str], config: &Value) -> Result<Value, String> {
         config: config.as_object().cloned().unwrap_or_default(),
         ports: Some(ports.iter().map(ToString::to_string).collect()),
     };
-    let way = way::XdsEndpoint::new(&p, &|_| None, proxy.ports.as_deref())?;
+    let way = xds_endpoint::XdsEndpoint::new(&p, &|_| None, proxy.ports.as_deref())?;
     bootstrap::file(&p, &proxy, &way, "secret")
 }
 

@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use super::{
     host::{Labeled, Owner, Port},
-    known,
+    programs,
 };
 use crate::{
     client::{addr::Endpoint, http::Client, request::get_raw},
@@ -137,7 +137,7 @@ impl Container {
         let label = |name: &str| self.labels.as_ref()?.get(name).map(String::as_str);
         let own = self.names.iter().flatten().next().map(|name| name.trim_start_matches('/'));
         let image = image_name(&self.image);
-        let known = image.and_then(known::by_name);
+        let known = image.and_then(programs::by_name);
         let compose = label("com.docker.compose.service");
         let project = label("com.docker.compose.project").unwrap_or_default();
         let labeled = |labels: &PortLabels<'_>| Labeled {

@@ -11,7 +11,7 @@ use std::{
 use net_tokio::base::listening::{Protocol, Socket, sockets};
 use nix::unistd::{Uid, User};
 
-use super::known::{self, KnownProgram};
+use super::programs::{self, KnownProgram};
 
 /// Number of bytes that are read of a file about a process. Java has long command lines.
 const FILE_BYTES: u64 = 256 << 10;
@@ -212,7 +212,7 @@ fn describe(
     let script = script.and_then(|path| base_name(path).split('.').next());
     let stem = unit.and_then(|unit| unit.split('@').next());
     let of_runner = [stem, script].into_iter().flatten().filter(|_| is_runner);
-    owner.known = of_runner.chain([program]).find_map(known::by_name);
+    owner.known = of_runner.chain([program]).find_map(programs::by_name);
     owner.name = owner.known.map(|known| known.name).or(unit).or(script).map(str::to_owned);
     owner.name.get_or_insert_with(|| program.to_owned());
     owner.group = pid.to_string();

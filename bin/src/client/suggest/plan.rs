@@ -9,9 +9,9 @@ use std::{
 use net_tokio::base::listening::Protocol;
 
 use super::{
-    ask::{self, Finding},
     host::{self, Owner, Port},
-    known::{self, DefaultPort, KnownProgram, Question},
+    probe::{self, Finding},
+    programs::{self, DefaultPort, KnownProgram, Question},
     registered::Registered,
 };
 
@@ -117,7 +117,7 @@ fn admit(
     let program = if is_agent { Some("quorate") } else { program.as_deref() };
     let is_random = owners.is_random(port) && !is_forwarded;
     let why = match best_ip(port, registered.address) {
-        _ if let Some(why) = program.and_then(known::purpose) => why,
+        _ if let Some(why) = program.and_then(programs::purpose) => why,
         _ if port.owner.is_ignored => "its container has SERVICE_IGNORE",
         _ if registered.has_containers && port.owner.group.starts_with('/') => {
             "the agent takes care of containers, because its configuration has docker { }"
@@ -220,7 +220,7 @@ async fn examine(
         }
         let (guess, usual) = expect(&port, owners.is_among_first(&port, 1));
         let question = usual.map_or(Question::Silent, |usual| usual.2);
-        let finding = ask::examine(&port, ip, question).await;
+        let finding = probe::examine(&port, ip, question).await;
         let is_likely = finding.is_likely;
         if name.is_none() && is_likely {
             name = Some(guess.map_or("web", |known| known.name).to_owned());
@@ -256,8 +256,8 @@ fn expect(port: &Port, is_main: bool) -> (Option<&'static KnownProgram>, Option<
     }
     // A program that can be seen, and is not in the table, is not what its port suggests.
     let is_unseen = owner.program.is_none() || owner.is_forwarded;
-    let guess = known::by_port(port.inner, &owner.user).filter(|_| is_unseen);
-    (guess, usual(guess, port).or(known::web(port.inner)))
+    let guess = programs::by_port(port.inner, &owner.user).filter(|_| is_unseen);
+    (guess, usual(guess, port).or(programs::web(port.inner)))
 }
 
 /// The project and the service in Compose, and a port inside their containers.

@@ -5,9 +5,9 @@ use std::{fmt::Write as _, net::SocketAddr};
 use net_tokio::base::listening::Protocol;
 
 use super::{
-    ask::Check,
     host::Labeled,
     plan::{Plan, Service, SuggestedPort},
+    probe::Check,
 };
 use crate::text::printable;
 

@@ -2,17 +2,17 @@
 //!
 //! A node with an empty list gets the complete one. Otherwise both sides exchange only the
 //! differences. `joins` has the joins that this node asks for, `held` those of others that wait for
-//! a name, and `crowd` what happens if thousands come at once.
+//! a name, and `join_storm` what happens if thousands come at once.
 
-mod crowd;
 mod difference;
 mod held;
+mod join_storm;
 mod joins;
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
-use self::{crowd::JoinStorm, difference::Difference, held::holder_of, joins::Joins};
+use self::{difference::Difference, held::holder_of, join_storm::JoinStorm, joins::Joins};
 use super::{
     connection::{Owner, Stream},
     context::{Action, Context, Origin, Reason},

@@ -35,9 +35,9 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{
-    elsewhere::RemoteDatacenters,
     encode::encode,
-    fit::{fit, limit_bytes},
+    federation::RemoteDatacenters,
+    truncate::{fit, limit_bytes},
 };
 use crate::{
     handle::AgentHandle,

@@ -2,7 +2,8 @@
 //!
 //! Queries are answered immediately. Only one that waits for a recursor gets its own task, so
 //! others on the same TCP connection may be answered before it (RFC 7766 §6.2.1.1). A TCP
-//! connection is closed if the client sends no query, or does not read a reply, for [`TCP_IDLE_TIMEOUT`].
+//! connection is closed if the client sends no query, or does not read a reply, for
+//! [`TCP_IDLE_TIMEOUT`].
 
 use std::{
     future::{Future, poll_fn},
@@ -418,7 +419,9 @@ async fn next_query(
         tokio::select! {
             query = &mut query => return query,
             Some(sent) = waiting.join_next() => sent??,
-            () = sleep(TCP_IDLE_TIMEOUT), if waiting.is_empty() => return Err(io::ErrorKind::TimedOut.into()),
+            () = sleep(TCP_IDLE_TIMEOUT), if waiting.is_empty() => {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
         }
     }
 }

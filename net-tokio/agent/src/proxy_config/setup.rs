@@ -16,11 +16,11 @@ use store::access::{Book, Caller, Who};
 use tokio::sync::watch;
 
 use super::{
-    elsewhere,
     error::ProxyConfigError,
-    news::{News, WatchedState, follow, rules},
+    federation,
     sidecar::{self, Defaults},
     token,
+    updates::{News, WatchedState, follow, rules},
 };
 use crate::{
     handle::AgentHandle,
@@ -106,7 +106,7 @@ impl WatchedState for SetupWatch {
         let (mut setup, optional) = gate.with_book(|book| self.services(book))?;
         setup.trust_domain.clone_from(&root.domain);
         setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
-        setup.authorities += &elsewhere::authorities(&self.handle).await;
+        setup.authorities += &federation::authorities(&self.handle).await;
         self.certify(&mut setup, &who, &root.id).await;
         // A proxy cannot work without these, so it keeps the certificates that it has.
         let needs = |name: &str| setup.host.is_empty() || name == setup.host;
@@ -301,7 +301,7 @@ fn add_host(
         let Some(sidecar) = sidecar::read(book, &known.record) else { continue };
         let behind = sidecar.settings["DestinationServiceID"].as_str().map(str::to_owned);
         covered.insert((sidecar.service.clone(), behind.clone()));
-        if known.source != services::WatchedState::File {
+        if known.source != services::Source::File {
             foreign.extend(behind.map(|id| (sidecar.service, id)));
         } else if !claims.contains_key(id) {
             add(setup, book, given_name(&sidecar), &sidecar.settings);
@@ -321,8 +321,7 @@ fn add_host(
         // Such a port is in the network of an allocation. On the host, somebody else may have it.
         let port = if is_foreign && id.starts_with(NOMAD) { 0 } else { record.port };
         // A service sees the proxy's user on a Unix socket, so no client of the API may name one.
-        let socket_path =
-            record.extra("SocketPath").filter(|_| *source == services::WatchedState::File);
+        let socket_path = record.extra("SocketPath").filter(|_| *source == services::Source::File);
         let socket_path = socket_path.as_ref().and_then(Value::as_str).unwrap_or_default();
         let listens = record.port > 0 || !socket_path.is_empty();
         let status = registry.checks_for(id).map(|c| c.shown.status).max();

@@ -1,7 +1,7 @@
 //! What is kept of the services and checks: those that were registered over HTTP, and the last
 //! result of every check. So a restart changes no DNS answer.
 //!
-//! `files` writes it: [`Stored`] is the whole content, and [`JournalEntry`] is a line of the journal.
+//! `files` writes it: [`Stored`] is the whole content, and [`JournalEntry`] a line of the journal.
 
 mod downgrade;
 mod files;

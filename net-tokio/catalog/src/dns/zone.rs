@@ -156,7 +156,8 @@ impl Zone {
         reverse(&labels).map_or(ParsedName::Outside, ParsedName::Reverse)
     }
 
-    /// What labels before the domain mean, and how many are below the nearest [`QueryTarget::Apex`].
+    /// What labels before the domain mean, and how many are below the nearest
+    /// [`QueryTarget::Apex`].
     fn target(&self, labels: &[Vec<u8>]) -> (usize, QueryTarget) {
         // A dot inside a label is not a separator. No valid name contains one.
         let texts: Option<Vec<&str>> = labels

@@ -21,12 +21,12 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer};
 
 use super::{
     EARLY, Others, TlsSettings,
+    diagnosis::about,
     direct::Direct,
     host::{client_builder, server_builder, trusted_by_host, unix_time},
     keys,
     pem::{self, PemError},
     verifier::{Anybody, Clients, Names, Servers},
-    words::about,
 };
 
 /// Why certificates cannot be used.

@@ -167,8 +167,8 @@ impl Publisher {
         }
     }
 
-    /// Takes changes from the node, up to [`RECORD_BATCH`] of the catalog. Returns the topics that have
-    /// changed, or `None` if the view is up to date.
+    /// Takes changes from the node, up to [`RECORD_BATCH`] of the catalog. Returns the topics that
+    /// have changed, or `None` if the view is up to date.
     fn update(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
         let records: Vec<RecordChange> =
             std::iter::from_fn(|| node.poll_record()).take(RECORD_BATCH).collect();

@@ -22,9 +22,9 @@ use store::{
 use tokio::time::sleep;
 
 use super::{
-    elsewhere,
     error::ProxyConfigError,
-    news::{News, WatchedState, follow, rules},
+    federation,
+    updates::{News, WatchedState, follow, rules},
 };
 use crate::{
     handle::{AgentHandle, CachedEndpoints},
@@ -146,7 +146,7 @@ impl EndpointsWatch {
         let outside = if self.handle.info.translates { "&outside" } else { "" };
         let path = format!("/v1/quorate/instances/{}?{more}{outside}", escape(name));
         let (index, mut reach) =
-            elsewhere::get::<Endpoints>(&self.handle, &self.caller, (there, path)).await?;
+            federation::get::<Endpoints>(&self.handle, &self.caller, (there, path)).await?;
         reach.targets.retain(|_, way| *way != Transport::Plain);
         Ok((index, reach))
     }

@@ -68,7 +68,7 @@ impl Exchange {
             crowd.began = cx.now;
         }
         crowd.gathered.push(h.record.addr);
-        cx.timers.set(Timer::Crowd, (cx.now + GATHER.0).min(crowd.began + GATHER.1));
+        cx.timers.set(Timer::JoinStorm, (cx.now + GATHER.0).min(crowd.began + GATHER.1));
         match source {
             Some(source) => {
                 cx.count(Counter::JoinsReferred);

@@ -16,7 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{host::Port, known::Question};
+use super::{host::Port, programs::Question};
 
 /// Time that a question may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

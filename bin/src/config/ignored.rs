@@ -6,7 +6,7 @@
 use store::text::Tree;
 
 /// Keys with the same purpose.
-pub(crate) struct IgnoredKeys {
+pub(crate) struct Ignored {
     /// What Consul would do, for the warning.
     pub(crate) would: &'static str,
     /// Whether Consul would do with this value what quorate does. It needs no warning then.
@@ -15,17 +15,17 @@ pub(crate) struct IgnoredKeys {
     pub(crate) keys: &'static [&'static str],
 }
 
-const fn on(would: &'static str, keys: &'static [&'static str]) -> IgnoredKeys {
-    IgnoredKeys { would, is_same: Tree::is_default, keys }
+const fn on(would: &'static str, keys: &'static [&'static str]) -> Ignored {
+    Ignored { would, is_same: Tree::is_default, keys }
 }
 
-const fn unless(would: &'static str, keys: &'static [&'static str]) -> IgnoredKeys {
-    IgnoredKeys { would, is_same: Tree::is_on, keys }
+const fn unless(would: &'static str, keys: &'static [&'static str]) -> Ignored {
+    Ignored { would, is_same: Tree::is_on, keys }
 }
 
 /// Settings of the service mesh.
 #[rustfmt::skip]
-pub(crate) const CONNECT: IgnoredKeys = on("use a feature of its service mesh that quorate lacks", &[
+pub(crate) const CONNECT: Ignored = on("use a feature of its service mesh that quorate lacks", &[
     "connect.ca_provider",
     "connect.enable_mesh_gateway_wan_federation", "connect.enable_serverless_plugin",
     "connect.proxy", "connect.proxy_defaults",
@@ -36,7 +36,7 @@ pub(crate) const CONNECT: IgnoredKeys = on("use a feature of its service mesh th
 ]);
 
 #[rustfmt::skip]
-pub(crate) const IDLE: &[IgnoredKeys] = &[
+pub(crate) const IGNORED: &[Ignored] = &[
     CONNECT,
     unless("turn off certificates and rules for services", &["connect.enabled"]),
     unless("keep config entries from proxies", &["enable_central_service_config"]),
@@ -51,7 +51,7 @@ pub(crate) const IDLE: &[IgnoredKeys] = &[
     ]),
     // They are about the inside of Consul, and nobody misses them: every agent has its own copy of
     // the tokens, and needs none for its own requests.
-    IgnoredKeys {
+    Ignored {
         would: "work in another way inside",
         is_same: |_| true,
         keys: &[
@@ -65,7 +65,7 @@ pub(crate) const IDLE: &[IgnoredKeys] = &[
         ],
     },
     // Without the servers, the copy of the tokens counts.
-    IgnoredKeys {
+    Ignored {
         would: "decide in another way while no server answers",
         is_same: |value| matches!(value, Tree::Text(t) if t.is_empty() || t.ends_with("-cache")),
         keys: &["acl.down_policy", "acl_down_policy"],
@@ -80,7 +80,7 @@ pub(crate) const IDLE: &[IgnoredKeys] = &[
         "tls.https.use_auto_cert", "tls.internal_rpc.use_auto_cert",
     ]),
     // The order of the server counts.
-    IgnoredKeys {
+    Ignored {
         would: "choose ciphers in another way",
         is_same: |_| true,
         keys: &["tls_prefer_server_cipher_suites"],
@@ -151,13 +151,13 @@ pub(crate) const IDLE: &[IgnoredKeys] = &[
     ]),
     unless("leave out metrics", &["telemetry.filter_default"]),
     // The metrics for Prometheus are always there.
-    IgnoredKeys {
+    Ignored {
         would: "keep metrics for Prometheus",
         is_same: |_| true,
         keys: &["telemetry.prometheus_retention_time"],
     },
     // Every name of a key is valid.
-    IgnoredKeys {
+    Ignored {
         would: "accept all names of keys",
         is_same: |_| true,
         keys: &["disable_kv_key_validation"],
@@ -182,8 +182,8 @@ pub(crate) const IDLE: &[IgnoredKeys] = &[
     unless("send unencrypted packets in spite of a key", &["encrypt_verify_outgoing"]),
 ];
 
-/// The keys inside the values of [`IDLE`], and of the settings of proxies, by section. Other values
-/// can contain anything.
+/// The keys inside the values of [`IGNORED`], and of the settings of proxies, by section. Other
+/// values can contain anything.
 #[rustfmt::skip]
 const INSIDE: &[(&str, &[&str])] = &[
     ("auto_config.authorization", &["enabled", "static"]),
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn sections_exist() {
         let top = |name: &str| {
-            name == "service.proxy" || IDLE.iter().any(|idle| idle.keys.contains(&name))
+            name == "service.proxy" || IGNORED.iter().any(|idle| idle.keys.contains(&name))
         };
         let nested = |name: &str| {
             let (section, key) = name.rsplit_once('.').unwrap_or_default();
