@@ -54,7 +54,7 @@ pub(crate) struct Proxies {
 
 /// The instances of a service at an index.
 #[derive(Debug)]
-pub struct CachedEndpoints {
+pub(crate) struct CachedEndpoints {
     /// The index of the view that it comes from.
     pub index: u64,
     /// The instances.

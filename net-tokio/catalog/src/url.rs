@@ -111,7 +111,7 @@ pub fn basic(url: &Uri) -> Option<HeaderValue> {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn check_url(url: &str) -> Result<(), UrlError> {
+pub(crate) fn check_url(url: &str) -> Result<(), UrlError> {
     Origin::of(&parse(url)?).map(drop)
 }
 

@@ -82,7 +82,7 @@ pub enum LocalError {
 
 impl LocalError {
     /// The service of this check does not exist.
-    pub fn of_nothing(check: &CheckDefinition) -> Self {
+    pub(crate) fn of_nothing(check: &CheckDefinition) -> Self {
         Self::CheckOfNothing(check.service_id.clone(), check.id.clone())
     }
 }

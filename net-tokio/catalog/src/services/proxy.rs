@@ -135,7 +135,7 @@ pub fn sidecar_id(service: &str) -> String {
 }
 
 /// Whether a service was registered together with another one.
-pub fn is_sidecar(record: &ServiceRecord) -> bool {
+pub(crate) fn is_sidecar(record: &ServiceRecord) -> bool {
     record.extra.iter().any(|(name, _)| name == MARK)
 }
 

@@ -49,7 +49,7 @@ impl Replaced {
 
 /// What a member changes in the catalog: every server offers the service `consul`. `None`: the
 /// member is gone or has left.
-pub fn server_service(owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
+pub(crate) fn server_service(owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
     let member = member.filter(|m| m.status != Status::Left);
     let body = member.and_then(|m| {
         let Role::Server { port, .. } = m.record.role else { return None };

@@ -149,7 +149,7 @@ impl Services {
     }
 
     /// The names of the services on a node, in lower case.
-    pub fn names_on(&self, node: NodeId) -> BTreeSet<String> {
+    pub(crate) fn names_on(&self, node: NodeId) -> BTreeSet<String> {
         let instances = self.of_node(node).into_iter().flat_map(|n| n.instances.iter());
         instances.map(|i| i.name_and_tags().0.to_ascii_lowercase()).collect()
     }
