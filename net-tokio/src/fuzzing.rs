@@ -5,7 +5,7 @@
 
 pub use quorate_agent::servers::fuzz_tests::{RPC, snapshot_requests};
 pub use quorate_certificates::{fuzzing::Parser, tls::fuzz_tests::X509};
-pub use quorate_http::acme::fuzz_tests::ACME;
+pub use quorate_http::ACME;
 
 pub use crate::envoy::fuzz_tests::XDS;
 use std::{pin::Pin, sync::Arc};

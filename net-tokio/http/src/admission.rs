@@ -9,15 +9,14 @@ use serde_json::Value;
 use store::{access::NOBODY, text::fields::plain_name};
 
 use crate::{
-    HttpConfig,
-    api::Api,
     browser::{Page, Site},
+    config::HttpConfig,
     error::ApiError,
-    path::without_empty_parts,
+    path::{Trait, has, without_empty_parts},
     permit,
     query::{Query, percent_decode},
     reply::{Layout, Reply},
-    router::{Trait, has},
+    state::ServerState,
     ui,
 };
 
@@ -46,21 +45,13 @@ pub(super) enum Admitted {
     WithoutSecrets,
 }
 
-impl HttpConfig {
-    /// Whether the client with this address may write. One on a Unix socket is in no network.
-    pub fn may_write(&self, from: Option<IpAddr>) -> bool {
-        let is_inside = |ip: IpAddr| self.writers.iter().any(|n| n.contains(&ip.to_canonical()));
-        self.writers.is_empty() || from.is_some_and(is_inside)
-    }
-}
-
 /// Fails if a request is kept from this client.
 pub(super) async fn admit(
-    api: &Api,
+    server: &ServerState,
     (from, is_tls): (Option<IpAddr>, bool),
     head: &Parts,
 ) -> Result<Admitted, ApiError> {
-    let (config, info) = (api.config(), &api.info);
+    let (config, info) = (server.config(), &server.info);
     let site = Site {
         response_headers: &config.headers,
         allowed_hosts: &config.allowed_hosts,
@@ -72,7 +63,7 @@ pub(super) async fn admit(
         Page::Trusted => None,
         Page::CrossOrigin => Some(CROSS_ORIGIN),
         Page::Rebindable if writes_without_origin(head) => None,
-        Page::Rebindable => Box::pin(restrict_rebindable(api, &site, head)).await?,
+        Page::Rebindable => Box::pin(restrict_rebindable(server, &site, head)).await?,
     };
     let restriction = if config.may_write(from) { restriction } else { Some(READ_ONLY) };
     decide(config, restriction, &head.method, head.uri.path())
@@ -108,14 +99,14 @@ fn writes_without_origin(head: &Parts) -> bool {
 /// Why a page that may be foreign only reads, unless it has a valid token. Fails if no policy
 /// limits what it reads: unlike a page of another origin, it sees the replies.
 async fn restrict_rebindable(
-    api: &Api,
+    server: &ServerState,
     site: &Site<'_>,
     head: &Parts,
 ) -> Result<Option<&'static str>, ApiError> {
     let query = Query::parse(head.uri.query().unwrap_or_default())?;
     let caller = permit::caller(&query, &head.headers);
     // The router refuses an unknown token.
-    let Ok(who) = api.access().who(&caller).await else { return Ok(Some(REBINDABLE)) };
+    let Ok(who) = server.access().who(&caller).await else { return Ok(Some(REBINDABLE)) };
     if !["", NOBODY].contains(&caller.secret()) && !who.accessor().is_empty() {
         return Ok(None);
     }

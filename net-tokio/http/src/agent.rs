@@ -1,9 +1,12 @@
-//! The reads of `/v1/agent` and `/v1/status`: members, this agent and the leader.
+//! `/v1/agent` and `/v1/status`: members, this agent and the leader.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use hyper::StatusCode;
-use quorate_agent::services::{Probe, Registry};
+use quorate_agent::{
+    handle::AgentHandle,
+    services::{Probe, Registry},
+};
 use quorate_catalog::{
     consul::MemberJson,
     lead::obstacle,
@@ -16,16 +19,15 @@ use store::replica::Progress;
 use tokio::sync::oneshot;
 
 use crate::{
-    RESTART_REQUIRED,
     after::changed,
-    api::Api,
-    bootstrap,
+    body, bootstrap,
     call::Call,
-    catalog::MetaJson,
     coordinate::CoordinateJson,
     error::ApiError,
+    nodes::MetaJson,
     raft,
     reply::{Content, Reply},
+    state::ServerState,
 };
 
 /// `GET /`.
@@ -78,6 +80,9 @@ struct ConfigJson<'a> {
     version: String,
     build_date: &'static str,
 }
+/// The header in the answer of `agent/reload` that names changed settings which need a restart.
+pub const RESTART_REQUIRED: &str = "x-quorate-restart-required";
+
 /// The version of Envoy with which quorate is tested.
 const ENVOY_VERSION: &str = "1.40.0";
 /// What Consul shows if a build does not know its date.
@@ -232,21 +237,21 @@ pub(crate) struct Facts<'a> {
 }
 
 /// `GET /v1/agent/self`.
-pub(super) async fn own(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (stats, known) = (api.stats().await?, api.distances().await?);
-    let own = known.1.of(api.info.id).copied().unwrap_or_default();
-    let datacenters = match api.datacenters() {
+pub(super) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (stats, known) = (server.stats().await?, server.distances().await?);
+    let own = known.1.of(server.info.id).copied().unwrap_or_default();
+    let datacenters = match server.datacenters() {
         Some(all) => all.by_distance().await.len().max(1),
         None => 1,
     };
-    let (view, registry) = (api.view(), api.local().registry());
+    let (view, registry) = (server.view(), server.local().registry());
     let warnings =
-        api.config().metrics.certificates.iter().filter_map(|tls| tls.warning()).collect();
-    let gate = api.access();
+        server.config().metrics.certificates.iter().filter_map(|tls| tls.warning()).collect();
+    let gate = server.access();
     let access = gate.is_controlled().then(|| gate.age());
-    let log = api.store().stats.progress();
+    let log = server.store().stats.progress();
     let facts = Facts { stats: &stats, coordinate: &own, warnings, access, datacenters, log };
-    let info = &api.info;
+    let info = &server.info;
     let member = view.local();
     let value = SelfJson {
         config: ConfigJson {
@@ -270,8 +275,8 @@ pub(super) async fn own(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
 }
 
 /// `PUT /v1/agent/reload`.
-pub(super) async fn reload(api: &Api, _: &Call<'_>) -> Result<Reply, ApiError> {
-    let Some(to) = &api.config().reload else {
+pub(super) async fn reload(server: &ServerState, _: &Call<'_>) -> Result<Reply, ApiError> {
+    let Some(to) = &server.config().reload else {
         return Err(ApiError::Reload("this agent cannot reload its configuration".into()));
     };
     let (tx, done) = oneshot::channel();
@@ -401,4 +406,37 @@ pub(crate) fn go_arch(arch: &str) -> &str {
 /// Go's name of an operating system, as Consul shows it.
 pub(crate) fn go_os(os: &str) -> &str {
     if os == "macos" { "darwin" } else { os }
+}
+
+/// `PUT /v1/agent/token/NAME`: a token that this agent uses itself, until it stops.
+pub(super) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if !handle.access().is_controlled() {
+        return Err(ApiError::Access);
+    }
+    let mut token = None;
+    body::read(call.body, |name, field| {
+        let is_token = name == "token";
+        if is_token {
+            token = field.text()?.filter(|text| !text.is_empty());
+        }
+        Ok(is_token)
+    })?;
+    match call.param {
+        "default" | "acl_token" => handle.access().set_token(|all| all.default.clone_from(&token)),
+        "dns" => handle.access().set_token(|all| all.dns.clone_from(&token)),
+        "master" | "agent_master" | "agent_recovery" | "recovery" | "acl_agent_master_token" => {
+            handle.access().set_token(|all| all.recovery.clone_from(&token))
+        }
+        "replication" | "acl_replication_token" => {
+            handle.access().set_token(|all| all.replication.clone_from(&token))
+        }
+        // Agents of this cluster need none for their own requests.
+        "agent" | "acl_agent_token" | "config_file_service_registration" => Ok(()),
+        other => {
+            let other = other.escape_debug();
+            return Err(ApiError::NoToken(other.to_string()));
+        }
+    }
+    .map_err(|e| ApiError::Internal(format!("the token was not written to disk: {e}")))?;
+    Ok(Reply::empty(StatusCode::OK))
 }

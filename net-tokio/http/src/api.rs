@@ -6,75 +6,62 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
 use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT};
 use quorate_agent::{catalog::history::History, handle::AgentHandle};
 use quorate_base::counters::{HttpCounters, count};
-use quorate_catalog::{
-    topics::Topic,
-    view::{Status, View},
+use quorate_catalog::{topics::Topic, view::View};
+use store::{
+    access::Who,
+    text::{filter::Filter, pattern::Budget},
 };
-use quorate_core::Stats;
-use quorate_host::random;
-use store::{access::Who, text::pattern::Budget};
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::sync::watch;
 
 use crate::{
-    HttpConfig,
     acme::Orders,
+    blocking::{self, check_member},
     cache::{Cache, Version},
     call::Call,
+    config::HttpConfig,
     elsewhere,
     error::{ApiError, MomentError},
-    filter::Filter,
     history,
     join::is_wan,
     manage,
     memory::RequestMemory,
-    path,
+    path::{Trait, has},
     permit::{self, Right},
-    place,
-    query::{self, Blocking, JITTER_DIVISOR},
+    place, query,
     reply::{ReadMeta, Reply},
-    router::{Answer, Handler, Route, Show, Target, Trait, find, has},
-    server::until_stopped,
-    snapshot::{self, Upload},
+    router::{Target, find, plain, plain_uri},
+    routes::{Answer, Handler, Route, Show},
+    snapshot,
+    state::{ServerState, until_stopped},
     timed_filter::TimedFilter,
     ui,
+    upload::Upload,
 };
 
-/// Timeout for reading the node's counters.
-const STATS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A query waits no longer than this for a change here if another datacenter may answer it.
-const FALLBACK_WAIT: Duration = Duration::from_secs(5);
 /// Parameters that do not change the reply of a handler.
 const NEUTRAL_PARAMETERS: [&str; 7] =
     ["index", "wait", "dc", "stale", "consistent", "token", "filter"];
 
 /// Answers HTTP requests.
 pub(crate) struct Api {
-    handle: AgentHandle,
-    config: HttpConfig,
+    state: ServerState,
     pub counters: Arc<HttpCounters>,
     cache: Cache,
     pub(super) memory: RequestMemory,
-    started: Instant,
-    stop: watch::Receiver<bool>,
     /// What ACME clients have ordered.
-    orders: Orders,
+    pub(super) orders: Orders,
 }
 
-/// Most handlers need only the agent.
 impl Deref for Api {
-    type Target = AgentHandle;
+    type Target = ServerState;
 
-    fn deref(&self) -> &AgentHandle {
-        &self.handle
+    fn deref(&self) -> &ServerState {
+        &self.state
     }
 }
 
@@ -87,21 +74,8 @@ impl Api {
     ) -> Self {
         let counters = Arc::clone(&config.metrics.http);
         let (cache, memory) = (Cache::default(), RequestMemory::new());
-        let started = Instant::now();
-        Self { handle, config, counters, cache, memory, started, stop, orders: Orders::default() }
-    }
-
-    pub(super) const fn orders(&self) -> &Orders {
-        &self.orders
-    }
-
-    pub(crate) fn config(&self) -> &HttpConfig {
-        &self.config
-    }
-
-    /// Becomes true when the server stops.
-    pub(crate) fn stopped(&self) -> watch::Receiver<bool> {
-        self.stop.clone()
+        let state = ServerState::new(handle, config, stop);
+        Self { state, counters, cache, memory, orders: Orders::default() }
     }
 
     /// Refuses a request without reading all of it, so the connection has to be closed.
@@ -159,7 +133,7 @@ impl Api {
         headers: &HeaderMap,
         (body, upload): (&[u8], Option<&Upload>),
     ) -> Result<Reply, ApiError> {
-        let path = &*path::plain(uri.path());
+        let path = &*plain(uri.path());
         if let Some(page) =
             Some(path).filter(|_| self.config().ui).and_then(|p| ui::answer(method, p))
         {
@@ -191,27 +165,27 @@ impl Api {
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
         place::check(path, &query, headers)?;
         if let Some(datacenter) = elsewhere::wanted(self.info.label.as_str(), path, &query, body) {
-            let caller = &self.handle.access().caller(&permit::caller(&query, headers));
-            let request = (method, uri, headers, body);
-            let pass = snapshot::pass(&self.handle, caller, &datacenter, request, upload);
+            let caller = &self.access().caller(&permit::caller(&query, headers));
+            let request = (method, &plain_uri(uri), headers, body);
+            let pass = snapshot::pass(self, caller, &datacenter, request, upload);
             return Box::pin(pass).await;
         }
         let body = &route.decoded(body);
-        let caller = &self.handle.access().caller(&permit::caller(&query, headers));
+        let caller = &self.access().caller(&permit::caller(&query, headers));
         let who = &match route.right {
             Right::Public => Who::default(),
-            _ => Box::pin(self.handle.access().who(caller)).await?,
+            _ => Box::pin(self.access().who(caller)).await?,
         };
         let (param, query) = (&*param, &query);
         let has_hidden = &AtomicBool::new(false);
-        let (past, filter) = (&**self.handle.history(), None);
+        let (past, filter) = (&**self.history(), None);
         let call =
             Call { param, query, body, upload, accepted, caller, who, past, filter, has_hidden };
-        permit::permit(route.right, &self.handle, &call)?;
+        permit::permit(route.right, self, &call)?;
         // In a box, because the compiler limits how deeply futures are nested.
         let mut reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
         if method == Method::GET && !matches!(route.handler, Handler::Blocking(..)) {
-            let changed = Box::pin(permit::permit_again(route.right, &self.handle, &call)).await?;
+            let changed = Box::pin(permit::permit_again(route.right, self, &call)).await?;
             if let Some(who) = &changed {
                 let again = Call { who, query: &query.without_index(), ..call };
                 reply = Box::pin(self.follow(route, path, &again)).await?;
@@ -219,7 +193,7 @@ impl Api {
         }
         // As in Consul, nobody learns without a token that there is more.
         reply.is_filtered &= !caller.secret().is_empty();
-        Box::pin(elsewhere::fall_back(&self.handle, uri, &call, reply)).await
+        Box::pin(elsewhere::fall_back(self, uri, &call, reply)).await
     }
 
     /// Calls the handler of a route. What is in a box takes no memory while a blocking query waits.
@@ -240,9 +214,9 @@ impl Api {
             self.check_datacenter(call.query)?;
         }
         match route.handler {
-            Handler::Plain(read) => Ok(self.read(read, &self.handle.view(), 0, path, call)),
+            Handler::Plain(read) => Ok(self.read(read, &self.view(), 0, path, call)),
             Handler::Status(read) => {
-                let view = self.handle.view();
+                let view = self.view();
                 Ok(self.read(read, &view, view.index, path, call))
             }
             Handler::Members(read) => {
@@ -250,27 +224,27 @@ impl Api {
                 Ok(reply.filtered(filter, call.layout()))
             }
             Handler::Blocking(read, topic) => {
-                let view = self.handle.view();
+                let view = self.view();
                 check_member(&view)?;
-                if !self.handle.is_complete(&view) {
-                    return Err(ApiError::no_cluster(&self.handle));
+                if !self.is_complete(&view) {
+                    return Err(ApiError::no_cluster(self));
                 }
-                let index = self.settle(call.query, &topic(call.param)).await?;
+                let index = blocking::settle(self, call.query, &topic(call.param)).await?;
                 // A token may have been deleted while its query waited.
                 let who = &match call.query.has("index") {
-                    true => Box::pin(self.handle.access().who(call.caller)).await?,
+                    true => Box::pin(self.access().who(call.caller)).await?,
                     false => call.who.clone(),
                 };
                 let call = &Call { who, ..*call };
-                let view = self.handle.view();
+                let view = self.view();
                 check_member(&view)?;
                 let view = match call.query.get("near") {
-                    Some(near) => Box::pin(self.handle.nearest_first(view, near)).await,
+                    Some(near) => Box::pin(self.nearest_first(view, near)).await,
                     None => view,
                 };
                 let nothing = History::new(view.local_id);
                 let (view, past) = match call.query.moment("at")? {
-                    Some(at) => (Arc::new(history::view_at(&self.handle, &view, at)?), &nothing),
+                    Some(at) => (Arc::new(history::view_at(self, &view, at)?), &nothing),
                     None => (view, call.past),
                 };
                 let call = &Call { past, ..*call };
@@ -294,11 +268,11 @@ impl Api {
 
     async fn members(&self, read: Show, path: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
         let index = match call.query.has("index") || call.query.has("after") {
-            true => Some(self.settle(call.query, &Topic::Members).await?),
+            true => Some(blocking::settle(self, call.query, &Topic::Members).await?),
             false => None,
         };
-        let view = match (is_wan(call.query), self.handle.datacenters()) {
-            (false, _) => self.handle.view(),
+        let view = match (is_wan(call.query), self.datacenters()) {
+            (false, _) => self.view(),
             (true, Some(all)) => all.node().view(),
             // As in Consul, a client knows no server of other datacenters.
             (true, None) => return Ok(Reply::json(&(), call.layout())),
@@ -314,7 +288,7 @@ impl Api {
             return Err(ApiError::Exclusive(a, b));
         }
         match query.get("dc").or_else(|| query.get("datacenter")) {
-            Some(dc) if !dc.eq_ignore_ascii_case(self.handle.info.label.as_str()) => {
+            Some(dc) if !dc.eq_ignore_ascii_case(self.info.label.as_str()) => {
                 Err(ApiError::Datacenter)
             }
             _ => Ok(()),
@@ -325,7 +299,7 @@ impl Api {
     fn read(&self, read: Show, view: &View, index: u64, path: &str, call: &Call<'_>) -> Reply {
         let make = || {
             call.has_hidden.store(false, Ordering::Relaxed);
-            let reply = read(view, &self.handle.info, call);
+            let reply = read(view, &self.info, call);
             if let Some(Err(e)) = call.filter.map(TimedFilter::check) {
                 return e.into();
             }
@@ -345,24 +319,9 @@ impl Api {
         )
     }
 
-    /// Returns the index of the last change of a topic. If the query blocks, this waits for a
-    /// change first. Get the data afterwards: it is then at least as new as the index.
-    pub(super) async fn settle(
-        &self,
-        query: &query::Query,
-        topic: &Topic,
-    ) -> Result<u64, ApiError> {
-        let changes = self.handle.changes();
-        if let Some(Blocking { index, wait }) = query.blocking()? {
-            let wait = if query.has(elsewhere::FALLBACK) { wait.min(FALLBACK_WAIT) } else { wait };
-            changes.wait(topic, index, wait + jitter(wait)).await;
-        }
-        Ok(changes.index(topic))
-    }
-
     /// Waits for an answer. Fails if the server stops first, so that clients keep what they have.
     async fn unless_stopped<T>(&self, answer: impl Future<Output = T>) -> Result<T, ApiError> {
-        let mut stop = self.stop.clone();
+        let mut stop = self.stopped();
         tokio::select! {
             // In this order, because the answer to `agent/leave` waits for the end, too.
             biased;
@@ -370,28 +329,4 @@ impl Api {
             () = until_stopped(&mut stop) => Err(ApiError::Stopped),
         }
     }
-
-    /// The time since the server started.
-    pub(super) fn uptime(&self) -> Duration {
-        self.started.elapsed()
-    }
-
-    pub(super) async fn stats(&self) -> Result<Box<Stats>, ApiError> {
-        let stats = timeout(STATS_TIMEOUT, self.handle.stats()).await;
-        stats.map_err(|_| ApiError::Busy)?.ok_or(ApiError::Stopped)
-    }
-}
-
-/// Fails if this agent has left. The services of its host are gone then, though they will be back
-/// if it is only restarted.
-pub(super) fn check_member(view: &View) -> Result<(), ApiError> {
-    let has_left = view.local().is_some_and(|m| m.status == Status::Left);
-    if has_left { Err(ApiError::Stopped) } else { Ok(()) }
-}
-
-/// A random extra time of up to 1/16, so that clients do not all return at the same moment.
-pub(super) fn jitter(wait: Duration) -> Duration {
-    // Without random data there is no jitter, which does no harm.
-    let random = random::u32().unwrap_or(0);
-    (wait / JITTER_DIVISOR).mul_f64(f64::from(random) / f64::from(u32::MAX))
 }

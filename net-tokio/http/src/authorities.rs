@@ -1,6 +1,6 @@
 //! `connect/ca` and `agent/connect`: certificates for services, and whether one may connect.
 
-use quorate_agent::servers::leaves::LOOK;
+use quorate_agent::{handle::AgentHandle, servers::leaves::LOOK};
 use quorate_base::clock::date_and_time;
 use quorate_catalog::topics::Topic;
 use quorate_certificates::{
@@ -17,11 +17,12 @@ use store::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    api::{Api, jitter},
+    blocking::{self, jitter},
     body,
     call::Call,
     error::ApiError,
     reply::{Content, ReadMeta, Reply},
+    state::ServerState,
 };
 
 /// The reply.
@@ -88,18 +89,18 @@ fn date(seconds: u64) -> String {
 
 /// `GET /v1/connect/ca/roots`. The authorities of agents follow, for programs that ask agents over
 /// HTTPS, unless `?services-only` is set.
-pub(super) async fn roots(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = match call.query.has("index") {
-        true => api.settle(call.query, &Topic::Intentions).await?,
-        false => api.changes().index(&Topic::Intentions),
+        true => blocking::settle(server, call.query, &Topic::Intentions).await?,
+        false => server.changes().index(&Topic::Intentions),
     };
     let query = call.query;
     let with_agents = !query.has("services-only") || query.get("services-only") == Some("false");
-    let dir = api.config().data_dir.as_deref().filter(|_| with_agents);
+    let dir = server.config().data_dir.as_deref().filter(|_| with_agents);
     let text = dir.and_then(|dir| fs::read_to_string(dir.join(ISSUED)).ok());
     let issued = issued_authorities(&text.unwrap_or_default());
-    api.access().catch_up().await;
-    let signing = match api.access().roots().await {
+    server.access().catch_up().await;
+    let signing = match server.access().roots().await {
         // Without a leader, programs can still reach agents over HTTPS.
         Err(_) if !issued.is_empty() => Vec::new(),
         known => known?,
@@ -121,20 +122,20 @@ pub(super) async fn roots(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError>
     let active = roots.iter().find(|root| root.active).map(|root| root.id.clone());
     let trust_domain = signing.last().map(|root| root.domain.clone()).unwrap_or_default();
     let found = Roots { active: active.unwrap_or_default(), trust_domain, roots };
-    let meta = Some(ReadMeta { index, known_leader: api.view().leader().is_some() });
+    let meta = Some(ReadMeta { index, known_leader: server.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
 }
 
 /// `GET /v1/agent/connect/ca/leaf/{service}`: a certificate with its key. With `index`, the request
 /// waits for the next one.
-pub(super) async fn leaf(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = call.param;
     let waiting = call.query.blocking()?;
     let start = Instant::now();
     let leaf = loop {
-        let root = api.access().roots().await?.pop().ok_or(ApiError::NoAuthority)?;
+        let root = handle.access().roots().await?.pop().ok_or(ApiError::NoAuthority)?;
         let wanted = (service, root.id.as_str());
-        let leaf = api.store().leaves.get(api.store(), wanted, call.caller).await?;
+        let leaf = handle.store().leaves.get(handle.store(), wanted, call.caller).await?;
         match &waiting {
             Some(w) if leaf.index == w.index && start.elapsed() < w.wait + jitter(w.wait) => {
                 sleep(LOOK).await;
@@ -149,7 +150,7 @@ pub(super) async fn leaf(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> 
         "CertPEM": leaf.certificate,
         "PrivateKeyPEM": leaf.key,
         "Service": service,
-        "ServiceURI": uri(&root.domain, api.info.label.as_str(), service),
+        "ServiceURI": uri(&root.domain, handle.info.label.as_str(), service),
         "ValidAfter": date(leaf.content.begin),
         "ValidBefore": date(leaf.content.end),
         "CreateIndex": leaf.index,
@@ -175,7 +176,7 @@ fn service_in(uri: &str) -> Result<&str, ApiError> {
 
 /// `POST /v1/agent/connect/authorize`: whether the owner of a certificate may connect to a service.
 /// The agent decides alone, so this works without servers.
-pub(super) async fn authorize(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (mut target, mut client) = (String::new(), String::new());
     body::read(call.body, |name, field| {
         match name {
@@ -192,11 +193,11 @@ pub(super) async fn authorize(api: &Api, call: &Call<'_>) -> Result<Reply, ApiEr
     }
     let source = service_in(&client)?;
     call.who.check(Kind::Service, &target, Access::Write)?;
-    let gate = api.access();
+    let gate = handle.access();
     if !gate.has_copy() {
         gate.catch_up().await;
         if !gate.has_copy() {
-            return Err(ApiError::no_cluster(api));
+            return Err(ApiError::no_cluster(handle));
         }
     }
     let found: Value = gate.with_book(|book| {

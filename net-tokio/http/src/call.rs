@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_agent::catalog::history::History;
 use store::access::{Access, Caller, Denied, Kind, Who};
 
-use crate::{query::Query, reply::Layout, snapshot::Upload, timed_filter::TimedFilter};
+use crate::{query::Query, reply::Layout, timed_filter::TimedFilter, upload::Upload};
 
 /// The parts of a request that a handler needs.
 #[derive(Clone, Copy, Debug)]

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use hyper::StatusCode;
+use quorate_agent::handle::AgentHandle;
 use quorate_catalog::topics::Topic;
 use quorate_host::clock::since_epoch;
 use quorate_proxy::plan::Count;
@@ -15,7 +16,7 @@ use store::{
 };
 
 use crate::{
-    api::Api,
+    blocking,
     call::Call,
     error::ApiError,
     intentions::{line, obstacle, settle},
@@ -24,7 +25,7 @@ use crate::{
 
 /// `POST /v1/quorate/proxy/counts`. The caller needs the identity of its own end of a pair. Other
 /// counts are dropped, because a proxy can have lost one of its services a moment ago.
-pub(super) async fn count(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut counts: Vec<Count> = serde_json::from_slice(call.body)
         .map_err(|e| ApiError::Parameter(format!("the body must be a list of counts: {e}")))?;
     counts.retain_mut(|count| {
@@ -35,7 +36,7 @@ pub(super) async fn count(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError>
             && pairs::is_name(&count.destination)
             && call.who.check_identity(own).is_ok()
     });
-    api.access().count(counts);
+    handle.access().count(counts);
     Ok(Reply::empty(StatusCode::OK))
 }
 
@@ -50,11 +51,11 @@ struct Known<'a> {
     sees_rules: &'a dyn Fn(&str) -> bool,
 }
 
-fn with_known<T>(api: &Api, call: &Call<'_>, look: impl FnOnce(&Known<'_>) -> T) -> T {
+fn with_known<T>(handle: &AgentHandle, call: &Call<'_>, look: impl FnOnce(&Known<'_>) -> T) -> T {
     let now = since_epoch().as_secs();
     let sees = &|name: &str| call.sees_end(name);
     let sees_rules = &|name: &str| call.sees(Kind::Intention, name);
-    api.access().with_book(|book| look(&Known { book, now, sees, sees_rules }))
+    handle.access().with_book(|book| look(&Known { book, now, sees, sees_rules }))
 }
 
 /// The connections of a service.
@@ -228,23 +229,23 @@ impl<'a> Known<'a> {
 }
 
 /// `GET /v1/quorate/connections/{service}`.
-pub(super) async fn of_service(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn of_service(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     // Without a leader, the copy that this agent has counts, or nothing is known.
-    if api.view().lead().is_some() {
-        api.access().catch_up().await;
+    if handle.view().lead().is_some() {
+        handle.access().catch_up().await;
     }
-    let index = api.settle(call.query, &Topic::Pairs).await?;
+    let index = blocking::settle(handle, call.query, &Topic::Pairs).await?;
     // A token may have been deleted while its query waited.
-    let who = &Box::pin(api.access().who(call.caller)).await?;
-    let found = with_known(api, &Call { who, ..*call }, |known| known.connections(call.param));
-    let meta = Some(ReadMeta { index, known_leader: api.view().leader().is_some() });
+    let who = &Box::pin(handle.access().who(call.caller)).await?;
+    let found = with_known(handle, &Call { who, ..*call }, |known| known.connections(call.param));
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
 }
 
 /// `GET /v1/quorate/suggestions`.
-pub(super) async fn suggest(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    settle(api, call).await?;
-    Ok(Reply::json(&with_known(api, call, |known| known.suggestion()), call.layout()))
+pub(super) async fn suggest(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    settle(handle, call).await?;
+    Ok(Reply::json(&with_known(handle, call, |known| known.suggestion()), call.layout()))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::{
-    api::Api,
+    blocking,
     body::{self, each},
     call::Call,
     error::ApiError,
@@ -78,10 +78,10 @@ pub(super) fn listed<'a>(
 
 /// `GET /v1/coordinate/nodes` and `/v1/coordinate/node/NAME`. The latter returns 404 if the
 /// coordinate is not known.
-pub(crate) async fn nodes(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let index = api.settle(call.query, &Topic::Coordinates).await?;
-    let known = api.latest_distances().await?;
-    let view = api.view();
+pub(crate) async fn nodes(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let index = blocking::settle(handle, call.query, &Topic::Coordinates).await?;
+    let known = handle.latest_distances().await?;
+    let view = handle.view();
     let name = Some(call.param).filter(|n| !n.is_empty());
     let mut nodes = listed(&view, &known.1, name);
     nodes.retain(|n| call.sees_node(n.node));

@@ -20,12 +20,12 @@ use store::{
 };
 
 use crate::{
+    blocking::FALLBACK,
     call::Call,
     error::ApiError,
-    path,
+    path::{self, Trait, has},
     query::{Query, percent_decode},
     reply::Reply,
-    router::{Trait, has},
 };
 
 /// The header with the token.
@@ -55,7 +55,7 @@ pub(super) fn may_be_passed(path: &str) -> bool {
     path.starts_with("/v1/") && !has(&path::without_empty_parts(path), Trait::Private)
 }
 
-/// Lets a datacenter answer a request.
+/// Lets a datacenter answer a request. The fixed part of its path has no double slashes.
 pub(super) async fn pass(
     handle: &AgentHandle,
     caller: &Caller,
@@ -86,11 +86,7 @@ pub(super) async fn pass(
     }
     let is_other = !datacenter.eq_ignore_ascii_case(handle.info.label.as_str());
     let reply = Reply { body, headers: Some(Arc::new(all)), ..Reply::empty(status) };
-    Ok(if is_other && handle.info.translates {
-        translated(&path::plain(uri.path()), reply)
-    } else {
-        reply
-    })
+    Ok(if is_other && handle.info.translates { translated(uri.path(), reply) } else { reply })
 }
 
 /// The path and the parameters without the token, which is in a header.
@@ -108,9 +104,6 @@ fn without(query: &str, names: &[&str]) -> String {
     };
     query.split('&').filter(is_kept).collect::<Vec<_>>().join("&")
 }
-
-/// The datacenters that may answer if no instance here is healthy.
-pub(super) const FALLBACK: &str = "fallback_datacenters";
 
 /// If no instance in the answer to `health/service` is healthy, the answer of the nearest
 /// datacenter in the parameter that has one.

@@ -9,9 +9,11 @@ use quorate_agent::{
     services::{DefinitionError, LocalError},
 };
 use quorate_core::CommandError::{self, EventsBusy};
-use store::{access::Denied, prepared::NotPrepared, text::duration::DurationError};
-
-use crate::filter::FilterError;
+use store::{
+    access::Denied,
+    prepared::NotPrepared,
+    text::{duration::DurationError, filter::FilterError},
+};
 
 /// Why a time cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

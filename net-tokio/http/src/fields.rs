@@ -1,6 +1,6 @@
 //! The fields that `?filter=` can select, for each type of result. Names are those in the JSON.
 
-use crate::filter::{
+use store::text::filter::{
     Field,
     Kind::{Bool, List, Map, MapOf, Number, Object, Text, Texts},
 };

@@ -19,8 +19,8 @@ use store::text::duration::go_duration;
 use crate::{
     after::changed,
     call::Call,
-    catalog::{Nodes, requested},
     error::ApiError,
+    nodes::{Nodes, requested},
     reply::Reply,
 };
 

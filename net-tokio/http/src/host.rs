@@ -8,15 +8,15 @@ use serde::Serialize;
 
 use crate::{
     agent::{go_arch, go_os},
-    api::Api,
     call::Call,
     error::ApiError,
     reply::Reply,
+    state::ServerState,
 };
 
 /// `GET /v1/agent/host`.
-pub(super) async fn show(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    Ok(Reply::json(&HostInfo::collect(api.config().data_dir.as_deref()), call.layout()))
+pub(super) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    Ok(Reply::json(&HostInfo::collect(server.config().data_dir.as_deref()), call.layout()))
 }
 
 /// All sizes in bytes.

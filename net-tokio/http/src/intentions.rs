@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
+use quorate_agent::handle::AgentHandle;
 use quorate_catalog::topics::Topic;
 use serde_json::{Value, json};
 use store::{
@@ -12,7 +13,7 @@ use store::{
 };
 
 use crate::{
-    api::Api,
+    blocking,
     call::Call,
     error::ApiError,
     reply::{Content, ReadMeta, Reply},
@@ -20,15 +21,15 @@ use crate::{
 
 /// Waits until a rule changes, if the request wants that, and until the copy is as new as the
 /// request. Returns the index of the last change.
-pub(super) async fn settle(api: &Api, call: &Call<'_>) -> Result<u64, ApiError> {
-    let gate = api.access();
+pub(super) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64, ApiError> {
+    let gate = handle.access();
     if !call.query.has("stale") {
         gate.catch_up().await;
     }
     if !gate.has_copy() {
-        return Err(ApiError::no_cluster(api));
+        return Err(ApiError::no_cluster(handle));
     }
-    api.settle(call.query, &Topic::Intentions).await
+    blocking::settle(handle, call.query, &Topic::Intentions).await
 }
 
 fn may_read(call: &Call<'_>, name: &str) -> bool {
@@ -51,12 +52,12 @@ fn needed<'a>(call: &'a Call<'_>, name: &'static str) -> Result<&'a str, ApiErro
 }
 
 /// `GET /v1/connect/intentions`.
-pub(super) async fn list(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let index = settle(api, call).await?;
-    let all: Vec<Value> = api.access().with_book(|book| {
+pub(super) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let index = settle(handle, call).await?;
+    let all: Vec<Value> = handle.access().with_book(|book| {
         book.intentions().iter().filter(|rule| sees(call, rule)).map(Intention::json).collect()
     });
-    let meta = Some(ReadMeta { index, known_leader: api.view().leader().is_some() });
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&all, call.layout()) })
 }
 
@@ -72,25 +73,25 @@ fn show(call: &Call<'_>, rule: Option<&Intention>) -> Result<Reply, ApiError> {
 }
 
 /// `GET /v1/connect/intentions/{id}`.
-pub(super) async fn read(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     if !is_uuid(call.param) {
         let id = call.param.escape_debug();
         return Err(ApiError::Parameter(format!("'{id}' is not the ID of an intention")));
     }
-    settle(api, call).await?;
-    api.access().with_book(|book| show(call, book.intentions().get(call.param)))
+    settle(handle, call).await?;
+    handle.access().with_book(|book| show(call, book.intentions().get(call.param)))
 }
 
 /// `GET /v1/connect/intentions/exact`.
-pub(super) async fn exact(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn exact(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
-    settle(api, call).await?;
-    let gate = api.access();
+    settle(handle, call).await?;
+    let gate = handle.access();
     gate.with_book(|book| show(call, book.intentions().exact(source, destination)))
 }
 
 /// `GET /v1/connect/intentions/match`: the rules that can decide about connections of a service.
-pub(super) async fn matching(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let side = match needed(call, "by")? {
         "source" => Side::Source,
         "destination" => Side::Destination,
@@ -103,8 +104,8 @@ pub(super) async fn matching(api: &Api, call: &Call<'_>) -> Result<Reply, ApiErr
     needed(call, "name")?;
     let names: Vec<&str> = call.query.all("name").collect();
     names.iter().try_for_each(|name| call.who.check(Kind::Intention, name, Access::Read))?;
-    settle(api, call).await?;
-    let found: BTreeMap<&str, Value> = api.access().with_book(|book| {
+    settle(handle, call).await?;
+    let found: BTreeMap<&str, Value> = handle.access().with_book(|book| {
         let about = |name: &str| -> Vec<Value> {
             let all = book.intentions().iter().filter(|rule| rule.is_about(side, name));
             all.map(Intention::json).collect()
@@ -116,15 +117,15 @@ pub(super) async fn matching(api: &Api, call: &Call<'_>) -> Result<Reply, ApiErr
 }
 
 /// `GET /v1/connect/intentions/check`: whether a service may connect to another one.
-pub(super) async fn check(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
     if let Some(kind) = call.query.get("source-type").filter(|kind| !matches!(*kind, "" | "consul"))
     {
         return Err(ApiError::Parameter(format!("unsupported SourceType: {kind:?}")));
     }
     call.who.check(Kind::Service, destination, Access::Read)?;
-    settle(api, call).await?;
-    let may = api.access().with_book(|book| book.may_connect(source, destination));
+    settle(handle, call).await?;
+    let may = handle.access().with_book(|book| book.may_connect(source, destination));
     Ok(Reply::json(&json!({ "Allowed": may }), call.layout()))
 }
 
@@ -178,17 +179,17 @@ fn listed<T: AsRef<str>>(names: &[T]) -> String {
 }
 
 /// `GET /v1/quorate/rules/{service}`: which services may not connect to this one, in a few words.
-pub(super) async fn explain(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn explain(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     // Without a leader, the copy that this agent has counts, or there are no rules.
-    if api.view().lead().is_some() {
-        api.access().catch_up().await;
+    if handle.view().lead().is_some() {
+        handle.access().catch_up().await;
     }
-    let index = api.settle(call.query, &Topic::Intentions).await?;
+    let index = blocking::settle(handle, call.query, &Topic::Intentions).await?;
     let text = match call.sees(Kind::Intention, call.param) {
-        true => api.access().with_book(|book| obstacle(book, call.param)),
+        true => handle.access().with_book(|book| obstacle(book, call.param)),
         false => String::new(),
     };
-    let meta = Some(ReadMeta { index, known_leader: api.view().leader().is_some() });
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&json!({ "Text": text }), call.layout()) })
 }
 

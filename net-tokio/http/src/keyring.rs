@@ -13,8 +13,9 @@ use quorate_core::{
 };
 use serde::Serialize;
 use serde_json::Value;
+use store::text::filter::parse_bool;
 
-use crate::{body, call::Call, elsewhere, error::ApiError, filter::parse_bool, reply::Reply};
+use crate::{body, call::Call, elsewhere, error::ApiError, reply::Reply};
 
 /// The operation of a request, according to its method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

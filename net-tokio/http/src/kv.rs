@@ -15,7 +15,7 @@ use store::{
 };
 
 use crate::{
-    api::jitter,
+    blocking::jitter,
     call::Call,
     error::ApiError,
     history::time,

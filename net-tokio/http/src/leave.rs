@@ -8,21 +8,20 @@ use quorate_core::{CommandError, Name};
 use tokio::time::timeout;
 
 use crate::{
-    api::Api,
     call::Call,
     error::ApiError,
     reply::{Content, Reply},
-    server::until_stopped,
+    state::{ServerState, until_stopped},
 };
 
 /// Time for the server to stop after a leave, before the leave is answered anyway.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `PUT /v1/agent/leave`.
-pub(super) async fn leave(api: &Api, _: &Call<'_>) -> Result<Reply, ApiError> {
-    api.leave().await?;
+pub(super) async fn leave(server: &ServerState, _: &Call<'_>) -> Result<Reply, ApiError> {
+    server.leave().await?;
     // The agent now stops this server. After the answer, its ports are free.
-    let _ = timeout(LEAVE_TIMEOUT, until_stopped(&mut api.stopped())).await;
+    let _ = timeout(LEAVE_TIMEOUT, until_stopped(&mut server.stopped())).await;
     Ok(Reply::empty(StatusCode::OK).closing())
 }
 

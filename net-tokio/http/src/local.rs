@@ -21,24 +21,29 @@ use quorate_catalog::{
 };
 use serde::Serialize;
 use serde_json::Value;
-use store::access::{Access, Denied, Kind};
+use store::{
+    access::{Access, Kind},
+    text::filter::parse_bool,
+};
 use tokio::{
     sync::mpsc,
     time::{Instant, timeout_at},
 };
 
 use crate::{
-    GRPC_ADDRESSES,
     call::Call,
     content_hash::{of_bool, of_list, of_map, of_number, of_object, of_text},
     definition,
     error::ApiError,
-    filter::parse_bool,
     health::CheckJson,
-    ownership::{Ownership, is_from_nomad},
+    ownership::{is_from_nomad, permit_local},
     reply::{Content, Reply},
     service::{AddressJson, WeightsJson, proxy},
 };
+
+/// The header in the answer of `agent/service/ID` that has the URLs of the gRPC ports, if the
+/// service is a proxy. Its token often may not read `agent/self`.
+pub const GRPC_ADDRESSES: &str = "x-quorate-grpc";
 
 /// The answer after a change.
 fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
@@ -49,7 +54,7 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 pub(super) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = ServiceDefinition::new(definition::service(call.body)?)?;
     let permit =
-        |is_nomad| permit_local(handle, call, |own| own.register_service(&service, is_nomad));
+        |is_nomad| permit_local(handle, call.who, |own| own.register_service(&service, is_nomad));
     if let Err(denied) = permit(false) {
         // The token is looked up last, which is slow, and only if that decides.
         let is_permitted = service.id.starts_with(NOMAD)
@@ -93,7 +98,7 @@ pub(super) async fn register_check(
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
     let check = CheckDefinition::new(definition::check(call.body)?)?;
-    permit_local(handle, call, |own| own.register_check(&check))?;
+    permit_local(handle, call.who, |own| own.register_check(&check))?;
     done(handle.local().register_check(check).await)
 }
 
@@ -146,27 +151,6 @@ pub(super) async fn checks(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
 fn service_of<'a>(registry: &'a Registry, check: &Check) -> &'a str {
     let service = registry.services().get(&check.definition.service_id);
     service.map_or("", |s| s.record.name.as_str())
-}
-
-/// Fails if the caller may not read the service whose ID is in the path, if there is one.
-pub(super) fn permit_read(handle: &AgentHandle, call: &Call<'_>) -> Result<(), Denied> {
-    let registry = handle.local().registry();
-    let Some(service) = registry.services().get(call.param) else { return Ok(()) };
-    call.who.check(Kind::Service, &service.record.name, Access::Read)
-}
-
-/// Fails if the caller may not make a change to the services and checks of this agent.
-pub(super) fn permit_local(
-    handle: &AgentHandle,
-    call: &Call<'_>,
-    change: impl FnOnce(&Ownership<'_>) -> Result<(), Denied>,
-) -> Result<(), Denied> {
-    if !call.who.is_controlled() {
-        return Ok(());
-    }
-    let (view, registry) = (handle.view(), handle.local().registry());
-    let node = handle.info.name.as_str();
-    change(&Ownership { who: call.who, view: &view, node, registry: Some(&*registry) })
 }
 
 /// As in Consul, it is an error to remove what does not exist, but only with access control.

@@ -11,23 +11,27 @@ use store::{
 };
 
 use crate::{
-    api::Api,
+    blocking,
     call::Call,
     error::ApiError,
     reply::{Content, ReadMeta, Reply},
 };
 
 /// Lets the leader answer. For config entries, the agent's own copy ends a blocking query.
-pub(super) async fn answer(api: &Api, route: &Route, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn answer(
+    handle: &AgentHandle,
+    route: &Route,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
     if route.method != "GET" || !route.pattern.starts_with("/v1/config/") {
-        return ask(api, route, call).await;
+        return ask(handle, route, call).await;
     }
     if call.query.get("filter").is_some_and(|filter| !filter.is_empty()) {
         return Err(ApiError::Parameter("config entries cannot be filtered; omit 'filter'".into()));
     }
-    let index = api.settle(call.query, &Topic::Intentions).await?;
+    let index = blocking::settle(handle, call.query, &Topic::Intentions).await?;
     let meta = Some(ReadMeta { index, known_leader: true });
-    Ok(Reply { meta, ..ask(api, route, call).await? })
+    Ok(Reply { meta, ..ask(handle, route, call).await? })
 }
 
 /// Passes a request on.

@@ -4,19 +4,19 @@ use quorate_agent::metrics::{snapshot::Snapshot, text::Format};
 use quorate_host::clock::since_epoch;
 
 use crate::{
-    api::Api,
     call::Call,
     error::ApiError,
     reply::{Content, Reply},
+    state::ServerState,
 };
 
 /// `GET /v1/agent/metrics`.
-pub(super) async fn show(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let mut metrics = Snapshot::new(api, &*api.stats().await?, &api.config().metrics);
+pub(super) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let mut metrics = Snapshot::new(server, &*server.stats().await?, &server.config().metrics);
     metrics.pairs.retain(|pair| call.sees_end(&pair.source) && call.sees_end(&pair.destination));
     let format = match call.query.get("format") {
         None => {
-            let all = metrics.to_json(since_epoch(), api.uptime());
+            let all = metrics.to_json(since_epoch(), server.uptime());
             return Ok(Reply::json(&all, call.layout()));
         }
         Some("prometheus") => Format::preferred(call.accepted),

@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use quorate_agent::{
+    handle::AgentHandle,
     servers::NODE_CHECK,
     services::{
         CheckDefinition, NODE_MAINTENANCE, Probe, Registry, SERVICE_MAINTENANCE, ServiceDefinition,
@@ -14,7 +15,7 @@ use quorate_agent::{
 };
 use quorate_catalog::{
     record::{HOST_PROXY, ServiceRecord},
-    view::{OfNode, SERVER_SERVICE, View},
+    view::{Member, OfNode, SERVER_SERVICE, Status, View},
 };
 use quorate_host::process;
 use quorate_proxy::PortOwner;
@@ -24,8 +25,6 @@ use store::{
     addresses::NETWORK,
     names,
 };
-
-use crate::catalog::registered_by_name;
 
 /// The beginning of the names of the auth methods with which Nomad logs in.
 const NOMAD_METHOD: &str = "nomad";
@@ -303,6 +302,32 @@ fn programs(record: &ServiceRecord) -> Programs {
     };
     let stem = |unit: &str| unit.strip_suffix(".service").unwrap_or(unit).to_owned();
     (text(&connect["User"]).map(uid), text(&connect["Unit"]).map(stem))
+}
+
+/// Finds a member of the catalog by name.
+pub(crate) fn registered_by_name<'a>(view: &'a View, name: &str) -> Option<&'a Member> {
+    view.by_name(name).filter(|m| m.status != Status::Left)
+}
+
+/// Fails if the caller may not read the service of this agent with this ID, if there is one.
+pub(super) fn permit_read(handle: &AgentHandle, who: &Who, id: &str) -> Result<(), Denied> {
+    let registry = handle.local().registry();
+    let Some(service) = registry.services().get(id) else { return Ok(()) };
+    who.check(Kind::Service, &service.record.name, Access::Read)
+}
+
+/// Fails if the caller may not make a change to the services and checks of this agent.
+pub(super) fn permit_local(
+    handle: &AgentHandle,
+    who: &Who,
+    change: impl FnOnce(&Ownership<'_>) -> Result<(), Denied>,
+) -> Result<(), Denied> {
+    if !who.is_controlled() {
+        return Ok(());
+    }
+    let (view, registry) = (handle.view(), handle.local().registry());
+    let node = handle.info.name.as_str();
+    change(&Ownership { who, view: &view, node, registry: Some(&*registry) })
 }
 
 #[cfg(test)]

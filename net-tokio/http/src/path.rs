@@ -1,8 +1,6 @@
-//! Slashes in paths.
+//! Slashes in paths, and what holds for groups of paths.
 
 use std::borrow::Cow;
-
-use crate::router::head;
 
 /// The path without double slashes.
 pub(crate) fn without_empty_parts(path: &str) -> Cow<'_, str> {
@@ -13,57 +11,86 @@ pub(crate) fn without_empty_parts(path: &str) -> Cow<'_, str> {
     path
 }
 
-/// The path without double slashes in its fixed part. They appear when the configured address of an
-/// agent ends with a slash. Keys and other names that follow are taken as they are.
-pub(crate) fn plain(path: &str) -> Cow<'_, str> {
-    if !path.contains("//") {
-        return Cow::Borrowed(path);
-    }
-    let short = without_empty_parts(path);
-    let Some(head) = head(&short) else { return short };
-    let mut before = b' ';
-    let mut kept = path.bytes().enumerate().filter(|(_, b)| {
-        let is_kept = (*b, before) != (b'/', b'/');
-        before = *b;
-        is_kept
-    });
-    let end = kept.nth(head.len() - 1).map_or(path.len(), |(at, _)| at + 1);
-    Cow::Owned(head.to_owned() + &path[end..])
-}
-
 /// A plain path without any double slash that means the same. Agents of version 0.3 answer such
 /// paths from other datacenters only.
 pub(crate) fn escaped(path: &str) -> String {
-    let mut out = plain(path).into_owned();
+    let mut out = path.to_owned();
     while let Some(at) = out.find("//") {
         out.replace_range(at + 1..at + 2, "%2F");
     }
     out
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// What holds for a path besides its route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trait {
+    /// It is about this agent, and no other one may use it.
+    Private,
+    /// Every agent answers it itself, whatever datacenter the request names.
+    Own,
+    /// It has no namespaces, so the parameter for them has no effect.
+    NoNamespaces,
+    /// The answers have `x-cache`, if the request has `cached`.
+    Cached,
+    /// The answers have addresses, which may be others for hosts outside.
+    Addresses,
+    /// The answers are private keys or other secrets, so read-only clients get none.
+    Secret,
+    /// The answers have fields with tokens, which are hidden from read-only clients.
+    Tokens,
+}
 
-    #[test]
-    fn names_are_taken_as_they_are() {
-        for (path, want, sent) in [
-            ("/v1/kv/a/b", "/v1/kv/a/b", "/v1/kv/a/b"),
-            ("/v1/kv/a//b", "/v1/kv/a//b", "/v1/kv/a/%2Fb"),
-            ("/v1/kv//a///b/", "/v1/kv//a///b/", "/v1/kv/%2Fa/%2F/b/"),
-            ("//v1//kv/a//", "/v1/kv/a//", "/v1/kv/a/%2F"),
-            ("/v1/kv//", "/v1/kv//", "/v1/kv/%2F"),
-            ("/v1/kv/ä//b", "/v1/kv/ä//b", "/v1/kv/ä/%2Fb"),
-            ("/v1/kv/a/../b/.", "/v1/kv/a/../b/.", "/v1/kv/a/../b/."),
-            ("//v1/agent//leave", "/v1/agent/leave", "/v1/agent/leave"),
-            ("/v1/agent/service//register", "/v1/agent/service/register", ""),
-            ("//v1/agent/service/deregister//web", "/v1/agent/service/deregister//web", ""),
-            ("//", "/", "/"),
-        ] {
-            assert_eq!(plain(path), want, "{path}");
-            if !sent.is_empty() {
-                assert_eq!(escaped(path), sent, "{path}");
-            }
-        }
-    }
+/// The beginnings of the paths with each trait.
+const TRAITS: [(Trait, &[&str]); 7] = [
+    (Trait::Private, &["/v1/agent/", "/v1/quorate/proxy/"]),
+    (
+        Trait::Own,
+        &[
+            "/v1/agent/",
+            "/v1/quorate/proxy/",
+            "/v1/catalog/datacenters",
+            "/v1/coordinate/datacenters",
+        ],
+    ),
+    (
+        Trait::NoNamespaces,
+        &[
+            "/v1/agent/force-leave",
+            "/v1/agent/host",
+            "/v1/agent/join",
+            "/v1/agent/leave",
+            "/v1/agent/me",
+            "/v1/agent/monitor",
+            "/v1/agent/reload",
+            "/v1/agent/self",
+            "/v1/agent/version",
+            "/v1/catalog/datacenters",
+            "/v1/catalog/nodes",
+            "/v1/coordinate",
+            "/v1/event",
+            "/v1/operator",
+            "/v1/snapshot",
+            "/v1/status",
+        ],
+    ),
+    (Trait::Cached, &["/v1/catalog/service", "/v1/health/service"]),
+    (Trait::Addresses, &["/v1/catalog", "/v1/health", "/v1/query"]),
+    (
+        Trait::Secret,
+        &[
+            "/v1/acl/list",
+            "/v1/acme/key",
+            "/v1/agent/connect/ca/leaf",
+            "/v1/operator/keyring",
+            "/v1/quorate/proxy/setup",
+            "/v1/snapshot",
+        ],
+    ),
+    (Trait::Tokens, &["/v1/acl/", "/v1/query"]),
+];
+
+/// Whether a path has a trait.
+pub(crate) fn has(path: &str, wanted: Trait) -> bool {
+    let starts = TRAITS.iter().filter(|(known, _)| *known == wanted);
+    starts.flat_map(|(_, starts)| *starts).any(|start| path.starts_with(start))
 }

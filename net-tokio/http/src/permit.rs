@@ -1,16 +1,14 @@
 //! Who sends a request, and whether that is enough for its route.
 
-use hyper::{HeaderMap, StatusCode, header::AUTHORIZATION};
+use hyper::{HeaderMap, header::AUTHORIZATION};
 use quorate_agent::handle::AgentHandle;
 use store::access::{Access, Caller, Denied, Kind, Who, Whole};
 
 use crate::{
-    body,
     call::Call,
     error::ApiError,
-    local::{permit_local, permit_read},
+    ownership::{permit_local, permit_read},
     query::Query,
-    reply::Reply,
 };
 
 /// The token of a request. As in Consul, the parameter counts before the headers.
@@ -61,9 +59,11 @@ pub(super) fn permit(right: Right, handle: &AgentHandle, call: &Call<'_>) -> Res
         Right::Whole(what, access) => call.who.check_whole(what, access),
         Right::Item(kind, access) => call.who.check(kind, call.param, access),
         Right::Identity => call.who.check_identity(call.param),
-        Right::ServiceId(Access::Read) => permit_read(handle, call),
-        Right::ServiceId(_) => permit_local(handle, call, |own| own.change_instance(call.param)),
-        Right::CheckId => permit_local(handle, call, |own| own.change_check(call.param)),
+        Right::ServiceId(Access::Read) => permit_read(handle, call.who, call.param),
+        Right::ServiceId(_) => {
+            permit_local(handle, call.who, |own| own.change_instance(call.param))
+        }
+        Right::CheckId => permit_local(handle, call.who, |own| own.change_check(call.param)),
     }
 }
 
@@ -81,39 +81,6 @@ pub(super) async fn permit_again(
     permit(right, handle, &Call { who: &who, ..*call })?;
     let is_stale = matches!(right, Right::Shown) && who.rights_id() != call.who.rights_id();
     Ok(is_stale.then_some(who))
-}
-
-/// `PUT /v1/agent/token/NAME`: a token that this agent uses itself, until it stops.
-pub(super) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    if !handle.access().is_controlled() {
-        return Err(ApiError::Access);
-    }
-    let mut token = None;
-    body::read(call.body, |name, field| {
-        let is_token = name == "token";
-        if is_token {
-            token = field.text()?.filter(|text| !text.is_empty());
-        }
-        Ok(is_token)
-    })?;
-    match call.param {
-        "default" | "acl_token" => handle.access().set_token(|all| all.default.clone_from(&token)),
-        "dns" => handle.access().set_token(|all| all.dns.clone_from(&token)),
-        "master" | "agent_master" | "agent_recovery" | "recovery" | "acl_agent_master_token" => {
-            handle.access().set_token(|all| all.recovery.clone_from(&token))
-        }
-        "replication" | "acl_replication_token" => {
-            handle.access().set_token(|all| all.replication.clone_from(&token))
-        }
-        // Agents of this cluster need none for their own requests.
-        "agent" | "acl_agent_token" | "config_file_service_registration" => Ok(()),
-        other => {
-            let other = other.escape_debug();
-            return Err(ApiError::NoToken(other.to_string()));
-        }
-    }
-    .map_err(|e| ApiError::Internal(format!("the token was not written to disk: {e}")))?;
-    Ok(Reply::empty(StatusCode::OK))
 }
 
 #[cfg(test)]

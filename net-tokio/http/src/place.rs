@@ -4,8 +4,8 @@ use hyper::HeaderMap;
 
 use crate::{
     error::ApiError,
+    path::{Trait, has},
     query::Query,
-    router::{Trait, has},
 };
 
 /// Refuses a request for a part of the data that does not exist here. With an answer from the whole

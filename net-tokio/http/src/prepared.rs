@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use store::{access::Who, prepared::Prepared};
 
 use crate::{
-    api::check_member,
+    blocking::check_member,
     call::Call,
     elsewhere,
     error::ApiError,

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::{
     after::changed,
     call::Call,
-    catalog::NodeJson,
+    nodes::NodeJson,
     reply::Reply,
     service::{self, ServiceEntry},
 };

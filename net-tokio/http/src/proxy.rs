@@ -6,6 +6,7 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use hyper::body::Bytes;
 use quorate_agent::{
+    handle::AgentHandle,
     proxy_config as feed,
     proxy_config::{News, Wanted},
 };
@@ -23,7 +24,6 @@ use store::{
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
-    api::Api,
     call::Call,
     error::ApiError,
     reply::{ReadMeta, Reply},
@@ -59,23 +59,23 @@ fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
 }
 
 /// `GET /v1/quorate/proxy/setup`.
-pub(super) async fn setup(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn setup(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let given = |name| call.query.get(name).map(str::to_owned);
     let wanted = given("id").map(Wanted::Sidecar).or_else(|| given("service").map(Wanted::Service));
     let wanted =
         wanted.ok_or_else(|| ApiError::Parameter("set one of 'id' and 'service'".into()))?;
-    Ok(lines(feed::setup(api, call.caller, wanted)))
+    Ok(lines(feed::setup(handle, call.caller, wanted)))
 }
 
 /// `PUT /v1/quorate/proxy/host/{port}`.
-pub(super) async fn host(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn host(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let port = call.param.parse().ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| ApiError::Parameter("the port must be 1 to 65535".into()))?;
-    Ok(lines(feed::setup(api, call.caller, Wanted::Host(port))))
+    Ok(lines(feed::setup(handle, call.caller, Wanted::Host(port))))
 }
 
 /// `GET /v1/quorate/proxy/reach/{service}`.
-pub(super) async fn reach(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(super) async fn reach(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let to = Destination {
         name: call.param.to_owned(),
         is_query: call.query.has("prepared"),
@@ -84,12 +84,12 @@ pub(super) async fn reach(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError>
     if !to.is_query && to.name.parse::<Ipv4Addr>().is_err() {
         call.who.check(Kind::Service, &to.name, Access::Read)?;
     }
-    Ok(lines(feed::reach(api, call.caller, to)))
+    Ok(lines(feed::reach(handle, call.caller, to)))
 }
 
 /// `GET /v1/quorate/instances/{service}`: the same once, for another datacenter.
-pub(super) async fn instances(api: &Api, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (gate, mut who) = (api.access(), call.who.clone());
+pub(super) async fn instances(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (gate, mut who) = (handle.access(), call.who.clone());
     let mut wanted = match call.query.get("query") {
         Some(text) => serde_json::from_str(text).map_err(|e| ApiError::Body(e.to_string()))?,
         None => prepared::Wanted::default(),
@@ -101,10 +101,10 @@ pub(super) async fn instances(api: &Api, call: &Call<'_>) -> Result<Reply, ApiEr
     }
     let waiting = call.query.blocking()?;
     let (known, limit) = waiting.map_or((0, Duration::ZERO), |w| (w.index, w.wait));
-    let index = feed::wait_for_instances(api, &wanted.service, known, limit).await;
+    let index = feed::wait_for_instances(handle, &wanted.service, known, limit).await;
     who.check(Kind::Service, &wanted.service, Access::Read)?;
-    let found = feed::local(api, &who, &wanted, call.query.has("outside"));
-    let found = found.map_err(|_| ApiError::no_cluster(api))?;
-    let meta = Some(ReadMeta { index, known_leader: api.view().leader().is_some() });
+    let found = feed::local(handle, &who, &wanted, call.query.has("outside"));
+    let found = found.map_err(|_| ApiError::no_cluster(handle))?;
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
 }

@@ -2,16 +2,12 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use hyper::Uri;
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
 use quorate_agent::catalog::history::now;
 use store::text::duration::parse_duration;
 
-use crate::{
-    error::{ApiError, MomentError},
-    path,
-};
+use crate::error::{ApiError, MomentError};
 
 /// Maximum number of parameters.
 const MAX_PAIRS: usize = 64;
@@ -38,25 +34,6 @@ pub(crate) struct Query {
 pub(crate) struct Blocking {
     pub index: u64,
     pub wait: Duration,
-}
-
-/// A path with its parameters for the log, without secrets.
-pub(crate) fn without_secrets(uri: &Uri) -> String {
-    let path = path::plain(uri.path());
-    // Old clients send `acl/info/SECRET`.
-    let secret = path.match_indices('/').nth(3).filter(|_| path.starts_with("/v1/acl/"));
-    let path = secret.map_or_else(|| path.to_string(), |(at, _)| format!("{}...", &path[..=at]));
-    let shown = |pair| {
-        let name = str::split(pair, '=').next().unwrap_or_default();
-        let is_secret = percent_decode(name).is_none_or(|name| name == "token");
-        if is_secret { "token=..." } else { pair }
-    };
-    match uri.query() {
-        Some(query) => {
-            format!("{path}?{}", query.split('&').map(shown).collect::<Vec<_>>().join("&"))
-        }
-        None => path,
-    }
 }
 
 impl Query {
@@ -174,18 +151,6 @@ mod tests {
         assert!(wait.contains("'soon'"), "{wait}");
         let index = blocking("index=-1").unwrap_err().to_string();
         assert!(index.contains("'-1'"), "{index}");
-    }
-
-    #[test]
-    fn the_log_has_no_secrets() {
-        for (uri, want) in [
-            ("/v1/kv/a?raw&token=b&dc=c", "/v1/kv/a?raw&token=...&dc=c"),
-            ("/v1/agent/self?%74oken=b", "/v1/agent/self?token=..."),
-            ("/v1//acl/info/secret", "/v1/acl/info/..."),
-            ("/v1/acl/tokens", "/v1/acl/tokens"),
-        ] {
-            assert_eq!(without_secrets(&uri.parse().unwrap()), want);
-        }
     }
 
     #[test]

@@ -20,10 +20,9 @@ use store::{access::Denied, names};
 
 use crate::{
     call::Call,
-    catalog::registered_by_name,
     definition::{Registration, registration},
     error::ApiError,
-    ownership::Ownership,
+    ownership::{Ownership, registered_by_name},
     reply::Reply,
 };
 

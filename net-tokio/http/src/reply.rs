@@ -16,9 +16,10 @@ use hyper::{
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Value, ser::PrettyFormatter};
+use store::text::filter::retain;
 use tokio::sync::mpsc;
 
-use crate::{error::ApiError, filter::retain, timed_filter::TimedFilter};
+use crate::{error::ApiError, timed_filter::TimedFilter};
 
 /// Maximum size of JSON in a reply, in bytes. Replies about health repeat the checks of a node for
 /// each instance, and the tags of an instance for each check, so they can outgrow the catalog.

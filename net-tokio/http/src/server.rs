@@ -24,43 +24,36 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, copy, sink},
     sync::watch,
     task::{JoinHandle, JoinSet},
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, timeout},
 };
 
-use super::socket::Acceptor;
 use crate::{
-    HttpConfig,
     acme::{self, Origin},
     admission::admit,
     api::Api,
+    config::HttpConfig,
     elsewhere,
     error::ApiError,
     gzip::compressed,
     io::ClientIo,
     memory::{self, HeadMemory},
-    monitor::StreamBody,
     path::without_empty_parts,
-    query::without_secrets,
     reply::Reply,
-    snapshot::Upload,
-    socket::{Accepted, Listener},
+    router::without_secrets,
+    socket::{Accepted, Acceptor, Listener},
+    state::until_stopped,
+    stream_body::StreamBody,
+    upload::{DISCARD_TIME, SNAPSHOT_BYTES, Sender, Upload, collect},
 };
 
 /// Pause after a failed accept, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Shortest time between two warnings about connections that were not accepted.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Time for reading and discarding a body that is too large. Many clients read the reply only after
-/// they have sent the whole body.
-const DISCARD_TIME: Duration = Duration::from_secs(1);
-/// Maximum size of a discarded body.
-const DISCARD_BYTES: usize = 32 << 20;
 /// Maximum number of connections that are being refused at the same time. Further ones are closed
 /// without an answer.
 const REFUSALS: usize = 64;
-/// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
-pub(super) const SNAPSHOT_BYTES: usize = 1 << 30;
-/// What such an agent hears about a larger one.
+/// The error for a snapshot beyond [`SNAPSHOT_BYTES`].
 const TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old to pass \
                          it on; upgrade its agents, or ask a server there";
 /// The beginning of the paths that the gRPC ports have, too.
@@ -203,20 +196,6 @@ impl HttpStreams {
 }
 
 type ReplyBody = Either<Full<Bytes>, StreamBody>;
-
-/// Who sends a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sender {
-    /// A client, with its address unless it uses a Unix socket, and whether it uses TLS.
-    Client(Option<IpAddr>, bool),
-    /// The same on a gRPC port, which has only the paths for proxies.
-    Proxy(Option<IpAddr>, bool),
-    /// Another agent, which passes on a request for a snapshot.
-    Agent {
-        /// Whether it is in this datacenter.
-        is_near: bool,
-    },
-}
 
 async fn listen(
     listener: Acceptor,
@@ -372,12 +351,6 @@ where
     }
 }
 
-/// Waits until the server stops.
-pub(crate) async fn until_stopped(stop: &mut watch::Receiver<bool>) {
-    // Drop the guard in the result at once, because it locks the channel.
-    let _ = stop.wait_for(|&stop| stop).await.map(drop);
-}
-
 async fn respond(
     api: &Api,
     from: Sender,
@@ -437,7 +410,7 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
     match body {
         Ok(body) => match admit(api, (from.ip, from.is_tls), head).await {
             Ok(_) if head.uri.path().starts_with(acme::PLACE) => {
-                Box::pin(acme::answer(api, from, head, &body)).await
+                Box::pin(acme::answer(api, &api.orders, from, head, &body)).await
             }
             Ok(admitted) => admitted
                 .apply(Box::pin(api.answer(&head.method, &head.uri, &head.headers, &body)).await),
@@ -480,49 +453,4 @@ fn response(api: &Api, reply: Reply) -> Response<ReplyBody> {
         Some((parts, is_file)) => Either::Right(StreamBody::new(parts, is_file, api.stopped())),
         None => Either::Left(body),
     })
-}
-
-/// Reads a request body. Data beyond the limit is discarded. `pause`: maximum time without data.
-pub(super) async fn collect<B>(
-    body: B,
-    limit_bytes: usize,
-    pause: Duration,
-) -> Result<Vec<u8>, ApiError>
-where
-    B: Body<Data = Bytes> + Unpin,
-{
-    if body.is_end_stream() {
-        return Ok(Vec::new());
-    }
-    let too_large = ApiError::BodyTooLarge(limit_bytes);
-    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if announced > limit_bytes.max(DISCARD_BYTES) {
-        return Err(too_large);
-    }
-    let mut deadline = Instant::now() + pause;
-    let (mut body, mut bytes, mut kept) = (body, 0usize, Vec::new());
-    loop {
-        match timeout_at(deadline, body.frame()).await {
-            Err(_) if bytes > limit_bytes => return Err(too_large),
-            Err(_) => return Err(ApiError::BodyTimeout),
-            Ok(None) if bytes > limit_bytes => return Err(too_large),
-            Ok(None) => return Ok(kept),
-            Ok(Some(Err(_))) => return Err(ApiError::BodyBroken),
-            Ok(Some(Ok(frame))) => {
-                let before = bytes;
-                let data = frame.into_data().unwrap_or_default();
-                bytes = bytes.saturating_add(data.len());
-                if bytes > limit_bytes.max(DISCARD_BYTES) {
-                    return Err(too_large);
-                }
-                if bytes <= limit_bytes {
-                    kept.extend_from_slice(&data);
-                    deadline = Instant::now() + pause;
-                } else if before <= limit_bytes {
-                    kept = Vec::new();
-                    deadline = Instant::now() + DISCARD_TIME;
-                }
-            }
-        }
-    }
 }

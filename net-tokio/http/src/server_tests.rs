@@ -12,7 +12,8 @@ use tokio::{
 };
 
 use crate::{
-    HttpConfig, HttpServer, Listener, UnixSocket, monitor::StreamBody, server::collect, tests,
+    HttpServer, Listener, UnixSocket, config::HttpConfig, stream_body::StreamBody, tests,
+    upload::collect,
 };
 
 /// Generous timeout, so that a busy machine does not fail the tests.

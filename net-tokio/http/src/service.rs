@@ -9,13 +9,13 @@ use quorate_catalog::{
 };
 use serde::{Serialize, Serializer, ser::SerializeMap};
 use serde_json::{Value, json};
+use store::text::filter::parse_bool;
 
 use crate::{
     call::Call,
-    catalog::{MetaJson, NodeJson, Nodes},
     error::ApiError,
-    filter::parse_bool,
     health::{CheckJson, checks_of},
+    nodes::{MetaJson, NodeJson, Nodes},
     reply::{LazyList, Reply},
 };
 

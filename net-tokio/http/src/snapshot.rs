@@ -3,7 +3,7 @@
 
 use std::{
     io::{self, BufWriter, Write},
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -34,7 +34,7 @@ use crate::{
     error::ApiError,
     kv::reading,
     reply::{Content, ReadMeta, Reply},
-    server::{SNAPSHOT_BYTES, Sender, collect},
+    upload::{SNAPSHOT_BYTES, Sender, Upload, collect},
 };
 
 /// Number of parts that wait for a reader.
@@ -43,32 +43,6 @@ const QUEUE: usize = 4;
 const PART_BYTES: usize = 64 << 10;
 /// Maximum size of an error message.
 const ERROR_BYTES: usize = 64 << 10;
-
-/// The body of a request for a snapshot.
-#[derive(Debug)]
-pub(crate) struct Upload {
-    body: Mutex<Option<Incoming>>,
-    from: Sender,
-    /// Maximum time without data.
-    pause: Duration,
-}
-
-impl Upload {
-    pub(super) const fn new(body: Incoming, from: Sender, pause: Duration) -> Self {
-        Self { body: Mutex::new(Some(body)), from, pause }
-    }
-
-    /// The body, for the first caller.
-    fn take(&self) -> Option<Incoming> {
-        self.body.lock().unwrap_or_else(PoisonError::into_inner).take()
-    }
-
-    /// Reads what nobody has taken.
-    pub(super) async fn discard(&self) {
-        let Some(mut body) = self.take() else { return };
-        while let Some(Ok(_)) = body.frame().await {}
-    }
-}
 
 /// Sends what is written to it.
 struct Parts(mpsc::Sender<Bytes>);

@@ -7,9 +7,10 @@ use std::{
 
 use serde::Serialize;
 use serde_json::Value;
+use store::text::filter::Filter;
 use tokio::time::Instant;
 
-use crate::{error::ApiError, filter::Filter};
+use crate::error::ApiError;
 
 const MAX_TIME: Duration = Duration::from_secs(2);
 /// Maximum product of the size of a filter and the length of a text for a regular expression. A

@@ -5,9 +5,8 @@ use serde_json::{Value, json};
 use store::authority::{Account, AccountKey};
 
 use super::{
-    Done, Server,
+    context::{Done, Server, not_found},
     message::{Problem, Signed, binding_key, malformed},
-    not_found,
     orders::random_id,
 };
 
@@ -31,7 +30,7 @@ impl Server<'_> {
         // The rest of the URL can be that of another agent.
         let id = url.rsplit('/').next().unwrap_or_default();
         let verify = || {
-            let account = self.api.access().with_book(|book| book.accounts().get(id).cloned());
+            let account = self.handle.access().with_book(|book| book.accounts().get(id).cloned());
             let none =
                 || Problem::new("accountDoesNotExist", "there is no such account; create one");
             let account = account.ok_or_else(none)?;
@@ -44,7 +43,7 @@ impl Server<'_> {
 
     /// The ID and the record of the account that has a key.
     pub(super) fn account_with(&self, key: &AccountKey) -> Option<(String, Account)> {
-        self.api.access().with_book(|book| {
+        self.handle.access().with_book(|book| {
             key.find(book.accounts()).map(|(id, account)| (id.to_owned(), account.clone()))
         })
     }
@@ -66,7 +65,7 @@ impl Server<'_> {
     /// Creates an account, or finds it again. A binding to another token moves it to that token.
     pub(super) async fn new_account(&self, signed: &Signed) -> Result<Done, Problem> {
         let (key, payload) = (signed.own_key()?, signed.payload()?);
-        self.api.access().catch_up().await;
+        self.handle.access().catch_up().await;
         let known = self.account_with(&key);
         if known.as_ref().is_some_and(|(_, account)| account.is_deactivated()) {
             return Err(deactivated());
@@ -80,7 +79,7 @@ impl Server<'_> {
             (None, None) if only_finds => {
                 return Err(Problem::new("accountDoesNotExist", "this key has no account"));
             }
-            (None, None) if self.api.access().is_controlled() => {
+            (None, None) if self.handle.access().is_controlled() => {
                 let what = "an account needs a token; 'quorate acme' prints what to set";
                 return Err(Problem::new("externalAccountRequired", what));
             }
@@ -98,7 +97,7 @@ impl Server<'_> {
                 // An account keeps its ID when it gets another key.
                 let id = key.thumbprint();
                 let is_taken =
-                    self.api.access().with_book(|book| book.accounts().contains_key(&id));
+                    self.handle.access().with_book(|book| book.accounts().contains_key(&id));
                 if is_taken { random_id() } else { id }
             }
         };
@@ -116,7 +115,7 @@ impl Server<'_> {
     ) -> Result<(), Problem> {
         let signer = signer.map(|key| ("signer", key.thumbprint()));
         self.ask_leader(("PUT", "/v1/acme/account/{}", id), signer, account).await?;
-        self.api.access().catch_up().await;
+        self.handle.access().catch_up().await;
         Ok(())
     }
 
@@ -128,7 +127,7 @@ impl Server<'_> {
         let accessor = accessor.ok_or_else(|| {
             malformed("the external account binding needs 'kid', the request's 'url', and no nonce")
         })?;
-        let hash = self.api.access().with_book(|book| book.hash_of(&accessor));
+        let hash = self.handle.access().with_book(|book| book.hash_of(&accessor));
         let is_by_token = hash.is_some_and(|hash| binding.is_by_secret(&binding_key(&hash)));
         if is_by_token && AccountKey::new(&binding.payload()?).as_ref() == Some(key) {
             return Ok(accessor);
@@ -162,7 +161,7 @@ impl Server<'_> {
         if id != by.id {
             return Err(not_found("list of orders"));
         }
-        let all = self.api.orders().of_account(id).into_iter();
+        let all = self.orders.of_account(id).into_iter();
         let urls: Vec<_> = all.map(|order| format!("{}/order/{order}", self.base)).collect();
         Ok(Done::json(StatusCode::OK, json!({ "orders": urls })))
     }
@@ -178,7 +177,7 @@ impl Server<'_> {
         if change["account"].as_str() != outer.kid.as_deref() || old.as_ref() != Some(&by.key) {
             return Err(malformed("'account' and 'oldKey' must be those that sign the request"));
         }
-        self.api.access().catch_up().await;
+        self.handle.access().catch_up().await;
         if let Some((other, _)) = self.account_with(&key) {
             let taken = malformed("an account has this key").with_status(StatusCode::CONFLICT);
             return Err(Problem { location: Some(self.account_url(&other)), ..taken });

@@ -14,13 +14,11 @@ use store::{
 };
 
 use super::{
-    Body, Done, Server,
     accounts::Requester,
+    context::{Body, Done, Server, not_found, timestamp},
     csr,
     message::{Problem, decode, malformed},
-    not_found,
     orders::{Order, Status},
-    timestamp,
 };
 
 /// Most names in an order.
@@ -65,7 +63,7 @@ pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
 impl Server<'_> {
     /// The services and nodes to which names belong.
     pub(super) fn owners(&self, names: &[String]) -> Result<AcmeLeaf, Problem> {
-        let (info, view) = (&self.api.info, self.api.view());
+        let (info, view) = (&self.handle.info, self.handle.view());
         let zone = Zone::new(info, DnsConfig::default());
         let zone = zone.map_err(|e| Problem::new("serverInternal", &e.to_string()))?;
         let (mut services, mut nodes) = (BTreeSet::new(), BTreeSet::new());
@@ -82,7 +80,8 @@ impl Server<'_> {
                     Owner::Node(node) => nodes.insert(node),
                     Owner::Service(service) => services.insert(service),
                     Owner::PreparedQuery(query) => {
-                        let found = self.api.access().with_book(|book| book.queries().find(&query));
+                        let found =
+                            self.handle.access().with_book(|book| book.queries().find(&query));
                         services.insert(found.map_err(|_| wrong())?.service.service)
                     }
                 };
@@ -95,7 +94,7 @@ impl Server<'_> {
     /// Fails unless the token of an account may write all owners. Without ACLs, the client has to
     /// be on this host.
     pub(super) fn authorize(&self, by: &Requester, leaf: &AcmeLeaf) -> Result<(), Problem> {
-        if !self.api.access().is_controlled() {
+        if !self.handle.access().is_controlled() {
             return self.must_be_here();
         }
         // Clients such as Caddy then create another account, with the token in their settings.
@@ -104,7 +103,7 @@ impl Server<'_> {
                         what 'quorate acme' prints for another token";
             Problem::new("accountDoesNotExist", what)
         };
-        let who = self.api.access().with_book(|book| book.owner(&by.accessor, now_ms()));
+        let who = self.handle.access().with_book(|book| book.owner(&by.accessor, now_ms()));
         let who = who.ok_or_else(gone)?;
         let services = leaf.services.iter().map(|name| (Kind::Service, name));
         let mut all = services.chain(leaf.nodes.iter().map(|name| (Kind::Node, name)));
@@ -114,10 +113,10 @@ impl Server<'_> {
 
     /// Without ACLs, only what runs here gets a certificate.
     fn must_run_here(&self, leaf: &AcmeLeaf) -> Result<(), Problem> {
-        if self.api.access().is_controlled() {
+        if self.handle.access().is_controlled() {
             return Ok(());
         }
-        let (info, registry) = (&self.api.info, self.api.local().registry());
+        let (info, registry) = (&self.handle.info, self.handle.local().registry());
         let runs = |name: &&String| {
             *name == "consul" && info.role.is_server()
                 || registry.services().values().any(|s| same(&s.record.name, name))
@@ -156,7 +155,7 @@ impl Server<'_> {
         let replaces = replaces.map(str::to_owned);
         let order = Order { replaces, ..Order::new(&by.id, &by.accessor, names) };
         let done = Done { status: StatusCode::CREATED, ..self.show_order(&order) };
-        self.api.orders().add(order);
+        self.orders.add(order);
         Ok(done)
     }
 
@@ -167,7 +166,7 @@ impl Server<'_> {
         id: &str,
         change: impl FnOnce(&mut Order) -> Result<T, Problem>,
     ) -> Result<T, Problem> {
-        self.api.orders().with(&by.id, id, change).ok_or_else(|| not_found("order"))?
+        self.orders.with(&by.id, id, change).ok_or_else(|| not_found("order"))?
     }
 
     pub(super) fn show_order(&self, order: &Order) -> Done {

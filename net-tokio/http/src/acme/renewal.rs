@@ -16,9 +16,9 @@ use store::{
 use x509_parser::certificate::X509Certificate;
 
 use super::{
-    Body, Done, Server, csr,
+    context::{Body, Done, Server, not_found, timestamp},
+    csr,
     message::{Problem, Signed, decode, malformed},
-    not_found, timestamp,
 };
 
 /// The reasons of RFC 5280, 5.3.1, that a subscriber can have.
@@ -50,7 +50,7 @@ impl Server<'_> {
         let (_, serial) = parts.ok_or_else(|| malformed("the path needs KEY-ID.SERIAL"))?;
         let (begin, life) =
             begin_and_life(&decode(serial)?).ok_or_else(|| not_found("certificate"))?;
-        let (start, end) = self.api.access().with_book(|book| {
+        let (start, end) = self.handle.access().with_book(|book| {
             match book.accounts().contains_key(&format!("{REVOCATION_PREFIX}{serial}")) {
                 true => (begin.saturating_sub(1), begin),
                 false => window(begin, life, book.roots().last().map_or(0, |r| r.created / 1000)),
@@ -77,7 +77,7 @@ impl Server<'_> {
         let certificate = parse(&der).map_err(|e| malformed(&e.to_string()))?;
         let serial = certificate.raw_serial();
         let find = || {
-            let is_own = self.api.access().with_book(|book| is_issued(book, &certificate));
+            let is_own = self.handle.access().with_book(|book| is_issued(book, &certificate));
             begin_and_life(serial).filter(|_| is_own).ok_or_else(|| not_found("certificate"))
         };
         let (begin, life) = self.or_after_catch_up(find).await?;
@@ -100,7 +100,7 @@ impl Server<'_> {
             }
             answer => answer?,
         };
-        self.api.access().catch_up().await;
+        self.handle.access().catch_up().await;
         tracing::info!(
             subject = %certificate.subject(),
             "certificate for {}: revoked over ACME",

@@ -1,12 +1,10 @@
 //! Tests of `?filter=` at the endpoints.
 
 use serde_json::Value;
+use store::text::filter::{Field, Kind};
 
 use super::{Method, rig};
-use crate::{
-    filter::{Field, Kind},
-    router::{Target, find},
-};
+use crate::router::{Target, find};
 
 /// Endpoints whose results can be filtered.
 const PATHS: [&str; 8] = [

@@ -15,10 +15,11 @@ use super::ErrorJson;
 use crate::{
     body::{each, registered},
     call::Call,
-    catalog::{NodeJson, registered_by_name},
     definition::{Registration, registration},
     error::ApiError,
     health::CheckJson,
+    nodes::NodeJson,
+    ownership::registered_by_name,
     register,
     service::ServiceJson,
 };

@@ -1,0 +1,222 @@
+//! What all ACME handlers share: the client, the base URL, responses, and requests to the leader.
+
+use std::net::{IpAddr, SocketAddr};
+
+use hyper::{HeaderMap, StatusCode, http::request::Parts};
+use quorate_agent::{handle::AgentHandle, servers::leaves::random};
+use quorate_host::net::interfaces;
+use serde::Serialize;
+use serde_json::{Value, json};
+use store::{access::Caller, manage::Manage};
+
+use super::{
+    message::{ALGORITHMS, Problem, malformed},
+    orders::Orders,
+};
+
+/// A client.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    /// `None`: it uses a Unix socket.
+    pub(crate) ip: Option<IpAddr>,
+    pub(crate) is_tls: bool,
+}
+
+/// What a handler answers.
+pub(super) struct Done {
+    pub(super) status: StatusCode,
+    pub(super) body: Body,
+    pub(super) location: Option<String>,
+    /// The URL of a challenge's authorization.
+    pub(super) up: Option<String>,
+    /// In seconds.
+    pub(super) retry_after: Option<u64>,
+}
+
+pub(super) enum Body {
+    Nothing,
+    Json(Value),
+    Certificate(String),
+}
+
+impl Done {
+    pub(super) const fn new(status: StatusCode, body: Body) -> Self {
+        Self { status, body, location: None, up: None, retry_after: None }
+    }
+
+    pub(super) const fn json(status: StatusCode, value: Value) -> Self {
+        Self::new(status, Body::Json(value))
+    }
+}
+
+impl From<Problem> for Done {
+    fn from(problem: Problem) -> Self {
+        let mut body = json!({
+            "type": format!("urn:ietf:params:acme:error:{}", problem.kind),
+            "detail": problem.what,
+            "status": problem.status.as_u16(),
+        });
+        if problem.kind == "badSignatureAlgorithm" {
+            body["algorithms"] = json!(ALGORITHMS);
+        }
+        let retry_after = (problem.kind == "rateLimited").then_some(3600);
+        Self { location: problem.location, retry_after, ..Self::json(problem.status, body) }
+    }
+}
+
+pub(super) fn not_found(what: &str) -> Problem {
+    malformed(&format!("this agent knows no such {what}; begin at /acme/directory"))
+        .with_status(StatusCode::NOT_FOUND)
+}
+
+/// Seconds since 1970 in the form of RFC 3339.
+pub(super) fn timestamp(seconds: u64) -> String {
+    let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_second(seconds).unwrap_or_default().to_string()
+}
+
+/// What reverse proxies say in `X-Forwarded-NAME`, or as `NAME=` in `Forwarded` (RFC 7239). The
+/// first value is about the client.
+fn forwarded<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let values = |header: &str| {
+        let all = headers.get_all(header).into_iter().map(|v| v.to_str().unwrap_or("unknown"));
+        all.flat_map(|value| value.split([',', ';'])).map(str::trim).collect::<Vec<_>>()
+    };
+    let pairs = values("forwarded").into_iter().filter_map(|pair| pair.split_once('='));
+    let named = pairs.filter(move |(key, _)| key.eq_ignore_ascii_case(name));
+    let named = named.map(|(_, value)| value.trim_matches('"'));
+    values(&format!("x-forwarded-{name}")).into_iter().chain(named)
+}
+
+/// The beginning of all URLs, as the client sees them. A false header misleads only its sender.
+pub(super) fn base_url(is_tls: bool, headers: &HeaderMap) -> String {
+    let proxied_tls = forwarded(headers, "proto").next().map(|p| p.eq_ignore_ascii_case("https"));
+    let scheme = if proxied_tls.unwrap_or(is_tls) { "https" } else { "http" };
+    let host = forwarded(headers, "host").next().or_else(|| headers.get("host")?.to_str().ok());
+    // Answers repeat it for each name and order.
+    let host = host.filter(|host| host.len() <= MAX_HOST_BYTES);
+    format!("{scheme}://{}/acme", host.unwrap_or("localhost"))
+}
+
+/// A host name with a port.
+const MAX_HOST_BYTES: usize = 260;
+
+/// Whether an address belongs to this host, which may have several.
+fn is_own(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    ip.is_loopback() || interfaces().iter().any(|one| one.address.is_some_and(|at| at.0 == ip))
+}
+
+/// Whether a client is on this host, as far as reverse proxies tell.
+fn is_local(from: Origin, headers: &HeaderMap) -> bool {
+    let is_local = |client: &str| {
+        let with_port = client.parse::<SocketAddr>().map(|address| address.ip());
+        with_port.or_else(|_| client.trim_matches(['[', ']']).parse()).is_ok_and(is_own)
+    };
+    from.ip.is_none_or(is_own) && forwarded(headers, "for").all(is_local)
+}
+
+/// One request, with what its handlers need.
+pub(super) struct Server<'a> {
+    pub(super) handle: &'a AgentHandle,
+    pub(super) orders: &'a Orders,
+    pub(super) from: Origin,
+    pub(super) head: &'a Parts,
+    /// The beginning of all URLs.
+    pub(super) base: String,
+}
+
+impl Server<'_> {
+    /// Fails if the client is on another host.
+    pub(super) fn must_be_here(&self) -> Result<(), Problem> {
+        if is_local(self.from, &self.head.headers) {
+            return Ok(());
+        }
+        let what = "without access control, an agent gives certificates only to its own host";
+        Err(Problem::new("unauthorized", what))
+    }
+
+    /// Repeats a check that fails with what the leader knows now. An account, its key or a policy
+    /// may have been changed through another agent a moment ago.
+    pub(super) async fn or_after_catch_up<T>(
+        &self,
+        check: impl Fn() -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        if let Ok(passed) = check() {
+            return Ok(passed);
+        }
+        self.handle.access().catch_up().await;
+        check()
+    }
+
+    /// Sends the leader a request with a method, a path, its variable part, and a parameter.
+    pub(super) async fn ask_leader(
+        &self,
+        (method, path, item): (&str, &str, &str),
+        parameter: Option<(&str, String)>,
+        body: &impl Serialize,
+    ) -> Result<Value, Problem> {
+        let request = Manage {
+            method: method.into(),
+            path: path.into(),
+            item: item.into(),
+            query: parameter.into_iter().map(|(name, value)| (name.into(), value)).collect(),
+            body: serde_json::to_vec(body).unwrap_or_default(),
+            random: random()?,
+            ..Manage::default()
+        };
+        let (_, managed) = self.handle.store().manage(&Caller::Anybody, request).await?;
+        Err(match managed.status {
+            200 => return Ok(serde_json::from_str(&managed.body).unwrap_or_default()),
+            400 => malformed(&managed.body),
+            403 => Problem::new("unauthorized", &managed.body),
+            409 => malformed(&managed.body).with_status(StatusCode::CONFLICT),
+            429 => Problem::new("rateLimited", &managed.body),
+            _ => Problem::new("serverInternal", &managed.body),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn all_addresses_of_this_host_are_its_own() {
+        for (ip, want) in [("127.0.0.2", true), ("::ffff:127.0.0.1", true), ("192.0.2.1", false)] {
+            assert_eq!(is_own(ip.parse().unwrap()), want, "{ip}");
+        }
+    }
+
+    fn headers(text: &'static str) -> HeaderMap {
+        let pairs = text.lines().filter_map(|line| line.split_once(": "));
+        pairs.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn urls_are_those_in_front_of_a_reverse_proxy() {
+        for (text, want) in [
+            ("host: a:8500", "http://a:8500/acme"),
+            ("host: a:9443\nx-forwarded-proto: https, http", "https://a:9443/acme"),
+            ("host: b\nx-forwarded-host: a\nx-forwarded-proto: HTTPS", "https://a/acme"),
+            ("host: b\nforwarded: for=c;Proto=https;host=\"a:1\", proto=http", "https://a:1/acme"),
+        ] {
+            assert_eq!(base_url(false, &headers(text)), want);
+        }
+    }
+
+    #[test]
+    fn a_reverse_proxy_on_this_host_makes_no_client_local() {
+        let proxy = Origin { ip: Some([127, 0, 0, 1].into()), is_tls: false };
+        for (text, want) in [
+            ("", true),
+            ("x-forwarded-for: 127.0.0.1", true),
+            ("forwarded: for=\"[::1]:4711\"", true),
+            ("x-forwarded-for: 127.0.0.1, 192.0.2.1", false),
+            ("x-forwarded-for: 127.0.0.1\nforwarded: for=unknown", false),
+        ] {
+            assert_eq!(is_local(proxy, &headers(text)), want, "{text}");
+        }
+    }
+}

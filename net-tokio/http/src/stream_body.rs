@@ -1,0 +1,55 @@
+//! The body of a streaming response.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use hyper::body::{Body, Bytes, Frame};
+use tokio::sync::{mpsc, watch};
+
+use crate::state::until_stopped;
+
+/// A body whose parts follow over time. It ends when the server stops.
+pub(super) struct StreamBody {
+    parts: mpsc::Receiver<Bytes>,
+    /// See [`Stream`](super::reply::Stream).
+    is_file: bool,
+    stopped: Pin<Box<dyn Future<Output = ()> + Send>>,
+}
+
+/// The rest of a file is missing.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the answer is not complete")]
+pub(super) struct Cut;
+
+impl StreamBody {
+    pub(super) fn new(
+        parts: mpsc::Receiver<Bytes>,
+        is_file: bool,
+        mut stop: watch::Receiver<bool>,
+    ) -> Self {
+        let stopped = Box::pin(async move { until_stopped(&mut stop).await });
+        Self { parts, is_file, stopped }
+    }
+}
+
+impl Body for StreamBody {
+    type Data = Bytes;
+    type Error = Cut;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+        let cut = self.is_file.then_some(Err(Cut));
+        if let Poll::Ready(part) = self.parts.poll_recv(cx) {
+            return Poll::Ready(match part {
+                Some(part) if part.is_empty() && self.is_file => None,
+                Some(part) => Some(Ok(Frame::data(part))),
+                None => cut,
+            });
+        }
+        self.stopped.as_mut().poll(cx).map(|()| cut)
+    }
+}

@@ -1,0 +1,106 @@
+//! Request bodies: read as a whole within limits, or streamed for a snapshot.
+
+use std::{
+    net::IpAddr,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use http_body_util::BodyExt;
+use hyper::body::{Body, Bytes, Incoming};
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::ApiError;
+
+/// Time for reading and discarding a body that is too large. Many clients read the reply only after
+/// they have sent the whole body.
+pub(super) const DISCARD_TIME: Duration = Duration::from_secs(1);
+/// Maximum size of a discarded body.
+const DISCARD_BYTES: usize = 32 << 20;
+/// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
+pub(super) const SNAPSHOT_BYTES: usize = 1 << 30;
+
+/// Who sends a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sender {
+    /// A client, with its address unless it uses a Unix socket, and whether it uses TLS.
+    Client(Option<IpAddr>, bool),
+    /// The same on a gRPC port, which has only the paths for proxies.
+    Proxy(Option<IpAddr>, bool),
+    /// Another agent, which passes on a request for a snapshot.
+    Agent {
+        /// Whether it is in this datacenter.
+        is_near: bool,
+    },
+}
+
+/// The body of a request for a snapshot.
+#[derive(Debug)]
+pub(crate) struct Upload {
+    body: Mutex<Option<Incoming>>,
+    pub(super) from: Sender,
+    /// Maximum time without data.
+    pub(super) pause: Duration,
+}
+
+impl Upload {
+    pub(super) const fn new(body: Incoming, from: Sender, pause: Duration) -> Self {
+        Self { body: Mutex::new(Some(body)), from, pause }
+    }
+
+    /// The body, for the first caller.
+    pub(super) fn take(&self) -> Option<Incoming> {
+        self.body.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Reads what nobody has taken.
+    pub(super) async fn discard(&self) {
+        let Some(mut body) = self.take() else { return };
+        while let Some(Ok(_)) = body.frame().await {}
+    }
+}
+
+/// Reads a request body. Data beyond the limit is discarded. `pause`: maximum time without data.
+pub(super) async fn collect<B>(
+    body: B,
+    limit_bytes: usize,
+    pause: Duration,
+) -> Result<Vec<u8>, ApiError>
+where
+    B: Body<Data = Bytes> + Unpin,
+{
+    if body.is_end_stream() {
+        return Ok(Vec::new());
+    }
+    let too_large = ApiError::BodyTooLarge(limit_bytes);
+    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    if announced > limit_bytes.max(DISCARD_BYTES) {
+        return Err(too_large);
+    }
+    let mut deadline = Instant::now() + pause;
+    let (mut body, mut bytes, mut kept) = (body, 0usize, Vec::new());
+    loop {
+        match timeout_at(deadline, body.frame()).await {
+            Err(_) if bytes > limit_bytes => return Err(too_large),
+            Err(_) => return Err(ApiError::BodyTimeout),
+            Ok(None) if bytes > limit_bytes => return Err(too_large),
+            Ok(None) => return Ok(kept),
+            Ok(Some(Err(_))) => return Err(ApiError::BodyBroken),
+            Ok(Some(Ok(frame))) => {
+                let before = bytes;
+                let data = frame.into_data().unwrap_or_default();
+                bytes = bytes.saturating_add(data.len());
+                if bytes > limit_bytes.max(DISCARD_BYTES) {
+                    return Err(too_large);
+                }
+                if bytes <= limit_bytes {
+                    kept.extend_from_slice(&data);
+                    deadline = Instant::now() + pause;
+                } else if before <= limit_bytes {
+                    kept = Vec::new();
+                    deadline = Instant::now() + DISCARD_TIME;
+                }
+            }
+        }
+    }
+}
