@@ -36,7 +36,7 @@ use hyper::{
 use quorate_agent::handle::AgentHandle;
 use serde_json::json;
 
-use crate::{call::Call, error::ApiError, reply::Reply};
+use crate::{call::Call, error::ApiError, permit::Permit, reply::Reply};
 use context::{Body, Done, Server, base_url, not_found};
 use message::{Problem, Signed, binding_key, decode, malformed};
 
@@ -49,6 +49,7 @@ pub(super) const PLACE: &str = "/acme/";
 /// Answers a request.
 pub(super) async fn answer(
     handle: &AgentHandle,
+    _: &Permit,
     orders: &Orders,
     from: Origin,
     head: &Parts,
@@ -181,7 +182,7 @@ pub(super) async fn key(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
     if !gate.is_controlled() {
         return Ok(Reply::json(&json!({ "KeyID": "", "HMACKey": "" }), call.layout()));
     }
-    let accessor = call.who.accessor();
+    let accessor = call.who().accessor();
     let hash = gate.with_book(|book| book.hash_of(accessor));
     let none = || {
         ApiError::Closed(

@@ -111,7 +111,7 @@ async fn restrict_rebindable(
         return Ok(None);
     }
     // The web UI has to load before it can ask for a token.
-    let is_login = who.is_controlled() && ui::answer(&head.method, head.uri.path()).is_some();
+    let is_login = who.is_controlled() && ui::find(&head.method, head.uri.path()).is_some();
     match !who.by_default() || is_login || site.lets_every_page_read() {
         true => Ok(Some(REBINDABLE)),
         false => Err(ApiError::Closed(REBINDABLE)),

@@ -8,18 +8,18 @@ use std::{
     },
 };
 
-use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT};
+use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT, http::request::Parts};
 use quorate_agent::{catalog::history::History, handle::AgentHandle};
 use quorate_base::counters::{HttpCounters, count};
 use quorate_catalog::{topics::Topic, view::View};
 use store::{
-    access::Who,
+    access::Caller,
     text::{filter::Filter, pattern::Budget},
 };
 use tokio::sync::watch;
 
 use crate::{
-    acme::Orders,
+    acme::{self, Orders, Origin},
     blocking::{self, check_member},
     cache::{Cache, Version},
     call::Call,
@@ -31,11 +31,11 @@ use crate::{
     manage,
     memory::RequestMemory,
     path::{Trait, has},
-    permit::{self, Right},
+    permit::{self, Permit},
     place, query,
     reply::{ReadMeta, Reply},
     router::{Target, find, plain, plain_uri},
-    routes::{Answer, Handler, Route, Show},
+    routes::{self, Answer, Handler, Route, Show},
     snapshot,
     state::{ServerState, until_stopped},
     timed_filter::TimedFilter,
@@ -54,7 +54,7 @@ pub(crate) struct Api {
     cache: Cache,
     pub(super) memory: RequestMemory,
     /// What ACME clients have ordered.
-    pub(super) orders: Orders,
+    orders: Orders,
 }
 
 impl Deref for Api {
@@ -115,6 +115,14 @@ impl Api {
         reply
     }
 
+    /// Answers a request of an ACME client.
+    pub(crate) async fn acme(&self, from: Origin, head: &Parts, body: &[u8]) -> Reply {
+        match Permit::check(routes::ACME, self, &Caller::Anybody, "").await {
+            Ok(permit) => acme::answer(self, &permit, &self.orders, from, head, body).await,
+            Err(e) => e.into(),
+        }
+    }
+
     /// Counts a reply.
     pub(crate) fn count(&self, reply: &Reply) {
         count(&self.counters.http_requests);
@@ -135,9 +143,9 @@ impl Api {
     ) -> Result<Reply, ApiError> {
         let path = &*plain(uri.path());
         if let Some(page) =
-            Some(path).filter(|_| self.config().ui).and_then(|p| ui::answer(method, p))
+            Some(path).filter(|_| self.config().ui).and_then(|p| ui::find(method, p))
         {
-            return Ok(page);
+            return Ok(page.serve(&Permit::check(routes::UI, self, &Caller::Anybody, "").await?));
         }
         let (resource, raw) = match find(path) {
             Target::Found(resource, raw) => (resource, raw),
@@ -172,22 +180,19 @@ impl Api {
         }
         let body = &route.decoded(body);
         let caller = &self.access().caller(&permit::caller(&query, headers));
-        let who = &match route.right {
-            Right::Public => Who::default(),
-            _ => Box::pin(self.access().who(caller)).await?,
-        };
+        let permit = &Permit::check(route.right, self, caller, &param).await?;
         let (param, query) = (&*param, &query);
         let has_hidden = &AtomicBool::new(false);
         let (past, filter) = (&**self.history(), None);
         let call =
-            Call { param, query, body, upload, accepted, caller, who, past, filter, has_hidden };
-        permit::permit(route.right, self, &call)?;
+            Call { param, query, body, upload, accepted, caller, permit, past, filter, has_hidden };
         // In a box, because the compiler limits how deeply futures are nested.
         let mut reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
-        if method == Method::GET && !matches!(route.handler, Handler::Blocking(..)) {
-            let changed = Box::pin(permit::permit_again(route.right, self, &call)).await?;
-            if let Some(who) = &changed {
-                let again = Call { who, query: &query.without_index(), ..call };
+        let has_waited = method == Method::GET && (query.has("index") || query.has("hash"));
+        if has_waited && !matches!(route.handler, Handler::Blocking(..)) {
+            let permit = &call.check_again(self).await?;
+            if permit.outdates(call.permit) {
+                let again = Call { permit, query: &query.without_index(), ..call };
                 reply = Box::pin(self.follow(route, path, &again)).await?;
             }
         }
@@ -230,12 +235,11 @@ impl Api {
                     return Err(ApiError::no_cluster(self));
                 }
                 let index = blocking::settle(self, call.query, &topic(call.param)).await?;
-                // A token may have been deleted while its query waited.
-                let who = &match call.query.has("index") {
-                    true => Box::pin(self.access().who(call.caller)).await?,
-                    false => call.who.clone(),
+                let permit = match call.query.has("index") {
+                    true => &call.check_again(self).await?,
+                    false => call.permit,
                 };
-                let call = &Call { who, ..*call };
+                let call = &Call { permit, ..*call };
                 let view = self.view();
                 check_member(&view)?;
                 let view = match call.query.get("near") {
@@ -313,7 +317,7 @@ impl Api {
         key.extend(call.filter.and(call.query.get("filter")));
         key += &format!("#{}", call.past.lessons());
         self.cache.reply(
-            (call.who.rights_id(), key),
+            (call.permit.cache_key(), key),
             Version { members: view.members_version(), index },
             make,
         )

@@ -192,7 +192,7 @@ pub(super) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<R
         return Err(ApiError::Parameter(what.into()));
     }
     let source = service_in(&client)?;
-    call.who.check(Kind::Service, &target, Access::Write)?;
+    call.who().check(Kind::Service, &target, Access::Write)?;
     let gate = handle.access();
     if !gate.has_copy() {
         gate.catch_up().await;

@@ -2,10 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_agent::catalog::history::History;
+use quorate_agent::{catalog::history::History, handle::AgentHandle};
 use store::access::{Access, Caller, Denied, Kind, Who};
 
-use crate::{query::Query, reply::Layout, timed_filter::TimedFilter, upload::Upload};
+use crate::{
+    error::ApiError, permit::Permit, query::Query, reply::Layout, timed_filter::TimedFilter,
+    upload::Upload,
+};
 
 /// The parts of a request that a handler needs.
 #[derive(Clone, Copy, Debug)]
@@ -21,8 +24,8 @@ pub(crate) struct Call<'a> {
     pub accepted: &'a str,
     /// With what the client asks a server.
     pub caller: &'a Caller,
-    /// Who asks.
-    pub(crate) who: &'a Who,
+    /// The result of the route's ACL check.
+    pub(crate) permit: &'a Permit,
     /// What has changed in the cluster.
     pub(crate) past: &'a History,
     /// The filter, if the handler applies it.
@@ -31,7 +34,17 @@ pub(crate) struct Call<'a> {
     pub(crate) has_hidden: &'a AtomicBool,
 }
 
-impl Call<'_> {
+impl<'a> Call<'a> {
+    /// Who asks.
+    pub(crate) fn who(&self) -> &'a Who {
+        self.permit.who()
+    }
+
+    /// Repeats the ACL check. A token can change or be deleted while its blocking query waits.
+    pub(crate) async fn check_again(&self, handle: &AgentHandle) -> Result<Permit, ApiError> {
+        Permit::check(self.permit.right(), handle, self.caller, self.param).await
+    }
+
     /// Whether the caller may read a node.
     pub(crate) fn sees_node(&self, name: &str) -> bool {
         self.sees(Kind::Node, name)
@@ -39,7 +52,7 @@ impl Call<'_> {
 
     /// Whether the caller may read something that would be in the answer.
     pub(crate) fn sees(&self, kind: Kind, name: &str) -> bool {
-        let sees = self.who.may(kind, name, Access::Read);
+        let sees = self.who().may(kind, name, Access::Read);
         self.has_hidden.fetch_or(!sees, Ordering::Relaxed);
         sees
     }
@@ -60,8 +73,8 @@ impl Call<'_> {
     /// Fails if the caller may not change a service, or a node if there is none.
     pub(crate) fn may_change(&self, service: &str, node: &str) -> Result<(), Denied> {
         match service {
-            "" => self.who.check(Kind::Node, node, Access::Write),
-            service => self.who.check(Kind::Service, service, Access::Write),
+            "" => self.who().check(Kind::Node, node, Access::Write),
+            service => self.who().check(Kind::Service, service, Access::Write),
         }
     }
 

@@ -31,7 +31,8 @@ pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
 fn services<'a>(view: &'a View, m: &Member, call: &Call<'_>) -> Vec<&'a Instance> {
     let services = view.services.of_node(m.record.id);
     let all = services.into_iter().flat_map(|s| s.instances.iter()).map(|i| &**i);
-    let is_seen = |i: &&Instance| !call.who.is_controlled() || call.sees_service(&i.record().name);
+    let is_seen =
+        |i: &&Instance| !call.who().is_controlled() || call.sees_service(&i.record().name);
     all.filter(is_seen).collect()
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         let own = if count.is_incoming { &count.destination } else { &count.source };
         pairs::is_name(&count.source)
             && pairs::is_name(&count.destination)
-            && call.who.check_identity(own).is_ok()
+            && call.who().check_identity(own).is_ok()
     });
     handle.access().count(counts);
     Ok(Reply::empty(StatusCode::OK))
@@ -235,9 +235,9 @@ pub(super) async fn of_service(handle: &AgentHandle, call: &Call<'_>) -> Result<
         handle.access().catch_up().await;
     }
     let index = blocking::settle(handle, call.query, &Topic::Pairs).await?;
-    // A token may have been deleted while its query waited.
-    let who = &Box::pin(handle.access().who(call.caller)).await?;
-    let found = with_known(handle, &Call { who, ..*call }, |known| known.connections(call.param));
+    let permit = &call.check_again(handle).await?;
+    let found =
+        with_known(handle, &Call { permit, ..*call }, |known| known.connections(call.param));
     let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
 }

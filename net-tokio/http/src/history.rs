@@ -335,7 +335,7 @@ pub(super) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         log.within((since, until + 1)).filter(|(key, _)| matches!(key.what, What::Event(_)));
     let events = changes.filter_map(|(key, change)| {
         let Shown { service: name, output, .. } = event(change.after.as_ref()?)?;
-        call.who.may(Kind::Event, &name, Access::Read).then_some((key.at, name, output))
+        call.who().may(Kind::Event, &name, Access::Read).then_some((key.at, name, output))
     });
     let json = TimelineJson { since, until, services: rows.collect(), events: events.collect() };
     Ok(Reply::json(&json, call.layout()))

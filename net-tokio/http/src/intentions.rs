@@ -33,7 +33,7 @@ pub(super) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64,
 }
 
 fn may_read(call: &Call<'_>, name: &str) -> bool {
-    call.who.may(Kind::Intention, name, Access::Read)
+    call.who().may(Kind::Intention, name, Access::Read)
 }
 
 /// Whoever may read one side sees the rule.
@@ -67,7 +67,7 @@ fn show(call: &Call<'_>, rule: Option<&Intention>) -> Result<Reply, ApiError> {
         return Ok(Reply { status: StatusCode::NOT_FOUND, ..none });
     };
     if !sees(call, rule) {
-        call.who.check(Kind::Intention, &rule.destination, Access::Read)?;
+        call.who().check(Kind::Intention, &rule.destination, Access::Read)?;
     }
     Ok(Reply::json(&rule.json(), call.layout()))
 }
@@ -103,7 +103,7 @@ pub(super) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     };
     needed(call, "name")?;
     let names: Vec<&str> = call.query.all("name").collect();
-    names.iter().try_for_each(|name| call.who.check(Kind::Intention, name, Access::Read))?;
+    names.iter().try_for_each(|name| call.who().check(Kind::Intention, name, Access::Read))?;
     settle(handle, call).await?;
     let found: BTreeMap<&str, Value> = handle.access().with_book(|book| {
         let about = |name: &str| -> Vec<Value> {
@@ -123,7 +123,7 @@ pub(super) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     {
         return Err(ApiError::Parameter(format!("unsupported SourceType: {kind:?}")));
     }
-    call.who.check(Kind::Service, destination, Access::Read)?;
+    call.who().check(Kind::Service, destination, Access::Read)?;
     settle(handle, call).await?;
     let may = handle.access().with_book(|book| book.may_connect(source, destination));
     Ok(Reply::json(&json!({ "Allowed": may }), call.layout()))

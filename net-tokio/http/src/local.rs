@@ -54,12 +54,12 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 pub(super) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = ServiceDefinition::new(definition::service(call.body)?)?;
     let permit =
-        |is_nomad| permit_local(handle, call.who, |own| own.register_service(&service, is_nomad));
+        |is_nomad| permit_local(handle, call.who(), |own| own.register_service(&service, is_nomad));
     if let Err(denied) = permit(false) {
         // The token is looked up last, which is slow, and only if that decides.
         let is_permitted = service.id.starts_with(NOMAD)
             && permit(true).is_ok()
-            && handle.access().with_book(|book| is_from_nomad(book, call.who));
+            && handle.access().with_book(|book| is_from_nomad(book, call.who()));
         if !is_permitted {
             return Err(denied.into());
         }
@@ -98,7 +98,7 @@ pub(super) async fn register_check(
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
     let check = CheckDefinition::new(definition::check(call.body)?)?;
-    permit_local(handle, call.who, |own| own.register_check(&check))?;
+    permit_local(handle, call.who(), |own| own.register_check(&check))?;
     done(handle.local().register_check(check).await)
 }
 
@@ -200,7 +200,7 @@ pub(super) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
                 return Err(ApiError::UnknownServiceId(call.param.to_owned()));
             };
             // Another service may have got the ID in the meantime.
-            call.who.check(Kind::Service, &service.record.name, Access::Read)?;
+            call.who().check(Kind::Service, &service.record.name, Access::Read)?;
             let mut json = ServiceJson::new(call.param, service);
             let hash = json.content_hash();
             json.content_hash = Some(&hash);

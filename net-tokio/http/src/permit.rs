@@ -1,11 +1,11 @@
-//! Who sends a request, and whether that is enough for its route.
+//! The ACL check before a handler: the token of a request, and the permission of its route.
 
 use hyper::{HeaderMap, header::AUTHORIZATION};
 use quorate_agent::handle::AgentHandle;
+use quorate_base::task::BoxFuture;
 use store::access::{Access, Caller, Denied, Kind, Who, Whole};
 
 use crate::{
-    call::Call,
     error::ApiError,
     ownership::{permit_local, permit_read},
     query::Query,
@@ -27,12 +27,17 @@ pub(super) fn caller(query: &Query, headers: &HeaderMap) -> Caller {
 pub(crate) enum Right {
     /// Nothing, not even a token that exists.
     Public,
-    /// Nothing: the answer shows only what the caller may read. See [`Call::sees`].
-    Shown,
-    /// What is in the body. The handler reads it, and then calls [`Call::may_change`].
-    Body,
-    /// What the servers know. They check it.
-    Stored,
+    /// The handler leaves out what the caller may not read.
+    Filtered,
+    /// The handler checks what the body, the query string or a stored record names.
+    HandlerChecks,
+    /// The handler finds the token and checks it. It can be that of a prepared query or an ACME
+    /// account, or one that appears while a stream is open.
+    HandlerResolves,
+    /// The token has to exist. The server that answers checks and filters.
+    LeaderChecks,
+    /// The leader resolves the token, and checks what `store/src/manage/routes.rs` says.
+    LeaderResolves,
     /// This agent.
     Agent(Access),
     /// To change the node of this agent.
@@ -49,38 +54,82 @@ pub(crate) enum Right {
     CheckId,
 }
 
-/// Fails if the caller lacks what a route needs.
-pub(super) fn permit(right: Right, handle: &AgentHandle, call: &Call<'_>) -> Result<(), Denied> {
-    let node = handle.info.name.as_str();
-    match right {
-        Right::Public | Right::Shown | Right::Body | Right::Stored => Ok(()),
-        Right::Agent(access) => call.who.check(Kind::Agent, node, access),
-        Right::ThisNode => call.may_change("", node),
-        Right::Whole(what, access) => call.who.check_whole(what, access),
-        Right::Item(kind, access) => call.who.check(kind, call.param, access),
-        Right::Identity => call.who.check_identity(call.param),
-        Right::ServiceId(Access::Read) => permit_read(handle, call.who, call.param),
-        Right::ServiceId(_) => {
-            permit_local(handle, call.who, |own| own.change_instance(call.param))
+impl Right {
+    /// Whether the agent resolves the token before the handler runs.
+    const fn resolves_token(self) -> bool {
+        !matches!(self, Self::Public | Self::HandlerResolves | Self::LeaderResolves)
+    }
+
+    fn check(self, handle: &AgentHandle, who: &Who, param: &str) -> Result<(), Denied> {
+        let node = handle.info.name.as_str();
+        match self {
+            Self::Public
+            | Self::Filtered
+            | Self::HandlerChecks
+            | Self::HandlerResolves
+            | Self::LeaderChecks
+            | Self::LeaderResolves => Ok(()),
+            Self::Agent(access) => who.check(Kind::Agent, node, access),
+            Self::ThisNode => who.check(Kind::Node, node, Access::Write),
+            Self::Whole(what, access) => who.check_whole(what, access),
+            Self::Item(kind, access) => who.check(kind, param, access),
+            Self::Identity => who.check_identity(param),
+            Self::ServiceId(Access::Read) => permit_read(handle, who, param),
+            Self::ServiceId(_) => permit_local(handle, who, |own| own.change_instance(param)),
+            Self::CheckId => permit_local(handle, who, |own| own.change_check(param)),
         }
-        Right::CheckId => permit_local(handle, call.who, |own| own.change_check(call.param)),
     }
 }
 
-/// The same after a blocking query has waited: its token may have been deleted meanwhile.
-/// Returns the caller if the answer was filtered by permissions that may have changed.
-pub(super) async fn permit_again(
+/// Proof that a request has passed the ACL check of its route. Every handler needs one, and only
+/// [`Permit::check`] makes one.
+#[derive(Debug)]
+pub(crate) struct Permit {
     right: Right,
-    handle: &AgentHandle,
-    call: &Call<'_>,
-) -> Result<Option<Who>, ApiError> {
-    if matches!(right, Right::Public) || !call.query.has("index") && !call.query.has("hash") {
-        return Ok(None);
+    who: Who,
+}
+
+impl Permit {
+    /// Resolves the token, and fails if it lacks the permission. `param`: the variable part of the
+    /// path.
+    pub(crate) fn check<'a>(
+        right: Right,
+        handle: &'a AgentHandle,
+        caller: &'a Caller,
+        param: &'a str,
+    ) -> BoxFuture<'a, Result<Self, ApiError>> {
+        Box::pin(async move {
+            let who = match right.resolves_token() {
+                true => handle.access().who(caller).await?,
+                false => Who::default(),
+            };
+            right.check(handle, &who, param)?;
+            Ok(Self { right, who })
+        })
     }
-    let who = handle.access().who(call.caller).await?;
-    permit(right, handle, &Call { who: &who, ..*call })?;
-    let is_stale = matches!(right, Right::Shown) && who.rights_id() != call.who.rights_id();
-    Ok(is_stale.then_some(who))
+
+    /// What was checked.
+    pub(crate) const fn right(&self) -> Right {
+        self.right
+    }
+
+    /// The caller, for the checks that are left to the handler.
+    pub(crate) fn who(&self) -> &Who {
+        // Such a caller would pass every check.
+        debug_assert!(self.right.resolves_token(), "this route does not resolve its token");
+        &self.who
+    }
+
+    /// Callers with the same key see the same.
+    pub(crate) fn cache_key(&self) -> (u64, u64) {
+        self.who.rights_id()
+    }
+
+    /// Whether a reply that was made with an older permit may show too much or too little.
+    pub(crate) fn outdates(&self, older: &Self) -> bool {
+        matches!(self.right, Right::Filtered | Right::HandlerChecks)
+            && self.cache_key() != older.cache_key()
+    }
 }
 
 #[cfg(test)]

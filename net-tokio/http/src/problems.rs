@@ -254,7 +254,7 @@ fn event(view: &View, call: &Call<'_>, since: u64, service: &str) -> Option<Even
             && words.any(|word| view.services.get(word).is_some())
     };
     let fits = |name: &str, payload: &str| {
-        call.who.may(access::Kind::Event, name, Access::Read) && !is_of_others(payload)
+        call.who().may(access::Kind::Event, name, Access::Read) && !is_of_others(payload)
     };
     let (time, name, payload) = call.past.event_before(since, service, &fits)?;
     let text = if payload.is_empty() { name } else { format!("{name}: {}", gist(&payload)) };

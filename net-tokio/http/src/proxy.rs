@@ -82,14 +82,14 @@ pub(super) async fn reach(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         datacenter: call.query.get("in").unwrap_or_default().to_owned(),
     };
     if !to.is_query && to.name.parse::<Ipv4Addr>().is_err() {
-        call.who.check(Kind::Service, &to.name, Access::Read)?;
+        call.who().check(Kind::Service, &to.name, Access::Read)?;
     }
     Ok(lines(feed::reach(handle, call.caller, to)))
 }
 
 /// `GET /v1/quorate/instances/{service}`: the same once, for another datacenter.
 pub(super) async fn instances(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (gate, mut who) = (handle.access(), call.who.clone());
+    let (gate, mut who) = (handle.access(), call.who().clone());
     let mut wanted = match call.query.get("query") {
         Some(text) => serde_json::from_str(text).map_err(|e| ApiError::Body(e.to_string()))?,
         None => prepared::Wanted::default(),

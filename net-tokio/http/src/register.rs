@@ -198,10 +198,10 @@ fn keeps_node(m: &Member, r: &Registration) -> bool {
 
 /// Fails if the caller may not write all of this, or what it replaces.
 pub(super) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
-    if !call.who.is_controlled() {
+    if !call.who().is_controlled() {
         return Ok(());
     }
-    let own = Ownership { who: call.who, view, node: &r.node.name, registry: None };
+    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
     let mut new = None;
     if let Some(service) = &r.service {
         // Permissions come before mistakes, so this is not the checked definition.
@@ -231,7 +231,7 @@ pub(super) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Re
 
 /// Fails if the caller may not remove a service, a check or a node.
 pub(super) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
-    let own = Ownership { who: call.who, view, node: &r.node.name, registry: None };
+    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
     match r.service_id.as_str() {
         "" => own.change_instance_or_node(&own.owner_of_check(&r.check_id).unwrap_or_default()),
         id => own.change_instance_or_node(id),

@@ -137,7 +137,7 @@ routes! {
     GET "/" Public => Handler::Plain(agent::index), "the text `Consul Agent`";
     HEAD "/" Public => Handler::Plain(agent::index),
         "for load balancers that check whether the agent answers";
-    GET "/v1/agent/members" Shown => Handler::Members(agent::members),
+    GET "/v1/agent/members" Filtered => Handler::Members(agent::members),
         filter list(fields::MEMBER),
         "all members, with any status; blocking";
     GET "/v1/agent/self" Agent(Read) => run!(agent::own),
@@ -152,21 +152,21 @@ routes! {
     GET "/v1/connect/ca/roots" Public => run!(authorities::roots), "the same";
     GET "/v1/agent/connect/ca/leaf/{*service}" Identity => run!(authorities::leaf),
         "a certificate for a service, with its key; blocking";
-    POST "/v1/agent/connect/authorize" Body => run!(authorities::authorize),
+    POST "/v1/agent/connect/authorize" HandlerChecks => run!(authorities::authorize),
         "whether the owner of a certificate may connect to a service";
-    GET "/v1/acme/key" Shown => run!(acme::key),
+    GET "/v1/acme/key" HandlerChecks => run!(acme::key),
         "what an ACME client has to set to use this token";
     GET "/v1/agent/monitor" Agent(Read) => run!(monitor::follow),
         "the log while it is written; `?loglevel=`, `?logjson`";
-    GET "/v1/connect/intentions" Shown => run!(intentions::list),
+    GET "/v1/connect/intentions" Filtered => run!(intentions::list),
         filter list(fields::INTENTION),
         "who may connect to whom; blocking";
-    GET "/v1/connect/intentions/{id}" Shown => run!(intentions::read), "one such rule";
-    GET "/v1/connect/intentions/exact" Shown => run!(intentions::exact),
+    GET "/v1/connect/intentions/{id}" HandlerChecks => run!(intentions::read), "one such rule";
+    GET "/v1/connect/intentions/exact" HandlerChecks => run!(intentions::exact),
         "the rule for `?source=` and `?destination=`";
-    GET "/v1/connect/intentions/match" Shown => run!(intentions::matching),
+    GET "/v1/connect/intentions/match" HandlerChecks => run!(intentions::matching),
         "the rules about a service; `?by=source` or `?by=destination`, `?name=`";
-    GET "/v1/connect/intentions/check" Shown => run!(intentions::check),
+    GET "/v1/connect/intentions/check" HandlerChecks => run!(intentions::check),
         "whether `?source=` may connect to `?destination=`";
     PUT "/v1/agent/join/{address}" Agent(Write) => run!(join::join),
         "join the cluster of another agent";
@@ -175,12 +175,12 @@ routes! {
     PUT "/v1/agent/reload" Agent(Write) => run!(agent::reload), "reload the configuration";
     PUT "/v1/agent/force-leave/{node}" Whole(Operator, Write) => run!(leave::force),
         "mark a failed member as left; `?prune` also removes it from the list";
-    GET "/v1/agent/services" Shown => run!(local::services),
+    GET "/v1/agent/services" Filtered => run!(local::services),
         filter list(fields::SERVICE),
         "the services of this agent";
     GET "/v1/agent/service/{*id}" ServiceId(Read) => run!(local::service),
         "a service of this agent; `?hash=` waits until it changes";
-    PUT "/v1/agent/service/register" Body => run!(local::register),
+    PUT "/v1/agent/service/register" HandlerChecks => run!(local::register),
         "register a service with its checks; `?replace-existing-checks`; with `?hold`, it exists \
          as long as the request is open";
     PUT "/v1/agent/service/deregister/{*id}" ServiceId(Write) => run!(local::deregister),
@@ -189,10 +189,10 @@ routes! {
         "take a service out of DNS, or back; `?enable=&reason=`";
     PUT "/v1/agent/maintenance" ThisNode => run!(local::maintain),
         "the same for all services of this agent";
-    GET "/v1/agent/checks" Shown => run!(local::checks),
+    GET "/v1/agent/checks" Filtered => run!(local::checks),
         filter list(fields::CHECK),
         "the checks of this agent";
-    PUT "/v1/agent/check/register" Body => run!(local::register_check),
+    PUT "/v1/agent/check/register" HandlerChecks => run!(local::register_check),
         "register a check";
     PUT "/v1/agent/check/deregister/{*id}" CheckId => run!(local::deregister_check),
         "remove a check";
@@ -209,87 +209,87 @@ routes! {
         "the health of a service on this agent, also as status code; `?format=text`";
     GET "/v1/agent/health/service/id/{*id}" ServiceId(Read) => run!(local::health_of_id),
         "the same for one instance";
-    PUT "/v1/catalog/register" Body => run!(register::register),
+    PUT "/v1/catalog/register" HandlerChecks => run!(register::register),
         "register a node without an agent, with a service and checks";
-    PUT "/v1/catalog/deregister" Body => run!(register::deregister),
+    PUT "/v1/catalog/deregister" HandlerChecks => run!(register::deregister),
         "remove such a node, or a service or check of any node, even if its agent is down";
     GET "/v1/catalog/datacenters" Public => run!(datacenters::names),
         "the datacenters, the nearest first";
-    GET "/v1/catalog/nodes" Shown => Handler::Blocking(catalog::nodes, |_| Topic::Nodes),
+    GET "/v1/catalog/nodes" Filtered => Handler::Blocking(catalog::nodes, |_| Topic::Nodes),
         filter list(fields::NODE),
         "members that have not left; `?node-meta=k:v`";
-    GET "/v1/catalog/node/{*node}" Shown => Handler::Blocking(catalog::node, Topic::node),
+    GET "/v1/catalog/node/{*node}" Filtered => Handler::Blocking(catalog::node, Topic::node),
         filter within("/Services", fields::SERVICE),
         "one member and its services";
-    GET "/v1/catalog/node-services/{*node}" Shown =>
+    GET "/v1/catalog/node-services/{*node}" Filtered =>
         Handler::Blocking(catalog::node_services, Topic::node),
         filter within("/Services", fields::SERVICE),
         "the same, with a list of services";
-    GET "/v1/catalog/services" Shown => Handler::Blocking(service::names, |_| Topic::Services),
+    GET "/v1/catalog/services" Filtered => Handler::Blocking(service::names, |_| Topic::Services),
         filter by_handler(fields::CATALOG_SERVICE),
         "the names of all services, with their tags; `?node-meta=k:v`";
-    GET "/v1/catalog/service/{*service}" Shown =>
+    GET "/v1/catalog/service/{*service}" Filtered =>
         Handler::Blocking(service::nodes, Topic::instances),
         filter list(fields::CATALOG_SERVICE),
         "the instances of a service; `?tag=`, `?near=NODE`, `?node-meta=k:v`";
-    GET "/v1/catalog/connect/{*service}" Shown =>
+    GET "/v1/catalog/connect/{*service}" Filtered =>
         Handler::Blocking(service::secure_nodes, Topic::connect),
         filter list(fields::CATALOG_SERVICE),
         "the instances to which clients of a service connect with certificates";
     PUT "/v1/event/fire/{*name}" Item(Event, Write) => shared!(event::fire), raw body,
         "send an event to all members, with the body as payload; filters: `?node=&service=&tag=`";
-    GET "/v1/event/list" Shown => run!(event::list),
+    GET "/v1/event/list" Filtered => run!(event::list),
         "the last 256 events whose filters match this agent; `?name=`, blocking";
-    GET "/v1/query/{id}/execute" Public => shared!(prepared::execute),
+    GET "/v1/query/{id}/execute" HandlerResolves => shared!(prepared::execute),
         "the instances that a prepared query finds, by ID or name; `?near=NODE`, `?limit=`";
-    POST "/v1/query/execute" Public => shared!(prepared::execute),
+    POST "/v1/query/execute" HandlerResolves => shared!(prepared::execute),
         "the instances that the prepared query in the body finds here";
     GET "/v1/coordinate/datacenters" Public => run!(datacenters::coordinates),
         "the network coordinates of the servers";
-    GET "/v1/coordinate/nodes" Shown => shared!(coordinate::nodes),
+    GET "/v1/coordinate/nodes" Filtered => shared!(coordinate::nodes),
         "the network coordinates that this agent knows";
     GET "/v1/coordinate/node/{*node}" Item(Node, Read) => shared!(coordinate::nodes),
         "the network coordinate of one member";
-    PUT "/v1/coordinate/update" Body => run!(coordinate::update),
+    PUT "/v1/coordinate/update" HandlerChecks => run!(coordinate::update),
         "the network coordinate of a node without an agent";
-    GET "/v1/health/node/{*node}" Shown => Handler::Blocking(health::node, Topic::node_checks),
+    GET "/v1/health/node/{*node}" Filtered => Handler::Blocking(health::node, Topic::node_checks),
         filter list(fields::CHECK),
         "the checks of a member";
-    GET "/v1/health/service/{*service}" Shown =>
+    GET "/v1/health/service/{*service}" Filtered =>
         Handler::Blocking(service::health, Topic::service),
         filter list(fields::INSTANCE),
         "the instances of a service with their checks; `?passing`, `?tag=`, `?near=NODE`";
-    GET "/v1/health/connect/{*service}" Shown =>
+    GET "/v1/health/connect/{*service}" Filtered =>
         Handler::Blocking(service::secure_health, Topic::connect),
         filter list(fields::INSTANCE),
         "the instances to which clients of a service connect with certificates, with their checks";
-    GET "/v1/health/checks/{*service}" Shown =>
+    GET "/v1/health/checks/{*service}" Filtered =>
         Handler::Blocking(service::checks, Topic::service),
         filter list(fields::CHECK),
         "the checks of a service";
-    GET "/v1/health/state/{state}" Shown => Handler::Blocking(health::state, |_| Topic::Checks),
+    GET "/v1/health/state/{state}" Filtered => Handler::Blocking(health::state, |_| Topic::Checks),
         filter list(fields::CHECK),
         "the checks in a state: any, passing, warning, critical";
-    GET "/v1/kv/{*key}" Stored => shared!(kv::get),
+    GET "/v1/kv/{*key}" LeaderChecks => shared!(kv::get),
         "the value of a key; `?raw`, `?ttl`, `?recurse`, `?keys&separator=&containing=`; blocking";
-    PUT "/v1/kv/{*key}" Stored => shared!(kv::put), raw body,
+    PUT "/v1/kv/{*key}" LeaderChecks => shared!(kv::put), raw body,
         "write a value; `?flags=`, `?cas=`, `?acquire=`, `?release=`, `?lock-index=`, `?ttl=`";
-    DELETE "/v1/kv/{*key}" Stored => shared!(kv::delete),
+    DELETE "/v1/kv/{*key}" LeaderChecks => shared!(kv::delete),
         "delete a key; `?recurse`, `?cas=`";
-    GET "/v1/kv/" Stored => shared!(kv::get), "all keys; `?recurse`, `?keys`";
-    PUT "/v1/kv/" Stored => shared!(kv::put), raw body,
+    GET "/v1/kv/" LeaderChecks => shared!(kv::get), "all keys; `?recurse`, `?keys`";
+    PUT "/v1/kv/" LeaderChecks => shared!(kv::put), raw body,
         "an error: the key is missing";
-    DELETE "/v1/kv/" Stored => shared!(kv::delete), "delete all keys; needs `?recurse`";
-    PUT "/v1/txn" Body => shared!(txn::run), "several operations on keys: all of them or none";
-    PUT "/v1/session/create" Body => shared!(session::create), "create a session";
-    PUT "/v1/session/destroy/{session}" Stored => shared!(session::destroy),
+    DELETE "/v1/kv/" LeaderChecks => shared!(kv::delete), "delete all keys; needs `?recurse`";
+    PUT "/v1/txn" HandlerChecks => shared!(txn::run), "several operations on keys: all of them or none";
+    PUT "/v1/session/create" HandlerChecks => shared!(session::create), "create a session";
+    PUT "/v1/session/destroy/{session}" LeaderChecks => shared!(session::destroy),
         "end a session";
-    PUT "/v1/session/renew/{session}" Stored => shared!(session::renew),
+    PUT "/v1/session/renew/{session}" LeaderChecks => shared!(session::renew),
         "let the time to live of a session begin again";
-    GET "/v1/session/info/{session}" Stored => shared!(session::info),
+    GET "/v1/session/info/{session}" LeaderChecks => shared!(session::info),
         "one session; blocking";
-    GET "/v1/session/list" Stored => shared!(session::list), "all sessions; blocking";
-    GET "/v1/session/node/{*node}" Stored => shared!(session::list),
+    GET "/v1/session/list" LeaderChecks => shared!(session::list), "all sessions; blocking";
+    GET "/v1/session/node/{*node}" LeaderChecks => shared!(session::list),
         "the sessions of a node; blocking";
     GET "/v1/snapshot" Whole(Acl, Write) => shared!(snapshot::save),
         "a copy of everything that servers keep";
@@ -307,32 +307,32 @@ routes! {
         "this server continues alone, after most of the others are lost for good";
     PUT "/v1/agent/token/{name}" Agent(Write) => run!(agent::set_token),
         "the tokens that this agent uses: `{\"Token\": ...}`";
-    GET "/v1/prometheus/sd" Shown =>
+    GET "/v1/prometheus/sd" Filtered =>
         Handler::Blocking(prometheus::targets, |_| Topic::AllInstances),
         filter by_handler(fields::INSTANCE),
         "the instances of all services as targets for Prometheus; `?service=`, `?tag=`";
-    GET "/v1/quorate/proxy/setup" Public => run!(proxy::setup),
+    GET "/v1/quorate/proxy/setup" HandlerResolves => run!(proxy::setup),
         "for a proxy: its certificates, rules and ports, and each change";
-    PUT "/v1/quorate/proxy/host/{port}" Public => run!(proxy::host),
+    PUT "/v1/quorate/proxy/host/{port}" HandlerResolves => run!(proxy::host),
         "the same for the proxy of the whole host, which other hosts reach on this port";
-    GET "/v1/quorate/proxy/reach/{*service}" Shown => run!(proxy::reach),
+    GET "/v1/quorate/proxy/reach/{*service}" HandlerChecks => run!(proxy::reach),
         "for a proxy: where a service accepts connections, and each change";
-    GET "/v1/quorate/instances/{*service}" Shown => run!(proxy::instances),
+    GET "/v1/quorate/instances/{*service}" HandlerChecks => run!(proxy::instances),
         "the same once, for other datacenters; blocking";
-    GET "/v1/quorate/history" Shown => run!(history::list),
+    GET "/v1/quorate/history" Filtered => run!(history::list),
         "what has changed; `?since=`, `?until=`, `?service=`, `?node=`, `?limit=`";
-    GET "/v1/quorate/problems" Shown =>
+    GET "/v1/quorate/problems" Filtered =>
         Handler::Blocking(problems::list, |_| Topic::AllInstances),
         "what is wrong now, the worst first; blocking";
-    GET "/v1/quorate/rules/{*service}" Shown => run!(intentions::explain),
+    GET "/v1/quorate/rules/{*service}" Filtered => run!(intentions::explain),
         "which services may not connect to this one, in a few words; blocking";
-    POST "/v1/quorate/proxy/counts" Body => run!(connections::count),
+    POST "/v1/quorate/proxy/counts" HandlerChecks => run!(connections::count),
         "what a proxy has counted since its last report";
-    GET "/v1/quorate/connections/{*service}" Shown => run!(connections::of_service),
+    GET "/v1/quorate/connections/{*service}" Filtered => run!(connections::of_service),
         "who was seen to connect to a service, and to whom it connects; blocking";
-    GET "/v1/quorate/suggestions" Shown => run!(connections::suggest),
+    GET "/v1/quorate/suggestions" Filtered => run!(connections::suggest),
         "intentions that allow what was seen, and forbid the rest";
-    GET "/v1/quorate/timeline" Shown => run!(history::timeline),
+    GET "/v1/quorate/timeline" Filtered => run!(history::timeline),
         "how many instances of each service were healthy; `?since=`, `?until=`";
     GET "/v1/operator/bootstrap" Whole(Operator, Read) => Handler::Plain(bootstrap::status),
         "the state of the bootstrap quorum";
@@ -350,13 +350,18 @@ routes! {
         "the addresses of the voters, once they are final";
 }
 
+/// The permission for `/ui/`. Its files have no data: the page reads that with its user's token.
+pub(crate) const UI: Right = Right::Public;
+/// The permission for `/acme/`. A request is signed by an account, which belongs to a token.
+pub(crate) const ACME: Right = Right::HandlerResolves;
+
 /// All routes: the leader answers the others.
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let managed = ROUTES_OF_LEADER.iter().filter(|route| !route.about.is_empty());
     let managed = managed.map(|route| Route {
         method: route.method.parse().unwrap_or_default(),
         pattern: route.pattern,
-        right: Right::Public,
+        right: Right::LeaderResolves,
         handler: Handler::Manage(route),
         filterable: None,
         is_raw: false,

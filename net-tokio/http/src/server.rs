@@ -410,7 +410,7 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
     match body {
         Ok(body) => match admit(api, (from.ip, from.is_tls), head).await {
             Ok(_) if head.uri.path().starts_with(acme::PLACE) => {
-                Box::pin(acme::answer(api, &api.orders, from, head, &body)).await
+                Box::pin(api.acme(from, head, &body)).await
             }
             Ok(admitted) => admitted
                 .apply(Box::pin(api.answer(&head.method, &head.uri, &head.headers, &body)).await),

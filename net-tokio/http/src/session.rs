@@ -222,7 +222,7 @@ fn check(handle: &AgentHandle, s: &Session) -> Result<(), ApiError> {
 pub(super) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let session = definition(handle, call.body)?;
     // First, so that nobody else learns which nodes and checks there are.
-    call.who.check(Kind::Session, &session.node, Access::Write)?;
+    call.who().check(Kind::Session, &session.node, Access::Write)?;
     check(handle, &session)?;
     let reply = serde_json::json!({ "ID": session.id.to_string() });
     handle.store().write(call.caller, Command::CreateSession(Box::new(session))).await?;

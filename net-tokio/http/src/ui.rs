@@ -2,7 +2,10 @@
 
 use hyper::{Method, StatusCode};
 
-use crate::reply::{Content, Reply};
+use crate::{
+    permit::Permit,
+    reply::{Content, Reply},
+};
 
 macro_rules! files {
     ($($name:literal)+) => { &[$(($name, include_str!(concat!("../ui/", $name)))),+] };
@@ -14,8 +17,21 @@ const FILES: &[(&str, &str)] = files!(
     "timeline.js" "views.js" "words.js"
 );
 
-/// Answers a request for the web interface. `None`: the path does not belong to it.
-pub(super) fn answer(method: &Method, path: &str) -> Option<Reply> {
+/// A file of the web UI, or a redirect to one.
+pub(super) struct Asset(Reply);
+
+impl Asset {
+    pub(super) fn serve(self, _: &Permit) -> Reply {
+        self.0
+    }
+}
+
+/// What a request asks for. `None`: the path does not belong to the web UI.
+pub(super) fn find(method: &Method, path: &str) -> Option<Asset> {
+    answer(method, path).map(Asset)
+}
+
+fn answer(method: &Method, path: &str) -> Option<Reply> {
     if method != Method::GET && method != Method::HEAD {
         return None;
     }
