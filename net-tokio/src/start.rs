@@ -228,6 +228,16 @@ impl Agent {
     /// members will see a failure. Returns when all tasks have stopped and the last state is on
     /// disk, or after a timeout of a few seconds.
     pub async fn shutdown(self) {
+        self.shutdown_boxed().await;
+    }
+
+    /// As [`Agent::begin_boxed`].
+    #[inline(never)]
+    fn shutdown_boxed(self) -> BoxFuture<'static, ()> {
+        Box::pin(self.stop_parts())
+    }
+
+    async fn stop_parts(self) {
         if self.stopped.borrow().is_none() {
             self.handle.store().retire().await;
             // Whether others have heard it does not matter for the shutdown.

@@ -10,7 +10,10 @@ use std::{
 
 use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT, http::request::Parts};
 use quorate_agent::{catalog::history::History, handle::AgentHandle};
-use quorate_base::counters::{HttpCounters, count};
+use quorate_base::{
+    counters::{HttpCounters, count},
+    task::BoxFuture,
+};
 use quorate_catalog::{topics::Topic, view::View};
 use store::{
     access::Caller,
@@ -35,7 +38,7 @@ use crate::{
     place, query,
     reply::{ReadMeta, Reply},
     router::{Target, find, plain, plain_uri},
-    routes::{self, Answer, Handler, Route, Show},
+    routes::{self, Handler, Route, Show},
     snapshot,
     state::{ServerState, until_stopped},
     timed_filter::TimedFilter,
@@ -86,33 +89,31 @@ impl Api {
     }
 
     /// Answers a request.
-    pub(crate) async fn answer(
-        &self,
-        method: &Method,
-        uri: &Uri,
-        headers: &HeaderMap,
-        body: &[u8],
-    ) -> Reply {
-        let reply: Answer<'_> = Box::pin(self.route(method, uri, headers, (body, None)));
-        let reply = reply.await;
-        let reply = reply.unwrap_or_else(Reply::from);
-        self.count(&reply);
-        reply
+    pub(crate) fn answer<'a>(
+        &'a self,
+        method: &'a Method,
+        uri: &'a Uri,
+        headers: &'a HeaderMap,
+        body: &'a [u8],
+    ) -> BoxFuture<'a, Reply> {
+        self.exchange(method, uri, headers, (body, None))
     }
 
-    /// Answers a request for a snapshot, whose body is read in the meantime.
-    pub(crate) async fn exchange(
-        &self,
-        method: &Method,
-        uri: &Uri,
-        headers: &HeaderMap,
-        upload: &Upload,
-    ) -> Reply {
-        let reply: Answer<'_> = Box::pin(self.route(method, uri, headers, (&[], Some(upload))));
-        let reply = reply.await;
-        let reply = reply.unwrap_or_else(Reply::from);
-        self.count(&reply);
-        reply
+    /// The same, also for a snapshot, whose body is read in the meantime. The box keeps the
+    /// handlers from being compiled again for each caller.
+    #[inline(never)]
+    pub(crate) fn exchange<'a>(
+        &'a self,
+        method: &'a Method,
+        uri: &'a Uri,
+        headers: &'a HeaderMap,
+        body: (&'a [u8], Option<&'a Upload>),
+    ) -> BoxFuture<'a, Reply> {
+        Box::pin(async move {
+            let reply = self.route(method, uri, headers, body).await.unwrap_or_else(Reply::from);
+            self.count(&reply);
+            reply
+        })
     }
 
     /// Answers a request of an ACME client.

@@ -13,6 +13,7 @@ use quorate_agent::{
     handle::AgentHandle,
     rpc::message::{Asked, Replied},
 };
+use quorate_base::task::BoxFuture;
 use serde_json::Value;
 use store::{
     access::{Caller, NOBODY},
@@ -56,7 +57,16 @@ pub(super) fn may_be_passed(path: &str) -> bool {
 }
 
 /// Lets a datacenter answer a request. The fixed part of its path has no double slashes.
-pub(super) async fn pass(
+pub(super) fn pass<'a>(
+    handle: &'a AgentHandle,
+    caller: &'a Caller,
+    datacenter: &'a str,
+    request: (&'a Method, &'a Uri, &'a HeaderMap, &'a [u8]),
+) -> BoxFuture<'a, Result<Reply, ApiError>> {
+    Box::pin(send(handle, caller, datacenter, request))
+}
+
+async fn send(
     handle: &AgentHandle,
     caller: &Caller,
     datacenter: &str,

@@ -15,7 +15,7 @@ use quorate_agent::{handle::AgentHandle, rpc::message::Replied};
 use quorate_base::{
     counters::{HttpCounters, count},
     limit::{ConnectionLimit, Permit},
-    task,
+    task::{self, BoxFuture},
     transport::Duplex,
 };
 use quorate_certificates::tls::{Certificates, is_tls};
@@ -170,7 +170,7 @@ impl HttpStreams {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        serve_stream(stream, Sender::Client(None, false), &self.api, self.stopped.clone()).await;
+        self.serve_boxed(Box::new(stream), Sender::Client(None, false)).await;
     }
 
     /// Serves a stream of a gRPC port. `ip`: the address of the client, unless it uses a Unix
@@ -179,7 +179,7 @@ impl HttpStreams {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        serve_stream(stream, Sender::Proxy(ip, is_tls), &self.api, self.stopped.clone()).await;
+        self.serve_boxed(Box::new(stream), Sender::Proxy(ip, is_tls)).await;
     }
 
     /// Whether `http_config.allow_write_http_from` has the client of a gRPC port.
@@ -191,7 +191,13 @@ impl HttpStreams {
     /// datacenter.
     pub async fn serve_snapshots(&self, stream: DuplexStream, is_near: bool) {
         let from = Sender::Agent { is_near };
-        serve_stream(stream, from, &self.api, self.stopped.clone()).await;
+        self.serve_boxed(Box::new(stream), from).await;
+    }
+
+    /// Keeps the server from being compiled again in the calling crate.
+    #[inline(never)]
+    fn serve_boxed(&self, stream: Box<dyn Duplex>, from: Sender) -> BoxFuture<'_, ()> {
+        Box::pin(serve_stream(stream, from, &self.api, self.stopped.clone()))
     }
 }
 
@@ -256,21 +262,19 @@ async fn serve(
     _permit: Permit,
     stop: watch::Receiver<bool>,
 ) {
-    match stream {
-        Accepted::Tcp(stream, None) => {
-            serve_stream(stream, Sender::Client(Some(from), false), &api, stop).await
-        }
-        Accepted::Tcp(stream, Some(tls)) => match begin_tls(stream, &tls).await {
-            Ok(stream) => serve_stream(stream, Sender::Client(Some(from), true), &api, stop).await,
+    let (stream, from): (Box<dyn Duplex>, _) = match stream {
+        Accepted::Tcp(stream, None) => (Box::new(stream), Sender::Client(Some(from), false)),
+        Accepted::Tcp(stream, Some(tls)) => match Box::pin(begin_tls(stream, &tls)).await {
+            Ok(stream) => (stream, Sender::Client(Some(from), true)),
             Err(e) => {
                 count(&api.counters.http_connections_broken);
                 tracing::debug!(error = %e, "https: connection failed: {e}");
+                return;
             }
         },
-        Accepted::Unix(stream) => {
-            serve_stream(stream, Sender::Client(None, false), &api, stop).await;
-        }
-    }
+        Accepted::Unix(stream) => (Box::new(stream), Sender::Client(None, false)),
+    };
+    serve_stream(stream, from, &api, stop).await;
 }
 
 /// Begins TLS, or tells a client that speaks plain HTTP what is wrong.
@@ -278,26 +282,23 @@ async fn begin_tls(stream: TcpStream, tls: &Certificates) -> io::Result<Box<dyn 
     if is_tls(&stream).await? {
         return tls.accept(stream).await.map(|(stream, _)| stream);
     }
-    let _ = timeout(DISCARD_TIME, send_refusal(stream, ApiError::NeedsTls)).await;
+    let _ = timeout(DISCARD_TIME, send_refusal(Box::new(stream), ApiError::NeedsTls)).await;
     Err(io::Error::other("the client speaks plain HTTP"))
 }
 
 /// Tells a client why its connection is closed, without reading its request.
 async fn refuse(stream: Accepted, _permit: Permit) {
-    let why = ApiError::Connections;
-    // The client may have gone already.
-    let _ = match stream {
+    let stream: Box<dyn Duplex> = match stream {
         // Without an answer, which would need a handshake.
         Accepted::Tcp(_, Some(_)) => return,
-        Accepted::Tcp(stream, None) => timeout(DISCARD_TIME, send_refusal(stream, why)).await,
-        Accepted::Unix(stream) => timeout(DISCARD_TIME, send_refusal(stream, why)).await,
+        Accepted::Tcp(stream, None) => Box::new(stream),
+        Accepted::Unix(stream) => Box::new(stream),
     };
+    // The client may have gone already.
+    let _ = timeout(DISCARD_TIME, send_refusal(stream, ApiError::Connections)).await;
 }
 
-async fn send_refusal<S: AsyncRead + AsyncWrite + Unpin>(
-    mut stream: S,
-    why: ApiError,
-) -> io::Result<u64> {
+async fn send_refusal(mut stream: Box<dyn Duplex>, why: ApiError) -> io::Result<u64> {
     let (status, why) = (why.status(), why.to_string());
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\n\
@@ -310,10 +311,13 @@ async fn send_refusal<S: AsyncRead + AsyncWrite + Unpin>(
     copy(&mut stream, &mut sink()).await
 }
 
-async fn serve_stream<S>(mut stream: S, from: Sender, api: &Api, mut stop: watch::Receiver<bool>)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+/// The stream is in a box, so that hyper's server is compiled only once.
+async fn serve_stream(
+    mut stream: Box<dyn Duplex>,
+    from: Sender,
+    api: &Api,
+    mut stop: watch::Receiver<bool>,
+) {
     let config = api.config();
     let head_bytes = config.head_bytes.max(MIN_HEAD_BYTES);
     let head = HeadMemory::new(&api.memory, head_bytes);
@@ -412,8 +416,9 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
             Ok(_) if head.uri.path().starts_with(acme::PLACE) => {
                 Box::pin(api.acme(from, head, &body)).await
             }
-            Ok(admitted) => admitted
-                .apply(Box::pin(api.answer(&head.method, &head.uri, &head.headers, &body)).await),
+            Ok(admitted) => {
+                admitted.apply(api.answer(&head.method, &head.uri, &head.headers, &body).await)
+            }
             Err(e) => {
                 let reply = Reply::from(e);
                 api.count(&reply);
@@ -439,7 +444,7 @@ async fn exchange(api: &Api, from: Sender, head: &Parts, body: Incoming) -> Repl
         Sender::Agent { .. } => Ok(()),
     };
     let reply = match admitted {
-        Ok(()) => api.exchange(&head.method, &head.uri, &head.headers, &upload).await,
+        Ok(()) => api.exchange(&head.method, &head.uri, &head.headers, (&[], Some(&upload))).await,
         Err(e) => api.refuse(e),
     };
     // Many clients read the reply only after they have sent the whole body.

@@ -270,7 +270,7 @@ async fn ask(
     };
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
     // It ends with the answer.
-    tokio::spawn(connection);
+    task::spawn(async { drop(connection.await) });
     // Whoever has no token must not get the one that the other agent uses itself.
     let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
     let request = Request::builder().method(method).uri(target).header("host", "localhost");
