@@ -143,17 +143,21 @@ async fn expiration_time(
     }
 }
 
+/// The TTL of a key is no duration, or too short.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "'{}'; use 1ms or more, with the unit ms, s, m or h, such as 30s or 24h",
+    .given.escape_debug()
+)]
+pub(super) struct InvalidTtl {
+    given: String,
+}
+
 /// The operation that lets a key expire after a time such as `30s`.
-///
-/// # Errors
-/// What is wrong with the time.
-pub(super) fn expire(ttl: &str) -> Result<Verb, String> {
+pub(super) fn expire(ttl: &str) -> Result<Verb, InvalidTtl> {
     match parse_duration(ttl).map(|ttl| u64::try_from(ttl.as_millis())) {
         Ok(Ok(after_ms @ 1..)) => Ok(Verb::Expire { after_ms, now_ms: 0 }),
-        _ => Err(format!(
-            "'{}'; use 1ms or more, with the unit ms, s, m or h, such as 30s or 24h",
-            ttl.escape_debug()
-        )),
+        _ => Err(InvalidTtl { given: ttl.to_owned() }),
     }
 }
 

@@ -4,10 +4,10 @@
 //! spread by gossip: `catalog` checks all conditions before anything is written.
 
 mod catalog;
+mod error;
 
 use hyper::{StatusCode, body::Bytes};
 use quorate_agent::{handle::AgentHandle, servers::Reading};
-use serde::Serialize;
 use serde_json::{Map, Value, json};
 use store::{
     state::{Answer, Command, Entry, Found, Key, Op, Outcome, Query, Refused, Verb},
@@ -15,13 +15,14 @@ use store::{
 };
 
 use crate::{
-    body::{Field, registered},
+    body::{Fault, Field, registered},
     call::Call,
     error::ApiError,
     kv::{EntryJson, decode, expire, holder, reading},
     reply::{ReadMeta, Reply},
 };
 use catalog::CatalogOp;
+use error::{ErrorJson, InvalidOp};
 
 /// Maximum number of operations.
 const MAX_OPS: usize = 128;
@@ -48,7 +49,7 @@ impl KeyOp {
     ///
     /// # Errors
     /// The outer one if a field has the wrong type, the inner one if there is no such operation.
-    fn new(object: Map<String, Value>) -> Result<Result<Self, String>, String> {
+    fn new(object: Map<String, Value>) -> Result<Result<Self, InvalidOp>, Fault> {
         let (mut verb, mut key, mut session) = (String::new(), String::new(), String::new());
         let (mut value, mut flags, mut index) = (Bytes::new(), 0, 0);
         let mut ttl = None;
@@ -69,10 +70,10 @@ impl KeyOp {
             Ok(true)
         })?;
         if key.is_empty() && !matches!(&*verb, "get-tree" | "delete-tree") {
-            return Ok(Err("Must provide key".into()));
+            return Ok(Err(InvalidOp::MissingKey));
         }
         if ttl.is_some() && verb != "expire" {
-            return Ok(Err(format!("{verb:?} has no TTL; add an operation \"expire\" after it")));
+            return Ok(Err(InvalidOp::UnexpectedTtl { verb }));
         }
         let is_optional = verb == "get-or-empty";
         let verb = match &*verb {
@@ -91,9 +92,9 @@ impl KeyOp {
             "delete-cas" => Verb::DeleteCas(index),
             "expire" => match expire(&ttl.unwrap_or_default()) {
                 Ok(verb) => verb,
-                Err(why) => return Ok(Err(format!("invalid TTL: {why}"))),
+                Err(why) => return Ok(Err(InvalidOp::Ttl(why))),
             },
-            other => return Ok(Err(format!("unknown KV verb {other:?}"))),
+            _ => return Ok(Err(InvalidOp::UnknownVerb { verb })),
         };
         Ok(Ok(Self { op: Op { key: Key::from(key), verb }, session, is_optional }))
     }
@@ -181,13 +182,6 @@ impl KeyOp {
     }
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ErrorJson {
-    op_index: u32,
-    what: String,
-}
-
 /// What a client wants. Each operation has its place in the request.
 #[derive(Debug, Default)]
 struct Transaction {
@@ -227,7 +221,7 @@ fn text<'a>(object: &'a Map<String, Value>, name: &str) -> &'a str {
 }
 
 impl Transaction {
-    fn add(&mut self, op_index: u32, kind: &str, value: Value) -> Result<(), String> {
+    fn add(&mut self, op_index: u32, kind: &str, value: Value) -> Result<(), Fault> {
         let object = Field { name: kind, value }.object()?;
         let verb = text(&object, "verb");
         let added = if kind.eq_ignore_ascii_case("kv") {
@@ -237,7 +231,7 @@ impl Transaction {
             self.is_write |= verb != "get";
             CatalogOp::new(kind, object)?.map(|op| self.catalog.push((op_index, op)))
         };
-        self.errors.extend(added.err().map(|what| ErrorJson { op_index, what }));
+        self.errors.extend(added.err().map(|e| ErrorJson { op_index, what: e.to_string() }));
         Ok(())
     }
 

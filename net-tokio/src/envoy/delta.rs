@@ -48,12 +48,13 @@ pub(super) struct Delta {
     answers: u64,
 }
 
+/// A subscription has more than [`NAME_BYTES`].
+#[derive(Debug)]
+pub(super) struct TooManyNames;
+
 impl Delta {
     /// Notes what a request asks for. Unknown kinds are ignored.
-    ///
-    /// # Errors
-    /// It has too many names.
-    pub(super) fn read(&mut self, request: Request) -> Result<(), &'static str> {
+    pub(super) fn read(&mut self, request: Request) -> Result<(), TooManyNames> {
         let Some(kind) = Kind::of(&request.type_url) else { return Ok(()) };
         let is_first = !self.kinds.contains_key(&kind);
         let own = self.kinds.entry(kind).or_default();
@@ -74,7 +75,7 @@ impl Delta {
                 own.names.insert(ALL.to_owned());
             }
         }
-        if own.bytes() > NAME_BYTES { Err("too many names of resources") } else { Ok(()) }
+        if own.bytes() > NAME_BYTES { Err(TooManyNames) } else { Ok(()) }
     }
 
     /// Makes the next answers repeat all listeners. Envoy ignores those that it has.

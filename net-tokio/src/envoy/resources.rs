@@ -103,16 +103,24 @@ pub(super) struct Own<'a> {
     has_rto_max: bool,
 }
 
+/// Why a proxy cannot get resources.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SetupError {
+    #[error("it is not registered")]
+    NotRegistered,
+    #[error("there is no certificate yet")]
+    NoCertificate,
+    #[error("{0}")]
+    UnsupportedFeature(String),
+}
+
 impl<'a> Own<'a> {
     /// Finds the proxy with this ID.
-    ///
-    /// # Errors
-    /// Why it cannot get resources.
-    pub(super) fn new(setup: &'a Setup, id: &str, has_rto_max: bool) -> Result<Self, String> {
-        let sidecar = setup.sidecars.get(id).ok_or("it is not registered")?;
-        let service = setup.services.get(&sidecar.service).ok_or("there is no certificate yet")?;
+    pub(super) fn new(setup: &'a Setup, id: &str, has_rto_max: bool) -> Result<Self, SetupError> {
+        let sidecar = setup.sidecars.get(id).ok_or(SetupError::NotRegistered)?;
+        let service = setup.services.get(&sidecar.service).ok_or(SetupError::NoCertificate)?;
         match missing_feature("", &sidecar.settings) {
-            Some(why) => Err(why),
+            Some(why) => Err(SetupError::UnsupportedFeature(why)),
             None => Ok(Self { setup, sidecar, service, has_rto_max }),
         }
     }

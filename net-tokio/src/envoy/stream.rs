@@ -23,10 +23,10 @@ use store::access::Caller;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
-    delta::Delta,
+    delta::{Delta, TooManyNames},
     grpc::{Call, End},
     message::{HAS_RTO_MAX, Request},
-    resources::{Kind, Own, Resources},
+    resources::{Kind, Own, Resources, SetupError},
 };
 
 /// Time for the first request.
@@ -137,12 +137,14 @@ impl Stream<'_> {
                 );
             }
         }
-        self.delta.read(request).map_err(End::invalid)
+        self.delta.read(request).map_err(|TooManyNames| End::invalid("too many names of resources"))
     }
 
     fn on_setup(&mut self, setup: Update<Setup>) {
         self.setup = None;
-        match setup.and_then(|setup| self.rebuild(&setup).map(|()| setup)) {
+        match setup
+            .and_then(|setup| self.rebuild(&setup).map(|()| setup).map_err(|e| e.to_string()))
+        {
             Ok(setup) => {
                 if !std::mem::take(&mut self.told).is_empty() {
                     tracing::info!(
@@ -167,7 +169,7 @@ impl Stream<'_> {
     }
 
     /// Computes all resources again, and follows the destinations of the upstreams.
-    fn rebuild(&mut self, setup: &Setup) -> Result<(), String> {
+    fn rebuild(&mut self, setup: &Setup) -> Result<(), SetupError> {
         let own = Own::new(setup, &self.id, self.has_rto_max)?;
         self.resources = Resources::new(own);
         let mut old = std::mem::take(&mut self.followed);

@@ -53,6 +53,21 @@ impl From<String> for Failure {
     }
 }
 
+/// Why a response has not arrived on an open connection.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TransferError {
+    #[error("the connection broke: {}", words(.0, ToString::to_string))]
+    Broken(hyper::Error),
+    #[error("the answer has more than {ANSWER_BYTES} bytes")]
+    TooLarge,
+}
+
+impl From<TransferError> for Failure {
+    fn from(e: TransferError) -> Self {
+        e.to_string().into()
+    }
+}
+
 /// Sends one request after the other, on the same connection while that works.
 pub(super) struct Client {
     api: Arc<Api>,
@@ -109,7 +124,7 @@ impl Client {
         Err(Failure { status: Some(status), text })
     }
 
-    async fn send(&mut self, path: &str, limit: Limit) -> Result<Response<Incoming>, String> {
+    async fn send(&mut self, path: &str, limit: Limit) -> Result<Response<Incoming>, Failure> {
         let host = match &self.api.address {
             Address::Unix(_) => "localhost",
             Address::Tcp(target) | Address::Tls(target) => target,
@@ -129,13 +144,14 @@ impl Client {
             self.open = Some(open);
             return Ok(response);
         }
-        let mut open = begin_http1(self.api.connect(limit).await?).await.map_err(broken)?;
-        let response = open.0.send_request(request()?).await.map_err(broken)?;
+        let mut open =
+            begin_http1(self.api.connect(limit).await?).await.map_err(TransferError::Broken)?;
+        let response = open.0.send_request(request()?).await.map_err(TransferError::Broken)?;
         self.open = Some(open);
         Ok(response)
     }
 
-    async fn body(&mut self, answer: Response<Incoming>, limit: Limit) -> Result<Vec<u8>, String> {
+    async fn body(&mut self, answer: Response<Incoming>, limit: Limit) -> Result<Vec<u8>, Failure> {
         // A connection with half an answer is of no use.
         let open = self.open.take();
         let (mut body, mut bytes) = (answer.into_body(), Vec::new());
@@ -150,20 +166,16 @@ impl Client {
 }
 
 /// Appends the next part of a body. Returns whether there was one. Cancel safe.
-///
-/// # Errors
-/// The connection broke, or `bytes` has become too long.
-pub(super) async fn read_more(body: &mut Incoming, bytes: &mut Vec<u8>) -> Result<bool, String> {
+pub(super) async fn read_more(
+    body: &mut Incoming,
+    bytes: &mut Vec<u8>,
+) -> Result<bool, TransferError> {
     let Some(frame) = body.frame().await else { return Ok(false) };
-    bytes.extend_from_slice(&frame.map_err(broken)?.into_data().unwrap_or_default());
+    bytes.extend_from_slice(&frame.map_err(TransferError::Broken)?.into_data().unwrap_or_default());
     if bytes.len() > ANSWER_BYTES {
-        return Err(format!("the answer has more than {ANSWER_BYTES} bytes"));
+        return Err(TransferError::TooLarge);
     }
     Ok(true)
-}
-
-fn broken(e: hyper::Error) -> String {
-    format!("the connection broke: {}", words(&e, ToString::to_string))
 }
 
 impl Api {

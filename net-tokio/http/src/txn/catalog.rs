@@ -11,9 +11,9 @@ use quorate_catalog::view::View;
 use quorate_core::catalog::{Body, RecordKey};
 use serde_json::{Map, Value, json};
 
-use super::ErrorJson;
+use super::error::{ErrorJson, InvalidOp};
 use crate::{
-    body::{each, registered},
+    body::{Fault, each, registered},
     call::Call,
     definition::{Registration, registration},
     error::ApiError,
@@ -111,7 +111,7 @@ impl CatalogOp {
     pub(super) fn new(
         name: &str,
         object: Map<String, Value>,
-    ) -> Result<Result<Self, String>, String> {
+    ) -> Result<Result<Self, InvalidOp>, Fault> {
         let kind = match &*name.to_ascii_lowercase() {
             "node" => Kind::Node,
             "service" => Kind::Service,
@@ -163,10 +163,10 @@ impl CatalogOp {
         let target =
             Target { kind, node: registration.node.name.clone(), id: id.unwrap_or_default() };
         if target.node.is_empty() {
-            return Ok(Err("Must provide node".into()));
+            return Ok(Err(InvalidOp::MissingNode));
         }
         if target.id.is_empty() && kind != Kind::Node {
-            return Ok(Err(format!("Must provide the ID of the {}", name.to_ascii_lowercase())));
+            return Ok(Err(InvalidOp::MissingId { kind: name.to_ascii_lowercase() }));
         }
         Ok(Ok(Self { verb, target, index, registration }))
     }

@@ -298,5 +298,7 @@ fn exposed_paths_get_listeners_without_tls() {
 fn a_proxy_that_needs_a_missing_feature_gets_nothing() {
     let mut setup = setup();
     sidecar(&mut setup).settings = json!({ "Upstreams": [{ "DestinationPeer": "other" }] });
-    assert!(Own::new(&setup, ID, false).is_err_and(|why| why.contains("cluster peering")));
+    assert!(
+        Own::new(&setup, ID, false).is_err_and(|why| why.to_string().contains("cluster peering"))
+    );
 }

@@ -14,8 +14,28 @@ const KINDS: [&str; 7] = ["http", "https", "cmd", "script", "ttl", "tcp", "grpc"
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Takes the number in `SERVICE_CHECK_PORT`, and whether the label of the check names the service's
-/// port. `None`: the check is meant for other ports. An error says what to do.
-type Locate<'a> = dyn Fn(Option<u16>, bool) -> Result<Option<SocketAddr>, String> + 'a;
+/// port. `None`: the check is meant for other ports.
+type Locate<'a> = dyn Fn(Option<u16>, bool) -> Result<Option<SocketAddr>, PortError> + 'a;
+
+/// Why a check cannot connect to a port.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PortError {
+    #[error("publish the TCP port {0}, or name a published one in SERVICE_CHECK_PORT")]
+    NotPublished(u16),
+    #[error("port {0} is the agent's; check one of the container")]
+    AgentPort(u16),
+}
+
+/// Which label is wrong, and what to do.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LabelError {
+    #[error("{label} is not valid; {advice}")]
+    Invalid { label: String, advice: String },
+    #[error("{label}={value:?} is not valid; {advice}")]
+    InvalidValue { label: String, value: String, advice: String },
+    #[error("{label} may not run a command; use a HEALTHCHECK, or set docker.enable_script_checks")]
+    ScriptsDisabled { label: String },
+}
 
 /// What a check is about.
 pub(super) struct Subject<'a> {
@@ -30,13 +50,10 @@ pub(super) struct Subject<'a> {
 }
 
 /// Uses all labels about checks. `None`: they ask for no check.
-///
-/// # Errors
-/// Which label is wrong, and what to do.
 pub(super) fn of(
     labels: &mut PortLabels<'_>,
     of: &Subject<'_>,
-) -> Result<Option<CheckFields>, String> {
+) -> Result<Option<CheckFields>, LabelError> {
     let mut take = |key: &str| labels.take(&format!("check_{key}"));
     let kinds = KINDS.map(|kind| Some((kind, take(kind).filter(Label::is_on)?)));
     let methods = [take("http_method"), take("https_method")];
@@ -72,10 +89,7 @@ pub(super) fn of(
         "tcp" => check.tcp = Some(at.to_string()),
         "grpc" => check.grpc = Some(at.to_string()),
         _ if !of.has_scripts => {
-            return Err(format!(
-                "{} may not run a command; use a HEALTHCHECK, or set docker.enable_script_checks",
-                label.name
-            ));
+            return Err(LabelError::ScriptsDisabled { label: label.name.to_string() });
         }
         _ => {
             let command = label.value.replace("$SERVICE_IP", &at.ip().to_string());
@@ -97,7 +111,7 @@ fn target(
     label: Label<'_>,
     port: Option<Label<'_>>,
     of: &Subject<'_>,
-) -> Result<Option<SocketAddr>, String> {
+) -> Result<Option<SocketAddr>, LabelError> {
     if kind == "ttl" || matches!(kind, "cmd" | "script") && port.is_none() {
         return Ok(Some(of.at));
     }
@@ -106,7 +120,7 @@ fn target(
         number.ok_or_else(|| wrong_value(port, "use the number of a port inside the container"))
     };
     let found = (of.locate)(port.map(number).transpose()?, label.is_for_port);
-    found.map_err(|advice| wrong(port.unwrap_or(label), &advice))
+    found.map_err(|e| wrong(port.unwrap_or(label), &e.to_string()))
 }
 
 fn request(
@@ -115,7 +129,7 @@ fn request(
     at: SocketAddr,
     path: Label<'_>,
     method: Option<Label<'_>>,
-) -> Result<(), String> {
+) -> Result<(), LabelError> {
     // Anything else could name another host.
     if !path.value.starts_with('/') {
         return Err(wrong(path, "use a path that begins with a slash, such as /health"));
@@ -130,21 +144,21 @@ fn request(
     Ok(())
 }
 
-fn duration(label: Label<'_>) -> Result<Duration, String> {
+fn duration(label: Label<'_>) -> Result<Duration, LabelError> {
     let time = parse_duration(label.value).ok().filter(|time| !time.is_zero());
     time.ok_or_else(|| wrong_value(label, "use a time with a unit, such as 10s"))
 }
 
 /// All hosts see this text, so it does not have the value of a variable.
-fn wrong(label: Label<'_>, advice: &str) -> String {
+fn wrong(label: Label<'_>, advice: &str) -> LabelError {
     match label.is_variable {
-        true => format!("{} is not valid; {advice}", label.name),
+        true => LabelError::Invalid { label: label.name.to_string(), advice: advice.into() },
         false => wrong_value(label, advice),
     }
 }
 
 /// The same with the value, for a time, a status or a port.
-fn wrong_value(label: Label<'_>, advice: &str) -> String {
+fn wrong_value(label: Label<'_>, advice: &str) -> LabelError {
     let value: String = label.value.chars().take(100).collect();
-    format!("{}={value:?} is not valid; {advice}", label.name)
+    LabelError::InvalidValue { label: label.name.to_string(), value, advice: advice.into() }
 }

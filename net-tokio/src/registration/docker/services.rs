@@ -10,7 +10,7 @@ use quorate_catalog::record::CheckStatus;
 use quorate_host::net::is_local;
 
 use super::{
-    check::{self, Subject},
+    check::{self, PortError, Subject},
     container::{Binding, Container, Network},
     labels::{Labels, PortLabels},
 };
@@ -221,7 +221,7 @@ impl Maker<'_> {
         let mut found = Found::new(service.ok()?, (!is_udp).then(|| at.to_string()), !is_udp);
         found.is_reachable = network.map_or(Some(at.ip()), Network::gateway).is_some_and(is_local);
         // Without the check that it should have, nobody knows whether it works.
-        if let Err(output) = check {
+        if let Err(output) = check.map_err(|e| e.to_string()) {
             warn(format!("{output} (the service is critical)"));
             let result = Outcome { status: CheckStatus::Critical, output };
             found.add_copied("labels", "Container labels", Some(result));
@@ -295,7 +295,7 @@ impl Maker<'_> {
         (port, at): (Port, SocketAddr),
         other: Option<u16>,
         is_for_port: bool,
-    ) -> Result<Option<SocketAddr>, String> {
+    ) -> Result<Option<SocketAddr>, PortError> {
         let Self { container, host, ports, .. } = *self;
         let number = other.unwrap_or(port.number);
         let place = ports.get(&Port { number, is_udp: false });
@@ -314,9 +314,7 @@ impl Maker<'_> {
             Some(_) => Some(SocketAddr::new(at.ip(), number)),
             None => place.copied().flatten().or_else(on_loopback),
         };
-        let mut to = to.ok_or_else(|| {
-            format!("publish the TCP port {number}, or name a published one in SERVICE_CHECK_PORT")
-        })?;
+        let mut to = to.ok_or(PortError::NotPublished(number))?;
         if to.ip().is_unspecified() {
             to.set_ip(host.config.ip.unwrap_or(host.ip));
         }
@@ -326,7 +324,7 @@ impl Maker<'_> {
                 && (api.ip() == to.ip() || api.ip().is_unspecified() && is_on_host)
         };
         if host.api.iter().any(takes) {
-            return Err(format!("port {} is the agent's; check one of the container", to.port()));
+            return Err(PortError::AgentPort(to.port()));
         }
         Ok(Some(to))
     }

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_agent::services::{CheckFields, Found, Outcome, ServiceDefinition, ServiceFields};
+use quorate_agent::services::{
+    CheckFields, DefinitionError, Found, Outcome, ServiceDefinition, ServiceFields,
+};
 use quorate_catalog::record::CheckStatus;
 use serde::Deserialize;
 
@@ -193,7 +195,7 @@ fn service(
     entry: &Entry,
     interval: Option<Duration>,
     config: &NomadConfig,
-) -> Result<Found, String> {
+) -> Result<Found, DefinitionError> {
     let Entry { service_name: name, address, port, .. } = entry;
     let namespace = &allocation.namespace;
     let is_plain = match &config.plain_namespaces[..] {
@@ -222,5 +224,5 @@ fn service(
         checks: check.into_iter().collect(),
         ..ServiceFields::default()
     });
-    Ok(Found::new(service.map_err(|e| e.to_string())?, target, false))
+    Ok(Found::new(service?, target, false))
 }
