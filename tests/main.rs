@@ -20,6 +20,7 @@ mod consul;
 mod damage;
 mod data_dir;
 mod datacenters;
+mod default_deny;
 mod demo;
 mod discover;
 mod dns;
