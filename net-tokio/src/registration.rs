@@ -24,15 +24,15 @@ use quorate_agent::{
 };
 use quorate_base::task::Task;
 
-use keeper::Keeper;
+use keeper::Registrar;
 
 pub use config::{Address, DockerConfig, NomadConfig, RegistrationConfig};
 pub use docker::{Labels, PortLabels, engine_sockets, image_name};
 
 /// The keepers of the configured sources, before their tasks run.
 pub(crate) struct Registration {
-    docker: Option<Keeper>,
-    nomad: Option<Keeper>,
+    docker: Option<Registrar>,
+    nomad: Option<Registrar>,
 }
 
 impl Registration {
@@ -45,7 +45,7 @@ impl Registration {
     ) -> Self {
         let keeper = |name, enabled: Option<bool>, has_scripts, allowed: &[String]| {
             (enabled == Some(true))
-                .then(|| Keeper::restore(name, local, dir, settings, has_scripts, allowed))
+                .then(|| Registrar::restore(name, local, dir, settings, has_scripts, allowed))
         };
         let RegistrationConfig { docker, nomad } = config;
         let has_scripts = docker.enable_script_checks;

@@ -61,7 +61,7 @@ use tokio::{
 use crate::{envoy, registration::Registration};
 use follow::report_lost;
 use others::{known_others, until_back};
-use pool::{Pool, Stored};
+use pool::{Pool, StoredState};
 use remember::{remember, save};
 use sockets::Sockets;
 use tls::Tls;
@@ -84,14 +84,14 @@ pub struct Agent {
     tasks: Vec<Task>,
     /// Only on servers.
     store: Option<StoreServer>,
-    ends: Ends,
+    ends: ShutdownHooks,
 }
 
 /// What is left to do for each part at a shutdown. Dropping it drops the parts.
 #[derive(Default)]
-struct Ends(Vec<BoxFuture<'static, ()>>);
+struct ShutdownHooks(Vec<BoxFuture<'static, ()>>);
 
-impl Ends {
+impl ShutdownHooks {
     /// Adds a part, if the agent has it. `end` runs at the shutdown.
     fn add<P, F>(&mut self, part: Option<P>, end: impl FnOnce(P) -> F)
     where
@@ -129,7 +129,7 @@ impl Agent {
 
     async fn start_parts(mut config: AgentConfig) -> Result<Self, StartError> {
         let dir = config.data_dir.clone();
-        let stored = Stored::open(dir.clone(), config.node_id, config.forgets_keys).await?;
+        let stored = StoredState::open(dir.clone(), config.node_id, config.forgets_keys).await?;
         wan::forget_keys(stored.dir.as_ref());
         config.keys = stored.keys(config.keys);
         let has_https = !config.http.https_addrs.is_empty();
@@ -166,7 +166,7 @@ impl Agent {
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
         tasks.extend(remember(&handle, dir.clone()).await);
         let local = start_services(&handle, local, &config, &mut tasks);
-        let mut ends = Ends::default();
+        let mut ends = ShutdownHooks::default();
         ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
         let store = server::start(&handle, &config, sockets.server, store).await?;
         tasks.extend(help_others(&pool, &config, sockets.rendezvous));

@@ -37,14 +37,14 @@ use quorate_agent::handle::AgentHandle;
 use serde_json::json;
 
 use crate::{call::Call, error::ApiError, permit::Permit, reply::Reply};
-use context::{Body, Done, Server, base_url, not_found};
-use message::{Problem, Signed, binding_key, decode, malformed};
+use context::{AcmeBody, AcmeContext, AcmeResponse, base_url, not_found};
+use message::{Problem, SignedRequest, binding_key, decode, malformed};
 
 pub(super) use context::Origin;
 pub(super) use orders::Orders;
 
 /// All paths begin with this.
-pub(super) const PLACE: &str = "/acme/";
+pub(super) const PATH_PREFIX: &str = "/acme/";
 
 /// Answers a request.
 pub(super) async fn answer(
@@ -55,12 +55,15 @@ pub(super) async fn answer(
     head: &Parts,
     body: &[u8],
 ) -> Reply {
-    let server = Server { handle, orders, from, head, base: base_url(from.is_tls, &head.headers) };
-    let path = head.uri.path().strip_prefix(PLACE).unwrap_or_default();
+    let server =
+        AcmeContext { handle, orders, from, head, base: base_url(from.is_tls, &head.headers) };
+    let path = head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
     let done = match (&head.method, path.split_once('/').unwrap_or((path, ""))) {
         (&Method::GET | &Method::HEAD, ("directory", "")) => Ok(server.directory()),
-        (&Method::HEAD, ("nonce", "")) => Ok(Done::new(StatusCode::OK, Body::Nothing)),
-        (&Method::GET, ("nonce", "")) => Ok(Done::new(StatusCode::NO_CONTENT, Body::Nothing)),
+        (&Method::HEAD, ("nonce", "")) => Ok(AcmeResponse::new(StatusCode::OK, AcmeBody::Nothing)),
+        (&Method::GET, ("nonce", "")) => {
+            Ok(AcmeResponse::new(StatusCode::NO_CONTENT, AcmeBody::Nothing))
+        }
         (&Method::GET, ("renewal", id)) => server.renewal_info(id),
         (&Method::POST, resource) => match server.signed(path, body) {
             Ok(signed) => server.post(resource, &signed).await,
@@ -69,14 +72,14 @@ pub(super) async fn answer(
         _ => Err(malformed("this path needs a signed POST; begin at /acme/directory")
             .with_status(StatusCode::METHOD_NOT_ALLOWED)),
     };
-    server.reply(done.unwrap_or_else(Done::from))
+    server.reply(done.unwrap_or_else(AcmeResponse::from))
 }
 
-impl Server<'_> {
-    fn directory(&self) -> Done {
+impl AcmeContext<'_> {
+    fn directory(&self) -> AcmeResponse {
         let base = &self.base;
         let needs_token = self.handle.access().is_controlled();
-        Done::json(
+        AcmeResponse::json(
             StatusCode::OK,
             json!({
                 "newNonce": format!("{base}/nonce"),
@@ -90,12 +93,12 @@ impl Server<'_> {
         )
     }
 
-    fn reply(&self, done: Done) -> Reply {
+    fn reply(&self, done: AcmeResponse) -> Reply {
         let kind = match (&done.body, done.status.is_success()) {
-            (Body::Nothing, _) => None,
-            (Body::Certificate(_), _) => Some("application/pem-certificate-chain"),
-            (Body::Json(_), true) => Some("application/json"),
-            (Body::Json(_), false) => Some("application/problem+json"),
+            (AcmeBody::Nothing, _) => None,
+            (AcmeBody::Certificate(_), _) => Some("application/pem-certificate-chain"),
+            (AcmeBody::Json(_), true) => Some("application/json"),
+            (AcmeBody::Json(_), false) => Some("application/problem+json"),
         };
         let mut headers = HeaderMap::new();
         let mut set = |name: HeaderName, value: &str| {
@@ -114,23 +117,23 @@ impl Server<'_> {
             set(ALLOW, "POST");
         }
         let body = match done.body {
-            Body::Nothing => String::new(),
-            Body::Json(value) => value.to_string(),
-            Body::Certificate(pem) => pem,
+            AcmeBody::Nothing => String::new(),
+            AcmeBody::Json(value) => value.to_string(),
+            AcmeBody::Certificate(pem) => pem,
         };
         let headers = Some(std::sync::Arc::new(headers));
         Reply { body: body.into(), headers, ..Reply::empty(done.status) }
     }
 
     /// Reads a POST, and checks all but its signature.
-    fn signed(&self, path: &str, body: &[u8]) -> Result<Signed, Problem> {
+    fn signed(&self, path: &str, body: &[u8]) -> Result<SignedRequest, Problem> {
         let kind = self.head.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().trim();
         if !kind.eq_ignore_ascii_case("application/jose+json") {
             return Err(malformed("Content-Type must be application/jose+json")
                 .with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
-        let signed = Signed::parse(body)?;
+        let signed = SignedRequest::parse(body)?;
         if !self.orders.take_nonce(&decode(signed.nonce.as_deref().unwrap_or_default())?) {
             return Err(Problem::new("badNonce", "the nonce is unknown, or was used before"));
         }
@@ -145,7 +148,11 @@ impl Server<'_> {
         Ok(signed)
     }
 
-    async fn post(&self, resource: (&str, &str), signed: &Signed) -> Result<Done, Problem> {
+    async fn post(
+        &self,
+        resource: (&str, &str),
+        signed: &SignedRequest,
+    ) -> Result<AcmeResponse, Problem> {
         match resource {
             ("account", "") => return self.new_account(signed).await,
             ("revoke", "") => return self.revoke(signed).await,
@@ -154,7 +161,7 @@ impl Server<'_> {
         let (by, payload) = (&self.requester(signed).await?, &signed.payload()?);
         match resource {
             ("directory", "") => Ok(self.directory()),
-            ("nonce", "") => Ok(Done::new(StatusCode::NO_CONTENT, Body::Nothing)),
+            ("nonce", "") => Ok(AcmeResponse::new(StatusCode::NO_CONTENT, AcmeBody::Nothing)),
             ("account", id) => self.update_account(by, id, payload).await,
             ("key-change", "") => self.change_key(by, signed).await,
             ("orders", id) => self.list_orders(by, id),
@@ -162,12 +169,12 @@ impl Server<'_> {
             ("order", id) => self.with_order(by, id, |order| Ok(self.show_order(order))),
             ("authorization", item) => {
                 let shown = self.authorization(by, item, payload["status"] == "deactivated")?;
-                Ok(Done::json(StatusCode::OK, shown))
+                Ok(AcmeResponse::json(StatusCode::OK, shown))
             }
             ("challenge", item) => {
                 let shown = self.authorization(by, item, false)?["challenges"][0].take();
                 let up = Some(format!("{}/authorization/{item}", self.base));
-                Ok(Done { up, ..Done::json(StatusCode::OK, shown) })
+                Ok(AcmeResponse { up, ..AcmeResponse::json(StatusCode::OK, shown) })
             }
             ("finalize", id) => self.finalize(by, id, payload).await,
             ("certificate", id) => self.certificate(by, id),

@@ -12,7 +12,7 @@ use crate::{
     browser::{Page, Site},
     config::HttpConfig,
     error::ApiError,
-    path::{Trait, has, without_empty_parts},
+    path::{PathFlag, has, without_empty_parts},
     permit,
     query::{Query, percent_decode},
     reply::{Layout, Reply},
@@ -32,7 +32,7 @@ const REBINDABLE: &str = "Access is restricted: a foreign web page could use thi
     DNS rebinding; add it to http_config.allowed_hosts, or use the agent's IP address, HTTPS or an \
     ACL token";
 
-/// Where answers with [`Trait::Tokens`] have secrets, as JSON pointers.
+/// Where answers with [`PathFlag::Tokens`] have secrets, as JSON pointers.
 const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
 /// The secret in the `Config` of an auth method, whose keys keep the spelling of their author.
 const SECRET_SETTING: &str = "serviceaccountjwt";
@@ -82,10 +82,12 @@ fn decide(
         return Err(ApiError::Closed(BLOCKED));
     }
     match restriction.filter(|_| method != Method::OPTIONS) {
-        Some(why) if ![Method::GET, Method::HEAD].contains(method) || has(&path, Trait::Secret) => {
+        Some(why)
+            if ![Method::GET, Method::HEAD].contains(method) || has(&path, PathFlag::Secret) =>
+        {
             Err(ApiError::Closed(why))
         }
-        Some(_) if has(&path, Trait::Tokens) => Ok(Admitted::WithoutSecrets),
+        Some(_) if has(&path, PathFlag::Tokens) => Ok(Admitted::WithoutSecrets),
         _ => Ok(Admitted::Fully),
     }
 }

@@ -8,7 +8,7 @@ use crate::{call::Call, error::ApiError, reply::Reply};
 
 /// How many elements the whole list has. A client that has more of them then has missed that some
 /// were removed.
-const TOTAL: &str = "x-quorate-total";
+const TOTAL_HEADER: &str = "x-quorate-total";
 
 /// Replies with a list, or with its elements that have changed after the index in `?after=`.
 /// `index` says when that was. With an index of another agent, all are new.
@@ -24,5 +24,5 @@ pub(super) fn changed<T: Serialize>(
     if is_own(after, view.index) {
         all.retain(|element| index(element) > after);
     }
-    Reply::json(&all, call.layout()).with_header(TOTAL, total)
+    Reply::json(&all, call.layout()).with_header(TOTAL_HEADER, total)
 }

@@ -207,7 +207,7 @@ fn xds(info: &AgentInfo) -> Option<Value> {
 }
 
 /// Sections with keys and values, as printed by `quorate info`.
-type Sections = BTreeMap<&'static str, BTreeMap<&'static str, String>>;
+type InfoSections = BTreeMap<&'static str, BTreeMap<&'static str, String>>;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -216,14 +216,14 @@ struct SelfJson<'a> {
     debug_config: DebugConfigJson<'a>,
     coord: CoordinateJson,
     member: Option<MemberJson<'a>>,
-    stats: Sections,
+    stats: InfoSections,
     meta: Option<MetaJson<'a>>,
     #[serde(rename = "xDS", skip_serializing_if = "Option::is_none")]
     xds: Option<Value>,
 }
 
 /// What an agent knows about itself besides its view.
-pub(crate) struct Facts<'a> {
+pub(crate) struct RuntimeInfo<'a> {
     pub stats: &'a Stats,
     pub(crate) coordinate: &'a Coordinate,
     /// What the operator has to do soon.
@@ -250,7 +250,7 @@ pub(super) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, 
     let gate = server.access();
     let access = gate.is_controlled().then(|| gate.age());
     let log = server.store().stats.progress();
-    let facts = Facts { stats: &stats, coordinate: &own, warnings, access, datacenters, log };
+    let facts = RuntimeInfo { stats: &stats, coordinate: &own, warnings, access, datacenters, log };
     let info = &server.info;
     let member = view.local();
     let value = SelfJson {
@@ -302,7 +302,12 @@ pub(crate) fn version(_: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
     Reply::json(&version, call.layout())
 }
 
-fn sections(view: &View, info: &AgentInfo, local: &Registry, facts: &Facts<'_>) -> Sections {
+fn sections(
+    view: &View,
+    info: &AgentInfo,
+    local: &Registry,
+    facts: &RuntimeInfo<'_>,
+) -> InfoSections {
     let checks = |is_wanted: &dyn Fn(&Probe) -> bool| {
         let found = local.checks().values().filter(|c| is_wanted(&c.definition.probe));
         found.count().to_string()
@@ -319,7 +324,7 @@ fn sections(view: &View, info: &AgentInfo, local: &Registry, facts: &Facts<'_>) 
     if let Some(Some(age)) = facts.access {
         consul.insert("acl_copy_age", format!("{}s", age.as_secs()));
     }
-    let mut out = Sections::from([
+    let mut out = InfoSections::from([
         ("bootstrap", bootstrap::section(view)),
         ("build", build_section(info)),
         ("runtime", runtime_section()),

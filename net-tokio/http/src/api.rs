@@ -33,12 +33,12 @@ use crate::{
     join::is_wan,
     manage,
     memory::RequestMemory,
-    path::{Trait, has},
+    path::{PathFlag, has},
     permit::{self, Permit},
     place, query,
     reply::{ReadMeta, Reply},
-    router::{Target, find, plain, plain_uri},
-    routes::{self, Handler, Route, Show},
+    router::{RouteMatch, find, plain, plain_uri},
+    routes::{self, Handler, Route, ViewHandler},
     snapshot,
     state::{ServerState, until_stopped},
     timed_filter::TimedFilter,
@@ -61,7 +61,7 @@ pub(crate) struct Api {
 }
 
 impl Deref for Api {
-    type Target = ServerState;
+    type RouteMatch = ServerState;
 
     fn deref(&self) -> &ServerState {
         &self.state
@@ -149,18 +149,20 @@ impl Api {
             return Ok(page.serve(&Permit::check(routes::UI, self, &Caller::Anybody, "").await?));
         }
         let (resource, raw) = match find(path) {
-            Target::Found(resource, raw) => (resource, raw),
-            Target::Incomplete(name) => return Err(ApiError::MissingParameter(name.to_owned())),
-            Target::NotSupported => return Err(ApiError::NotSupported(path.to_owned())),
-            Target::Moved => {
+            RouteMatch::Found(resource, raw) => (resource, raw),
+            RouteMatch::Incomplete(name) => {
+                return Err(ApiError::MissingParameter(name.to_owned()));
+            }
+            RouteMatch::NotSupported => return Err(ApiError::NotSupported(path.to_owned())),
+            RouteMatch::Moved => {
                 let query = uri.query().map(|q| format!("?{q}")).unwrap_or_default();
                 let moved = Reply::empty(StatusCode::MOVED_PERMANENTLY);
                 return Ok(moved.with_header("location", format!("{path}/{query}")));
             }
-            Target::Unknown if path.starts_with("/ui") && !self.config().ui => {
+            RouteMatch::Unknown if path.starts_with("/ui") && !self.config().ui => {
                 return Ok(ui::is_off());
             }
-            Target::Unknown => return Ok(Reply::empty(StatusCode::NOT_FOUND)),
+            RouteMatch::Unknown => return Ok(Reply::empty(StatusCode::NOT_FOUND)),
         };
         let allow = Some(resource.allow);
         if method == Method::OPTIONS {
@@ -181,7 +183,7 @@ impl Api {
         }
         let body = &route.decoded(body);
         let caller = &self.access().caller(&permit::caller(&query, headers));
-        let permit = &Permit::check(route.right, self, caller, &param).await?;
+        let permit = &Permit::check(route.permission, self, caller, &param).await?;
         let (param, query) = (&*param, &query);
         let has_hidden = &AtomicBool::new(false);
         let (past, filter) = (&**self.history(), None);
@@ -235,7 +237,7 @@ impl Api {
                 if !self.is_complete(&view) {
                     return Err(ApiError::no_cluster(self));
                 }
-                let index = blocking::settle(self, call.query, &topic(call.param)).await?;
+                let index = blocking::wait_for_change(self, call.query, &topic(call.param)).await?;
                 let permit = match call.query.has("index") {
                     true => &call.check_again(self).await?,
                     false => call.permit,
@@ -258,7 +260,7 @@ impl Api {
                 let reply = self.read(read, &view, index, path, call);
                 let reply = Reply { meta, ..reply.filtered(filter, call.layout()) };
                 // Every answer comes from the agent's own copy. Consul has one of services only.
-                let is_cached = has(path, Trait::Cached) && call.query.has("cached");
+                let is_cached = has(path, PathFlag::Cached) && call.query.has("cached");
                 Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
             }
             Handler::Run(run) | Handler::Shared(run) => {
@@ -271,9 +273,14 @@ impl Api {
         }
     }
 
-    async fn members(&self, read: Show, path: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+    async fn members(
+        &self,
+        read: ViewHandler,
+        path: &str,
+        call: &Call<'_>,
+    ) -> Result<Reply, ApiError> {
         let index = match call.query.has("index") || call.query.has("after") {
-            true => Some(blocking::settle(self, call.query, &Topic::Members).await?),
+            true => Some(blocking::wait_for_change(self, call.query, &Topic::Members).await?),
             false => None,
         };
         let view = match (is_wan(call.query), self.datacenters()) {
@@ -301,7 +308,14 @@ impl Api {
     }
 
     /// Computes a reply, unless one with the same index is cached.
-    fn read(&self, read: Show, view: &View, index: u64, path: &str, call: &Call<'_>) -> Reply {
+    fn read(
+        &self,
+        read: ViewHandler,
+        view: &View,
+        index: u64,
+        path: &str,
+        call: &Call<'_>,
+    ) -> Reply {
         let make = || {
             call.has_hidden.store(false, Ordering::Relaxed);
             let reply = read(view, &self.info, call);

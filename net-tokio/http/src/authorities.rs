@@ -28,7 +28,7 @@ use crate::{
 /// The reply.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Roots {
+struct RootsJson {
     #[serde(rename = "ActiveRootID")]
     active: String,
     trust_domain: String,
@@ -91,7 +91,7 @@ fn date(seconds: u64) -> String {
 /// HTTPS, unless `?services-only` is set.
 pub(super) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = match call.query.has("index") {
-        true => blocking::settle(server, call.query, &Topic::Intentions).await?,
+        true => blocking::wait_for_change(server, call.query, &Topic::Intentions).await?,
         false => server.changes().index(&Topic::Intentions),
     };
     let query = call.query;
@@ -121,7 +121,7 @@ pub(super) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
     }
     let active = roots.iter().find(|root| root.active).map(|root| root.id.clone());
     let trust_domain = signing.last().map(|root| root.domain.clone()).unwrap_or_default();
-    let found = Roots { active: active.unwrap_or_default(), trust_domain, roots };
+    let found = RootsJson { active: active.unwrap_or_default(), trust_domain, roots };
     let meta = Some(ReadMeta { index, known_leader: server.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
 }

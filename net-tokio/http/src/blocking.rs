@@ -15,20 +15,20 @@ use crate::{
 };
 
 /// The datacenters that may answer if no instance here is healthy.
-pub(super) const FALLBACK: &str = "fallback_datacenters";
+pub(super) const FALLBACK_PARAMETER: &str = "fallback_datacenters";
 /// A query waits no longer than this for a change here if another datacenter may answer it.
-const FALLBACK_WAIT: Duration = Duration::from_secs(5);
+const MAX_FALLBACK_WAIT: Duration = Duration::from_secs(5);
 
 /// Returns the index of the last change of a topic. If the query blocks, this waits for a
 /// change first. Get the data afterwards: it is then at least as new as the index.
-pub(super) async fn settle(
+pub(super) async fn wait_for_change(
     handle: &AgentHandle,
     query: &Query,
     topic: &Topic,
 ) -> Result<u64, ApiError> {
     let changes = handle.changes();
     if let Some(Blocking { index, wait }) = query.blocking()? {
-        let wait = if query.has(FALLBACK) { wait.min(FALLBACK_WAIT) } else { wait };
+        let wait = if query.has(FALLBACK_PARAMETER) { wait.min(MAX_FALLBACK_WAIT) } else { wait };
         changes.wait(topic, index, wait + jitter(wait)).await;
     }
     Ok(changes.index(topic))

@@ -30,7 +30,7 @@ pub(crate) struct Call<'a> {
     pub(crate) past: &'a History,
     /// The filter, if the handler applies it.
     pub filter: Option<&'a TimedFilter>,
-    /// Becomes true when something is left out because of the caller's rights.
+    /// Becomes true when something is left out because of the caller's permissions.
     pub(crate) has_hidden: &'a AtomicBool,
 }
 
@@ -42,7 +42,7 @@ impl<'a> Call<'a> {
 
     /// Repeats the ACL check. A token can change or be deleted while its blocking query waits.
     pub(crate) async fn check_again(&self, handle: &AgentHandle) -> Result<Permit, ApiError> {
-        Permit::check(self.permit.right(), handle, self.caller, self.param).await
+        Permit::check(self.permit.permission(), handle, self.caller, self.param).await
     }
 
     /// Whether the caller may read a node.

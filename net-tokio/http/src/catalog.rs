@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::{
     after::changed,
     call::Call,
-    nodes::{NodeJson, Nodes, requested},
+    nodes::{NodeJson, NodeSelector, requested},
     reply::Reply,
     service::ServiceJson,
 };
@@ -22,7 +22,7 @@ struct NodeServices<'a, S> {
 
 /// `GET /v1/catalog/nodes`.
 pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let members = Nodes::new(call).list(view);
+    let members = NodeSelector::new(call).list(view);
     let nodes: Vec<_> = members.into_iter().map(|m| NodeJson::new(view, m)).collect();
     changed(view, call, nodes, |node| node.modify_index)
 }

@@ -41,7 +41,7 @@ pub(super) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
 }
 
 /// What one caller may know.
-struct Known<'a> {
+struct VisibleTraffic<'a> {
     book: &'a Book,
     /// In seconds since 1970.
     now: u64,
@@ -51,11 +51,15 @@ struct Known<'a> {
     sees_rules: &'a dyn Fn(&str) -> bool,
 }
 
-fn with_known<T>(handle: &AgentHandle, call: &Call<'_>, look: impl FnOnce(&Known<'_>) -> T) -> T {
+fn with_known<T>(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    look: impl FnOnce(&VisibleTraffic<'_>) -> T,
+) -> T {
     let now = since_epoch().as_secs();
     let sees = &|name: &str| call.sees_end(name);
     let sees_rules = &|name: &str| call.sees(Kind::Intention, name);
-    handle.access().with_book(|book| look(&Known { book, now, sees, sees_rules }))
+    handle.access().with_book(|book| look(&VisibleTraffic { book, now, sees, sees_rules }))
 }
 
 /// The connections of a service.
@@ -64,8 +68,8 @@ fn with_known<T>(handle: &AgentHandle, call: &Call<'_>, look: impl FnOnce(&Known
 struct Connections {
     /// Which services may not connect to it, in a few words.
     rules: String,
-    sources: Vec<Other>,
-    destinations: Vec<Other>,
+    sources: Vec<PeerJson>,
+    destinations: Vec<PeerJson>,
     /// What needs it, the nearest first.
     dependents: Vec<Dependent>,
 }
@@ -73,7 +77,7 @@ struct Connections {
 /// The other end of a pair.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Other {
+struct PeerJson {
     name: String,
     /// See [`pairs::Times`].
     allowed: u64,
@@ -101,7 +105,7 @@ struct Suggestion {
     /// Number of days for which pairs are kept.
     days: u64,
     /// The rules to write, in this order.
-    rules: Vec<Rule>,
+    rules: Vec<SuggestedIntention>,
     /// The pairs that cannot connect afterwards.
     left_out: Vec<LeftOut>,
     /// Existing rules that allow more than was seen.
@@ -113,7 +117,7 @@ struct Suggestion {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Rule {
+struct SuggestedIntention {
     source_name: String,
     destination_name: String,
     action: &'static str,
@@ -132,7 +136,7 @@ fn is_for_all(rule: &Intention) -> bool {
     rule.source == ALL && rule.destination == ALL
 }
 
-impl<'a> Known<'a> {
+impl<'a> VisibleTraffic<'a> {
     fn pairs(&self) -> impl Iterator<Item = Pair<'a>> {
         self.book.pairs().iter(self.now)
     }
@@ -145,7 +149,7 @@ impl<'a> Known<'a> {
         self.book.may_connect(pair.source, pair.destination)
     }
 
-    fn other(&self, name: &str, pair: &Pair<'_>) -> Other {
+    fn other(&self, name: &str, pair: &Pair<'_>) -> PeerJson {
         let is_allowed = self.allows(pair);
         let reason = match self.book.intentions().deciding(pair.source, pair.destination) {
             _ if is_allowed || !(self.sees_rules)(pair.destination) => String::new(),
@@ -153,7 +157,7 @@ impl<'a> Known<'a> {
             None => "the default policy (deny)".to_owned(),
         };
         let pairs::Times { allowed, refused } = pair.times;
-        Other { name: name.to_owned(), allowed, refused, is_allowed, reason }
+        PeerJson { name: name.to_owned(), allowed, refused, is_allowed, reason }
     }
 
     fn connections(&self, service: &str) -> Connections {
@@ -203,7 +207,11 @@ impl<'a> Known<'a> {
             match intentions.deciding(pair.source, pair.destination).filter(|r| !is_for_all(r)) {
                 Some(rule) if rule.allows => drop(used.insert(&rule.id)),
                 None if was_allowed && self.allows(pair) => {
-                    out.rules.push(Rule { source_name, destination_name, action: "allow" });
+                    out.rules.push(SuggestedIntention {
+                        source_name,
+                        destination_name,
+                        action: "allow",
+                    });
                 }
                 _ => out.left_out.push(LeftOut { source_name, destination_name, was_allowed }),
             }
@@ -222,7 +230,7 @@ impl<'a> Known<'a> {
             out.incomplete = "there are more pairs of services than the servers keep";
         } else if out.pairs > 0 && self.book.may_connect(ALL, ALL) {
             let (source_name, destination_name) = (ALL.into(), ALL.into());
-            out.rules.push(Rule { source_name, destination_name, action: "deny" });
+            out.rules.push(SuggestedIntention { source_name, destination_name, action: "deny" });
         }
         out
     }
@@ -234,7 +242,7 @@ pub(super) async fn of_service(handle: &AgentHandle, call: &Call<'_>) -> Result<
     if handle.view().lead().is_some() {
         handle.access().catch_up().await;
     }
-    let index = blocking::settle(handle, call.query, &Topic::Pairs).await?;
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Pairs).await?;
     let permit = &call.check_again(handle).await?;
     let found =
         with_known(handle, &Call { permit, ..*call }, |known| known.connections(call.param));
@@ -278,12 +286,12 @@ mod tests {
     }
 
     /// For somebody who may read everything but `secret`.
-    fn known(book: &Book) -> Known<'_> {
-        Known { book, now: NOW, sees: &|name| name != "secret", sees_rules: &|_| true }
+    fn known(book: &Book) -> VisibleTraffic<'_> {
+        VisibleTraffic { book, now: NOW, sees: &|name| name != "secret", sees_rules: &|_| true }
     }
 
     fn rules(suggestion: &Suggestion) -> Vec<String> {
-        let text = |rule: &Rule| {
+        let text = |rule: &SuggestedIntention| {
             let word = if rule.action == "allow" { "may" } else { "not" };
             format!("{} {word} {}", rule.source_name, rule.destination_name)
         };

@@ -79,7 +79,7 @@ pub(super) fn listed<'a>(
 /// `GET /v1/coordinate/nodes` and `/v1/coordinate/node/NAME`. The latter returns 404 if the
 /// coordinate is not known.
 pub(crate) async fn nodes(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let index = blocking::settle(handle, call.query, &Topic::Coordinates).await?;
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Coordinates).await?;
     let known = handle.latest_distances().await?;
     let view = handle.view();
     let name = Some(call.param).filter(|n| !n.is_empty());

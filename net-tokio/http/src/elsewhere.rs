@@ -21,20 +21,20 @@ use store::{
 };
 
 use crate::{
-    blocking::FALLBACK,
+    blocking::FALLBACK_PARAMETER,
     call::Call,
     error::ApiError,
-    path::{self, Trait, has},
+    path::{self, PathFlag, has},
     query::{Query, percent_decode},
     reply::Reply,
 };
 
 /// The header with the token.
-pub(super) const TOKEN: &str = "x-consul-token";
+pub(super) const TOKEN_HEADER: &str = "x-consul-token";
 
 /// The datacenter that has to answer a request instead of `own`.
 pub(super) fn wanted(own: &str, path: &str, query: &Query, body: &[u8]) -> Option<String> {
-    if !path.starts_with("/v1/") || has(path, Trait::Own) {
+    if !path.starts_with("/v1/") || has(path, PathFlag::Own) {
         return None;
     }
     // As in Consul, a registration says itself where it belongs.
@@ -53,7 +53,7 @@ fn in_body(body: &[u8]) -> Option<String> {
 
 /// Whether agents may pass on a request for this path.
 pub(super) fn may_be_passed(path: &str) -> bool {
-    path.starts_with("/v1/") && !has(&path::without_empty_parts(path), Trait::Private)
+    path.starts_with("/v1/") && !has(&path::without_empty_parts(path), PathFlag::Private)
 }
 
 /// Lets a datacenter answer a request. The fixed part of its path has no double slashes.
@@ -76,7 +76,7 @@ async fn send(
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     // Whoever has no token must not get the one that the other agent uses itself.
     let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
-    let headers = [(ACCEPT.as_str(), accepted), (TOKEN, Some(token))];
+    let headers = [(ACCEPT.as_str(), accepted), (TOKEN_HEADER, Some(token))];
     let headers = headers.into_iter().filter_map(|(name, v)| Some((name.into(), v?.into())));
     let asked = Asked::Http {
         method: method.to_string(),
@@ -123,16 +123,20 @@ pub(super) async fn fall_back(
     call: &Call<'_>,
     reply: Reply,
 ) -> Result<Reply, ApiError> {
-    let named: Vec<String> =
-        call.query.all(FALLBACK).flat_map(|names| names.split(',')).map(str::to_owned).collect();
+    let named: Vec<String> = call
+        .query
+        .all(FALLBACK_PARAMETER)
+        .flat_map(|names| names.split(','))
+        .map(str::to_owned)
+        .collect();
     let is_about_service =
         uri.path().starts_with("/v1/health/service/") && reply.status.is_success();
-    check_failover(FALLBACK, named.len()).map_err(ApiError::Parameter)?;
+    check_failover(FALLBACK_PARAMETER, named.len()).map_err(ApiError::Parameter)?;
     if named.is_empty() || !is_about_service || has_healthy(&reply.body) {
         return Ok(reply);
     }
     // With the list, two datacenters would ask each other without end.
-    let neutral = ["dc", "datacenter", "index", "wait", "token", FALLBACK];
+    let neutral = ["dc", "datacenter", "index", "wait", "token", FALLBACK_PARAMETER];
     let uri = format!("{}?{}", uri.path(), without(uri.query().unwrap_or_default(), &neutral));
     let Ok(uri) = uri.parse::<Uri>() else { return Ok(reply) };
     for datacenter in handle.store().nearest_first(&named).await {
@@ -152,7 +156,7 @@ pub(super) async fn fall_back(
 /// The same answer with the addresses for hosts outside.
 fn translated(path: &str, reply: Reply) -> Reply {
     match serde_json::from_slice::<Value>(&reply.body) {
-        Ok(mut body) if has(path, Trait::Addresses) && reply.status.is_success() => {
+        Ok(mut body) if has(path, PathFlag::Addresses) && reply.status.is_success() => {
             translate(&mut body);
             let reply = Reply { body: body.to_string().into(), ..reply };
             reply.with_header("x-consul-translate-addresses", "true".into())

@@ -20,7 +20,7 @@ use crate::{
     after::changed,
     call::Call,
     error::ApiError,
-    nodes::{Nodes, requested},
+    nodes::{NodeSelector, requested},
     reply::Reply,
 };
 
@@ -208,7 +208,7 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let known = format!("{ANY}, {}", STATES.join(", "));
         return ApiError::HealthState { given: wanted.to_owned(), known }.into();
     }
-    let members = Nodes::new(call).list(view);
+    let members = NodeSelector::new(call).list(view);
     let checks = members.into_iter().flat_map(|m| all_checks(view, call.past, m));
     let checks = checks.filter(|c| wanted == ANY || c.status == wanted);
     let checks: Vec<_> = checks.filter(|c| call.sees_service(&c.service_name)).collect();

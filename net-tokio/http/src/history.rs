@@ -32,18 +32,18 @@ use crate::{
 };
 
 /// Number of changes in an answer at most: the latest ones.
-const LIMIT: usize = 10_000;
+const MAX_CHANGES: usize = 10_000;
 /// Says that a response lacks older changes.
-const TRUNCATED: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
+const TRUNCATED_HEADER: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
 /// The usual length of a timeline, in seconds.
-const HOUR: u64 = 3600;
+const DEFAULT_TIMELINE_SECONDS: u64 = 3600;
 /// The beginnings of the IDs of checks that mean maintenance.
-const MAINTENANCE: [&str; 2] = ["_node_maintenance", "_service_maintenance:"];
+const MAINTENANCE_PREFIXES: [&str; 2] = ["_node_maintenance", "_service_maintenance:"];
 
 /// A change for clients.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Shown {
+pub(super) struct ChangeJson {
     time: String,
     /// `node`, `service`, `check`, `event` or `leader`.
     kind: &'static str,
@@ -115,7 +115,7 @@ impl<'a> Names<'a> {
     }
 }
 
-impl Shown {
+impl ChangeJson {
     /// `None`: it is of no interest.
     fn new(key: &Key, change: &Change, names: &Names<'_>) -> Option<Self> {
         let (time, node) = (time(key.at), names.node(key.node));
@@ -148,15 +148,22 @@ impl Shown {
     }
 }
 
-fn event(body: &Body) -> Option<Shown> {
+fn event(body: &Body) -> Option<ChangeJson> {
     let event = EventState::decode(body)?;
     let output = String::from_utf8_lossy(&event.payload).into_owned();
     let more = if output.is_empty() { String::new() } else { format!(": {output}") };
     let (text, service) = (format!("event {}{more}", event.title()), event.name);
-    Some(Shown { kind: "event", status: "fired", service, output, text, ..Shown::default() })
+    Some(ChangeJson {
+        kind: "event",
+        status: "fired",
+        service,
+        output,
+        text,
+        ..ChangeJson::default()
+    })
 }
 
-fn of_node(name: &str, change: &Change) -> Option<Shown> {
+fn of_node(name: &str, change: &Change) -> Option<ChangeJson> {
     let decode = |body: &Option<Body>| body.as_ref().and_then(NodeState::decode);
     let (before, after) = (decode(&change.before), decode(&change.after));
     let (status, text) = match (&before, &after) {
@@ -181,10 +188,10 @@ fn of_node(name: &str, change: &Change) -> Option<Shown> {
             }
         }
     };
-    Some(Shown { kind: "node", status, text, ..Shown::default() })
+    Some(ChangeJson { kind: "node", status, text, ..ChangeJson::default() })
 }
 
-fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<Shown> {
+fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<ChangeJson> {
     let decode = |body: &Option<Body>| body.as_ref().and_then(|b| ServiceRecord::decode(b));
     let (before, after) = (decode(&change.before), decode(&change.after));
     let name = after.as_ref().or(before.as_ref())?.name.clone();
@@ -197,7 +204,14 @@ fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<Shown> {
     let which = if id == name { String::new() } else { format!(" ({id})") };
     let text = format!("{name}{which} {verb} {node}");
     let service_id = id.into_owned();
-    Some(Shown { kind: "service", service: name, service_id, status, text, ..Shown::default() })
+    Some(ChangeJson {
+        kind: "service",
+        service: name,
+        service_id,
+        status,
+        text,
+        ..ChangeJson::default()
+    })
 }
 
 fn of_check(
@@ -206,7 +220,7 @@ fn of_check(
     key: &RecordKey,
     change: &Change,
     names: &Names<'_>,
-) -> Option<Shown> {
+) -> Option<ChangeJson> {
     let decode = |body: &Option<Body>| body.as_ref().and_then(|b| CheckRecord::decode(b));
     let (before, after) = (decode(&change.before), decode(&change.after));
     let record = after.as_ref().or(before.as_ref())?;
@@ -216,7 +230,7 @@ fn of_check(
         (name, id) if name == id => format!("{name} on {node}"),
         (name, id) => format!("{name} ({id}) on {node}"),
     };
-    let is_maintenance = MAINTENANCE.iter().any(|start| key.id().starts_with(start));
+    let is_maintenance = MAINTENANCE_PREFIXES.iter().any(|start| key.id().starts_with(start));
     let first_line = |text: &str| match gist(text) {
         "" => String::new(),
         line => format!(": {line}"),
@@ -248,7 +262,7 @@ fn of_check(
     };
     let output = after.as_ref().map(|new| new.output.clone()).unwrap_or_default();
     let (service_id, check_id) = (record.service_id.clone(), key.id().to_owned());
-    Some(Shown {
+    Some(ChangeJson {
         kind: "check",
         service,
         service_id,
@@ -256,7 +270,7 @@ fn of_check(
         status,
         output,
         text,
-        ..Shown::default()
+        ..ChangeJson::default()
     })
 }
 
@@ -270,13 +284,13 @@ pub(super) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let is_wanted = |name: &str, value: &str| {
         call.query.get(name).is_none_or(|wanted| wanted.eq_ignore_ascii_case(value))
     };
-    let sees = |shown: &Shown| match shown.kind {
+    let sees = |shown: &ChangeJson| match shown.kind {
         "event" => call.sees(Kind::Event, &shown.service),
         _ => call.sees_node(&shown.node) && call.sees_service(&shown.service),
     };
     // Events may be the reason, and so may the node of an instance.
     let nodes = call.query.get("service").map(|service| names.nodes_of(service));
-    let fits = |shown: &Shown| {
+    let fits = |shown: &ChangeJson| {
         let is_of_node = shown.service.is_empty()
             && nodes.as_ref().is_some_and(|nodes| nodes.contains(&shown.node));
         shown.kind == "event" && !call.query.has("node")
@@ -284,17 +298,17 @@ pub(super) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
                 && is_wanted("node", &shown.node)
     };
     let changes = log.within((from, to)).rev();
-    let shown = changes.filter_map(|(key, change)| Shown::new(key, change, &names));
-    let limit = call.query.get("limit").and_then(|text| text.parse().ok()).unwrap_or(LIMIT);
+    let shown = changes.filter_map(|(key, change)| ChangeJson::new(key, change, &names));
+    let limit = call.query.get("limit").and_then(|text| text.parse().ok()).unwrap_or(MAX_CHANGES);
     let mut shown = shown.filter(|s| fits(s) && sees(s));
-    let mut all: Vec<Shown> = shown.by_ref().take(limit.min(LIMIT)).collect();
+    let mut all: Vec<ChangeJson> = shown.by_ref().take(limit.min(MAX_CHANGES)).collect();
     let is_truncated = shown.next().is_some();
     all.reverse();
     all.sort_by(|a, b| (&a.time, a.rank()).cmp(&(&b.time, b.rank())));
     // At first, it does not even know that.
     let since = time(if log.since == 0 { now() } else { log.since });
     let reply = Reply::json(&all, call.layout()).with_header("x-quorate-history-since", since);
-    let flag = || HeaderMap::from_iter([(TRUNCATED, HeaderValue::from_static("true"))]);
+    let flag = || HeaderMap::from_iter([(TRUNCATED_HEADER, HeaderValue::from_static("true"))]);
     Ok(Reply { headers: is_truncated.then(|| Arc::new(flag())), ..reply })
 }
 
@@ -320,7 +334,10 @@ struct TimelineJson {
 /// `GET /v1/quorate/timeline`.
 pub(super) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let until = call.query.moment("until")?.unwrap_or_else(now);
-    let since = call.query.moment("since")?.unwrap_or_else(|| until.saturating_sub(HOUR));
+    let since = call
+        .query
+        .moment("since")?
+        .unwrap_or_else(|| until.saturating_sub(DEFAULT_TIMELINE_SECONDS));
     let (history, view) = (Arc::clone(handle.history()), handle.view());
     let same = Arc::clone(&view);
     let compute = move || history.timeline(&same, (since, until + 1));
@@ -334,7 +351,7 @@ pub(super) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let changes =
         log.within((since, until + 1)).filter(|(key, _)| matches!(key.what, What::Event(_)));
     let events = changes.filter_map(|(key, change)| {
-        let Shown { service: name, output, .. } = event(change.after.as_ref()?)?;
+        let ChangeJson { service: name, output, .. } = event(change.after.as_ref()?)?;
         call.who().may(Kind::Event, &name, Access::Read).then_some((key.at, name, output))
     });
     let json = TimelineJson { since, until, services: rows.collect(), events: events.collect() };
@@ -371,7 +388,7 @@ mod tests {
                 api.answer(&Method::GET, &Uri::from_static(path), &HeaderMap::new(), b"").await;
             let text = String::from_utf8_lossy(&reply.body);
             assert_eq!(text.matches('{').count(), 10_000, "{text:.300}");
-            assert!(reply.headers.is_some_and(|all| all.contains_key(TRUNCATED)));
+            assert!(reply.headers.is_some_and(|all| all.contains_key(TRUNCATED_HEADER)));
             assert!(text.starts_with(&format!("[{{\"Time\":\"{}\"", time(2))), "{text:.300}");
         }
     }

@@ -29,7 +29,7 @@ pub(super) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64,
     if !gate.has_copy() {
         return Err(ApiError::no_cluster(handle));
     }
-    blocking::settle(handle, call.query, &Topic::Intentions).await
+    blocking::wait_for_change(handle, call.query, &Topic::Intentions).await
 }
 
 fn may_read(call: &Call<'_>, name: &str) -> bool {
@@ -130,7 +130,7 @@ pub(super) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
 }
 
 /// Number of services that a text names.
-const NAMES: usize = 5;
+const MAX_LISTED_SERVICES: usize = 5;
 
 /// Which services may not connect to this one, and the rule that says so. Empty: all may.
 pub(super) fn obstacle(book: &Book, service: &str) -> String {
@@ -171,8 +171,12 @@ fn listed<T: AsRef<str>>(names: &[T]) -> String {
     match &*names {
         [] => String::new(),
         [name] => (*name).to_owned(),
-        all if all.len() > NAMES => {
-            format!("{} and {} more", all[..NAMES].join(", "), all.len() - NAMES)
+        all if all.len() > MAX_LISTED_SERVICES => {
+            format!(
+                "{} and {} more",
+                all[..MAX_LISTED_SERVICES].join(", "),
+                all.len() - MAX_LISTED_SERVICES
+            )
         }
         [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }
@@ -184,7 +188,7 @@ pub(super) async fn explain(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     if handle.view().lead().is_some() {
         handle.access().catch_up().await;
     }
-    let index = blocking::settle(handle, call.query, &Topic::Intentions).await?;
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
     let text = match call.sees(Kind::Intention, call.param) {
         true => handle.access().with_book(|book| obstacle(book, call.param)),
         false => String::new(),

@@ -20,10 +20,10 @@ use crate::memory::HeadMemory;
 /// Time for the answer to a client that has closed its sending half. hyper takes that for a
 /// disconnect, so it is reported after this time. A client that has really gone keeps its place for
 /// as long.
-const HALF_CLOSED_TIME: Duration = Duration::from_secs(2);
+const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The beginning of a response that asks for the body.
-const INTERIM: &[u8] = b"HTTP/1.1 100";
+const CONTINUE_PREFIX: &[u8] = b"HTTP/1.1 100";
 
 /// A client's connection. A write fails if it makes no progress for `limit`.
 #[derive(Debug)]
@@ -115,7 +115,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<'_, T> {
                 buf.put_slice(&all);
             }
         } else if self.unanswered && buf.remaining() > 0 {
-            let timer = self.half_closed.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_TIME)));
+            let timer =
+                self.half_closed.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_TIMEOUT)));
             ready!(timer.as_mut().poll(cx));
         }
         Poll::Ready(Ok(()))
@@ -129,7 +130,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ClientIo<'_, T> {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.io).poll_write(cx, buf);
-        self.watch(cx, buf.starts_with(INTERIM), result)
+        self.watch(cx, buf.starts_with(CONTINUE_PREFIX), result)
     }
 
     fn poll_write_vectored(
@@ -138,7 +139,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ClientIo<'_, T> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
-        self.watch(cx, bufs.first().is_some_and(|b| b.starts_with(INTERIM)), result)
+        self.watch(cx, bufs.first().is_some_and(|b| b.starts_with(CONTINUE_PREFIX)), result)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -29,7 +29,7 @@ pub(super) async fn answer(
     if call.query.get("filter").is_some_and(|filter| !filter.is_empty()) {
         return Err(ApiError::Parameter("config entries cannot be filtered; omit 'filter'".into()));
     }
-    let index = blocking::settle(handle, call.query, &Topic::Intentions).await?;
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
     let meta = Some(ReadMeta { index, known_leader: true });
     Ok(Reply { meta, ..ask(handle, route, call).await? })
 }

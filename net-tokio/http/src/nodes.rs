@@ -88,13 +88,13 @@ pub(super) fn requested<'a>(view: &'a View, call: &Call<'_>) -> Option<&'a Membe
 }
 
 /// The parameters that select nodes and sort them.
-pub(super) struct Nodes<'a> {
+pub(super) struct NodeSelector<'a> {
     call: Call<'a>,
     meta: Vec<(&'a str, &'a str)>,
     is_near: bool,
 }
 
-impl<'a> Nodes<'a> {
+impl<'a> NodeSelector<'a> {
     pub(super) fn new(call: &Call<'a>) -> Self {
         let pair = |v: &'a str| v.split_once(':').unwrap_or((v, ""));
         let meta = call.query.all("node-meta").map(pair).collect();

@@ -23,7 +23,7 @@ pub(crate) fn escaped(path: &str) -> String {
 
 /// What holds for a path besides its route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trait {
+pub(crate) enum PathFlag {
     /// It is about this agent, and no other one may use it.
     Private,
     /// Every agent answers it itself, whatever datacenter the request names.
@@ -41,10 +41,10 @@ pub(crate) enum Trait {
 }
 
 /// The beginnings of the paths with each trait.
-const TRAITS: [(Trait, &[&str]); 7] = [
-    (Trait::Private, &["/v1/agent/", "/v1/quorate/proxy/"]),
+const PATH_FLAGS: [(PathFlag, &[&str]); 7] = [
+    (PathFlag::Private, &["/v1/agent/", "/v1/quorate/proxy/"]),
     (
-        Trait::Own,
+        PathFlag::Own,
         &[
             "/v1/agent/",
             "/v1/quorate/proxy/",
@@ -53,7 +53,7 @@ const TRAITS: [(Trait, &[&str]); 7] = [
         ],
     ),
     (
-        Trait::NoNamespaces,
+        PathFlag::NoNamespaces,
         &[
             "/v1/agent/force-leave",
             "/v1/agent/host",
@@ -73,10 +73,10 @@ const TRAITS: [(Trait, &[&str]); 7] = [
             "/v1/status",
         ],
     ),
-    (Trait::Cached, &["/v1/catalog/service", "/v1/health/service"]),
-    (Trait::Addresses, &["/v1/catalog", "/v1/health", "/v1/query"]),
+    (PathFlag::Cached, &["/v1/catalog/service", "/v1/health/service"]),
+    (PathFlag::Addresses, &["/v1/catalog", "/v1/health", "/v1/query"]),
     (
-        Trait::Secret,
+        PathFlag::Secret,
         &[
             "/v1/acl/list",
             "/v1/acme/key",
@@ -86,11 +86,11 @@ const TRAITS: [(Trait, &[&str]); 7] = [
             "/v1/snapshot",
         ],
     ),
-    (Trait::Tokens, &["/v1/acl/", "/v1/query"]),
+    (PathFlag::Tokens, &["/v1/acl/", "/v1/query"]),
 ];
 
 /// Whether a path has a trait.
-pub(crate) fn has(path: &str, wanted: Trait) -> bool {
-    let starts = TRAITS.iter().filter(|(known, _)| *known == wanted);
+pub(crate) fn has(path: &str, wanted: PathFlag) -> bool {
+    let starts = PATH_FLAGS.iter().filter(|(known, _)| *known == wanted);
     starts.flat_map(|(_, starts)| *starts).any(|start| path.starts_with(start))
 }

@@ -24,7 +24,7 @@ pub(super) fn caller(query: &Query, headers: &HeaderMap) -> Caller {
 
 /// What a caller needs for a route.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Right {
+pub(crate) enum Permission {
     /// Nothing, not even a token that exists.
     Public,
     /// The handler leaves out what the caller may not read.
@@ -54,7 +54,7 @@ pub(crate) enum Right {
     CheckId,
 }
 
-impl Right {
+impl Permission {
     /// Whether the agent resolves the token before the handler runs.
     const fn resolves_token(self) -> bool {
         !matches!(self, Self::Public | Self::HandlerResolves | Self::LeaderResolves)
@@ -85,7 +85,7 @@ impl Right {
 /// [`Permit::check`] makes one.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    right: Right,
+    permission: Permission,
     who: Who,
 }
 
@@ -93,30 +93,30 @@ impl Permit {
     /// Resolves the token, and fails if it lacks the permission. `param`: the variable part of the
     /// path.
     pub(crate) fn check<'a>(
-        right: Right,
+        permission: Permission,
         handle: &'a AgentHandle,
         caller: &'a Caller,
         param: &'a str,
     ) -> BoxFuture<'a, Result<Self, ApiError>> {
         Box::pin(async move {
-            let who = match right.resolves_token() {
+            let who = match permission.resolves_token() {
                 true => handle.access().who(caller).await?,
                 false => Who::default(),
             };
-            right.check(handle, &who, param)?;
-            Ok(Self { right, who })
+            permission.check(handle, &who, param)?;
+            Ok(Self { permission, who })
         })
     }
 
     /// What was checked.
-    pub(crate) const fn right(&self) -> Right {
-        self.right
+    pub(crate) const fn permission(&self) -> Permission {
+        self.permission
     }
 
     /// The caller, for the checks that are left to the handler.
     pub(crate) fn who(&self) -> &Who {
         // Such a caller would pass every check.
-        debug_assert!(self.right.resolves_token(), "this route does not resolve its token");
+        debug_assert!(self.permission.resolves_token(), "this route does not resolve its token");
         &self.who
     }
 
@@ -127,7 +127,7 @@ impl Permit {
 
     /// Whether a reply that was made with an older permit may show too much or too little.
     pub(crate) fn outdates(&self, older: &Self) -> bool {
-        matches!(self.right, Right::Filtered | Right::HandlerChecks)
+        matches!(self.permission, Permission::Filtered | Permission::HandlerChecks)
             && self.cache_key() != older.cache_key()
     }
 }

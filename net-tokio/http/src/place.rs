@@ -4,7 +4,7 @@ use hyper::HeaderMap;
 
 use crate::{
     error::ApiError,
-    path::{Trait, has},
+    path::{PathFlag, has},
     query::Query,
 };
 
@@ -17,7 +17,7 @@ pub(super) fn check(path: &str, query: &Query, headers: &HeaderMap) -> Result<()
         ("peers", &["peer"], ""),
         ("sameness groups", &["sg"], ""),
     ];
-    let skipped = usize::from(has(path, Trait::NoNamespaces));
+    let skipped = usize::from(has(path, PathFlag::NoNamespaces));
     for (what, parameters, header) in PLACES.into_iter().skip(skipped) {
         let asked = parameters.iter().filter_map(|name| Some((*name, query.get(name)?)));
         let sent = headers.iter().filter(|(name, _)| name.as_str() == header);

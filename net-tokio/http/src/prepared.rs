@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Where other datacenters answer for a query of this one.
-const GIVEN: &str = "/v1/query/execute";
+const EXECUTE_PATH: &str = "/v1/query/execute";
 /// Maximum size of the instances in an answer, in bytes of JSON.
 const MAX_NODES_BYTES: usize = 32 << 20;
 
@@ -96,7 +96,7 @@ pub(super) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
 /// Lets other datacenters answer, one after the other, until one finds something.
 async fn fall_back(handle: &AgentHandle, call: &Call<'_>, query: &Prepared, answer: &mut Value) {
     let limit = limit(call).unwrap_or(usize::MAX);
-    let uri = format!("{GIVEN}?limit={limit}");
+    let uri = format!("{EXECUTE_PATH}?limit={limit}");
     let (Ok(uri), Ok(body)) = (uri.parse::<Uri>(), serde_json::to_vec(query)) else { return };
     let mut failovers = 0;
     for datacenter in handle.store().datacenters_for(&query.service.failover).await {

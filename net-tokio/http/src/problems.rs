@@ -24,11 +24,11 @@ use store::access::{self, Access};
 use crate::{call::Call, reply::Reply};
 
 /// Longest reason, in characters.
-const REASON: usize = 100;
+const MAX_REASON_CHARS: usize = 100;
 /// Seconds for which a service counts that is gone with its host. That may be on purpose.
-const LATELY: u64 = 3600;
+const RECENT_SECONDS: u64 = 3600;
 /// Checks whose output ends with the reason, after a colon.
-const NETWORK: [&str; 5] = ["grpc", "h2ping", "http", "tcp", "udp"];
+const NETWORK_CHECK_TYPES: [&str; 5] = ["grpc", "h2ping", "http", "tcp", "udp"];
 
 /// What a problem is about. They are shown in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -182,7 +182,7 @@ fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
     let text = if is_maintenance { &check.notes } else { &check.output };
     let line = gist(text);
     // Programs that report to a TTL check often write the same.
-    let is_network = NETWORK.contains(&check.kind.as_str())
+    let is_network = NETWORK_CHECK_TYPES.contains(&check.kind.as_str())
         || ["HTTP ", "GET ", "Get ", "dial "].iter().any(|start| line.starts_with(start));
     let line = match is_network {
         true => {
@@ -196,8 +196,8 @@ fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
         "" if check.kind == "ttl" => format!("no report that check '{id}' passes"),
         "" => format!("check '{id}' is {}", check.status.as_str()),
         line if is_maintenance => format!("in maintenance mode: {line}"),
-        line if line.chars().count() > REASON => {
-            line.chars().take(REASON).chain(" …".chars()).collect()
+        line if line.chars().count() > MAX_REASON_CHARS => {
+            line.chars().take(MAX_REASON_CHARS).chain(" …".chars()).collect()
         }
         line => line.to_owned(),
     }
@@ -262,13 +262,13 @@ fn event(view: &View, call: &Call<'_>, since: u64, service: &str) -> Option<Even
 }
 
 /// What the caller may see.
-struct Seen<'a> {
+struct VisibleCatalog<'a> {
     view: &'a View,
     info: &'a AgentInfo,
     call: &'a Call<'a>,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> VisibleCatalog<'a> {
     fn has(&self, m: &Member) -> bool {
         self.call.sees_node(m.record.name.as_str())
     }
@@ -418,8 +418,8 @@ fn lonely(view: &View, past: &History) -> Option<Cause> {
 
 /// `GET /v1/quorate/problems`.
 pub(super) fn list(view: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
-    let seen = Seen { view, info, call };
-    let left = call.past.left(now().saturating_sub(LATELY));
+    let seen = VisibleCatalog { view, info, call };
+    let left = call.past.left(now().saturating_sub(RECENT_SECONDS));
     let expiring = call.past.expiring();
     let lists = [seen.services(), seen.gone(&left), seen.cluster(), seen.nodes()];
     let lists = lists.into_iter().chain([seen.certificates(&expiring)]);

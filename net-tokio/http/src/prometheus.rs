@@ -16,7 +16,7 @@ use crate::{
 };
 
 #[derive(Debug, Serialize)]
-struct Target {
+struct ScrapeTarget {
     targets: [String; 1],
     labels: BTreeMap<String, String>,
     /// The index of its last change, except for its health.
@@ -24,7 +24,7 @@ struct Target {
     written: u64,
 }
 
-impl Target {
+impl ScrapeTarget {
     fn new(view: &View, m: &Member, i: &Instance) -> Self {
         let record = i.record();
         let node = m.address();
@@ -82,7 +82,7 @@ pub(crate) fn targets(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         found.retain(|(m, i)| {
             call.filter.is_none_or(|f| f.accepts(&ServiceEntry::new(view, call.past, m, i)))
         });
-        all.extend(found.iter().map(|(m, i)| Target::new(view, m, i)));
+        all.extend(found.iter().map(|(m, i)| ScrapeTarget::new(view, m, i)));
     }
     changed(view, call, all, |target| target.written)
 }

@@ -19,9 +19,9 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(600);
 pub(crate) const JITTER_DIVISOR: u32 = 16;
 
 /// A larger time is not in seconds since 1970.
-const MILLISECONDS: u64 = 100_000_000_000;
+const MAX_EPOCH_SECONDS: u64 = 100_000_000_000;
 /// A client's clock may be wrong by so many seconds.
-const TOLERANCE: u64 = 60;
+const MAX_CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// The decoded parameters of a query string, in their order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,9 +94,10 @@ impl Query {
         let ago = || parse_duration(text).ok().map(|ago| now().saturating_sub(ago.as_secs()));
         let time = || text.parse::<Timestamp>().ok().and_then(|t| t.as_second().try_into().ok());
         // Some programs count milliseconds.
-        let number = || text.parse().ok().map(|n: u64| if n > MILLISECONDS { n / 1000 } else { n });
+        let number =
+            || text.parse().ok().map(|n: u64| if n > MAX_EPOCH_SECONDS { n / 1000 } else { n });
         let found = number().or_else(time).or_else(ago);
-        if key != "until" && found.is_some_and(|time| time > now() + TOLERANCE) {
+        if key != "until" && found.is_some_and(|time| time > now() + MAX_CLOCK_SKEW_SECONDS) {
             return Err(MomentError::Future(text.to_owned()).into());
         }
         let invalid = || MomentError::Invalid { name: key.to_owned(), text: text.to_owned() };

@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// Time for another server to take the lead.
-const TRANSFER_TIME: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two looks at who leads.
-const LOOK: Duration = Duration::from_millis(20);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -158,14 +158,14 @@ pub(super) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         return Ok(Reply { status, ..Reply::text(Content::Text, body) });
     }
     let is_done = || leader().is_some_and(|now| wanted.map_or(Some(now) != before, |id| id == now));
-    let end = Instant::now() + TRANSFER_TIME;
+    let end = Instant::now() + TRANSFER_TIMEOUT;
     while !is_done() {
         if Instant::now() >= end {
             return Err(ApiError::Internal(
                 "the other server did not take the lead in time; see its log".into(),
             ));
         }
-        sleep(LOOK).await;
+        sleep(LEADER_POLL_INTERVAL).await;
     }
     Ok(Reply::text(Content::Json, body))
 }

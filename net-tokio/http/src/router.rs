@@ -48,7 +48,7 @@ impl Resource {
 
 /// The result of looking up a path.
 #[derive(Debug)]
-pub(crate) enum Target<'p> {
+pub(crate) enum RouteMatch<'p> {
     /// A resource, with the variable part of the path, not decoded yet.
     Found(&'static Resource, &'p str),
     /// The variable part with this name is empty.
@@ -93,21 +93,21 @@ fn head(path: &str) -> Option<&'static str> {
 }
 
 /// Finds the resource of a path.
-pub(crate) fn find(path: &str) -> Target<'_> {
+pub(crate) fn find(path: &str) -> RouteMatch<'_> {
     // First, because `service/deregister/` is no service with the ID `deregister/`.
     let is_complete = ROUTES.iter().any(|r| r.pattern == path);
     if let Some(name) = path.strip_suffix('/').filter(|_| !is_complete).and_then(missing) {
-        return Target::Incomplete(name);
+        return RouteMatch::Incomplete(name);
     }
     let router = &*ROUTER;
     if let Ok(found) = router.at(path) {
         let param = found.params.iter().next().map_or("", |(_, v)| v);
-        return Target::Found(found.value, param);
+        return RouteMatch::Found(found.value, param);
     }
     if ROUTES.iter().any(|r| r.pattern.strip_suffix('/') == Some(path)) {
-        return Target::Moved;
+        return RouteMatch::Moved;
     }
-    if is_not_supported(path) { Target::NotSupported } else { Target::Unknown }
+    if is_not_supported(path) { RouteMatch::NotSupported } else { RouteMatch::Unknown }
 }
 
 /// What has to follow this path and a slash.

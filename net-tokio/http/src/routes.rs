@@ -1,4 +1,4 @@
-//! The table of methods, paths, rights and handlers. It is used for routing, for `Allow` headers
+//! The table of methods, paths, permissions and handlers. It is used for routing, for `Allow` headers
 //! and `OPTIONS`, and for the list of paths in the documentation. What only the leader can answer
 //! is in `store/src/manage/routes.rs`.
 
@@ -30,7 +30,7 @@ use crate::{
     health, history, host, intentions, join,
     keyring::{self, Verb},
     kv, leave, local, metrics, monitor,
-    permit::Right,
+    permit::Permission,
     prepared, problems, prometheus, proxy, raft, register,
     reply::Reply,
     service, session, snapshot,
@@ -39,31 +39,32 @@ use crate::{
 };
 
 /// Computes a reply from the view. It must be a pure function, because replies are cached.
-pub(crate) type Show = fn(&View, &AgentInfo, &Call<'_>) -> Reply;
+pub(crate) type ViewHandler = fn(&View, &AgentInfo, &Call<'_>) -> Reply;
 
 /// The answer of a request that needs more than the view.
-pub(crate) type Answer<'a> = Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send + 'a>>;
+pub(crate) type ReplyFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send + 'a>>;
 
 /// Carries out a request that needs more than the view, such as counters or the node.
-pub(crate) type Run = for<'a> fn(&'a ServerState, &'a Call<'a>) -> Answer<'a>;
+pub(crate) type AsyncHandler = for<'a> fn(&'a ServerState, &'a Call<'a>) -> ReplyFuture<'a>;
 
 /// How a request is handled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Handler {
     /// A read of the view.
-    Plain(Show),
+    Plain(ViewHandler),
     /// A read of the view that accepts `dc`, `stale` and `consistent`.
-    Status(Show),
+    Status(ViewHandler),
     /// Like `Status`, with index headers and blocking queries, which wait for a change of the
     /// topic. The variable part of the path selects it. See [`quorate_agent::catalog::changes`].
-    Blocking(Show, fn(&str) -> Topic),
+    Blocking(ViewHandler, fn(&str) -> Topic),
     /// Like `Blocking` if the request has `index`, and like `Plain` otherwise. It also answers
     /// before the agent has reached a cluster.
-    Members(Show),
+    Members(ViewHandler),
     /// A request that needs more than the view.
-    Run(Run),
+    Run(AsyncHandler),
     /// Like `Run`, for what the whole cluster shares. It accepts `dc`, `stale` and `consistent`.
-    Shared(Run),
+    Shared(AsyncHandler),
     /// A request that the leader answers.
     Manage(&'static store::manage::Route),
 }
@@ -74,7 +75,7 @@ pub(crate) struct Route {
     pub method: Method,
     pub(crate) pattern: &'static str,
     /// What the caller needs.
-    pub(crate) right: Right,
+    pub(crate) permission: Permission,
     pub(crate) handler: Handler,
     pub(crate) filterable: Option<Filterable>,
     /// Whether the body is data, which is stored or passed on as it is.
@@ -116,14 +117,14 @@ macro_rules! routes {
     (@filterable $filterable:expr) => { $filterable };
     (@is_raw) => { false };
     (@is_raw body) => { true };
-    ($($method:ident $pattern:literal $right:ident $(($($needed:ident),+))? => $handler:expr,
+    ($($method:ident $pattern:literal $permission:ident $(($($needed:ident),+))? => $handler:expr,
         $(filter $filterable:expr,)? $(raw $raw:ident,)? $about:literal;)+) => {
         /// The routes that agents answer.
         fn own() -> Vec<Route> {
             vec![$(Route {
                 method: Method::$method,
                 pattern: $pattern,
-                right: Right::$right $(($($needed),+))?,
+                permission: Permission::$permission $(($($needed),+))?,
                 handler: $handler,
                 filterable: routes!(@filterable $($filterable)?),
                 is_raw: routes!(@is_raw $($raw)?),
@@ -351,9 +352,9 @@ routes! {
 }
 
 /// The permission for `/ui/`. Its files have no data: the page reads that with its user's token.
-pub(crate) const UI: Right = Right::Public;
+pub(crate) const UI: Permission = Permission::Public;
 /// The permission for `/acme/`. A request is signed by an account, which belongs to a token.
-pub(crate) const ACME: Right = Right::HandlerResolves;
+pub(crate) const ACME: Permission = Permission::HandlerResolves;
 
 /// All routes: the leader answers the others.
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
@@ -361,7 +362,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let managed = managed.map(|route| Route {
         method: route.method.parse().unwrap_or_default(),
         pattern: route.pattern,
-        right: Right::LeaderResolves,
+        permission: Permission::LeaderResolves,
         handler: Handler::Manage(route),
         filterable: None,
         is_raw: false,

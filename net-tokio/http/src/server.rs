@@ -43,21 +43,21 @@ use crate::{
     socket::{Accepted, Acceptor, Listener},
     state::until_stopped,
     stream_body::StreamBody,
-    upload::{DISCARD_TIME, SNAPSHOT_BYTES, Sender, Upload, collect},
+    upload::{DRAIN_TIMEOUT, MAX_BUFFERED_SNAPSHOT_BYTES, Peer, Upload, collect},
 };
 
 /// Pause after a failed accept, for example because of too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Shortest time between two warnings about connections that were not accepted.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of connections that are being refused at the same time. Further ones are closed
 /// without an answer.
-const REFUSALS: usize = 64;
-/// The error for a snapshot beyond [`SNAPSHOT_BYTES`].
-const TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old to pass \
+const MAX_PENDING_REFUSALS: usize = 64;
+/// The error for a snapshot beyond [`MAX_BUFFERED_SNAPSHOT_BYTES`].
+const SNAPSHOT_TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old to pass \
                          it on; upgrade its agents, or ask a server there";
 /// The beginning of the paths that the gRPC ports have, too.
-const PROXY_PATHS: &str = "/v1/quorate/proxy";
+const PROXY_PATH_PREFIX: &str = "/v1/quorate/proxy";
 /// Their answer for all others.
 const NOT_FOR_PROXIES: &str = "this port is only for proxies; use the HTTP port of the agent";
 /// Smallest buffer that hyper accepts.
@@ -150,11 +150,12 @@ impl HttpStreams {
             _ => ApiError::BodyBroken.into(),
         };
         let (head, body) = response(&self.api, reply).into_parts();
-        let (head, body) = match Limited::new(body, SNAPSHOT_BYTES).collect().await {
+        let (head, body) = match Limited::new(body, MAX_BUFFERED_SNAPSHOT_BYTES).collect().await {
             Ok(body) => (head, body.to_bytes()),
             Err(_) => {
                 let (head, body) =
-                    Response::from(Reply::from(ApiError::Internal(TOO_LARGE.into()))).into_parts();
+                    Response::from(Reply::from(ApiError::Internal(SNAPSHOT_TOO_LARGE.into())))
+                        .into_parts();
                 (head, body.collect().await.map(|body| body.to_bytes()).unwrap_or_default())
             }
         };
@@ -170,7 +171,7 @@ impl HttpStreams {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        self.serve_boxed(Box::new(stream), Sender::Client(None, false)).await;
+        self.serve_boxed(Box::new(stream), Peer::Client(None, false)).await;
     }
 
     /// Serves a stream of a gRPC port. `ip`: the address of the client, unless it uses a Unix
@@ -179,7 +180,7 @@ impl HttpStreams {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        self.serve_boxed(Box::new(stream), Sender::Proxy(ip, is_tls)).await;
+        self.serve_boxed(Box::new(stream), Peer::Proxy(ip, is_tls)).await;
     }
 
     /// Whether `http_config.allow_write_http_from` has the client of a gRPC port.
@@ -190,13 +191,13 @@ impl HttpStreams {
     /// Answers requests for snapshots that another agent passes on. `is_near`: it is in this
     /// datacenter.
     pub async fn serve_snapshots(&self, stream: DuplexStream, is_near: bool) {
-        let from = Sender::Agent { is_near };
+        let from = Peer::Agent { is_near };
         self.serve_boxed(Box::new(stream), from).await;
     }
 
     /// Keeps the server from being compiled again in the calling crate.
     #[inline(never)]
-    fn serve_boxed(&self, stream: Box<dyn Duplex>, from: Sender) -> BoxFuture<'_, ()> {
+    fn serve_boxed(&self, stream: Box<dyn Duplex>, from: Peer) -> BoxFuture<'_, ()> {
         Box::pin(serve_stream(stream, from, &self.api, self.stopped.clone()))
     }
 }
@@ -210,7 +211,7 @@ async fn listen(
     stopped: watch::Receiver<bool>,
 ) {
     let mut connections = JoinSet::new();
-    let refusals = ConnectionLimit::new(REFUSALS);
+    let refusals = ConnectionLimit::new(MAX_PENDING_REFUSALS);
     let mut stop = stopped.clone();
     let mut warned: Option<Instant> = None;
     let mut warn = |line: &str| {
@@ -230,7 +231,7 @@ async fn listen(
             Err(e) => {
                 count(&api.counters.http_accept_errors);
                 warn(&format!("http: cannot accept a connection: {e}"));
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
@@ -263,16 +264,16 @@ async fn serve(
     stop: watch::Receiver<bool>,
 ) {
     let (stream, from): (Box<dyn Duplex>, _) = match stream {
-        Accepted::Tcp(stream, None) => (Box::new(stream), Sender::Client(Some(from), false)),
+        Accepted::Tcp(stream, None) => (Box::new(stream), Peer::Client(Some(from), false)),
         Accepted::Tcp(stream, Some(tls)) => match Box::pin(begin_tls(stream, &tls)).await {
-            Ok(stream) => (stream, Sender::Client(Some(from), true)),
+            Ok(stream) => (stream, Peer::Client(Some(from), true)),
             Err(e) => {
                 count(&api.counters.http_connections_broken);
                 tracing::debug!(error = %e, "https: connection failed: {e}");
                 return;
             }
         },
-        Accepted::Unix(stream) => (Box::new(stream), Sender::Client(None, false)),
+        Accepted::Unix(stream) => (Box::new(stream), Peer::Client(None, false)),
     };
     serve_stream(stream, from, &api, stop).await;
 }
@@ -282,7 +283,7 @@ async fn begin_tls(stream: TcpStream, tls: &Certificates) -> io::Result<Box<dyn 
     if is_tls(&stream).await? {
         return tls.accept(stream).await.map(|(stream, _)| stream);
     }
-    let _ = timeout(DISCARD_TIME, send_refusal(Box::new(stream), ApiError::NeedsTls)).await;
+    let _ = timeout(DRAIN_TIMEOUT, send_refusal(Box::new(stream), ApiError::NeedsTls)).await;
     Err(io::Error::other("the client speaks plain HTTP"))
 }
 
@@ -295,7 +296,7 @@ async fn refuse(stream: Accepted, _permit: Permit) {
         Accepted::Unix(stream) => Box::new(stream),
     };
     // The client may have gone already.
-    let _ = timeout(DISCARD_TIME, send_refusal(stream, ApiError::Connections)).await;
+    let _ = timeout(DRAIN_TIMEOUT, send_refusal(stream, ApiError::Connections)).await;
 }
 
 async fn send_refusal(mut stream: Box<dyn Duplex>, why: ApiError) -> io::Result<u64> {
@@ -314,7 +315,7 @@ async fn send_refusal(mut stream: Box<dyn Duplex>, why: ApiError) -> io::Result<
 /// The stream is in a box, so that hyper's server is compiled only once.
 async fn serve_stream(
     mut stream: Box<dyn Duplex>,
-    from: Sender,
+    from: Peer,
     api: &Api,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -347,7 +348,7 @@ async fn serve_stream(
     };
     if let Some(why) = head.refusal() {
         // The client may have gone already.
-        let _ = Box::pin(timeout(DISCARD_TIME, send_refusal(stream, why))).await;
+        let _ = Box::pin(timeout(DRAIN_TIMEOUT, send_refusal(stream, why))).await;
     }
     if let Err(e) = result {
         count(&api.counters.http_connections_broken);
@@ -357,20 +358,20 @@ async fn serve_stream(
 
 async fn respond(
     api: &Api,
-    from: Sender,
+    from: Peer,
     head_memory: &HeadMemory<'_>,
     request: Request<Incoming>,
 ) -> Result<Response<ReplyBody>, Infallible> {
     let (start, (head, body)) = (Instant::now(), request.into_parts());
     let reply = match from {
-        Sender::Proxy(..) if !head.uri.path().starts_with(PROXY_PATHS) => {
+        Peer::Proxy(..) if !head.uri.path().starts_with(PROXY_PATH_PREFIX) => {
             api.refuse(ApiError::Closed(NOT_FOR_PROXIES))
         }
         _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, &head, body)).await,
-        Sender::Client(ip, is_tls) | Sender::Proxy(ip, is_tls) => {
+        Peer::Client(ip, is_tls) | Peer::Proxy(ip, is_tls) => {
             answer(api, Origin { ip, is_tls }, &head, body).await
         }
-        Sender::Agent { .. } => api.refuse(ApiError::BodyBroken),
+        Peer::Agent { .. } => api.refuse(ApiError::BodyBroken),
     };
     tracing::debug!(
         method = %head.method, url = %without_secrets(&head.uri),
@@ -378,9 +379,9 @@ async fn respond(
         head.method,
         without_secrets(&head.uri),
         match from {
-            Sender::Client(Some(ip), _) | Sender::Proxy(Some(ip), _) => ip.to_string(),
-            Sender::Client(None, _) | Sender::Proxy(None, _) => "a socket".to_owned(),
-            Sender::Agent { .. } => "an agent".to_owned(),
+            Peer::Client(Some(ip), _) | Peer::Proxy(Some(ip), _) => ip.to_string(),
+            Peer::Client(None, _) | Peer::Proxy(None, _) => "a socket".to_owned(),
+            Peer::Agent { .. } => "an agent".to_owned(),
         },
         start.elapsed()
     );
@@ -413,7 +414,7 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
     let _memory = memory::shrink(memory, body.as_ref().map_or(0, Vec::len));
     match body {
         Ok(body) => match admit(api, (from.ip, from.is_tls), head).await {
-            Ok(_) if head.uri.path().starts_with(acme::PLACE) => {
+            Ok(_) if head.uri.path().starts_with(acme::PATH_PREFIX) => {
                 Box::pin(api.acme(from, head, &body)).await
             }
             Ok(admitted) => {
@@ -433,22 +434,22 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
 }
 
 /// Answers a request for a snapshot. Its body is read while it arrives.
-async fn exchange(api: &Api, from: Sender, head: &Parts, body: Incoming) -> Reply {
+async fn exchange(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Reply {
     let config = api.config();
     let upload = Upload::new(body, from, config.body_timeout);
     let admitted = match from {
-        Sender::Client(ip, is_tls) | Sender::Proxy(ip, is_tls) => {
+        Peer::Client(ip, is_tls) | Peer::Proxy(ip, is_tls) => {
             admit(api, (ip, is_tls), head).await.map(drop)
         }
         // The agent that passes it on has its own rules.
-        Sender::Agent { .. } => Ok(()),
+        Peer::Agent { .. } => Ok(()),
     };
     let reply = match admitted {
         Ok(()) => api.exchange(&head.method, &head.uri, &head.headers, (&[], Some(&upload))).await,
         Err(e) => api.refuse(e),
     };
     // Many clients read the reply only after they have sent the whole body.
-    let is_read = timeout(DISCARD_TIME, upload.discard()).await.is_ok();
+    let is_read = timeout(DRAIN_TIMEOUT, upload.discard()).await.is_ok();
     if is_read { reply } else { reply.closing() }
 }
 

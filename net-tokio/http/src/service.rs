@@ -15,7 +15,7 @@ use crate::{
     call::Call,
     error::ApiError,
     health::{CheckJson, checks_of},
-    nodes::{MetaJson, NodeJson, Nodes},
+    nodes::{MetaJson, NodeJson, NodeSelector},
     reply::{LazyList, Reply},
 };
 
@@ -238,7 +238,7 @@ fn on_nodes<'a, 'i>(
     call: &Call<'_>,
     all: impl Iterator<Item = &'i Arc<Instance>>,
 ) -> Found<'a> {
-    let nodes = Nodes::new(call);
+    let nodes = NodeSelector::new(call);
     let with_node = |i: &Arc<Instance>| Some((view.by_id(i.node)?, Arc::clone(i)));
     let mut all: Vec<_> = all.filter_map(with_node).filter(|(m, _)| nodes.contain(m)).collect();
     // Instances on the same node are sorted by ID already.
@@ -248,7 +248,7 @@ fn on_nodes<'a, 'i>(
 
 /// `GET /v1/catalog/services`. Returns the names with their tags. A filter selects instances.
 pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let nodes = Nodes::new(call);
+    let nodes = NodeSelector::new(call);
     if nodes.are_all() && call.filter.is_none() {
         let all = view.services.iter().filter(|s| call.sees_service(s.name()));
         let all: BTreeMap<&str, Vec<&str>> = all.map(|s| (s.name(), s.tags().collect())).collect();

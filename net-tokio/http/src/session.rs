@@ -35,7 +35,7 @@ const UUID_CHARS: usize = 36;
 /// Maximum number of health checks of a session. The leader watches each of them.
 const MAX_CHECKS: usize = 1024;
 /// Default lock delay.
-const LOCK_DELAY: Duration = Duration::from_secs(15);
+const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
 /// The shortest time to live, unless the leader has another one.
 pub const SHORTEST_TTL: Duration = Duration::from_secs(10);
 /// The longest time to live.
@@ -103,7 +103,7 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
         id: SessionId::from_random(id),
         name: String::new(),
         node: handle.info.name.to_string(),
-        lock_delay_ns: nanoseconds(LOCK_DELAY),
+        lock_delay_ns: nanoseconds(DEFAULT_LOCK_DELAY),
         behavior: Behavior::Release,
         ttl: String::new(),
         ttl_ms: 0,

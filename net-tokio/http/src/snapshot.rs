@@ -30,24 +30,24 @@ use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
 use crate::{
     call::Call,
-    elsewhere::{self, TOKEN},
+    elsewhere::{self, TOKEN_HEADER},
     error::ApiError,
     kv::reading,
     reply::{Content, ReadMeta, Reply},
-    upload::{SNAPSHOT_BYTES, Sender, Upload, collect},
+    upload::{MAX_BUFFERED_SNAPSHOT_BYTES, Peer, Upload, collect},
 };
 
 /// Number of parts that wait for a reader.
-const QUEUE: usize = 4;
+const MAX_QUEUED_PARTS: usize = 4;
 /// Size of the parts that are sent.
 const PART_BYTES: usize = 64 << 10;
 /// Maximum size of an error message.
-const ERROR_BYTES: usize = 64 << 10;
+const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// Sends what is written to it.
-struct Parts(mpsc::Sender<Bytes>);
+struct ChannelWriter(mpsc::Sender<Bytes>);
 
-impl Write for Parts {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let is_sent = thread::send(&self.0, Bytes::copy_from_slice(bytes));
         if is_sent { Ok(bytes.len()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
@@ -63,7 +63,7 @@ pub(super) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let reading = Reading { blocking: None, ..reading(call)? };
     // An agent of this datacenter has found out already who has to answer.
     let from = call.upload.map(|upload| upload.from);
-    if from.is_some_and(|from| from != (Sender::Agent { is_near: true }))
+    if from.is_some_and(|from| from != (Peer::Agent { is_near: true }))
         && let Some(stream) = handle.store().stream_to_server(reading.is_stale).await
     {
         let target = if reading.is_stale { "/v1/snapshot?stale" } else { "/v1/snapshot" };
@@ -84,10 +84,10 @@ pub(super) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         None if !handle.info.role.is_server() => Vec::new(),
         None => return Err(ApiError::Internal("this server has no data yet; try again".into())),
     };
-    let (view, (sender, parts)) = (handle.view(), thread::channel(QUEUE));
+    let (view, (sender, parts)) = (handle.view(), thread::channel(MAX_QUEUED_PARTS));
     spawn_blocking(move || {
         let extras = Extras { agent_cas, external: external::export(&view) };
-        let out = BufWriter::with_capacity(PART_BYTES, Parts(sender.clone()));
+        let out = BufWriter::with_capacity(PART_BYTES, ChannelWriter(sender.clone()));
         // It fails if the client has gone.
         if archive::pack_with(index, &state, Some(&extras), out).is_ok() {
             thread::send(&sender, Bytes::new());
@@ -110,7 +110,7 @@ pub(super) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
 }
 
 /// What becomes of the parts of a snapshot.
-type Written = Result<Outcome, StoreError>;
+type RestoreResult = Result<Outcome, StoreError>;
 
 /// Replaces everything by the snapshot in a body.
 async fn replace<B>(
@@ -122,8 +122,8 @@ async fn replace<B>(
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let (sender, received) = thread::channel(QUEUE);
-    let (parts, unpacked) = thread::channel(QUEUE);
+    let (sender, received) = thread::channel(MAX_QUEUED_PARTS);
+    let (parts, unpacked) = thread::channel(MAX_QUEUED_PARTS);
     let extras = Arc::new(OnceLock::new());
     let found = Arc::clone(&extras);
     let unpacking = thread::spawn_consumer(received, move |received| {
@@ -149,7 +149,7 @@ where
 fn judge(
     fed: Result<(), ApiError>,
     read: Result<u64, ArchiveError>,
-    written: Written,
+    written: RestoreResult,
 ) -> Result<(), ApiError> {
     match (written, read, fed) {
         (Err(e), ..) => Err(e.into()),
@@ -187,14 +187,14 @@ where
         if !is_heard {
             // The archive has ended, or is damaged. The client may read the answer only later.
             let rest = async { while let Some(Ok(_)) = body.frame().await {} };
-            let _ = timeout(DISCARD_TIME, rest).await;
+            let _ = timeout(DRAIN_TIMEOUT, rest).await;
             return Ok(());
         }
     }
 }
 
 /// Time for the rest of a snapshot that is refused.
-const DISCARD_TIME: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the parts of a snapshot to the log. Nothing changes before the last one.
 async fn write(
@@ -202,7 +202,7 @@ async fn write(
     caller: &Caller,
     mut parts: mpsc::Receiver<(Bytes, bool)>,
     extras: &OnceLock<Extras>,
-) -> Written {
+) -> RestoreResult {
     let (mut offset, mut written) = (0, Ok(Outcome::Done));
     while let Some((part, is_last)) = parts.recv().await {
         // The last part may delete the caller's token.
@@ -242,7 +242,7 @@ pub(super) async fn pass(
     let Some(upload) = upload else {
         return elsewhere::pass(handle, caller, datacenter, request).await;
     };
-    if upload.from == (Sender::Agent { is_near: false }) {
+    if upload.from == (Peer::Agent { is_near: false }) {
         return Err(ApiError::Datacenter);
     }
     let ((method, uri, headers, _), body) = (request, upload.take());
@@ -252,7 +252,7 @@ pub(super) async fn pass(
         return ask(stream, caller, (method, &elsewhere::target(uri)), body).await;
     }
     let body = match body {
-        Some(body) => collect(body, SNAPSHOT_BYTES, upload.pause).await?,
+        Some(body) => collect(body, MAX_BUFFERED_SNAPSHOT_BYTES, upload.pause).await?,
         None => Vec::new(),
     };
     elsewhere::pass(handle, caller, datacenter, (method, uri, headers, &body)).await
@@ -274,16 +274,16 @@ async fn ask(
     // Whoever has no token must not get the one that the other agent uses itself.
     let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
     let request = Request::builder().method(method).uri(target).header("host", "localhost");
-    let request = request.header("connection", "close").header(TOKEN, token).body(body);
+    let request = request.header("connection", "close").header(TOKEN_HEADER, token).body(body);
     let request = request.map_err(|e| ApiError::Internal(e.to_string()))?;
     let (head, mut body) = sender.send_request(request).await.map_err(failed)?.into_parts();
     let headers = elsewhere::read(elsewhere::written(&head.headers)).collect();
     let headers = Some(Arc::new(headers));
     if head.status != StatusCode::OK || *method != Method::GET {
-        let text = collect(body, ERROR_BYTES, Duration::from_secs(5)).await?;
+        let text = collect(body, MAX_ERROR_BYTES, Duration::from_secs(5)).await?;
         return Ok(Reply { status: head.status, headers, ..Reply::text(Content::Empty, text) });
     }
-    let (to, parts) = mpsc::channel(QUEUE);
+    let (to, parts) = mpsc::channel(MAX_QUEUED_PARTS);
     task::spawn(async move {
         loop {
             let part = match body.frame().await {

@@ -21,7 +21,7 @@ use tokio::sync::OnceCell;
 
 /// Time until a connection is closed whose client's host does not answer at all, for example after
 /// a power cut. Otherwise its blocking queries would count for up to 20 minutes.
-const CLIENT_SILENCE: Duration = Duration::from_secs(120);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A Unix socket to listen on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,7 +130,7 @@ async fn accept(
 ) -> io::Result<(Accepted, IpAddr)> {
     let (stream, from) = listener.accept().await?;
     // If an option cannot be set, the connection still works.
-    let _ = stream.set_silence_timeout(CLIENT_SILENCE);
+    let _ = stream.set_silence_timeout(KEEPALIVE_TIMEOUT);
     Ok((Accepted::Tcp(stream, tls.clone()), from.ip()))
 }
 

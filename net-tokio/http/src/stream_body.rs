@@ -21,7 +21,7 @@ pub(super) struct StreamBody {
 /// The rest of a file is missing.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the answer is not complete")]
-pub(super) struct Cut;
+pub(super) struct Truncated;
 
 impl StreamBody {
     pub(super) fn new(
@@ -36,13 +36,13 @@ impl StreamBody {
 
 impl Body for StreamBody {
     type Data = Bytes;
-    type Error = Cut;
+    type Error = Truncated;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
-        let cut = self.is_file.then_some(Err(Cut));
+    ) -> Poll<Option<Result<Frame<Bytes>, Truncated>>> {
+        let cut = self.is_file.then_some(Err(Truncated));
         if let Poll::Ready(part) = self.parts.poll_recv(cx) {
             return Poll::Ready(match part {
                 Some(part) if part.is_empty() && self.is_file => None,

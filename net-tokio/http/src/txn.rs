@@ -27,10 +27,11 @@ use error::{ErrorJson, InvalidOp};
 /// Maximum number of operations.
 const MAX_OPS: usize = 128;
 /// Maximum number of attempts while others create and delete keys that `get-or-empty` reads.
-const ATTEMPTS: usize = 16;
+const MAX_ATTEMPTS: usize = 16;
 
 /// The operations that change a key.
-const WRITES: [&str; 7] = ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
+const WRITE_VERBS: [&str; 7] =
+    ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
 
 /// An operation on a key.
 #[derive(Clone, Debug)]
@@ -225,7 +226,7 @@ impl Transaction {
         let object = Field { name: kind, value }.object()?;
         let verb = text(&object, "verb");
         let added = if kind.eq_ignore_ascii_case("kv") {
-            self.is_write |= WRITES.contains(&verb);
+            self.is_write |= WRITE_VERBS.contains(&verb);
             KeyOp::new(object)?.map(|op| self.keys.push((op_index, op)))
         } else {
             self.is_write |= verb != "get";
@@ -241,7 +242,7 @@ impl Transaction {
         handle: &AgentHandle,
         call: &Call<'_>,
     ) -> Result<Vec<Found>, ApiError> {
-        for left in (0..ATTEMPTS).rev() {
+        for left in (0..MAX_ATTEMPTS).rev() {
             let ops: Vec<Op> = self.keys.iter().map(|(_, key)| key.op.clone()).collect();
             let refused = match run_all(handle, call, ops).await? {
                 Ok(found) => return Ok(found),

@@ -14,15 +14,15 @@ use crate::error::ApiError;
 
 /// Time for reading and discarding a body that is too large. Many clients read the reply only after
 /// they have sent the whole body.
-pub(super) const DISCARD_TIME: Duration = Duration::from_secs(1);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a discarded body.
-const DISCARD_BYTES: usize = 32 << 20;
+const MAX_DRAIN_BYTES: usize = 32 << 20;
 /// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
-pub(super) const SNAPSHOT_BYTES: usize = 1 << 30;
+pub(super) const MAX_BUFFERED_SNAPSHOT_BYTES: usize = 1 << 30;
 
 /// Who sends a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sender {
+pub(super) enum Peer {
     /// A client, with its address unless it uses a Unix socket, and whether it uses TLS.
     Client(Option<IpAddr>, bool),
     /// The same on a gRPC port, which has only the paths for proxies.
@@ -38,13 +38,13 @@ pub(super) enum Sender {
 #[derive(Debug)]
 pub(crate) struct Upload {
     body: Mutex<Option<Incoming>>,
-    pub(super) from: Sender,
+    pub(super) from: Peer,
     /// Maximum time without data.
     pub(super) pause: Duration,
 }
 
 impl Upload {
-    pub(super) const fn new(body: Incoming, from: Sender, pause: Duration) -> Self {
+    pub(super) const fn new(body: Incoming, from: Peer, pause: Duration) -> Self {
         Self { body: Mutex::new(Some(body)), from, pause }
     }
 
@@ -74,7 +74,7 @@ where
     }
     let too_large = ApiError::BodyTooLarge(limit_bytes);
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if announced > limit_bytes.max(DISCARD_BYTES) {
+    if announced > limit_bytes.max(MAX_DRAIN_BYTES) {
         return Err(too_large);
     }
     let mut deadline = Instant::now() + pause;
@@ -90,7 +90,7 @@ where
                 let before = bytes;
                 let data = frame.into_data().unwrap_or_default();
                 bytes = bytes.saturating_add(data.len());
-                if bytes > limit_bytes.max(DISCARD_BYTES) {
+                if bytes > limit_bytes.max(MAX_DRAIN_BYTES) {
                     return Err(too_large);
                 }
                 if bytes <= limit_bytes {
@@ -98,7 +98,7 @@ where
                     deadline = Instant::now() + pause;
                 } else if before <= limit_bytes {
                     kept = Vec::new();
-                    deadline = Instant::now() + DISCARD_TIME;
+                    deadline = Instant::now() + DRAIN_TIMEOUT;
                 }
             }
         }

@@ -8,11 +8,11 @@ use super::{
 };
 
 /// Maximum size of the names and versions that an Envoy may announce for one kind.
-const NAME_BYTES: usize = 1 << 20;
+const MAX_NAME_BYTES: usize = 1 << 20;
 /// What a name is assumed to take in memory besides its text.
-const OVERHEAD: usize = 64;
+const NAME_OVERHEAD_BYTES: usize = 64;
 /// The name that stands for all resources of a kind.
-const ALL: &str = "*";
+const WILDCARD: &str = "*";
 
 /// The state of one kind of resources.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ struct Subscription {
 
 impl Subscription {
     fn wants(&self, name: &str) -> bool {
-        self.names.contains(ALL) || self.names.contains(name)
+        self.names.contains(WILDCARD) || self.names.contains(name)
     }
 
     fn lacks(&self, name: &str, item: &Item) -> bool {
@@ -36,7 +36,7 @@ impl Subscription {
 
     fn bytes(&self) -> usize {
         let texts = self.names.iter().chain(self.versions.keys()).chain(self.versions.values());
-        texts.map(|text| text.len() + OVERHEAD).sum()
+        texts.map(|text| text.len() + NAME_OVERHEAD_BYTES).sum()
     }
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Delta {
     answers: u64,
 }
 
-/// A subscription has more than [`NAME_BYTES`].
+/// A subscription has more than [`MAX_NAME_BYTES`].
 #[derive(Debug)]
 pub(super) struct TooManyNames;
 
@@ -72,10 +72,10 @@ impl Delta {
         if is_first {
             own.versions = request.initial_resource_versions;
             if own.names.is_empty() && matches!(kind, Kind::Cluster | Kind::Listener) {
-                own.names.insert(ALL.to_owned());
+                own.names.insert(WILDCARD.to_owned());
             }
         }
-        if own.bytes() > NAME_BYTES { Err(TooManyNames) } else { Ok(()) }
+        if own.bytes() > MAX_NAME_BYTES { Err(TooManyNames) } else { Ok(()) }
     }
 
     /// Makes the next answers repeat all listeners. Envoy ignores those that it has.

@@ -13,9 +13,9 @@ use serde_json::{from_value, json};
 
 use super::{
     delta::Delta,
-    grpc::{End, framed, take},
+    grpc::{StreamEnd, framed, take},
     message::{Node, Request, Status},
-    resources::{Kind, Own, Resources},
+    resources::{Kind, ProxySetup, Resources},
 };
 
 /// What Envoy sends.
@@ -35,7 +35,7 @@ fn resources(upstream: &str) -> Resources {
     });
     let setup = json!({"services": {"web": {"key": upstream}}, "sidecars": {"proxy": proxy}});
     let setup: Setup = from_value(setup).expect("a setup");
-    let own = Own::new(&setup, "proxy", false).expect("a proxy");
+    let own = ProxySetup::new(&setup, "proxy", false).expect("a proxy");
     let mut all = Resources::new(own);
     let reach = Endpoints { service: upstream.into(), ..Endpoints::default() };
     all.set_destination(own, &own.sidecar.upstreams[0].destination, Some(&reach));
@@ -60,7 +60,7 @@ fn requests() -> Vec<Request> {
 }
 
 /// The requests in a stream that arrives in parts of this size, and why it ends early.
-fn read(stream: &[u8], size: usize) -> (Vec<Request>, Option<End>) {
+fn read(stream: &[u8], size: usize) -> (Vec<Request>, Option<StreamEnd>) {
     let (mut unread, mut all) = (BytesMut::new(), Vec::new());
     for part in stream.chunks(size) {
         unread.extend_from_slice(part);

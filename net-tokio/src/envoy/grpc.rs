@@ -11,9 +11,9 @@ use hyper::{
 use prost::Message;
 
 /// Size of the flag and the length.
-const HEAD: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// Maximum size of a request. Envoy's first one lists its extensions, in about 30 KiB.
-const REQUEST_BYTES: usize = 1 << 20;
+const MAX_REQUEST_BYTES: usize = 1 << 20;
 
 /// Status codes of gRPC.
 const INVALID_ARGUMENT: u16 = 3;
@@ -22,40 +22,40 @@ pub(super) const UNIMPLEMENTED: u16 = 12;
 
 /// Why a stream ends.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum StreamEnd {
     /// The client has ended it, or the connection is lost.
     Closed,
     /// The client gets this status and text.
     Refused(u16, &'static str),
 }
 
-impl End {
+impl StreamEnd {
     /// A request that cannot be used.
     pub(super) const fn invalid(why: &'static str) -> Self {
         Self::Refused(INVALID_ARGUMENT, why)
     }
 }
 
-impl From<h2::Error> for End {
+impl From<h2::Error> for StreamEnd {
     fn from(_: h2::Error) -> Self {
         Self::Closed
     }
 }
 
 /// One call of a client.
-pub(super) struct Call {
+pub(super) struct GrpcCall {
     from: RecvStream,
     to: SendStream<Bytes>,
     /// The beginning of the next requests.
     unread: BytesMut,
 }
 
-impl Call {
+impl GrpcCall {
     /// Begins the answer.
     ///
     /// # Errors
     /// The client has gone.
-    pub(super) fn accept(from: RecvStream, mut to: SendResponse<Bytes>) -> Result<Self, End> {
+    pub(super) fn accept(from: RecvStream, mut to: SendResponse<Bytes>) -> Result<Self, StreamEnd> {
         let mut head = Response::new(());
         head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         Ok(Self { from, to: to.send_response(head, false)?, unread: BytesMut::new() })
@@ -65,12 +65,12 @@ impl Call {
     ///
     /// # Errors
     /// There will be none.
-    pub(super) async fn read<M: Message + Default>(&mut self) -> Result<M, End> {
+    pub(super) async fn read<M: Message + Default>(&mut self) -> Result<M, StreamEnd> {
         loop {
             if let Some(message) = take(&mut self.unread)? {
                 return Ok(message);
             }
-            let data = self.from.data().await.ok_or(End::Closed)??;
+            let data = self.from.data().await.ok_or(StreamEnd::Closed)??;
             self.from.flow_control().release_capacity(data.len())?;
             self.unread.extend_from_slice(&data);
         }
@@ -80,12 +80,12 @@ impl Call {
     ///
     /// # Errors
     /// The client has gone.
-    pub(super) async fn write(&mut self, message: &impl Message) -> Result<(), End> {
+    pub(super) async fn write(&mut self, message: &impl Message) -> Result<(), StreamEnd> {
         let mut rest = framed(message);
         while !rest.is_empty() {
             self.to.reserve_capacity(rest.len());
             let room = match self.to.capacity() {
-                0 => poll_fn(|cx| self.to.poll_capacity(cx)).await.ok_or(End::Closed)??,
+                0 => poll_fn(|cx| self.to.poll_capacity(cx)).await.ok_or(StreamEnd::Closed)??,
                 room => room,
             };
             self.to.send_data(rest.split_to(room.min(rest.len())), false)?;
@@ -94,10 +94,10 @@ impl Call {
     }
 
     /// Ends the answer.
-    pub(super) fn finish(mut self, end: &End) {
+    pub(super) fn finish(mut self, end: &StreamEnd) {
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", 0.into());
-        if let End::Refused(status, why) = *end {
+        if let StreamEnd::Refused(status, why) = *end {
             trailers.insert("grpc-status", status.into());
             trailers.insert("grpc-message", HeaderValue::from_static(why));
         }
@@ -108,7 +108,7 @@ impl Call {
 
 pub(super) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(HEAD + length);
+    let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     // The buffer grows as needed, so this cannot fail.
@@ -117,25 +117,27 @@ pub(super) fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Removes the first message, if it is complete.
-pub(super) fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option<M>, End> {
-    let Some(&[is_compressed, a, b, c, d]) = unread.first_chunk::<HEAD>() else { return Ok(None) };
+pub(super) fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option<M>, StreamEnd> {
+    let Some(&[is_compressed, a, b, c, d]) = unread.first_chunk::<PREFIX_BYTES>() else {
+        return Ok(None);
+    };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if is_compressed != 0 {
-        return Err(End::Refused(UNIMPLEMENTED, "compressed requests are not supported"));
+        return Err(StreamEnd::Refused(UNIMPLEMENTED, "compressed requests are not supported"));
     }
-    if length > REQUEST_BYTES {
-        return Err(End::invalid("the request has more than 1 MiB"));
+    if length > MAX_REQUEST_BYTES {
+        return Err(StreamEnd::invalid("the request has more than 1 MiB"));
     }
-    if unread.len() < HEAD + length {
+    if unread.len() < PREFIX_BYTES + length {
         return Ok(None);
     }
-    unread.advance(HEAD);
+    unread.advance(PREFIX_BYTES);
     let message = M::decode(unread.split_to(length));
     if unread.is_empty() {
         // Frees the memory of a large request.
         *unread = BytesMut::new();
     }
-    message.map(Some).map_err(|_| End::invalid("the request is not a DeltaDiscoveryRequest"))
+    message.map(Some).map_err(|_| StreamEnd::invalid("the request is not a DeltaDiscoveryRequest"))
 }
 
 #[cfg(test)]
@@ -165,7 +167,7 @@ mod tests {
             (&[0, 0, 0, 0, 1, 255], INVALID_ARGUMENT),
         ] {
             let end = take::<Node>(&mut bytes.into()).unwrap_err();
-            assert!(matches!(end, End::Refused(status, _) if status == want), "{end:?}");
+            assert!(matches!(end, StreamEnd::Refused(status, _) if status == want), "{end:?}");
         }
     }
 

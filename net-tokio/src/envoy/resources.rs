@@ -31,13 +31,13 @@ use super::message::{
     TlsCertificate, TransportSocketMatch, Typed, UpstreamTls,
 };
 use parts::{
-    AUTHORITIES, CERTIFICATE, CLIENTS, ads, assignment, listener, tcp_proxy, tls, transport,
+    CA_SECRET, CLIENTS_SECRET, LEAF_SECRET, ads, assignment, listener, tcp_proxy, tls, transport,
 };
 
 /// The cluster of the service behind the proxy.
-const LOCAL: &str = "local_app";
+const LOCAL_CLUSTER: &str = "local_app";
 /// The filter with the rules for incoming connections.
-const RULES: &str = "intentions";
+const INTENTIONS_FILTER: &str = "intentions";
 /// Keepalive of incoming connections without [`RTO_MAX`], in the form of [`PEER_KEEPALIVE`]. Both
 /// are part of a listener, so they cannot change.
 const KEEPALIVE: (u32, u32, u32) = (60, 10, 6);
@@ -95,7 +95,7 @@ pub(super) struct Resources([BTreeMap<String, Item>; 5]);
 
 /// The parts of a [`Setup`] that concern one proxy.
 #[derive(Clone, Copy)]
-pub(super) struct Own<'a> {
+pub(super) struct ProxySetup<'a> {
     setup: &'a Setup,
     pub(super) sidecar: &'a Sidecar,
     service: &'a Service,
@@ -114,7 +114,7 @@ pub(super) enum SetupError {
     UnsupportedFeature(String),
 }
 
-impl<'a> Own<'a> {
+impl<'a> ProxySetup<'a> {
     /// Finds the proxy with this ID.
     pub(super) fn new(setup: &'a Setup, id: &str, has_rto_max: bool) -> Result<Self, SetupError> {
         let sidecar = setup.sidecars.get(id).ok_or(SetupError::NotRegistered)?;
@@ -128,7 +128,7 @@ impl<'a> Own<'a> {
 
 impl Resources {
     /// The resources of a proxy, without those that [`Resources::set_destination`] adds.
-    pub(super) fn new(own: Own<'_>) -> Self {
+    pub(super) fn new(own: ProxySetup<'_>) -> Self {
         let mut all = Self::default();
         all.add_secrets(own);
         if let Some(address) = &own.sidecar.listen {
@@ -151,16 +151,16 @@ impl Resources {
         self.0[kind as usize].insert(name.to_owned(), Item { version, body, is_guess });
     }
 
-    fn add_secrets(&mut self, own: Own<'_>) {
+    fn add_secrets(&mut self, own: ProxySetup<'_>) {
         let text = |pem: &String| Some(DataSource { inline_string: pem.clone() });
         let tls_certificate = Some(TlsCertificate {
             certificate_chain: text(&own.service.certificate),
             private_key: text(&own.service.key),
         });
-        let secret = Secret { name: CERTIFICATE.into(), tls_certificate, ..Secret::default() };
-        self.add(CERTIFICATE, &secret, false);
+        let secret = Secret { name: LEAF_SECRET.into(), tls_certificate, ..Secret::default() };
+        self.add(LEAF_SECRET, &secret, false);
         let clients = intentions::allowed_clients(&own.service.rules);
-        for (name, names) in [(AUTHORITIES, Vec::new()), (CLIENTS, clients)] {
+        for (name, names) in [(CA_SECRET, Vec::new()), (CLIENTS_SECRET, clients)] {
             let validation_context = Some(parts::validation(text(&own.setup.authorities), names));
             let secret = Secret { name: name.into(), validation_context, ..Secret::default() };
             self.add(name, &secret, false);
@@ -168,17 +168,28 @@ impl Resources {
     }
 
     /// Adds what other services connect to.
-    fn add_incoming(&mut self, own: Own<'_>, address: &plan::Address) {
+    fn add_incoming(&mut self, own: ProxySetup<'_>, address: &plan::Address) {
         let Service { rules, most, patience_ms, .. } = own.service;
-        self.add(LOCAL, &parts::local(LOCAL, &own.sidecar.local, *patience_ms, *most), false);
+        self.add(
+            LOCAL_CLUSTER,
+            &parts::local(LOCAL_CLUSTER, &own.sidecar.local, *patience_ms, *most),
+            false,
+        );
         let typed_config = Some(parts::rules(rules).any());
-        self.add(RULES, &Extension { name: RULES.into(), typed_config }, false);
+        self.add(
+            INTENTIONS_FILTER,
+            &Extension { name: INTENTIONS_FILTER.into(), typed_config },
+            false,
+        );
 
         let source =
             ExtensionSource { config_source: ads(), type_urls: vec![RbacFilter::URL.into()] };
-        let rules =
-            Filter { name: RULES.into(), typed_config: None, config_discovery: Some(source) };
-        let filters = vec![rules, tcp_proxy(LOCAL, "public_listener")];
+        let rules = Filter {
+            name: INTENTIONS_FILTER.into(),
+            typed_config: None,
+            config_discovery: Some(source),
+        };
+        let filters = vec![rules, tcp_proxy(LOCAL_CLUSTER, "public_listener")];
         let chain = |common_tls_context, filter_chain_match| FilterChain {
             filter_chain_match,
             filters: filters.clone(),
@@ -189,7 +200,7 @@ impl Resources {
         };
         // Without a TLS inspector, this matches every connection.
         let all = FilterChainMatch { transport_protocol: "raw_buffer".into() };
-        let current = chain(parts::tls_with(CLIENTS, Vec::new()), Some(all));
+        let current = chain(parts::tls_with(CLIENTS_SECRET, Vec::new()), Some(all));
         // The chain of version 0.4 gets no new connections. Removing it would end its open ones.
         let former = chain(tls(parts::any_service()), None);
         // The numbers of Linux: SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT.
@@ -208,7 +219,7 @@ impl Resources {
     /// Adds or replaces what leads to one destination. `None`: its instances are not known yet.
     pub(super) fn set_destination(
         &mut self,
-        own: Own<'_>,
+        own: ProxySetup<'_>,
         to: &Destination,
         reach: Option<&Endpoints>,
     ) {

@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use super::{
-    grpc::{Call, End, PERMISSION_DENIED, UNIMPLEMENTED},
+    grpc::{GrpcCall, PERMISSION_DENIED, StreamEnd, UNIMPLEMENTED},
     stream,
 };
 
@@ -35,23 +35,23 @@ const METHOD: &str =
 const OTHER_METHOD: &str = "quorate has only DeltaAggregatedResources of Envoy's API version 3; \
                             create the bootstrap file with 'quorate connect envoy -bootstrap'";
 /// The first bytes of a connection with HTTP/2.
-const HTTP2: [u8; 4] = *b"PRI ";
+const HTTP2_PREFACE: [u8; 4] = *b"PRI ";
 /// Maximum number of open connections. One address may have all of them, because the sidecars of
 /// a host often share one.
-const CONNECTIONS: usize = 4096;
+const MAX_CONNECTIONS: usize = 4096;
 /// Maximum number of streams on one connection. Envoy needs one.
-const STREAMS: u32 = 4;
+const MAX_STREAMS: u32 = 4;
 /// Maximum size of the headers of a stream.
-const HEADER_BYTES: u32 = 64 << 10;
+const MAX_HEADER_BYTES: u32 = 64 << 10;
 /// Time after which a connection is closed that has not begun, or has no stream.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, for example because of too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Shortest time between two warnings about connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What all connections share.
-struct Server {
+struct GrpcServer {
     handle: AgentHandle,
     http: HttpStreams,
     limit: ConnectionLimit,
@@ -63,12 +63,12 @@ pub(crate) fn start(
     listeners: Vec<Acceptor>,
     http: HttpStreams,
 ) -> Vec<Task> {
-    let limit = ConnectionLimit::new(CONNECTIONS).per_address(CONNECTIONS);
-    let server = Arc::new(Server { handle: handle.clone(), http, limit });
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS).per_address(MAX_CONNECTIONS);
+    let server = Arc::new(GrpcServer { handle: handle.clone(), http, limit });
     listeners.into_iter().map(|on| Task::start(listen(on, Arc::clone(&server)))).collect()
 }
 
-async fn listen(listener: Acceptor, server: Arc<Server>) {
+async fn listen(listener: Acceptor, server: Arc<GrpcServer>) {
     let (mut connections, mut warned) = (JoinSet::new(), None::<Instant>);
     loop {
         let problem = tokio::select! {
@@ -91,7 +91,7 @@ async fn listen(listener: Acceptor, server: Arc<Server>) {
                     continue;
                 }
                 Err(e) => {
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                     format!("cannot accept a connection: {e}")
                 }
             },
@@ -108,7 +108,7 @@ fn warn(warned: &mut Option<Instant>, problem: &str) {
 }
 
 /// Serves a connection. Returns what the operator has to know.
-async fn serve(server: &Arc<Server>, accepted: Accepted, from: IpAddr) -> Option<String> {
+async fn serve(server: &Arc<GrpcServer>, accepted: Accepted, from: IpAddr) -> Option<String> {
     let (mut stream, ip, is_tls): (Box<dyn Duplex>, _, _) = match accepted {
         Accepted::Unix(stream) => (Box::new(stream), None, false),
         Accepted::Tcp(stream, None) => (Box::new(stream), Some(from), false),
@@ -124,14 +124,14 @@ async fn serve(server: &Arc<Server>, accepted: Accepted, from: IpAddr) -> Option
             }
         },
     };
-    let mut first = [0; HTTP2.len()];
-    timeout(IDLE, stream.read_exact(&mut first)).await.ok()?.ok()?;
+    let mut first = [0; HTTP2_PREFACE.len()];
+    timeout(IDLE_TIMEOUT, stream.read_exact(&mut first)).await.ok()?.ok()?;
     if first.starts_with(&[0x16, 3]) {
         return Some(format!("TLS on a port without it: {from} (use ports.grpc_tls)"));
     }
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(Cursor::new(first).chain(reader), writer);
-    if first != HTTP2 {
+    if first != HTTP2_PREFACE {
         server.http.serve_proxy(stream, ip, is_tls).await;
     } else if let Err(e) = serve_http2(server, stream, ip).await {
         tracing::debug!(error = %e, "grpc: connection failed: {e}");
@@ -140,7 +140,7 @@ async fn serve(server: &Arc<Server>, accepted: Accepted, from: IpAddr) -> Option
 }
 
 async fn serve_http2<S>(
-    server: &Arc<Server>,
+    server: &Arc<GrpcServer>,
     stream: S,
     ip: Option<IpAddr>,
 ) -> Result<(), h2::Error>
@@ -149,8 +149,10 @@ where
 {
     let mut builder = h2::server::Builder::new();
     // The library refuses headers of exactly the size that it is given.
-    builder.max_concurrent_streams(STREAMS).max_header_list_size(HEADER_BYTES + 1);
-    let Ok(connection) = timeout(IDLE, builder.handshake(stream)).await else { return Ok(()) };
+    builder.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEADER_BYTES + 1);
+    let Ok(connection) = timeout(IDLE_TIMEOUT, builder.handshake(stream)).await else {
+        return Ok(());
+    };
     let (mut connection, mut calls) = (connection?, JoinSet::new());
     loop {
         tokio::select! {
@@ -159,13 +161,13 @@ where
                 calls.spawn(answer(Arc::clone(server), ip, request, respond));
             }
             Some(_) = calls.join_next() => {}
-            () = sleep(IDLE), if calls.is_empty() => return Ok(()),
+            () = sleep(IDLE_TIMEOUT), if calls.is_empty() => return Ok(()),
         }
     }
 }
 
 async fn answer(
-    server: Arc<Server>,
+    server: Arc<GrpcServer>,
     ip: Option<IpAddr>,
     request: Request<RecvStream>,
     respond: SendResponse<Bytes>,
@@ -173,14 +175,16 @@ async fn answer(
     let token = request.headers().get("x-consul-token").map(|token| token.as_bytes());
     let caller = Caller::new(String::from_utf8_lossy(token.unwrap_or_default()).trim());
     let is_known = request.uri().path() == METHOD;
-    let Ok(mut call) = Call::accept(request.into_body(), respond) else { return };
+    let Ok(mut call) = GrpcCall::accept(request.into_body(), respond) else { return };
     let end = match is_known {
         // The stream has the private key of a service.
-        true if !server.http.may_write(ip) => Some(End::Refused(PERMISSION_DENIED, READ_ONLY)),
+        true if !server.http.may_write(ip) => {
+            Some(StreamEnd::Refused(PERMISSION_DENIED, READ_ONLY))
+        }
         true => stream::serve(&server.handle, caller, &mut call).await.err(),
-        false => Some(End::Refused(UNIMPLEMENTED, OTHER_METHOD)),
+        false => Some(StreamEnd::Refused(UNIMPLEMENTED, OTHER_METHOD)),
     };
-    call.finish(&end.unwrap_or(End::Closed));
+    call.finish(&end.unwrap_or(StreamEnd::Closed));
 }
 
 #[cfg(test)]
@@ -199,7 +203,7 @@ mod tests {
         let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
         let http = HttpServer::start(handle.clone(), Vec::new(), HttpConfig::default());
         let server =
-            Arc::new(Server { handle, http: http.streams(), limit: ConnectionLimit::new(1) });
+            Arc::new(GrpcServer { handle, http: http.streams(), limit: ConnectionLimit::new(1) });
         let (own, other) = duplex(1 << 20);
         let (mut client, connection) = h2::client::handshake(own).await.unwrap();
         let fields =

@@ -24,31 +24,31 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
     delta::{Delta, TooManyNames},
-    grpc::{Call, End},
+    grpc::{GrpcCall, StreamEnd},
     message::{HAS_RTO_MAX, Request},
-    resources::{Kind, Own, Resources, SetupError},
+    resources::{Kind, ProxySetup, Resources, SetupError},
 };
 
 /// Time for the first request.
-const FIRST_REQUEST: Duration = Duration::from_secs(60);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until a listener is sent again whose port was taken.
-const BIND_PAUSE: Duration = Duration::from_secs(1);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// What Envoy says about such a listener.
 const BIND_ERROR: &str = "cannot bind";
 /// Maximum number of characters that the log shows of a text from Envoy.
-const SHOWN: usize = 500;
+const MAX_LOGGED_CHARS: usize = 500;
 
 type Update<T> = Result<Arc<T>, String>;
 
 /// A destination that the proxy has an upstream for.
-struct Followed {
+struct UpstreamWatch {
     news: News<Endpoints>,
     latest: Option<Arc<Endpoints>>,
     /// The problem that the log has named last.
     told: String,
 }
 
-struct Stream<'a> {
+struct XdsStream<'a> {
     handle: &'a AgentHandle,
     caller: Caller,
     /// The ID of the proxy.
@@ -57,7 +57,7 @@ struct Stream<'a> {
     has_rto_max: bool,
     /// `None`: Envoy must get nothing now.
     setup: Option<Arc<Setup>>,
-    followed: BTreeMap<Destination, Followed>,
+    followed: BTreeMap<Destination, UpstreamWatch>,
     resources: Resources,
     delta: Delta,
     /// When listeners are sent again.
@@ -75,17 +75,17 @@ struct Stream<'a> {
 pub(super) async fn serve(
     handle: &AgentHandle,
     caller: Caller,
-    call: &mut Call,
-) -> Result<(), End> {
-    let first = timeout(FIRST_REQUEST, call.read::<Request>()).await;
-    let first = first.map_err(|_| End::invalid("no request within a minute"))??;
+    call: &mut GrpcCall,
+) -> Result<(), StreamEnd> {
+    let first = timeout(FIRST_REQUEST_TIMEOUT, call.read::<Request>()).await;
+    let first = first.map_err(|_| StreamEnd::invalid("no request within a minute"))??;
     let id = first.node.as_ref().map(|node| node.id.clone()).filter(|id| !id.is_empty());
-    let id = id.ok_or(End::invalid("node.id is missing; set it to the ID of the proxy"))?;
+    let id = id.ok_or(StreamEnd::invalid("node.id is missing; set it to the ID of the proxy"))?;
     tracing::debug!(service_id = %shown(&id), "envoy connected: {}", shown(&id));
     let metadata = first.node.as_ref().and_then(|node| node.metadata.as_ref());
     let has_rto_max = metadata.is_some_and(|all| all.fields.contains_key(HAS_RTO_MAX));
     let mut setups = feed::setup(handle, &caller, Wanted::Sidecar(id.clone()));
-    let mut stream = Stream {
+    let mut stream = XdsStream {
         handle,
         caller,
         id,
@@ -103,7 +103,7 @@ pub(super) async fn serve(
         let repeat_at = stream.repeat_at;
         tokio::select! {
             request = call.read() => stream.on_request(request?)?,
-            setup = setups.recv() => stream.on_setup(setup.ok_or(End::Closed)?),
+            setup = setups.recv() => stream.on_setup(setup.ok_or(StreamEnd::Closed)?),
             (to, reach) = poll_fn(|cx| stream.poll_reach(cx)) => stream.on_reach(&to, reach),
             () = sleep_until(repeat_at.unwrap_or_else(Instant::now)), if repeat_at.is_some() => {
                 stream.repeat_at = None;
@@ -122,11 +122,11 @@ pub(super) async fn serve(
     }
 }
 
-impl Stream<'_> {
-    fn on_request(&mut self, mut request: Request) -> Result<(), End> {
+impl XdsStream<'_> {
+    fn on_request(&mut self, mut request: Request) -> Result<(), StreamEnd> {
         if let Some((error, kind)) = request.error_detail.take().zip(Kind::of(&request.type_url)) {
             if kind == Kind::Listener && error.message.contains(BIND_ERROR) {
-                self.repeat_at.get_or_insert_with(|| Instant::now() + BIND_PAUSE);
+                self.repeat_at.get_or_insert_with(|| Instant::now() + BIND_RETRY_INTERVAL);
             }
             let why = shown(error.message.trim());
             if is_news(self.refusals.entry(kind).or_default(), &why) {
@@ -137,7 +137,9 @@ impl Stream<'_> {
                 );
             }
         }
-        self.delta.read(request).map_err(|TooManyNames| End::invalid("too many names of resources"))
+        self.delta
+            .read(request)
+            .map_err(|TooManyNames| StreamEnd::invalid("too many names of resources"))
     }
 
     fn on_setup(&mut self, setup: Update<Setup>) {
@@ -170,11 +172,11 @@ impl Stream<'_> {
 
     /// Computes all resources again, and follows the destinations of the upstreams.
     fn rebuild(&mut self, setup: &Setup) -> Result<(), SetupError> {
-        let own = Own::new(setup, &self.id, self.has_rto_max)?;
+        let own = ProxySetup::new(setup, &self.id, self.has_rto_max)?;
         self.resources = Resources::new(own);
         let mut old = std::mem::take(&mut self.followed);
         for to in own.sidecar.upstreams.iter().map(|upstream| &upstream.destination) {
-            let follow = || Followed {
+            let follow = || UpstreamWatch {
                 news: feed::reach(self.handle, &self.caller, to.clone()),
                 latest: None,
                 told: String::new(),
@@ -201,7 +203,7 @@ impl Stream<'_> {
         match reach {
             Ok(reach) => {
                 if let Some(setup) = &self.setup
-                    && let Ok(own) = Own::new(setup, &self.id, self.has_rto_max)
+                    && let Ok(own) = ProxySetup::new(setup, &self.id, self.has_rto_max)
                 {
                     self.resources.set_destination(own, to, Some(&reach));
                 }
@@ -227,5 +229,5 @@ fn is_news(last: &mut String, problem: &str) -> bool {
 
 /// A text of a client, for one line of the log.
 fn shown(text: &str) -> String {
-    text.chars().take(SHOWN).map(|c| if c.is_control() { ' ' } else { c }).collect()
+    text.chars().take(MAX_LOGGED_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -22,16 +22,16 @@ use tokio::time::sleep;
 use super::config::Address;
 
 /// Time for a request that does not wait for a change.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts to connect to a Unix socket whose accept queue is full.
 const BACKLOG_RETRY: Duration = Duration::from_millis(50);
 /// Largest answer, in bytes. Nomad repeats the whole job for each allocation.
-const ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Number of characters of an error's text that are shown.
-const ERROR_CHARS: usize = 200;
+const MAX_ERROR_CHARS: usize = 200;
 
 /// How to reach a program.
-pub(super) struct Api {
+pub(super) struct ApiEndpoint {
     pub(super) address: Address,
     /// For [`Address::Tls`]: the certificates, and the name of the server if it is not its host.
     pub(super) tls: Option<(Arc<Certificates>, Option<String>)>,
@@ -41,13 +41,13 @@ pub(super) struct Api {
 
 /// Why a request has failed.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct FetchError {
     /// `None`: there is no usable answer.
     pub(super) status: Option<StatusCode>,
     pub(super) text: String,
 }
 
-impl From<String> for Failure {
+impl From<String> for FetchError {
     fn from(text: String) -> Self {
         Self { status: None, text }
     }
@@ -58,11 +58,11 @@ impl From<String> for Failure {
 pub(super) enum TransferError {
     #[error("the connection broke: {}", words(.0, ToString::to_string))]
     Broken(hyper::Error),
-    #[error("the answer has more than {ANSWER_BYTES} bytes")]
+    #[error("the answer has more than {MAX_RESPONSE_BYTES} bytes")]
     TooLarge,
 }
 
-impl From<TransferError> for Failure {
+impl From<TransferError> for FetchError {
     fn from(e: TransferError) -> Self {
         e.to_string().into()
     }
@@ -70,18 +70,18 @@ impl From<TransferError> for Failure {
 
 /// Sends one request after the other, on the same connection while that works.
 pub(super) struct Client {
-    api: Arc<Api>,
+    api: Arc<ApiEndpoint>,
     open: Option<Sender>,
 }
 
 impl Client {
-    pub(super) const fn new(api: Arc<Api>) -> Self {
+    pub(super) const fn new(api: Arc<ApiEndpoint>) -> Self {
         Self { api, open: None }
     }
 
-    /// Reads JSON from a path within [`TIMEOUT`].
-    pub(super) async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, Failure> {
-        self.get_indexed(path, TIMEOUT).await.map(|(value, _)| value)
+    /// Reads JSON from a path within [`REQUEST_TIMEOUT`].
+    pub(super) async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, FetchError> {
+        self.get_indexed(path, REQUEST_TIMEOUT).await.map(|(value, _)| value)
     }
 
     /// Reads JSON from a path. Also returns Nomad's index of the answer, or 0.
@@ -89,7 +89,7 @@ impl Client {
         &mut self,
         path: &str,
         time: Duration,
-    ) -> Result<(T, u64), Failure> {
+    ) -> Result<(T, u64), FetchError> {
         let limit = Limit::new(time);
         let response = self.begin(path, limit).await?;
         // A Nomad client that shuts down ends its requests with success and an empty list.
@@ -109,7 +109,7 @@ impl Client {
         &mut self,
         path: &str,
         limit: Limit,
-    ) -> Result<Response<Incoming>, Failure> {
+    ) -> Result<Response<Incoming>, FetchError> {
         let response =
             limit.wait("no answer", self.send(path, limit)).await.map_err(|e| e.to_string())??;
         let status = response.status();
@@ -118,13 +118,13 @@ impl Client {
         }
         let body = self.body(response, limit).await?;
         let said: String =
-            String::from_utf8_lossy(&body).trim().chars().take(ERROR_CHARS).collect();
+            String::from_utf8_lossy(&body).trim().chars().take(MAX_ERROR_CHARS).collect();
         let path = path.split('?').next().unwrap_or(path);
         let text = format!("{path} answers {}: {said}", status.as_u16());
-        Err(Failure { status: Some(status), text })
+        Err(FetchError { status: Some(status), text })
     }
 
-    async fn send(&mut self, path: &str, limit: Limit) -> Result<Response<Incoming>, Failure> {
+    async fn send(&mut self, path: &str, limit: Limit) -> Result<Response<Incoming>, FetchError> {
         let host = match &self.api.address {
             Address::Unix(_) => "localhost",
             Address::Tcp(target) | Address::Tls(target) => target,
@@ -151,7 +151,11 @@ impl Client {
         Ok(response)
     }
 
-    async fn body(&mut self, answer: Response<Incoming>, limit: Limit) -> Result<Vec<u8>, Failure> {
+    async fn body(
+        &mut self,
+        answer: Response<Incoming>,
+        limit: Limit,
+    ) -> Result<Vec<u8>, FetchError> {
         // A connection with half an answer is of no use.
         let open = self.open.take();
         let (mut body, mut bytes) = (answer.into_body(), Vec::new());
@@ -172,13 +176,13 @@ pub(super) async fn read_more(
 ) -> Result<bool, TransferError> {
     let Some(frame) = body.frame().await else { return Ok(false) };
     bytes.extend_from_slice(&frame.map_err(TransferError::Broken)?.into_data().unwrap_or_default());
-    if bytes.len() > ANSWER_BYTES {
+    if bytes.len() > MAX_RESPONSE_BYTES {
         return Err(TransferError::TooLarge);
     }
     Ok(true)
 }
 
-impl Api {
+impl ApiEndpoint {
     async fn connect(&self, limit: Limit) -> Result<Box<dyn Duplex>, String> {
         let target = match &self.address {
             // A slow engine can have a full accept queue. The caller limits the time.
@@ -248,7 +252,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let listener = UnixListener::bind(&path).unwrap();
-        let api = Arc::new(Api { address: Address::Unix(path), tls: None, token: None });
+        let api = Arc::new(ApiEndpoint { address: Address::Unix(path), tls: None, token: None });
         // Zeros are no JSON, which is noticed after all of them have arrived.
         for (bytes, want) in [
             (64 << 20, "unexpected answer to /"),

@@ -39,9 +39,9 @@ use tokio::{
 };
 
 use super::{
-    api::{Api, Client, Failure, TIMEOUT, or_empty, read_more},
+    api::{ApiEndpoint, Client, FetchError, REQUEST_TIMEOUT, or_empty, read_more},
     config::{Address, DockerConfig},
-    keeper::{Group, Keeper, RESYNC, RETRY},
+    keeper::{Group, RESYNC_INTERVAL, RETRY_INTERVAL, Registrar},
 };
 use container::Container;
 use services::Host;
@@ -50,9 +50,9 @@ pub use container::image_name;
 pub use labels::{Labels, PortLabels};
 
 /// The events of containers. Paths have no version, so that every engine takes its own.
-const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%7D";
+const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%7D";
 /// Number of requests at the same time. A container that hangs must not delay the others.
-const REQUESTS: usize = 8;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// Longest time for which answers are collected, so that many containers make one change.
 const BATCH_TIME: Duration = Duration::from_secs(1);
 /// Time after which a container counts as running again if it has survived its stop signal.
@@ -82,12 +82,12 @@ struct Listed {
 
 /// The result of a request.
 enum Answer {
-    List(Result<Vec<Listed>, Failure>),
-    Container(String, Result<Box<Container>, Failure>),
+    List(Result<Vec<Listed>, FetchError>),
+    Container(String, Result<Box<Container>, FetchError>),
 }
 
 /// Follows the engine, also through its restarts. Never returns.
-pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keeper: Keeper) {
+pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keeper: Registrar) {
     loop {
         let sockets = engine_sockets();
         let mut existing = sockets.iter().filter(|path| fs::exists(path));
@@ -109,11 +109,11 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
             .find(|path| fs::metadata(path).is_err_and(|e| e.kind() != ErrorKind::NotFound))
             .unwrap_or(&sockets[0]);
         let address = config.address.clone().unwrap_or_else(|| Address::Unix(likely.clone()));
-        let session = Session {
+        let session = EngineSession {
             config: &config,
             node: &node,
             keeper: &mut keeper,
-            api: Arc::new(Api { address: address.clone(), tls: None, token: None }),
+            api: Arc::new(ApiEndpoint { address: address.clone(), tls: None, token: None }),
             separates_ipv6: false,
             changed: VecDeque::new(),
             round: VecDeque::new(),
@@ -125,7 +125,7 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
         };
         let Err(failure) = session.run().await;
         keeper.lost(&format!("{address}: {}", failure.text)).await;
-        sleep(RETRY).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -137,11 +137,11 @@ pub fn engine_sockets() -> Vec<PathBuf> {
 }
 
 /// The time from connecting to the engine until it fails to answer.
-struct Session<'a> {
+struct EngineSession<'a> {
     config: &'a DockerConfig,
     node: &'a NodeHandle,
-    keeper: &'a mut Keeper,
-    api: Arc<Api>,
+    keeper: &'a mut Registrar,
+    api: Arc<ApiEndpoint>,
     /// See [`Host::separates_ipv6`].
     separates_ipv6: bool,
     /// Containers that have to be inspected because of an event, the oldest first.
@@ -159,16 +159,17 @@ struct Session<'a> {
     signals: BTreeMap<(String, u8), Instant>,
 }
 
-impl Session<'_> {
-    async fn run(mut self) -> Result<Infallible, Failure> {
+impl EngineSession<'_> {
+    async fn run(mut self) -> Result<Infallible, FetchError> {
         // Events come first, so that nothing happens unseen between the list and them.
         let mut client = Client::new(Arc::clone(&self.api));
-        let (head, mut events) = client.begin(EVENTS, Limit::new(TIMEOUT)).await?.into_parts();
+        let (head, mut events) =
+            client.begin(EVENTS_PATH, Limit::new(REQUEST_TIMEOUT)).await?.into_parts();
         // A proxy before the socket may add its own name.
         let mut servers = head.headers.get_all(SERVER).into_iter();
         self.separates_ipv6 = servers.any(|name| name.as_bytes().starts_with(b"Docker"));
         let (mut bytes, mut is_listed, mut applied) = (Vec::new(), false, Instant::now());
-        let mut resync = interval(RESYNC);
+        let mut resync = interval(RESYNC_INTERVAL);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -266,7 +267,7 @@ impl Session<'_> {
 
     /// Asks for as many of the waiting containers as it may.
     fn inspect(&mut self) {
-        while self.requests.len() < REQUESTS
+        while self.requests.len() < MAX_CONCURRENT_REQUESTS
             && let Some(id) = self.next()
         {
             let (client, of) = (Client::new(Arc::clone(&self.api)), id.clone());
@@ -278,7 +279,12 @@ impl Session<'_> {
         }
     }
 
-    fn on_answer(&mut self, request: task::Id, id: &str, answer: Result<Box<Container>, Failure>) {
+    fn on_answer(
+        &mut self,
+        request: task::Id,
+        id: &str,
+        answer: Result<Box<Container>, FetchError>,
+    ) {
         if self.asked.get(id) != Some(&request) {
             return;
         }
@@ -288,8 +294,8 @@ impl Session<'_> {
             Ok(container) if container.is_alive() && !is_stopping(&container) => {
                 self.update(id, &container);
             }
-            Ok(_) | Err(Failure { status: Some(StatusCode::NOT_FOUND), .. }) => self.remove(id),
-            Err(Failure { text, .. }) => {
+            Ok(_) | Err(FetchError { status: Some(StatusCode::NOT_FOUND), .. }) => self.remove(id),
+            Err(FetchError { text, .. }) => {
                 let line = format!("cannot inspect container {id}: {text} (trying again later)");
                 let services = self.keeper.services(id).to_vec();
                 self.keeper.set(id, Group { services, warnings: [line].into() });
@@ -329,13 +335,13 @@ impl Session<'_> {
 }
 
 /// Inspects a container, and the one whose network it uses.
-async fn fetch(mut client: Client, id: &str) -> Result<Box<Container>, Failure> {
+async fn fetch(mut client: Client, id: &str) -> Result<Box<Container>, FetchError> {
     let path = |id: &str| format!("/containers/{}/json", escape(id));
     let mut container: Box<Container> = client.get(&path(id)).await?;
     if let Some(owner) = container.network_owner().filter(|_| container.lacks_network()).map(path) {
         match client.get(&owner).await {
             Ok(owner) => container.share_network(owner),
-            Err(Failure { status: Some(StatusCode::NOT_FOUND), .. }) => {}
+            Err(FetchError { status: Some(StatusCode::NOT_FOUND), .. }) => {}
             Err(failure) => return Err(failure),
         }
     }

@@ -26,19 +26,19 @@ use tokio::{
 };
 
 /// Time between two attempts to reach a source.
-pub(super) const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two complete comparisons with a source. They repair what events have missed.
-pub(super) const RESYNC: Duration = Duration::from_secs(30);
+pub(super) const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between two tests of the ports, while the source does not answer.
 const PORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for one connection to a port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of ports that are tested at the same time.
-const PORTS_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_PROBES: usize = 64;
 /// Largest file that is read, in bytes.
-const FILE_BYTES: usize = 64 << 20;
+const MAX_FILE_BYTES: usize = 64 << 20;
 /// Number of characters of a warning that are logged.
-const WARNING_CHARS: usize = 500;
+const MAX_WARNING_CHARS: usize = 500;
 
 /// What a container or an allocation has.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ struct State {
 }
 
 /// See the module documentation.
-pub(super) struct Keeper {
+pub(super) struct Registrar {
     /// The name of the source, as in the configuration.
     name: &'static str,
     local: Arc<Local>,
@@ -86,7 +86,7 @@ pub(super) struct Keeper {
     saver: Option<(watch::Sender<Vec<u8>>, Task)>,
 }
 
-impl Keeper {
+impl Registrar {
     /// Registers what is saved in `dir`. `has_scripts`: whether checks may run commands.
     pub(super) fn restore(
         name: &'static str,
@@ -145,7 +145,7 @@ impl Keeper {
         self.state.groups.iter().find(|(_, group)| has_id(group)).map(|(owner, _)| owner.as_str())
     }
 
-    /// Replaces what a container or allocation has. It takes effect with [`Keeper::apply`].
+    /// Replaces what a container or allocation has. It takes effect with [`Registrar::apply`].
     pub(super) fn set(&mut self, owner: &str, mut group: Group) {
         for found in
             group.services.extract_if(.., |found| !is_allowed(&self.allowed, &found.record.name))
@@ -169,13 +169,13 @@ impl Keeper {
         }
     }
 
-    /// Registers and saves all changes. Without changes, it does so once in [`RESYNC`], because
+    /// Registers and saves all changes. Without changes, it does so once in [`RESYNC_INTERVAL`], because
     /// somebody may have removed a service, or one that had its ID.
     pub(super) fn apply(&mut self) {
         if Instant::now() < self.due {
             return;
         }
-        self.due = Instant::now() + RESYNC;
+        self.due = Instant::now() + RESYNC_INTERVAL;
         let (mut wanted, mut refused) = (self.wanted(), Vec::new());
         let ids = |all: &[Found]| all.iter().map(|found| found.id.clone()).collect::<BTreeSet<_>>();
         let all = ids(&wanted);
@@ -192,7 +192,7 @@ impl Keeper {
         }
     }
 
-    /// Lets the next [`Keeper::apply`] compare everything, even without changes.
+    /// Lets the next [`Registrar::apply`] compare everything, even without changes.
     pub(super) fn resync(&mut self) {
         self.due = Instant::now();
     }
@@ -223,8 +223,9 @@ impl Keeper {
     /// Notes that the source does not answer, and tests the ports if it is time.
     pub(super) async fn lost(&mut self, why: &str) {
         self.is_connected = false;
-        let (told, next) =
-            self.outage.get_or_insert_with(|| (BTreeSet::new(), Instant::now() + 2 * RETRY));
+        let (told, next) = self
+            .outage
+            .get_or_insert_with(|| (BTreeSet::new(), Instant::now() + 2 * RETRY_INTERVAL));
         // The text may differ each time, and must not fill the log or the memory.
         if told.len() < 8 && told.insert(why.to_owned()) {
             warn(&format!("cannot ask {}: {why} (its services stay; trying again)", self.name));
@@ -250,7 +251,7 @@ impl Keeper {
             let mut error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
             if error.is_some() {
                 // An engine that starts sets up its ports again.
-                sleep(RETRY).await;
+                sleep(RETRY_INTERVAL).await;
                 error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
             }
             let error = error.map(|e| e.to_string());
@@ -258,7 +259,7 @@ impl Keeper {
             (id, is_tcp && (is_reachable || is_refused), error)
         };
         let mut closed = BTreeMap::new();
-        for some in ports.chunks(PORTS_AT_ONCE) {
+        for some in ports.chunks(MAX_CONCURRENT_PROBES) {
             let tests: JoinSet<_> = some.iter().cloned().map(test).collect();
             for (id, is_sure, error) in tests.join_all().await {
                 match error {
@@ -283,12 +284,12 @@ fn is_allowed(allowed: &[String], name: &str) -> bool {
 
 /// Logs a line that contains what strangers have written.
 fn warn(line: &str) {
-    let line: String = line.chars().take(WARNING_CHARS).collect();
+    let line: String = line.chars().take(MAX_WARNING_CHARS).collect();
     tracing::warn!("{}", line.replace(char::is_control, " "));
 }
 
 fn load(path: &Path) -> Option<State> {
-    let bytes = read_file(path, FILE_BYTES).map_err(|e| e.to_string()).transpose()?;
+    let bytes = read_file(path, MAX_FILE_BYTES).map_err(|e| e.to_string()).transpose()?;
     let state = bytes.and_then(|bytes| checksum::from_json(&bytes).map_err(|e| e.to_string()));
     let path = path.display();
     let tell = |e: &String| {

@@ -32,35 +32,35 @@ use tokio::{
 };
 
 use super::{
-    api::{Api, Client, Failure, TIMEOUT},
+    api::{ApiEndpoint, Client, FetchError, REQUEST_TIMEOUT},
     config::{Address, NomadConfig},
-    keeper::{Group, Keeper, RESYNC, RETRY},
+    keeper::{Group, RESYNC_INTERVAL, RETRY_INTERVAL, Registrar},
 };
 use services::{Allocation, Entry, Results};
 
 /// Time between two questions for the results of checks.
-const ROUND: Duration = Duration::from_secs(1);
+const CHECK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which the servers may hold a request until something changes.
-const WAIT: Duration = Duration::from_secs(60);
+const BLOCKING_WAIT: Duration = Duration::from_secs(60);
 /// Shortest time between two lists of allocations.
-const PAUSE: Duration = Duration::from_millis(250);
+const MIN_LIST_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after a change of an allocation in which its services are read in each round. The client
 /// registers them on its own, a little before or after the change.
-const SETTLING: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Largest file with a token, in bytes.
-const TOKEN_BYTES: usize = 1 << 16;
+const MAX_TOKEN_BYTES: usize = 1 << 16;
 
 /// What the first loop tells the second one.
 #[derive(Clone, Default)]
 struct Listing {
     /// The allocations that run on this node, with the way to ask for more. `None`: not known yet.
-    known: Option<(Arc<Api>, Arc<[Allocation]>)>,
+    known: Option<(Arc<ApiEndpoint>, Arc<[Allocation]>)>,
     /// Why they may be outdated.
     failure: Option<String>,
 }
 
 /// Follows Nomad, also through its restarts. Never returns.
-pub(super) async fn follow(config: NomadConfig, keeper: Keeper) {
+pub(super) async fn follow(config: NomadConfig, keeper: Registrar) {
     let local = "127.0.0.1:4646".to_owned();
     let default = if config.has_tls() { Address::Tls(local) } else { Address::Tcp(local) };
     let address = config.address.clone().unwrap_or(default);
@@ -69,14 +69,14 @@ pub(super) async fn follow(config: NomadConfig, keeper: Keeper) {
         loop {
             let Err(failure) = list(&config, &address, &sender).await;
             sender.send_modify(|listing| listing.failure = Some(explain(failure)));
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     };
-    let mut rounds = Rounds { config: &config, keeper, client: None, known: BTreeMap::new() };
+    let mut rounds = CheckPoller { config: &config, keeper, client: None, known: BTreeMap::new() };
     let results = async {
         loop {
             // Whether it is time or there is news makes no difference.
-            let _ = timeout(ROUND, listings.changed()).await;
+            let _ = timeout(CHECK_POLL_INTERVAL, listings.changed()).await;
             let Listing { known, mut failure } = listings.borrow_and_update().clone();
             if let Some((api, allocations)) = &known {
                 rounds.run(api, allocations, &mut failure).await;
@@ -95,7 +95,7 @@ pub(super) async fn follow(config: NomadConfig, keeper: Keeper) {
     }
 }
 
-fn explain(Failure { status, text }: Failure) -> String {
+fn explain(FetchError { status, text }: FetchError) -> String {
     match status {
         Some(StatusCode::FORBIDDEN) => format!(
             "{text}; set nomad.token to a token that may read the agent, the node and the jobs"
@@ -108,14 +108,14 @@ fn explain(Failure { status, text }: Failure) -> String {
 }
 
 /// Reads the token and the certificates.
-fn open(config: &NomadConfig, address: Address) -> Result<Api, String> {
+fn open(config: &NomadConfig, address: Address) -> Result<ApiEndpoint, String> {
     let token = match &config.token_file {
         Some(path) => {
             let missing = || format!("nomad.token_file {} does not exist", path.display());
-            let bytes = read_file(path, TOKEN_BYTES).map_err(|e| e.to_string())?;
-            if bytes.as_ref().is_some_and(|bytes| bytes.len() > TOKEN_BYTES) {
+            let bytes = read_file(path, MAX_TOKEN_BYTES).map_err(|e| e.to_string())?;
+            if bytes.as_ref().is_some_and(|bytes| bytes.len() > MAX_TOKEN_BYTES) {
                 return Err(format!(
-                    "nomad.token_file {} is too large; the limit is {TOKEN_BYTES} bytes",
+                    "nomad.token_file {} is too large; the limit is {MAX_TOKEN_BYTES} bytes",
                     path.display()
                 ));
             }
@@ -135,7 +135,7 @@ fn open(config: &NomadConfig, address: Address) -> Result<Api, String> {
     };
     let tls = matches!(address, Address::Tls(_)).then(|| Certificates::new(settings));
     let tls = tls.transpose().map_err(|e| e.to_string())?;
-    Ok(Api { address, tls: tls.map(|tls| (tls, config.tls_server_name.clone())), token })
+    Ok(ApiEndpoint { address, tls: tls.map(|tls| (tls, config.tls_server_name.clone())), token })
 }
 
 /// Sends each new list of this node's allocations, until a request fails.
@@ -143,7 +143,7 @@ async fn list(
     config: &NomadConfig,
     address: &Address,
     sender: &watch::Sender<Listing>,
-) -> Result<Infallible, Failure> {
+) -> Result<Infallible, FetchError> {
     let (settings, address) = (config.clone(), address.clone());
     let api = spawn_blocking(move || open(&settings, address)).await.map_err(|e| e.to_string());
     let api = Arc::new(api??);
@@ -157,19 +157,20 @@ async fn list(
     drop(own);
     let mut index = 0;
     loop {
-        let path = format!("/v1/node/{node}/allocations?index={index}&wait={}s", WAIT.as_secs());
-        let time = if index == 0 { TIMEOUT } else { WAIT + 2 * TIMEOUT };
+        let path =
+            format!("/v1/node/{node}/allocations?index={index}&wait={}s", BLOCKING_WAIT.as_secs());
+        let time = if index == 0 { REQUEST_TIMEOUT } else { BLOCKING_WAIT + 2 * REQUEST_TIMEOUT };
         let (all, new) = client.get_indexed::<Option<Vec<Allocation>>>(&path, time).await?;
         index = new;
         let running = all.into_iter().flatten().map(Allocation::slim).filter(|a| a.counts(config));
         let known = Some((Arc::clone(&api), running.collect()));
         sender.send_replace(Listing { known, failure: None });
-        sleep(PAUSE).await;
+        sleep(MIN_LIST_INTERVAL).await;
     }
 }
 
 /// What the servers have said about an allocation.
-struct Known {
+struct CachedAllocation {
     /// The index of its last change, and when that was noticed.
     changed: (u64, Instant),
     /// Its services, and when they were read.
@@ -177,16 +178,21 @@ struct Known {
 }
 
 /// The state of the second loop.
-struct Rounds<'a> {
+struct CheckPoller<'a> {
     config: &'a NomadConfig,
-    keeper: Keeper,
-    client: Option<(Arc<Api>, Client)>,
-    known: BTreeMap<String, Known>,
+    keeper: Registrar,
+    client: Option<(Arc<ApiEndpoint>, Client)>,
+    known: BTreeMap<String, CachedAllocation>,
 }
 
-impl Rounds<'_> {
+impl CheckPoller<'_> {
     /// Updates all services. `failure` is set if the servers are down, or if a request fails.
-    async fn run(&mut self, api: &Arc<Api>, all: &[Allocation], failure: &mut Option<String>) {
+    async fn run(
+        &mut self,
+        api: &Arc<ApiEndpoint>,
+        all: &[Allocation],
+        failure: &mut Option<String>,
+    ) {
         let runs = |id: &str| all.iter().any(|allocation| allocation.id == id);
         self.known.retain(|id, _| runs(id));
         for id in self.keeper.owners().iter().filter(|id| !runs(id)) {
@@ -201,11 +207,12 @@ impl Rounds<'_> {
             let (id, namespace) = (escape(&allocation.id), escape(&allocation.namespace));
             let changed = (allocation.modify_index, Instant::now());
             let known = self.known.entry(allocation.id.clone());
-            let known = known.or_insert(Known { changed, entries: None });
+            let known = known.or_insert(CachedAllocation { changed, entries: None });
             if known.changed.0 != changed.0 {
                 known.changed = changed;
             }
-            let is_fresh = |at: Instant| at > known.changed.1 + SETTLING && at.elapsed() < RESYNC;
+            let is_fresh =
+                |at: Instant| at > known.changed.1 + SETTLE_TIME && at.elapsed() < RESYNC_INTERVAL;
             if has_servers && !known.entries.as_ref().is_some_and(|(_, at)| is_fresh(*at)) {
                 let path = format!("/v1/allocation/{id}/services?namespace={namespace}");
                 match client.get::<Option<_>>(&path).await {

@@ -16,7 +16,7 @@ use quorate_host::net::check_local;
 use tokio::time::sleep;
 
 /// Time between two checks. Other members need longer to declare this agent failed.
-const INTERVAL: Duration = Duration::from_secs(1);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Chooses the gossip addresses from the current addresses of this host. The choice is always the
 /// same if the configuration names the address.
@@ -133,7 +133,7 @@ pub(super) async fn report_lost(info: Arc<AgentInfo>) {
     let addrs = addrs.filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
     let (addrs, mut lost) = (addrs.collect::<BTreeSet<_>>(), BTreeSet::new());
     while !addrs.is_empty() {
-        sleep(INTERVAL).await;
+        sleep(ADDRESS_POLL_INTERVAL).await;
         for ip in &addrs {
             if !host_has(*ip) {
                 if lost.insert(ip) {
@@ -163,7 +163,7 @@ pub(super) async fn follow(
     }
     let (mut current, mut lost) = (Current::new(addrs, &*choice), None);
     loop {
-        sleep(INTERVAL).await;
+        sleep(ADDRESS_POLL_INTERVAL).await;
         let addrs = current.addrs;
         match step(current, &*choice, host_has) {
             Step::Stay => {

@@ -11,9 +11,9 @@ use quorate_host::{clock, random};
 use tokio::time::{Instant, sleep};
 
 /// Time between two looks at the clock.
-const LOOK: Duration = Duration::from_secs(2);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Programs that keep a clock right correct it by less.
-const JUMP: Duration = Duration::from_secs(1);
+const MIN_CLOCK_JUMP: Duration = Duration::from_secs(1);
 
 /// Lets the node begin anew with random numbers and keys after each jump.
 pub(super) async fn follow(node: NodeHandle) {
@@ -22,12 +22,12 @@ pub(super) async fn follow(node: NodeHandle) {
     let offset = || since_epoch().saturating_sub(start.elapsed());
     let mut last = offset();
     loop {
-        sleep(LOOK).await;
+        sleep(CLOCK_POLL_INTERVAL).await;
         let now = offset();
         let jump = now.abs_diff(last);
         last = now;
         let mut seed = [0; 32];
-        if jump < JUMP || random::fill(&mut seed).is_err() {
+        if jump < MIN_CLOCK_JUMP || random::fill(&mut seed).is_err() {
             continue;
         }
         tracing::debug!(?jump, "clock changed by {jump:?}: gossip gets a new key");

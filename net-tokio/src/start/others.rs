@@ -9,7 +9,7 @@ use quorate_core::{Node, NodeId};
 use tokio::time::{sleep, timeout};
 
 /// Maximum time after a restart to wait for other agents that were restarted as well.
-const RETURN_TIME: Duration = Duration::from_secs(2);
+const PEER_RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The other agents that have services in the copy of the catalog. The copy is as good as another
 /// agent, if it is from the time with one. `None`: it is not.
@@ -24,7 +24,7 @@ pub(super) fn known_others(
     if is_whole(handle.info.role) {
         let handle = handle.clone();
         task::spawn(async move {
-            sleep(RETURN_TIME).await;
+            sleep(PEER_RETURN_TIMEOUT).await;
             handle.history().expect_cluster(false);
         });
     }
@@ -34,7 +34,7 @@ pub(super) fn known_others(
 }
 
 /// Waits until the agents that had services when this one stopped are members again, and until the
-/// copy was compared with that of another agent, but not longer than [`RETURN_TIME`]. If all agents
+/// copy was compared with that of another agent, but not longer than [`PEER_RETURN_TIMEOUT`]. If all agents
 /// restart at the same time, none of them knows the services of the others for a moment. After a
 /// crash, the latest services are not in the copy. Requests wait in the sockets until then.
 pub(super) async fn until_back(handle: &AgentHandle, others: Option<Vec<NodeId>>) {
@@ -54,5 +54,5 @@ pub(super) async fn until_back(handle: &AgentHandle, others: Option<Vec<NodeId>>
         }
     };
     // Those that do not return in time have failed.
-    let _ = timeout(RETURN_TIME, all_back).await;
+    let _ = timeout(PEER_RETURN_TIMEOUT, all_back).await;
 }

@@ -110,14 +110,14 @@ impl PoolSockets {
 }
 
 /// What an earlier run has left in the directory of a pool.
-pub(super) struct Stored {
+pub(super) struct StoredState {
     pub(super) dir: Option<DataDir>,
     pub(super) durable: Durable,
     cluster: ClusterIdentity,
     catalog: Option<CatalogCopy>,
 }
 
-impl Stored {
+impl StoredState {
     /// Reads it from disk. Without a directory, the node begins anew.
     pub(super) async fn open(
         path: Option<PathBuf>,
@@ -198,7 +198,7 @@ impl Pool {
         config: &PoolConfig,
         own: Config,
         info: AgentInfo,
-        stored: Stored,
+        stored: StoredState,
         sockets: PoolSockets,
         keys: Keys,
     ) -> Result<Self, StartError> {
@@ -264,7 +264,7 @@ impl Pool {
 
     /// Starts the node's task, joins others, and follows the address of this host. `tell` hears why
     /// the task has stopped, and that no join has succeeded.
-    pub(super) fn start(self, tell: impl Fn(Stopped) + Send + Sync + 'static) -> Running {
+    pub(super) fn start(self, tell: impl Fn(Stopped) + Send + Sync + 'static) -> RunningPool {
         let (node, sockets) = (self.joiner.node.clone(), self.driver.udp.relocation());
         let follow = |choice| Task::start(follow(node, sockets, self.addrs, choice));
         let mut tasks = Vec::from_iter(self.choose_addrs.map(follow));
@@ -285,7 +285,7 @@ impl Pool {
                 tell(stopped);
             }
         }));
-        Running { stop, driver, abort, tasks }
+        RunningPool { stop, driver, abort, tasks }
     }
 }
 
@@ -316,14 +316,14 @@ async fn first_save(
 
 /// This agent in a pool. Dropping it stops it.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningPool {
     stop: oneshot::Sender<()>,
     driver: JoinHandle<()>,
     abort: AbortHandle,
     pub(super) tasks: Vec<Task>,
 }
 
-impl Running {
+impl RunningPool {
     /// Stops the node, and saves its state. Returns false if that takes too long.
     pub(super) async fn finish(self) -> bool {
         let Self { stop, mut driver, abort, tasks } = self;

@@ -8,11 +8,11 @@ use quorate_host::thread::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Time between two writes while there is always something new.
-const PACE: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// After a quiet time, so many writes follow each other without a pause.
-const BURST: u32 = 5;
+const MAX_WRITE_BURST: u32 = 5;
 /// Time until another attempt after an error.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Reads what an earlier run remembers, also the certificates of services. Returns the tasks that
 /// save later changes, and compare them with what the leader remembers.
@@ -43,12 +43,12 @@ async fn save_all(history: Arc<History>) {
     loop {
         news.notified().await;
         if save(&history).await {
-            let quiet = Instant::now().checked_sub(PACE * BURST);
-            let next = until.max(quiet).unwrap_or_else(Instant::now) + PACE;
+            let quiet = Instant::now().checked_sub(WRITE_INTERVAL * MAX_WRITE_BURST);
+            let next = until.max(quiet).unwrap_or_else(Instant::now) + WRITE_INTERVAL;
             until = Some(next);
             sleep_until(next).await;
         } else {
-            sleep(RETRY).await;
+            sleep(RETRY_BACKOFF).await;
             news.notify_one();
         }
     }
@@ -97,7 +97,7 @@ mod tests {
         }
         // The burst, and one in each second after it.
         assert!((6..=8).contains(&sizes.len()), "{sizes:?}");
-        sleep(PACE).await;
+        sleep(WRITE_INTERVAL).await;
         let read = History::new(NodeId::from_bytes([1; 16]));
         read.open(place.path().to_owned());
         assert_eq!(read.log().within((0, u64::MAX)).count(), 250);

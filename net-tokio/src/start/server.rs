@@ -20,7 +20,7 @@ use super::{
 
 /// Time for a server to read its keys before it becomes a member. So a file that cannot be read is
 /// found first. A large one takes longer, and others should not take that for a failure.
-const READING_TIME: Duration = Duration::from_millis(500);
+const STORE_OPEN_WAIT: Duration = Duration::from_millis(500);
 
 /// Starts the server of the store. `listener`: the server port. Clients have none.
 pub(super) async fn start(
@@ -52,7 +52,7 @@ pub(super) async fn start(
         answers: answers(config, handle)?,
     })
     .map_err(StartError::Store)?;
-    if let Ok(opened) = timeout(READING_TIME, store.opened()).await {
+    if let Ok(opened) = timeout(STORE_OPEN_WAIT, store.opened()).await {
         opened.map_err(StartError::Store)?;
     }
     Ok(Some(store))
@@ -60,7 +60,7 @@ pub(super) async fn start(
 
 /// Answers clients of other datacenters.
 #[derive(Debug)]
-struct Here {
+struct ForwardedRequests {
     http: HttpStreams,
     dns: Arc<dns::Responder>,
 }
@@ -72,13 +72,13 @@ fn answers(config: &AgentConfig, handle: &AgentHandle) -> Result<Arc<dyn Answers
     let zone = Zone::new(&handle.info, config.dns.clone()).map_err(failed)?;
     let seed = random::u64().map_err(StartError::Random)?;
     let http = HttpConfig { ui: false, reload: None, ..config.http.clone() };
-    Ok(Arc::new(Here {
+    Ok(Arc::new(ForwardedRequests {
         http: HttpStreams::new(handle.clone(), http),
         dns: Arc::new(dns::Responder::new(handle.clone(), zone, seed)),
     }))
 }
 
-impl Answers for Here {
+impl Answers for ForwardedRequests {
     fn answer<'a>(
         &'a self,
         caller: &'a Caller,

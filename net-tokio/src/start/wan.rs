@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use super::{
     config::AgentConfig,
     error::StartError,
-    pool::{Pool, PoolSockets, Running, Stored},
+    pool::{Pool, PoolSockets, RunningPool, StoredState},
 };
 
 /// The tag of a server with the address on which it listens for the pool. Others in its datacenter
@@ -34,9 +34,9 @@ const ADDRESS_TAG: &str = "wan";
 /// The directory with the state of the pool, inside the data directory.
 const DIRECTORY: &str = "wan";
 /// Time between two looks for servers of this datacenter that are not in the pool.
-const LOOK: Duration = Duration::from_secs(1);
+const SERVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A server belongs to another cluster if it is unknown here for so many looks.
-const STRANGE: u32 = 10;
+const FOREIGN_SERVER_POLLS: u32 = 10;
 
 /// Binds the sockets of the pool. `None`: this agent is not in the pool. A server works without it,
 /// for example if another program uses the port.
@@ -93,7 +93,7 @@ impl Wan {
             return Ok(None);
         };
         let dir = config.data_dir.as_ref().map(|dir| dir.join(DIRECTORY));
-        let stored = Stored::open(dir, Some(info.id), config.forgets_keys).await?;
+        let stored = StoredState::open(dir, Some(info.id), config.forgets_keys).await?;
         let tags = [(BUILD_TAG, config.version.as_str()), (SERVER_TAG, &server_tag(own.role))];
         let advertise = sockets.addrs.advertise;
         let info = AgentInfo { name: name.clone(), label: label.clone(), advertise, ..info };
@@ -122,7 +122,7 @@ impl Wan {
 
     /// Starts the node, and the tasks that look for other servers and keep connections to their
     /// datacenters. A datacenter does not need the others, so the agent goes on without them.
-    pub(super) fn start(self, handle: &AgentHandle) -> Running {
+    pub(super) fn start(self, handle: &AgentHandle) -> RunningPool {
         let mut running = self.pool.start(|stopped| match stopped {
             Stopped::Fatal { reason } => {
                 tracing::error!(
@@ -176,7 +176,7 @@ async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
         let found = pool.members().filter(is_stranger);
         let found = found.map(|m| (m.record.id, strangers.get(&m.record.id).unwrap_or(&0) + 1));
         strangers = found.collect();
-        for (id, _) in strangers.iter().filter(|(_, looks)| **looks == STRANGE) {
+        for (id, _) in strangers.iter().filter(|(_, looks)| **looks == FOREIGN_SERVER_POLLS) {
             let name = pool.by_id(*id).map_or("", |m| m.record.name.as_str());
             tracing::warn!(
                 datacenter = %here.label, node = %name,
@@ -196,6 +196,6 @@ async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
             // The next look repeats it.
             let _ = all.node().join(addr).await;
         }
-        sleep(LOOK).await;
+        sleep(SERVER_POLL_INTERVAL).await;
     }
 }

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use store::authority::{Account, AccountKey};
 
 use super::{
-    context::{Done, Server, not_found},
-    message::{Problem, Signed, binding_key, malformed},
+    context::{AcmeContext, AcmeResponse, not_found},
+    message::{Problem, SignedRequest, binding_key, malformed},
     orders::random_id,
 };
 
@@ -23,9 +23,9 @@ fn deactivated() -> Problem {
         .with_status(StatusCode::UNAUTHORIZED)
 }
 
-impl Server<'_> {
+impl AcmeContext<'_> {
     /// The account that has signed a request.
-    pub(super) async fn requester(&self, signed: &Signed) -> Result<Requester, Problem> {
+    pub(super) async fn requester(&self, signed: &SignedRequest) -> Result<Requester, Problem> {
         let url = signed.kid.as_ref().ok_or_else(|| malformed("this request needs 'kid'"))?;
         // The rest of the URL can be that of another agent.
         let id = url.rsplit('/').next().unwrap_or_default();
@@ -53,17 +53,25 @@ impl Server<'_> {
     }
 
     /// `more`: fields that differ from those of a valid account.
-    fn show_account(&self, status: StatusCode, id: &str, more: Option<(&str, Value)>) -> Done {
+    fn show_account(
+        &self,
+        status: StatusCode,
+        id: &str,
+        more: Option<(&str, Value)>,
+    ) -> AcmeResponse {
         let mut shown =
             json!({ "status": "valid", "orders": format!("{}/orders/{id}", self.base) });
         if let Some((name, value)) = more {
             shown[name] = value;
         }
-        Done { location: Some(self.account_url(id)), ..Done::json(status, shown) }
+        AcmeResponse { location: Some(self.account_url(id)), ..AcmeResponse::json(status, shown) }
     }
 
     /// Creates an account, or finds it again. A binding to another token moves it to that token.
-    pub(super) async fn new_account(&self, signed: &Signed) -> Result<Done, Problem> {
+    pub(super) async fn new_account(
+        &self,
+        signed: &SignedRequest,
+    ) -> Result<AcmeResponse, Problem> {
         let (key, payload) = (signed.own_key()?, signed.payload()?);
         self.handle.access().catch_up().await;
         let known = self.account_with(&key);
@@ -121,7 +129,7 @@ impl Server<'_> {
 
     /// The accessor of the token to which a client has bound its key.
     fn bound(&self, key: &AccountKey, binding: &Value, url: &str) -> Result<String, Problem> {
-        let binding = Signed::of(binding)?;
+        let binding = SignedRequest::of(binding)?;
         let accessor =
             binding.kid.clone().filter(|_| binding.url == url && binding.nonce.is_none());
         let accessor = accessor.ok_or_else(|| {
@@ -143,7 +151,7 @@ impl Server<'_> {
         by: &Requester,
         id: &str,
         payload: &Value,
-    ) -> Result<Done, Problem> {
+    ) -> Result<AcmeResponse, Problem> {
         if id != by.id {
             return Err(Problem::new("unauthorized", "this is the URL of another account"));
         }
@@ -157,18 +165,22 @@ impl Server<'_> {
     }
 
     /// The orders of an account that this agent knows.
-    pub(super) fn list_orders(&self, by: &Requester, id: &str) -> Result<Done, Problem> {
+    pub(super) fn list_orders(&self, by: &Requester, id: &str) -> Result<AcmeResponse, Problem> {
         if id != by.id {
             return Err(not_found("list of orders"));
         }
         let all = self.orders.of_account(id).into_iter();
         let urls: Vec<_> = all.map(|order| format!("{}/order/{order}", self.base)).collect();
-        Ok(Done::json(StatusCode::OK, json!({ "orders": urls })))
+        Ok(AcmeResponse::json(StatusCode::OK, json!({ "orders": urls })))
     }
 
     /// Gives an account another key. The payload is a request that the new key has signed.
-    pub(super) async fn change_key(&self, by: &Requester, outer: &Signed) -> Result<Done, Problem> {
-        let inner = Signed::of(&outer.payload()?)?;
+    pub(super) async fn change_key(
+        &self,
+        by: &Requester,
+        outer: &SignedRequest,
+    ) -> Result<AcmeResponse, Problem> {
+        let inner = SignedRequest::of(&outer.payload()?)?;
         let (key, change) = (inner.own_key()?, inner.payload()?);
         if inner.url != outer.url || inner.nonce.is_some() {
             return Err(malformed("the inner JWS needs the 'url' of the outer one, and no nonce"));

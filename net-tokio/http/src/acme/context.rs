@@ -23,9 +23,9 @@ pub(crate) struct Origin {
 }
 
 /// What a handler answers.
-pub(super) struct Done {
+pub(super) struct AcmeResponse {
     pub(super) status: StatusCode,
-    pub(super) body: Body,
+    pub(super) body: AcmeBody,
     pub(super) location: Option<String>,
     /// The URL of a challenge's authorization.
     pub(super) up: Option<String>,
@@ -33,23 +33,23 @@ pub(super) struct Done {
     pub(super) retry_after: Option<u64>,
 }
 
-pub(super) enum Body {
+pub(super) enum AcmeBody {
     Nothing,
     Json(Value),
     Certificate(String),
 }
 
-impl Done {
-    pub(super) const fn new(status: StatusCode, body: Body) -> Self {
+impl AcmeResponse {
+    pub(super) const fn new(status: StatusCode, body: AcmeBody) -> Self {
         Self { status, body, location: None, up: None, retry_after: None }
     }
 
     pub(super) const fn json(status: StatusCode, value: Value) -> Self {
-        Self::new(status, Body::Json(value))
+        Self::new(status, AcmeBody::Json(value))
     }
 }
 
-impl From<Problem> for Done {
+impl From<Problem> for AcmeResponse {
     fn from(problem: Problem) -> Self {
         let mut body = json!({
             "type": format!("urn:ietf:params:acme:error:{}", problem.kind),
@@ -117,7 +117,7 @@ fn is_local(from: Origin, headers: &HeaderMap) -> bool {
 }
 
 /// One request, with what its handlers need.
-pub(super) struct Server<'a> {
+pub(super) struct AcmeContext<'a> {
     pub(super) handle: &'a AgentHandle,
     pub(super) orders: &'a Orders,
     pub(super) from: Origin,
@@ -126,7 +126,7 @@ pub(super) struct Server<'a> {
     pub(super) base: String,
 }
 
-impl Server<'_> {
+impl AcmeContext<'_> {
     /// Fails if the client is on another host.
     pub(super) fn must_be_here(&self) -> Result<(), Problem> {
         if is_local(self.from, &self.head.headers) {

@@ -15,7 +15,7 @@ use x509_parser::{
     certification_request::X509CertificationRequest, prelude::FromDer, x509::SubjectPublicKeyInfo,
 };
 
-use super::{csr, issuance::names_in, message::Signed};
+use super::{csr, issuance::names_in, message::SignedRequest};
 
 /// What ACME clients send.
 pub const ACME: [Parser; 4] = [
@@ -75,7 +75,7 @@ fn sign(content: &[u8]) -> Option<Vec<u8>> {
 
 /// The body of a request. It never passes for that of somebody who has signed nothing.
 fn body(data: &[u8]) -> bool {
-    let Ok(signed) = Signed::parse(data) else { return false };
+    let Ok(signed) = SignedRequest::parse(data) else { return false };
     assert!(signed.check(&STRANGER).is_err() && !signed.is_by_secret(b"unused"));
     if let Ok(key) = signed.own_key() {
         assert!(signed.kid.is_none(), "it has both a key and an account");
@@ -87,7 +87,7 @@ fn body(data: &[u8]) -> bool {
 /// A header and a payload with a valid signature. It counts only under its own algorithm.
 fn content(data: &[u8]) -> bool {
     let Some(((header, _, payload), body)) = split(data).zip(sign(data)) else { return false };
-    let Ok(signed) = Signed::parse(&body) else { return false };
+    let Ok(signed) = SignedRequest::parse(&body) else { return false };
     assert_eq!(signed.check(&ACCOUNT).is_ok(), header["alg"] == "EdDSA");
     assert_eq!(signed.is_by_secret(SECRET), header["alg"] == "HS256");
     if let Ok(key) = signed.own_key() {

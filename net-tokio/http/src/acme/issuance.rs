@@ -15,7 +15,7 @@ use store::{
 
 use super::{
     accounts::Requester,
-    context::{Body, Done, Server, not_found, timestamp},
+    context::{AcmeBody, AcmeContext, AcmeResponse, not_found, timestamp},
     csr,
     message::{Problem, decode, malformed},
     orders::{Order, Status},
@@ -60,7 +60,7 @@ pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
     Ok(names)
 }
 
-impl Server<'_> {
+impl AcmeContext<'_> {
     /// The services and nodes to which names belong.
     pub(super) fn owners(&self, names: &[String]) -> Result<AcmeLeaf, Problem> {
         let (info, view) = (&self.handle.info, self.handle.view());
@@ -141,7 +141,11 @@ impl Server<'_> {
         self.or_after_catch_up(permit).await
     }
 
-    pub(super) async fn new_order(&self, by: &Requester, payload: &Value) -> Result<Done, Problem> {
+    pub(super) async fn new_order(
+        &self,
+        by: &Requester,
+        payload: &Value,
+    ) -> Result<AcmeResponse, Problem> {
         let names = names_in(payload)?;
         let is_set = |field: &str| !payload[field].is_null() && payload[field] != "";
         if let Some(field) = ["notBefore", "notAfter"].into_iter().find(|field| is_set(field)) {
@@ -154,7 +158,7 @@ impl Server<'_> {
         self.permit(by, &names).await?;
         let replaces = replaces.map(str::to_owned);
         let order = Order { replaces, ..Order::new(&by.id, &by.accessor, names) };
-        let done = Done { status: StatusCode::CREATED, ..self.show_order(&order) };
+        let done = AcmeResponse { status: StatusCode::CREATED, ..self.show_order(&order) };
         self.orders.add(order);
         Ok(done)
     }
@@ -169,7 +173,7 @@ impl Server<'_> {
         self.orders.with(&by.id, id, change).ok_or_else(|| not_found("order"))?
     }
 
-    pub(super) fn show_order(&self, order: &Order) -> Done {
+    pub(super) fn show_order(&self, order: &Order) -> AcmeResponse {
         let (base, id) = (&self.base, &order.id);
         let identifiers = order.names.iter().map(|name| json!({ "type": "dns", "value": name }));
         let proofs = (0..order.names.len()).map(|at| format!("{base}/authorization/{id}/{at}"));
@@ -191,7 +195,10 @@ impl Server<'_> {
         if let Status::Valid(_) = order.status {
             shown["certificate"] = format!("{base}/certificate/{id}").into();
         }
-        Done { location: Some(format!("{base}/order/{id}")), ..Done::json(StatusCode::OK, shown) }
+        AcmeResponse {
+            location: Some(format!("{base}/order/{id}")),
+            ..AcmeResponse::json(StatusCode::OK, shown)
+        }
     }
 
     /// Shows or deactivates the authorization `ORDER/PLACE`. The token has decided already, so
@@ -230,7 +237,7 @@ impl Server<'_> {
         by: &Requester,
         id: &str,
         payload: &Value,
-    ) -> Result<Done, Problem> {
+    ) -> Result<AcmeResponse, Problem> {
         let names = self.with_order(by, id, |order| {
             if order.status != Status::Ready {
                 return Err(Problem::new("orderNotReady", "the order is not ready; read it again"));
@@ -272,9 +279,11 @@ impl Server<'_> {
         Ok(answer["CertPEM"].as_str().unwrap_or_default().to_owned())
     }
 
-    pub(super) fn certificate(&self, by: &Requester, id: &str) -> Result<Done, Problem> {
+    pub(super) fn certificate(&self, by: &Requester, id: &str) -> Result<AcmeResponse, Problem> {
         self.with_order(by, id, |order| match &order.status {
-            Status::Valid(pem) => Ok(Done::new(StatusCode::OK, Body::Certificate(pem.clone()))),
+            Status::Valid(pem) => {
+                Ok(AcmeResponse::new(StatusCode::OK, AcmeBody::Certificate(pem.clone())))
+            }
             _ => Err(Problem::new("orderNotReady", "the certificate is not there yet")),
         })
     }

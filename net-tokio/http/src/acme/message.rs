@@ -60,7 +60,7 @@ impl From<ApiError> for Problem {
 }
 
 /// A signed request.
-pub(super) struct Signed {
+pub(super) struct SignedRequest {
     /// The whole text, in the form of a token.
     token: String,
     algorithm: String,
@@ -81,7 +81,7 @@ pub(super) fn decode(text: &str) -> Result<Vec<u8>, Problem> {
     URL_SAFE_NO_PAD.decode(text).map_err(wrong)
 }
 
-impl Signed {
+impl SignedRequest {
     pub(super) fn parse(body: &[u8]) -> Result<Self, Problem> {
         let parts = serde_json::from_slice(body);
         Self::of(&parts.map_err(|e| malformed(&format!("the request is no JSON: {e}")))?)

@@ -16,13 +16,13 @@ use store::{
 use x509_parser::certificate::X509Certificate;
 
 use super::{
-    context::{Body, Done, Server, not_found, timestamp},
+    context::{AcmeBody, AcmeContext, AcmeResponse, not_found, timestamp},
     csr,
-    message::{Problem, Signed, decode, malformed},
+    message::{Problem, SignedRequest, decode, malformed},
 };
 
 /// The reasons of RFC 5280, 5.3.1, that a subscriber can have.
-const REASONS: [u64; 6] = [0, 1, 3, 4, 5, 9];
+const REVOCATION_REASONS: [u64; 6] = [0, 1, 3, 4, 5, 9];
 
 /// When a client should ask for the next certificate: in the middle of its life, or at once if
 /// another CA signs now. `signs_since`: when that one was made. All times are in seconds.
@@ -43,9 +43,9 @@ fn is_issued(book: &Book, certificate: &X509Certificate<'_>) -> bool {
     })
 }
 
-impl Server<'_> {
+impl AcmeContext<'_> {
     /// The renewal window of the certificate `KEY-ID.SERIAL`.
-    pub(super) fn renewal_info(&self, id: &str) -> Result<Done, Problem> {
+    pub(super) fn renewal_info(&self, id: &str) -> Result<AcmeResponse, Problem> {
         let parts = id.split_once('.');
         let (_, serial) = parts.ok_or_else(|| malformed("the path needs KEY-ID.SERIAL"))?;
         let (begin, life) =
@@ -57,20 +57,22 @@ impl Server<'_> {
             }
         });
         let window = json!({ "start": timestamp(start), "end": timestamp(end) });
-        let done = Done::json(StatusCode::OK, json!({ "suggestedWindow": window }));
-        Ok(Done { retry_after: Some((life / 20).clamp(1, 21_600)), ..done })
+        let done = AcmeResponse::json(StatusCode::OK, json!({ "suggestedWindow": window }));
+        Ok(AcmeResponse { retry_after: Some((life / 20).clamp(1, 21_600)), ..done })
     }
 
     /// Revokes a certificate for its own key, or for an account that may have all of its names.
-    pub(super) async fn revoke(&self, signed: &Signed) -> Result<Done, Problem> {
+    pub(super) async fn revoke(&self, signed: &SignedRequest) -> Result<AcmeResponse, Problem> {
         let by = match signed.kid {
             Some(_) => Ok(self.requester(signed).await?),
             None => Err(signed.own_key()?),
         };
         let payload = signed.payload()?;
         let reason = &payload["reason"];
-        if !reason.is_null() && !reason.as_u64().is_some_and(|code| REASONS.contains(&code)) {
-            let what = format!("'reason' must be one of {REASONS:?}");
+        if !reason.is_null()
+            && !reason.as_u64().is_some_and(|code| REVOCATION_REASONS.contains(&code))
+        {
+            let what = format!("'reason' must be one of {REVOCATION_REASONS:?}");
             return Err(Problem::new("badRevocationReason", &what));
         }
         let der = decode(payload["certificate"].as_str().unwrap_or_default())?;
@@ -106,7 +108,7 @@ impl Server<'_> {
             "certificate for {}: revoked over ACME",
             certificate.subject()
         );
-        Ok(Done::new(StatusCode::OK, Body::Nothing))
+        Ok(AcmeResponse::new(StatusCode::OK, AcmeBody::Nothing))
     }
 }
 

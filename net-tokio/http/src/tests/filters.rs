@@ -4,7 +4,7 @@ use serde_json::Value;
 use store::text::filter::{Field, Kind};
 
 use super::{Method, rig};
-use crate::router::{Target, find};
+use crate::router::{RouteMatch, find};
 
 /// Endpoints whose results can be filtered.
 const PATHS: [&str; 8] = [
@@ -98,7 +98,7 @@ fn check(path: &str, element: &Value, fields: &[Field]) {
 async fn the_fields_are_those_of_the_replies() {
     let rig = rig();
     for path in PATHS.into_iter().filter(|p| *p != "/v1/health/checks/consul") {
-        let Target::Found(resource, _) = find(path) else { panic!("{path}") };
+        let RouteMatch::Found(resource, _) = find(path) else { panic!("{path}") };
         let at = resource.route(&Method::GET).and_then(|r| r.filterable).expect(path);
         let all: Value = serde_json::from_str(&rig.get(path).await).unwrap();
         let elements = all.pointer(at.place.expect(path)).expect(path);

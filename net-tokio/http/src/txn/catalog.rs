@@ -33,14 +33,14 @@ enum Kind {
 
 /// A node, or a service or check on it.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
+pub(super) struct CatalogItem {
     kind: Kind,
     node: String,
     /// The ID of the service or check.
     id: String,
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for CatalogItem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, node, id } = self;
         match kind {
@@ -51,7 +51,7 @@ impl fmt::Display for Target {
     }
 }
 
-impl Target {
+impl CatalogItem {
     /// Whether the caller may read what was found.
     fn is_seen(&self, found: &Value, call: &Call<'_>) -> bool {
         let name = match self.kind {
@@ -97,7 +97,7 @@ impl Target {
 #[derive(Debug)]
 pub(super) struct CatalogOp {
     verb: String,
-    target: Target,
+    target: CatalogItem,
     /// The index that the client expects.
     index: u64,
     registration: Registration,
@@ -161,7 +161,7 @@ impl CatalogOp {
             Kind::Check => registration.checks.first().map(|(id, _)| id.clone()),
         };
         let target =
-            Target { kind, node: registration.node.name.clone(), id: id.unwrap_or_default() };
+            CatalogItem { kind, node: registration.node.name.clone(), id: id.unwrap_or_default() };
         if target.node.is_empty() {
             return Ok(Err(InvalidOp::MissingNode));
         }
@@ -176,7 +176,7 @@ impl CatalogOp {
         self,
         (handle, call): (&AgentHandle, &Call<'_>),
         view: &View,
-        written: &Written,
+        written: &PendingWrites,
     ) -> Result<Step, ApiError> {
         let Self { verb, target, index, registration: mut r } = self;
         let now = written.find(&target);
@@ -210,7 +210,10 @@ impl CatalogOp {
             "set" | "cas" => {
                 let exists = |id: &str| {
                     let kind = if id.is_empty() { Kind::Node } else { Kind::Service };
-                    written.exists(&Target { kind, node: target.node.clone(), id: id.into() }, view)
+                    written.exists(
+                        &CatalogItem { kind, node: target.node.clone(), id: id.into() },
+                        view,
+                    )
                 };
                 if r.skip_node && !exists("") {
                     return conflict("Missing node registration".into());
@@ -234,11 +237,11 @@ impl CatalogOp {
 
 /// What a transaction has written or removed so far. `true`: written.
 #[derive(Debug, Default)]
-struct Written(Vec<(Target, bool)>);
+struct PendingWrites(Vec<(CatalogItem, bool)>);
 
-impl Written {
+impl PendingWrites {
     /// Whether the transaction has written or removed this. `None`: neither.
-    fn find(&self, target: &Target) -> Option<bool> {
+    fn find(&self, target: &CatalogItem) -> Option<bool> {
         self.0.iter().rev().find_map(|(other, is_written)| {
             let is_on_node = other.node.eq_ignore_ascii_case(&target.node);
             let is_same = other.kind == target.kind && other.id == target.id;
@@ -248,7 +251,7 @@ impl Written {
         })
     }
 
-    fn exists(&self, target: &Target, view: &View) -> bool {
+    fn exists(&self, target: &CatalogItem, view: &View) -> bool {
         self.find(target).unwrap_or_else(|| target.find(view).is_some())
     }
 }
@@ -256,9 +259,9 @@ impl Written {
 /// An operation that was checked.
 #[derive(Debug)]
 pub(super) enum Step {
-    Get(Target),
-    Write(Target, Vec<(RecordKey, Body)>),
-    Remove(Target, Box<Registration>),
+    Get(CatalogItem),
+    Write(CatalogItem, Vec<(RecordKey, Body)>),
+    Remove(CatalogItem, Box<Registration>),
 }
 
 /// Checks all operations. Adds those that fail to `errors`.
@@ -268,7 +271,7 @@ pub(super) fn plan(
     ops: Vec<(u32, CatalogOp)>,
     errors: &mut Vec<ErrorJson>,
 ) -> Vec<(u32, Step)> {
-    let (view, mut written, mut steps) = (handle.view(), Written::default(), Vec::new());
+    let (view, mut written, mut steps) = (handle.view(), PendingWrites::default(), Vec::new());
     for (op_index, op) in ops {
         match op.step((handle, call), &view, &written) {
             Ok(step) => {

@@ -126,5 +126,8 @@ fn listeners_can_be_repeated() {
 fn names_are_limited() {
     let mut delta = Delta::default();
     let mut add = |n: usize| delta.read(request(Kind::Instances, &[&format!("{n:0>1000}")]));
-    assert_eq!((0..2000).position(|n| add(n).is_err()), Some(NAME_BYTES / (1000 + OVERHEAD)));
+    assert_eq!(
+        (0..2000).position(|n| add(n).is_err()),
+        Some(MAX_NAME_BYTES / (1000 + NAME_OVERHEAD_BYTES))
+    );
 }

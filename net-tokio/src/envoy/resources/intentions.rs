@@ -13,7 +13,7 @@ use super::parts::matching;
 use crate::envoy::message::StringMatcher;
 
 /// The rest of a name: printable ASCII without a slash.
-const REST: &str = "[ -.0-~]*";
+const SEGMENT_PATTERN: &str = "[ -.0-~]*";
 /// Longest name in a certificate.
 const MAX_NAME_BYTES: usize = 512;
 /// Most nodes of the trie in one regular expression. Envoy refuses large ones.
@@ -42,7 +42,7 @@ pub(super) fn allowed_clients(rules: &Rules) -> Vec<StringMatcher> {
 /// where no denied one does. Each denied name has expressions for the nodes that it adds.
 fn all_but(denied: &[&str]) -> Vec<String> {
     if denied.is_empty() {
-        return vec![REST.into()];
+        return vec![SEGMENT_PATTERN.into()];
     }
     // The characters that follow each prefix.
     let mut trie = BTreeMap::<&str, String>::new();
@@ -62,7 +62,7 @@ fn all_but(denied: &[&str]) -> Vec<String> {
             let Some(next) = trie.remove(prefix) else { break };
             let follows = if deeper.is_empty() { "" } else { "|" };
             let ends = if denied.binary_search(&prefix).is_ok() { "" } else { "?" };
-            let node = format!("(?:[^/{next}[:^print:]]{REST}{follows}{deeper}){ends}");
+            let node = format!("(?:[^/{next}[:^print:]]{SEGMENT_PATTERN}{follows}{deeper}){ends}");
             if at % MAX_NODES == 0 || !trie.contains_key(&name[..at - 1]) {
                 all.push(escape(prefix) + &node);
                 deeper.clear();

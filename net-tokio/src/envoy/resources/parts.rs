@@ -13,15 +13,15 @@ use crate::envoy::message::{
 };
 
 /// The secret with the key and the certificate of the service.
-pub(super) const CERTIFICATE: &str = "certificate";
+pub(super) const LEAF_SECRET: &str = "certificate";
 /// The secret with the certificates of the authorities.
-pub(super) const AUTHORITIES: &str = "authorities";
+pub(super) const CA_SECRET: &str = "authorities";
 /// The secret with the same certificates, and the names of the clients that intentions allow.
-pub(super) const CLIENTS: &str = "clients";
+pub(super) const CLIENTS_SECRET: &str = "clients";
 /// Number of connections of a cluster without a limit. Envoy's default is 1,024.
-const MANY: u32 = 1_000_000;
+const UNLIMITED_CONNECTIONS: u32 = 1_000_000;
 /// Number of instances that are tried for one connection.
-const ATTEMPTS: u32 = 5;
+const MAX_CONNECT_ATTEMPTS: u32 = 5;
 /// Values of enumerations: the version of the API, a cluster with a host name, the type of a name
 /// in a certificate, and versions of TLS.
 const V3: i32 = 2;
@@ -85,8 +85,9 @@ pub(super) fn cluster(name: &str, patience_ms: u32, most: u32) -> Cluster {
         seconds: i64::from(patience_ms / 1000),
         nanos: (patience_ms % 1000 * 1_000_000).cast_signed(),
     });
-    let max_connections = Some(if most == 0 { MANY } else { most });
-    let thresholds = vec![Thresholds { max_connections, max_pending_requests: Some(MANY) }];
+    let max_connections = Some(if most == 0 { UNLIMITED_CONNECTIONS } else { most });
+    let thresholds =
+        vec![Thresholds { max_connections, max_pending_requests: Some(UNLIMITED_CONNECTIONS) }];
     let circuit_breakers = Some(CircuitBreakers { thresholds });
     Cluster { name: name.to_owned(), connect_timeout, circuit_breakers, ..Cluster::default() }
 }
@@ -135,14 +136,14 @@ pub(super) fn tcp_proxy(cluster: &str, stat_prefix: &str) -> Filter {
     filter(&TcpProxy {
         stat_prefix: stat_prefix.to_owned(),
         cluster: cluster.to_owned(),
-        max_connect_attempts: Some(ATTEMPTS),
+        max_connect_attempts: Some(MAX_CONNECT_ATTEMPTS),
         idle_timeout: Some(Duration::default()),
     })
 }
 
 /// TLS with the certificate of the service. `other`: the name that the other side needs in its one.
 pub(super) fn tls(other: StringMatcher) -> Option<CommonTls> {
-    tls_with(AUTHORITIES, vec![other])
+    tls_with(CA_SECRET, vec![other])
 }
 
 /// Accepts a certificate with a URI that fits one of the matchers.
@@ -160,7 +161,7 @@ pub(super) fn tls_with(trusted: &str, names: Vec<StringMatcher>) -> Option<Commo
             tls_maximum_protocol_version: TLS_1_3,
         }),
         alpn_protocols: Vec::new(),
-        tls_certificate_sds_secret_configs: vec![secret(CERTIFICATE)],
+        tls_certificate_sds_secret_configs: vec![secret(LEAF_SECRET)],
         combined_validation_context: Some(CombinedValidation {
             default_validation_context: Some(validation(None, names)),
             validation_context_sds_secret_config: Some(secret(trusted)),

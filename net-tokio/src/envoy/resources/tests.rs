@@ -41,7 +41,7 @@ pub(in crate::envoy) fn reach(targets: &[(&str, Transport)]) -> Endpoints {
 }
 
 pub(in crate::envoy) fn resources(setup: &Setup, reach: Option<&Endpoints>) -> Resources {
-    let own = Own::new(setup, ID, false).unwrap();
+    let own = ProxySetup::new(setup, ID, false).unwrap();
     let mut all = Resources::new(own);
     all.set_destination(own, &db(), reach);
     all
@@ -267,7 +267,7 @@ fn unix_sockets_host_names_and_services_without_a_port() {
     assert_eq!(listener.address.unwrap().pipe.unwrap().mode, 0o660);
     for (host, port, want) in [("127.0.0.1", 0, (0, 0)), ("/a", 0, (0, 1)), ("app", 80, (1, 1))] {
         sidecar(&mut setup).local = (host.into(), port);
-        let local: Cluster = get(&resources(&setup, None), LOCAL);
+        let local: Cluster = get(&resources(&setup, None), LOCAL_CLUSTER);
         let instances = local.load_assignment.unwrap().endpoints[0].lb_endpoints.len();
         assert_eq!((local.discovery_type, instances), want, "{host}");
     }
@@ -299,6 +299,7 @@ fn a_proxy_that_needs_a_missing_feature_gets_nothing() {
     let mut setup = setup();
     sidecar(&mut setup).settings = json!({ "Upstreams": [{ "DestinationPeer": "other" }] });
     assert!(
-        Own::new(&setup, ID, false).is_err_and(|why| why.to_string().contains("cluster peering"))
+        ProxySetup::new(&setup, ID, false)
+            .is_err_and(|why| why.to_string().contains("cluster peering"))
     );
 }

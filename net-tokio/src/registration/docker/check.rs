@@ -11,7 +11,7 @@ use super::labels::{Label, PortLabels};
 /// The kinds of checks. Of several, the first one counts, as in Registrator.
 const KINDS: [&str; 7] = ["http", "https", "cmd", "script", "ttl", "tcp", "grpc"];
 /// Default time between two runs.
-const INTERVAL: Duration = Duration::from_secs(10);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Takes the number in `SERVICE_CHECK_PORT`, and whether the label of the check names the service's
 /// port. `None`: the check is meant for other ports.
@@ -38,7 +38,7 @@ pub(super) enum LabelError {
 }
 
 /// What a check is about.
-pub(super) struct Subject<'a> {
+pub(super) struct CheckTarget<'a> {
     /// Where the service listens.
     pub(super) at: SocketAddr,
     /// The ID of its container.
@@ -52,7 +52,7 @@ pub(super) struct Subject<'a> {
 /// Uses all labels about checks. `None`: they ask for no check.
 pub(super) fn of(
     labels: &mut PortLabels<'_>,
-    of: &Subject<'_>,
+    of: &CheckTarget<'_>,
 ) -> Result<Option<CheckFields>, LabelError> {
     let mut take = |key: &str| labels.take(&format!("check_{key}"));
     let kinds = KINDS.map(|kind| Some((kind, take(kind).filter(Label::is_on)?)));
@@ -74,7 +74,7 @@ pub(super) fn of(
         return Err(wrong_value(status, "use passing, warning or critical"));
     }
     let mut check = CheckFields {
-        interval: Some(interval.map_or(Ok(INTERVAL), duration)?),
+        interval: Some(interval.map_or(Ok(DEFAULT_INTERVAL), duration)?),
         timeout: timeout.map(duration).transpose()?,
         status: status.map(|status| status.value.to_owned()),
         grpc_use_tls,
@@ -110,7 +110,7 @@ fn target(
     kind: &str,
     label: Label<'_>,
     port: Option<Label<'_>>,
-    of: &Subject<'_>,
+    of: &CheckTarget<'_>,
 ) -> Result<Option<SocketAddr>, LabelError> {
     if kind == "ttl" || matches!(kind, "cmd" | "script") && port.is_none() {
         return Ok(Some(of.at));

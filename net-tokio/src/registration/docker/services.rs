@@ -10,14 +10,14 @@ use quorate_catalog::record::CheckStatus;
 use quorate_host::net::is_local;
 
 use super::{
-    check::{self, PortError, Subject},
+    check::{self, CheckTarget, PortError},
     container::{Binding, Container, Network},
     labels::{Labels, PortLabels},
 };
 use crate::registration::{config::DockerConfig, keeper::Group};
 
 /// Of a container with more ports, only those with a name of their own are registered.
-const MOST_PORTS: usize = 100;
+const MAX_UNNAMED_PORTS: usize = 100;
 /// Most services of one container. It must leave room for those of others.
 const MAX_SERVICES: usize = 256;
 /// Most lines in the log about one container.
@@ -58,7 +58,7 @@ impl Port {
 
 /// Where clients reach a port. An unspecified address stands for that of the host. `None`: it is
 /// published, but not for other hosts.
-type Place = Option<SocketAddr>;
+type PortAddress = Option<SocketAddr>;
 
 /// The services of a container that runs.
 pub(super) fn of(container: &Container, host: &Host<'_>) -> Group {
@@ -86,14 +86,14 @@ pub(super) fn of(container: &Container, host: &Host<'_>) -> Group {
         let advice = advice.as_deref().unwrap_or(usual);
         warn(format!("SERVICE_NAME is ignored: the container has no port; {advice}"));
     }
-    let is_range = ports.len() > MOST_PORTS;
+    let is_range = ports.len() > MAX_UNNAMED_PORTS;
     if is_range && !general.is_ignored {
         warn(format!(
-            "it has more than {MOST_PORTS} ports: only those with SERVICE_<port>_NAME are \
+            "it has more than {MAX_UNNAMED_PORTS} ports: only those with SERVICE_<port>_NAME are \
              registered, up to {MAX_SERVICES}"
         ));
     }
-    let maker = Maker { container, host, labels: &labels, ports: &ports };
+    let maker = ServiceBuilder { container, host, labels: &labels, ports: &ports };
     let wanted = ports.iter().filter(|(port, _)| !is_range || named.contains(&port.number));
     for (port, place) in wanted.take(MAX_SERVICES) {
         let found = maker.service(*port, *place, &services, &mut warn);
@@ -123,7 +123,11 @@ fn own_address(container: &Container, host: &Host<'_>) -> Option<IpAddr> {
 }
 
 /// The ports that can become services. `named`: those that labels give a name.
-fn ports(container: &Container, host: &Host<'_>, named: &BTreeSet<u16>) -> BTreeMap<Port, Place> {
+fn ports(
+    container: &Container,
+    host: &Host<'_>,
+    named: &BTreeSet<u16>,
+) -> BTreeMap<Port, PortAddress> {
     let published = &container.network_settings.ports;
     if let Some(ip) = own_address(container, host) {
         let exposed = container.config.exposed_ports.keys().chain(published.keys());
@@ -146,7 +150,7 @@ fn ports(container: &Container, host: &Host<'_>, named: &BTreeSet<u16>) -> BTree
 }
 
 /// Chooses one of the places at which a port is published.
-fn best(bindings: &[Binding], host: &Host<'_>) -> Place {
+fn best(bindings: &[Binding], host: &Host<'_>) -> PortAddress {
     let own = host.config.ip.unwrap_or(host.ip);
     let ranked = bindings.iter().filter_map(|binding| {
         let ip: IpAddr = binding.host_ip.parse().unwrap_or(IpAddr::from([0; 4]));
@@ -163,19 +167,19 @@ fn best(bindings: &[Binding], host: &Host<'_>) -> Place {
 }
 
 /// Makes the services of one container.
-struct Maker<'a> {
+struct ServiceBuilder<'a> {
     container: &'a Container,
     host: &'a Host<'a>,
     labels: &'a Labels<'a>,
-    ports: &'a BTreeMap<Port, Place>,
+    ports: &'a BTreeMap<Port, PortAddress>,
 }
 
-impl Maker<'_> {
+impl ServiceBuilder<'_> {
     /// The service at a port, if it has one. `others`: those that the container has already.
     fn service(
         &self,
         port: Port,
-        place: Place,
+        place: PortAddress,
         others: &[Found],
         warn: &mut dyn FnMut(String),
     ) -> Option<Found> {
@@ -199,7 +203,7 @@ impl Maker<'_> {
         at.set_ip(address.unwrap_or(*ip));
         let mut tags = std::mem::take(&mut labels.tags);
         tags.extend(config.tags.iter().cloned().chain(is_udp.then(|| "udp".to_owned())));
-        let subject = Subject {
+        let subject = CheckTarget {
             at,
             container: &container.id,
             has_scripts: config.enable_script_checks,
