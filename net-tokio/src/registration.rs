@@ -1,20 +1,20 @@
 //! Services that register themselves: those of containers, and those in Nomad's list.
 //!
 //! Each source has a task, which exists only if the source is configured. It finds out what runs on
-//! this host, and gives that to its keeper.
+//! this host, and gives that to its registrar.
 //!
 //! A module uses only those below it in this list:
 //!
 //! - `docker` and `nomad` follow the two programs.
-//! - `keeper` registers what they find, and keeps it through their outages and the agent's.
+//! - `registrar` registers what they find, and keeps it through their outages and the agent's.
 //! - `api` sends requests to them.
 //! - `config` has the settings.
 
 mod api;
 mod config;
 pub(crate) mod docker;
-mod keeper;
 pub(crate) mod nomad;
+mod registrar;
 
 use std::{path::Path, sync::Arc};
 
@@ -24,12 +24,12 @@ use quorate_agent::{
 };
 use quorate_base::task::Task;
 
-use keeper::Registrar;
+use registrar::Registrar;
 
 pub use config::{Address, DockerConfig, NomadConfig, RegistrationConfig};
 pub use docker::{Labels, PortLabels, engine_sockets, image_name};
 
-/// The keepers of the configured sources, before their tasks run.
+/// The registrars of the configured sources, before their tasks run.
 pub(crate) struct Registration {
     docker: Option<Registrar>,
     nomad: Option<Registrar>,
@@ -43,22 +43,22 @@ impl Registration {
         dir: Option<&Path>,
         settings: CheckSettings,
     ) -> Self {
-        let keeper = |name, enabled: Option<bool>, has_scripts, allowed: &[String]| {
+        let registrar = |name, enabled: Option<bool>, has_scripts, allowed: &[String]| {
             (enabled == Some(true))
                 .then(|| Registrar::restore(name, local, dir, settings, has_scripts, allowed))
         };
         let RegistrationConfig { docker, nomad } = config;
         let has_scripts = docker.enable_script_checks;
         Self {
-            docker: keeper("docker", docker.enabled, has_scripts, &docker.allowed_services),
-            nomad: keeper("nomad", nomad.enabled, false, &nomad.allowed_services),
+            docker: registrar("docker", docker.enabled, has_scripts, &docker.allowed_services),
+            nomad: registrar("nomad", nomad.enabled, false, &nomad.allowed_services),
         }
     }
 
     /// Starts to follow the sources.
     pub(crate) fn start(self, config: &RegistrationConfig, node: &NodeHandle) -> Vec<Task> {
-        let docker = |keeper| docker::follow(config.docker.clone(), node.clone(), keeper);
-        let nomad = |keeper| Task::start(nomad::follow(config.nomad.clone(), keeper));
+        let docker = |registrar| docker::follow(config.docker.clone(), node.clone(), registrar);
+        let nomad = |registrar| Task::start(nomad::follow(config.nomad.clone(), registrar));
         self.docker.map(docker).map(Task::start).into_iter().chain(self.nomad.map(nomad)).collect()
     }
 }
@@ -80,14 +80,14 @@ mod tests {
         config.nomad.enabled = Some(true);
         config.nomad.allowed_services = vec!["web".into(), "shop-*".into()];
         config.docker.allowed_services = vec!["db".into()];
-        let keepers =
+        let registrars =
             Registration::restore(&config, handle.local(), None, CheckSettings::default());
         let found = ["db", "shop", "shop-cart", "web", "web2"].map(|name| {
             let fields = ServiceFields { name: Some(name.into()), ..ServiceFields::default() };
             Found::new(ServiceDefinition::new(fields).unwrap(), None, false)
         });
-        let mut nomad = keepers.nomad.unwrap();
-        nomad.set("allocation", keeper::Group { services: found.into(), ..Default::default() });
+        let mut nomad = registrars.nomad.unwrap();
+        nomad.set("allocation", registrar::Group { services: found.into(), ..Default::default() });
         nomad.apply();
         let registry = handle.local().registry();
         assert_eq!(Vec::from_iter(registry.services().keys()), ["shop-cart", "web"]);

@@ -9,17 +9,17 @@
 //! - `wan` is the pool of the servers of all datacenters, and `server` what else only servers have.
 //! - `config` has the settings of an agent.
 //! - `pool` is one gossip pool, and `tls` has the certificates.
-//! - `follow`, `join`, `jumps`, `others` and `remember` are tasks of an agent.
+//! - `address_watch`, `join`, `clock_watch`, `peer_wait` and `history_writer` are tasks.
 //! - `error` says why it cannot start.
 
+mod address_watch;
+mod clock_watch;
 mod config;
 mod error;
-mod follow;
+mod history_writer;
 mod join;
-mod jumps;
-mod others;
+mod peer_wait;
 mod pool;
-mod remember;
 mod server;
 #[cfg(test)]
 mod service_tests;
@@ -59,17 +59,17 @@ use tokio::{
 };
 
 use crate::{envoy, registration::Registration};
-use follow::report_lost;
-use others::{known_others, until_back};
+use address_watch::report_lost;
+use history_writer::{remember, save};
+use peer_wait::{known_others, until_back};
 use pool::{Pool, StoredState};
-use remember::{remember, save};
 use sockets::Sockets;
 use tls::Tls;
 use wan::Wan;
 
+pub use address_watch::ChooseAddrs;
 pub use config::{AgentConfig, ServerConfig};
 pub use error::{Service, StartError};
-pub use follow::ChooseAddrs;
 pub use pool::PoolConfig;
 pub use quorate_certificates::renewal::AutoEncrypt;
 pub use tls::TlsConfig;
@@ -323,7 +323,7 @@ fn help_others(pool: &Pool, config: &AgentConfig, rendezvous: Option<DatagramSoc
         tasks.push(Task::start(mdns::respond(services, move || joiner.own())));
     }
     if config.keys.is_some() {
-        tasks.push(Task::start(jumps::follow(joiner.node.clone())));
+        tasks.push(Task::start(clock_watch::follow(joiner.node.clone())));
     }
     let point = config.meeting_point.clone();
     tasks.extend(point.map(|point| Task::start(retry::meet(joiner, point))));

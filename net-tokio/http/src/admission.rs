@@ -12,12 +12,12 @@ use crate::{
     browser::{Page, Site},
     config::HttpConfig,
     error::ApiError,
+    handlers::ui,
     path::{PathFlag, has, without_empty_parts},
     permit,
     query::{Query, percent_decode},
     reply::{Layout, Reply},
     state::ServerState,
-    ui,
 };
 
 /// The answer for a path in `http_config.block_endpoints`, as in Consul.

@@ -22,27 +22,28 @@ use store::{
 use tokio::sync::watch;
 
 use crate::{
-    acme::{self, Orders, Origin},
     blocking::{self, check_member},
     cache::{Cache, Version},
     call::Call,
     config::HttpConfig,
-    elsewhere,
     error::{ApiError, MomentError},
-    history,
-    join::is_wan,
-    manage,
+    forward,
+    handlers::{
+        acme::{self, Orders, Origin},
+        history,
+        join::is_wan,
+        leader, snapshot, ui,
+    },
     memory::RequestMemory,
     path::{PathFlag, has},
     permit::{self, Permit},
-    place, query,
+    query,
     reply::{ReadMeta, Reply},
     router::{RouteMatch, find, plain, plain_uri},
     routes::{self, Handler, Route, ViewHandler},
-    snapshot,
     state::{ServerState, until_stopped},
+    tenancy,
     timed_filter::TimedFilter,
-    ui,
     upload::Upload,
 };
 
@@ -174,8 +175,8 @@ impl Api {
         let query = query::Query::parse(uri.query().unwrap_or_default())?;
         let param = query::percent_decode(raw).ok_or_else(|| ApiError::Encoding(raw.to_owned()))?;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
-        place::check(path, &query, headers)?;
-        if let Some(datacenter) = elsewhere::wanted(self.info.label.as_str(), path, &query, body) {
+        tenancy::check(path, &query, headers)?;
+        if let Some(datacenter) = forward::wanted(self.info.label.as_str(), path, &query, body) {
             let caller = &self.access().caller(&permit::caller(&query, headers));
             let request = (method, &plain_uri(uri), headers, body);
             let pass = snapshot::pass(self, caller, &datacenter, request, upload);
@@ -201,7 +202,7 @@ impl Api {
         }
         // As in Consul, nobody learns without a token that there is more.
         reply.is_filtered &= !caller.secret().is_empty();
-        Box::pin(elsewhere::fall_back(self, uri, &call, reply)).await
+        Box::pin(forward::fall_back(self, uri, &call, reply)).await
     }
 
     /// Calls the handler of a route. What is in a box takes no memory while a blocking query waits.
@@ -269,7 +270,7 @@ impl Api {
                 let reply = Reply { is_filtered, ..reply };
                 Ok(reply.filtered(filter, call.layout()))
             }
-            Handler::Manage(route) => Box::pin(manage::answer(self, route, call)).await,
+            Handler::Manage(route) => Box::pin(leader::answer(self, route, call)).await,
         }
     }
 

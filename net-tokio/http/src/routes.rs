@@ -21,21 +21,19 @@ use store::{
 };
 
 use crate::{
-    acme, agent, authorities, autopilot, bootstrap,
     call::Call,
-    catalog, connections, coordinate, datacenters,
     error::ApiError,
-    event,
     fields::{self, Filterable, by_handler, list, within},
-    health, history, host, intentions, join,
-    keyring::{self, Verb},
-    kv, leave, local, metrics, monitor,
+    handlers::{
+        acme, agent, autopilot, bootstrap, ca, catalog, connections, coordinate, datacenters,
+        event, health, history, host, intentions, join,
+        keyring::{self, Verb},
+        kv, leave, local, metrics, monitor, prepared, problems, prometheus, proxy, raft, register,
+        service, session, snapshot, txn,
+    },
     permit::Permission,
-    prepared, problems, prometheus, proxy, raft, register,
     reply::Reply,
-    service, session, snapshot,
     state::ServerState,
-    txn,
 };
 
 /// Computes a reply from the view. It must be a pure function, because replies are cached.
@@ -148,12 +146,12 @@ routes! {
     GET "/v1/agent/host" Whole(Operator, Read) => run!(host::show), "the host: memory, CPUs, disk";
     GET "/v1/agent/metrics" Agent(Read) => run!(metrics::show),
         "counters and gauges; `?format=prometheus`";
-    GET "/v1/agent/connect/ca/roots" Public => run!(authorities::roots),
+    GET "/v1/agent/connect/ca/roots" Public => run!(ca::roots),
         "the authorities that sign for services, and for agents; `?pem=true`; blocking";
-    GET "/v1/connect/ca/roots" Public => run!(authorities::roots), "the same";
-    GET "/v1/agent/connect/ca/leaf/{*service}" Identity => run!(authorities::leaf),
+    GET "/v1/connect/ca/roots" Public => run!(ca::roots), "the same";
+    GET "/v1/agent/connect/ca/leaf/{*service}" Identity => run!(ca::leaf),
         "a certificate for a service, with its key; blocking";
-    POST "/v1/agent/connect/authorize" HandlerChecks => run!(authorities::authorize),
+    POST "/v1/agent/connect/authorize" HandlerChecks => run!(ca::authorize),
         "whether the owner of a certificate may connect to a service";
     GET "/v1/acme/key" HandlerChecks => run!(acme::key),
         "what an ACME client has to set to use this token";

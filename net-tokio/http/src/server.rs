@@ -28,13 +28,13 @@ use tokio::{
 };
 
 use crate::{
-    acme::{self, Origin},
     admission::admit,
     api::Api,
     config::HttpConfig,
-    elsewhere,
     error::ApiError,
+    forward,
     gzip::compressed,
+    handlers::acme::{self, Origin},
     io::ClientIo,
     memory::{self, HeadMemory},
     path::without_empty_parts,
@@ -143,8 +143,8 @@ impl HttpStreams {
         body: Bytes,
     ) -> Replied {
         let reply = match (method.parse(), target.parse::<Uri>()) {
-            (Ok(method), Ok(uri)) if elsewhere::may_be_passed(uri.path()) => {
-                let headers = elsewhere::read(headers).collect();
+            (Ok(method), Ok(uri)) if forward::may_be_passed(uri.path()) => {
+                let headers = forward::read(headers).collect();
                 self.api.answer(&method, &uri, &headers, &body).await
             }
             _ => ApiError::BodyBroken.into(),
@@ -161,7 +161,7 @@ impl HttpStreams {
         };
         Replied::Http {
             status: head.status.as_u16(),
-            headers: elsewhere::written(&head.headers),
+            headers: forward::written(&head.headers),
             body,
         }
     }

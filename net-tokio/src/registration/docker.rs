@@ -41,7 +41,7 @@ use tokio::{
 use super::{
     api::{ApiEndpoint, Client, FetchError, REQUEST_TIMEOUT, or_empty, read_more},
     config::{Address, DockerConfig},
-    keeper::{Group, RESYNC_INTERVAL, RETRY_INTERVAL, Registrar},
+    registrar::{Group, RESYNC_INTERVAL, RETRY_INTERVAL, Registrar},
 };
 use container::Container;
 use services::Host;
@@ -87,7 +87,7 @@ enum Answer {
 }
 
 /// Follows the engine, also through its restarts. Never returns.
-pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keeper: Registrar) {
+pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut registrar: Registrar) {
     loop {
         let sockets = engine_sockets();
         let mut existing = sockets.iter().filter(|path| fs::exists(path));
@@ -112,7 +112,7 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
         let session = EngineSession {
             config: &config,
             node: &node,
-            keeper: &mut keeper,
+            registrar: &mut registrar,
             api: Arc::new(ApiEndpoint { address: address.clone(), tls: None, token: None }),
             separates_ipv6: false,
             changed: VecDeque::new(),
@@ -124,7 +124,7 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut keepe
             signals: BTreeMap::new(),
         };
         let Err(failure) = session.run().await;
-        keeper.lost(&format!("{address}: {}", failure.text)).await;
+        registrar.lost(&format!("{address}: {}", failure.text)).await;
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -140,7 +140,7 @@ pub fn engine_sockets() -> Vec<PathBuf> {
 struct EngineSession<'a> {
     config: &'a DockerConfig,
     node: &'a NodeHandle,
-    keeper: &'a mut Registrar,
+    registrar: &'a mut Registrar,
     api: Arc<ApiEndpoint>,
     /// See [`Host::separates_ipv6`].
     separates_ipv6: bool,
@@ -181,7 +181,7 @@ impl EngineSession<'_> {
                     let lines = bytes[..end].split(|b| *b == b'\n');
                     lines.flat_map(serde_json::from_slice).for_each(|event| self.on_event(event));
                     bytes.drain(..end);
-                    self.keeper.apply();
+                    self.registrar.apply();
                 }
                 // A slow engine needs longer than the interval for one round.
                 _ = resync.tick(), if self.round.is_empty() => {
@@ -200,10 +200,10 @@ impl EngineSession<'_> {
             }
             self.inspect();
             if is_listed && self.asked.is_empty() {
-                self.keeper.connected(&self.api.address);
+                self.registrar.connected(&self.api.address);
             }
             if self.changed.is_empty() && self.round.is_empty() || applied.elapsed() >= BATCH_TIME {
-                self.keeper.apply();
+                self.registrar.apply();
                 applied = Instant::now();
             }
         }
@@ -212,11 +212,11 @@ impl EngineSession<'_> {
     /// Queues all containers. Those that have probably died or are new come first.
     fn begin_round(&mut self, list: Vec<Listed>) {
         let listed: BTreeSet<_> = list.into_iter().map(|listed| listed.id).collect();
-        let known: BTreeSet<_> = self.keeper.owners().into_iter().collect();
+        let known: BTreeSet<_> = self.registrar.owners().into_iter().collect();
         let news = known.difference(&listed).chain(listed.difference(&known));
         self.round = news.chain(known.intersection(&listed)).cloned().collect();
         self.dependents.retain(|id| listed.contains(id));
-        self.keeper.resync();
+        self.registrar.resync();
     }
 
     fn queue(&mut self, id: String) {
@@ -227,7 +227,7 @@ impl EngineSession<'_> {
 
     /// Removes the services of a container that has ended.
     fn remove(&mut self, id: &str) {
-        self.keeper.set(id, Group::default());
+        self.registrar.set(id, Group::default());
         self.dependents.remove(id);
         self.dependents.clone().into_iter().for_each(|id| self.queue(id));
     }
@@ -297,8 +297,8 @@ impl EngineSession<'_> {
             Ok(_) | Err(FetchError { status: Some(StatusCode::NOT_FOUND), .. }) => self.remove(id),
             Err(FetchError { text, .. }) => {
                 let line = format!("cannot inspect container {id}: {text} (trying again later)");
-                let services = self.keeper.services(id).to_vec();
-                self.keeper.set(id, Group { services, warnings: [line].into() });
+                let services = self.registrar.services(id).to_vec();
+                self.registrar.set(id, Group { services, warnings: [line].into() });
             }
         }
     }
@@ -312,7 +312,7 @@ impl EngineSession<'_> {
         let depends =
             Cell::new(container.network_owner().is_some() && container.labels().has_name());
         let is_taken = |service: &str| {
-            let is_taken = self.keeper.holder(service).is_some_and(|holder| holder != id);
+            let is_taken = self.registrar.holder(service).is_some_and(|holder| holder != id);
             depends.set(depends.get() || is_taken);
             is_taken
         };
@@ -325,7 +325,7 @@ impl EngineSession<'_> {
             is_taken: &is_taken,
         };
         let group = services::of(container, &host);
-        self.keeper.set(id, group);
+        self.registrar.set(id, group);
         if depends.get() {
             self.dependents.insert(id.to_owned());
         } else {

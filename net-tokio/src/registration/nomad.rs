@@ -34,7 +34,7 @@ use tokio::{
 use super::{
     api::{ApiEndpoint, Client, FetchError, REQUEST_TIMEOUT},
     config::{Address, NomadConfig},
-    keeper::{Group, RESYNC_INTERVAL, RETRY_INTERVAL, Registrar},
+    registrar::{Group, RESYNC_INTERVAL, RETRY_INTERVAL, Registrar},
 };
 use services::{Allocation, Entry, Results};
 
@@ -60,7 +60,7 @@ struct Listing {
 }
 
 /// Follows Nomad, also through its restarts. Never returns.
-pub(super) async fn follow(config: NomadConfig, keeper: Registrar) {
+pub(super) async fn follow(config: NomadConfig, registrar: Registrar) {
     let local = "127.0.0.1:4646".to_owned();
     let default = if config.has_tls() { Address::Tls(local) } else { Address::Tcp(local) };
     let address = config.address.clone().unwrap_or(default);
@@ -72,7 +72,8 @@ pub(super) async fn follow(config: NomadConfig, keeper: Registrar) {
             sleep(RETRY_INTERVAL).await;
         }
     };
-    let mut rounds = CheckPoller { config: &config, keeper, client: None, known: BTreeMap::new() };
+    let mut rounds =
+        CheckPoller { config: &config, registrar, client: None, known: BTreeMap::new() };
     let results = async {
         loop {
             // Whether it is time or there is news makes no difference.
@@ -82,11 +83,11 @@ pub(super) async fn follow(config: NomadConfig, keeper: Registrar) {
                 rounds.run(api, allocations, &mut failure).await;
             }
             match failure {
-                Some(why) => rounds.keeper.lost(&format!("{address}: {why}")).await,
-                None if known.is_some() => rounds.keeper.connected(&address),
+                Some(why) => rounds.registrar.lost(&format!("{address}: {why}")).await,
+                None if known.is_some() => rounds.registrar.connected(&address),
                 None => {}
             }
-            rounds.keeper.apply();
+            rounds.registrar.apply();
         }
     };
     tokio::select! {
@@ -180,7 +181,7 @@ struct CachedAllocation {
 /// The state of the second loop.
 struct CheckPoller<'a> {
     config: &'a NomadConfig,
-    keeper: Registrar,
+    registrar: Registrar,
     client: Option<(Arc<ApiEndpoint>, Client)>,
     known: BTreeMap<String, CachedAllocation>,
 }
@@ -195,10 +196,10 @@ impl CheckPoller<'_> {
     ) {
         let runs = |id: &str| all.iter().any(|allocation| allocation.id == id);
         self.known.retain(|id, _| runs(id));
-        for id in self.keeper.owners().iter().filter(|id| !runs(id)) {
-            self.keeper.set(id, Group::default());
+        for id in self.registrar.owners().iter().filter(|id| !runs(id)) {
+            self.registrar.set(id, Group::default());
         }
-        self.keeper.apply();
+        self.registrar.apply();
         self.client.take_if(|(old, _)| !Arc::ptr_eq(old, api));
         let new = || (Arc::clone(api), Client::new(Arc::clone(api)));
         let (_, client) = self.client.get_or_insert_with(new);
@@ -237,9 +238,9 @@ impl CheckPoller<'_> {
                     }
                 }
             }
-            let before = self.keeper.services(&allocation.id);
+            let before = self.registrar.services(&allocation.id);
             let group = services::of(allocation, entries, &results, before, self.config);
-            self.keeper.set(&allocation.id, group);
+            self.registrar.set(&allocation.id, group);
         }
     }
 }

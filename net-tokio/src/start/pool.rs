@@ -32,8 +32,8 @@ use tokio::{
 };
 
 use super::{
+    address_watch::{Addrs, ChooseAddrs, follow},
     error::StartError,
-    follow::{Addrs, ChooseAddrs, follow},
     join::{Joiner, suffix},
 };
 

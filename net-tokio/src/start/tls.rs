@@ -12,7 +12,7 @@ use quorate_certificates::{
     tls::{Certificates, TlsSettings},
 };
 
-use super::{error::StartError, follow::ChooseAddrs};
+use super::{address_watch::ChooseAddrs, error::StartError};
 
 /// The certificates of an agent.
 #[derive(Clone, Debug, Default)]

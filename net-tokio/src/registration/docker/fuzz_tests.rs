@@ -11,7 +11,7 @@ use super::{
     container::Container,
     services::{self, Host},
 };
-use crate::registration::{config::DockerConfig, keeper::Group};
+use crate::registration::{config::DockerConfig, registrar::Group};
 
 pub(crate) const CONTAINER: Parser = Parser { check, seeds };
 

@@ -14,7 +14,7 @@ use super::{
     container::{Binding, Container, Network},
     labels::{Labels, PortLabels},
 };
-use crate::registration::{config::DockerConfig, keeper::Group};
+use crate::registration::{config::DockerConfig, registrar::Group};
 
 /// Of a container with more ports, only those with a name of their own are registered.
 const MAX_UNNAMED_PORTS: usize = 100;

@@ -10,7 +10,7 @@ use super::{
     container::Container,
     services::{self, Host},
 };
-use crate::registration::{config::DockerConfig, keeper::Group};
+use crate::registration::{config::DockerConfig, registrar::Group};
 
 /// A container. `ports`: such as `80/tcp 0.0.0.0 8080`, separated by commas.
 fn container(variables: &[&str], ports: &str) -> Value {

@@ -5,7 +5,7 @@ use quorate_certificates::fuzzing::Parser;
 use serde_json::json;
 
 use super::services::{self, Allocation, Entry, Results};
-use crate::registration::{config::NomadConfig, keeper::Group};
+use crate::registration::{config::NomadConfig, registrar::Group};
 
 pub(crate) const ALLOCATION: Parser = Parser { check, seeds };
 

@@ -9,7 +9,7 @@ use quorate_catalog::record::CheckStatus;
 use serde::Deserialize;
 
 use super::job::{CheckNames, Declared, Part};
-use crate::registration::{api::or_empty, config::NomadConfig, keeper::Group};
+use crate::registration::{api::or_empty, config::NomadConfig, registrar::Group};
 
 /// How Nomad's IDs of services begin. Ours must begin differently: Nomad removes services with
 /// such an ID from the agent unless it has registered them there itself.

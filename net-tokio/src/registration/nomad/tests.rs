@@ -6,7 +6,7 @@ use serde_json::{Value, from_value, json};
 use super::services::{self, Allocation, Entry};
 use crate::registration::{
     config::{Address, NomadConfig},
-    keeper::Group,
+    registrar::Group,
 };
 
 /// The name of a check of `shop` that has none in the job.

@@ -1,0 +1,56 @@
+//! The handlers of the routes. Each takes the view, the agent or the state of the server, and the
+//! request with its permit.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `acme` and `ca` issue certificates, and `proxy` configures proxies.
+//! - `leader` passes on what only the leader can answer, and `ui` serves the web UI.
+//! - `host`, `metrics`, `monitor` and `problems` are for diagnosis.
+//! - `join`, `leave`, `keyring`, `event` and `datacenters` are about the gossip pools.
+//! - `agent` describes this agent, and `local` has its services and health checks.
+//! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
+//! - `kv` is the KV store, and `connections` shows which services connect to each other.
+//! - `intentions`, `history`, `coordinate` and `bootstrap` answer from this agent's copy.
+//! - `catalog`, `prepared` and `prometheus` read the catalog, and `register` writes it.
+//! - `service` lists instances.
+//! - `health` lists health checks.
+//! - `nodes` selects nodes, and `incremental` only what has changed.
+//! - `definition` parses services and checks, and `content_hash` hashes them.
+
+pub(crate) mod acme;
+pub(crate) mod agent;
+pub(crate) mod autopilot;
+pub(crate) mod bootstrap;
+pub(crate) mod ca;
+pub(crate) mod catalog;
+pub(crate) mod connections;
+mod content_hash;
+pub(crate) mod coordinate;
+pub(crate) mod datacenters;
+mod definition;
+pub(crate) mod event;
+pub(crate) mod health;
+pub(crate) mod history;
+pub(crate) mod host;
+mod incremental;
+pub(crate) mod intentions;
+pub(crate) mod join;
+pub(crate) mod keyring;
+pub(crate) mod kv;
+pub(crate) mod leader;
+pub(crate) mod leave;
+pub(crate) mod local;
+pub(crate) mod metrics;
+pub(crate) mod monitor;
+mod nodes;
+pub(crate) mod prepared;
+pub(crate) mod problems;
+pub(crate) mod prometheus;
+pub(crate) mod proxy;
+pub(crate) mod raft;
+pub(crate) mod register;
+pub(crate) mod service;
+pub(crate) mod session;
+pub(crate) mod snapshot;
+pub(crate) mod txn;
+pub(crate) mod ui;

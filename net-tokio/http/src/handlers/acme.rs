@@ -1,0 +1,202 @@
+//! An ACME server (RFC 8555), from which programs such as Caddy and certbot get certificates for
+//! services and hosts.
+//!
+//! There is no challenge: the account belongs to a token, which has to have the right to change the
+//! service. Without access control, only programs on this host get certificates, and only for what
+//! runs here.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `renewal` says when to renew, and revokes certificates.
+//! - `issuance` takes orders, and has them signed.
+//! - `accounts` has accounts. They are in the Raft log, so a client can ask another agent later.
+//! - `context` has what these three share.
+//! - `csr` checks certificate signing requests.
+//! - `orders` remembers orders and nonces.
+//! - `message` takes requests apart, and checks their signatures.
+
+mod accounts;
+mod context;
+mod csr;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz_tests;
+mod issuance;
+mod message;
+mod orders;
+mod renewal;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use hyper::{
+    HeaderMap, Method, StatusCode,
+    header::{
+        ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, LINK, LOCATION, RETRY_AFTER,
+    },
+    http::request::Parts,
+};
+use quorate_agent::handle::AgentHandle;
+use serde_json::json;
+
+use crate::{call::Call, error::ApiError, permit::Permit, reply::Reply};
+use context::{AcmeBody, AcmeContext, AcmeResponse, base_url, not_found};
+use message::{Problem, SignedRequest, binding_key, decode, malformed};
+
+pub(crate) use context::Origin;
+pub(crate) use orders::Orders;
+
+/// All paths begin with this.
+pub(crate) const PATH_PREFIX: &str = "/acme/";
+
+/// Answers a request.
+pub(crate) async fn answer(
+    handle: &AgentHandle,
+    _: &Permit,
+    orders: &Orders,
+    from: Origin,
+    head: &Parts,
+    body: &[u8],
+) -> Reply {
+    let server =
+        AcmeContext { handle, orders, from, head, base: base_url(from.is_tls, &head.headers) };
+    let path = head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
+    let done = match (&head.method, path.split_once('/').unwrap_or((path, ""))) {
+        (&Method::GET | &Method::HEAD, ("directory", "")) => Ok(server.directory()),
+        (&Method::HEAD, ("nonce", "")) => Ok(AcmeResponse::new(StatusCode::OK, AcmeBody::Nothing)),
+        (&Method::GET, ("nonce", "")) => {
+            Ok(AcmeResponse::new(StatusCode::NO_CONTENT, AcmeBody::Nothing))
+        }
+        (&Method::GET, ("renewal", id)) => server.renewal_info(id),
+        (&Method::POST, resource) => match server.signed(path, body) {
+            Ok(signed) => server.post(resource, &signed).await,
+            Err(problem) => Err(problem),
+        },
+        _ => Err(malformed("this path needs a signed POST; begin at /acme/directory")
+            .with_status(StatusCode::METHOD_NOT_ALLOWED)),
+    };
+    server.reply(done.unwrap_or_else(AcmeResponse::from))
+}
+
+impl AcmeContext<'_> {
+    fn directory(&self) -> AcmeResponse {
+        let base = &self.base;
+        let needs_token = self.handle.access().is_controlled();
+        AcmeResponse::json(
+            StatusCode::OK,
+            json!({
+                "newNonce": format!("{base}/nonce"),
+                "newAccount": format!("{base}/account"),
+                "newOrder": format!("{base}/order"),
+                "revokeCert": format!("{base}/revoke"),
+                "keyChange": format!("{base}/key-change"),
+                "renewalInfo": format!("{base}/renewal"),
+                "meta": { "externalAccountRequired": needs_token },
+            }),
+        )
+    }
+
+    fn reply(&self, done: AcmeResponse) -> Reply {
+        let kind = match (&done.body, done.status.is_success()) {
+            (AcmeBody::Nothing, _) => None,
+            (AcmeBody::Certificate(_), _) => Some("application/pem-certificate-chain"),
+            (AcmeBody::Json(_), true) => Some("application/json"),
+            (AcmeBody::Json(_), false) => Some("application/problem+json"),
+        };
+        let mut headers = HeaderMap::new();
+        let mut set = |name: HeaderName, value: &str| {
+            if let Ok(value) = HeaderValue::from_str(value) {
+                headers.insert(name, value);
+            }
+        };
+        set(HeaderName::from_static("replay-nonce"), &self.orders.nonce());
+        set(CACHE_CONTROL, "no-store");
+        let up = done.up.map(|url| format!("<{url}>;rel=\"up\", ")).unwrap_or_default();
+        set(LINK, &format!("{up}<{}/directory>;rel=\"index\"", self.base));
+        kind.into_iter().for_each(|kind| set(CONTENT_TYPE, kind));
+        done.location.iter().for_each(|at| set(LOCATION, at));
+        done.retry_after.iter().for_each(|seconds| set(RETRY_AFTER, &seconds.to_string()));
+        if done.status == StatusCode::METHOD_NOT_ALLOWED {
+            set(ALLOW, "POST");
+        }
+        let body = match done.body {
+            AcmeBody::Nothing => String::new(),
+            AcmeBody::Json(value) => value.to_string(),
+            AcmeBody::Certificate(pem) => pem,
+        };
+        let headers = Some(std::sync::Arc::new(headers));
+        Reply { body: body.into(), headers, ..Reply::empty(done.status) }
+    }
+
+    /// Reads a POST, and checks all but its signature.
+    fn signed(&self, path: &str, body: &[u8]) -> Result<SignedRequest, Problem> {
+        let kind = self.head.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().trim();
+        if !kind.eq_ignore_ascii_case("application/jose+json") {
+            return Err(malformed("Content-Type must be application/jose+json")
+                .with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
+        let signed = SignedRequest::parse(body)?;
+        if !self.orders.take_nonce(&decode(signed.nonce.as_deref().unwrap_or_default())?) {
+            return Err(Problem::new("badNonce", "the nonce is unknown, or was used before"));
+        }
+        let url = format!("{}/{path}", self.base);
+        if signed.url != url {
+            let what = format!(
+                "the signed URL is not {url}; a reverse proxy has to send Host and \
+                 X-Forwarded-Proto as the client does"
+            );
+            return Err(Problem::new("unauthorized", &what));
+        }
+        Ok(signed)
+    }
+
+    async fn post(
+        &self,
+        resource: (&str, &str),
+        signed: &SignedRequest,
+    ) -> Result<AcmeResponse, Problem> {
+        match resource {
+            ("account", "") => return self.new_account(signed).await,
+            ("revoke", "") => return self.revoke(signed).await,
+            _ => {}
+        }
+        let (by, payload) = (&self.requester(signed).await?, &signed.payload()?);
+        match resource {
+            ("directory", "") => Ok(self.directory()),
+            ("nonce", "") => Ok(AcmeResponse::new(StatusCode::NO_CONTENT, AcmeBody::Nothing)),
+            ("account", id) => self.update_account(by, id, payload).await,
+            ("key-change", "") => self.change_key(by, signed).await,
+            ("orders", id) => self.list_orders(by, id),
+            ("order", "") => self.new_order(by, payload).await,
+            ("order", id) => self.with_order(by, id, |order| Ok(self.show_order(order))),
+            ("authorization", item) => {
+                let shown = self.authorization(by, item, payload["status"] == "deactivated")?;
+                Ok(AcmeResponse::json(StatusCode::OK, shown))
+            }
+            ("challenge", item) => {
+                let shown = self.authorization(by, item, false)?["challenges"][0].take();
+                let up = Some(format!("{}/authorization/{item}", self.base));
+                Ok(AcmeResponse { up, ..AcmeResponse::json(StatusCode::OK, shown) })
+            }
+            ("finalize", id) => self.finalize(by, id, payload).await,
+            ("certificate", id) => self.certificate(by, id),
+            _ => Err(not_found("path")),
+        }
+    }
+}
+
+/// `GET /v1/acme/key`: what an ACME client has to set to use the token of the request.
+pub(crate) async fn key(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let gate = handle.access();
+    if !gate.is_controlled() {
+        return Ok(Reply::json(&json!({ "KeyID": "", "HMACKey": "" }), call.layout()));
+    }
+    let accessor = call.who().accessor();
+    let hash = gate.with_book(|book| book.hash_of(accessor));
+    let none = || {
+        ApiError::Closed(
+            "this token cannot get certificates over ACME: it needs a SecretID that the servers \
+             have chosen",
+        )
+    };
+    let key = URL_SAFE_NO_PAD.encode(binding_key(&hash.ok_or_else(none)?));
+    Ok(Reply::json(&json!({ "KeyID": accessor, "HMACKey": key }), call.layout()))
+}

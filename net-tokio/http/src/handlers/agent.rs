@@ -1,0 +1,446 @@
+//! `/v1/agent` and `/v1/status`: members, this agent and the leader.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use hyper::StatusCode;
+use quorate_agent::{
+    handle::AgentHandle,
+    services::{Probe, Registry},
+};
+use quorate_catalog::{
+    consul::MemberJson,
+    lead::obstacle,
+    view::{AgentInfo, CONSUL_VERSION, Status, View},
+};
+use quorate_core::{Coordinate, NodeId, Role, Stats};
+use serde::Serialize;
+use serde_json::{Value, json};
+use store::replica::Progress;
+use tokio::sync::oneshot;
+
+use crate::{
+    body,
+    call::Call,
+    error::ApiError,
+    handlers::{
+        bootstrap, coordinate::CoordinateJson, incremental::changed, nodes::MetaJson, raft,
+    },
+    reply::{Content, Reply},
+    state::ServerState,
+};
+
+/// `GET /`.
+pub(crate) fn index(_: &View, _: &AgentInfo, _: &Call<'_>) -> Reply {
+    Reply::text(Content::Text, "Consul Agent")
+}
+
+/// `GET /v1/agent/members`.
+pub(crate) fn members(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
+    if let Some(segment) = call.query.get("segment").filter(|s| *s != "_all") {
+        return ApiError::Segment(segment.to_owned()).into();
+    }
+    // The tag `degraded` does not exist in Consul, so clients have to request it.
+    let off = matches!(call.query.get("degraded"), Some("0" | "false"));
+    let with_degraded = call.query.has("degraded") && !off;
+    let member = |m| {
+        let json = MemberJson::new(view, m);
+        if with_degraded { json.with_degraded_tag(m) } else { json }
+    };
+    let members = view.members().filter(|m| call.sees_node(m.record.name.as_str()));
+    let members: Vec<_> = members.map(member).collect();
+    // The index says nothing about changes of these answers.
+    if with_degraded || ["filter", "wan"].iter().any(|name| call.query.has(name)) {
+        return Reply::json(&members, call.layout());
+    }
+    changed(view, call, members, |member| member.changed)
+}
+
+/// `GET /v1/status/leader`.
+pub(crate) fn leader(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
+    Reply::json(&view.leader().map(|a| a.to_string()).unwrap_or_default(), call.layout())
+}
+
+/// `GET /v1/status/peers`.
+pub(crate) fn peers(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
+    let peers: Vec<_> = view.peers().iter().map(ToString::to_string).collect();
+    Reply::json(&peers, call.layout())
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ConfigJson<'a> {
+    datacenter: &'a str,
+    primary_datacenter: &'a str,
+    node_name: &'a str,
+    #[serde(rename = "NodeID")]
+    node_id: NodeIdText,
+    revision: &'a str,
+    server: bool,
+    version: String,
+    build_date: &'static str,
+}
+/// The header in the answer of `agent/reload` that names changed settings which need a restart.
+pub const RESTART_REQUIRED: &str = "x-quorate-restart-required";
+
+/// The version of Envoy with which quorate is tested.
+const ENVOY_VERSION: &str = "1.40.0";
+/// What Consul shows if a build does not know its date.
+const BUILD_DATE: &str = "1970-01-01T00:00:01Z";
+
+#[derive(Debug)]
+struct NodeIdText(NodeId);
+
+impl Serialize for NodeIdText {
+    fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        s.collect_str(&self.0)
+    }
+}
+
+/// Some of Consul's settings. Programs stop if one of these is missing, such as `consul debug`
+/// without `EnableDebug`, or read them to find out what the agent can do, such as Nomad.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct DebugConfigJson<'a> {
+    #[serde(rename = "AdvertiseAddrLAN")]
+    advertise_addr_lan: String,
+    bootstrap_expect: u8,
+    connect_enabled: bool,
+    #[serde(rename = "DNSAddrs")]
+    dns_addrs: Vec<String>,
+    #[serde(rename = "DNSAltDomain")]
+    dns_alt_domain: &'a str,
+    #[serde(rename = "DNSDomain")]
+    dns_domain: String,
+    #[serde(rename = "DNSPort")]
+    dns_port: i32,
+    enable_debug: bool,
+    #[serde(rename = "GRPCPort")]
+    grpc_port: i32,
+    #[serde(rename = "GRPCTLSPort")]
+    grpc_tls_port: i32,
+    #[serde(rename = "HTTPAddrs")]
+    http_addrs: Vec<String>,
+    #[serde(rename = "HTTPSAddrs")]
+    https_addrs: Vec<String>,
+    #[serde(rename = "HTTPSPort")]
+    https_port: i32,
+    #[serde(rename = "SerfAdvertiseAddrLAN")]
+    serf_advertise_addr_lan: String,
+    #[serde(rename = "SerfPortLAN")]
+    serf_port_lan: u16,
+    server_mode: bool,
+    server_port: u16,
+    telemetry: TelemetryJson,
+}
+
+/// How the metrics in `agent/metrics` are named.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct TelemetryJson {
+    /// Whether no name contains that of the host.
+    disable_hostname: bool,
+    metrics_prefix: &'static str,
+    /// They never expire. Programs look whether this is zero.
+    prometheus_retention_time: &'static str,
+}
+
+impl<'a> DebugConfigJson<'a> {
+    fn new(info: &'a AgentInfo) -> Self {
+        let dns = info.dns_addrs.iter().flat_map(|a| [format!("tcp://{a}"), format!("udp://{a}")]);
+        Self {
+            advertise_addr_lan: info.advertise.ip().to_string(),
+            bootstrap_expect: match info.role {
+                Role::Server { expect, .. } => expect,
+                Role::Client => 0,
+            },
+            connect_enabled: true,
+            dns_addrs: dns.collect(),
+            dns_alt_domain: info.alt_domain.as_deref().unwrap_or_default(),
+            dns_domain: format!("{}.", info.domain.trim_end_matches('.')),
+            dns_port: port(&info.dns_addrs),
+            https_addrs: info.https_addrs.iter().map(|a| format!("tcp://{a}")).collect(),
+            https_port: port(&info.https_addrs),
+            http_addrs: info
+                .http_addrs
+                .iter()
+                .map(|a| format!("tcp://{a}"))
+                .chain(info.http_sockets.iter().map(|s| format!("unix://{}", s.display())))
+                .collect(),
+            enable_debug: false,
+            grpc_port: grpc_port(info),
+            grpc_tls_port: port(&info.grpc.tls_addrs),
+            serf_advertise_addr_lan: format!("tcp://{}", info.advertise),
+            serf_port_lan: info.advertise.port(),
+            server_mode: info.role.is_server(),
+            server_port: match info.role {
+                Role::Server { port, .. } => port,
+                Role::Client => 0,
+            },
+            telemetry: TelemetryJson {
+                disable_hostname: true,
+                metrics_prefix: "consul",
+                prometheus_retention_time: "24h0m0s",
+            },
+        }
+    }
+}
+
+/// The port of a server, or -1 if it is off.
+fn port(addrs: &[SocketAddr]) -> i32 {
+    addrs.first().map_or(-1, |a| a.port().into())
+}
+
+/// The only port for proxies that Consul 1.8 has, with or without TLS. Nomad reads no other one
+/// from that version, and places no proxies without it. A Unix socket counts as the usual port.
+fn grpc_port(info: &AgentInfo) -> i32 {
+    let of_socket = if info.grpc.sockets.is_empty() { -1 } else { 8502 };
+    let ports = [port(&info.grpc.addrs), port(&info.grpc.tls_addrs)];
+    ports.into_iter().find(|port| *port > 0).unwrap_or(of_socket)
+}
+
+/// What the agent offers to Envoy. Nomad takes the first version for its image.
+fn xds(info: &AgentInfo) -> Option<Value> {
+    let ports = json!({ "Plaintext": port(&info.grpc.addrs), "TLS": port(&info.grpc.tls_addrs) });
+    let port = Some(grpc_port(info)).filter(|port| *port > 0)?;
+    Some(json!({ "SupportedProxies": { "envoy": [ENVOY_VERSION] }, "Port": port, "Ports": ports }))
+}
+
+/// Sections with keys and values, as printed by `quorate info`.
+type InfoSections = BTreeMap<&'static str, BTreeMap<&'static str, String>>;
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SelfJson<'a> {
+    config: ConfigJson<'a>,
+    debug_config: DebugConfigJson<'a>,
+    coord: CoordinateJson,
+    member: Option<MemberJson<'a>>,
+    stats: InfoSections,
+    meta: Option<MetaJson<'a>>,
+    #[serde(rename = "xDS", skip_serializing_if = "Option::is_none")]
+    xds: Option<Value>,
+}
+
+/// What an agent knows about itself besides its view.
+pub(crate) struct RuntimeInfo<'a> {
+    pub stats: &'a Stats,
+    pub(crate) coordinate: &'a Coordinate,
+    /// What the operator has to do soon.
+    pub warnings: Vec<String>,
+    /// If access control is on: the age of this agent's copy of tokens and policies, if it has one.
+    pub access: Option<Option<Duration>>,
+    /// Number of datacenters.
+    pub(crate) datacenters: usize,
+    /// How far the log of this server is.
+    pub log: Option<Progress>,
+}
+
+/// `GET /v1/agent/self`.
+pub(crate) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (stats, known) = (server.stats().await?, server.distances().await?);
+    let own = known.1.of(server.info.id).copied().unwrap_or_default();
+    let datacenters = match server.datacenters() {
+        Some(all) => all.by_distance().await.len().max(1),
+        None => 1,
+    };
+    let (view, registry) = (server.view(), server.local().registry());
+    let warnings =
+        server.config().metrics.certificates.iter().filter_map(|tls| tls.warning()).collect();
+    let gate = server.access();
+    let access = gate.is_controlled().then(|| gate.age());
+    let log = server.store().stats.progress();
+    let facts = RuntimeInfo { stats: &stats, coordinate: &own, warnings, access, datacenters, log };
+    let info = &server.info;
+    let member = view.local();
+    let value = SelfJson {
+        config: ConfigJson {
+            datacenter: info.label.as_str(),
+            primary_datacenter: info.label.as_str(),
+            node_name: info.name.as_str(),
+            node_id: NodeIdText(info.id),
+            revision: &info.revision,
+            server: info.role.is_server(),
+            version: version_text(info),
+            build_date: BUILD_DATE,
+        },
+        debug_config: DebugConfigJson::new(info),
+        coord: facts.coordinate.into(),
+        member: member.map(|m| MemberJson::new(&view, m)),
+        stats: sections(&view, info, &registry, &facts),
+        meta: member.map(MetaJson::new),
+        xds: xds(info),
+    };
+    Ok(Reply::json(&value, call.layout()))
+}
+
+/// `PUT /v1/agent/reload`.
+pub(crate) async fn reload(server: &ServerState, _: &Call<'_>) -> Result<Reply, ApiError> {
+    let Some(to) = &server.config().reload else {
+        return Err(ApiError::Reload("this agent cannot reload its configuration".into()));
+    };
+    let (tx, done) = oneshot::channel();
+    to.send(tx).await.map_err(|_| ApiError::Stopped)?;
+    let restart = done.await.map_err(|_| ApiError::Stopped)?.map_err(ApiError::Reload)?;
+    // As in Consul, the body is empty.
+    let header = (!restart.is_empty()).then_some((RESTART_REQUIRED, restart));
+    Ok(Reply { header, ..Reply::empty(StatusCode::OK) })
+}
+
+fn version_text(info: &AgentInfo) -> String {
+    format!("{CONSUL_VERSION}+quorate.{}", info.version)
+}
+
+/// `GET /v1/agent/version`.
+pub(crate) fn version(_: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
+    let version = json!({
+        "SHA": info.revision,
+        "BuildDate": BUILD_DATE,
+        "HumanVersion": version_text(info),
+        "FIPS": "",
+    });
+    Reply::json(&version, call.layout())
+}
+
+fn sections(
+    view: &View,
+    info: &AgentInfo,
+    local: &Registry,
+    facts: &RuntimeInfo<'_>,
+) -> InfoSections {
+    let checks = |is_wanted: &dyn Fn(&Probe) -> bool| {
+        let found = local.checks().values().filter(|c| is_wanted(&c.definition.probe));
+        found.count().to_string()
+    };
+    let leader = view.leader();
+    let is_leader = leader.is_some() && view.local().and_then(View::server_addr) == leader;
+    let leader_text = leader.map(|a| a.to_string()).unwrap_or_default();
+    let servers = view.live_servers().count();
+    let mut consul = BTreeMap::from([
+        ("acl", if facts.access.is_some() { "enabled" } else { "disabled" }.to_owned()),
+        ("known_servers", servers.to_string()),
+        ("server", info.role.is_server().to_string()),
+    ]);
+    if let Some(Some(age)) = facts.access {
+        consul.insert("acl_copy_age", format!("{}s", age.as_secs()));
+    }
+    let mut out = InfoSections::from([
+        ("bootstrap", bootstrap::section(view)),
+        ("build", build_section(info)),
+        ("runtime", runtime_section()),
+        ("serf_lan", serf_section(view, info, facts.stats)),
+        (
+            "agent",
+            BTreeMap::from([
+                ("check_monitors", checks(&|probe| probe.kind() == "script")),
+                ("check_ttls", checks(&|probe| probe.kind() == "ttl")),
+                ("checks", checks(&|_| true)),
+                ("services", local.services().len().to_string()),
+            ]),
+        ),
+    ]);
+    if let Role::Server { bootstrap, .. } = info.role {
+        consul.remove("known_servers");
+        consul.insert("bootstrap", bootstrap.to_string());
+        consul.insert("known_datacenters", facts.datacenters.to_string());
+        consul.insert("leader", is_leader.to_string());
+        consul.insert("leader_addr", leader_text);
+        out.insert("raft", raft::section(view, is_leader, facts.log));
+    }
+    // Without initial voters, the section `bootstrap` says more.
+    if leader.is_none()
+        && !view.voters().is_empty()
+        && let Some(why) = obstacle(view)
+    {
+        consul.insert("no_leader", why);
+    }
+    out.insert("consul", consul);
+    if let Some(agent) = out.get_mut("agent").filter(|_| !facts.warnings.is_empty()) {
+        agent.insert("warning", facts.warnings.join("; "));
+    }
+    out
+}
+
+fn build_section(info: &AgentInfo) -> BTreeMap<&'static str, String> {
+    let (version, prerelease) = info.version.split_once('-').unwrap_or((&info.version, ""));
+    BTreeMap::from([
+        ("prerelease", prerelease.to_owned()),
+        ("revision", info.revision.clone()),
+        ("version", version.to_owned()),
+    ])
+}
+
+fn runtime_section() -> BTreeMap<&'static str, String> {
+    let cpus = quorate_host::thread::parallelism();
+    BTreeMap::from([
+        ("arch", go_arch(std::env::consts::ARCH).to_owned()),
+        ("cpu_count", cpus.to_string()),
+        ("os", go_os(std::env::consts::OS).to_owned()),
+    ])
+}
+
+fn serf_section(view: &View, info: &AgentInfo, stats: &Stats) -> BTreeMap<&'static str, String> {
+    let version = view.local().map(|m| m.record.version).unwrap_or_default();
+    let (oldest, newest) = view.local().map(|m| m.record.protocol).unwrap_or_default();
+    BTreeMap::from([
+        ("degraded", stats.degraded.to_string()),
+        ("encrypted", info.encrypted.to_string()),
+        ("failed", view.count(Status::Failed).to_string()),
+        ("generation", version.generation.to_string()),
+        ("health_score", stats.awareness.to_string()),
+        ("incarnation", version.incarnation.to_string()),
+        ("intent_queue", stats.queued_claims.to_string()),
+        ("left", view.count(Status::Left).to_string()),
+        ("member_time", view.index.to_string()),
+        ("members", view.members().count().to_string()),
+        ("protocol_max", newest.to_string()),
+        ("protocol_min", oldest.to_string()),
+    ])
+}
+
+/// Go's name of an architecture, as Consul shows it.
+pub(crate) fn go_arch(arch: &str) -> &str {
+    match arch {
+        "x86_64" => "amd64",
+        "x86" => "386",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// Go's name of an operating system, as Consul shows it.
+pub(crate) fn go_os(os: &str) -> &str {
+    if os == "macos" { "darwin" } else { os }
+}
+
+/// `PUT /v1/agent/token/NAME`: a token that this agent uses itself, until it stops.
+pub(crate) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if !handle.access().is_controlled() {
+        return Err(ApiError::Access);
+    }
+    let mut token = None;
+    body::read(call.body, |name, field| {
+        let is_token = name == "token";
+        if is_token {
+            token = field.text()?.filter(|text| !text.is_empty());
+        }
+        Ok(is_token)
+    })?;
+    match call.param {
+        "default" | "acl_token" => handle.access().set_token(|all| all.default.clone_from(&token)),
+        "dns" => handle.access().set_token(|all| all.dns.clone_from(&token)),
+        "master" | "agent_master" | "agent_recovery" | "recovery" | "acl_agent_master_token" => {
+            handle.access().set_token(|all| all.recovery.clone_from(&token))
+        }
+        "replication" | "acl_replication_token" => {
+            handle.access().set_token(|all| all.replication.clone_from(&token))
+        }
+        // Agents of this cluster need none for their own requests.
+        "agent" | "acl_agent_token" | "config_file_service_registration" => Ok(()),
+        other => {
+            let other = other.escape_debug();
+            return Err(ApiError::NoToken(other.to_string()));
+        }
+    }
+    .map_err(|e| ApiError::Internal(format!("the token was not written to disk: {e}")))?;
+    Ok(Reply::empty(StatusCode::OK))
+}

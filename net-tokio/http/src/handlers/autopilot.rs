@@ -1,0 +1,158 @@
+//! `/v1/operator/autopilot/health`: how the servers that keep the store are doing.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use quorate_agent::{handle::AgentHandle, servers::Reading};
+use quorate_base::clock::date_and_time;
+use quorate_catalog::{
+    topics::changed_at,
+    view::{Member, Status, View},
+};
+use quorate_core::BUILD_TAG;
+use serde::Serialize;
+use store::{
+    manage::Manage,
+    replica::{Autopilot, Position},
+    state::{Answer, Query},
+    text::duration::go_duration,
+};
+
+use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply};
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ServerJson {
+    #[serde(rename = "ID")]
+    id: String,
+    name: String,
+    address: String,
+    serf_status: &'static str,
+    version: String,
+    leader: bool,
+    /// How long the server took to answer. For the leader, it is 0 as in Consul.
+    last_contact: String,
+    last_term: u64,
+    last_index: u64,
+    healthy: bool,
+    voter: bool,
+    stable_since: String,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct HealthJson {
+    healthy: bool,
+    failure_tolerance: usize,
+    servers: Vec<ServerJson>,
+}
+
+impl HealthJson {
+    fn new(servers: Vec<ServerJson>) -> Self {
+        let voters = || servers.iter().filter(|s| s.voter);
+        let needed = voters().count() / 2 + 1;
+        Self {
+            healthy: servers.iter().all(|s| s.healthy),
+            failure_tolerance: voters().filter(|s| s.healthy).count().saturating_sub(needed),
+            servers,
+        }
+    }
+}
+
+/// Whether a server has what the leader has, apart from what is being written.
+fn keeps_up(wanted: &Autopilot, end: Position, leader: Position) -> bool {
+    end.term == leader.term && end.index + wanted.max_trailing_logs >= leader.index
+}
+
+/// What an operator wants of the servers.
+async fn wanted(handle: &AgentHandle, call: &Call<'_>) -> Autopilot {
+    let path = "/v1/operator/autopilot/configuration".to_owned();
+    let request = Manage { method: "GET".into(), path, ..Manage::default() };
+    let managed = handle.store().manage(call.caller, request).await;
+    // An older leader does not answer this, and has the default values.
+    managed.ok().and_then(|(_, m)| Autopilot::parse(m.body.as_bytes()).ok()).unwrap_or_default()
+}
+
+/// `GET /v1/operator/autopilot/health`. As in Consul, the status is 429 if a server is not healthy.
+pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let reading = Reading { blocking: None, ..reading(call)? };
+    let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
+    let Answer::Servers(all) = answer else {
+        return Err(ApiError::Internal("the leader did not list the servers".into()));
+    };
+    let wanted = wanted(handle, call).await;
+    let view = handle.view();
+    let leader = view.lead().map(|(id, _)| id);
+    let mut ends = Vec::with_capacity(all.len());
+    for (_, server) in &all {
+        let is_alive = view.by_id(server.node).is_some_and(|m| m.status == Status::Alive);
+        ends.push(if is_alive { handle.store().log_end(server.node).await } else { None });
+    }
+    let of_leader = all.iter().zip(&ends).find(|((_, s), _)| leader == Some(s.node));
+    let latest = of_leader.and_then(|(_, end)| *end).map(|(end, _)| end).unwrap_or_default();
+    let disk_failed = |id| view.leads().get(&id).is_some_and(|lead| lead.disk_failed);
+    let servers = all.iter().zip(ends).map(|((_, s), end)| {
+        let member = view.by_id(s.node);
+        let text = |of: &dyn Fn(&Member) -> String| member.map(of).unwrap_or_default();
+        let is_leader = leader == Some(s.node);
+        let (last, time) = end.unwrap_or_default();
+        let (date, hour) = date_and_time(changed_at(member.map_or(0, |m| m.check_index)));
+        ServerJson {
+            id: s.node.to_string(),
+            name: text(&|m| m.record.name.to_string()),
+            address: text(&|m| View::server_addr(m).map(|a| a.to_string()).unwrap_or_default()),
+            serf_status: member.map_or("none", |m| m.status.as_str()),
+            version: text(&|m| m.record.tags.get(BUILD_TAG).unwrap_or_default().to_owned()),
+            leader: is_leader,
+            last_contact: go_duration(if is_leader { Duration::ZERO } else { time }),
+            last_term: last.term,
+            last_index: last.index,
+            healthy: end.is_some()
+                && time <= wanted.last_contact_threshold
+                && keeps_up(&wanted, last, latest)
+                && !disk_failed(s.node),
+            voter: s.is_voter,
+            stable_since: format!("{date}T{hour}Z"),
+        }
+    });
+    let health = HealthJson::new(servers.collect());
+    let status = if health.healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+    Ok(Reply { status, ..Reply::json(&health, call.layout()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_is_down_or_behind_is_not_healthy() {
+        let server = |healthy, voter| ServerJson {
+            id: String::new(),
+            name: String::new(),
+            address: String::new(),
+            serf_status: "alive",
+            version: String::new(),
+            leader: false,
+            last_contact: go_duration(Duration::from_micros(1500)),
+            last_term: 0,
+            last_index: 0,
+            healthy,
+            voter,
+            stable_since: String::new(),
+        };
+        let of = |all: &[(bool, bool)]| {
+            let health = HealthJson::new(all.iter().map(|(h, v)| server(*h, *v)).collect());
+            (health.healthy, health.failure_tolerance)
+        };
+        assert_eq!(of(&[(true, true)]), (true, 0));
+        assert_eq!(of(&[(true, true); 3]), (true, 1));
+        assert_eq!(of(&[(true, true), (true, true), (false, true)]), (false, 0));
+        assert_eq!(of(&[(true, true), (true, false)]), (true, 0));
+        assert_eq!(server(true, true).last_contact, "1.5ms");
+        let at = |term, index| Position { term, index };
+        let wanted = Autopilot { max_trailing_logs: 50, ..Autopilot::default() };
+        assert!(keeps_up(&wanted, at(2, 100), at(2, 150)));
+        assert!(!keeps_up(&wanted, at(2, 99), at(2, 150)));
+        assert!(!keeps_up(&wanted, at(1, 100), at(2, 100)));
+    }
+}

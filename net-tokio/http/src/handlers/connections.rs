@@ -1,0 +1,379 @@
+//! Which services connect to each other. Proxies report it, and the agent answers from its copy of
+//! what the whole datacenter has seen. A caller sees a pair if it may read both names.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use hyper::StatusCode;
+use quorate_agent::handle::AgentHandle;
+use quorate_catalog::topics::Topic;
+use quorate_host::clock::since_epoch;
+use quorate_proxy::plan::Count;
+use serde::Serialize;
+use store::{
+    access::{Book, Kind},
+    intentions::{ALL, Intention},
+    pairs::{self, Pair},
+};
+
+use crate::{
+    blocking,
+    call::Call,
+    error::ApiError,
+    handlers::intentions::{line, obstacle, settle},
+    reply::{ReadMeta, Reply},
+};
+
+/// `POST /v1/quorate/proxy/counts`. The caller needs the identity of its own end of a pair. Other
+/// counts are dropped, because a proxy can have lost one of its services a moment ago.
+pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let mut counts: Vec<Count> = serde_json::from_slice(call.body)
+        .map_err(|e| ApiError::Parameter(format!("the body must be a list of counts: {e}")))?;
+    counts.retain_mut(|count| {
+        count.source.make_ascii_lowercase();
+        count.destination.make_ascii_lowercase();
+        let own = if count.is_incoming { &count.destination } else { &count.source };
+        pairs::is_name(&count.source)
+            && pairs::is_name(&count.destination)
+            && call.who().check_identity(own).is_ok()
+    });
+    handle.access().count(counts);
+    Ok(Reply::empty(StatusCode::OK))
+}
+
+/// What one caller may know.
+struct VisibleTraffic<'a> {
+    book: &'a Book,
+    /// In seconds since 1970.
+    now: u64,
+    /// Whether it may read a name.
+    sees: &'a dyn Fn(&str) -> bool,
+    /// Whether it may read the rules for a destination.
+    sees_rules: &'a dyn Fn(&str) -> bool,
+}
+
+fn with_known<T>(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    look: impl FnOnce(&VisibleTraffic<'_>) -> T,
+) -> T {
+    let now = since_epoch().as_secs();
+    let sees = &|name: &str| call.sees_end(name);
+    let sees_rules = &|name: &str| call.sees(Kind::Intention, name);
+    handle.access().with_book(|book| look(&VisibleTraffic { book, now, sees, sees_rules }))
+}
+
+/// The connections of a service.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Connections {
+    /// Which services may not connect to it, in a few words.
+    rules: String,
+    sources: Vec<PeerJson>,
+    destinations: Vec<PeerJson>,
+    /// What needs it, the nearest first.
+    dependents: Vec<Dependent>,
+}
+
+/// The other end of a pair.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct PeerJson {
+    name: String,
+    /// See [`pairs::Times`].
+    allowed: u64,
+    refused: u64,
+    /// Whether the rules allow it now.
+    is_allowed: bool,
+    /// What forbids it. Empty: nothing does, or the caller may not read it.
+    reason: String,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Dependent {
+    name: String,
+    /// The next service on the way. Empty: it connects directly.
+    through: String,
+}
+
+/// What `intention suggest` shows.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Suggestion {
+    /// Number of pairs that it follows from.
+    pairs: usize,
+    /// Number of days for which pairs are kept.
+    days: u64,
+    /// The rules to write, in this order.
+    rules: Vec<SuggestedIntention>,
+    /// The pairs that cannot connect afterwards.
+    left_out: Vec<LeftOut>,
+    /// Existing rules that allow more than was seen.
+    wider: Vec<String>,
+    /// Why the rule that forbids the rest is missing: it could end connections. Empty: all pairs
+    /// are known.
+    incomplete: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SuggestedIntention {
+    source_name: String,
+    destination_name: String,
+    action: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct LeftOut {
+    source_name: String,
+    destination_name: String,
+    /// Whether it was allowed before a rule forbade it.
+    was_allowed: bool,
+}
+
+fn is_for_all(rule: &Intention) -> bool {
+    rule.source == ALL && rule.destination == ALL
+}
+
+impl<'a> VisibleTraffic<'a> {
+    fn pairs(&self) -> impl Iterator<Item = Pair<'a>> {
+        self.book.pairs().iter(self.now)
+    }
+
+    fn shows(&self, pair: &Pair<'_>) -> bool {
+        (self.sees)(pair.source) && (self.sees)(pair.destination)
+    }
+
+    fn allows(&self, pair: &Pair<'_>) -> bool {
+        self.book.may_connect(pair.source, pair.destination)
+    }
+
+    fn other(&self, name: &str, pair: &Pair<'_>) -> PeerJson {
+        let is_allowed = self.allows(pair);
+        let reason = match self.book.intentions().deciding(pair.source, pair.destination) {
+            _ if is_allowed || !(self.sees_rules)(pair.destination) => String::new(),
+            Some(rule) => format!("rule {}", line(rule)),
+            None => "the default policy (deny)".to_owned(),
+        };
+        let pairs::Times { allowed, refused } = pair.times;
+        PeerJson { name: name.to_owned(), allowed, refused, is_allowed, reason }
+    }
+
+    fn connections(&self, service: &str) -> Connections {
+        let name = service.to_ascii_lowercase();
+        let sources = self.pairs().filter(|pair| pair.destination == name && self.shows(pair));
+        let destinations = self.pairs().filter(|pair| pair.source == name && self.shows(pair));
+        let rules = (self.sees_rules)(service).then(|| obstacle(self.book, service));
+        Connections {
+            rules: rules.unwrap_or_default(),
+            sources: sources.map(|pair| self.other(pair.source, &pair)).collect(),
+            destinations: destinations.map(|pair| self.other(pair.destination, &pair)).collect(),
+            dependents: self.dependents(&name),
+        }
+    }
+
+    /// All that have connected to a service and still may, directly or through others.
+    fn dependents(&self, service: &str) -> Vec<Dependent> {
+        let mut to = BTreeMap::<&str, Vec<Pair<'_>>>::new();
+        for pair in self.pairs().filter(|pair| pair.times.allowed > 0) {
+            to.entry(pair.destination).or_default().push(pair);
+        }
+        let (mut met, mut next) = (BTreeSet::from([service]), VecDeque::from([service]));
+        let mut found = Vec::new();
+        while let Some(name) = next.pop_front() {
+            for pair in to.get(name).into_iter().flatten() {
+                if self.allows(pair) && self.shows(pair) && met.insert(pair.source) {
+                    let through = if name == service { "" } else { name };
+                    found.push(Dependent { name: pair.source.into(), through: through.into() });
+                    next.push_back(pair.source);
+                }
+            }
+        }
+        found
+    }
+
+    /// One rule forbids everything, and each pair that it would cut off gets an exception before.
+    /// Existing rules for certain names stay: somebody has written them on purpose.
+    fn suggestion(&self) -> Suggestion {
+        let intentions = self.book.intentions();
+        let is_shown = |pair: &Pair<'_>| self.shows(pair) && (self.sees_rules)(pair.destination);
+        let (shown, hidden): (Vec<_>, Vec<_>) = self.pairs().partition(is_shown);
+        let mut out = Suggestion { pairs: shown.len(), days: pairs::DAYS, ..Suggestion::default() };
+        let mut used = BTreeSet::new();
+        for pair in &shown {
+            let (source_name, destination_name) = (pair.source.into(), pair.destination.into());
+            let was_allowed = pair.times.allowed > 0;
+            match intentions.deciding(pair.source, pair.destination).filter(|r| !is_for_all(r)) {
+                Some(rule) if rule.allows => drop(used.insert(&rule.id)),
+                None if was_allowed && self.allows(pair) => {
+                    out.rules.push(SuggestedIntention {
+                        source_name,
+                        destination_name,
+                        action: "allow",
+                    });
+                }
+                _ => out.left_out.push(LeftOut { source_name, destination_name, was_allowed }),
+            }
+        }
+        let is_wider = |rule: &&Intention| {
+            let names = [&rule.source, &rule.destination];
+            let is_wide = !used.contains(&rule.id) || names.iter().any(|name| *name == ALL);
+            let is_shown = names.iter().all(|name| *name == ALL || (self.sees)(name));
+            is_wide && is_shown && (self.sees_rules)(&rule.destination)
+        };
+        let allowing = intentions.iter().filter(|rule| rule.allows && !is_for_all(rule));
+        out.wider = allowing.filter(is_wider).map(line).collect();
+        if !hidden.is_empty() {
+            out.incomplete = "this token may not read all services, nodes and intentions";
+        } else if self.book.pairs().room(self.now) == 0 {
+            out.incomplete = "there are more pairs of services than the servers keep";
+        } else if out.pairs > 0 && self.book.may_connect(ALL, ALL) {
+            let (source_name, destination_name) = (ALL.into(), ALL.into());
+            out.rules.push(SuggestedIntention { source_name, destination_name, action: "deny" });
+        }
+        out
+    }
+}
+
+/// `GET /v1/quorate/connections/{service}`.
+pub(crate) async fn of_service(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    // Without a leader, the copy that this agent has counts, or nothing is known.
+    if handle.view().lead().is_some() {
+        handle.access().catch_up().await;
+    }
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Pairs).await?;
+    let permit = &call.check_again(handle).await?;
+    let found =
+        with_known(handle, &Call { permit, ..*call }, |known| known.connections(call.param));
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
+    Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
+}
+
+/// `GET /v1/quorate/suggestions`.
+pub(crate) async fn suggest(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    settle(handle, call).await?;
+    Ok(Reply::json(&with_known(handle, call, |known| known.suggestion()), call.layout()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000;
+
+    /// Rules are `web may db` and `web not db`, pairs are `web allowed db` and `web refused db`.
+    fn book<T: AsRef<str>>(lines: &[T]) -> Book {
+        let mut book = Book::new("dc1");
+        for line in lines.iter().map(AsRef::as_ref) {
+            let [source, word, destination] = line.split(' ').collect::<Vec<_>>()[..] else {
+                panic!("{line}")
+            };
+            let allows = word == "may";
+            let (kind, value) = match word {
+                "allowed" | "refused" => ("pair", json!({ word: NOW })),
+                _ => (
+                    "intention",
+                    json!({ "source": source, "destination": destination, "allows": allows }),
+                ),
+            };
+            let key = format!("acl/{kind}/{}", json!([source, destination]));
+            book.set(&key, value.to_string().as_bytes());
+        }
+        book
+    }
+
+    /// For somebody who may read everything but `secret`.
+    fn known(book: &Book) -> VisibleTraffic<'_> {
+        VisibleTraffic { book, now: NOW, sees: &|name| name != "secret", sees_rules: &|_| true }
+    }
+
+    fn rules(suggestion: &Suggestion) -> Vec<String> {
+        let text = |rule: &SuggestedIntention| {
+            let word = if rule.action == "allow" { "may" } else { "not" };
+            format!("{} {word} {}", rule.source_name, rule.destination_name)
+        };
+        suggestion.rules.iter().map(text).collect()
+    }
+
+    #[test]
+    fn a_service_takes_others_with_it() {
+        let book = book(&[
+            "api allowed db",
+            "web allowed api",
+            "db allowed web",
+            "one.node allowed web",
+            "cron refused db",
+            "old allowed db",
+            "old not db",
+            "secret allowed db",
+            "behind allowed secret",
+        ]);
+        let found = known(&book).connections("DB");
+        let names: Vec<_> = found.dependents.iter().map(|d| (&*d.name, &*d.through)).collect();
+        assert_eq!(names, [("api", ""), ("web", "api"), ("one.node", "web")]);
+        let sources: Vec<_> = found.sources.iter().map(|o| (&*o.name, &*o.reason)).collect();
+        assert_eq!(sources, [("api", ""), ("cron", ""), ("old", "rule old => db (deny)")]);
+        assert_eq!(found.destinations.len(), 1);
+        let hidden = known(&book).connections("secret");
+        assert!(hidden.sources.is_empty() && hidden.dependents.is_empty());
+    }
+
+    #[test]
+    fn a_suggestion_keeps_what_operators_have_decided() {
+        let found = known(&book(&[
+            "web allowed db",
+            "api allowed db",
+            "api may db",
+            "web allowed dns",
+            "* may dns",
+            "unused may db",
+            "old allowed db",
+            "old not db",
+            "cron refused db",
+        ]))
+        .suggestion();
+        assert_eq!(rules(&found), ["web may db", "* not *"]);
+        let left: Vec<_> =
+            found.left_out.iter().map(|l| (&*l.source_name, l.was_allowed)).collect();
+        assert_eq!(left, [("cron", false), ("old", true)]);
+        assert_eq!(found.wider, ["unused => db (allow)", "* => dns (allow)"]);
+    }
+
+    #[test]
+    fn nothing_is_forbidden_unless_all_pairs_are_known() {
+        assert!(known(&book::<&str>(&[])).suggestion().rules.is_empty());
+        let found = known(&book(&["web allowed db", "secret allowed db"])).suggestion();
+        assert_eq!(rules(&found), ["web may db"]);
+        assert!(found.incomplete.contains("token"));
+        let many: Vec<String> = (0..pairs::MOST).map(|n| format!("s{n} allowed db")).collect();
+        let found = known(&book(&many)).suggestion();
+        assert!(found.rules.iter().all(|rule| rule.action == "allow"));
+        assert!(found.incomplete.contains("more pairs"));
+    }
+
+    #[test]
+    fn no_step_of_a_suggestion_cuts_off_what_was_seen() {
+        let seen = ["a allowed b", "b allowed a", "a allowed c"];
+        let possible =
+            ["* may *", "* not *", "* not b", "* may b", "a may *", "a not *", "a may b"];
+        for chosen in 0..1_u32 << possible.len() {
+            let some = possible.iter().enumerate().filter(|(n, _)| chosen >> n & 1 == 1);
+            let mut lines: Vec<String> =
+                some.map(|(_, rule)| rule).chain(&seen).map(|&line| line.to_owned()).collect();
+            let working = |lines: &[String]| {
+                let book = book(lines);
+                book.pairs().iter(NOW).map(|p| known(&book).allows(&p)).collect::<Vec<_>>()
+            };
+            let before = working(&lines);
+            for rule in rules(&known(&book(&lines)).suggestion()) {
+                lines.push(rule);
+                assert_eq!(working(&lines), before, "{lines:?}");
+            }
+            assert!(!book(&lines).may_connect("c", "a"), "{lines:?}");
+            assert!(known(&book(&lines)).suggestion().rules.is_empty(), "{lines:?}");
+        }
+    }
+}

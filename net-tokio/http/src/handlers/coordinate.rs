@@ -1,0 +1,192 @@
+//! `/v1/coordinate`: where members are.
+//!
+//! The node stores coordinates as integer nanoseconds. Consul's clients expect seconds as floats.
+
+use hyper::StatusCode;
+use quorate_agent::{handle::AgentHandle, pool::node::Coordinates};
+use quorate_catalog::{
+    topics::Topic,
+    view::{
+        Member, Status, View,
+        shared::{coordinate_body, coordinate_key},
+    },
+};
+use quorate_core::{Coordinate, DIMENSIONS};
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use crate::{
+    blocking,
+    body::{self, each},
+    call::Call,
+    error::ApiError,
+    reply::{ReadMeta, Reply},
+};
+
+/// A Vivaldi coordinate in seconds.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct CoordinateJson {
+    vec: [f64; DIMENSIONS],
+    error: f64,
+    adjustment: f64,
+    height: f64,
+}
+
+impl From<&Coordinate> for CoordinateJson {
+    fn from(c: &Coordinate) -> Self {
+        let seconds = |ns: i64| ns as f64 / 1e9;
+        Self {
+            vec: c.vec_ns.map(seconds),
+            error: f64::from(c.error_ppm) / 1e6,
+            adjustment: seconds(c.adjustment_ns),
+            height: seconds(c.height_ns),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct NodeJson<'a> {
+    pub(crate) node: &'a str,
+    segment: &'static str,
+    coord: CoordinateJson,
+}
+
+impl<'a> NodeJson<'a> {
+    pub(crate) fn new(node: &'a str, at: &Coordinate) -> Self {
+        Self { node, segment: "", coord: at.into() }
+    }
+}
+
+/// The known coordinates, sorted by name. Members that have left are not included. `name` limits
+/// the list to one member.
+pub(crate) fn listed<'a>(
+    view: &'a View,
+    known: &Coordinates,
+    name: Option<&str>,
+) -> Vec<NodeJson<'a>> {
+    let mut members: Vec<&Member> = view.nodes().filter(|m| m.status != Status::Left).collect();
+    members.sort_by(|a, b| a.record.name.cmp(&b.record.name));
+    let wanted = |m: &Member| name.is_none_or(|n| m.record.name.as_str().eq_ignore_ascii_case(n));
+    members
+        .into_iter()
+        .filter(|m| wanted(m))
+        .filter_map(|m| Some(NodeJson::new(m.record.name.as_str(), known.of(m.record.id)?)))
+        .collect()
+}
+
+/// `GET /v1/coordinate/nodes` and `/v1/coordinate/node/NAME`. The latter returns 404 if the
+/// coordinate is not known.
+pub(crate) async fn nodes(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Coordinates).await?;
+    let known = handle.latest_distances().await?;
+    let view = handle.view();
+    let name = Some(call.param).filter(|n| !n.is_empty());
+    let mut nodes = listed(&view, &known.1, name);
+    nodes.retain(|n| call.sees_node(n.node));
+    // All nodes are in the segment without a name.
+    if call.query.get("segment").is_some() {
+        nodes.clear();
+    }
+    let meta = Some(ReadMeta { index, known_leader: view.leader().is_some() });
+    if name.is_some() && nodes.is_empty() {
+        return Ok(Reply { meta, ..Reply::empty(StatusCode::NOT_FOUND) });
+    }
+    Ok(Reply { meta, ..Reply::json(&nodes, call.layout()) })
+}
+
+/// Reads a coordinate in seconds.
+fn coordinate(fields: Map<String, Value>) -> Result<Coordinate, String> {
+    /// The largest value in seconds.
+    const MAX: f64 = 10.0;
+    let number = |name: &str, value: &Value, least: f64, most: f64| match value.as_f64() {
+        Some(n) if (least..=most).contains(&n) => Ok(n),
+        _ => Err(format!("Coord.{name} must be a number from {least} to {most}")),
+    };
+    let nanoseconds = |name: &str, value: &Value, least: f64| {
+        number(name, value, least, MAX).map(|seconds| (seconds * 1e9).round() as i64)
+    };
+    let mut c = Coordinate::ORIGIN;
+    each(fields, |name, field| {
+        match name {
+            "vec" => {
+                let list = field.list()?;
+                let values: Result<Vec<_>, _> =
+                    list.iter().map(|value| nanoseconds("Vec", value, -MAX)).collect();
+                c.vec_ns = values?.try_into().map_err(|v: Vec<_>| {
+                    let count = v.len();
+                    format!("incompatible coordinate: Vec has {count} numbers, not {DIMENSIONS}")
+                })?;
+            }
+            "error" => c.error_ppm = (number("Error", &field.value, 0.0, 1.5)? * 1e6) as u32,
+            "adjustment" => c.adjustment_ns = nanoseconds("Adjustment", &field.value, -MAX)?,
+            "height" => c.height_ns = nanoseconds("Height", &field.value, 0.0)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    Ok(c)
+}
+
+/// `PUT /v1/coordinate/update`: where a node without an agent is. Agents measure their own.
+pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (mut node, mut new) = (String::new(), None);
+    body::read(call.body, |name, field| {
+        match name {
+            "node" => node = field.text()?.unwrap_or_default(),
+            "coord" => new = Some(coordinate(field.object()?)?),
+            "segment" | "partition" | "datacenter" => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    let bad = |what: String| ApiError::Body(what);
+    let new = new.ok_or_else(|| bad("Coord is missing".into()))?;
+    let view = handle.view();
+    call.may_change("", &node)?;
+    let host = view.by_name(&node).ok_or_else(|| bad(format!("there is no node '{node}'")))?;
+    if host.external.is_none() {
+        return Err(bad(format!("the agent of '{node}' measures its coordinate itself")));
+    }
+    if view.coordinates.get(&host.record.id) != Some(&new) {
+        let invalid = |e: quorate_core::TooLong| bad(e.to_string());
+        let key = coordinate_key(&node).map_err(invalid)?;
+        handle.set_shared(key, Some(coordinate_body(&new).map_err(invalid)?)).await?;
+    }
+    Ok(Reply::empty(StatusCode::OK))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: i64) -> Coordinate {
+        let mut c = Coordinate::ORIGIN;
+        c.vec_ns[0] = ms * 1_000_000;
+        c
+    }
+
+    #[test]
+    fn coordinates_of_others_are_read() {
+        let read = |text: &str| coordinate(serde_json::from_str(text).unwrap());
+        let json = serde_json::to_string(&CoordinateJson::from(&at(-3))).unwrap();
+        assert_eq!(read(&json), Ok(at(-3)));
+        let wrong = |text: &str, want: &str| {
+            let e = read(text).unwrap_err();
+            assert!(e.contains(want), "{e}");
+        };
+        wrong(r#"{"Vec": [1]}"#, "incompatible coordinate: Vec has 1 numbers, not 8");
+        wrong(r#"{"Height": 1e300}"#, "Coord.Height must be a number from 0 to 10");
+        wrong(r#"{"Height": null}"#, "Coord.Height must be a number");
+    }
+
+    #[test]
+    fn coordinates_are_converted_to_seconds() {
+        let json = serde_json::to_value(CoordinateJson::from(&Coordinate::ORIGIN)).unwrap();
+        assert_eq!(json["Height"], 1e-5);
+        assert_eq!(json["Error"], 1.5);
+        assert_eq!(json["Vec"].as_array().unwrap().len(), 8);
+        assert_eq!(CoordinateJson::from(&at(-3)).vec[0], -0.003);
+    }
+}

@@ -1,0 +1,404 @@
+//! Reads services and checks in request bodies.
+
+use quorate_agent::services::{
+    CheckFields, Fields, Outcome, ServiceFields, Slot, WeightFields, proxy_settings,
+};
+use quorate_catalog::record::{CheckRecord, CheckStatus, NodeRecord};
+use serde_json::{Map, Value};
+
+use crate::{
+    body::{Fault, Field, is_empty, object, read, registered},
+    error::ApiError,
+};
+
+/// Reads the body of `agent/service/register`.
+///
+/// # Errors
+/// [`ApiError::Body`]
+pub(crate) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
+    let mut fields = ServiceFields::default();
+    let mut misplaced = None;
+    registered("service", object(body)?, |name, field| match name {
+        "service" => {
+            misplaced = match field.value {
+                Value::String(_) => Some("write \"Name\" instead of \"Service\""),
+                Value::Object(_) => Some("put the fields of \"Service\" directly into the body"),
+                _ => None,
+            };
+            Ok(misplaced.is_some())
+        }
+        _ => service_field(&mut fields, name, field),
+    })
+    .map_err(ApiError::Body)?;
+    if let Some(how) = misplaced.filter(|_| fields.name.is_none()) {
+        return Err(ApiError::Body(format!("Missing service name; {how}")));
+    }
+    Ok(fields)
+}
+
+/// Reads a field of a service. Returns whether there is such a field.
+fn service_field(fields: &mut ServiceFields, name: &str, field: Field<'_>) -> Result<bool, Fault> {
+    match name {
+        "ports" => {
+            let ports = field.objects()?.into_iter().map(|port| object_of("port", port));
+            fields.ports = ports.collect::<Result<_, _>>()?;
+        }
+        // Clients that send `Ports` also send `Port` as 0.
+        "port" => fields.port = field.number()?.filter(|n| *n != 0).or(fields.port),
+        "check" => {
+            if let Some(check) = Some(field.object()?).filter(|check| !check.is_empty()) {
+                fields.checks.insert(0, check_fields(check)?);
+            }
+        }
+        "checks" => {
+            for check in field.objects()? {
+                fields.checks.push(check_fields(check)?);
+            }
+        }
+        "proxy" if !is_empty(&field.value) => {
+            fields.proxy = Some(proxy_settings(field.value).to_string());
+        }
+        "connect" => connect(fields, field)?,
+        "proxy" | "token" => {}
+        _ => return set(fields, name, field),
+    }
+    Ok(true)
+}
+
+/// Reads whether a service uses certificates itself, and the proxy that comes with it.
+fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), Fault> {
+    registered("service", field.object()?, |name, field| {
+        match name {
+            "native" => fields.native = field.flag()?.unwrap_or_default(),
+            "unit" => fields.unit = field.text()?.filter(|text| !text.is_empty()),
+            "user" => fields.user = field.text()?.filter(|text| !text.is_empty()),
+            // An empty object means a proxy with all defaults.
+            "sidecarservice" if !field.value.is_null() => {
+                let mut sidecar = ServiceFields::default();
+                registered("service", field.object()?, |name, field| {
+                    service_field(&mut sidecar, name, field)
+                })?;
+                fields.sidecar = Some(Box::new(sidecar));
+            }
+            "sidecarservice" => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })
+}
+
+/// Sets a field by its name. Returns whether there is such a field.
+fn set(fields: &mut impl Fields, name: &str, field: Field<'_>) -> Result<bool, Fault> {
+    let Some((_, slot)) = fields.find(name) else { return Ok(false) };
+    match slot {
+        // Clients may send the same under two names, and leave one of them empty.
+        Slot::Text(to) => *to = field.text()?.filter(|text| !text.is_empty()).or(to.take()),
+        Slot::Number(to) => *to = field.number()?,
+        Slot::Flag(to) => *to = field.flag()?,
+        Slot::Time(to) => *to = field.duration()?,
+        Slot::Texts(to) => *to = field.texts()?,
+        Slot::Pairs(to) => *to = field.pairs()?,
+        Slot::Lists(to) => *to = members(field, |field| field.texts())?,
+        Slot::Weights(to) => *to = object_of("service", field.object()?)?,
+        Slot::Addresses(to) => {
+            *to = members(field, |field| object_of("service address", field.object()?))?;
+        }
+    }
+    Ok(true)
+}
+
+/// Reads the members of an object that can have any names.
+fn members<T>(
+    field: Field<'_>,
+    read: impl Fn(Field<'_>) -> Result<T, Fault>,
+) -> Result<Vec<(String, T)>, Fault> {
+    let each = field.members()?.into_iter();
+    each.map(|(name, path, value)| Ok((name, read(Field { name: &path, value })?))).collect()
+}
+
+/// Reads an object that has nothing but [`Fields`].
+fn object_of<F: Fields + Default>(what: &str, object: Map<String, Value>) -> Result<F, Fault> {
+    let mut fields = F::default();
+    registered(what, object, |name, field| set(&mut fields, name, field))?;
+    Ok(fields)
+}
+
+/// What `catalog/register` and `catalog/deregister` get.
+#[derive(Debug, Default)]
+pub(crate) struct Registration {
+    pub(crate) node: NodeRecord,
+    pub(crate) datacenter: String,
+    /// Whether only services and checks are to be changed.
+    pub(crate) skip_node: bool,
+    pub(crate) service: Option<ServiceFields>,
+    /// The checks, with their IDs.
+    pub(crate) checks: Vec<(String, CheckRecord)>,
+    /// The service to remove.
+    pub(crate) service_id: String,
+    /// The check to remove.
+    pub(crate) check_id: String,
+}
+
+/// Reads the body of `catalog/register` or `catalog/deregister`.
+///
+/// # Errors
+/// [`ApiError::Body`]
+pub(crate) fn registration(body: &[u8]) -> Result<Registration, ApiError> {
+    let mut r = Registration::default();
+    registered("node", object(body)?, |name, field| {
+        match name {
+            "node" => r.node.name = field.text()?.unwrap_or_default(),
+            "id" => r.node.id = field.text()?.unwrap_or_default(),
+            "address" => r.node.address = field.text()?.unwrap_or_default(),
+            "taggedaddresses" => r.node.tagged_addresses = field.pairs()?,
+            "nodemeta" => r.node.meta = field.pairs()?,
+            "datacenter" => r.datacenter = field.text()?.unwrap_or_default(),
+            "skipnodeupdate" => r.skip_node = field.flag()?.unwrap_or_default(),
+            "service" => r.service = catalog_service(field.object()?)?,
+            "check" => r.checks.extend(catalog_check(field.object()?)?),
+            "checks" => {
+                for check in field.objects()? {
+                    r.checks.extend(catalog_check(check)?);
+                }
+            }
+            "serviceid" => r.service_id = field.text()?.unwrap_or_default(),
+            "checkid" => r.check_id = field.text()?.unwrap_or_default(),
+            "token" | "writerequest" => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })
+    .map_err(ApiError::Body)?;
+    Ok(r)
+}
+
+fn catalog_service(object: Map<String, Value>) -> Result<Option<ServiceFields>, Fault> {
+    let mut fields = ServiceFields::default();
+    let is_given = !object.is_empty();
+    registered("service", object, |name, field| match name {
+        "service" => service_field(&mut fields, "name", field),
+        // Clients send back what they have read.
+        "createindex" | "modifyindex" | "contenthash" | "datacenter" => Ok(true),
+        "name" | "check" | "checks" => Ok(false),
+        _ => service_field(&mut fields, name, field),
+    })?;
+    // As in Consul: its clients send 0 for weights that nobody has set.
+    if !fields.weights.are_valid() {
+        fields.weights = WeightFields::default();
+    }
+    fields.proxy = fields.proxy.map(|proxy| with_given_types(&proxy));
+    Ok(is_given.then_some(fields))
+}
+
+/// Only agents show `service` for an upstream without a type. The catalog returns what it got.
+fn with_given_types(proxy: &str) -> String {
+    let mut proxy: Value = serde_json::from_str(proxy).unwrap_or_default();
+    let upstreams = proxy.get_mut("Upstreams").and_then(Value::as_array_mut);
+    for upstream in upstreams.into_iter().flatten().filter_map(Value::as_object_mut) {
+        upstream.entry("DestinationType").or_insert_with(|| "".into());
+    }
+    proxy.to_string()
+}
+
+fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckRecord)>, Fault> {
+    let (mut id, mut check, mut kind) = (String::new(), CheckRecord::default(), "");
+    let is_given = !object.is_empty();
+    registered("check", object, |name, field| {
+        let text = |field: Field<'_>| field.text().map(Option::unwrap_or_default);
+        match name {
+            "id" | "checkid" => id = text(field)?,
+            "name" => check.name = text(field)?,
+            "notes" => check.notes = text(field)?,
+            "output" => check.output = text(field)?,
+            "serviceid" => check.service_id = text(field)?,
+            "type" => check.kind = text(field)?,
+            "status" => {
+                let given = text(field)?;
+                check.status = status(if given.is_empty() { "critical" } else { &given })?;
+            }
+            "definition" => {
+                let mut definition = field.object()?;
+                definition.retain(|_, value| !is_empty(value));
+                let has = |name: &str| definition.keys().any(|k| k.eq_ignore_ascii_case(name));
+                kind = ["http", "tcp"].into_iter().find(|name| has(name)).unwrap_or_default();
+                if !definition.is_empty() {
+                    check.definition = Value::Object(definition).to_string();
+                }
+            }
+            "node" | "servicename" | "servicetags" | "createindex" | "modifyindex" => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    if id.is_empty() {
+        id.clone_from(&check.name);
+    }
+    if check.kind.is_empty() {
+        check.kind = kind.into();
+    }
+    if is_given && id.is_empty() {
+        return Err("Missing check ID; set CheckID or Name".into());
+    }
+    Ok(is_given.then_some((id, check)))
+}
+
+fn status(name: &str) -> Result<CheckStatus, Fault> {
+    CheckStatus::named(name).ok_or_else(|| {
+        let what = "use passing, warning or critical";
+        format!("Invalid check status: '{}'; {what}", name.escape_debug())
+    })
+}
+
+/// Reads the body of `agent/check/register`.
+///
+/// # Errors
+/// [`ApiError::Body`]
+pub(crate) fn check(body: &[u8]) -> Result<CheckFields, ApiError> {
+    check_fields(object(body)?).map_err(ApiError::Body)
+}
+
+/// Reads the body of `agent/check/update`.
+///
+/// # Errors
+/// [`ApiError::Body`]
+pub(crate) fn outcome(body: &[u8]) -> Result<Outcome, ApiError> {
+    let (mut status, mut output) = (None, None);
+    read(body, |name, field| {
+        match name {
+            "status" => status = field.text()?,
+            "output" => output = field.text()?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    })?;
+    let status = self::status(&status.unwrap_or_default()).map_err(ApiError::Body)?;
+    Ok(Outcome { status, output: output.unwrap_or_default() })
+}
+
+fn check_fields(object: Map<String, Value>) -> Result<CheckFields, Fault> {
+    let mut check = CheckFields::default();
+    registered("check", object, |name, field| {
+        match name {
+            "checkid" => return set(&mut check, "id", field),
+            "ttl" => check.ttl = field.duration()?.filter(|ttl| !ttl.is_zero()),
+            "scriptargs" => check.args = field.texts()?,
+            "script" if !is_empty(&field.value) => {
+                let new = r#"write "Args": ["sh", "-c", "..."] instead"#;
+                return Err(format!("{} was removed from Consul; {new}", field.name));
+            }
+            "output" | "proxygrpc" | "proxyhttp" | "script" | "shell" | "token" => {}
+            _ => return set(&mut check, name, field),
+        }
+        Ok(true)
+    })?;
+    Ok(check)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use quorate_agent::services::AddressFields;
+
+    #[test]
+    fn both_spellings_and_both_places_for_checks() {
+        let body = br#"{"name": "web", "Port": 80, "tagged_addresses": {"lan": {"Address": "a"}},
+            "Weights": null, "Checks": [{"TTL": 2000000000}],
+            "Check": {"http": "http://a", "interval": "1s", "tls_skip_verify": true}}"#;
+        let web = service(body).unwrap();
+        let lan = AddressFields { address: Some("a".into()), port: None };
+        assert_eq!((web.port, web.tagged_addresses), (Some(80), vec![("lan".into(), lan)]));
+        assert_eq!(web.checks[0].tls_skip_verify, Some(true));
+        assert_eq!(web.checks[1].ttl, Some(Duration::from_secs(2)));
+        assert_eq!(service(br#"{"Name": "web", "Check": {}}"#).unwrap().checks, []);
+        let body = br#"{"Name": "web", "Connect": {"SidecarService": {"Check": {"TTL": "9s"}}}}"#;
+        assert_eq!(service(body).unwrap().sidecar.unwrap().checks.len(), 1);
+        let body = br#"{"Name": "web", "Check": null, "Checks": [null, {"TTL": "9s",
+            "Script": null}], "Service": null}"#;
+        assert_eq!(service(body).unwrap().checks.len(), 1);
+        let body = br#"{"Node": "a", "Service": null, "Check": null, "Checks": [null]}"#;
+        assert_eq!(registration(body).unwrap().checks, []);
+    }
+
+    #[test]
+    fn newer_clients_can_register() {
+        let body = br#"{"Name": "web", "Port": 80.0, "SocketPath": "/run/web", "Colour": {"a": 1},
+            "Locality": {"Region": "a"}, "Namespace": "", "Partition": null,
+            "Weights": {"Passing": 2, "Colour": 1}, "Check": {"TTL": "9s", "Colour": 1}}"#;
+        let web = service(body).unwrap();
+        assert_eq!((web.port, web.weights.passing), (Some(80), Some(2)));
+        assert_eq!(web.checks[0].ttl, Some(Duration::from_secs(9)));
+        // What the Go client sends, with all fields that it always adds.
+        let body = br#"{"ID": "", "Node": "a", "Address": "192.0.2.9", "TaggedAddresses": null,
+            "NodeMeta": null, "Datacenter": "", "SkipNodeUpdate": false, "Service": {"ID": "db",
+            "Service": "db", "Tags": null, "Meta": null, "Port": 1, "Address": "",
+            "Weights": {"Passing": 0, "Warning": 0}, "EnableTagOverride": false}, "Checks": null,
+            "Check": {"Node": "a", "CheckID": "c", "Name": "c", "Status": "passing", "Notes": "",
+            "Output": "", "ServiceID": "db", "ServiceName": "", "Type": "", "ExposedPort": 0,
+            "Definition": {"HTTP": "", "Interval": "0s"}}}"#;
+        let node = registration(body).unwrap();
+        let service = node.service.unwrap();
+        assert_eq!((service.weights, service.port), (WeightFields::default(), Some(1)));
+        assert_eq!(node.checks[0].1.status, CheckStatus::Passing);
+    }
+
+    #[test]
+    fn of_several_ports_the_default_one_counts() {
+        let ports = r#""Ports": [{"Name": "a", "Port": 1}, {"Port": 2, "Default": true}]"#;
+        for (body, want) in [
+            (format!(r#"{{"Name": "web", "Port": 0, {ports}}}"#), 2),
+            (format!(r#"{{"Name": "web", {ports}, "Port": 0}}"#), 2),
+            (format!(r#"{{"Name": "web", {ports}, "Port": 3}}"#), 3),
+            (r#"{"Name": "web", "Ports": [{"Port": 1}, {"Port": 2}]}"#.to_owned(), 1),
+            (r#"{"Name": "web", "Port": 4, "Ports": null}"#.to_owned(), 4),
+        ] {
+            assert_eq!(service(body.as_bytes()).unwrap().default_port(), Some(want), "{body}");
+        }
+    }
+
+    #[test]
+    fn namespaces_and_partitions_are_refused() {
+        let want = r#"Invalid field "Namespace" - Namespaces are a Consul Enterprise feature; "#;
+        for body in [
+            r#"{"Name": "web", "Namespace": "team"}"#,
+            r#"{"Name": "web", "Check": {"TTL": "9s", "Namespace": "team"}}"#,
+        ] {
+            let e = service(body.as_bytes()).unwrap_err().to_string();
+            assert!(e.starts_with(want), "{e}");
+        }
+        for body in [
+            r#"{"Node": "a", "Partition": "team"}"#,
+            r#"{"Node": "a", "Service": {"Service": "web", "Partition": "team"}}"#,
+            r#"{"Node": "a", "Checks": [{"Name": "web", "Partition": "team"}]}"#,
+        ] {
+            let e = registration(body.as_bytes()).unwrap_err().to_string();
+            assert!(e.starts_with(r#"Invalid field "Partition" - Partitions are a"#), "{e}");
+        }
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (body, want) in [
+            ("", "Request decode failed: EOF"),
+            ("[]", "Request decode failed: the body must be an object, not a list"),
+            (r#"{"Port": "80"}"#, "Port must be a whole number, not a string"),
+            (
+                r#"{"Check": {"TTL": "soon"}}"#,
+                "TTL has an invalid duration \"soon\"; write it like",
+            ),
+            (r#"{"Check": {"Script": "x"}}"#, "Script was removed from Consul; write \"Args\""),
+            (r#"{"Meta": {"a": 1}}"#, "Meta.a must be a string, not a number"),
+            (r#"{"Check": {"Header": {"A": "b"}}}"#, "Header.A must be a list, not a string"),
+            (r#"{"Service": "web"}"#, "Missing service name; write \"Name\" instead of"),
+            (r#"{"Service": {"Name": "a"}}"#, "Missing service name; put the fields of"),
+        ] {
+            let e = service(body.as_bytes()).unwrap_err().to_string();
+            assert!(e.starts_with(want), "{e}");
+        }
+        let e = outcome(br#"{"Colour": 1}"#).unwrap_err().to_string();
+        assert_eq!(e, r#"Request decode failed: unknown field "Colour""#);
+        let e = outcome(br#"{"Status": "good"}"#).unwrap_err().to_string();
+        assert!(e.starts_with("Invalid check status: 'good'"), "{e}");
+    }
+}

@@ -1,0 +1,218 @@
+//! `/v1/health`: checks. The check `serfHealth` shows whether a member is alive. It is not a
+//! record: each agent derives it from its own member list.
+
+use std::borrow::Cow;
+
+use quorate_agent::{
+    catalog::history::History,
+    services::{Check as OwnCheck, Registry},
+};
+use quorate_catalog::{
+    record::{CheckRecord, CheckStatus, ServiceRecord},
+    view::{AgentInfo, Check, Instance, Member, View},
+};
+use quorate_core::catalog::Body;
+use serde::{Serialize, Serializer};
+use serde_json::{Map, Value, json};
+use store::text::duration::go_duration;
+
+use crate::{
+    call::Call,
+    error::ApiError,
+    handlers::{
+        incremental::changed,
+        nodes::{NodeSelector, requested},
+    },
+    reply::Reply,
+};
+
+/// The states of a check.
+const STATES: [&str; 3] = ["passing", "warning", "critical"];
+/// Stands for all states.
+const ANY: &str = "any";
+
+/// The tags of a service. Each of its checks shows them, so they are not copied.
+#[derive(Debug)]
+enum Tags<'a> {
+    List(&'a [String]),
+    /// Those in this record.
+    Encoded(Body),
+}
+
+impl Serialize for Tags<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::List(tags) => tags.serialize(serializer),
+            Self::Encoded(body) => {
+                ServiceRecord::decode(body).unwrap_or_default().tags.serialize(serializer)
+            }
+        }
+    }
+}
+
+/// A check.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct CheckJson<'a> {
+    node: &'a str,
+    #[serde(rename = "CheckID")]
+    id: &'a str,
+    name: Cow<'a, str>,
+    status: &'static str,
+    notes: Cow<'a, str>,
+    output: Cow<'a, str>,
+    #[serde(rename = "ServiceID")]
+    service_id: &'a str,
+    service_name: Cow<'a, str>,
+    service_tags: Option<Tags<'a>>,
+    r#type: Cow<'a, str>,
+    /// As in newer versions of Consul. Empty if the check does not run by itself. Other agents do
+    /// not know it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    interval: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timeout: Option<String>,
+    definition: Map<String, Value>,
+    create_index: u64,
+    modify_index: u64,
+    /// The index at which anything here last changed for this agent.
+    #[serde(skip)]
+    written: u64,
+}
+
+impl<'a> CheckJson<'a> {
+    /// A check of a member, or of one of its services.
+    pub(crate) fn new(m: &'a Member, check: &'a Check, service: Option<&Instance>) -> Self {
+        let CheckRecord { name, notes, output, kind, definition, .. } = check.record();
+        let owner = m.modify_index.max(service.map_or(0, |i| i.modify_index));
+        let body = service.map(|instance| Body::clone(&instance.body));
+        let service = service.map(Instance::record).unwrap_or_default();
+        let tags = body.filter(|_| !service.tags.is_empty()).map_or(Tags::List(&[]), Tags::Encoded);
+        Self {
+            node: m.record.name.as_str(),
+            id: check.id(),
+            name: name.into(),
+            status: check.status.as_str(),
+            notes: notes.into(),
+            output: output.into(),
+            service_id: check.service_id(),
+            service_name: service.name.into(),
+            service_tags: Some(tags),
+            r#type: kind.into(),
+            definition: serde_json::from_str(&definition).unwrap_or_default(),
+            create_index: check.create_index,
+            modify_index: check.modify_index,
+            written: check.written.max(owner),
+            ..Self::default()
+        }
+    }
+
+    /// A check of this agent.
+    pub(crate) fn of_agent(registry: &'a Registry, node: &'a str, check: &'a OwnCheck) -> Self {
+        let definition = &check.definition;
+        let service = registry.services().get(&definition.service_id).map(|s| &s.record);
+        let runs = !definition.interval.is_zero();
+        let shown = |time| if runs { go_duration(time) } else { String::new() };
+        Self {
+            node,
+            id: &definition.id,
+            name: (&definition.name).into(),
+            status: check.latest.status.as_str(),
+            notes: (&definition.notes).into(),
+            output: (&check.latest.output).into(),
+            service_id: &definition.service_id,
+            service_name: service.map_or("", |s| &s.name).into(),
+            service_tags: Some(Tags::List(service.map_or(&[][..], |s| &s.tags))),
+            r#type: definition.probe.kind().into(),
+            interval: Some(shown(definition.interval)),
+            timeout: Some(shown(definition.timeout)),
+            ..Self::default()
+        }
+    }
+
+    /// As `agent/health` shows it: without a type, and with an empty definition.
+    pub(crate) fn in_health(self) -> Self {
+        let definition = json!({
+            "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s", "HTTP": "",
+            "Header": null, "Method": "", "Body": "", "TLSSkipVerify": false, "TCP": "",
+        });
+        let service_tags = self.service_tags.filter(|tags| !matches!(tags, Tags::List([])));
+        let definition = definition.as_object().cloned().unwrap_or_default();
+        Self { service_tags, r#type: "".into(), interval: None, timeout: None, definition, ..self }
+    }
+
+    /// Whether the member is alive. If not, the notes say who has noticed that.
+    fn serf_health(view: &View, past: &History, m: &'a Member) -> Self {
+        let reporter = view.failed_by(m).filter(|_| !m.is_passing());
+        let (status, output) = if m.is_passing() {
+            (CheckStatus::Passing, "Agent alive and reachable")
+        } else {
+            (CheckStatus::Critical, "Agent not live or unreachable")
+        };
+        let notes = reporter.map(|by| format!("noticed by {}", by.record.name));
+        Self {
+            node: m.record.name.as_str(),
+            id: "serfHealth",
+            name: "Serf Health Status".into(),
+            status: status.as_str(),
+            notes: notes.unwrap_or_default().into(),
+            output: output.into(),
+            service_tags: Some(Tags::List(&[])),
+            create_index: m.create_index,
+            modify_index: past.health_index(m),
+            written: m.check_index.max(m.modify_index),
+            ..Self::default()
+        }
+    }
+}
+
+/// The checks that count for an instance: first those of its node, then its own.
+pub(crate) fn checks_of<'a>(
+    view: &'a View,
+    past: &History,
+    m: &'a Member,
+    instance: &'a Instance,
+) -> Vec<CheckJson<'a>> {
+    let node = view.services.of_node(m.record.id);
+    let node = node.into_iter().flat_map(|n| n.own_checks());
+    let mut all: Vec<_> = node.map(|c| CheckJson::new(m, c, None)).collect();
+    all.extend(m.external.is_none().then(|| CheckJson::serf_health(view, past, m)));
+    all.sort_by_key(|c| c.id);
+    all.extend(instance.checks().iter().map(|c| CheckJson::new(m, c, Some(instance))));
+    all
+}
+
+/// All checks of a member, sorted by ID.
+fn all_checks<'a>(view: &'a View, past: &History, m: &'a Member) -> Vec<CheckJson<'a>> {
+    let is_agent = m.external.is_none();
+    let mut all: Vec<_> =
+        is_agent.then(|| CheckJson::serf_health(view, past, m)).into_iter().collect();
+    if let Some(node) = view.services.of_node(m.record.id) {
+        let service = |c: &Check| node.instance(c.service_id()).map(|i| &**i);
+        all.extend(node.checks.iter().map(|c| CheckJson::new(m, c, service(c))));
+        all.sort_by_key(|c| c.id);
+    }
+    all
+}
+
+/// `GET /v1/health/node/NAME`. Returns `[]` for an unknown node.
+pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
+    let mut checks =
+        requested(view, call).map(|m| all_checks(view, call.past, m)).unwrap_or_default();
+    checks.retain(|c| call.sees_service(&c.service_name));
+    Reply::json(&checks, call.layout())
+}
+
+/// `GET /v1/health/state/STATE`.
+pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
+    let wanted = call.param;
+    if wanted != ANY && !STATES.contains(&wanted) {
+        let known = format!("{ANY}, {}", STATES.join(", "));
+        return ApiError::HealthState { given: wanted.to_owned(), known }.into();
+    }
+    let members = NodeSelector::new(call).list(view);
+    let checks = members.into_iter().flat_map(|m| all_checks(view, call.past, m));
+    let checks = checks.filter(|c| wanted == ANY || c.status == wanted);
+    let checks: Vec<_> = checks.filter(|c| call.sees_service(&c.service_name)).collect();
+    changed(view, call, checks, |check| check.written)
+}

@@ -1,0 +1,254 @@
+//! `/v1/connect/intentions`: which service may connect to which. The agent answers from its own
+//! copy, also while no server can be reached. Changes go to the leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hyper::StatusCode;
+use quorate_agent::handle::AgentHandle;
+use quorate_catalog::topics::Topic;
+use serde_json::{Value, json};
+use store::{
+    access::{Access, Book, Kind, is_uuid},
+    intentions::{ALL, Intention, Side},
+};
+
+use crate::{
+    blocking,
+    call::Call,
+    error::ApiError,
+    reply::{Content, ReadMeta, Reply},
+};
+
+/// Waits until a rule changes, if the request wants that, and until the copy is as new as the
+/// request. Returns the index of the last change.
+pub(crate) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64, ApiError> {
+    let gate = handle.access();
+    if !call.query.has("stale") {
+        gate.catch_up().await;
+    }
+    if !gate.has_copy() {
+        return Err(ApiError::no_cluster(handle));
+    }
+    blocking::wait_for_change(handle, call.query, &Topic::Intentions).await
+}
+
+fn may_read(call: &Call<'_>, name: &str) -> bool {
+    call.who().may(Kind::Intention, name, Access::Read)
+}
+
+/// Whoever may read one side sees the rule.
+fn sees(call: &Call<'_>, rule: &Intention) -> bool {
+    may_read(call, &rule.destination) || may_read(call, &rule.source)
+}
+
+/// A parameter that the request needs.
+fn needed<'a>(call: &'a Call<'_>, name: &'static str) -> Result<&'a str, ApiError> {
+    let value = call.query.get(name).filter(|value| !value.is_empty());
+    // Newer clients also send the namespace and the partition.
+    let plain = |value: &'a str| value.strip_prefix("default/").unwrap_or(value);
+    value
+        .map(|value| plain(plain(value)))
+        .ok_or_else(|| ApiError::Parameter(format!("required query parameter '{name}' not set")))
+}
+
+/// `GET /v1/connect/intentions`.
+pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let index = settle(handle, call).await?;
+    let all: Vec<Value> = handle.access().with_book(|book| {
+        book.intentions().iter().filter(|rule| sees(call, rule)).map(Intention::json).collect()
+    });
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
+    Ok(Reply { meta, ..Reply::json(&all, call.layout()) })
+}
+
+fn show(call: &Call<'_>, rule: Option<&Intention>) -> Result<Reply, ApiError> {
+    let Some(rule) = rule else {
+        let none = Reply::text(Content::Text, "Intention not found");
+        return Ok(Reply { status: StatusCode::NOT_FOUND, ..none });
+    };
+    if !sees(call, rule) {
+        call.who().check(Kind::Intention, &rule.destination, Access::Read)?;
+    }
+    Ok(Reply::json(&rule.json(), call.layout()))
+}
+
+/// `GET /v1/connect/intentions/{id}`.
+pub(crate) async fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if !is_uuid(call.param) {
+        let id = call.param.escape_debug();
+        return Err(ApiError::Parameter(format!("'{id}' is not the ID of an intention")));
+    }
+    settle(handle, call).await?;
+    handle.access().with_book(|book| show(call, book.intentions().get(call.param)))
+}
+
+/// `GET /v1/connect/intentions/exact`.
+pub(crate) async fn exact(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
+    settle(handle, call).await?;
+    let gate = handle.access();
+    gate.with_book(|book| show(call, book.intentions().exact(source, destination)))
+}
+
+/// `GET /v1/connect/intentions/match`: the rules that can decide about connections of a service.
+pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let side = match needed(call, "by")? {
+        "source" => Side::Source,
+        "destination" => Side::Destination,
+        _ => {
+            return Err(ApiError::Parameter(
+                "'by' parameter must be one of 'source' or 'destination'".into(),
+            ));
+        }
+    };
+    needed(call, "name")?;
+    let names: Vec<&str> = call.query.all("name").collect();
+    names.iter().try_for_each(|name| call.who().check(Kind::Intention, name, Access::Read))?;
+    settle(handle, call).await?;
+    let found: BTreeMap<&str, Value> = handle.access().with_book(|book| {
+        let about = |name: &str| -> Vec<Value> {
+            let all = book.intentions().iter().filter(|rule| rule.is_about(side, name));
+            all.map(Intention::json).collect()
+        };
+        let or_null = |all: Vec<Value>| if all.is_empty() { Value::Null } else { all.into() };
+        names.into_iter().map(|name| (name, or_null(about(name)))).collect()
+    });
+    Ok(Reply::json(&found, call.layout()))
+}
+
+/// `GET /v1/connect/intentions/check`: whether a service may connect to another one.
+pub(crate) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
+    if let Some(kind) = call.query.get("source-type").filter(|kind| !matches!(*kind, "" | "consul"))
+    {
+        return Err(ApiError::Parameter(format!("unsupported SourceType: {kind:?}")));
+    }
+    call.who().check(Kind::Service, destination, Access::Read)?;
+    settle(handle, call).await?;
+    let may = handle.access().with_book(|book| book.may_connect(source, destination));
+    Ok(Reply::json(&json!({ "Allowed": may }), call.layout()))
+}
+
+/// Number of services that a text names.
+const MAX_LISTED_SERVICES: usize = 5;
+
+/// Which services may not connect to this one, and the rule that says so. Empty: all may.
+pub(crate) fn obstacle(book: &Book, service: &str) -> String {
+    // Nobody seems to use rules. The default of access control says nothing then.
+    if book.intentions().iter().next().is_none() {
+        return String::new();
+    }
+    let about = book.intentions().iter().filter(|rule| rule.is_about(Side::Destination, service));
+    let named: BTreeSet<&str> =
+        about.map(|rule| rule.source.as_str()).filter(|name| *name != ALL).collect();
+    let (allowed, denied): (Vec<&str>, Vec<&str>) =
+        named.into_iter().partition(|source| book.may_connect(source, service));
+    // The rules for all are those for a service that none of them names.
+    let (text, sources) = match (book.may_connect(ALL, service), &*allowed, &*denied) {
+        (true, _, []) => return String::new(),
+        (true, _, denied) => (format!("{} may not connect to {service}", listed(denied)), denied),
+        (false, [], _) => (format!("no service may connect to {service}"), &[ALL][..]),
+        (false, allowed, _) => {
+            (format!("only {} may connect to {service}", listed(allowed)), &[ALL][..])
+        }
+    };
+    let rules = sources.iter().map(|source| match book.intentions().deciding(source, service) {
+        Some(rule) => line(rule),
+        None => "the default policy (deny)".to_owned(),
+    });
+    let rules: Vec<String> = rules.collect();
+    format!("{text}, because of {}", listed(&rules))
+}
+
+/// A rule as commands show it.
+pub(crate) fn line(rule: &Intention) -> String {
+    format!("{} => {} ({})", rule.source, rule.destination, rule.action())
+}
+
+/// The first of these names, and how many more there are.
+fn listed<T: AsRef<str>>(names: &[T]) -> String {
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    match &*names {
+        [] => String::new(),
+        [name] => (*name).to_owned(),
+        all if all.len() > MAX_LISTED_SERVICES => {
+            format!(
+                "{} and {} more",
+                all[..MAX_LISTED_SERVICES].join(", "),
+                all.len() - MAX_LISTED_SERVICES
+            )
+        }
+        [first @ .., last] => format!("{} and {last}", first.join(", ")),
+    }
+}
+
+/// `GET /v1/quorate/rules/{service}`: which services may not connect to this one, in a few words.
+pub(crate) async fn explain(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    // Without a leader, the copy that this agent has counts, or there are no rules.
+    if handle.view().lead().is_some() {
+        handle.access().catch_up().await;
+    }
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
+    let text = match call.sees(Kind::Intention, call.param) {
+        true => handle.access().with_book(|book| obstacle(book, call.param)),
+        false => String::new(),
+    };
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
+    Ok(Reply { meta, ..Reply::json(&json!({ "Text": text }), call.layout()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rules_in_a_few_words() {
+        let told = |rules: &[&str], service: &str| {
+            let mut book = Book::new("dc1");
+            for (id, rule) in rules.iter().enumerate() {
+                let [source, action, destination] = rule.split(' ').collect::<Vec<_>>()[..] else {
+                    panic!("{rule}")
+                };
+                let rule = json!({
+                    "id": id.to_string(), "source": source, "destination": destination,
+                    "allows": action == "may",
+                });
+                book.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
+            }
+            obstacle(&book, service)
+        };
+        for (rules, service, want) in [
+            (&[][..], "db", ""),
+            (&["web may db"][..], "db", ""),
+            (&["* not db"], "web", ""),
+            (&["* not db"], "db", "no service may connect to db, because of * => db (deny)"),
+            (
+                &["* not db", "web may db"],
+                "db",
+                "only web may connect to db, because of * => db (deny)",
+            ),
+            (
+                &["* not *", "web may *", "api may db", "old not db"],
+                "db",
+                "only api and web may connect to db, because of * => * (deny)",
+            ),
+            (
+                &["old not db", "cron not *", "web may db"],
+                "db",
+                "cron and old may not connect to db, because of cron => * (deny) and old => db \
+                 (deny)",
+            ),
+            // The rule for all to `db` counts before the one of `web` to all.
+            (
+                &["* not db", "web may *"],
+                "db",
+                "no service may connect to db, because of * => db (deny)",
+            ),
+        ] {
+            assert_eq!(told(rules, service), want, "{rules:?}");
+        }
+        let many: Vec<String> = (0..7).map(|n| format!("s{n} not db")).collect();
+        let many: Vec<&str> = many.iter().map(String::as_str).collect();
+        assert!(told(&many, "db").starts_with("s0, s1, s2, s3, s4 and 2 more may not connect"));
+    }
+}

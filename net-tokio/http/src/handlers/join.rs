@@ -1,0 +1,89 @@
+//! `PUT /v1/agent/join`, and what people read when a join fails.
+
+use std::{borrow::Cow, net::SocketAddr};
+
+use hyper::StatusCode;
+use quorate_agent::{
+    handle::AgentHandle,
+    pool::{
+        address::{AddressError, parse_join_addr},
+        node::RequestError,
+    },
+};
+use quorate_base::connect::first;
+use quorate_catalog::view::ALL_DATACENTERS;
+use quorate_core::JoinError;
+
+use crate::{call::Call, error::ApiError, query::Query, reply::Reply};
+
+/// Why a server cannot join other datacenters.
+const NO_WAN: &str = "WAN federation is off on this server; set ports.serf_wan = 8302 and restart \
+                      it (with another ports.serf_lan, it leaves that port to Consul)";
+
+/// Whether a request is about the servers of all datacenters.
+pub(crate) fn is_wan(query: &Query) -> bool {
+    query.get("wan").is_some_and(|v| v != "0" && v != "false")
+}
+
+/// `PUT /v1/agent/join/{address}`.
+pub(crate) async fn join(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let node = match (is_wan(call.query), handle.datacenters()) {
+        (false, _) => handle.node(),
+        (true, Some(all)) => all.node(),
+        (true, None) if handle.info.role.is_server() => return Err(ApiError::Join(NO_WAN.into())),
+        (true, None) => return Err(ApiError::Wan),
+    };
+    let unresolved =
+        |e: AddressError| ApiError::Join(join_failures(&[resolve_failure(call.param, &e)]));
+    // As in memberlist, the default port is the agent's own gossip port.
+    let addr = parse_join_addr(call.param, node.join_port).map_err(unresolved)?;
+    let candidates = addr.candidates().await.map_err(unresolved)?;
+    let own = node.view().local().map(|m| m.record.addr);
+    let others: Vec<_> = candidates.iter().copied().filter(|a| Some(*a) != own).collect();
+    let join = |addr| async move {
+        let joined = node.join(addr).await;
+        joined.map_err(|e| join_failure(addr, &e, is_wan(call.query)))
+    };
+    match first(&others, &join).await {
+        // People give each agent the same list of addresses.
+        Err(_) if others.len() < candidates.len() => Ok(Reply::empty(StatusCode::OK)),
+        Err(failures) => Err(ApiError::Join(join_failures(&failures))),
+        Ok(_) => Ok(Reply::empty(StatusCode::OK)),
+    }
+}
+
+/// Describes a failed join of one address, in Consul's words. `is_wan`: the servers of all
+/// datacenters were to be joined.
+pub fn join_failure(addr: SocketAddr, e: &RequestError, is_wan: bool) -> String {
+    let cause = match e {
+        RequestError::Join(e @ JoinError::WrongLabel { .. }) if is_wan => {
+            let port = addr.port();
+            format!("{e} (port {port} is for its members; -wan needs the port serf_wan)")
+        }
+        RequestError::Join(JoinError::WrongLabel { label, .. })
+            if label.as_str() == ALL_DATACENTERS =>
+        {
+            format!("port {} is for the servers of all datacenters: use -wan", addr.port())
+        }
+        RequestError::Join(JoinError::Stream(e)) => match e {
+            quorate_core::StreamError::TimedOut => format!("dial tcp {addr}: i/o timeout"),
+            _ => format!("dial tcp {addr}: connect: {}", JoinError::Stream(*e)),
+        },
+        other => other.to_string(),
+    };
+    format!("Failed to join {}: {cause}", addr.ip())
+}
+
+/// Describes an address that is invalid or cannot be resolved, in Consul's words.
+pub fn resolve_failure(text: &str, e: &AddressError) -> String {
+    format!("Failed to resolve {}: {e}", text.escape_debug())
+}
+
+/// Combines the errors of one join, on one line.
+pub fn join_failures(failures: &[String]) -> String {
+    let count: Cow<'_, str> = match failures.len() {
+        1 => "1 error occurred:".into(),
+        n => format!("{n} errors occurred:").into(),
+    };
+    failures.iter().fold(count.into_owned(), |text, f| text + " * " + f)
+}

@@ -1,0 +1,258 @@
+//! `/v1/operator/keyring`: lists and changes the cluster's encryption keys. Without access control,
+//! everybody who can reach the HTTP port can read them.
+
+use std::collections::BTreeMap;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use hyper::{HeaderMap, Method, StatusCode, Uri};
+use quorate_agent::handle::AgentHandle;
+use quorate_base::text::key_bytes;
+use quorate_core::{
+    KeyringReport,
+    wire::{Key, KeyOp},
+};
+use serde::Serialize;
+use serde_json::Value;
+use store::text::filter::parse_bool;
+
+use crate::{body, call::Call, error::ApiError, forward, reply::Reply};
+
+/// The operation of a request, according to its method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verb {
+    /// `GET`
+    List,
+    /// `POST`
+    Install,
+    /// `PUT`
+    Use,
+    /// `DELETE`
+    Remove,
+}
+
+/// Keys in base64, with the number of members that have each.
+type Counts = BTreeMap<String, usize>;
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct PoolJson<'a> {
+    #[serde(rename = "WAN")]
+    wan: bool,
+    datacenter: &'a str,
+    segment: &'static str,
+    /// The members that failed, and their errors.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    messages: BTreeMap<String, String>,
+    keys: Counts,
+    primary_keys: Counts,
+    num_nodes: usize,
+}
+
+impl<'a> PoolJson<'a> {
+    fn new(datacenter: &'a str, wan: bool, report: &KeyringReport) -> Self {
+        let told = report.failures.iter().map(|(n, _, why)| (n.to_string(), why.to_string()));
+        Self {
+            wan,
+            datacenter,
+            segment: "",
+            messages: told.collect(),
+            keys: counts(&report.keys),
+            primary_keys: counts(&report.primary),
+            num_nodes: report.members,
+        }
+    }
+}
+
+fn counts(keys: &[(Key, usize)]) -> Counts {
+    keys.iter().map(|(k, n)| (STANDARD.encode(k.reveal()), *n)).collect()
+}
+
+/// Reads the key from a request body. Error messages never contain the key.
+fn key(body: &[u8]) -> Result<Key, ApiError> {
+    let mut key = String::new();
+    let read = body::read(body, |name, field| {
+        if name == "key" {
+            key = field.text()?.unwrap_or_default();
+        }
+        Ok(true)
+    });
+    read.map_err(|_| {
+        ApiError::Key("the request body must be a JSON object such as {\"Key\": \"...\"}".into())
+    })?;
+    let raw = key_bytes(key.trim()).map_err(|_| ApiError::Key("the key is not base64".into()))?;
+    Key::new(&raw).map_err(|e| ApiError::Key(format!("invalid key: {e}")))
+}
+
+/// Whether `?local-only=` asks for the keys of this datacenter only. Changes concern all.
+fn is_local(verb: Verb, call: &Call<'_>) -> Result<bool, ApiError> {
+    let Some(text) = call.query.get("local-only") else { return Ok(false) };
+    match parse_bool(text) {
+        None => Err(ApiError::Key(format!("local-only must be true or false, not '{text}'"))),
+        Some(true) if verb != Verb::List => {
+            Err(ApiError::Key("local-only can only be set for list requests".into()))
+        }
+        Some(is_local) => Ok(is_local),
+    }
+}
+
+/// Runs the operation on all members: of this datacenter, of the pool of all servers, and of the
+/// other datacenters. With `?dc=` or `?local-only=true`, only on those of this one.
+pub(crate) async fn run(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    verb: Verb,
+) -> Result<Reply, ApiError> {
+    let op = match verb {
+        Verb::List => KeyOp::List,
+        Verb::Install => KeyOp::Install(key(call.body)?),
+        Verb::Use => KeyOp::Use(key(call.body)?),
+        Verb::Remove => KeyOp::Remove(key(call.body)?),
+    };
+    let is_asked = call.query.has("dc") || call.query.has("datacenter") || is_local(verb, call)?;
+    // A server knows the other datacenters. Without one, the members here are all there is.
+    if !is_asked
+        && !handle.info.role.is_server()
+        && let Ok(reply) = ask(handle, verb, call, handle.info.label.as_str(), "").await
+    {
+        return Ok(reply);
+    }
+    let all = handle.datacenters().filter(|_| !is_asked);
+    let others = match all {
+        Some(all) => all.by_distance().await.into_iter().skip(1).map(|d| d.name).collect(),
+        None => Vec::new(),
+    };
+    if let KeyOp::Use(key) | KeyOp::Remove(key) = &op {
+        keep_together(handle, call, &others, (verb, key)).await?;
+    }
+    let (mut pools, mut problems) = (Vec::new(), Vec::new());
+    let nodes = [(false, handle.node())].into_iter().chain(all.map(|all| (true, all.node())));
+    for (wan, node) in nodes {
+        if let (true, KeyOp::Use(key)) = (wan, &op) {
+            // Somebody may have installed it through a server that is not in the pool.
+            let _ = node.keyring(KeyOp::Install(key.clone())).await;
+        }
+        let report = node.keyring(op.clone()).await;
+        // Without another datacenter, the pool is nothing that has to work.
+        if wan && others.is_empty() && (verb != Verb::List || report.is_err()) {
+            continue;
+        }
+        let report = report?;
+        if !report.is_complete() {
+            problems.push(report.to_string());
+            // If this datacenter keeps its key, so do the pool of all servers and the others.
+            if !wan && matches!(verb, Verb::Use | Verb::Remove) {
+                return Err(ApiError::Keyring(problems.join("; ")));
+            }
+        }
+        let place = if wan { 0 } else { pools.len() };
+        pools.insert(place, json(PoolJson::new(handle.info.label.as_str(), wan, &report))?);
+    }
+    for datacenter in others {
+        match pass(handle, verb, call, &datacenter).await {
+            Ok(more) => pools.extend(more),
+            Err(e) => {
+                let messages = BTreeMap::from([(datacenter.clone(), e.clone())]);
+                let datacenter = &*datacenter;
+                pools.push(json(PoolJson { datacenter, messages, ..PoolJson::default() })?);
+                problems.push(format!("{datacenter}: {e}"));
+            }
+        }
+    }
+    match (verb, problems.as_slice()) {
+        (Verb::List, _) => Ok(Reply::json(&pools, call.layout())),
+        (_, []) => Ok(Reply::empty(StatusCode::OK)),
+        _ => Err(ApiError::Keyring(problems.join("; "))),
+    }
+}
+
+/// Refuses a change after which another datacenter would have no common key with this one.
+async fn keep_together(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    others: &[String],
+    (verb, key): (Verb, &Key),
+) -> Result<(), ApiError> {
+    let key = STANDARD.encode(key.reveal());
+    let has = |pools: &[Value], keys: &str| pools.iter().any(|pool| pool[keys].get(&key).is_some());
+    let mut split = Vec::new();
+    for datacenter in others {
+        match pass(handle, Verb::List, call, datacenter).await {
+            Err(e) => split.push(format!("{datacenter}: {e}")),
+            Ok(pools) if verb == Verb::Use && !has(&pools, "Keys") => {
+                split.push(format!("{datacenter} does not have this key; install it again"));
+            }
+            Ok(pools) if verb == Verb::Remove && has(&pools, "PrimaryKeys") => {
+                split.push(format!("{datacenter} still uses this key"));
+            }
+            Ok(_) => {}
+        }
+    }
+    if split.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::Keyring(format!(
+        "nothing was changed, because this would cut off other datacenters: {} (if one is gone for \
+         good, first remove its servers with 'force-leave')",
+        split.join("; ")
+    )))
+}
+
+fn json(pool: PoolJson<'_>) -> Result<Value, ApiError> {
+    serde_json::to_value(pool).map_err(|e| ApiError::Internal(e.to_string()))
+}
+
+/// Lets a server of a datacenter run the operation.
+async fn ask(
+    handle: &AgentHandle,
+    verb: Verb,
+    call: &Call<'_>,
+    datacenter: &str,
+    query: &str,
+) -> Result<Reply, ApiError> {
+    let method = match verb {
+        Verb::List => Method::GET,
+        Verb::Install => Method::POST,
+        Verb::Use => Method::PUT,
+        Verb::Remove => Method::DELETE,
+    };
+    let uri = format!("/v1/operator/keyring{query}").parse::<Uri>();
+    let uri = uri.map_err(|e| ApiError::Internal(e.to_string()))?;
+    let request = (&method, &uri, &HeaderMap::new(), call.body);
+    forward::pass(handle, call.caller, datacenter, request).await
+}
+
+/// Runs the operation in another datacenter. Returns its list of keys, if that was asked for.
+async fn pass(
+    handle: &AgentHandle,
+    verb: Verb,
+    call: &Call<'_>,
+    datacenter: &str,
+) -> Result<Vec<Value>, String> {
+    let only = format!("?dc={datacenter}");
+    let reply = ask(handle, verb, call, datacenter, &only).await.map_err(|e| e.to_string())?;
+    match reply.status.is_success() {
+        true => Ok(serde_json::from_slice(&reply.body).unwrap_or_default()),
+        false => Err(String::from_utf8_lossy(&reply.body).into_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_do_not_contain_the_key() {
+        for (body, part) in [
+            ("", "must be a JSON object"),
+            ("{\"Key\": 7}", "must be a JSON object"),
+            ("{\"Key\": \"s3cret?\"}", "not base64"),
+            ("{\"Key\": \"c2VjcmV0\"}", "the key is 6 bytes long"),
+            ("{}", "the key is 0 bytes long"),
+        ] {
+            let e = key(body.as_ref()).unwrap_err().to_string();
+            assert!(e.contains(part) && !e.contains("s3cret") && !e.contains("c2Vj"), "{e}");
+        }
+        let body = format!("{{\"Key\": \"{}\"}}", STANDARD.encode([7; 16]));
+        assert_eq!(key(body.as_ref()).unwrap(), Key::new(&[7; 16]).unwrap());
+    }
+}

@@ -1,0 +1,264 @@
+//! `/v1/kv`: keys and values.
+
+use std::{collections::BTreeSet, sync::atomic::Ordering};
+
+use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
+use hyper::{StatusCode, body::Bytes};
+use quorate_agent::{
+    handle::AgentHandle,
+    servers::{Reading, StoreError},
+};
+use serde::Serialize;
+use store::{
+    state::{Answer, Command, Entry, Key, Op, Outcome, Query, Refused, SessionId, Verb},
+    text::duration::parse_duration,
+};
+
+use crate::{
+    blocking::jitter,
+    call::Call,
+    error::ApiError,
+    handlers::history::time,
+    query::Blocking,
+    reply::{Content, LazyList, ReadMeta, Reply},
+};
+
+/// Maximum size of the answer to `?recurse`, in bytes. It is what `kv import` reads.
+const MAX_TREE_BYTES: usize = 1 << 30;
+
+/// An entry in Consul's format.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct EntryJson<'a> {
+    lock_index: u64,
+    key: &'a str,
+    flags: u64,
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session: Option<String>,
+    create_index: u64,
+    modify_index: u64,
+    /// Only with `?ttl`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expiration_time: Option<String>,
+}
+
+impl<'a> EntryJson<'a> {
+    pub(crate) fn new(key: &'a str, e: &Entry) -> Self {
+        Self {
+            lock_index: e.lock_index,
+            key,
+            flags: e.flags,
+            value: (!e.value.is_empty()).then(|| STANDARD.encode(&e.value)),
+            session: e.session.map(|id| id.to_string()),
+            create_index: e.create_index,
+            modify_index: e.modify_index,
+            expiration_time: None,
+        }
+    }
+
+    /// The results of transactions have no value, except for reads.
+    pub(crate) fn without_value(self) -> Self {
+        Self { value: None, ..self }
+    }
+}
+
+/// How the client wants to read.
+pub(crate) fn reading(call: &Call<'_>) -> Result<Reading, ApiError> {
+    let blocking = call.query.blocking()?;
+    let blocking = blocking.map(|Blocking { index, wait }| (index, wait + jitter(wait)));
+    Ok(Reading { is_stale: call.query.has("stale"), blocking })
+}
+
+/// Reads from the store. Returns the answer, and the headers of the reply.
+pub(crate) async fn read(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    query: Query,
+) -> Result<(Answer, Option<ReadMeta>), ApiError> {
+    let (index, answer, is_filtered) =
+        handle.store().query(call.caller, query, reading(call)?).await?;
+    call.has_hidden.store(is_filtered, Ordering::Relaxed);
+    let known_leader = handle.view().leader().is_some();
+    Ok((answer, Some(ReadMeta { index, known_leader })))
+}
+
+/// `GET /v1/kv/KEY`.
+pub(crate) async fn get(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let key = Key::from(call.param);
+    let is_list = call.query.has("recurse") || call.query.has("keys");
+    if key.is_empty() && !is_list {
+        return Err(ApiError::MissingParameter("key name".into()));
+    }
+    let query = match is_list {
+        _ if call.query.has("keys") => {
+            Query::Names(key.clone(), call.query.get("separator").unwrap_or_default().to_owned())
+        }
+        true => Query::Tree(key.clone()),
+        false => Query::Key(key.clone()),
+    };
+    let (answer, meta) = read(handle, call, query).await?;
+    let reply = match &answer {
+        Answer::Names(names) if !names.is_empty() || key.is_empty() => {
+            let wanted = call.query.get("containing").unwrap_or_default().to_lowercase();
+            let words: BTreeSet<&str> = wanted.split_whitespace().collect();
+            let has_all = |name: &&String| {
+                let name = name.to_lowercase();
+                words.iter().all(|word| name.contains(word))
+            };
+            let names: Vec<&String> = names.iter().filter(has_all).collect();
+            Reply::json(&names, call.layout())
+        }
+        Answer::Entries(entries) if !entries.is_empty() => match &entries[..] {
+            [(_, entry)] if call.query.has("raw") && !is_list => {
+                Reply::text(Content::Raw, entry.value.clone())
+            }
+            [(key, entry)] if call.query.has("ttl") && !is_list => {
+                let expiration_time = expiration_time(handle, call, key).await?;
+                let entry = EntryJson { expiration_time, ..EntryJson::new(key, entry) };
+                Reply::json(&[entry], call.layout())
+            }
+            _ => {
+                let entries = entries.iter().map(|(key, entry)| EntryJson::new(key, entry));
+                Reply::json_up_to(&LazyList(entries), call.layout(), MAX_TREE_BYTES)
+            }
+        },
+        _ => Reply::empty(StatusCode::NOT_FOUND),
+    };
+    Ok(Reply { meta, ..reply })
+}
+
+/// When a key expires, if it does.
+async fn expiration_time(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    key: &Key,
+) -> Result<Option<String>, ApiError> {
+    let reading = Reading { blocking: None, ..reading(call)? };
+    match handle.store().query(call.caller, Query::Expiry(key.clone()), reading).await {
+        Ok((_, Answer::Expiry(end), _)) => Ok(end.map(|ms| time(ms / 1000))),
+        // A server that does not know the question has no such keys.
+        Ok(_) | Err(StoreError::Upgrade(_)) => Ok(None),
+        Err(e) => Err(e.into()),
+    }
+}
+
+/// The TTL of a key is no duration, or too short.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "'{}'; use 1ms or more, with the unit ms, s, m or h, such as 30s or 24h",
+    .given.escape_debug()
+)]
+pub(crate) struct InvalidTtl {
+    given: String,
+}
+
+/// The operation that lets a key expire after a time such as `30s`.
+pub(crate) fn expire(ttl: &str) -> Result<Verb, InvalidTtl> {
+    match parse_duration(ttl).map(|ttl| u64::try_from(ttl.as_millis())) {
+        Ok(Ok(after_ms @ 1..)) => Ok(Verb::Expire { after_ms, now_ms: 0 }),
+        _ => Err(InvalidTtl { given: ttl.to_owned() }),
+    }
+}
+
+/// A number in the query string.
+fn number(call: &Call<'_>, name: &str) -> Result<Option<u64>, ApiError> {
+    let Some(text) = call.query.all(name).next() else { return Ok(None) };
+    let wrong = |_| ApiError::Body(format!("Invalid value for ?{name}: '{text}'; use a number"));
+    text.parse().map(Some).map_err(wrong)
+}
+
+/// The ID of the session in `?acquire` or `?release`.
+fn session<'a>(call: &'a Call<'_>, name: &'a str) -> Result<Option<&'a str>, ApiError> {
+    match call.query.all(name).next() {
+        Some("") => Err(ApiError::Session(format!("missing session; write ?{name}=ID"))),
+        id => Ok(id),
+    }
+}
+
+/// Parses the ID of a session.
+pub(crate) fn session_id(text: &str) -> Result<SessionId, ApiError> {
+    let wrong = |e| ApiError::Session(format!("invalid session ID '{}': {e}", text.escape_debug()));
+    text.parse().map_err(wrong)
+}
+
+/// The session with an ID. If the text is no UUID, it is a session that does not exist, so it holds
+/// no lock.
+pub(crate) fn holder(text: &str) -> SessionId {
+    text.parse().unwrap_or(SessionId::from_random([0; 16]))
+}
+
+/// Decodes Base64, with or without the line breaks that the program `base64` writes.
+pub(crate) fn decode(text: &str) -> Result<Vec<u8>, DecodeError> {
+    STANDARD.decode(text.replace(['\r', '\n'], ""))
+}
+
+/// Fails if the query string has more than one of these parameters.
+fn check_conflicts(call: &Call<'_>, names: &[&str]) -> Result<(), ApiError> {
+    let given: Vec<&str> = names.iter().copied().filter(|n| call.query.has(n)).collect();
+    if given.len() > 1 {
+        let given = given.join(", ");
+        return Err(ApiError::Body(format!("Conflicting flags: {given}; use one of them")));
+    }
+    Ok(())
+}
+
+/// Runs operations on the key in the path.
+async fn run(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    verbs: impl IntoIterator<Item = Verb>,
+) -> Result<Reply, ApiError> {
+    let key = Key::from(call.param);
+    let mut ops: Vec<Op> = verbs.into_iter().map(|verb| Op { key: key.clone(), verb }).collect();
+    if let Some(number) = number(call, "lock-index")? {
+        let lock = call.query.get("lock").map_or(key, Key::from);
+        ops.insert(0, Op { key: lock, verb: Verb::CheckLock(number) });
+    }
+    let done = match handle.store().write(call.caller, Command::Keys(ops)).await?.1 {
+        Outcome::Refused(why) => match why.first() {
+            Some((_, Refused::NoSession(id))) => return Err(ApiError::NoSession(id.to_string())),
+            Some((_, Refused::Denied(why))) => {
+                return Err(StoreError::Denied(why.clone()).into());
+            }
+            _ => false,
+        },
+        _ => true,
+    };
+    Ok(Reply::json(&done, call.layout()))
+}
+
+/// `PUT /v1/kv/KEY`.
+pub(crate) async fn put(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    // This comes first. `kv put -ttl` tells by this error whether an agent knows the parameter.
+    let expire = call.query.all("ttl").next().map(expire).transpose();
+    let expire = expire.map_err(|why| ApiError::Body(format!("Invalid value for ?ttl: {why}")))?;
+    if call.param.is_empty() {
+        return Err(ApiError::MissingParameter("key name".into()));
+    }
+    check_conflicts(call, &["acquire", "cas", "release"])?;
+    let (value, flags) = (Bytes::copy_from_slice(call.body), number(call, "flags")?.unwrap_or(0));
+    let verb = if let Some(index) = number(call, "cas")? {
+        Verb::Cas(value, flags, index)
+    } else if let Some(session) = session(call, "acquire")? {
+        Verb::Lock(value, flags, session_id(session)?)
+    } else if let Some(session) = session(call, "release")? {
+        Verb::Unlock(value, flags, holder(session))
+    } else {
+        Verb::Set(value, flags)
+    };
+    run(handle, call, [verb].into_iter().chain(expire)).await
+}
+
+/// `DELETE /v1/kv/KEY`.
+pub(crate) async fn delete(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    check_conflicts(call, &["cas", "recurse"])?;
+    let verb = if call.query.has("recurse") {
+        Verb::DeleteTree
+    } else if call.param.is_empty() {
+        return Err(ApiError::MissingParameter("key name".into()));
+    } else {
+        number(call, "cas")?.map_or(Verb::Delete, Verb::DeleteCas)
+    };
+    run(handle, call, [verb]).await
+}

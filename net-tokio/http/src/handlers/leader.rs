@@ -1,0 +1,77 @@
+//! Requests that the leader answers: the agent only passes them on.
+
+use hyper::StatusCode;
+use quorate_agent::handle::AgentHandle;
+use quorate_catalog::topics::Topic;
+use quorate_host::random;
+use serde_json::Value;
+use store::{
+    access::Caller,
+    manage::{Manage, Right, Route},
+};
+
+use crate::{
+    blocking,
+    call::Call,
+    error::ApiError,
+    reply::{Content, ReadMeta, Reply},
+};
+
+/// Lets the leader answer. For config entries, the agent's own copy ends a blocking query.
+pub(crate) async fn answer(
+    handle: &AgentHandle,
+    route: &Route,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    if route.method != "GET" || !route.pattern.starts_with("/v1/config/") {
+        return ask(handle, route, call).await;
+    }
+    if call.query.get("filter").is_some_and(|filter| !filter.is_empty()) {
+        return Err(ApiError::Parameter("config entries cannot be filtered; omit 'filter'".into()));
+    }
+    let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
+    let meta = Some(ReadMeta { index, known_leader: true });
+    Ok(Reply { meta, ..ask(handle, route, call).await? })
+}
+
+/// Passes a request on.
+pub(crate) async fn ask(
+    handle: &AgentHandle,
+    route: &Route,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    if route.pattern.starts_with("/v1/acl/") && !handle.access().is_controlled() {
+        return Err(ApiError::Access);
+    }
+    let mut random = [0; 32];
+    random::fill(&mut random).map_err(|e| ApiError::Internal(e.to_string()))?;
+    let request = Manage {
+        method: route.method.to_owned(),
+        path: route.path(),
+        item: call.param.to_owned(),
+        query: call.query.pairs().to_vec(),
+        body: call.body.to_vec(),
+        random,
+        ..Manage::default()
+    };
+    let caller = if route.right == Right::Public { &Caller::Anybody } else { call.caller };
+    let (index, managed) = handle.store().manage(caller, request).await?;
+    let status = StatusCode::from_u16(managed.status)
+        .map_err(|_| ApiError::Internal("the leader has sent an unknown status".into()))?;
+    let is_used_here =
+        ["/v1/query", "/v1/connect", "/v1/config"].iter().any(|p| route.pattern.starts_with(p));
+    let is_removal = route.method == "DELETE"
+        || ["/v1/acl/destroy", "/v1/acl/logout"].iter().any(|p| route.pattern.starts_with(p));
+    if is_used_here && route.method != "GET" || is_removal {
+        // The next request to this agent may need it, or come with the token that is gone.
+        handle.access().catch_up().await;
+    }
+    let reply = match serde_json::from_str::<Value>(&managed.body) {
+        Ok(value) if status.is_success() => Reply::json(&value, call.layout()),
+        _ if managed.body.is_empty() => Reply::empty(status),
+        _ => Reply::text(Content::Text, managed.body),
+    };
+    let is_indexed = route.method == "GET" && status.is_success();
+    let meta = is_indexed.then_some(ReadMeta { index, known_leader: true });
+    Ok(Reply { status, meta, ..reply })
+}

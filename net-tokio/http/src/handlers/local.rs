@@ -1,0 +1,478 @@
+//! `/v1/agent/service`, `check`, `health` and `maintenance`: the services and checks of this agent.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
+
+use hyper::{HeaderMap, StatusCode, body::Bytes};
+use quorate_agent::{
+    handle::AgentHandle,
+    services::{
+        Check, CheckDefinition, Held, LocalError, NODE_MAINTENANCE, Outcome, Registry,
+        SERVICE_MAINTENANCE, Service, ServiceDefinition, endpoints::NOMAD,
+    },
+};
+use quorate_base::task;
+use quorate_catalog::{
+    record::{CheckStatus, ServiceRecord},
+    view::GrpcInfo,
+};
+use serde::Serialize;
+use serde_json::Value;
+use store::{
+    access::{Access, Kind},
+    text::filter::parse_bool,
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
+
+use crate::{
+    call::Call,
+    error::ApiError,
+    handlers::{
+        content_hash::{of_bool, of_list, of_map, of_number, of_object, of_text},
+        definition,
+        health::CheckJson,
+        service::{AddressJson, WeightsJson, proxy},
+    },
+    ownership::{is_from_nomad, permit_local},
+    reply::{Content, Reply},
+};
+
+/// The header in the answer of `agent/service/ID` that has the URLs of the gRPC ports, if the
+/// service is a proxy. Its token often may not read `agent/self`.
+pub const GRPC_ADDRESSES: &str = "x-quorate-grpc";
+
+/// The answer after a change.
+fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
+    Ok(changed.map(|()| Reply::empty(StatusCode::OK))?)
+}
+
+/// `PUT /v1/agent/service/register`.
+pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let service = ServiceDefinition::new(definition::service(call.body)?)?;
+    let permit =
+        |is_nomad| permit_local(handle, call.who(), |own| own.register_service(&service, is_nomad));
+    if let Err(denied) = permit(false) {
+        // The token is looked up last, which is slow, and only if that decides.
+        let is_permitted = service.id.starts_with(NOMAD)
+            && permit(true).is_ok()
+            && handle.access().with_book(|book| is_from_nomad(book, call.who()));
+        if !is_permitted {
+            return Err(denied.into());
+        }
+    }
+    if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
+        // Nomad would not show a refusal to the owner of the job, and would delay the
+        // registrations of all other jobs. It keeps what `connect envoy` says next.
+        if !service.id.starts_with(NOMAD) {
+            return Err(ApiError::Body(why));
+        }
+        tracing::warn!(
+            service_id = %service.id, error = %why,
+            "envoy cannot work for {}: {why}",
+            service.id.escape_debug()
+        );
+    }
+    let is_set =
+        |name| call.query.has(name) && !matches!(call.query.get(name), Some("false" | "0"));
+    if is_set("hold") {
+        return Ok(hold(handle.local().hold(service).await?));
+    }
+    done(handle.local().register(service, is_set("replace-existing-checks")).await)
+}
+
+/// `PUT /v1/agent/service/deregister/ID`.
+pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (local, id) = (handle.local(), call.param);
+    let is_known = local.registry().services().contains_key(id);
+    known(handle, is_known, || format!("service {id:?}"))?;
+    done(local.deregister(id).await)
+}
+
+/// `PUT /v1/agent/check/register`.
+pub(crate) async fn register_check(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    let check = CheckDefinition::new(definition::check(call.body)?)?;
+    permit_local(handle, call.who(), |own| own.register_check(&check))?;
+    done(handle.local().register_check(check).await)
+}
+
+/// `PUT /v1/agent/check/deregister/ID`.
+pub(crate) async fn deregister_check(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    let (local, id) = (handle.local(), call.param);
+    let is_known = local.registry().checks().contains_key(id);
+    known(handle, is_known, || format!("check {id:?}"))?;
+    done(local.deregister_check(id).await)
+}
+
+/// `PUT /v1/agent/check/pass/ID`, `warn` and `fail`.
+pub(crate) async fn report(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    status: CheckStatus,
+) -> Result<Reply, ApiError> {
+    let output = call.query.get("note").unwrap_or_default().to_owned();
+    done(handle.local().report_ttl(call.param, Outcome { status, output }).await)
+}
+
+/// `PUT /v1/agent/check/update/ID`.
+pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    done(handle.local().report_ttl(call.param, definition::outcome(call.body)?).await)
+}
+
+/// The services of this agent that the caller may see.
+pub(crate) async fn services(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let registry = handle.local().registry();
+    let services = registry.services().iter().filter(|(_, s)| call.sees_service(&s.record.name));
+    let services = services.map(|(id, s)| (id, ServiceJson::new(id, s)));
+    Ok(Reply::json(&services.collect::<BTreeMap<_, _>>(), call.layout()))
+}
+
+/// The checks of this agent that the caller may see.
+pub(crate) async fn checks(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
+    let checks = registry.checks().iter().filter(|(_, c)| match service_of(&registry, c) {
+        "" => call.sees_node(node),
+        service => call.sees_service(service),
+    });
+    let checks = checks.map(|(id, c)| (id, CheckJson::of_agent(&registry, node, c)));
+    Ok(Reply::json(&checks.collect::<BTreeMap<_, _>>(), call.layout()))
+}
+
+/// The name of the service to which a check belongs, or an empty text.
+fn service_of<'a>(registry: &'a Registry, check: &Check) -> &'a str {
+    let service = registry.services().get(&check.definition.service_id);
+    service.map_or("", |s| s.record.name.as_str())
+}
+
+/// As in Consul, it is an error to remove what does not exist, but only with access control.
+fn known(handle: &AgentHandle, is_known: bool, what: impl Fn() -> String) -> Result<(), ApiError> {
+    if is_known || !handle.access().is_controlled() {
+        return Ok(());
+    }
+    Err(LocalError::Nothing(what()).into())
+}
+
+/// A reply that ends when the service is gone. If the client ends it, the service goes.
+fn hold(held: Held) -> Reply {
+    let (parts, body) = mpsc::channel(1);
+    // There is room for one part.
+    let _ = parts.try_send(Bytes::from_static(b"true\n"));
+    task::spawn(async move {
+        tokio::select! {
+            () = parts.closed() => {}
+            () = held.replaced() => {}
+        }
+    });
+    Reply::stream(body)
+}
+
+/// `PUT /v1/agent/service/maintenance/ID`, and `agent/maintenance` for all services.
+pub(crate) async fn maintain(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let Some(text) = call.query.get("enable") else {
+        return Err(ApiError::Body("Missing value for enable; use true or false".into()));
+    };
+    let wrong = || ApiError::Body(format!("Invalid value for enable: {text:?}"));
+    let enable = parse_bool(text).ok_or_else(wrong)?;
+    let service = Some(call.param).filter(|id| !id.is_empty());
+    done(handle.local().set_maintenance(service, enable, call.query.get("reason")).await)
+}
+
+/// `GET /v1/agent/service/ID`. With `?hash=`, it waits until the service has another one.
+pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let local = handle.local();
+    let mut changes = local.changes();
+    let end = Instant::now() + call.query.wait()?;
+    let known = call.query.get("hash");
+    loop {
+        changes.borrow_and_update();
+        let reply = {
+            let registry = local.registry();
+            let Some(service) = registry.services().get(call.param) else {
+                return Err(ApiError::UnknownServiceId(call.param.to_owned()));
+            };
+            // Another service may have got the ID in the meantime.
+            call.who().check(Kind::Service, &service.record.name, Access::Read)?;
+            let mut json = ServiceJson::new(call.param, service);
+            let hash = json.content_hash();
+            json.content_hash = Some(&hash);
+            let headers = json.proxy.is_some().then(|| grpc_header(&handle.info.grpc));
+            let reply = Reply { headers, ..Reply::json(&json, call.layout()) };
+            (known != Some(&hash))
+                .then(|| reply.clone().with_header("x-consul-contenthash", hash.clone()))
+                .ok_or_else(|| reply.with_header("x-consul-contenthash", hash.clone()))
+        };
+        match reply {
+            Ok(reply) => return Ok(reply),
+            Err(same) => {
+                if !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
+                    return Ok(same);
+                }
+            }
+        }
+    }
+}
+
+/// Says where a proxy on this host reaches the agent.
+fn grpc_header(grpc: &GrpcInfo) -> Arc<HeaderMap> {
+    let url = |scheme, at: &SocketAddr| match at.ip().is_unspecified() {
+        true => format!("{scheme}://{}:{}", Ipv4Addr::LOCALHOST, at.port()),
+        false => format!("{scheme}://{at}"),
+    };
+    let urls = grpc.addrs.iter().map(|at| url("http", at));
+    let urls = urls.chain(grpc.tls_addrs.iter().map(|at| url("https", at)));
+    let urls = urls.chain(grpc.sockets.iter().map(|path| format!("unix://{}", path.display())));
+    let mut headers = HeaderMap::new();
+    if let Ok(urls) = urls.collect::<Vec<_>>().join(" ").parse() {
+        headers.insert(GRPC_ADDRESSES, urls);
+    }
+    Arc::new(headers)
+}
+
+/// A service of this agent.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ServiceJson<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    socket_path: Option<Value>,
+    #[serde(rename = "ID")]
+    id: &'a str,
+    service: &'a str,
+    tags: &'a [String],
+    meta: BTreeMap<&'a str, &'a str>,
+    port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ports: Option<Value>,
+    address: &'a str,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tagged_addresses: BTreeMap<&'a str, AddressJson>,
+    weights: WeightsJson,
+    enable_tag_override: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_hash: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    proxy: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    connect: Option<Value>,
+}
+
+impl<'a> ServiceJson<'a> {
+    fn new(id: &'a str, service: &'a Service) -> Self {
+        let s: &ServiceRecord = &service.record;
+        let addresses = s.tagged_addresses.iter();
+        Self {
+            kind: s.extra("Kind"),
+            socket_path: s.extra("SocketPath"),
+            id,
+            service: &s.name,
+            tags: &s.tags,
+            meta: s.meta.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect(),
+            port: s.port,
+            ports: s.extra("Ports"),
+            address: &s.address,
+            tagged_addresses: addresses
+                .map(|t| {
+                    (t.name.as_str(), AddressJson { address: t.address.clone(), port: t.port })
+                })
+                .collect(),
+            weights: WeightsJson { passing: s.weights.passing, warning: s.weights.warning },
+            enable_tag_override: s.enable_tag_override,
+            content_hash: None,
+            proxy: s.extra("Proxy").map(|settings| proxy(Some(settings), &[])),
+            connect: s.extra("Connect"),
+        }
+    }
+}
+
+impl ServiceJson<'_> {
+    /// A number that depends on the content of the service only. It is the one of Consul.
+    fn content_hash(&self) -> String {
+        let kind = self.kind.as_ref().and_then(Value::as_str).unwrap_or_default();
+        let address = |a: &AddressJson| {
+            let fields = [("Address", of_text(&a.address)), ("Port", of_number(a.port))];
+            of_object("ServiceAddress", &fields)
+        };
+        let (passing, warning) = (self.weights.passing, self.weights.warning);
+        let weights = [("Passing", of_number(passing)), ("Warning", of_number(warning))];
+        // Nobody compares these with what Consul's agents say.
+        let more = |json: &Option<Value>| match json {
+            Some(json) => of_text(&json.to_string()),
+            None => of_number(0_u16),
+        };
+        let mut fields = vec![
+            ("Kind", of_text(kind)),
+            ("ID", of_text(self.id)),
+            ("Service", of_text(self.service)),
+            ("Tags", of_list(self.tags.iter().map(|tag| of_text(tag)))),
+            ("Meta", of_map(self.meta.iter().map(|(k, v)| (*k, of_text(v))))),
+            ("Port", of_number(self.port)),
+            ("Address", of_text(self.address)),
+            (
+                "TaggedAddresses",
+                of_map(self.tagged_addresses.iter().map(|(k, a)| (*k, address(a)))),
+            ),
+            ("Weights", of_object("AgentWeights", &weights)),
+            ("EnableTagOverride", of_bool(self.enable_tag_override)),
+            // Fields of Consul that are always empty here.
+            ("CreateIndex", of_number(0_u16)),
+            ("ModifyIndex", of_number(0_u16)),
+            ("ContentHash", of_text("")),
+            ("Proxy", more(&self.proxy)),
+            ("Connect", more(&self.connect)),
+        ];
+        fields.extend(self.ports.is_some().then(|| ("Ports", more(&self.ports))));
+        format!("{:x}", of_object("AgentService", &fields))
+    }
+}
+
+/// A service with its checks.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct HealthJson<'a> {
+    aggregated_status: &'static str,
+    service: Option<ServiceJson<'a>>,
+    checks: Option<Vec<CheckJson<'a>>>,
+}
+
+/// The worst status of a service. The order is from good to bad.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Checks(CheckStatus),
+    Maintenance,
+}
+
+impl Health {
+    fn of<'a>(checks: impl Iterator<Item = &'a Check>) -> Self {
+        let each = checks.map(|check| {
+            let id = &check.definition.id;
+            if id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE) {
+                Self::Maintenance
+            } else {
+                Self::Checks(check.latest.status)
+            }
+        });
+        each.max().unwrap_or(Self::Checks(CheckStatus::Passing))
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Checks(status) => status.as_str(),
+            Self::Maintenance => "maintenance",
+        }
+    }
+
+    const fn code(self) -> StatusCode {
+        match self {
+            Self::Checks(CheckStatus::Passing) => StatusCode::OK,
+            Self::Checks(CheckStatus::Warning) => StatusCode::TOO_MANY_REQUESTS,
+            Self::Checks(CheckStatus::Critical) | Self::Maintenance => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+        }
+    }
+}
+
+/// Builds the reply of `agent/health`: JSON, or the reason alone for clients that ask for a text.
+fn health<T: Serialize>(status: StatusCode, reason: String, json: &T, call: &Call<'_>) -> Reply {
+    let first = call.accepted.split([',', ';']).next().unwrap_or_default().trim();
+    let reply = if first == "text/plain" || call.query.get("format") == Some("text") {
+        Reply::text(Content::Text, reason.clone())
+    } else {
+        Reply::json(json, call.layout())
+    };
+    Reply { status, ..reply }.with_header("x-consul-reason", reason)
+}
+
+fn health_json<'a>(
+    registry: &'a Registry,
+    node: &'a str,
+    id: &'a str,
+    service: &'a Service,
+) -> (Health, HealthJson<'a>) {
+    let health = Health::of(registry.checks_for(id));
+    let checks =
+        registry.checks_for(id).map(|c| CheckJson::of_agent(registry, node, c).in_health());
+    let json = HealthJson {
+        aggregated_status: health.as_str(),
+        service: Some(ServiceJson::new(id, service)),
+        checks: Some(checks.collect()),
+    };
+    (health, json)
+}
+
+/// `GET /v1/agent/health/service/name/NAME`.
+pub(crate) async fn health_of_name(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
+    let named = registry.services().iter().filter(|(_, s)| s.record.name == call.param);
+    let all: Vec<_> = named.map(|(id, s)| health_json(&registry, node, id, s)).collect();
+    let json: Vec<_> = all.iter().map(|(_, json)| json).collect();
+    Ok(match all.iter().map(|(health, _)| *health).max() {
+        Some(worst) => health(worst.code(), worst.as_str().to_owned(), &json, call),
+        None => {
+            let reason = format!("ServiceName {} Not Found", call.param);
+            health(StatusCode::NOT_FOUND, reason, &json, call)
+        }
+    })
+}
+
+/// `GET /v1/agent/health/service/id/ID`.
+pub(crate) async fn health_of_id(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
+    let found = registry.services().get_key_value(call.param);
+    Ok(match found {
+        Some((id, service)) => {
+            let (status, json) = health_json(&registry, node, id, service);
+            health(status.code(), status.as_str().to_owned(), &json, call)
+        }
+        None => {
+            let reason = format!("ServiceId {} not found", call.param);
+            let json = HealthJson { aggregated_status: "critical", service: None, checks: None };
+            health(StatusCode::NOT_FOUND, reason, &json, call)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hash_of_a_service_is_the_one_of_consul() {
+        let tags = ["bar".to_owned(), "baz".to_owned()];
+        let mut service = ServiceJson {
+            kind: None,
+            socket_path: None,
+            id: "foo",
+            service: "foo",
+            tags: &tags,
+            meta: BTreeMap::new(),
+            port: 8000,
+            ports: None,
+            address: "",
+            tagged_addresses: BTreeMap::new(),
+            weights: WeightsJson { passing: 1, warning: 1 },
+            enable_tag_override: false,
+            content_hash: None,
+            proxy: None,
+            connect: None,
+        };
+        assert_eq!(service.content_hash(), "6b13684bfe179e67");
+        service.port = 8001;
+        assert_ne!(service.content_hash(), "6b13684bfe179e67");
+    }
+}

@@ -1,0 +1,43 @@
+//! `agent/monitor`: the log of the agent while it is written.
+
+use quorate_agent::handle::AgentHandle;
+use quorate_base::task;
+use store::access::{Access, Kind, Who};
+use tokio::sync::mpsc;
+use tracing::Level;
+
+use crate::{call::Call, config::LogRequest, error::ApiError, reply::Reply, state::ServerState};
+
+/// `GET /v1/agent/monitor`.
+pub(crate) async fn follow(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let log = server.config().log.as_deref();
+    let log = log.ok_or_else(|| ApiError::NotSupported("/v1/agent/monitor".into()))?;
+    let name = call.query.get("loglevel").unwrap_or("info");
+    let level = match name.to_ascii_lowercase().as_str() {
+        "trace" => Level::TRACE,
+        "debug" => Level::DEBUG,
+        "info" => Level::INFO,
+        "warn" => Level::WARN,
+        "err" | "error" => Level::ERROR,
+        _ => return Err(ApiError::LogLevel(name.escape_debug().to_string())),
+    };
+    let json = call.query.has("logjson") && call.query.get("logjson") != Some("false");
+    let mut lines = log.follow(LogRequest { level, json });
+    let (handle, caller) = (AgentHandle::clone(server), call.caller.clone());
+    let (parts, body) = mpsc::channel(1);
+    task::spawn(async move {
+        // The stream ends when its token does.
+        let may_read = |who: Who| who.may(Kind::Agent, handle.info.name.as_str(), Access::Read);
+        let pass = async {
+            while let Some(line) = lines.recv().await
+                && handle.access().who(&caller).await.is_ok_and(may_read)
+                && parts.send(line).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            () = pass => {}
+            () = parts.closed() => {}
+        }
+    });
+    Ok(Reply::stream(body))
+}

@@ -1,0 +1,130 @@
+//! Nodes in the format of Consul's catalog, and the parameters that select them.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use quorate_catalog::view::{Member, Place, Status, View};
+use serde::{Serialize, Serializer};
+
+use crate::{call::Call, ownership::registered_by_name};
+
+/// The metadata of a member as a JSON object.
+#[derive(Debug)]
+pub(crate) struct MetaJson<'a>(&'a Member);
+
+impl<'a> MetaJson<'a> {
+    pub(crate) const fn new(m: &'a Member) -> Self {
+        Self(m)
+    }
+}
+
+impl Serialize for MetaJson<'_> {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        s.collect_map(self.0.meta())
+    }
+}
+
+/// The addresses of a member under Consul's names: inside and outside, and by their versions.
+fn agent_addresses(m: &Member) -> BTreeMap<&str, Cow<'_, str>> {
+    let usual = m.record.addr.ip();
+    let mut all = BTreeMap::new();
+    for (ip, lan, wan) in [
+        (Some(usual), "lan", "wan"),
+        (m.ip_of(true), "lan_ipv4", "wan_ipv4"),
+        (m.ip_of(false), "lan_ipv6", "wan_ipv6"),
+    ] {
+        let Some(ip) = ip else { continue };
+        let outside = m.outside().filter(|_| ip.is_ipv4() == usual.is_ipv4());
+        all.insert(lan, Cow::Owned(ip.to_string()));
+        all.insert(wan, outside.map_or_else(|| Cow::Owned(ip.to_string()), Cow::Borrowed));
+    }
+    all
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct NodeJson<'a> {
+    #[serde(rename = "ID")]
+    pub(crate) id: Cow<'a, str>,
+    pub(crate) node: &'a str,
+    pub(crate) address: String,
+    pub(crate) datacenter: &'a str,
+    pub(crate) tagged_addresses: Option<BTreeMap<&'a str, Cow<'a, str>>>,
+    pub(crate) meta: Option<MetaJson<'a>>,
+    create_index: u64,
+    pub(crate) modify_index: u64,
+}
+
+impl<'a> NodeJson<'a> {
+    pub(crate) fn new(view: &'a View, m: &'a Member) -> Self {
+        let address = m.address();
+        let tagged_addresses: BTreeMap<_, _> = match &m.external {
+            Some(node) => {
+                let given = node.tagged_addresses.iter();
+                given.map(|(k, v)| (k.as_str(), Cow::Borrowed(v.as_str()))).collect()
+            }
+            None => agent_addresses(m),
+        };
+        let is_agent = m.external.is_none();
+        Self {
+            id: match &m.external {
+                Some(node) => Cow::Borrowed(&node.id),
+                None => Cow::Owned(m.record.id.to_string()),
+            },
+            node: m.record.name.as_str(),
+            address,
+            datacenter: view.label.as_str(),
+            tagged_addresses: Some(tagged_addresses).filter(|all| is_agent || !all.is_empty()),
+            meta: (is_agent || !m.record.meta.is_empty()).then_some(MetaJson(m)),
+            create_index: m.create_index,
+            modify_index: m.modify_index,
+        }
+    }
+}
+
+/// The member whose name is in the path, if the caller may see it.
+pub(crate) fn requested<'a>(view: &'a View, call: &Call<'_>) -> Option<&'a Member> {
+    let found = registered_by_name(view, call.param);
+    found.filter(|m| call.sees_node(m.record.name.as_str()))
+}
+
+/// The parameters that select nodes and sort them.
+pub(crate) struct NodeSelector<'a> {
+    call: Call<'a>,
+    meta: Vec<(&'a str, &'a str)>,
+    is_near: bool,
+}
+
+impl<'a> NodeSelector<'a> {
+    pub(crate) fn new(call: &Call<'a>) -> Self {
+        let pair = |v: &'a str| v.split_once(':').unwrap_or((v, ""));
+        let meta = call.query.all("node-meta").map(pair).collect();
+        Self { call: *call, meta, is_near: call.query.get("near").is_some() }
+    }
+
+    /// Whether a member is in the catalog, matches every parameter `?node-meta=key:value`, and the
+    /// caller may see it.
+    pub(crate) fn contain(&self, m: &Member) -> bool {
+        m.status != Status::Left
+            && self.meta.iter().all(|(key, value)| m.meta().any(|known| known == (*key, *value)))
+            && self.call.sees_node(m.record.name.as_str())
+    }
+
+    /// Whether all nodes are selected.
+    pub(crate) const fn are_all(&self) -> bool {
+        self.meta.is_empty()
+    }
+
+    /// The place of a node in a list, which is sorted by name. With `?near`, the view is sorted by
+    /// distance already.
+    pub(crate) fn place(&self, view: &View, m: &Member) -> (Option<Place>, String) {
+        let place = self.is_near.then(|| view.place(m.record.id));
+        (place, m.record.name.as_str().to_ascii_lowercase())
+    }
+
+    /// The selected members, in the order of a list.
+    pub(crate) fn list<'v>(&self, view: &'v View) -> Vec<&'v Member> {
+        let mut all: Vec<_> = view.nodes().filter(|m| self.contain(m)).collect();
+        all.sort_by_cached_key(|m| self.place(view, m));
+        all
+    }
+}

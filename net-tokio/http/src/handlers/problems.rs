@@ -1,0 +1,429 @@
+//! `/v1/quorate/problems`: what is wrong now, the worst first.
+//!
+//! A service without any healthy instance is one problem, and not one for each instance. So it is
+//! the first line, also among hundreds of others.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_agent::catalog::history::{Expiring, History, now};
+use quorate_base::text::gist;
+use quorate_catalog::{
+    lead::outage,
+    record::{CheckRecord, CheckStatus},
+    topics::changed_at,
+    view::{AgentInfo, Check, Instance, Member, Status, View},
+};
+use quorate_core::NodeId;
+use serde::Serialize;
+use store::access::{self, Access};
+
+use crate::{call::Call, reply::Reply};
+
+/// Longest reason, in characters.
+const MAX_REASON_CHARS: usize = 100;
+/// Seconds for which a service counts that is gone with its host. That may be on purpose.
+const RECENT_SECONDS: u64 = 3600;
+/// Checks whose output ends with the reason, after a colon.
+const NETWORK_CHECK_TYPES: [&str; 5] = ["grpc", "h2ping", "http", "tcp", "udp"];
+
+/// What a problem is about. They are shown in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    /// This agent has no contact with others. So it may miss everything below.
+    Agent,
+    /// No instance of a service is healthy.
+    Service,
+    /// The host of the last instance of a service has left lately.
+    Gone,
+    /// Keys cannot be changed.
+    Store,
+    /// Another datacenter does not answer. Only servers know.
+    Datacenter,
+    /// A node has failed, or one of its own checks.
+    Node,
+    /// One of several instances.
+    Instance,
+    /// This agent cannot renew the certificate of a service.
+    Certificate,
+    /// Somebody has taken something out of DNS on purpose.
+    Maintenance,
+    /// Nothing is wrong, but the caller may not see everything.
+    Hidden,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Reason {
+    text: String,
+    /// Of so many instances.
+    count: usize,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Problem<'a> {
+    kind: Kind,
+    status: &'static str,
+    /// Empty for a node.
+    service: &'a str,
+    #[serde(rename = "ServiceID")]
+    service_id: &'a str,
+    /// Empty for a service.
+    node: &'a str,
+    /// The name in DNS.
+    name: String,
+    /// In seconds since 1970. 0: unknown.
+    since: u64,
+    /// When a certificate expires, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires: Option<u64>,
+    /// Number of instances that it concerns.
+    instances: usize,
+    /// What a node offers.
+    services: BTreeSet<String>,
+    /// The most frequent one first.
+    reasons: Vec<Reason>,
+    /// What may have caused it.
+    event: Option<Event>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Event {
+    /// In seconds since 1970.
+    time: u64,
+    text: String,
+}
+
+/// Why something is not healthy.
+#[derive(Clone, Debug)]
+struct Cause {
+    status: CheckStatus,
+    since: u64,
+    text: String,
+    is_maintenance: bool,
+}
+
+impl Cause {
+    fn of_check(check: &Check) -> Option<Self> {
+        let is_maintenance = check.id().starts_with("_node_maintenance")
+            || check.id().starts_with("_service_maintenance:");
+        let since = changed_at(check.modify_index).as_secs();
+        let text = || reason(&check.record(), check.id(), is_maintenance);
+        (check.status != CheckStatus::Passing).then(|| Self {
+            status: check.status,
+            since,
+            text: text(),
+            is_maintenance,
+        })
+    }
+
+    /// Something that is wrong since this second, in seconds since 1970.
+    const fn critical(since: u64, text: String) -> Self {
+        Self { status: CheckStatus::Critical, since, text, is_maintenance: false }
+    }
+
+    fn of_node(view: &View, past: &History, m: &Member) -> Vec<Self> {
+        let node = view.services.of_node(m.record.id).into_iter();
+        let own: Vec<_> =
+            node.flat_map(|n| n.own_checks()).filter_map(|c| Self::of_check(c)).collect();
+        if !m.is_passing() {
+            let since = changed_at(past.health_index(m)).as_secs();
+            let text = "the node has failed";
+            // Who works on a node may restart it.
+            let planned = own.into_iter().find(|cause| cause.is_maintenance);
+            let planned = planned.map(|p| Self { text: format!("{}; {text}", p.text), ..p });
+            return vec![planned.unwrap_or_else(|| Self::critical(since, text.to_owned()))];
+        }
+        own
+    }
+
+    /// What its own checks say.
+    fn of_own(past: &History, instance: &Instance) -> Vec<Self> {
+        let mut all: Vec<Self> =
+            instance.checks().iter().filter_map(|check| Self::of_check(check)).collect();
+        // It was already gone while its host was down.
+        for cause in all.iter_mut().filter(|cause| cause.status == CheckStatus::Critical) {
+            let away = past.away_before(instance.node, cause.since);
+            if let Some(at) = away.filter(|at| *at < cause.since) {
+                cause.since = at;
+                cause.text += " (its host was down before)";
+            }
+        }
+        all
+    }
+
+    fn of_instance(view: &View, past: &History, instance: &Instance) -> Vec<Self> {
+        let mut all = Self::of_own(past, instance);
+        let of_node = view.by_id(instance.node).map(|m| (m, Self::of_node(view, past, m)));
+        match of_node {
+            // What a dead node has said about its services is old. They may have failed before it.
+            Some((m, mut causes)) if !m.is_passing() => {
+                let own = all.iter().filter(|cause| cause.status == CheckStatus::Critical);
+                let first = own.map(|cause| cause.since).min().unwrap_or(u64::MAX);
+                causes.iter_mut().for_each(|cause| cause.since = cause.since.min(first));
+                all.retain(|cause| cause.is_maintenance);
+                all.extend(causes);
+            }
+            Some((_, causes)) => all.extend(causes),
+            None => {}
+        }
+        all
+    }
+}
+
+/// What a check says, in a few words.
+fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
+    let text = if is_maintenance { &check.notes } else { &check.output };
+    let line = gist(text);
+    // Programs that report to a TTL check often write the same.
+    let is_network = NETWORK_CHECK_TYPES.contains(&check.kind.as_str())
+        || ["HTTP ", "GET ", "Get ", "dial "].iter().any(|start| line.starts_with(start));
+    let line = match is_network {
+        true => {
+            let line = line.split_once(" Output: ").map_or(line, |(head, _)| head);
+            line.rsplit_once(": ").map_or(line, |(_, reason)| reason)
+        }
+        false => line,
+    };
+    match line {
+        "" if is_maintenance => "in maintenance mode".to_owned(),
+        "" if check.kind == "ttl" => format!("no report that check '{id}' passes"),
+        "" => format!("check '{id}' is {}", check.status.as_str()),
+        line if is_maintenance => format!("in maintenance mode: {line}"),
+        line if line.chars().count() > MAX_REASON_CHARS => {
+            line.chars().take(MAX_REASON_CHARS).chain(" …".chars()).collect()
+        }
+        line => line.to_owned(),
+    }
+}
+
+/// The cause of each that says most, with how many have it: maintenance, or the worst one.
+fn grouped(all: &[Vec<Cause>]) -> Vec<Reason> {
+    let mut reasons: Vec<Reason> = Vec::new();
+    let weight = |cause: &&Cause| (cause.is_maintenance, cause.status);
+    for cause in all.iter().filter_map(|causes| causes.iter().max_by_key(weight)) {
+        match reasons.iter_mut().find(|reason| reason.text == cause.text) {
+            Some(known) => known.count += 1,
+            None => reasons.push(Reason { text: cause.text.clone(), count: 1 }),
+        }
+    }
+    reasons.sort_by_key(|reason| Reverse(reason.count));
+    reasons
+}
+
+/// When the last of them became bad.
+fn since(all: &[Vec<Cause>]) -> u64 {
+    let first = |causes: &Vec<Cause>| causes.iter().map(|cause| cause.since).min();
+    all.iter().filter_map(first).max().unwrap_or_default()
+}
+
+/// What is common to all problems. `all`: the causes for each instance.
+fn problem<'a>(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem<'a> {
+    let worst = all.iter().flatten().map(|cause| cause.status).max().unwrap_or_default();
+    // Other checks may fail meanwhile.
+    let is_planned = |causes: &Vec<Cause>| causes.iter().any(|cause| cause.is_maintenance);
+    let is_maintenance = all.iter().all(is_planned);
+    Problem {
+        kind: if is_maintenance { Kind::Maintenance } else { kind },
+        status: worst.as_str(),
+        service: "",
+        service_id: "",
+        node: "",
+        name,
+        since: since(all),
+        expires: None,
+        instances: all.len(),
+        services: BTreeSet::new(),
+        reasons: grouped(all),
+        event: None,
+    }
+}
+
+/// What may have caused an outage that began at this second.
+fn event(view: &View, call: &Call<'_>, since: u64, service: &str) -> Option<Event> {
+    // A deployment of another service is not the reason.
+    let is_of_others = |text: &str| {
+        let mut words = text.split(|c: char| !c.is_alphanumeric() && !"-_.".contains(c));
+        !text.to_lowercase().contains(&service.to_lowercase())
+            && words.any(|word| view.services.get(word).is_some())
+    };
+    let fits = |name: &str, payload: &str| {
+        call.who().may(access::Kind::Event, name, Access::Read) && !is_of_others(payload)
+    };
+    let (time, name, payload) = call.past.event_before(since, service, &fits)?;
+    let text = if payload.is_empty() { name } else { format!("{name}: {}", gist(&payload)) };
+    Some(Event { time, text })
+}
+
+/// What the caller may see.
+struct VisibleCatalog<'a> {
+    view: &'a View,
+    info: &'a AgentInfo,
+    call: &'a Call<'a>,
+}
+
+impl<'a> VisibleCatalog<'a> {
+    fn has(&self, m: &Member) -> bool {
+        self.call.sees_node(m.record.name.as_str())
+    }
+
+    fn services(&self) -> Vec<Problem<'a>> {
+        let Self { view, info, call } = *self;
+        let mut all = Vec::new();
+        for service in view.services.iter().filter(|s| call.sees_service(s.name())) {
+            let seen = service.instances().iter().filter_map(|i| Some((view.by_id(i.node)?, i)));
+            let seen: Vec<_> = seen.filter(|(m, _)| self.has(m)).collect();
+            let is_critical = |i: &Arc<Instance>| view.health(i) == CheckStatus::Critical;
+            let name = format!("{}.service.{}", service.name(), info.domain);
+            if !seen.is_empty() && seen.iter().all(|(_, i)| is_critical(i)) {
+                let causes: Vec<_> =
+                    seen.iter().map(|(_, i)| Cause::of_instance(view, call.past, i)).collect();
+                let problem = problem(Kind::Service, name, &causes);
+                let event = event(view, call, problem.since, service.name());
+                all.push(Problem { service: service.name(), event, ..problem });
+                continue;
+            }
+            // The problems of its node are shown once, and not for each instance.
+            let is_bad = |(m, i): &(&Member, &Arc<Instance>)| {
+                m.is_passing() && i.status != CheckStatus::Passing
+            };
+            for (m, i) in seen.into_iter().filter(is_bad) {
+                let problem = problem(Kind::Instance, name.clone(), &[Cause::of_own(call.past, i)]);
+                let (service, service_id) = (service.name(), i.id());
+                let node = m.record.name.as_str();
+                all.push(Problem { service, service_id, node, ..problem });
+            }
+        }
+        all
+    }
+
+    /// Services whose last host has left lately.
+    fn gone(&self, left: &'a BTreeMap<String, (u64, NodeId)>) -> Vec<Problem<'a>> {
+        let Self { view, info, call } = *self;
+        let is_gone = |name: &str| view.services.get(name).is_none() && call.sees_service(name);
+        let all = left.iter().filter(|(name, _)| is_gone(name)).filter_map(|(name, (at, node))| {
+            let text = format!("its host {} left", view.by_id(*node)?.record.name);
+            let dns = format!("{name}.service.{}", info.domain);
+            let problem = problem(Kind::Gone, dns, &[vec![Cause::critical(*at, text)]]);
+            Some(Problem { service: name, instances: 0, ..problem })
+        });
+        all.collect()
+    }
+
+    /// What concerns the whole agent, or all servers.
+    fn cluster(&self) -> Vec<Problem<'a>> {
+        let (view, past) = (self.view, self.call.past);
+        let lonely = lonely(view, past).map(|cause| (Kind::Agent, cause));
+        let outage = outage(view, |m| past.health_index(m));
+        let outage = outage.map(|(at, text)| (Kind::Store, Cause::critical(at, text)));
+        let unreachable = past.unreachable().filter(|_| lonely.is_none() && outage.is_none());
+        let unreachable = unreachable.map(|(at, why)| (Kind::Store, Cause::critical(at, why)));
+        let all = lonely.into_iter().chain(outage).chain(unreachable);
+        let all = all.map(|(kind, cause)| problem(kind, String::new(), &[vec![cause]]));
+        let silent = past.silent().into_iter().map(|(name, since)| {
+            let text = "its servers cannot be reached; see 'members -wan' and the log";
+            problem(Kind::Datacenter, name, &[vec![Cause::critical(since, text.to_owned())]])
+        });
+        all.chain(silent).collect()
+    }
+
+    fn nodes(&self) -> Vec<Problem<'a>> {
+        let Self { view, info, call } = *self;
+        let mut all = Vec::new();
+        for m in view.nodes().filter(|m| m.status != Status::Left && self.has(m)) {
+            let node = m.record.name.as_str();
+            let name = format!("{node}.node.{}", info.domain);
+            let causes = Cause::of_node(view, call.past, m);
+            if !causes.is_empty() {
+                let problem = problem(Kind::Node, name, &[causes]);
+                let offered = view.services.of_node(m.record.id).into_iter();
+                let offered: Vec<String> =
+                    offered.flat_map(|n| n.instances.iter()).map(|i| i.record().name).collect();
+                let instances = offered.len();
+                let services = offered.into_iter().filter(|name| call.sees_service(name)).collect();
+                all.push(Problem { node, instances, services, ..problem });
+            } else if view.leads().get(&m.record.id).is_some_and(|lead| lead.disk_failed) {
+                let text = "this server cannot write to its disk; see its log".to_owned();
+                let status = CheckStatus::Warning;
+                let cause = Cause { status, ..Cause::critical(0, text) };
+                all.push(Problem { node, ..problem(Kind::Node, name, &[vec![cause]]) });
+            }
+        }
+        all
+    }
+
+    /// Certificates of services that this agent cannot renew.
+    fn certificates(&self, expiring: &'a BTreeMap<String, Expiring>) -> Vec<Problem<'a>> {
+        let Self { view, info, call } = *self;
+        let Some(own) = view.local().filter(|m| self.has(m)) else { return Vec::new() };
+        let seen = expiring.iter().filter(|(service, _)| call.sees_service(service));
+        let all = seen.map(|(service, found)| {
+            let critical = Cause::critical(found.since, found.why.clone());
+            let has_expired = found.end <= now();
+            let status = if has_expired { critical.status } else { CheckStatus::Warning };
+            let name = format!("{service}.service.{}", info.domain);
+            let problem = problem(Kind::Certificate, name, &[vec![Cause { status, ..critical }]]);
+            let (node, expires) = (own.record.name.as_str(), Some(found.end));
+            Problem { service, node, expires, ..problem }
+        });
+        all.collect()
+    }
+
+    /// Says how much the caller may see, if that is not everything.
+    fn hidden(&self) -> Option<Problem<'a>> {
+        let Self { view, call, .. } = *self;
+        let services = view.services.iter();
+        let services: Vec<bool> = services.map(|s| call.sees_service(s.name())).collect();
+        let nodes: Vec<bool> = view.nodes().map(|m| self.has(m)).collect();
+        if services.iter().chain(&nodes).all(|sees| *sees) {
+            return None;
+        }
+        let count = |all: &[bool], what: &str| match all.iter().filter(|sees| **sees).count() {
+            0 => None,
+            1 => Some(format!("1 {what}")),
+            n => Some(format!("{n} {what}s")),
+        };
+        let seen = [count(&services, "service"), count(&nodes, "node")];
+        let text = match seen.into_iter().flatten().collect::<Vec<_>>().join(" and ") {
+            nothing if nothing.is_empty() => "this token cannot read any service or node".into(),
+            seen => format!("this token can read only {seen}"),
+        };
+        let cause = Cause { status: CheckStatus::Passing, ..Cause::critical(0, text) };
+        Some(problem(Kind::Hidden, String::new(), &[vec![cause]]))
+    }
+}
+
+/// Why this agent does not know what happens elsewhere. `None`: others answer, or it is alone.
+fn lonely(view: &View, past: &History) -> Option<Cause> {
+    let others = view.members().filter(|m| m.record.id != view.local_id);
+    let others: Vec<&Member> = others.filter(|m| m.status != Status::Left).collect();
+    if others.iter().any(|m| m.status == Status::Alive) {
+        return None;
+    }
+    if let Some((since, text)) = past.cut_off() {
+        return Some(Cause::critical(since, text));
+    }
+    // If there is only one, it is more likely that this one is down.
+    let last = others.iter().map(|m| changed_at(past.health_index(m)).as_secs()).max();
+    let last = last.filter(|_| others.len() > 1)?;
+    let why = "no other host answers; check the network of this one first";
+    Some(Cause::critical(last, why.into()))
+}
+
+/// `GET /v1/quorate/problems`.
+pub(crate) fn list(view: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
+    let seen = VisibleCatalog { view, info, call };
+    let left = call.past.left(now().saturating_sub(RECENT_SECONDS));
+    let expiring = call.past.expiring();
+    let lists = [seen.services(), seen.gone(&left), seen.cluster(), seen.nodes()];
+    let lists = lists.into_iter().chain([seen.certificates(&expiring)]);
+    let mut all: Vec<Problem<'_>> = lists.flatten().chain(seen.hidden()).collect();
+    all.sort_by_key(|p| (p.kind, p.status != "critical", Reverse(p.since)));
+    Reply::json(&all, call.layout())
+}

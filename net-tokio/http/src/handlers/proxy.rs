@@ -1,0 +1,110 @@
+//! `/v1/quorate/proxy`: what quorate's own proxy asks its agent.
+//!
+//! The answers never end. Each line is a [`Line`], or empty to show that the agent still runs.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use hyper::body::Bytes;
+use quorate_agent::{
+    handle::AgentHandle,
+    proxy_config as feed,
+    proxy_config::{News, Wanted},
+};
+use quorate_base::task;
+use quorate_proxy::{
+    changes::{HEARTBEAT, Line, difference},
+    plan::Destination,
+};
+use serde::Serialize;
+use serde_json::Value;
+use store::{
+    access::{Access, Kind},
+    prepared,
+};
+use tokio::{sync::mpsc, time::timeout};
+
+use crate::{
+    call::Call,
+    error::ApiError,
+    reply::{ReadMeta, Reply},
+};
+
+fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
+    let (parts, body) = mpsc::channel(1);
+    task::spawn(async move {
+        let mut known = Value::Null;
+        loop {
+            let next = tokio::select! {
+                () = parts.closed() => return,
+                next = timeout(HEARTBEAT, news.recv()) => next,
+            };
+            let line = match next {
+                Ok(None) => return,
+                Ok(Some(Ok(state))) => {
+                    let state = serde_json::to_value(&*state).unwrap_or_default();
+                    let changes = difference(&known, &state);
+                    known = state;
+                    Some(Line::Changes(changes))
+                }
+                Ok(Some(Err(why))) => Some(Line::Problem(why)),
+                Err(_) => None,
+            };
+            let text = line.and_then(|line| serde_json::to_string(&line).ok()).unwrap_or_default();
+            if parts.send(Bytes::from(text + "\n")).await.is_err() {
+                return;
+            }
+        }
+    });
+    Reply::stream(body)
+}
+
+/// `GET /v1/quorate/proxy/setup`.
+pub(crate) async fn setup(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let given = |name| call.query.get(name).map(str::to_owned);
+    let wanted = given("id").map(Wanted::Sidecar).or_else(|| given("service").map(Wanted::Service));
+    let wanted =
+        wanted.ok_or_else(|| ApiError::Parameter("set one of 'id' and 'service'".into()))?;
+    Ok(lines(feed::setup(handle, call.caller, wanted)))
+}
+
+/// `PUT /v1/quorate/proxy/host/{port}`.
+pub(crate) async fn host(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let port = call.param.parse().ok().filter(|port| *port > 0);
+    let port = port.ok_or_else(|| ApiError::Parameter("the port must be 1 to 65535".into()))?;
+    Ok(lines(feed::setup(handle, call.caller, Wanted::Host(port))))
+}
+
+/// `GET /v1/quorate/proxy/reach/{service}`.
+pub(crate) async fn reach(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let to = Destination {
+        name: call.param.to_owned(),
+        is_query: call.query.has("prepared"),
+        datacenter: call.query.get("in").unwrap_or_default().to_owned(),
+    };
+    if !to.is_query && to.name.parse::<Ipv4Addr>().is_err() {
+        call.who().check(Kind::Service, &to.name, Access::Read)?;
+    }
+    Ok(lines(feed::reach(handle, call.caller, to)))
+}
+
+/// `GET /v1/quorate/instances/{service}`: the same once, for another datacenter.
+pub(crate) async fn instances(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (gate, mut who) = (handle.access(), call.who().clone());
+    let mut wanted = match call.query.get("query") {
+        Some(text) => serde_json::from_str(text).map_err(|e| ApiError::Body(e.to_string()))?,
+        None => prepared::Wanted::default(),
+    };
+    call.param.clone_into(&mut wanted.service);
+    if call.query.has("prepared") {
+        let query = gate.prepared(call.param).await?;
+        (who, wanted) = (gate.asker(&query, who)?, query.service);
+    }
+    let waiting = call.query.blocking()?;
+    let (known, limit) = waiting.map_or((0, Duration::ZERO), |w| (w.index, w.wait));
+    let index = feed::wait_for_instances(handle, &wanted.service, known, limit).await;
+    who.check(Kind::Service, &wanted.service, Access::Read)?;
+    let found = feed::local(handle, &who, &wanted, call.query.has("outside"));
+    let found = found.map_err(|_| ApiError::no_cluster(handle))?;
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
+    Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
+}

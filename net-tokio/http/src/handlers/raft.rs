@@ -1,0 +1,194 @@
+//! `/v1/operator/raft`: the servers that keep the store.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use hyper::StatusCode;
+use quorate_agent::{handle::AgentHandle, servers::Reading};
+use quorate_catalog::view::{RAFT_PROTOCOL, View};
+use quorate_core::NodeId;
+use serde::Serialize;
+use store::{
+    manage::{Manage, Managed},
+    replica::{Progress, TICK},
+    server::{Request, Response},
+    state::{Answer, Query},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    call::Call,
+    error::ApiError,
+    handlers::kv::reading,
+    reply::{Content, Reply},
+};
+
+/// Time for another server to take the lead.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two looks at who leads.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ServerJson {
+    #[serde(rename = "ID")]
+    id: String,
+    node: String,
+    address: String,
+    leader: bool,
+    protocol_version: &'static str,
+    voter: bool,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ConfigurationJson {
+    servers: Vec<ServerJson>,
+    index: u64,
+}
+
+fn servers(view: &View, answer: Answer) -> Vec<ServerJson> {
+    let Answer::Servers(all) = answer else { return Vec::new() };
+    let leader = view.lead().map(|(id, _)| id);
+    let json = |(_, s): &(u64, store::state::Server)| {
+        let member = view.by_id(s.node);
+        // A server that has lost its data directory is back with another ID.
+        let first = || view.bootstrap().quorum.as_ref()?.voters.iter().find(|v| v.id == s.node);
+        let address =
+            member.and_then(View::server_addr).or_else(|| first().map(|v| view.voter_addr(v)));
+        ServerJson {
+            id: s.node.to_string(),
+            node: member.map_or_else(|| "(unknown)".into(), |m| m.record.name.to_string()),
+            address: address.map_or_else(String::new, |a| a.to_string()),
+            leader: leader == Some(s.node),
+            protocol_version: "3",
+            voter: s.is_voter,
+        }
+    };
+    all.iter().map(json).collect()
+}
+
+/// What `agent/self` says about the log of this server, with Consul's names.
+pub(crate) fn section(
+    view: &View,
+    is_leader: bool,
+    log: Option<Progress>,
+) -> BTreeMap<&'static str, String> {
+    let voters = view.voters();
+    let is_voter = view.local().is_some_and(|m| voters.contains(&m.record.id));
+    let others = view.peers().len().saturating_sub(usize::from(is_voter));
+    let log = log.unwrap_or_default();
+    let last_contact = match log.silence {
+        None => "never".to_owned(),
+        Some(_) if is_leader => "0".to_owned(),
+        Some(0) => "0s".to_owned(),
+        Some(ticks) => format!("{:?}", TICK * u32::try_from(ticks).unwrap_or(u32::MAX)),
+    };
+    let protocol = || RAFT_PROTOCOL.to_string();
+    let servers = voters.iter().filter_map(|id| {
+        let address = view.by_id(*id).and_then(View::server_addr)?;
+        Some(format!("{{Suffrage:Voter ID:{id} Address:{address}}}"))
+    });
+    let servers = format!("[{}]", servers.collect::<Vec<_>>().join(" "));
+    BTreeMap::from([
+        ("applied_index", log.applied.to_string()),
+        ("commit_index", log.committed.to_string()),
+        ("fsm_pending", log.committed.saturating_sub(log.applied).to_string()),
+        ("last_contact", last_contact),
+        ("last_log_index", log.last.index.to_string()),
+        ("last_log_term", log.last.term.to_string()),
+        ("last_snapshot_index", log.snapshot.index.to_string()),
+        ("last_snapshot_term", log.snapshot.term.to_string()),
+        ("latest_configuration", servers),
+        ("num_peers", others.to_string()),
+        ("protocol_version", protocol()),
+        ("protocol_version_max", protocol()),
+        ("protocol_version_min", protocol()),
+        ("state", if is_leader { "Leader" } else { "Follower" }.to_owned()),
+        ("term", log.term.to_string()),
+    ])
+}
+
+/// `GET /v1/operator/raft/configuration`.
+pub(crate) async fn configuration(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    let reading = Reading { blocking: None, ..reading(call)? };
+    let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
+    let servers = servers(&handle.view(), answer);
+    Ok(Reply::json(&ConfigurationJson { servers, index: 0 }, call.layout()))
+}
+
+/// `DELETE /v1/operator/raft/peer`.
+pub(crate) async fn remove_peer(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let bad = |what: &str| ApiError::Body(format!("Bad request: {what}"));
+    let (_, answer, _) =
+        handle.store().query(call.caller, Query::Servers, Reading::default()).await?;
+    let all = servers(&handle.view(), answer);
+    let find = |what: &str, given: &str, is_it: &dyn Fn(&ServerJson) -> bool| {
+        let missing = format!("{what} {given:?} was not found in the Raft configuration");
+        all.iter().find(|s| is_it(s)).map(|s| s.id.clone()).ok_or(ApiError::NoPeer(missing))
+    };
+    let id = match (call.query.get("id"), call.query.get("address")) {
+        (Some(id), None) => find("id", id, &|s| s.id == id)?,
+        (None, Some(address)) => find("address", address, &|s| s.address == address)?,
+        (None, None) => {
+            let what = "Must specify either ?id with the server's ID or ?address with IP:port of \
+                        peer to remove";
+            return Err(bad(what));
+        }
+        _ => return Err(bad("Must specify only one of ?id or ?address")),
+    };
+    let node: NodeId = id.parse().map_err(|e: quorate_core::NodeIdError| bad(&e.to_string()))?;
+    handle.store().remove_server(call.caller, node).await?;
+    Ok(Reply::empty(StatusCode::OK))
+}
+
+/// `POST /v1/operator/raft/transfer-leader`: another server leads. Answers once it does.
+pub(crate) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let leader = || handle.view().lead().map(|(id, _)| id);
+    let (before, wanted) =
+        (leader(), call.query.get("id").and_then(|id| id.parse::<NodeId>().ok()));
+    let (method, path) = ("POST".to_owned(), "/v1/operator/raft/transfer-leader".to_owned());
+    let query = call.query.pairs().to_vec();
+    let request = Manage { method, path, query, ..Manage::default() };
+    let (_, Managed { status, body }) = handle.store().manage(call.caller, request).await?;
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    if !status.is_success() {
+        return Ok(Reply { status, ..Reply::text(Content::Text, body) });
+    }
+    let is_done = || leader().is_some_and(|now| wanted.map_or(Some(now) != before, |id| id == now));
+    let end = Instant::now() + TRANSFER_TIMEOUT;
+    while !is_done() {
+        if Instant::now() >= end {
+            return Err(ApiError::Internal(
+                "the other server did not take the lead in time; see its log".into(),
+            ));
+        }
+        sleep(LEADER_POLL_INTERVAL).await;
+    }
+    Ok(Reply::text(Content::Json, body))
+}
+
+/// `PUT /v1/operator/raft/recover`: this server continues without the others.
+pub(crate) async fn recover(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if handle.view().lead().is_some() {
+        return Err(ApiError::Body(
+            "the servers have a leader; if most were lost just now, try again in a few seconds"
+                .into(),
+        ));
+    }
+    let newer = handle.store().newer_server().await;
+    if let Some(newer) = newer.and_then(|id| handle.view().by_id(id).map(|m| m.record.name.clone()))
+    {
+        return Err(ApiError::Body(format!(
+            "{newer} has newer data; run the command there, or stop its agent if it cannot be used"
+        )));
+    }
+    match handle.store().ask_self(Request::Recover).await {
+        Some(Response::Done) => Ok(Reply::json(&true, call.layout())),
+        _ => {
+            Err(ApiError::Body("this agent has no copy of the data; ask one of the servers".into()))
+        }
+    }
+}

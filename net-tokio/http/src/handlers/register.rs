@@ -1,0 +1,330 @@
+//! `/v1/catalog/register` and `deregister`: nodes without an agent, and services and checks of
+//! agents that are down or elsewhere.
+
+use std::collections::BTreeSet;
+
+use hyper::StatusCode;
+use quorate_agent::{handle::AgentHandle, services::ServiceDefinition};
+use quorate_catalog::{
+    record::{CheckRecord, NodeRecord, ServiceRecord},
+    view::{
+        Member, Status, View,
+        shared::{ask_for_tags, ask_to_remove, coordinate_key, key_on, node_key, temporary_key},
+    },
+};
+use quorate_core::{
+    Name, NodeId, Pairs, TooLong,
+    catalog::{Body, RecordKey, RecordKind},
+};
+use store::{access::Denied, names};
+
+use crate::{
+    call::Call,
+    error::ApiError,
+    handlers::definition::{Registration, registration},
+    ownership::{Ownership, registered_by_name},
+    reply::Reply,
+};
+
+fn invalid(e: impl std::fmt::Display) -> ApiError {
+    ApiError::Body(e.to_string())
+}
+
+/// Reads the body and checks what both requests need.
+fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Registration, ApiError> {
+    let r = registration(call.body)?;
+    if r.node.name.is_empty() {
+        return Err(ApiError::Body("Must provide node".into()));
+    }
+    check_datacenter(handle, &r)?;
+    Ok(r)
+}
+
+/// Fails if the registration is for another datacenter.
+pub(crate) fn check_datacenter(handle: &AgentHandle, r: &Registration) -> Result<(), ApiError> {
+    let is_here = r.datacenter.eq_ignore_ascii_case(handle.info.label.as_str());
+    if r.datacenter.is_empty() || is_here { Ok(()) } else { Err(ApiError::Datacenter) }
+}
+
+fn check_node(node: &NodeRecord, needs_address: bool) -> Result<(), ApiError> {
+    if needs_address && node.address.is_empty() {
+        let what = "Must provide address if SkipNodeUpdate is not set";
+        return Err(ApiError::Body(what.into()));
+    }
+    if node.address.chars().any(|c| c.is_whitespace() || c.is_control()) {
+        let what = "Address must be an IP address or a host name, without spaces";
+        return Err(ApiError::Body(what.into()));
+    }
+    if !node.id.is_empty() {
+        node.id.parse::<NodeId>().map_err(|e| ApiError::Body(format!("ID: {e}")))?;
+    }
+    Name::new(node.name.as_str()).map_err(|e| ApiError::Body(format!("Node: {e}")))?;
+    Pairs::new(node.meta.clone()).map_err(|e| ApiError::Body(format!("NodeMeta: {e}")))?;
+    Ok(())
+}
+
+/// The records that a registration writes: a node without an agent, a service and checks of it.
+/// `exists` tells whether the node has the service with this ID. An empty ID stands for the node.
+pub(crate) fn records(
+    r: Registration,
+    exists: impl Fn(&str) -> bool,
+) -> Result<Vec<(RecordKey, Body)>, ApiError> {
+    let name = r.node.name.clone();
+    let (mut records, mut new_service) = (Vec::new(), None);
+    // As in Consul, a node without an address can appear with its first service or check.
+    if !r.skip_node || !exists("") {
+        check_node(&r.node, !r.skip_node)?;
+        records.push((node_key(&name).map_err(invalid)?, r.node.encode().map_err(invalid)?));
+    }
+    if let Some(service) = r.service {
+        let ServiceDefinition { id, record, .. } = ServiceDefinition::new(service)?;
+        new_service = Some(id.clone());
+        let key = RecordKey::service(&id).and_then(|key| key_on(&name, &key));
+        records.push((key.map_err(invalid)?, record.encode().map_err(invalid)?));
+    }
+    for (id, check) in r.checks {
+        check_service(&check, new_service.as_ref(), &name, &exists)?;
+        let key = RecordKey::check(&id).and_then(|key| key_on(&name, &key));
+        records.push((key.map_err(invalid)?, check.encode().map_err(invalid)?));
+    }
+    Ok(records)
+}
+
+/// The same for a node with an agent. What the agent has itself remains as it is, apart from the
+/// tags of services that allow others to change them. A registration that changes nothing is fine,
+/// because many programs write the whole service to change one field. Services and checks that the
+/// agent does not have are temporary.
+pub(crate) fn records_for_agent(
+    view: &View,
+    m: &Member,
+    r: Registration,
+    exists: impl Fn(&str) -> bool,
+) -> Result<Vec<(RecordKey, Body)>, ApiError> {
+    let (name, address) = (m.record.name.to_string(), m.address());
+    let owned = |what: String, how: String| ApiError::Owned { what, node: name.clone(), how };
+    let of_node = view.services.of_node(m.record.id);
+    let is_own = |key: &RecordKey| !view.temporary.contains_key(&(m.record.id, key.clone()));
+    let temporary = |key: RecordKey, body: Result<Body, TooLong>| {
+        temporary_key(&(m.record.id, key)).and_then(|key| Ok((key, body?))).map_err(invalid)
+    };
+    let (mut records, mut new_service) = (Vec::new(), None);
+    if let Some(service) = r.service {
+        let ServiceDefinition { id, record: new, .. } = ServiceDefinition::new(service)?;
+        let key = RecordKey::service(&id).map_err(invalid)?;
+        match of_node.and_then(|n| n.instance(&id)).filter(|_| is_own(&key)) {
+            None => records.push(temporary(key, new.encode())?),
+            Some(instance) if has_free_tags(&instance.record(), &new) => {
+                // As in Consul, the other fields remain those of the agent.
+                let is_new = new.tags != instance.record().tags;
+                let request = is_new.then(|| ask_for_tags(view, m, instance, new.tags));
+                return Ok(request.transpose().map_err(invalid)?.into_iter().collect());
+            }
+            Some(instance) if is_same(&instance.record(), &new) => {}
+            Some(_) => {
+                let how = format!("PUT /v1/agent/service/register at {address}");
+                return Err(owned(format!("the service '{id}'"), how));
+            }
+        }
+        new_service = Some(id);
+    }
+    if !r.skip_node && r.node.address != address {
+        let how = "advertise_addr; or set SkipNodeUpdate to leave it as it is";
+        return Err(owned(format!("the address {address}"), how.into()));
+    }
+    for (id, check) in r.checks {
+        let key = RecordKey::check(&id).map_err(invalid)?;
+        let known = of_node.and_then(|n| n.checks.get(&id));
+        match known.filter(|_| is_own(&key)) {
+            None => {
+                check_service(&check, new_service.as_ref(), &name, &exists)?;
+                records.push(temporary(key, check.encode())?);
+            }
+            Some(known) if known.status == check.status => {}
+            Some(_) => {
+                let how = format!("PUT /v1/agent/check/update/{id} at {address}, if it has a TTL");
+                return Err(owned(format!("the check '{id}'"), how));
+            }
+        }
+    }
+    Ok(records)
+}
+
+/// Whether others may change the tags of a service.
+fn has_free_tags(old: &ServiceRecord, new: &ServiceRecord) -> bool {
+    old.enable_tag_override && names::same(&old.name, &new.name)
+}
+
+/// Whether a registration changes nothing. It can leave out the address and the metadata.
+fn is_same(old: &ServiceRecord, new: &ServiceRecord) -> bool {
+    names::same(&old.name, &new.name)
+        && (&old.tags, old.port) == (&new.tags, new.port)
+        && (new.address.is_empty() || new.address == old.address)
+        && (new.meta.is_empty() || new.meta == old.meta)
+}
+
+/// Fails if the service of a check does not exist, and does not come with it.
+fn check_service(
+    check: &CheckRecord,
+    new: Option<&String>,
+    node: &str,
+    exists: impl Fn(&str) -> bool,
+) -> Result<(), ApiError> {
+    let id = &check.service_id;
+    if id.is_empty() || new == Some(id) || exists(id) {
+        return Ok(());
+    }
+    Err(ApiError::NoSuchService(id.clone(), node.to_owned()))
+}
+
+pub(crate) async fn write(
+    handle: &AgentHandle,
+    records: Vec<(RecordKey, Body)>,
+) -> Result<(), ApiError> {
+    let entries = records.into_iter().map(|(key, body)| (key, Some(body))).collect();
+    Ok(handle.set_all_shared(entries).await?)
+}
+
+/// Whether a registration leaves a node as it is. Only the address of an agent is compared, because
+/// nothing of its node is written.
+fn keeps_node(m: &Member, r: &Registration) -> bool {
+    let content = |n: &NodeRecord| {
+        let [meta, tagged] =
+            [&n.meta, &n.tagged_addresses].map(|all| BTreeSet::from_iter(all.clone()));
+        (n.name.clone(), n.id.clone(), meta, tagged)
+    };
+    let is_same = |old: &NodeRecord| content(old) == content(&r.node);
+    r.skip_node || m.address() == r.node.address && m.external.as_deref().is_none_or(is_same)
+}
+
+/// Fails if the caller may not write all of this, or what it replaces.
+pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
+    if !call.who().is_controlled() {
+        return Ok(());
+    }
+    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    let mut new = None;
+    if let Some(service) = &r.service {
+        // Permissions come before mistakes, so this is not the checked definition.
+        let record = ServiceRecord {
+            name: service.name.clone().unwrap_or_default(),
+            tags: service.tags.clone(),
+            extra: service.proxy.iter().map(|json| ("Proxy".to_owned(), json.clone())).collect(),
+            ..ServiceRecord::default()
+        };
+        let id = service.id.as_ref().unwrap_or(&record.name);
+        own.register_record(id, &record)?;
+        new = Some(id.clone());
+    }
+    // Without a token, one that changes nothing would tell anybody which nodes there are.
+    let is_only_node = r.service.is_none() && r.checks.is_empty();
+    let only_asks = is_only_node && call.caller.secret().is_empty();
+    if only_asks || !registered_by_name(view, own.node).is_some_and(|m| keeps_node(m, r)) {
+        own.change_node()?;
+    }
+    r.checks.iter().try_for_each(|(id, check)| {
+        if check.service_id.is_empty() || new.as_ref() != Some(&check.service_id) {
+            own.change_instance_or_node(&check.service_id)?;
+        }
+        own.take_check_id(id, &check.service_id)
+    })
+}
+
+/// Fails if the caller may not remove a service, a check or a node.
+pub(crate) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
+    let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    match r.service_id.as_str() {
+        "" => own.change_instance_or_node(&own.owner_of_check(&r.check_id).unwrap_or_default()),
+        id => own.change_instance_or_node(id),
+    }
+}
+
+/// `PUT /v1/catalog/register`.
+pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let r = read(handle, call)?;
+    let name = r.node.name.clone();
+    let view = handle.view();
+    permit_write(call, &view, &r)?;
+    let known = registered_by_name(&view, &name);
+    let of_node = known.and_then(|m| view.services.of_node(m.record.id));
+    let exists = |service: &str| match service {
+        "" => known.is_some(),
+        _ => of_node.is_some_and(|n| n.instance(service).is_some()),
+    };
+    let records = match known.filter(|m| m.external.is_none()) {
+        Some(m) => records_for_agent(&view, m, r, exists)?,
+        None => records(r, exists)?,
+    };
+    write(handle, records).await?;
+    done(call)
+}
+
+/// Fails if the whole node should be removed, but runs an agent that has not failed.
+pub(crate) fn check_removal(view: &View, r: &Registration) -> Result<(), ApiError> {
+    let is_all = r.service_id.is_empty() && r.check_id.is_empty();
+    match registered_by_name(view, &r.node.name) {
+        Some(m) if is_all && m.external.is_none() && m.status != Status::Failed => {
+            Err(ApiError::IsAlive(m.record.name.to_string()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Removes a node, a service or a check. An agent that is down obeys at its next start.
+pub(crate) async fn remove(handle: &AgentHandle, r: &Registration) -> Result<(), ApiError> {
+    let view = handle.view();
+    check_removal(&view, r)?;
+    let Some(m) = registered_by_name(&view, &r.node.name) else { return Ok(()) };
+    let id = m.record.id;
+    let wanted = |key: &RecordKey, service_id: &str| match (&*r.service_id, &*r.check_id) {
+        ("", "") => true,
+        ("", check) => key.id() == check,
+        (service, _) => service_id == service,
+    };
+    let node = view.services.of_node(id);
+    let checks = node.into_iter().flat_map(|n| n.checks.iter());
+    let checks = checks.filter(|c| wanted(c.key(), c.service_id())).map(|c| c.key().clone());
+    let services = node.into_iter().flat_map(|n| n.instances.iter());
+    let services = services.filter(|i| match r.check_id.is_empty() {
+        true => wanted(i.key(), i.id()),
+        false => i.id() == r.service_id,
+    });
+    let services = services.map(|i| i.key().clone());
+    let is_all = r.service_id.is_empty() && r.check_id.is_empty();
+    if m.external.is_some() {
+        for key in services.chain(checks) {
+            handle.set_shared(key_on(&r.node.name, &key).map_err(invalid)?, None).await?;
+        }
+        if is_all {
+            handle.set_shared(node_key(&r.node.name).map_err(invalid)?, None).await?;
+            handle.set_shared(coordinate_key(&r.node.name).map_err(invalid)?, None).await?;
+        }
+    } else if !is_all {
+        for key in services.chain(checks) {
+            let target = (id, key);
+            if view.temporary.contains_key(&target) {
+                let key = temporary_key(&target).map_err(invalid)?;
+                handle.set_shared(key, None).await?;
+            } else if r.service_id.is_empty() || target.1.kind == RecordKind::SERVICE {
+                // An agent removes the checks of a service with it.
+                if let Some((key, body)) = ask_to_remove(m, target.1) {
+                    handle.set_shared(key, Some(body)).await?;
+                }
+            }
+        }
+    } else {
+        handle.force_leave(m.record.name.clone(), false).await?;
+    }
+    Ok(())
+}
+
+/// `PUT /v1/catalog/deregister`.
+pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let r = read(handle, call)?;
+    permit_removal(call, &handle.view(), &r)?;
+    remove(handle, &r).await?;
+    done(call)
+}
+
+fn done(call: &Call<'_>) -> Result<Reply, ApiError> {
+    Ok(Reply { status: StatusCode::OK, ..Reply::json(&true, call.layout()) })
+}

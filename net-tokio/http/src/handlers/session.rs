@@ -1,0 +1,276 @@
+//! `/v1/session`: sessions, which hold locks.
+
+use std::time::Duration;
+
+use quorate_agent::{
+    handle::AgentHandle,
+    servers::{NODE_CHECK, Reading},
+};
+use quorate_catalog::{record::CheckStatus, view::Status};
+use quorate_host::random;
+use serde::Serialize;
+use serde_json::Value;
+use store::{
+    access::{Access, Kind},
+    limits::{MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_length},
+    state::{Answer, Behavior, Command, Query, Session, SessionId},
+    text::{
+        duration::{go_duration, parse_duration},
+        fields::unsigned,
+    },
+};
+
+use crate::{
+    body::{self, Field},
+    call::Call,
+    error::ApiError,
+    handlers::kv::{holder, read, session_id},
+    reply::Reply,
+};
+
+/// Lock delays below this number are seconds, and others nanoseconds.
+const SECONDS_BELOW: u64 = 1000;
+/// Length of an ID as text.
+const UUID_CHARS: usize = 36;
+/// Maximum number of health checks of a session. The leader watches each of them.
+const MAX_CHECKS: usize = 1024;
+/// Default lock delay.
+const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
+/// The shortest time to live, unless the leader has another one.
+pub const SHORTEST_TTL: Duration = Duration::from_secs(10);
+/// The longest time to live.
+pub const LONGEST_TTL: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Debug, Serialize)]
+struct CheckJson<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    #[serde(rename = "Namespace")]
+    namespace: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SessionJson<'a> {
+    #[serde(rename = "ID")]
+    id: String,
+    name: &'a str,
+    node: &'a str,
+    lock_delay: u64,
+    behavior: &'static str,
+    #[serde(rename = "TTL")]
+    ttl: &'a str,
+    node_checks: &'a [String],
+    service_checks: Option<Vec<CheckJson<'a>>>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    checks: &'a [String],
+    create_index: u64,
+    modify_index: u64,
+}
+
+impl<'a> SessionJson<'a> {
+    fn new(s: &'a Session) -> Self {
+        let checks = s.service_checks.iter().map(|id| CheckJson { id, namespace: "" });
+        let checks: Vec<_> = checks.collect();
+        Self {
+            id: s.id.to_string(),
+            name: &s.name,
+            node: &s.node,
+            lock_delay: s.lock_delay_ns,
+            behavior: match s.behavior {
+                Behavior::Release => "release",
+                Behavior::Delete => "delete",
+            },
+            ttl: &s.ttl,
+            node_checks: &s.node_checks,
+            service_checks: Some(checks).filter(|all| !all.is_empty()),
+            checks: &s.checks,
+            create_index: s.create_index,
+            modify_index: s.create_index,
+        }
+    }
+}
+
+fn nanoseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Reads the body of `session/create`. Fields that are not known are ignored, as in Consul.
+fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
+    let mut id = [0; 16];
+    random::fill(&mut id).map_err(|e| ApiError::Internal(e.to_string()))?;
+    let mut s = Session {
+        id: SessionId::from_random(id),
+        name: String::new(),
+        node: handle.info.name.to_string(),
+        lock_delay_ns: nanoseconds(DEFAULT_LOCK_DELAY),
+        behavior: Behavior::Release,
+        ttl: String::new(),
+        ttl_ms: 0,
+        checks: Vec::new(),
+        node_checks: vec![NODE_CHECK.to_owned()],
+        service_checks: Vec::new(),
+        create_index: 0,
+    };
+    if body.is_empty() {
+        return Ok(s);
+    }
+    body::read(body, |name, field| {
+        match name {
+            "name" => s.name = field.text()?.unwrap_or_default(),
+            "node" => {
+                s.node = field.text()?.filter(|n| !n.is_empty()).unwrap_or_else(|| s.node.clone())
+            }
+            "lockdelay" => s.lock_delay_ns = lock_delay(field)?.unwrap_or(s.lock_delay_ns),
+            "behavior" => {
+                s.behavior = match field.text()?.as_deref() {
+                    None | Some("" | "release") => Behavior::Release,
+                    Some("delete") => Behavior::Delete,
+                    Some(other) => {
+                        let other = other.escape_debug();
+                        return Err(format!(
+                            "Invalid Behavior setting '{other}'; use release or delete"
+                        ));
+                    }
+                }
+            }
+            "ttl" => s.ttl = field.text()?.unwrap_or_default(),
+            "checks" => {
+                s.checks = field.texts()?;
+                if s.checks.is_empty() {
+                    s.node_checks.clear();
+                }
+            }
+            "nodechecks" => s.node_checks = field.texts()?,
+            "servicechecks" => {
+                for value in field.list()? {
+                    let id = value.get("ID").or_else(|| value.get("id")).and_then(Value::as_str);
+                    let id = id.ok_or("ServiceChecks must be a list of objects with an ID")?;
+                    s.service_checks.push(id.to_owned());
+                }
+            }
+            _ => {}
+        }
+        Ok(true)
+    })?;
+    check_length("Name", &s.name, MAX_DESCRIPTION_BYTES).map_err(ApiError::Body)?;
+    check_length("TTL", &s.ttl, MAX_NAME_BYTES).map_err(ApiError::Body)?;
+    let checks = s.checks.len() + s.node_checks.len() + s.service_checks.len();
+    if checks > MAX_CHECKS {
+        let what = format!("the session has {checks} checks; the limit is {MAX_CHECKS}");
+        return Err(ApiError::Body(what));
+    }
+    let view = handle.view();
+    let shortest = view.lead().and_then(|(_, lead)| lead.shortest_ttl_ms);
+    s.ttl_ms = ttl(&s.ttl, shortest.map_or(SHORTEST_TTL, Duration::from_millis))?;
+    Ok(s)
+}
+
+/// A lock delay: a text such as `15s`, or a number of seconds or nanoseconds.
+fn lock_delay(field: Field<'_>) -> Result<Option<u64>, String> {
+    match field.value.as_number().and_then(unsigned) {
+        Some(n) if n < SECONDS_BELOW => Ok(Some(n * 1_000_000_000)),
+        _ => Ok(field.duration()?.map(nanoseconds)),
+    }
+}
+
+fn ttl(text: &str, shortest: Duration) -> Result<u64, ApiError> {
+    if text.is_empty() {
+        return Ok(0);
+    }
+    match parse_duration(text) {
+        Ok(Duration::ZERO) => Ok(0),
+        // 0 milliseconds would mean that it has no end.
+        Ok(ttl) if (shortest..=LONGEST_TTL).contains(&ttl) => {
+            Ok(u64::try_from(ttl.as_millis()).unwrap_or(0).max(1))
+        }
+        Ok(_) => Err(ApiError::Session(format!(
+            "Invalid Session TTL '{text}', must be between {} and 24h",
+            go_duration(shortest)
+        ))),
+        Err(e) => {
+            Err(ApiError::Session(format!("Session TTL '{}' invalid: {e}", text.escape_debug())))
+        }
+    }
+}
+
+/// Checks that the node and the checks exist and work. The store itself does not know them.
+fn check(handle: &AgentHandle, s: &Session) -> Result<(), ApiError> {
+    let view = handle.view();
+    let node = view.by_name(&s.node).filter(|m| m.status != Status::Left);
+    let node = node.ok_or_else(|| ApiError::Session("Missing node registration".into()))?;
+    let known = view.services.of_node(node.record.id);
+    for id in s.checks.iter().chain(&s.node_checks).chain(&s.service_checks) {
+        let status = if id == NODE_CHECK && node.external.is_none() {
+            let is_passing = node.is_passing();
+            Some(if is_passing { CheckStatus::Passing } else { CheckStatus::Critical })
+        } else {
+            known.and_then(|n| n.checks.get(id)).map(|c| c.status)
+        };
+        match status {
+            None => return Err(ApiError::Session(format!("Missing check '{id}' registration"))),
+            Some(CheckStatus::Critical) => {
+                return Err(ApiError::Session(format!("Check '{id}' is in critical state")));
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// `PUT /v1/session/create`.
+pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let session = definition(handle, call.body)?;
+    // First, so that nobody else learns which nodes and checks there are.
+    call.who().check(Kind::Session, &session.node, Access::Write)?;
+    check(handle, &session)?;
+    let reply = serde_json::json!({ "ID": session.id.to_string() });
+    handle.store().write(call.caller, Command::CreateSession(Box::new(session))).await?;
+    Ok(Reply::json(&reply, call.layout()))
+}
+
+/// `PUT /v1/session/destroy/ID`.
+pub(crate) async fn destroy(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    // As in Consul, any other text of this length is a session that does not exist.
+    let is_id = call.param.len() == UUID_CHARS;
+    let id = if is_id { holder(call.param) } else { session_id(call.param)? };
+    let sessions = vec![id];
+    handle.store().write(call.caller, Command::End { sessions, delays: Vec::new() }).await?;
+    Ok(Reply::json(&true, call.layout()))
+}
+
+fn json(answer: &Answer, call: &Call<'_>) -> Reply {
+    let sessions = match answer {
+        Answer::Sessions(sessions) => &sessions[..],
+        _ => &[],
+    };
+    Reply::json(&sessions.iter().map(SessionJson::new).collect::<Vec<_>>(), call.layout())
+}
+
+/// `PUT /v1/session/renew/ID`.
+pub(crate) async fn renew(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let id = holder(call.param);
+    let missing = || ApiError::UnknownSession(call.param.escape_debug().to_string());
+    if !handle.store().renew(call.caller, id).await? {
+        return Err(missing());
+    }
+    let (_, answer, _) =
+        handle.store().query(call.caller, Query::Session(id), Reading::default()).await?;
+    match &answer {
+        Answer::Sessions(found) if !found.is_empty() => Ok(json(&answer, call)),
+        _ => Err(missing()),
+    }
+}
+
+/// `GET /v1/session/info/ID`.
+pub(crate) async fn info(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (answer, meta) = read(handle, call, Query::Session(holder(call.param))).await?;
+    Ok(Reply { meta, ..json(&answer, call) })
+}
+
+/// `GET /v1/session/list` and `node/NODE`.
+pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let node = Some(call.param).filter(|node| !node.is_empty()).map(str::to_owned);
+    let (answer, meta) = read(handle, call, Query::Sessions(node)).await?;
+    Ok(Reply { meta, ..json(&answer, call) })
+}

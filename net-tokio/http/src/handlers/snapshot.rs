@@ -1,0 +1,301 @@
+//! `/v1/snapshot`: copies of everything that servers keep. They can be larger than the memory, so
+//! they are written and read in parts.
+
+use std::{
+    io::{self, BufWriter, Write},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use http_body_util::{BodyExt, Either, Full};
+use hyper::{
+    HeaderMap, Method, Request, StatusCode, Uri,
+    body::{Body, Bytes, Incoming},
+    client::conn::http1,
+};
+use hyper_util::rt::TokioIo;
+use quorate_agent::{
+    handle::AgentHandle,
+    servers::{Reading, Store, StoreError},
+};
+use quorate_base::task;
+use quorate_catalog::view::external;
+use quorate_host::thread::{self, spawn_blocking};
+use store::{
+    access::{Caller, NOBODY},
+    archive::{self, ArchiveError, Extras, Joined},
+    state::{Answer, Command, Outcome, Query, State},
+};
+use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
+
+use crate::{
+    call::Call,
+    error::ApiError,
+    forward::{self, TOKEN_HEADER},
+    handlers::kv::reading,
+    reply::{Content, ReadMeta, Reply},
+    upload::{MAX_BUFFERED_SNAPSHOT_BYTES, Peer, Upload, collect},
+};
+
+/// Number of parts that wait for a reader.
+const MAX_QUEUED_PARTS: usize = 4;
+/// Size of the parts that are sent.
+const PART_BYTES: usize = 64 << 10;
+/// Maximum size of an error message.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+
+/// Sends what is written to it.
+struct ChannelWriter(mpsc::Sender<Bytes>);
+
+impl Write for ChannelWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let is_sent = thread::send(&self.0, Bytes::copy_from_slice(bytes));
+        if is_sent { Ok(bytes.len()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// `GET /v1/snapshot`.
+pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let reading = Reading { blocking: None, ..reading(call)? };
+    // An agent of this datacenter has found out already who has to answer.
+    let from = call.upload.map(|upload| upload.from);
+    if from.is_some_and(|from| from != (Peer::Agent { is_near: true }))
+        && let Some(stream) = handle.store().stream_to_server(reading.is_stale).await
+    {
+        let target = if reading.is_stale { "/v1/snapshot?stale" } else { "/v1/snapshot" };
+        let body = Either::Left(Full::default());
+        return ask(stream, call.caller, (&Method::GET, target), body).await;
+    }
+    let (index, answer, _) = handle.store().query(call.caller, Query::Snapshot, reading).await?;
+    let state = match answer {
+        Answer::Copy(state) => *state,
+        // From a server of version 0.3.0.
+        Answer::Snapshot(bytes) => State::from_bytes(&bytes)
+            .ok_or_else(|| ApiError::Internal("the leader has sent a damaged snapshot".into()))?,
+        _ => return Err(ApiError::Stopped),
+    };
+    let agent_cas = match handle.store().export_agent_cas().await {
+        Some(cas) => cas,
+        // Its servers are of version 0.3.0, and give it their state only.
+        None if !handle.info.role.is_server() => Vec::new(),
+        None => return Err(ApiError::Internal("this server has no data yet; try again".into())),
+    };
+    let (view, (sender, parts)) = (handle.view(), thread::channel(MAX_QUEUED_PARTS));
+    spawn_blocking(move || {
+        let extras = Extras { agent_cas, external: external::export(&view) };
+        let out = BufWriter::with_capacity(PART_BYTES, ChannelWriter(sender.clone()));
+        // It fails if the client has gone.
+        if archive::pack_with(index, &state, Some(&extras), out).is_ok() {
+            thread::send(&sender, Bytes::new());
+        }
+    });
+    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
+    Ok(Reply { meta, ..Reply::archive(parts) })
+}
+
+/// `PUT /v1/snapshot`.
+pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let (body, pause) = match call.upload.and_then(|upload| Some((upload.take()?, upload.pause))) {
+        Some((body, pause)) => (Either::Left(body), pause),
+        None => (Either::Right(Full::new(Bytes::copy_from_slice(call.body))), Duration::MAX),
+    };
+    // It goes on if the client leaves after it has sent everything.
+    let restored = replace(handle.clone(), call.caller.clone(), body, pause);
+    tokio::spawn(restored).await.map_err(|e| ApiError::Internal(e.to_string()))??;
+    Ok(Reply::empty(StatusCode::OK))
+}
+
+/// What becomes of the parts of a snapshot.
+type RestoreResult = Result<Outcome, StoreError>;
+
+/// Replaces everything by the snapshot in a body.
+async fn replace<B>(
+    handle: AgentHandle,
+    caller: Caller,
+    body: B,
+    pause: Duration,
+) -> Result<(), ApiError>
+where
+    B: Body<Data = Bytes> + Unpin,
+{
+    let (sender, received) = thread::channel(MAX_QUEUED_PARTS);
+    let (parts, unpacked) = thread::channel(MAX_QUEUED_PARTS);
+    let extras = Arc::new(OnceLock::new());
+    let found = Arc::clone(&extras);
+    let unpacking = thread::spawn_consumer(received, move |received| {
+        let archive = Joined::new(received);
+        let take = |part, is_last| thread::send(&parts, (part, is_last));
+        archive::unpack_with(archive, take, |extras| drop(found.set(extras)))
+    });
+    let writing = write(handle.store(), &caller, unpacked, &extras);
+    let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
+    let read = unpacking.await.map_err(|e| ApiError::Internal(e.to_string()))?;
+    judge(fed, read, written)?;
+    // A snapshot of version 0.4.0 or earlier says nothing about external nodes, so they stay.
+    let Some(extras) = extras.get() else { return Ok(()) };
+    let failed = |why: String| {
+        ApiError::Internal(format!("everything but the external nodes is restored: {why}"))
+    };
+    let changes = external::replacement(&handle.view(), &extras.external);
+    let changes = changes.ok_or_else(|| failed("one of their records is too long".into()))?;
+    handle.set_all_shared(changes).await.map_err(|e| failed(e.to_string()))
+}
+
+/// The first thing that went wrong.
+fn judge(
+    fed: Result<(), ApiError>,
+    read: Result<u64, ArchiveError>,
+    written: RestoreResult,
+) -> Result<(), ApiError> {
+    match (written, read, fed) {
+        (Err(e), ..) => Err(e.into()),
+        (Ok(Outcome::Done), Ok(_), _) => Ok(()),
+        (Ok(Outcome::Done), Err(_), Err(e)) => Err(e),
+        (Ok(Outcome::Done), Err(e), Ok(())) => {
+            Err(ApiError::Body(format!("invalid snapshot: {e}")))
+        }
+        (Ok(_), ..) => Err(ApiError::Restoring),
+    }
+}
+
+/// Passes a body to the thread that reads the archive.
+async fn feed<B>(
+    mut body: B,
+    to: mpsc::Sender<io::Result<Bytes>>,
+    pause: Duration,
+) -> Result<(), ApiError>
+where
+    B: Body<Data = Bytes> + Unpin,
+{
+    loop {
+        let (sent, failed) = match timeout(pause, body.frame()).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(Ok(frame))) => (Ok(frame.into_data().unwrap_or_default()), None),
+            Ok(Some(Err(_))) => {
+                (Err(io::ErrorKind::UnexpectedEof.into()), Some(ApiError::BodyBroken))
+            }
+            Err(_) => (Err(io::ErrorKind::TimedOut.into()), Some(ApiError::BodyTimeout)),
+        };
+        let is_heard = to.send(sent).await.is_ok();
+        if let Some(e) = failed {
+            return Err(e);
+        }
+        if !is_heard {
+            // The archive has ended, or is damaged. The client may read the answer only later.
+            let rest = async { while let Some(Ok(_)) = body.frame().await {} };
+            let _ = timeout(DRAIN_TIMEOUT, rest).await;
+            return Ok(());
+        }
+    }
+}
+
+/// Time for the rest of a snapshot that is refused.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Writes the parts of a snapshot to the log. Nothing changes before the last one.
+async fn write(
+    store: &Store,
+    caller: &Caller,
+    mut parts: mpsc::Receiver<(Bytes, bool)>,
+    extras: &OnceLock<Extras>,
+) -> RestoreResult {
+    let (mut offset, mut written) = (0, Ok(Outcome::Done));
+    while let Some((part, is_last)) = parts.recv().await {
+        // The last part may delete the caller's token.
+        if let Some(extras) = extras.get().filter(|_| is_last)
+            && let Err(e) = store.restore_agent_cas(caller, &extras.agent_cas).await
+        {
+            written = Err(e);
+            break;
+        }
+        let next = offset + part.len() as u64;
+        match store.write(caller, Command::Restore { offset, part, is_last }).await {
+            Ok((_, Outcome::Done)) if !is_last => offset = next,
+            Ok((_, outcome)) => return Ok(outcome),
+            Err(e) => {
+                written = Err(e);
+                break;
+            }
+        }
+    }
+    drop(parts);
+    if offset > 0 {
+        // An end that comes too early lets the servers forget these parts, but no others.
+        let end = Command::Restore { offset, part: Bytes::new(), is_last: true };
+        let _ = store.write(caller, end).await;
+    }
+    written
+}
+
+/// Lets another datacenter answer a request, which may be for a snapshot.
+pub(crate) async fn pass(
+    handle: &AgentHandle,
+    caller: &Caller,
+    datacenter: &str,
+    request: (&Method, &Uri, &HeaderMap, &[u8]),
+    upload: Option<&Upload>,
+) -> Result<Reply, ApiError> {
+    let Some(upload) = upload else {
+        return forward::pass(handle, caller, datacenter, request).await;
+    };
+    if upload.from == (Peer::Agent { is_near: false }) {
+        return Err(ApiError::Datacenter);
+    }
+    let ((method, uri, headers, _), body) = (request, upload.take());
+    if let Some(stream) = handle.store().stream_to(datacenter).await? {
+        let caller = &handle.access().elsewhere(caller).await;
+        let body = body.map_or_else(|| Either::Left(Full::default()), Either::Right);
+        return ask(stream, caller, (method, &forward::target(uri)), body).await;
+    }
+    let body = match body {
+        Some(body) => collect(body, MAX_BUFFERED_SNAPSHOT_BYTES, upload.pause).await?,
+        None => Vec::new(),
+    };
+    forward::pass(handle, caller, datacenter, (method, uri, headers, &body)).await
+}
+
+/// Sends a request over a stream to another agent. The answer is passed on while it arrives.
+async fn ask(
+    stream: DuplexStream,
+    caller: &Caller,
+    (method, target): (&Method, &str),
+    body: Either<Full<Bytes>, Incoming>,
+) -> Result<Reply, ApiError> {
+    let failed = |e: hyper::Error| {
+        ApiError::Internal(format!("the connection to the server that answers is lost: {e}"))
+    };
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    // It ends with the answer.
+    task::spawn(async { drop(connection.await) });
+    // Whoever has no token must not get the one that the other agent uses itself.
+    let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
+    let request = Request::builder().method(method).uri(target).header("host", "localhost");
+    let request = request.header("connection", "close").header(TOKEN_HEADER, token).body(body);
+    let request = request.map_err(|e| ApiError::Internal(e.to_string()))?;
+    let (head, mut body) = sender.send_request(request).await.map_err(failed)?.into_parts();
+    let headers = forward::read(forward::written(&head.headers)).collect();
+    let headers = Some(Arc::new(headers));
+    if head.status != StatusCode::OK || *method != Method::GET {
+        let text = collect(body, MAX_ERROR_BYTES, Duration::from_secs(5)).await?;
+        return Ok(Reply { status: head.status, headers, ..Reply::text(Content::Empty, text) });
+    }
+    let (to, parts) = mpsc::channel(MAX_QUEUED_PARTS);
+    task::spawn(async move {
+        loop {
+            let part = match body.frame().await {
+                Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+                // An empty part marks the end.
+                None => return drop(to.send(Bytes::new()).await),
+                Some(Err(_)) => return,
+            };
+            if !part.is_empty() && to.send(part).await.is_err() {
+                return;
+            }
+        }
+    });
+    Ok(Reply { headers, ..Reply::archive(parts) })
+}

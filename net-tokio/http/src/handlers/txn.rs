@@ -1,0 +1,336 @@
+//! `/v1/txn`: several operations on keys, nodes, services and checks, all of them or none.
+//!
+//! Keys are in the servers' log, which carries out their operations together. The catalog is
+//! spread by gossip: `catalog` checks all conditions before anything is written.
+
+mod catalog;
+mod error;
+
+use hyper::{StatusCode, body::Bytes};
+use quorate_agent::{handle::AgentHandle, servers::Reading};
+use serde_json::{Map, Value, json};
+use store::{
+    state::{Answer, Command, Entry, Found, Key, Op, Outcome, Query, Refused, Verb},
+    text::fields,
+};
+
+use crate::{
+    body::{Fault, Field, registered},
+    call::Call,
+    error::ApiError,
+    handlers::kv::{EntryJson, decode, expire, holder, reading},
+    reply::{ReadMeta, Reply},
+};
+use catalog::CatalogOp;
+use error::{ErrorJson, InvalidOp};
+
+/// Maximum number of operations.
+const MAX_OPS: usize = 128;
+/// Maximum number of attempts while others create and delete keys that `get-or-empty` reads.
+const MAX_ATTEMPTS: usize = 16;
+
+/// The operations that change a key.
+const WRITE_VERBS: [&str; 7] =
+    ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
+
+/// An operation on a key.
+#[derive(Clone, Debug)]
+struct KeyOp {
+    op: Op,
+    /// The ID of the session as the client wrote it.
+    session: String,
+    /// Whether it reads a key that does not need to exist. The log has no operation for that, and
+    /// older servers would not know a new one. So the operation is `Get` or `CheckNotExists`,
+    /// whichever is right.
+    is_optional: bool,
+}
+
+impl KeyOp {
+    /// Reads the fields of an operation.
+    ///
+    /// # Errors
+    /// The outer one if a field has the wrong type, the inner one if there is no such operation.
+    fn new(object: Map<String, Value>) -> Result<Result<Self, InvalidOp>, Fault> {
+        let (mut verb, mut key, mut session) = (String::new(), String::new(), String::new());
+        let (mut value, mut flags, mut index) = (Bytes::new(), 0, 0);
+        let mut ttl = None;
+        registered("key", object, |name, field| {
+            match name {
+                "verb" => verb = field.text()?.unwrap_or_default(),
+                "key" => key = field.text()?.unwrap_or_default(),
+                "value" => {
+                    let text = field.text()?.unwrap_or_default();
+                    value = decode(&text).map_err(|e| format!("Value: {e}"))?.into();
+                }
+                "flags" => flags = field.unsigned()?.unwrap_or(0),
+                "index" => index = field.unsigned()?.unwrap_or(0),
+                "ttl" => ttl = field.text()?,
+                "session" => session = field.text()?.unwrap_or_default(),
+                _ => return Ok(false),
+            }
+            Ok(true)
+        })?;
+        if key.is_empty() && !matches!(&*verb, "get-tree" | "delete-tree") {
+            return Ok(Err(InvalidOp::MissingKey));
+        }
+        if ttl.is_some() && verb != "expire" {
+            return Ok(Err(InvalidOp::UnexpectedTtl { verb }));
+        }
+        let is_optional = verb == "get-or-empty";
+        let verb = match &*verb {
+            "set" => Verb::Set(value, flags),
+            "cas" => Verb::Cas(value, flags, index),
+            "lock" => Verb::Lock(value, flags, holder(&session)),
+            "unlock" => Verb::Unlock(value, flags, holder(&session)),
+            "get" | "get-or-empty" => Verb::Get,
+            "get-tree" => Verb::GetTree,
+            "check-index" => Verb::CheckIndex(index),
+            "check-session" => Verb::CheckSession(holder(&session)),
+            "check-lock-index" => Verb::CheckLock(index),
+            "check-not-exists" => Verb::CheckNotExists,
+            "delete" => Verb::Delete,
+            "delete-tree" => Verb::DeleteTree,
+            "delete-cas" => Verb::DeleteCas(index),
+            "expire" => match expire(&ttl.unwrap_or_default()) {
+                Ok(verb) => verb,
+                Err(why) => return Ok(Err(InvalidOp::Ttl(why))),
+            },
+            _ => return Ok(Err(InvalidOp::UnknownVerb { verb })),
+        };
+        Ok(Ok(Self { op: Op { key: Key::from(key), verb }, session, is_optional }))
+    }
+
+    /// If the operation only failed because it expected a key that does not exist, or the other
+    /// way round, changes what it expects, and returns true.
+    fn adapt(&mut self, why: &Refused) -> bool {
+        let verb = match why {
+            Refused::Missing => Verb::CheckNotExists,
+            Refused::Exists => Verb::Get,
+            _ => return false,
+        };
+        if self.is_optional {
+            self.op.verb = verb;
+        }
+        self.is_optional
+    }
+
+    /// Why the operation has failed, in Consul's words.
+    fn what(&self, why: &Refused) -> String {
+        let key = &self.op.key;
+        match (&self.op.verb, why) {
+            (Verb::CheckIndex(_), Refused::Missing) => {
+                format!("failed to check index, key {key:?} doesn't exist")
+            }
+            (Verb::CheckSession(_), Refused::Missing) => {
+                format!("failed to check session, key {key:?} doesn't exist")
+            }
+            (_, Refused::Missing) => format!("key {key:?} doesn't exist"),
+            (Verb::Lock(..) | Verb::Unlock(..) | Verb::CheckSession(_), _)
+                if self.session.is_empty() =>
+            {
+                "missing session".into()
+            }
+            (_, Refused::Exists) => format!("key {key:?} exists"),
+            (Verb::CheckIndex(given), Refused::Stale(current)) => {
+                format!(
+                    "failed index check for key {key:?}, current modify index {current} != {given}"
+                )
+            }
+            (Verb::DeleteCas(_), Refused::Stale(_)) => {
+                format!("failed to delete key {key:?}, index is stale")
+            }
+            (_, Refused::Stale(_)) => format!("failed to set key {key:?}, index is stale"),
+            (_, Refused::Held) => format!("failed to lock key {key:?}, lock is already held"),
+            (_, Refused::Delayed) => {
+                format!(
+                    "failed to lock key {key:?} due to lock delay: its last holder has just lost it"
+                )
+            }
+            (Verb::CheckSession(_), Refused::NotHeld(holder)) => {
+                let holder = holder.map(|id| id.to_string()).unwrap_or_default();
+                let given = &self.session;
+                format!(
+                    "failed session check for key {key:?}, current session {holder:?} != {given:?}"
+                )
+            }
+            (_, Refused::NotHeld(_)) => {
+                format!(
+                    "failed to unlock key {key:?}, lock isn't held, or is held by another session"
+                )
+            }
+            (_, Refused::LockLost(current)) => {
+                format!("failed lock check for key {key:?}, current lock index {current}")
+            }
+            (_, Refused::Denied(why)) => why.clone(),
+            (_, Refused::NoSession(_)) => format!("invalid session {:?}", self.session),
+        }
+    }
+
+    /// The results, each as JSON.
+    fn results(&self, found: &Found) -> Vec<Value> {
+        match found {
+            Found::Nothing if self.is_optional => {
+                vec![json!({ "KV": EntryJson::new(&self.op.key, &Entry::default()) })]
+            }
+            Found::Nothing => Vec::new(),
+            Found::Changed(key, e) => {
+                vec![json!({ "KV": EntryJson::new(key, e).without_value() })]
+            }
+            Found::Read(all) => {
+                all.iter().map(|(key, e)| json!({ "KV": EntryJson::new(key, e) })).collect()
+            }
+        }
+    }
+}
+
+/// What a client wants. Each operation has its place in the request.
+#[derive(Debug, Default)]
+struct Transaction {
+    keys: Vec<(u32, KeyOp)>,
+    catalog: Vec<(u32, CatalogOp)>,
+    /// The operations that are wrong.
+    errors: Vec<ErrorJson>,
+    /// Whether something changes.
+    is_write: bool,
+}
+
+/// Reads the body.
+fn transaction(body: &[u8]) -> Result<Transaction, ApiError> {
+    let failed = |e: String| ApiError::Body(format!("Failed to parse body: {e}"));
+    let value = fields::json(body).map_err(failed)?;
+    let list = Field { name: "the body", value }.list().map_err(failed)?;
+    if list.len() > MAX_OPS {
+        let count = list.len();
+        let what = format!("Transaction contains too many operations ({count} > {MAX_OPS})");
+        return Err(ApiError::TransactionTooLarge(what));
+    }
+    let mut all = Transaction::default();
+    for (value, place) in list.into_iter().zip(0..) {
+        let object = Field { name: "an operation", value }.object().map_err(failed)?;
+        // Go's clients send null for each kind of operation that they do not mean.
+        for (kind, value) in object.into_iter().filter(|(_, value)| !value.is_null()) {
+            all.add(place, &kind, value).map_err(failed)?;
+        }
+    }
+    Ok(all)
+}
+
+/// A text in an object. The case of its name does not matter.
+fn text<'a>(object: &'a Map<String, Value>, name: &str) -> &'a str {
+    let found = object.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+    found.and_then(|(_, value)| value.as_str()).unwrap_or_default()
+}
+
+impl Transaction {
+    fn add(&mut self, op_index: u32, kind: &str, value: Value) -> Result<(), Fault> {
+        let object = Field { name: kind, value }.object()?;
+        let verb = text(&object, "verb");
+        let added = if kind.eq_ignore_ascii_case("kv") {
+            self.is_write |= WRITE_VERBS.contains(&verb);
+            KeyOp::new(object)?.map(|op| self.keys.push((op_index, op)))
+        } else {
+            self.is_write |= verb != "get";
+            CatalogOp::new(kind, object)?.map(|op| self.catalog.push((op_index, op)))
+        };
+        self.errors.extend(added.err().map(|e| ErrorJson { op_index, what: e.to_string() }));
+        Ok(())
+    }
+
+    /// Carries out the operations on keys: all or none. Returns what they have found.
+    async fn run_keys(
+        &mut self,
+        handle: &AgentHandle,
+        call: &Call<'_>,
+    ) -> Result<Vec<Found>, ApiError> {
+        for left in (0..MAX_ATTEMPTS).rev() {
+            let ops: Vec<Op> = self.keys.iter().map(|(_, key)| key.op.clone()).collect();
+            let refused = match run_all(handle, call, ops).await? {
+                Ok(found) => return Ok(found),
+                Err(refused) => refused,
+            };
+            for (at, why) in refused {
+                let Some((op_index, key)) = self.keys.get_mut(at as usize) else { continue };
+                if left == 0 || !key.adapt(&why) {
+                    self.errors.push(ErrorJson { op_index: *op_index, what: key.what(&why) });
+                }
+            }
+            if !self.errors.is_empty() {
+                break;
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Carries out all operations or none. Returns their results in the order of the request, or
+    /// nothing if there are errors.
+    async fn run(&mut self, handle: &AgentHandle, call: &Call<'_>) -> Result<Vec<Value>, ApiError> {
+        let steps =
+            catalog::plan(handle, call, std::mem::take(&mut self.catalog), &mut self.errors);
+        if !self.errors.is_empty() {
+            return Ok(Vec::new());
+        }
+        let found = self.run_keys(handle, call).await?;
+        if !self.errors.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut results = Vec::new();
+        for ((op_index, key), found) in self.keys.iter().zip(&found) {
+            results.extend(key.results(found).into_iter().map(|result| (*op_index, result)));
+        }
+        for (op_index, step) in steps {
+            results.extend(step.run(handle, call).await?.map(|result| (op_index, result)));
+        }
+        results.sort_by_key(|(op_index, _)| *op_index);
+        Ok(results.into_iter().map(|(_, result)| result).collect())
+    }
+}
+
+/// Runs operations on keys. Returns what they have found, or why some of them have failed.
+async fn run_all(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    ops: Vec<Op>,
+) -> Result<Result<Vec<Found>, Vec<(u32, Refused)>>, ApiError> {
+    if ops.is_empty() {
+        return Ok(Ok(Vec::new()));
+    }
+    if !ops.iter().all(|op| op.verb.is_read()) {
+        return Ok(match handle.store().write(call.caller, Command::Keys(ops)).await?.1 {
+            Outcome::Found(found) => Ok(found),
+            Outcome::Refused(why) => Err(why),
+            _ => Ok(Vec::new()),
+        });
+    }
+    let reading = Reading { blocking: None, ..reading(call)? };
+    Ok(match handle.store().query(call.caller, Query::Ops(ops), reading).await?.1 {
+        Answer::Found(found) => Ok(found),
+        Answer::Refused(why) => Err(why),
+        _ => Ok(Vec::new()),
+    })
+}
+
+/// `PUT /v1/txn`.
+pub(crate) async fn run(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let mut transaction = transaction(call.body)?;
+    let results = transaction.run(handle, call).await?;
+    let Transaction { mut errors, is_write, .. } = transaction;
+    errors.sort_by_key(|e| e.op_index);
+    let is_done = errors.is_empty();
+    let mut reply = if is_done {
+        json!({ "Results": results, "Errors": null })
+    } else {
+        json!({ "Results": null, "Errors": errors })
+    };
+    let known_leader = handle.view().leader().is_some();
+    if !is_write && let Value::Object(fields) = &mut reply {
+        fields.extend([
+            ("Index".to_owned(), 0.into()),
+            ("LastContact".to_owned(), 0.into()),
+            ("KnownLeader".to_owned(), known_leader.into()),
+            ("ConsistencyLevel".to_owned(), "".into()),
+        ]);
+    }
+    let status = if is_done { StatusCode::OK } else { StatusCode::CONFLICT };
+    let meta = (!is_write).then_some(ReadMeta { index: 0, known_leader });
+    Ok(Reply { status, meta, ..Reply::json(&reply, call.layout()) })
+}

@@ -1,0 +1,113 @@
+//! The web interface at `/ui/`: files that are part of the program.
+
+use hyper::{Method, StatusCode};
+
+use crate::{
+    permit::Permit,
+    reply::{Content, Reply},
+};
+
+macro_rules! files {
+    ($($name:literal)+) => { &[$(($name, include_str!(concat!("../../ui/", $name)))),+] };
+}
+
+const FILES: &[(&str, &str)] = files!(
+    "index.html" "style.css" "icon.svg" "access.js" "app.js" "api.js" "changes.js"
+    "connections.js" "distances.js" "dom.js" "keys.js" "parts.js" "problems.js" "store.js"
+    "timeline.js" "views.js" "words.js"
+);
+
+/// A file of the web UI, or a redirect to one.
+pub(crate) struct Asset(Reply);
+
+impl Asset {
+    pub(crate) fn serve(self, _: &Permit) -> Reply {
+        self.0
+    }
+}
+
+/// What a request asks for. `None`: the path does not belong to the web UI.
+pub(crate) fn find(method: &Method, path: &str) -> Option<Asset> {
+    answer(method, path).map(Asset)
+}
+
+fn answer(method: &Method, path: &str) -> Option<Reply> {
+    if method != Method::GET && method != Method::HEAD {
+        return None;
+    }
+    let moved = |to| Reply::empty(StatusCode::MOVED_PERMANENTLY).with_header("location", to);
+    // Links in the page are relative.
+    if path == "/" || path == "/ui" {
+        return Some(moved("/ui/".into()));
+    }
+    let name = path.strip_prefix("/ui/")?;
+    if let Some((datacenter, view)) = name.split_once('/') {
+        return Some(moved(format!("/ui/?dc={datacenter}#/{}", own_view(view))));
+    }
+    let name = if name.is_empty() { "index.html" } else { name };
+    let (name, text) = FILES.iter().find(|(known, _)| *known == name)?;
+    let kind = match name.rsplit_once('.')?.1 {
+        "html" => "text/html; charset=utf-8",
+        "css" => "text/css; charset=utf-8",
+        "js" => "text/javascript; charset=utf-8",
+        _ => "image/svg+xml",
+    };
+    Some(Reply::text(Content::Page(kind), *text))
+}
+
+/// The reply if the web interface is off.
+pub(crate) fn is_off() -> Reply {
+    let hint = "The web interface is off. Start the agent with -ui, or set ui = true.\n";
+    Reply { status: StatusCode::NOT_FOUND, ..Reply::text(Content::Text, hint) }
+}
+
+/// The view that shows what a page of Consul's interface shows. People have bookmarks.
+fn own_view(consuls: &str) -> String {
+    let (kind, rest) = consuls.split_once('/').unwrap_or((consuls, ""));
+    match kind {
+        "kv" => format!("keys/{}", rest.strip_suffix("/edit").unwrap_or(rest)),
+        "services" | "nodes" => {
+            let name = rest.split('/').next().unwrap_or_default();
+            format!("{kind}/{name}").trim_end_matches('/').to_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_file_that_the_page_needs_is_there() {
+        for (name, text) in FILES {
+            let quoted = text.split(['"', '\'']).skip(1);
+            let local = |t: &&str| {
+                let is_file = [".js", ".css", ".svg"].iter().any(|end| t.ends_with(end));
+                is_file && !t.contains(char::is_whitespace)
+            };
+            for needed in quoted.filter(local) {
+                let path = format!("/ui/{}", needed.trim_start_matches("./"));
+                assert!(answer(&Method::GET, &path).is_some(), "{name} needs {needed}");
+            }
+            assert!(!text.contains("innerHTML"), "{name}");
+            // A browser that learns late of a script also loads it late.
+            let is_named = FILES[0].1.contains(&format!("\"{name}\""));
+            assert!(is_named || !name.ends_with(".js"), "index.html does not name {name}");
+        }
+        assert_eq!(answer(&Method::GET, "/ui/").unwrap().status, StatusCode::OK);
+        assert_eq!(answer(&Method::GET, "/ui/missing.js"), None);
+        for (consuls, own) in [
+            ("dc1/services", "services"),
+            ("dc1/services/web/instances", "services/web"),
+            ("dc1/nodes/one/health-checks", "nodes/one"),
+            ("dc1/kv/app/", "keys/app/"),
+            ("dc1/kv/app/a%20b/edit", "keys/app/a%20b"),
+            ("dc1/intentions", ""),
+        ] {
+            let reply = answer(&Method::GET, &format!("/ui/{consuls}")).unwrap();
+            assert_eq!(reply.header, Some(("location", format!("/ui/?dc=dc1#/{own}"))));
+        }
+        assert_eq!(answer(&Method::GET, "/v1/agent/self"), None);
+    }
+}
