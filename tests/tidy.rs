@@ -451,6 +451,9 @@ fn layers_of(src: &str, all: &[Source], findings: &mut Findings) -> (usize, usiz
     for list in all.iter().filter(|s| s.is_in(src)) {
         let layers = layers(list);
         if layers.is_empty() {
+            if list.path == format!("{src}lib.rs") {
+                findings.add(list, 1, "the crate does not list its modules in layers");
+            }
             continue;
         }
         lists += 1;

@@ -54,7 +54,7 @@ const NEUTRAL_PARAMETERS: [&str; 7] =
 /// Answers HTTP requests.
 pub(crate) struct Api {
     state: ServerState,
-    pub counters: Arc<HttpCounters>,
+    pub(crate) counters: Arc<HttpCounters>,
     cache: Cache,
     pub(super) memory: RequestMemory,
     /// What ACME clients have ordered.

@@ -25,8 +25,8 @@ const CAPACITY: Capacity = Capacity {
 /// the reply. Changes of other services do not matter.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Version {
-    pub members: MembersVersion,
-    pub index: u64,
+    pub(crate) members: MembersVersion,
+    pub(crate) index: u64,
 }
 
 /// The rights of the one who has asked, and the path with its parameters.

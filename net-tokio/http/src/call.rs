@@ -15,21 +15,21 @@ use crate::{
 pub(crate) struct Call<'a> {
     /// The decoded variable part of the path, or an empty text.
     pub(crate) param: &'a str,
-    pub query: &'a Query,
+    pub(crate) query: &'a Query,
     /// The request body, or nothing.
-    pub body: &'a [u8],
+    pub(crate) body: &'a [u8],
     /// The body of a request for a snapshot, unless another datacenter has sent it as a whole.
     pub(crate) upload: Option<&'a Upload>,
     /// The types that the client accepts, or nothing.
-    pub accepted: &'a str,
+    pub(crate) accepted: &'a str,
     /// With what the client asks a server.
-    pub caller: &'a Caller,
+    pub(crate) caller: &'a Caller,
     /// The result of the route's ACL check.
     pub(crate) permit: &'a Permit,
     /// What has changed in the cluster.
     pub(crate) past: &'a History,
     /// The filter, if the handler applies it.
-    pub filter: Option<&'a TimedFilter>,
+    pub(crate) filter: Option<&'a TimedFilter>,
     /// Becomes true when something is left out because of the caller's permissions.
     pub(crate) has_hidden: &'a AtomicBool,
 }

@@ -12,7 +12,7 @@ pub(crate) struct Filterable {
     /// handler filters, because the reply does not contain the elements.
     pub(crate) place: Option<&'static str>,
     /// The fields of an element.
-    pub fields: &'static [Field],
+    pub(crate) fields: &'static [Field],
 }
 
 pub(super) const fn list(fields: &'static [Field]) -> Option<Filterable> {

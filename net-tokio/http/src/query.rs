@@ -32,8 +32,8 @@ pub(crate) struct Query {
 /// A blocking query: waits for a change after `index`, but no longer than `wait`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Blocking {
-    pub index: u64,
-    pub wait: Duration,
+    pub(crate) index: u64,
+    pub(crate) wait: Duration,
 }
 
 impl Query {

@@ -60,28 +60,28 @@ pub(crate) enum Content {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadMeta {
     /// 0: the reply has no index.
-    pub index: u64,
+    pub(crate) index: u64,
     pub(crate) known_leader: bool,
 }
 
 /// A reply. Clones share the body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reply {
-    pub status: StatusCode,
+    pub(crate) status: StatusCode,
     pub(crate) content: Content,
-    pub body: Bytes,
-    pub meta: Option<ReadMeta>,
-    pub allow: Option<&'static str>,
+    pub(crate) body: Bytes,
+    pub(crate) meta: Option<ReadMeta>,
+    pub(crate) allow: Option<&'static str>,
     /// Another header. Its name is in lower case.
-    pub header: Option<(&'static str, String)>,
+    pub(crate) header: Option<(&'static str, String)>,
     /// More headers, such as those with which another datacenter has answered.
-    pub headers: Option<Arc<HeaderMap>>,
+    pub(crate) headers: Option<Arc<HeaderMap>>,
     /// Whether something is left out because of the caller's rights.
     pub(crate) is_filtered: bool,
     /// Whether to close the connection after the reply.
     pub(crate) close: bool,
     /// The body, if its end is not known yet.
-    pub stream: Option<Stream>,
+    pub(crate) stream: Option<Stream>,
 }
 
 /// The parts of a body that follow over time. Only one clone gets them.

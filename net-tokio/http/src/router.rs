@@ -36,7 +36,7 @@ fn is_not_supported(path: &str) -> bool {
 #[derive(Debug)]
 pub(crate) struct Resource {
     routes: Vec<&'static Route>,
-    pub allow: &'static str,
+    pub(crate) allow: &'static str,
 }
 
 impl Resource {

@@ -70,7 +70,7 @@ pub(crate) enum Handler {
 /// An entry of the table.
 #[derive(Debug)]
 pub(crate) struct Route {
-    pub method: Method,
+    pub(crate) method: Method,
     pub(crate) pattern: &'static str,
     /// What the caller needs.
     pub(crate) permission: Permission,

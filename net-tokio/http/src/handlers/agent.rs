@@ -223,16 +223,16 @@ struct SelfJson<'a> {
 
 /// What an agent knows about itself besides its view.
 pub(crate) struct RuntimeInfo<'a> {
-    pub stats: &'a Stats,
+    pub(crate) stats: &'a Stats,
     pub(crate) coordinate: &'a Coordinate,
     /// What the operator has to do soon.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// If access control is on: the age of this agent's copy of tokens and policies, if it has one.
-    pub access: Option<Option<Duration>>,
+    pub(crate) access: Option<Option<Duration>>,
     /// Number of datacenters.
     pub(crate) datacenters: usize,
     /// How far the log of this server is.
-    pub log: Option<Progress>,
+    pub(crate) log: Option<Progress>,
 }
 
 /// `GET /v1/agent/self`.
