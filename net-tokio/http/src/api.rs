@@ -62,7 +62,7 @@ pub(crate) struct Api {
 }
 
 impl Deref for Api {
-    type RouteMatch = ServerState;
+    type Target = ServerState;
 
     fn deref(&self) -> &ServerState {
         &self.state

@@ -1,6 +1,6 @@
-//! The table of methods, paths, permissions and handlers. It is used for routing, for `Allow` headers
-//! and `OPTIONS`, and for the list of paths in the documentation. What only the leader can answer
-//! is in `store/src/manage/routes.rs`.
+//! The table of methods, paths, permissions and handlers. It is used for routing, for `Allow`
+//! headers and `OPTIONS`, and for the list of paths in the documentation. What only the leader can
+//! answer is in `store/src/manage/routes.rs`.
 
 use std::{borrow::Cow, fmt::Write as _, pin::Pin, sync::LazyLock};
 
@@ -96,7 +96,8 @@ impl Route {
     }
 }
 
-/// A function that gets the agent or the [`ServerState`], the request, and what follows in the table.
+/// A function that gets the agent or the [`ServerState`], the request, and what follows in the
+/// table.
 macro_rules! run {
     ($handler:path $(, $more:expr)*) => {
         Handler::Run(|server, call| Box::pin($handler(server, call $(, $more)*)))
@@ -279,7 +280,8 @@ routes! {
     PUT "/v1/kv/" LeaderChecks => shared!(kv::put), raw body,
         "an error: the key is missing";
     DELETE "/v1/kv/" LeaderChecks => shared!(kv::delete), "delete all keys; needs `?recurse`";
-    PUT "/v1/txn" HandlerChecks => shared!(txn::run), "several operations on keys: all of them or none";
+    PUT "/v1/txn" HandlerChecks => shared!(txn::run),
+        "several operations on keys: all of them or none";
     PUT "/v1/session/create" HandlerChecks => shared!(session::create), "create a session";
     PUT "/v1/session/destroy/{session}" LeaderChecks => shared!(session::destroy),
         "end a session";

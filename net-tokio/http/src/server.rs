@@ -54,8 +54,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// without an answer.
 const MAX_PENDING_REFUSALS: usize = 64;
 /// The error for a snapshot beyond [`MAX_BUFFERED_SNAPSHOT_BYTES`].
-const SNAPSHOT_TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old to pass \
-                         it on; upgrade its agents, or ask a server there";
+const SNAPSHOT_TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old \
+                                  to pass it on; upgrade its agents, or ask a server there";
 /// The beginning of the paths that the gRPC ports have, too.
 const PROXY_PATH_PREFIX: &str = "/v1/quorate/proxy";
 /// Their answer for all others.

@@ -1,7 +1,7 @@
 //! Registers what a source has found, and keeps it while the source or the agent is down.
 //!
-//! Only an answer of the source removes a service. While there is none, the registrar connects to the
-//! ports of the services, and marks those critical that are closed.
+//! Only an answer of the source removes a service. While there is none, the registrar connects to
+//! the ports of the services, and marks those critical that are closed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -169,8 +169,8 @@ impl Registrar {
         }
     }
 
-    /// Registers and saves all changes. Without changes, it does so once in [`RESYNC_INTERVAL`], because
-    /// somebody may have removed a service, or one that had its ID.
+    /// Registers and saves all changes. Without changes, it does so once in [`RESYNC_INTERVAL`],
+    /// because somebody may have removed a service, or one that had its ID.
     pub(super) fn apply(&mut self) {
         if Instant::now() < self.due {
             return;

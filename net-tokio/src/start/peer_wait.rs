@@ -34,9 +34,9 @@ pub(super) fn known_others(
 }
 
 /// Waits until the agents that had services when this one stopped are members again, and until the
-/// copy was compared with that of another agent, but not longer than [`PEER_RETURN_TIMEOUT`]. If all agents
-/// restart at the same time, none of them knows the services of the others for a moment. After a
-/// crash, the latest services are not in the copy. Requests wait in the sockets until then.
+/// copy was compared with that of another agent, but not longer than [`PEER_RETURN_TIMEOUT`]. If
+/// all agents restart at the same time, none of them knows the services of the others for a moment.
+/// After a crash, the latest services are not in the copy. Requests wait in the sockets until then.
 pub(super) async fn until_back(handle: &AgentHandle, others: Option<Vec<NodeId>>) {
     let Some(others) = others else { return };
     let is_back = |view: &View, id| {

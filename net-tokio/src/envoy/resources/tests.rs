@@ -162,7 +162,7 @@ fn a_cluster_accepts_only_its_service() {
         let context: UpstreamTls = open(&cluster.transport_socket.unwrap().typed_config);
         assert_eq!(context.sni, format!("{service}.default.{dc}.internal.t.consul"));
         let checks = context.common_tls_context.unwrap().combined_validation_context.unwrap();
-        assert_eq!(checks.validation_context_sds_secret_config.unwrap().name, AUTHORITIES);
+        assert_eq!(checks.validation_context_sds_secret_config.unwrap().name, CA_SECRET);
         let names = checks.default_validation_context.unwrap().match_typed_subject_alt_names;
         let [only] = &names[..] else { panic!("{names:?}") };
         let accepts = |domain, dc, service: &str| matches(&only.matcher, &uri(domain, dc, service));

@@ -180,6 +180,8 @@ impl AcmeContext<'_> {
 #[cfg(test)]
 mod tests {
 
+    use hyper::header::HeaderName;
+
     use super::*;
 
     #[test]
