@@ -28,7 +28,8 @@ const KINDS: [(&str, u8); 4] = [
     (include_str!("formats/0.4.0.txt"), 4),
     (include_str!("formats/next.txt"), PROTOCOL_VERSIONS.1),
 ];
-/// Lines that are not about the store. `net-tokio/src/line/message/tests.rs` compares them.
+/// Lines that are not about the store.
+/// `net-tokio/agent/src/rpc/message/tests.rs` compares them.
 const ELSEWHERE: [&str; 10] = [
     "Message",
     "Asked",

@@ -7,6 +7,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `formats` has an example of everything that is stored or sent, for tests.
+//! - [`client`] decides when an agent repeats a request, and when it gives up.
 //! - [`server`] runs a replica, and decides what becomes of the requests of clients.
 //! - [`manage`] has what operators change through the leader.
 //! - [`disk`] writes the log and snapshots of the state to a file.
@@ -37,6 +38,7 @@ pub mod access;
 pub mod addresses;
 pub mod archive;
 pub mod authority;
+pub mod client;
 mod debug;
 pub mod disk;
 mod encoding;

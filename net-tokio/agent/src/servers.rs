@@ -3,7 +3,7 @@
 //! Every agent takes every request. `Store` passes it to the leader, through a connection to its
 //! server port if the leader is another agent.
 //!
-//! - `leader_client` asks the leader, and repeats what is in doubt. `writes` names the writes.
+//! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
 //! - `hand_over` lets another server lead, before this one stops and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
 //! - `disk` writes in the background, many changes at a time.
@@ -36,7 +36,6 @@ mod stream;
 mod tests;
 mod tokens;
 mod trust;
-mod writes;
 
 use std::{
     fmt,
@@ -51,8 +50,10 @@ use arc_swap::ArcSwap;
 use quorate_catalog::view::View;
 use quorate_certificates::service;
 use quorate_core::NodeId;
+use quorate_host::random;
 use store::{
     access::Caller,
+    client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
     manage::{Manage, Managed, Proof, Question},
     replica::{Ack, Position},
     server::{Call, Request, Response},
@@ -67,30 +68,21 @@ use crate::{
     catalog::history::History,
     rpc::{keys::Keys, remote::Links},
 };
-use leader_client::Attempt;
 use login::Logins;
 use tokens::{Keeper, UNKNOWN_TOKEN};
-use writes::Writes;
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
 pub use server::{NODE_CHECK, StoreParts, StoreServer};
 pub use server::{channel, start};
 pub(crate) use stats::{Metric, StoreStats, Summary, Value};
+pub use store::client::ReadOptions;
 
 pub(crate) use tokens::Copied;
 
-/// Time that a request waits for a new leader, if one can be elected.
-const LEADER_TIME: Duration = Duration::from_secs(7);
-/// Time that a write may take.
-const WRITE_TIME: Duration = Duration::from_secs(15);
-/// Time that a copy of everything may take.
-const SNAPSHOT_TIME: Duration = Duration::from_secs(600);
 /// Time for a server to leave the log.
 const LEAVE_TIME: Duration = Duration::from_secs(3);
 /// Time for a server to answer where its log ends.
 pub(crate) const LOG_END_TIME: Duration = Duration::from_secs(2);
-/// Time between two looks at who leads.
-const LOOK: Duration = Duration::from_millis(20);
 
 /// Why a request to the store failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -127,15 +119,6 @@ pub enum StoreError {
     Upgrade(String),
 }
 
-/// How to read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reading {
-    /// Any server may answer. It may miss the latest writes.
-    pub is_stale: bool,
-    /// Wait until the answer has changed after this index, but no longer than this.
-    pub blocking: Option<(u64, Duration)>,
-}
-
 /// A request to the server in this process.
 pub type LocalRequest = (Call, oneshot::Sender<Response>);
 
@@ -158,7 +141,7 @@ pub struct Store {
     domain: String,
     /// Whom to ask about unknown tokens.
     keeper: Mutex<Keeper>,
-    writes: Writes,
+    write_ids: Arc<WriteIds>,
     /// What has changed in the cluster.
     history: Arc<History>,
     /// For the metrics.
@@ -192,7 +175,8 @@ impl Store {
             ack: Mutex::default(),
             logins: Logins::default(),
             keeper: Mutex::default(),
-            writes: Writes::default(),
+            // Without random numbers, no agent starts.
+            write_ids: Arc::new(WriteIds::new(random::u64().unwrap_or_default())),
             stats: Arc::default(),
         }
     }
@@ -225,7 +209,7 @@ impl Store {
         command: Command,
     ) -> Result<(u64, Outcome), StoreError> {
         let operations = if let Command::Keys(ops) = &command { ops.len() } else { 0 };
-        match self.ask_leader(caller, Request::Write(command), WRITE_TIME).await? {
+        match self.ask_leader(caller, Request::Write(command), REQUEST_TIMEOUT).await? {
             Response::Written(index, mut outcome) => {
                 // Version 0.3.0 takes the name for one more.
                 if let Outcome::Found(found) = &mut outcome {
@@ -239,7 +223,7 @@ impl Store {
 
     /// Renews a session. Returns `false` if it is about to end.
     pub async fn renew(&self, caller: &Caller, session: SessionId) -> Result<bool, StoreError> {
-        let response = self.ask_leader(caller, Request::Renew(session), WRITE_TIME).await?;
+        let response = self.ask_leader(caller, Request::Renew(session), REQUEST_TIMEOUT).await?;
         Ok(response != Response::SessionEnds)
     }
 
@@ -249,18 +233,15 @@ impl Store {
         &self,
         caller: &Caller,
         query: Query,
-        reading: Reading,
+        reading: ReadOptions,
     ) -> Result<(u64, Answer, bool), StoreError> {
-        let is_stale = reading.is_stale;
-        if let Some((index, time)) = reading.blocking {
-            let (query, after) = (query.clone(), Some(index));
-            let request = Request::Query { query, is_stale, after, time, ack: None };
+        if reading.blocking.is_some() {
+            let (request, time) = reading.request(query.clone());
             if let Ok(answer) = timeout(time, self.read(caller, request, time)).await {
                 return answer;
             }
         }
-        let time = if query == Query::Snapshot { SNAPSHOT_TIME } else { WRITE_TIME };
-        let request = Request::Query { query, is_stale, after: None, time, ack: None };
+        let (request, time) = reading.after_timeout().request(query);
         self.read(caller, request, time).await
     }
 
@@ -273,7 +254,7 @@ impl Store {
         let is_stale = matches!(request, Request::Query { is_stale: true, .. });
         let call = || Call { caller: caller.clone(), ..request.clone().into() };
         if let Some(server) = self.any_server().filter(|_| is_stale)
-            && let Attempt::Answered(response) = self.attempt(server, call(), time, false).await
+            && let Delivery::Answered(response) = self.attempt(server, call(), time, false).await
             && let Some(answer) = answered(response)
         {
             return Ok(answer);
@@ -290,7 +271,7 @@ impl Store {
         caller: &Caller,
         request: Manage,
     ) -> Result<(u64, Managed), StoreError> {
-        match self.ask_leader(caller, Request::Manage(Box::new(request)), WRITE_TIME).await? {
+        match self.ask_leader(caller, Request::Manage(Box::new(request)), REQUEST_TIMEOUT).await? {
             Response::Managed(index, managed) => Ok((index, managed)),
             _ => Err(StoreError::Unknown),
         }
@@ -298,7 +279,7 @@ impl Store {
 
     /// Removes a server from the log.
     pub async fn remove_server(&self, caller: &Caller, server: NodeId) -> Result<(), StoreError> {
-        self.ask_leader(caller, Request::Remove(server), WRITE_TIME).await.map(drop)
+        self.ask_leader(caller, Request::Remove(server), REQUEST_TIMEOUT).await.map(drop)
     }
 
     /// Sends a request to the server in this process.
@@ -369,7 +350,7 @@ impl Store {
             if let Some(leader) = leader {
                 self.attempt(leader, Request::Remove(own).into(), LEAVE_TIME, true).await;
             }
-            sleep(LOOK).await;
+            sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
@@ -394,7 +375,7 @@ impl Store {
     pub async fn log_end(&self, server: NodeId) -> Option<(Position, Duration)> {
         let start = Instant::now();
         match self.attempt(server, Request::LogEnd.into(), LOG_END_TIME, false).await {
-            Attempt::Answered(Response::LogEnd(end)) => Some((end, start.elapsed())),
+            Delivery::Answered(Response::LogEnd(end)) => Some((end, start.elapsed())),
             _ => None,
         }
     }

@@ -3,19 +3,23 @@
 //! Each agent has three callers, which ask one thing at a time. One keeps the copy up to date, one
 //! uses tokens, and one creates, changes and deletes them. Only some runs have agents.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use quorate_core::PROTOCOL_VERSIONS;
 use store::{
     access::{Access, Caller, Copy, Switch},
+    client::{ACL_POLL_INTERVAL, WriteIds, next_acl_query},
     manage::Manage,
-    server::{Attempt, Call, Control, Request, Response},
-    state::{Answer, Command, Name, Op, Outcome, Query, Refused, SessionId, State, Verb},
+    server::{Call, Control, Request, Response},
+    state::{Answer, Command, Op, Outcome, Query, Refused, SessionId, State, Verb},
 };
 
 use super::{
     Event, RECOVERED, STOP, World,
-    client::{PATIENCE, WAIT},
+    driver::{ATTEMPT_TIMEOUT, BLOCKING_TIMEOUT, Completion, PendingRequest, RETRY_INTERVAL},
     host::{Host, Waiting},
     rules::{DOCUMENTS, Document},
     tokens::{Broken, Change, Entries, Policy, Token, Tokens, Truth, entries},
@@ -28,16 +32,12 @@ const MANAGEMENT: &str = "99999999-9999-4999-8999-999999999999";
 /// The number of the first caller. Those below are clients.
 const FIRST: usize = 100;
 const AGENTS: usize = 3;
-/// Runs from this seed on also have rules between services. The earlier ones stay as they were.
+/// Runs from this seed on also have rules between services.
 const RULES: u64 = 36_700_000_000;
 /// The same for keys that expire.
 const EXPIRY: u64 = 122_700_000_000;
-/// Number of times that a change is repeated if there is no answer.
-const REPEATS: u32 = 8;
 /// Number of tokens of an operator.
 const TOKENS: usize = 4;
-/// Time between two questions for a newer copy, as in the agent.
-const PAUSE: u64 = 20_000;
 
 /// What a caller does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,23 +64,21 @@ enum Doing {
 
 #[derive(Debug, Default)]
 struct Asking {
-    /// Names the current request.
+    /// Names the current attempt.
     request: u64,
     doing: Option<Doing>,
     sent: u64,
-    /// What an operator has sent last.
-    last: Option<Call>,
-    /// A change that may have been made, and is repeated.
-    again: Option<(Doing, Call)>,
-    /// The index of the last answer to a change.
-    known: u64,
+    pending: Option<PendingRequest>,
     /// Whether the last question for a newer copy has waited in vain.
     has_waited: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Agent {
+    write_ids: Arc<WriteIds>,
     copy: Copy,
+    /// Whether the leader has confirmed the copy since the last restart.
+    is_confirmed: bool,
     /// What is on its disk.
     saved: (u64, Entries),
     /// The same as for hosts.
@@ -111,12 +109,12 @@ const fn role(caller: usize) -> (usize, Role) {
 }
 
 impl Agents {
-    /// The seeds that end in other digits have the runs that they had before there were tokens.
+    /// Four seeds in ten have agents.
     pub(super) fn new(seed: u64) -> Self {
         let number = if matches!(seed % 10, 0 | 3 | 6 | 7) { AGENTS } else { 0 };
         Self {
             draws: Draws::new(seed, Purpose::Access, 0),
-            all: (0..number).map(|_| Agent::default()).collect(),
+            all: (0..number).map(Agent::new).collect(),
             callers: (0..3 * number).map(|_| Asking::default()).collect(),
             tokens: Tokens::default(),
             has_rules: seed >= RULES,
@@ -178,8 +176,9 @@ impl Agents {
     pub(super) fn forget(&mut self) {
         self.tokens.forget();
         for asking in &mut self.callers {
-            (asking.again, asking.known) = (None, 0);
-            asking.doing.take_if(|doing| !matches!(doing, Doing::Update(_)));
+            if !matches!(asking.doing, Some(Doing::Update(_))) {
+                (asking.doing, asking.pending) = (None, None);
+            }
         }
         self.all.iter_mut().for_each(|agent| agent.copy.confirmed = None);
     }
@@ -376,14 +375,31 @@ fn verdict(response: &Response) -> Option<bool> {
 }
 
 impl World {
-    /// A caller of an agent asks the next question.
+    /// A caller of an agent sends its next request, or another attempt.
     pub(super) fn caller_acts(&mut self, caller: usize) {
         let (n, role) = role(caller - FIRST);
         if role != Role::Copy && self.now >= STOP {
             return;
         }
+        let pending = self.agents.callers[caller - FIRST].pending.take();
+        let Some(mut pending) = pending.or_else(|| self.next_call(caller)) else {
+            return self.after(100_000, Event::Caller(caller));
+        };
+        let leader = self.leader_for(n);
+        let asking = &mut self.agents.callers[caller - FIRST];
+        if !pending.is_in_doubt() {
+            asking.sent = self.now;
+        }
+        let from = (caller, asking.request);
+        self.send_attempt(from, &mut pending, leader);
+        self.agents.callers[caller - FIRST].pending = Some(pending);
+    }
+
+    /// Begins the next request of a caller. `None`: there is no token to use yet.
+    fn next_call(&mut self, caller: usize) -> Option<PendingRequest> {
+        let (n, role) = role(caller - FIRST);
         let agents = &mut self.agents;
-        let next = match role {
+        let (doing, call) = match role {
             Role::Copy => {
                 let has_waited = agents.callers[caller - FIRST].has_waited;
                 if agents.draws.percent(2) && self.now < RECOVERED {
@@ -394,47 +410,19 @@ impl World {
                         self.checks.fail(rule, format!("agent {n} after a restart: {what}"));
                     }
                 }
-                Some(agents.all[n].ask(has_waited))
+                agents.all[n].ask(has_waited)
             }
-            Role::User => agents.use_token(),
-            Role::Operator => {
-                let again = agents.callers[caller - FIRST].again.take();
-                Some(again.unwrap_or_else(|| agents.change(n)))
-            }
+            Role::User => agents.use_token()?,
+            Role::Operator => agents.change(n),
         };
-        let Some((doing, mut call)) = next else {
-            return self.after(100_000, Event::Caller(caller));
-        };
-        if let Doing::Change(change) = &doing
-            && call.attempt.is_none()
-        {
+        if let Doing::Change(change) = &doing {
             agents.tokens.begin(change);
-            let asking = &agents.callers[caller - FIRST];
-            let (writer, number) = (caller as u64, asking.request);
-            let name = Name { writer, number, open: number };
-            call.attempt = Some(Attempt { name, term: 0, doubts: 0, known: asking.known });
         }
-        let is_waiting = matches!(call.request, Request::Query { after: Some(_), .. });
-        let asking = &mut agents.callers[caller - FIRST];
-        asking.request += 1;
-        (asking.doing, asking.sent) = (Some(doing), self.now);
-        let name = (caller, asking.request);
-        // After the faults, a change has to wake the question.
-        let patience = match is_waiting {
-            true if self.now < RECOVERED => WAIT,
-            _ => PATIENCE,
-        };
-        self.after(patience, Event::Answer(name, None));
-        let after = self.agents.draws.between(100, 1_000);
-        let leader = self.leader_for(n);
-        if let (Some(attempt), Some(host)) = (&mut call.attempt, leader) {
-            attempt.term = self.hosts[host].term();
-        }
-        self.agents.callers[caller - FIRST].last = call.attempt.map(|_| call.clone());
-        match leader {
-            Some(host) => self.after(after, Event::Request(host, name, call)),
-            None => self.after(after, Event::Answer(name, Some(Response::NotLeader))),
-        }
+        agents.callers[caller - FIRST].doing = Some(doing);
+        // After the faults, a change has to wake a blocking query.
+        let timeout = if self.now < RECOVERED { BLOCKING_TIMEOUT } else { ATTEMPT_TIMEOUT };
+        let ids = &agents.all[n].write_ids;
+        Some(PendingRequest::new(self.now, ids, call.caller, call.request, timeout))
     }
 
     /// The server that leads, as far as an agent knows. That may be outdated.
@@ -453,55 +441,43 @@ impl World {
 
     /// An answer has arrived at a caller, or none has in time (`None`).
     pub(super) fn caller_hears(&mut self, (caller, request): Waiting, answer: Option<Response>) {
-        let (n, _) = role(caller - FIRST);
+        let (n, role) = role(caller - FIRST);
         let agents = &mut self.agents;
         let asking = &mut agents.callers[caller - FIRST];
         if asking.request != request {
             return;
         }
-        asking.has_waited = answer.is_none();
-        if let Some(Response::Managed(index, _)) = &answer {
-            asking.known = *index;
-        }
+        asking.request += 1;
         let (sent, now) = (asking.sent, self.now);
-        let is_change = matches!(asking.doing, Some(Doing::Change(_)));
-        let doubts = asking.last.as_ref().and_then(|call| call.attempt).map_or(0, |a| a.doubts);
-        if let Some(mut call) = asking.last.take().filter(|_| is_change)
-            && let Some(attempt) = &mut call.attempt
-            && attempt.doubts < REPEATS
-        {
-            let is_lost = matches!(answer, None | Some(Response::Unknown));
-            attempt.doubts += u32::from(is_lost);
-            let is_refused =
-                matches!(answer, Some(Response::NotLeader | Response::Busy | Response::Disk(_)));
-            if is_lost || (is_refused && attempt.doubts > 0) {
-                asking.again = asking.doing.take().map(|doing| (doing, call));
-            }
-        }
         // It is gone if history has begun again.
-        let broken = match asking.doing.take() {
-            Some(Doing::Update(truth)) => {
-                if let (Some(Response::Answer(index, answer)), Some(truth)) = (answer, truth) {
-                    let wrong = agents.update(n, (index, answer), &truth);
-                    wrong.or_else(|| agents.tokens.rules.check(&agents.all[n].copy, sent))
-                } else {
-                    None
-                }
+        let pending = asking.pending.as_mut();
+        let Some(completion) = pending.and_then(|p| p.on_answer(now, answer, &mut agents.draws))
+        else {
+            return self.after(RETRY_INTERVAL, Event::Caller(caller));
+        };
+        (asking.pending, asking.has_waited) = (None, matches!(completion, Completion::TimedOut));
+        let broken = match (asking.doing.take(), completion) {
+            (
+                Some(Doing::Update(Some(truth))),
+                Completion::Answered(Response::Answer(index, answer)),
+            ) => {
+                let wrong = agents.update(n, (index, answer), &truth);
+                wrong.or_else(|| agents.tokens.rules.check(&agents.all[n].copy, sent))
             }
-            Some(Doing::Use { accessor, needed, is_stale, .. }) => {
-                let verdict = answer.as_ref().and_then(verdict).filter(|_| !is_stale);
+            (Some(Doing::Use { accessor, needed, is_stale, .. }), Completion::Answered(answer)) => {
+                let verdict = verdict(&answer).filter(|_| !is_stale);
                 verdict.and_then(|v| agents.tokens.check(sent, &accessor, needed, v))
             }
-            // It was given up. An earlier attempt may have been carried out.
-            Some(Doing::Change(_)) if agents.has_rules && doubts == REPEATS => None,
-            Some(Doing::Change(change)) => agents.changed(now, *change, answer),
-            None => None,
+            (Some(Doing::Change(change)), completion) => agents.changed(now, *change, completion),
+            _ => None,
         };
         if let Some((rule, what)) = broken {
             self.checks.fail(rule, format!("agent {n}: {what}"));
         }
-        let longest = if caller % 3 == FIRST % 3 { PAUSE } else { 200_000 };
-        let pause = self.agents.draws.between(PAUSE, longest);
+        let pause = match role {
+            Role::Copy => ACL_POLL_INTERVAL.as_micros() as u64,
+            _ => self.agents.draws.between(20_000, 200_000),
+        };
         self.after(pause, Event::Caller(caller));
     }
 
@@ -526,11 +502,12 @@ impl Agents {
         let Answer::Access { is_whole, records } = answer else {
             return Some(("wrong-answer", format!("{answer:?} to an agent")));
         };
-        let Agent { copy, saved, .. } = &mut self.all[n];
+        let Agent { copy, saved, is_confirmed, .. } = &mut self.all[n];
         if copy.confirmed.is_some() && index < copy.index {
             return Some(("older-copy", format!("{index} after {}", copy.index)));
         }
         copy.update(DATACENTER, index, is_whole, records, UNIX_EPOCH);
+        *is_confirmed = true;
         let entries = entries(&copy.book);
         let wrong = self.tokens.compare(copy, &entries, truth);
         if self.draws.percent(50) {
@@ -540,26 +517,21 @@ impl Agents {
     }
 
     /// An operator hears what has become of a change.
-    fn changed(
-        &mut self,
-        now: u64,
-        change: Change,
-        answer: Option<Response>,
-    ) -> Option<(&'static str, String)> {
-        match answer {
-            Some(Response::Managed(_, managed)) if managed.status == 200 => {
+    fn changed(&mut self, now: u64, change: Change, completion: Completion) -> Option<Broken> {
+        match completion {
+            Completion::Answered(Response::Managed(_, managed)) if managed.status == 200 => {
                 self.tokens.finish(now, change);
             }
             // Access control is not on yet.
-            Some(Response::Managed(_, managed)) if managed.status == 401 => {
+            Completion::Answered(Response::Managed(_, managed)) if managed.status == 401 => {
                 self.tokens.take_back(now, &change);
             }
-            Some(
-                Response::NotLeader | Response::Busy | Response::Disk(_) | Response::Upgrade(_),
-            ) => self.tokens.take_back(now, &change),
+            Completion::Refused | Completion::Answered(Response::Upgrade(_)) => {
+                self.tokens.take_back(now, &change)
+            }
             // It may have happened, and nobody relies on it.
-            None | Some(Response::Unknown) => {}
-            Some(other) => {
+            Completion::InDoubt | Completion::TimedOut => {}
+            Completion::Answered(other) => {
                 let what = match &other {
                     Response::Managed(_, managed) => managed.body.clone(),
                     other => format!("{other:?}"),
@@ -572,21 +544,28 @@ impl Agents {
 }
 
 impl Agent {
-    /// Asks for a newer copy, as the agent does.
+    fn new(number: usize) -> Self {
+        let write_ids = Arc::new(WriteIds::new((FIRST + number) as u64));
+        Self {
+            write_ids,
+            copy: Copy::default(),
+            is_confirmed: false,
+            saved: (0, Vec::new()),
+            group: 0,
+        }
+    }
+
+    /// Asks for a newer copy.
     fn ask(&self, has_waited: bool) -> (Doing, Call) {
-        let known = self.copy.index;
-        let request = Request::Query {
-            query: Query::Access(known),
-            is_stale: false,
-            after: (!has_waited).then_some(known),
-            time: Duration::ZERO,
-            ack: None,
-        };
+        let (query, options) = next_acl_query(&self.copy, self.is_confirmed);
+        let (request, _) =
+            if has_waited { options.after_timeout() } else { options }.request(query);
         (Doing::Update(None), request.into())
     }
 
     /// The process ends, and comes back with what is on its disk.
     fn restart(&mut self) {
+        self.is_confirmed = false;
         self.copy = Copy { index: self.saved.0, ..Copy::default() };
         self.saved.1.iter().for_each(|(key, value)| self.copy.book.set(key, value));
     }

@@ -1,20 +1,24 @@
 //! Clients of the simulated store.
 //!
 //! Writers put, compare-and-set, delete and read a few keys. Lockers compete for one lock with
-//! sessions. Each client does one thing at a time. It repeats what was refused at another server,
-//! and writes of which it does not know whether they were carried out.
+//! sessions. Each client does one thing at a time. [`store::client`] decides what is repeated.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use store::{
-    server::{Attempt, Call, Request, Response},
+    client::WriteIds,
+    server::{Request, Response},
     state::{
-        Answer, Behavior, Command, Entry, Found, Key, Name, Op, Outcome, Query, Refused, Session,
+        Answer, Behavior, Command, Entry, Found, Key, Op, Outcome, Query, Refused, Session,
         SessionId, Verb,
     },
 };
 
-use super::{World, check::Checks};
+use super::{
+    World,
+    check::Checks,
+    driver::{BLOCKING_TIMEOUT, Completion, PendingRequest, RETRY_INTERVAL},
+};
 
 /// Number of keys that the writers use.
 const KEYS: u64 = 6;
@@ -22,10 +26,6 @@ const KEYS: u64 = 6;
 const LOCK: &str = "lock";
 /// Time to live of a session in milliseconds.
 const TTL_MS: u64 = 1000;
-/// Time after which a client no longer waits for an answer, in microseconds.
-pub(super) const PATIENCE: u64 = 1_500_000;
-/// The same for a query that waits for a change.
-pub(super) const WAIT: u64 = 400_000;
 
 /// What a locker is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,14 +53,14 @@ struct Locker {
 pub(super) struct Client {
     /// `None`: a writer.
     locker: Option<Locker>,
-    /// The server that answered last.
-    pub(super) server: usize,
-    /// Names the current request. Late answers to earlier ones are ignored.
+    /// The server that it takes for the leader.
+    server: usize,
+    /// Names the current attempt. Late answers to earlier ones are ignored.
     pub(super) request: u64,
     current: Option<Request>,
-    /// The current write. Its term is that of the server to which it is sent.
-    attempt: Attempt,
-    /// When the first attempt was sent.
+    pending: Option<PendingRequest>,
+    write_ids: Arc<WriteIds>,
+    /// When the first attempt was sent that may have had an effect.
     sent: u64,
     /// What the answer has to contain, see [`Checks::begin`].
     floor: u64,
@@ -74,8 +74,6 @@ pub(super) struct Client {
     last_answer: u64,
 }
 
-/// Number of times that a client repeats a write without an answer.
-const REPEATS: u32 = 8;
 /// After so many refused requests, a client asks one server after the other.
 const UNLUCKY: u32 = 15;
 
@@ -94,11 +92,6 @@ fn keys(key: &str, verb: Verb) -> Request {
 
 fn read(query: Query, is_stale: bool, after: Option<u64>) -> Request {
     Request::Query { query, is_stale, after, time: Duration::ZERO, ack: None }
-}
-
-/// Whether a request waits for a change.
-pub(super) const fn waits(request: &Request) -> bool {
-    matches!(request, Request::Query { after: Some(_), .. })
 }
 
 /// Whether this can be the outcome of the request, and not that of another client's.
@@ -133,7 +126,8 @@ impl Client {
             server: number,
             request: 0,
             current: None,
-            attempt: Attempt { name: Name::default(), term: 0, doubts: 0, known: 0 },
+            pending: None,
+            write_ids: Arc::new(WriteIds::new(number as u64)),
             sent: 0,
             floor: 0,
             key_floor: 0,
@@ -147,39 +141,13 @@ impl Client {
     /// History begins again. A lock may be lost as well.
     pub(super) fn forget(&mut self) {
         (self.floor, self.key_floor, self.seen) = (0, 0, 0);
-        if let Some(Request::Query { after, .. }) = &mut self.current {
-            *after = None;
+        // The other requests may name an index or a session that is lost.
+        if self.locker.is_some() || !matches!(self.current, Some(Request::Write(_))) {
+            (self.current, self.pending) = (None, None);
         }
-        // The client still waits for an answer. It only asks again until a leader has one.
-        self.attempt.doubts = if self.is_in_doubt() { REPEATS } else { 0 };
-        self.attempt.known = 0;
         if let Some(locker) = &mut self.locker {
             locker.step = Step::Create;
         }
-    }
-
-    /// Whether the current write may have been carried out.
-    const fn is_in_doubt(&self) -> bool {
-        self.attempt.doubts > 0 && self.current.is_some()
-    }
-
-    /// Whether a write is sent again. `has_answer`: a leader says that it does not know what has
-    /// become of it. If it was asked just that, it has forgotten it, and will never know.
-    const fn repeats(&self, has_answer: bool) -> bool {
-        self.attempt.doubts < if has_answer { 1 } else { REPEATS }
-    }
-
-    /// The current request, for a server that leads in this term.
-    pub(super) fn call(&self, number: usize, request: Request, term: u64) -> Call {
-        let mut call = Call::from(request);
-        if let Request::Write(command) = &mut call.request {
-            let attempt = Attempt { term, ..self.attempt };
-            if let Command::Keys(ops) = command {
-                ops.push(attempt.name.to_op(&format!("client {number}")));
-            }
-            call.attempt = Some(attempt);
-        }
-        call
     }
 
     /// When the last request succeeded.
@@ -189,26 +157,28 @@ impl Client {
 }
 
 impl World {
-    /// The client sends its next request, or repeats one that was refused.
+    /// The client sends its next request, or another attempt.
     pub(super) fn client_acts(&mut self, number: usize) {
+        self.clients[number].request += 1;
+        let pending = self.clients[number].pending.take();
+        let mut pending = pending.unwrap_or_else(|| self.next_request(number));
+        let client = &mut self.clients[number];
+        if !pending.is_in_doubt() {
+            (client.sent, client.floor) = (self.now, self.checks.begin());
+            if let Some(Request::Query { query: Query::Key(key), .. }) = &client.current {
+                client.key_floor = self.checks.known(key);
+            }
+        }
+        let (from, host) = ((number, client.request), client.server % self.hosts.len());
+        self.send_attempt(from, &mut pending, Some(host));
+        self.clients[number].pending = Some(pending);
+    }
+
+    fn next_request(&mut self, number: usize) -> PendingRequest {
         let now = self.now;
         let client = &mut self.clients[number];
-        client.request += 1;
-        if let Some(request) = client.current.clone().filter(|_| client.is_in_doubt()) {
-            return self.send_request(number, request);
-        }
         let flags = flags(number, client.request);
         let request = match (client.current.take(), &mut client.locker) {
-            // A refused value must never appear, so the next attempt has another one.
-            (Some(Request::Write(Command::Keys(mut ops))), _) => {
-                for op in &mut ops {
-                    if let Verb::Set(v, f) | Verb::Cas(v, f, _) | Verb::Lock(v, f, _) = &mut op.verb
-                    {
-                        (*v, *f) = (value(number, client.request), flags);
-                    }
-                }
-                Request::Write(Command::Keys(ops))
-            }
             (Some(request), _) => request,
             (None, Some(locker)) => {
                 let draw = self.draws.below(100);
@@ -237,16 +207,8 @@ impl World {
                 }
             }
         };
-        client.floor = self.checks.begin();
-        if let Request::Query { query: Query::Key(key), .. } = &request {
-            client.key_floor = self.checks.known(key);
-        }
-        client.sent = now;
-        let (writer, count) = (number as u64, client.request);
-        client.attempt.name = Name { writer, number: count, open: count };
-        client.attempt.doubts = 0;
         client.current = Some(request.clone());
-        self.send_request(number, request);
+        PendingRequest::new(now, &client.write_ids, self.agents.client(), request, BLOCKING_TIMEOUT)
     }
 
     /// An answer has arrived, or none has in time (`None`).
@@ -257,53 +219,46 @@ impl World {
         }
         // What comes later, such as the end of its time, means nothing any more.
         client.request += 1;
-        let Some(what) = client.current.clone() else { return };
+        let stays = !matches!(
+            answer,
+            Some(Response::NotLeader | Response::Busy | Response::Disk(_) | Response::Denied(_))
+                | None
+        );
+        let pending = client.pending.as_mut();
+        let completion = pending.and_then(|p| p.on_answer(self.now, answer, &mut self.draws));
+        if !stays && !matches!(completion, Some(Completion::TimedOut)) {
+            self.ask_another(number);
+        }
+        match completion {
+            Some(completion) => self.complete(number, completion),
+            None => self.wake_client(number, RETRY_INTERVAL),
+        }
+    }
+
+    /// Checks the result of a request, and plans the next one.
+    fn complete(&mut self, number: usize, completion: Completion) {
+        let client = &mut self.clients[number];
+        client.pending = None;
+        let Some(what) = client.current.take() else { return };
         let mut pause = self.draws.between(1_000, 180_000);
-        match answer {
-            Some(Response::SessionEnds) => {
-                client.current = None;
-                client.lose(&mut self.checks, number);
-            }
+        match completion {
+            Completion::Answered(Response::SessionEnds) => client.lose(&mut self.checks, number),
             // Its token may do everything. Only a server that is behind may not know it.
-            Some(Response::Denied(why))
-                if !matches!(what, Request::Query { is_stale: true, .. }) =>
-            {
-                return self.checks.fail("wrong-rights", why);
-            }
-            Some(
-                Response::NotLeader | Response::Busy | Response::Disk(_) | Response::Denied(_),
-            ) => {
-                // An earlier attempt may have been carried out.
-                if !client.is_in_doubt() {
-                    self.refused(&what);
+            Completion::Answered(Response::Denied(why)) => {
+                if !matches!(what, Request::Query { is_stale: true, .. }) {
+                    self.checks.fail("wrong-rights", why);
                 }
-                self.ask_another(number);
             }
-            None if waits(&what) => {
-                // Nothing has changed, or the server is gone. As the agent does, it asks again
-                // without waiting.
+            Completion::Refused => self.refused(&what),
+            Completion::TimedOut => {
+                // Nothing has changed, or the server is gone.
                 self.checks.on_silence(self.now, client.sent, &what);
                 if let Request::Query { query, .. } = what {
                     client.current = Some(read(query, false, None));
                 }
             }
-            None | Some(Response::Unknown)
-                if matches!(what, Request::Write(_)) && client.repeats(answer.is_some()) =>
-            {
-                client.attempt.doubts += 1;
-                self.ask_another(number);
-            }
-            None | Some(Response::Unknown) => {
-                // It may have an effect or not.
-                client.current = None;
-                client.doubt(&mut self.checks, number);
-                // Who says that it does not know leads, and can take the next request.
-                if answer.is_none() {
-                    self.ask_another(number);
-                }
-            }
-            Some(answer) => {
-                client.current = None;
+            Completion::InDoubt => client.doubt(&mut self.checks, number),
+            Completion::Answered(answer) => {
                 (client.answered, client.refused) = (client.answered + 1, 0);
                 if !matches!(what, Request::Query { is_stale: true, .. }) {
                     client.last_answer = self.now;
@@ -314,7 +269,7 @@ impl World {
         self.wake_client(number, pause);
     }
 
-    /// Lets a client try another server. Nobody misses the leader again and again.
+    /// A client takes another server for the leader. Nobody misses the real one again and again.
     fn ask_another(&mut self, number: usize) {
         let drawn = self.any_server();
         let client = &mut self.clients[number];
@@ -361,7 +316,6 @@ impl Client {
                 if !belongs(outcome, what) {
                     checks.fail("wrong-answer", format!("{outcome:?} to {what:?}"));
                 }
-                self.attempt.known = *index;
                 if let Request::Write(Command::Keys(ops)) = what
                     && let Verb::Set(value, _) | Verb::Cas(value, ..) = &ops[0].verb
                 {

@@ -8,6 +8,7 @@ mod check;
 mod client;
 mod clocks;
 mod disk;
+mod driver;
 mod faults;
 mod host;
 mod rules;
@@ -19,13 +20,13 @@ use quorate_core::{ClusterId, NodeId};
 use siphasher::sip::SipHasher13;
 use store::{
     replica::Packet,
-    server::{Call, Members, Request, Response},
+    server::{Call, Members, Response},
 };
 
 use agents::Agents;
 use check::Checks;
 pub use check::Violation;
-use client::{Client, PATIENCE, WAIT, waits};
+use client::Client;
 use faults::Fault;
 use host::{Host, Waiting};
 
@@ -291,17 +292,6 @@ impl World {
 
     fn wake_client(&mut self, number: usize, pause: u64) {
         self.after(pause, Event::Client(number));
-    }
-
-    fn send_request(&mut self, number: usize, request: Request) {
-        let client = &self.clients[number];
-        let (server, name) = (client.server % self.hosts.len(), (number, client.request));
-        let is_waiting = waits(&request);
-        let call = client.call(number, request, self.hosts[server].term());
-        let call = Call { caller: self.agents.client(), ..call };
-        let after = self.draws.between(100, 1_000);
-        self.after(if is_waiting { WAIT } else { PATIENCE }, Event::Answer(name, None));
-        self.after(after, Event::Request(server, name, call));
     }
 
     /// Sends a packet, if the network lets it through.

@@ -73,7 +73,7 @@ impl From<Request> for Call {
 }
 
 /// In place of requests and answers that are not for the store. It only keeps their numbers from
-/// being used again: `net-tokio/src/line/message.rs` has their content.
+/// being used again: `net-tokio/agent/src/rpc/message.rs` has their content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Elsewhere {}
 

@@ -26,6 +26,7 @@ use quorate_catalog::topics::Topic;
 use quorate_host::clock::{self, now_ms, since_epoch};
 use store::{
     access::{Book, Caller, Copy, NOBODY, Seen, Who, is_uuid},
+    client::{ACL_POLL_INTERVAL, next_acl_query},
     manage::Manage,
     prepared::{NotPrepared, Prepared},
     state::{Answer, Query},
@@ -37,16 +38,12 @@ use tokio::{
 
 use crate::{
     catalog::published::Published,
-    servers::{Reading, Store},
+    servers::{ReadOptions, Store},
 };
 use traffic::Traffic;
 
 pub use config::{AccessConfig, AgentTokens};
 
-/// Time between two questions to the leader. Changes in between come together.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Time that a question waits for a change.
-const WAIT: Duration = Duration::from_secs(30);
 /// Time that a request waits for the first copy, or for a token of a moment ago.
 const FIRST: Duration = Duration::from_secs(2);
 /// Time between two reports of what clients do without a rule.
@@ -211,7 +208,9 @@ impl Gate {
         loop {
             match self.known(caller.secret()) {
                 // Access control was turned on a moment ago, or the agent has just started.
-                Err(AccessError::NoCopy(_)) if start.elapsed() < FIRST => sleep(PAUSE).await,
+                Err(AccessError::NoCopy(_)) if start.elapsed() < FIRST => {
+                    sleep(ACL_POLL_INTERVAL).await
+                }
                 // Without a leader, nothing is newer than the copy.
                 Err(AccessError::Unknown) if self.published.view.load().lead().is_some() => {
                     return self.ask(&caller).await;
@@ -301,7 +300,7 @@ impl Gate {
             match owner {
                 Some(who) => break who,
                 None if start.elapsed() > FIRST => return Err(AccessError::Unknown),
-                None => sleep(PAUSE / 4).await,
+                None => sleep(ACL_POLL_INTERVAL / 4).await,
             }
         };
         if is_uuid(caller.secret()) {
@@ -356,21 +355,21 @@ impl Gate {
             if self.has_copy() || start.elapsed() > FIRST {
                 return;
             }
-            sleep(PAUSE).await;
+            sleep(ACL_POLL_INTERVAL).await;
         }
         // The first copy is on its way. Another question would get everything once more.
         while !self.has_copy() {
             if start.elapsed() > FIRST {
                 return;
             }
-            sleep(PAUSE / 4).await;
+            sleep(ACL_POLL_INTERVAL / 4).await;
         }
         let known = self.copy().index;
-        let reading = Reading { is_stale: false, blocking: None };
+        let reading = ReadOptions { is_stale: false, blocking: None };
         let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading);
         let Ok(Ok((latest, ..))) = timeout(FIRST, asked).await else { return };
         while latest != known && self.copy().index == known && start.elapsed() < FIRST {
-            sleep(PAUSE / 4).await;
+            sleep(ACL_POLL_INTERVAL / 4).await;
         }
     }
 
@@ -454,17 +453,14 @@ impl Gate {
             // Also without ACLs: intentions and prepared queries must be here before an outage.
             let has_leader = self.published.view.load().lead().is_some();
             if has_leader {
-                let known = self.copy().index;
-                // The first answer must not wait: it confirms the copy of an earlier run.
-                let blocking = self.is_confirmed().then_some((known, WAIT));
-                let reading = Reading { is_stale: false, blocking };
-                let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading).await;
+                let (query, reading) = next_acl_query(&self.copy(), self.is_confirmed());
+                let asked = self.store.query(&Caller::Anybody, query, reading).await;
                 if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
                     self.update(index, is_whole, records);
                     self.is_confirmed.store(true, Ordering::Release);
                 }
             }
-            sleep(PAUSE).await;
+            sleep(ACL_POLL_INTERVAL).await;
         }
     }
 
@@ -492,7 +488,7 @@ impl Gate {
                     continue;
                 }
             }
-            sleep((20 * start.elapsed()).max(5 * PAUSE)).await;
+            sleep((20 * start.elapsed()).max(5 * ACL_POLL_INTERVAL)).await;
         }
     }
 

@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Attempt, Store, StoreError};
+use super::{Delivery, Store, StoreError};
 use crate::{
     pool::node::NodeHandle,
     rpc::{
@@ -360,18 +360,18 @@ impl Store {
         for server in servers {
             match self.attempt_there(server, request.clone(), LONGEST, false).await {
                 // One that has just started knows less than the others.
-                Attempt::Answered(Response::NoPath(is_known)) => {
+                Delivery::Answered(Response::NoPath(is_known)) => {
                     last = Response::NoPath(is_known || last == Response::NoPath(true));
                     if is_known && start.elapsed() >= SILENCE {
                         break;
                     }
                 }
-                Attempt::Answered(Response::Store(
+                Delivery::Answered(Response::Store(
                     server::Response::NotLeader | server::Response::Upgrade(_),
                 )) => {}
-                Attempt::Answered(response) => return response,
-                Attempt::Lost if !repeats => return server::Response::Unknown.into(),
-                Attempt::Lost | Attempt::NotSent => {}
+                Delivery::Answered(response) => return response,
+                Delivery::Lost if !repeats => return server::Response::Unknown.into(),
+                Delivery::Lost | Delivery::NotSent => {}
             }
         }
         last

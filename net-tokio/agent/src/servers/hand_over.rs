@@ -16,7 +16,7 @@ use store::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{LOOK, Store};
+use super::{LEADER_POLL_INTERVAL, Store};
 
 /// Time for a server to answer everybody before it stops.
 const RETIRE_TIME: Duration = Duration::from_secs(2);
@@ -35,7 +35,7 @@ impl Store {
         let end = Instant::now() + RETIRE_TIME;
         while self.server().is_some() && Instant::now() < end {
             match self.ask_self(Request::Retire).await {
-                Some(Response::Busy) => sleep(LOOK).await,
+                Some(Response::Busy) => sleep(LEADER_POLL_INTERVAL).await,
                 _ => return sleep(FLUSH_TIME).await,
             }
         }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use store::server;
 use tokio::time::sleep;
 
-use super::{Attempt, Store, WRITE_TIME};
+use super::{Delivery, REQUEST_TIMEOUT, Store};
 use crate::{
     catalog::history::{Change, History, Key, STEP, Span, What, now},
     rpc::message::{Request, Response},
@@ -115,8 +115,8 @@ impl Store {
         let view = self.view.load();
         let (leader, _) = view.lead().filter(|(leader, _)| *leader != view.local_id)?;
         drop(view);
-        match self.attempt_there(leader, request, WRITE_TIME, true).await {
-            Attempt::Answered(Response::History(answer)) => {
+        match self.attempt_there(leader, request, REQUEST_TIMEOUT, true).await {
+            Delivery::Answered(Response::History(answer)) => {
                 postcard::take_from_bytes(&answer).ok().map(|(answer, _)| answer)
             }
             _ => None,

@@ -1,8 +1,4 @@
-//! Asks servers, and repeats what is in doubt.
-//!
-//! If the leader is lost, reads are repeated at the next one. So are writes: they have names, by
-//! which that leader knows whether they were carried out, see `store::state::Name`. Version 0.3.0
-//! does not know that, so only those writes are repeated there that may be carried out twice.
+//! Drives [`store::client`], which has the retry rules, and explains why a request failed.
 
 use std::sync::{PoisonError, atomic::Ordering};
 
@@ -13,142 +9,69 @@ use quorate_catalog::{
 use quorate_certificates::tls::CLOSED;
 use store::{
     access::Caller,
+    client::{
+        ClusterStatus, Delivery, KnownLeader, LEADER_POLL_INTERVAL, LeaderRequest, RetryError,
+        Transmit,
+    },
     server::{Call, Request, Response},
-    state::Command,
     versions::{NAMES, RELEASED},
 };
 use tokio::time::{Duration, Instant, sleep, timeout};
 
-use super::{LEADER_TIME, LOOK, NodeId, Store, StoreError, WRITE_TIME};
+use super::{NodeId, Store, StoreError};
 use crate::{
     catalog::history::now,
     rpc::{keys::ServerTls, message},
 };
-
-/// Time during which a write is repeated.
-const REPEAT_TIME: Duration = WRITE_TIME.saturating_add(LEADER_TIME);
-
-/// Time after which the renewal of a session is repeated on a new connection. A firewall may have
-/// forgotten the present one, and clients renew only 5 s before the shortest TTL ends.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Number of times that a leader has to say that it does not know what became of a write. One that
-/// is about to stop says so for a moment.
-const UNKNOWN: u32 = 50;
-
-/// What became of one attempt.
-pub(super) enum Attempt<R = Response> {
-    Answered(R),
-    /// The request had no effect.
-    NotSent,
-    /// The connection broke before the answer.
-    Lost,
-}
-
-fn is_read(request: &Request) -> bool {
-    match request {
-        Request::Query { .. } | Request::Renew(_) => true,
-        Request::Manage(request) => request.is_read(),
-        _ => false,
-    }
-}
-
-/// Whether it makes no difference if a write is carried out twice.
-const fn can_double(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Remove(_) | Request::Write(Command::CreateSession(_) | Command::End { .. })
-    )
-}
 
 impl Store {
     /// Sends a request to the leader. Waits for a new one if necessary.
     pub(super) async fn ask_leader(
         &self,
         caller: &Caller,
-        mut request: Request,
+        request: Request,
         time: Duration,
     ) -> Result<Response, StoreError> {
-        let waits = matches!(request, Request::Query { after: Some(_), .. });
-        let (is_read, can_double) = (is_read(&request), can_double(&request));
-        let write = (!is_read).then(|| self.writes.begin(&mut request));
+        let mut request = LeaderRequest::new(&self.write_ids, caller.clone(), request, time);
         let began = Instant::now();
-        let (mut end, mut doubts, mut is_lost) = (began + LEADER_TIME, 0, false);
-        let (mut unknown, mut is_repeated) = ((None, 0), false);
         loop {
-            let tried = Instant::now();
-            let lead = self.view.load().lead().map(|(node, lead)| (node, lead.term));
-            let has_names = |node: &NodeId| self.knows(*node, NAMES);
-            // An older one would carry the write out a second time.
-            let lead = lead.filter(|(node, _)| !is_lost || can_double || has_names(node));
-            let attempt = match lead {
-                Some((leader, term)) => {
-                    let attempt = write.as_ref().map(|write| write.attempt(term, doubts));
-                    let call = Call { request: request.clone(), caller: caller.clone(), attempt };
-                    self.attempt_leader(leader, call, time, is_repeated).await
-                }
-                None => Attempt::NotSent,
-            };
-            let leader = lead.map(|(leader, _)| leader);
-            let unreachable = leader.filter(|_| matches!(attempt, Attempt::NotSent));
-            let is_old = !is_read && leader.is_some_and(|leader| !has_names(&leader));
-            match attempt {
-                // Older ones also say so when they stop, whatever becomes of the write.
-                Attempt::Answered(Response::NotLeader) => doubts += u32::from(is_old),
-                Attempt::NotSent => {}
-                Attempt::Lost if is_read && !is_repeated && tried.elapsed() < time => {
-                    // It takes seconds to notice that a connection is dead.
-                    (is_repeated, end) = (true, Instant::now() + LEADER_TIME);
-                }
-                Attempt::Answered(Response::Unknown) | Attempt::Lost if is_read => {}
-                Attempt::Answered(Response::Unknown) | Attempt::Lost => {
-                    let is_unknown = matches!(attempt, Attempt::Answered(_)) && unknown.0 == lead;
-                    unknown = (lead, if is_unknown { unknown.1 + 1 } else { 1 });
-                    // An older one has written no name.
-                    let has_no_name = is_old && matches!(request, Request::Manage(_));
-                    if has_no_name || unknown.1 >= UNKNOWN {
-                        return Err(StoreError::Unknown);
+            let leader = self.known_leader();
+            let delivery = match request.next_attempt(began.elapsed(), leader) {
+                Some(Transmit { to, call, timeout, reconnects_if_lost }) => {
+                    let delivery = self.attempt(to, call, timeout, true).await;
+                    if reconnects_if_lost && matches!(delivery, Delivery::Lost) {
+                        self.links.replace(to, timeout);
                     }
-                    (doubts, is_lost) = (doubts + 1, true);
-                    end = (Instant::now() + LEADER_TIME).min(began + REPEAT_TIME);
+                    delivery
                 }
-                Attempt::Answered(response) => return self.judge(leader, response),
+                None => Delivery::NotSent,
+            };
+            match request.on_delivery(began.elapsed(), delivery) {
+                Ok(Some(response)) => return self.judge(leader.map(|leader| leader.id), response),
+                Ok(None) => {}
+                Err(e) => return Err(self.explain(e, None)),
             }
-            let why = self.obstacle();
-            // It was waiting for a change when the leader was lost, or for the disk of this server.
-            if waits && tried.elapsed() > LOOK || self.is_reading.load(Ordering::Relaxed) {
-                end = Instant::now() + LEADER_TIME;
-            }
-            if why.is_some() || Instant::now() >= end {
-                if is_lost {
-                    return Err(StoreError::Unknown);
-                }
-                let why = why.unwrap_or_else(|| self.why_not(unreachable));
-                if unreachable.is_some() {
-                    tracing::warn!(error = %why, "store: {why}");
-                }
-                return Err(StoreError::NoLeader(why));
-            }
-            sleep(LOOK).await;
+            let obstacle = self.obstacle();
+            let is_loading = self.is_reading.load(Ordering::Relaxed);
+            let status = ClusterStatus { cannot_elect: obstacle.is_some(), is_loading };
+            request.check_retry(began.elapsed(), status).map_err(|e| self.explain(e, obstacle))?;
+            sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
-    /// Sends a request to the leader once. The first attempt at a renewal has little time.
-    async fn attempt_leader(
-        &self,
-        leader: NodeId,
-        call: Call,
-        time: Duration,
-        is_repeated: bool,
-    ) -> Attempt {
-        if is_repeated || !matches!(call.request, Request::Renew(_)) {
-            return self.attempt(leader, call, time, true).await;
+    fn known_leader(&self) -> Option<KnownLeader> {
+        let (id, term) = self.view.load().lead().map(|(id, lead)| (id, lead.term))?;
+        Some(KnownLeader { id, term, knows_write_ids: self.knows(id, NAMES) })
+    }
+
+    /// Adds the cause to an error. `obstacle`: why no leader can be elected.
+    fn explain(&self, error: RetryError, obstacle: Option<String>) -> StoreError {
+        let RetryError::NoLeader { unreachable } = error else { return StoreError::Unknown };
+        let why = obstacle.unwrap_or_else(|| self.why_not(unreachable));
+        if unreachable.is_some() {
+            tracing::warn!(error = %why, "store: {why}");
         }
-        let attempt = self.attempt(leader, call, RENEWAL_TIMEOUT, true).await;
-        if matches!(attempt, Attempt::Lost) {
-            self.links.replace(leader, RENEWAL_TIMEOUT);
-        }
-        attempt
+        StoreError::NoLeader(why)
     }
 
     /// What an answer means for the client.
@@ -171,10 +94,7 @@ impl Store {
                 let names: Vec<String> = servers.iter().map(name).collect();
                 Err(StoreError::Upgrade(names.join(", ")))
             }
-            response => {
-                self.writes.learn(&response);
-                Ok(response)
-            }
+            response => Ok(response),
         }
     }
 
@@ -225,21 +145,21 @@ impl Store {
         mut call: Call,
         time: Duration,
         leads: bool,
-    ) -> Attempt {
+    ) -> Delivery {
         if server == self.view.load().local_id {
             return match timeout(time, self.ask_self(call)).await {
-                _ if self.server().is_none() => Attempt::NotSent,
-                Ok(Some(response)) => Attempt::Answered(response),
-                _ => Attempt::Lost,
+                _ if self.server().is_none() => Delivery::NotSent,
+                Ok(Some(response)) => Delivery::Answered(response),
+                _ => Delivery::Lost,
             };
         }
         if let Request::Query { ack, .. } = &mut call.request {
             *ack = *self.ack.lock().unwrap_or_else(PoisonError::into_inner);
         }
         match self.attempt_there(server, call.into(), time, leads).await {
-            Attempt::Answered(message::Response::Store(response)) => Attempt::Answered(response),
-            Attempt::NotSent => Attempt::NotSent,
-            Attempt::Answered(_) | Attempt::Lost => Attempt::Lost,
+            Delivery::Answered(message::Response::Store(response)) => Delivery::Answered(response),
+            Delivery::NotSent => Delivery::NotSent,
+            Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,
         }
     }
 
@@ -250,29 +170,29 @@ impl Store {
         request: message::Request,
         time: Duration,
         leads: bool,
-    ) -> Attempt<message::Response> {
+    ) -> Delivery<message::Response> {
         let since = request.since();
         if since > RELEASED && !self.knows(server, since) {
-            return Attempt::Answered(Response::Upgrade(vec![server]).into());
+            return Delivery::Answered(Response::Upgrade(vec![server]).into());
         }
         let sent = self.links.send(server, request).await;
         if leads {
             let why = if sent.is_some() { None } else { self.failure(server) };
             self.history.asked(now(), why);
         }
-        let Some(mut answer) = sent else { return Attempt::NotSent };
+        let Some(mut answer) = sent else { return Delivery::NotSent };
         let end = Instant::now() + time;
         loop {
             match timeout(Duration::from_millis(250), &mut answer).await {
-                Ok(response) => return response.map_or(Attempt::Lost, Attempt::Answered),
-                Err(_) if Instant::now() >= end => return Attempt::Lost,
+                Ok(response) => return response.map_or(Delivery::Lost, Delivery::Answered),
+                Err(_) if Instant::now() >= end => return Delivery::Lost,
                 Err(_) => {}
             }
             // A host that is gone does not end its connections, nor does a process that hangs.
             let view = self.view.load();
             let is_deposed = leads && view.lead().is_some_and(|(leader, _)| leader != server);
             if is_deposed || view.by_id(server).is_none_or(|m| m.status == Status::Failed) {
-                return Attempt::Lost;
+                return Delivery::Lost;
             }
         }
     }

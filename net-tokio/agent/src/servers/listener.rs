@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Answers, Store, WRITE_TIME, stream};
+use super::{Answers, REQUEST_TIMEOUT, Store, stream};
 use crate::{
     pool::node::NodeHandle,
     rpc::{
@@ -264,7 +264,7 @@ pub(super) async fn ask_store(store: &Store, call: Call) -> server::Response {
     let time = match &call.request {
         request if request.stays_here() => return server::Response::NotLeader,
         server::Request::Query { time, .. } => *time,
-        _ => WRITE_TIME,
+        _ => REQUEST_TIMEOUT,
     };
     match timeout(time, store.ask_self(call)).await {
         Ok(Some(server::Response::Answer(index, Answer::Copy(state)))) => {

@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Answers, LEADER_TIME, LOOK, Store, StoreError};
+use super::{Answers, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, Store, StoreError};
 use crate::rpc::{
     link::{Purpose, Reader, Writer},
     remote::{Links, Route},
@@ -94,7 +94,7 @@ impl Store {
     /// Opens a stream to the server that leads, or to any one. `None`: this agent has to answer, or
     /// the server is too old, or there is none.
     pub async fn stream_to_server(&self, is_stale: bool) -> Option<DuplexStream> {
-        let end = Instant::now() + LEADER_TIME;
+        let end = Instant::now() + LEADER_TIMEOUT;
         loop {
             let view = self.view.load_full();
             let server = match is_stale {
@@ -112,7 +112,7 @@ impl Store {
             if Instant::now() >= end || obstacle(&view).is_some() {
                 return None;
             }
-            sleep(LOOK).await;
+            sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
@@ -148,7 +148,7 @@ impl Store {
                     return Ok(Some(stream));
                 }
             }
-            sleep(LOOK).await;
+            sleep(LEADER_POLL_INTERVAL).await;
         }
         Err(StoreError::CutOff(datacenter.to_owned()))
     }

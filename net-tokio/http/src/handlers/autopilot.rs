@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use quorate_agent::{handle::AgentHandle, servers::Reading};
+use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
 use quorate_base::clock::date_and_time;
 use quorate_catalog::{
     topics::changed_at,
@@ -75,7 +75,7 @@ async fn wanted(handle: &AgentHandle, call: &Call<'_>) -> Autopilot {
 
 /// `GET /v1/operator/autopilot/health`. As in Consul, the status is 429 if a server is not healthy.
 pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let reading = Reading { blocking: None, ..reading(call)? };
+    let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let Answer::Servers(all) = answer else {
         return Err(ApiError::Internal("the leader did not list the servers".into()));

@@ -6,7 +6,7 @@ use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
 use hyper::{StatusCode, body::Bytes};
 use quorate_agent::{
     handle::AgentHandle,
-    servers::{Reading, StoreError},
+    servers::{ReadOptions, StoreError},
 };
 use serde::Serialize;
 use store::{
@@ -64,10 +64,10 @@ impl<'a> EntryJson<'a> {
 }
 
 /// How the client wants to read.
-pub(crate) fn reading(call: &Call<'_>) -> Result<Reading, ApiError> {
+pub(crate) fn reading(call: &Call<'_>) -> Result<ReadOptions, ApiError> {
     let blocking = call.query.blocking()?;
     let blocking = blocking.map(|Blocking { index, wait }| (index, wait + jitter(wait)));
-    Ok(Reading { is_stale: call.query.has("stale"), blocking })
+    Ok(ReadOptions { is_stale: call.query.has("stale"), blocking })
 }
 
 /// Reads from the store. Returns the answer, and the headers of the reply.
@@ -134,7 +134,7 @@ async fn expiration_time(
     call: &Call<'_>,
     key: &Key,
 ) -> Result<Option<String>, ApiError> {
-    let reading = Reading { blocking: None, ..reading(call)? };
+    let reading = ReadOptions { blocking: None, ..reading(call)? };
     match handle.store().query(call.caller, Query::Expiry(key.clone()), reading).await {
         Ok((_, Answer::Expiry(end), _)) => Ok(end.map(|ms| time(ms / 1000))),
         // A server that does not know the question has no such keys.

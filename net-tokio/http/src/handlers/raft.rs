@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use hyper::StatusCode;
-use quorate_agent::{handle::AgentHandle, servers::Reading};
+use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
 use quorate_catalog::view::{RAFT_PROTOCOL, View};
 use quorate_core::NodeId;
 use serde::Serialize;
@@ -113,7 +113,7 @@ pub(crate) async fn configuration(
     handle: &AgentHandle,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
-    let reading = Reading { blocking: None, ..reading(call)? };
+    let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let servers = servers(&handle.view(), answer);
     Ok(Reply::json(&ConfigurationJson { servers, index: 0 }, call.layout()))
@@ -123,7 +123,7 @@ pub(crate) async fn configuration(
 pub(crate) async fn remove_peer(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let bad = |what: &str| ApiError::Body(format!("Bad request: {what}"));
     let (_, answer, _) =
-        handle.store().query(call.caller, Query::Servers, Reading::default()).await?;
+        handle.store().query(call.caller, Query::Servers, ReadOptions::default()).await?;
     let all = servers(&handle.view(), answer);
     let find = |what: &str, given: &str, is_it: &dyn Fn(&ServerJson) -> bool| {
         let missing = format!("{what} {given:?} was not found in the Raft configuration");

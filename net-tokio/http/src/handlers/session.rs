@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_agent::{
     handle::AgentHandle,
-    servers::{NODE_CHECK, Reading},
+    servers::{NODE_CHECK, ReadOptions},
 };
 use quorate_catalog::{record::CheckStatus, view::Status};
 use quorate_host::random;
@@ -255,7 +255,7 @@ pub(crate) async fn renew(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         return Err(missing());
     }
     let (_, answer, _) =
-        handle.store().query(call.caller, Query::Session(id), Reading::default()).await?;
+        handle.store().query(call.caller, Query::Session(id), ReadOptions::default()).await?;
     match &answer {
         Answer::Sessions(found) if !found.is_empty() => Ok(json(&answer, call)),
         _ => Err(missing()),

@@ -16,7 +16,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use quorate_agent::{
     handle::AgentHandle,
-    servers::{Reading, Store, StoreError},
+    servers::{ReadOptions, Store, StoreError},
 };
 use quorate_base::task;
 use quorate_catalog::view::external;
@@ -60,7 +60,7 @@ impl Write for ChannelWriter {
 
 /// `GET /v1/snapshot`.
 pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let reading = Reading { blocking: None, ..reading(call)? };
+    let reading = ReadOptions { blocking: None, ..reading(call)? };
     // An agent of this datacenter has found out already who has to answer.
     let from = call.upload.map(|upload| upload.from);
     if from.is_some_and(|from| from != (Peer::Agent { is_near: true }))

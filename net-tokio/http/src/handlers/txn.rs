@@ -7,7 +7,7 @@ mod catalog;
 mod error;
 
 use hyper::{StatusCode, body::Bytes};
-use quorate_agent::{handle::AgentHandle, servers::Reading};
+use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
 use serde_json::{Map, Value, json};
 use store::{
     state::{Answer, Command, Entry, Found, Key, Op, Outcome, Query, Refused, Verb},
@@ -301,7 +301,7 @@ async fn run_all(
             _ => Ok(Vec::new()),
         });
     }
-    let reading = Reading { blocking: None, ..reading(call)? };
+    let reading = ReadOptions { blocking: None, ..reading(call)? };
     Ok(match handle.store().query(call.caller, Query::Ops(ops), reading).await?.1 {
         Answer::Found(found) => Ok(found),
         Answer::Refused(why) => Err(why),

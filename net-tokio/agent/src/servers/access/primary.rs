@@ -5,7 +5,7 @@ use std::{sync::PoisonError, time::Duration};
 use store::access::Caller;
 use tokio::time::{Instant, sleep};
 
-use super::{Gate, PAUSE};
+use super::{ACL_POLL_INTERVAL, Gate};
 use crate::servers::Copied;
 
 /// Time between two looks at the datacenter that keeps the tokens.
@@ -95,7 +95,7 @@ impl Gate {
         // As long as there is something new, there may be more.
         loop {
             match self.store.follow(what, primary).await {
-                Ok(true) => sleep(PAUSE).await,
+                Ok(true) => sleep(ACL_POLL_INTERVAL).await,
                 Ok(false) => return None,
                 Err(why) => return Some(why),
             }

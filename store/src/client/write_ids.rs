@@ -1,22 +1,21 @@
-//! The names of this agent's writes. By them, servers know which ones they have carried out.
+//! The IDs of an agent's writes. By them, servers know which ones they have applied.
 
 use std::{
     collections::BTreeSet,
     sync::{
-        Mutex, PoisonError,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use quorate_host::random;
-use store::{
+use crate::{
     server::{Attempt, Request, Response},
     state::{Answer, Command, Name},
 };
 
-/// All writes of this agent since its start.
+/// All writes of an agent since its start.
 #[derive(Debug)]
-pub(super) struct Writes {
+pub struct WriteIds {
     /// A random number.
     writer: u64,
     /// Number of writes, and those that still wait for an answer.
@@ -27,23 +26,20 @@ pub(super) struct Writes {
 
 /// A write that waits for an answer.
 #[derive(Debug)]
-pub(super) struct Write<'a> {
-    all: &'a Writes,
+pub(super) struct OpenWrite {
+    all: Arc<WriteIds>,
     name: Name,
     known: u64,
 }
 
-impl Default for Writes {
-    fn default() -> Self {
-        // Without random numbers, no agent starts.
-        let writer = random::u64().unwrap_or_default();
+impl WriteIds {
+    /// `writer`: a random number, which differs after each start.
+    pub fn new(writer: u64) -> Self {
         Self { writer, open: Mutex::default(), known: AtomicU64::new(0) }
     }
-}
 
-impl Writes {
     /// Names a write.
-    pub(super) fn begin(&self, request: &mut Request) -> Write<'_> {
+    pub(super) fn begin(self: &Arc<Self>, request: &mut Request) -> OpenWrite {
         let name = {
             let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
             open.0 += 1;
@@ -55,7 +51,7 @@ impl Writes {
         if let Request::Write(Command::Keys(ops)) = request {
             ops.push(name.to_op(""));
         }
-        Write { all: self, name, known: self.known.load(Ordering::Relaxed) }
+        OpenWrite { all: Arc::clone(self), name, known: self.known.load(Ordering::Relaxed) }
     }
 
     /// The leader has answered.
@@ -78,14 +74,14 @@ impl Writes {
     }
 }
 
-impl Write<'_> {
+impl OpenWrite {
     /// The next attempt. `doubts`: number of those that may have had an effect.
     pub(super) const fn attempt(&self, term: u64, doubts: u32) -> Attempt {
         Attempt { name: self.name, term, doubts, known: self.known }
     }
 }
 
-impl Drop for Write<'_> {
+impl Drop for OpenWrite {
     fn drop(&mut self) {
         let mut open = self.all.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.1.remove(&self.name.number);
@@ -94,13 +90,13 @@ impl Drop for Write<'_> {
 
 #[cfg(test)]
 mod tests {
-    use store::manage::Managed;
+    use crate::manage::Managed;
 
     use super::*;
 
     #[test]
     fn an_answer_of_another_datacenter_says_nothing_about_the_log() {
-        let writes = Writes::default();
+        let writes = Arc::new(WriteIds::new(1));
         let learn = |index| {
             writes.learn(&Response::Managed(index, Managed { status: 200, body: String::new() }));
             writes.begin(&mut Request::Leave).known

@@ -1,0 +1,48 @@
+//! Queries and their timeouts.
+
+use std::time::Duration;
+
+use super::retry::REQUEST_TIMEOUT;
+use crate::{access::Copy, server::Request, state::Query};
+
+/// Time between two queries for changed ACLs. Changes in between come together.
+pub const ACL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time that such a query waits for a change.
+const ACL_WAIT_TIME: Duration = Duration::from_secs(30);
+/// Time that reading a snapshot may take.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How to read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadOptions {
+    /// Any server may answer. It may miss the latest writes.
+    pub is_stale: bool,
+    /// Wait until the answer has changed after this index, but no longer than this.
+    pub blocking: Option<(u64, Duration)>,
+}
+
+impl ReadOptions {
+    /// The request for a query, and its timeout.
+    pub fn request(self, query: Query) -> (Request, Duration) {
+        let (after, time) = match self.blocking {
+            Some((index, time)) => (Some(index), time),
+            None if query == Query::Snapshot => (None, SNAPSHOT_TIMEOUT),
+            None => (None, REQUEST_TIMEOUT),
+        };
+        (Request::Query { query, is_stale: self.is_stale, after, time, ack: None }, time)
+    }
+
+    /// How to read after a blocking query has timed out. Servers do not answer such a query.
+    pub const fn after_timeout(self) -> Self {
+        Self { blocking: None, ..self }
+    }
+}
+
+/// The query whose answer updates a replica of the ACLs. `is_confirmed`: the leader has answered
+/// one since the agent started.
+pub fn next_acl_query(replica: &Copy, is_confirmed: bool) -> (Query, ReadOptions) {
+    // The first answer must not wait: it confirms the replica of an earlier run.
+    let blocking = is_confirmed.then_some((replica.index, ACL_WAIT_TIME));
+    // A follower could miss the deletion of a token.
+    (Query::Access(replica.index), ReadOptions { is_stale: false, blocking })
+}
