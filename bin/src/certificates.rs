@@ -86,7 +86,7 @@ fn certificate(p: &Parsed) -> Result<String, String> {
         ip.parse::<IpAddr>().map_err(|_| format!("'{ip}' is not an IP address"))?;
         names.push(ip.to_owned());
     }
-    store::limits::check_certificate_names(&names)?;
+    store::limits::check_certificate_names(&names).map_err(|e| e.to_string())?;
     let mut params =
         for_agent(names, &name, days(p, 365)?).map_err(|e| format!("wrong name: {e}"))?;
     if kind == "cli" {

@@ -15,13 +15,37 @@ const MAX_DNS_NAME_BYTES: usize = 253;
 /// Maximum length of all names in a certificate. TLS libraries refuse large handshakes.
 const MAX_CERTIFICATE_NAMES_BYTES: usize = 16 << 10;
 
+/// An input exceeds a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LimitError {
+    /// A text is too long.
+    #[error("{what} has {bytes} bytes; the limit is {limit}")]
+    TooLong {
+        /// The name of the text.
+        what: &'static str,
+        /// Its length.
+        bytes: usize,
+        /// Its maximum length.
+        limit: usize,
+    },
+    /// The name and the length of a list of failover datacenters.
+    #[error("{0} has {1} datacenters; the limit is {MAX_FAILOVER_DATACENTERS}")]
+    TooManyDatacenters(&'static str, usize),
+    /// The length of all names in a certificate, in bytes.
+    #[error(
+        "the list of names has {0} bytes; the limit is {MAX_CERTIFICATE_NAMES_BYTES}; use \
+         several certificates, or a wildcard"
+    )]
+    TooManyNames(usize),
+}
+
 /// Checks the length of a text. `what` names it in the error.
 ///
 /// # Errors
 /// It has more than `limit` bytes.
-pub fn check_length(what: &str, text: &str, limit: usize) -> Result<(), String> {
+pub fn check_length(what: &'static str, text: &str, limit: usize) -> Result<(), LimitError> {
     match text.len() {
-        bytes if bytes > limit => Err(format!("{what} has {bytes} bytes; the limit is {limit}")),
+        bytes if bytes > limit => Err(LimitError::TooLong { what, bytes, limit }),
         _ => Ok(()),
     }
 }
@@ -30,10 +54,9 @@ pub fn check_length(what: &str, text: &str, limit: usize) -> Result<(), String> 
 ///
 /// # Errors
 /// It has too many.
-pub fn check_failover(what: &str, count: usize) -> Result<(), String> {
+pub fn check_failover(what: &'static str, count: usize) -> Result<(), LimitError> {
     if count > MAX_FAILOVER_DATACENTERS {
-        let limit = MAX_FAILOVER_DATACENTERS;
-        return Err(format!("{what} has {count} datacenters; the limit is {limit}"));
+        return Err(LimitError::TooManyDatacenters(what, count));
     }
     Ok(())
 }
@@ -42,11 +65,13 @@ pub fn check_failover(what: &str, count: usize) -> Result<(), String> {
 ///
 /// # Errors
 /// One of them is too long, or all of them together are.
-pub fn check_certificate_names(names: &[String]) -> Result<(), String> {
+pub fn check_certificate_names(names: &[String]) -> Result<(), LimitError> {
     let check = |name: &String| check_length("a name in the certificate", name, MAX_DNS_NAME_BYTES);
     names.iter().try_for_each(check)?;
-    check_length("the list of names", &names.concat(), MAX_CERTIFICATE_NAMES_BYTES)
-        .map_err(|e| format!("{e}; use several certificates, or a wildcard"))
+    match names.iter().map(String::len).sum() {
+        bytes if bytes > MAX_CERTIFICATE_NAMES_BYTES => Err(LimitError::TooManyNames(bytes)),
+        _ => Ok(()),
+    }
 }
 
 /// The size of the stored records of each kind, such as `token`.

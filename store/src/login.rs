@@ -71,6 +71,15 @@ const KUBERNETES: &[Field] = &[Field(
     ]),
 )];
 
+/// Why the variables in the `BindName` of a binding rule cannot be replaced.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BindNameError {
+    #[error("a '${{' has no '}}'")]
+    Unclosed,
+    #[error("unknown variable accessed: {0}")]
+    UnknownVariable(String),
+}
+
 impl Method {
     /// What the configuration means.
     ///
@@ -98,14 +107,14 @@ impl Method {
     ///
     /// # Errors
     /// The method has no such name, or a `}` is missing.
-    pub(crate) fn fill(&self, text: &str, somebody: &Identity) -> Result<String, String> {
+    pub(crate) fn fill(&self, text: &str, somebody: &Identity) -> Result<String, BindNameError> {
         let (known, mut out, mut rest) = (self.anybody(), String::new(), text);
         while let Some(at) = rest.find("${") {
             out.push_str(&rest[..at]);
             let inner = &rest[at + 2..];
-            let end = inner.find('}').ok_or("a '${' has no '}'")?;
+            let end = inner.find('}').ok_or(BindNameError::Unclosed)?;
             let name = inner[..end].trim();
-            known.value(name).ok_or_else(|| format!("unknown variable accessed: {name}"))?;
+            known.value(name).ok_or_else(|| BindNameError::UnknownVariable(name.into()))?;
             out.push_str(somebody.value(name).unwrap_or_default());
             rest = &inner[end + 1..];
         }
@@ -146,7 +155,7 @@ mod tests {
             ("${serviceaccount}", Err("unknown variable accessed: serviceaccount")),
             ("${serviceaccount.name", Err("a '${' has no '}'")),
         ] {
-            let filled = method.fill(text, &somebody);
+            let filled = method.fill(text, &somebody).map_err(|e| e.to_string());
             assert_eq!(filled.as_deref().map_err(String::as_str), want, "{text}");
         }
     }

@@ -16,8 +16,8 @@ use serde_json::Value;
 
 use crate::{
     debug::shows,
-    limits::{MAX_NAME_BYTES, check_length},
-    text::pattern::Budget,
+    limits::{LimitError, MAX_NAME_BYTES, check_length},
+    text::pattern::{Budget, PatternError},
 };
 
 /// The only kind of template.
@@ -154,14 +154,18 @@ impl Prepared {
         self.ruled_name().map(str::to_ascii_lowercase)
     }
 
-    pub(crate) fn pattern(&self, mut budget: Budget) -> Result<Option<Pattern>, String> {
+    pub(crate) fn pattern(&self, mut budget: Budget) -> Result<Option<Pattern>, PatternError> {
         let text = Some(&self.template.regexp).filter(|text| !text.is_empty());
         let regex = text.map(|text| budget.compile(text)).transpose()?;
         Ok(regex.map(|regex| Pattern { regex, bytes: budget.used() }))
     }
 
     /// What a template asks for if somebody uses this name.
-    pub(crate) fn filled(&self, name: &str, pattern: Option<&Pattern>) -> Result<Self, String> {
+    pub(crate) fn filled(
+        &self,
+        name: &str,
+        pattern: Option<&Pattern>,
+    ) -> Result<Self, TemplateError> {
         let parts = pattern.and_then(|pattern| pattern.regex.captures(name.as_bytes()));
         let value = |expression: &str| match expression {
             "name.full" => Some(name),
@@ -182,15 +186,12 @@ impl Prepared {
             inserted.set(inserted.get() + text.len());
             Some(if inserted.get() > MAX_INSERTED_BYTES { "" } else { text })
         };
-        let mut service = serde_json::to_value(&self.service).map_err(|e| e.to_string())?;
+        let mut service = serde_json::to_value(&self.service)?;
         fill(&mut service, "Service", &read)?;
         if inserted.get() > MAX_INSERTED_BYTES {
-            return Err(format!(
-                "the template inserts {} bytes; the limit is {MAX_INSERTED_BYTES}",
-                inserted.get()
-            ));
+            return Err(TemplateError::TooLarge(inserted.get()));
         }
-        let mut service: Wanted = serde_json::from_value(service).map_err(|e| e.to_string())?;
+        let mut service: Wanted = serde_json::from_value(service)?;
         if self.template.remove_empty_tags {
             service.tags.iter_mut().for_each(|tags| tags.retain(|tag| !tag.is_empty()));
         }
@@ -203,9 +204,9 @@ fn fill<'a>(
     value: &mut Value,
     place: &str,
     read: &impl Fn(&str) -> Option<&'a str>,
-) -> Result<(), String> {
+) -> Result<(), TemplateError> {
     match value {
-        Value::String(text) => *text = expand(text, read).map_err(|e| format!("{place}: {e}"))?,
+        Value::String(text) => *text = expand(text, place, read)?,
         Value::Array(all) => {
             for (n, value) in all.iter_mut().enumerate() {
                 fill(value, &format!("{place}[{n}]"), read)?;
@@ -221,7 +222,11 @@ fn fill<'a>(
     Ok(())
 }
 
-fn expand<'a>(text: &str, read: &impl Fn(&str) -> Option<&'a str>) -> Result<String, String> {
+fn expand<'a>(
+    text: &str,
+    place: &str,
+    read: &impl Fn(&str) -> Option<&'a str>,
+) -> Result<String, TemplateError> {
     let (mut all, mut rest) = (String::new(), text);
     while let Some((head, tail)) = rest.split_once("${") {
         if let Some(head) = head.strip_suffix('$') {
@@ -229,18 +234,37 @@ fn expand<'a>(text: &str, read: &impl Fn(&str) -> Option<&'a str>) -> Result<Str
             rest = tail;
             continue;
         }
-        let (expression, tail) =
-            tail.split_once('}').ok_or_else(|| format!("{text:?} lacks a '}}'"))?;
-        let found = read(expression.trim()).ok_or_else(|| {
-            format!(
-                "{expression:?} is unknown; use name.full, name.prefix, name.suffix, match(1) or \
-                 agent.segment"
-            )
+        let (expression, tail) = tail
+            .split_once('}')
+            .ok_or_else(|| TemplateError::Unclosed { place: place.into(), text: text.into() })?;
+        let found = read(expression.trim()).ok_or_else(|| TemplateError::UnknownExpression {
+            place: place.into(),
+            expression: expression.into(),
         })?;
         all.extend([head, found]);
         rest = tail;
     }
     Ok(all + rest)
+}
+
+/// Why a template cannot be rendered for a name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TemplateError {
+    #[error("{place}: {text:?} lacks a '}}'")]
+    Unclosed { place: String, text: String },
+    #[error(
+        "{place}: {expression:?} is unknown; use name.full, name.prefix, name.suffix, match(1) \
+         or agent.segment"
+    )]
+    UnknownExpression { place: String, expression: String },
+    #[error("the template inserts {0} bytes; the limit is {MAX_INSERTED_BYTES}")]
+    TooLarge(usize),
+    #[error(transparent)]
+    Name(#[from] LimitError),
+    #[error(transparent)]
+    Pattern(#[from] PatternError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
 }
 
 /// Why nobody answers.
@@ -329,12 +353,12 @@ impl Queries {
             |(query, _): &&(Prepared, _)| query.is_template() || query.name.len() == name.len();
         match named.find(fits).ok_or(NotPrepared::Unknown)? {
             (query, pattern) if query.is_template() => {
-                let filled =
-                    check_length("the name", name, MAX_NAME_BYTES).and_then(|()| match pattern {
-                        Some(pattern) => query.filled(name, Some(pattern)),
-                        None => query.filled(name, query.pattern(Budget::STORED)?.as_ref()),
-                    });
-                filled.map_err(NotPrepared::Wrong)
+                let checked = check_length("the name", name, MAX_NAME_BYTES);
+                let filled = checked.map_err(TemplateError::from).and_then(|()| match pattern {
+                    Some(pattern) => query.filled(name, Some(pattern)),
+                    None => query.filled(name, query.pattern(Budget::STORED)?.as_ref()),
+                });
+                filled.map_err(|e| NotPrepared::Wrong(e.to_string()))
             }
             (query, _) => Ok(query.clone()),
         }
@@ -382,7 +406,7 @@ mod tests {
                     assert_eq!(found.service.tags, Some(vec![want.to_owned()]), "{text}");
                     assert_eq!(found.service.service, "geo-abc");
                 }
-                (Err(found), Err(want)) => assert!(found.starts_with(want), "{found}"),
+                (Err(found), Err(want)) => assert!(found.to_string().starts_with(want), "{found}"),
                 (found, _) => panic!("{text}: {found:?}"),
             }
         }

@@ -77,8 +77,6 @@ pub use server::{channel, start};
 pub(crate) use stats::{Metric, StoreStats, Summary, Value};
 pub use store::client::ReadOptions;
 
-pub(crate) use tokens::Copied;
-
 /// Time for a server to leave the log.
 const LEAVE_TIME: Duration = Duration::from_secs(3);
 /// Time for a server to answer where its log ends.
@@ -321,7 +319,7 @@ impl Store {
     async fn find_out(&self, question: Question) -> Result<Proof, String> {
         match question {
             Question::Login(question) => {
-                let proof = self.logins.answer(question).await?;
+                let proof = self.logins.answer(question).await.map_err(|e| e.to_string())?;
                 Ok(Proof::Login(Box::new(proof)))
             }
             Question::Sign(order) => service::make(order, &self.domain)

@@ -13,12 +13,12 @@ use super::{
 };
 use crate::{
     access::is_uuid,
-    login::{Identity, Method},
+    login::{BindNameError, Identity, Method},
     state::Entry,
     state::own::key,
     text::{
         fields::{self, from_object, parse},
-        filter::Filter,
+        filter::{Filter, FilterError},
         pattern::Budget,
     },
 };
@@ -65,27 +65,37 @@ impl Gift {
     }
 }
 
+/// Why a binding rule cannot be applied to a login.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BindingError {
+    #[error("Selector is invalid: {0}")]
+    Selector(#[from] FilterError),
+    #[error("an unknown BindType")]
+    UnknownType,
+    #[error(transparent)]
+    BindName(#[from] BindNameError),
+    #[error("computed {kind:?} bind name for bind target is invalid: {name:?}")]
+    InvalidName { kind: String, name: String },
+}
+
 impl Binding {
     /// What it gives to somebody. `None`: it does not count for him.
     pub(super) fn gift(
         &self,
         method: &Method,
         somebody: &Identity,
-    ) -> Result<Option<(Gift, String)>, String> {
+    ) -> Result<Option<(Gift, String)>, BindingError> {
         if !self.selector.is_empty() {
-            let (filter, _) = Filter::parse_within(&self.selector, method.fields(), Budget::STORED)
-                .map_err(|e| format!("Selector is invalid: {e}"))?;
+            let (filter, _) =
+                Filter::parse_within(&self.selector, method.fields(), Budget::STORED)?;
             if !filter.matches(&somebody.0) {
                 return Ok(None);
             }
         }
-        let gift = Gift::parse(&self.kind).ok_or("an unknown BindType")?;
+        let gift = Gift::parse(&self.kind).ok_or(BindingError::UnknownType)?;
         let name = method.fill(&self.name, somebody)?;
         if !gift.accepts(&name) {
-            return Err(format!(
-                "computed {:?} bind name for bind target is invalid: {name:?}",
-                self.kind
-            ));
+            return Err(BindingError::InvalidName { kind: self.kind.clone(), name });
         }
         Ok(Some((gift, name)))
     }

@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use super::request::{Around, Manage, Managed, Plan, Planned, Question, content};
 use crate::{
-    limits::{MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_certificate_names, check_length},
+    limits::{
+        LimitError, MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_certificate_names, check_length,
+    },
     state::{Op, Verb, own::PLACE},
 };
 
@@ -38,13 +40,13 @@ pub(super) fn check(around: &Around<'_>, request: &Manage, plan: Plan) -> Planne
         // lost all tokens needs a new one to delete others.
         Plan::Write(..) if request.news.is_some() || request.path == "/v1/acl/bootstrap" => Ok(()),
         Plan::Write(ops, _) => check_write(around, ops),
-        Plan::Ask(question) => check_question(question),
+        Plan::Ask(question) => check_question(question).map_err(|e| e.to_string()),
         _ => Ok(()),
     };
     checked.map(|()| plan).map_err(Managed::wrong)
 }
 
-fn check_question(question: &Question) -> Result<(), String> {
+fn check_question(question: &Question) -> Result<(), LimitError> {
     let Question::Sign(order) = question else { return Ok(()) };
     let Some(leaf) = &order.leaf else { return Ok(()) };
     check_certificate_names(&leaf.names)?;
@@ -85,5 +87,6 @@ fn check_fields(fields: &[FieldLimit], new: &[u8], old: impl Fn() -> Value) -> R
     let mut changed = fields.iter().filter(|(field, ..)| new[*field] != old[*field]);
     changed.try_for_each(|(field, name, limit)| {
         check_length(name, new[*field].as_str().unwrap_or_default(), *limit)
+            .map_err(|e| e.to_string())
     })
 }

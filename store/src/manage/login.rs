@@ -55,7 +55,7 @@ fn gifts(
     let (mut grants, mut roles) = (Grants::default(), Vec::new());
     let mut missing = Vec::new();
     for rule in binding::of(around, &method.name) {
-        match rule.gift(method, somebody).map_err(Managed::failed)? {
+        match rule.gift(method, somebody).map_err(|e| Managed::failed(e.to_string()))? {
             None => {}
             Some((Gift::Service, name)) => {
                 let service = ServiceIdentity { service_name: name, datacenters: Vec::new() };
@@ -112,7 +112,7 @@ pub(super) fn login(around: &Around<'_>, request: &Manage) -> Planned {
     if !wanted.meta.is_empty() {
         description += &format!(": {}", Value::Object(wanted.meta));
         check_length("the token's description with Meta", &description, MAX_DESCRIPTION_BYTES)
-            .map_err(Managed::wrong)?;
+            .map_err(|e| Managed::wrong(e.to_string()))?;
     }
     let token = Token {
         accessor: request.id(0),

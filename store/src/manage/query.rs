@@ -80,14 +80,15 @@ fn problem(around: &Around<'_>, query: &Prepared) -> Result<(), String> {
     if query.service.service.is_empty() {
         return Err("Must provide a Service name to query".into());
     }
-    check_failover("Failover", query.service.failover.listed().count())?;
+    check_failover("Failover", query.service.failover.listed().count())
+        .map_err(|e| e.to_string())?;
     if !query.dns.ttl.is_empty() {
         parse_duration(&query.dns.ttl)
             .map_err(|e| format!("Bad DNS TTL {:?}; write it like \"10s\": {e}", query.dns.ttl))?;
     }
     if query.is_template() {
         let pattern = query.pattern(Budget::NEW).map_err(|e| format!("Bad Regexp: {e}"))?;
-        query.filled(&query.name, pattern.as_ref())?;
+        query.filled(&query.name, pattern.as_ref()).map_err(|e| e.to_string())?;
     }
     Ok(())
 }

@@ -61,7 +61,8 @@ impl<C> Server<C> {
     fn check_quotas(&self, request: &Request) -> Result<(), Response> {
         match (request, self.replica().filter(|replica| replica.is_leader())) {
             (Request::Write(command), Some(leader)) => {
-                self.control.quotas.check(leader.state(), command).map_err(Response::Denied)
+                let checked = self.control.quotas.check(leader.state(), command);
+                checked.map_err(|e| Response::Denied(e.to_string()))
             }
             _ => Ok(()),
         }

@@ -12,6 +12,18 @@ use crate::state::{Command, Op, QuotaSize, State, Table, Verb, entry_bytes};
 /// keys of the latest tombstones outside the quota.
 const MAX_KEY_BYTES: usize = 64 << 10;
 
+/// Why the leader refuses a write.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum QuotaError {
+    #[error(
+        "quota exceeded: all {what} take {used} bytes, this write needs {growth} more, and the \
+         limit is {limit}; delete some, or raise limits.{setting} on the servers"
+    )]
+    Exceeded { what: &'static str, setting: &'static str, limit: u64, used: u64, growth: u64 },
+    #[error("a key has {0} bytes; the limit is {MAX_KEY_BYTES}")]
+    KeyTooLong(usize),
+}
+
 /// Maximum sizes in bytes. 0: no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quotas {
@@ -28,8 +40,8 @@ impl Default for Quotas {
 }
 
 impl Quotas {
-    /// Fails with the reason if a command exceeds a quota.
-    pub(super) fn check(self, state: &State, command: &Command) -> Result<(), String> {
+    /// Fails if a command exceeds a quota.
+    pub(super) fn check(self, state: &State, command: &Command) -> Result<(), QuotaError> {
         let (what, setting, limit, used, growth) = match command {
             Command::Keys(ops) => {
                 let (used, growth) = (state.keys().quota_bytes(), growth(state.keys(), ops)?);
@@ -45,21 +57,18 @@ impl Quotas {
         if limit == 0 || growth == 0 || used + growth <= limit {
             return Ok(());
         }
-        Err(format!(
-            "quota exceeded: all {what} take {used} bytes, this write needs {growth} more, and the \
-             limit is {limit}; delete some, or raise limits.{setting} on the servers"
-        ))
+        Err(QuotaError::Exceeded { what, setting, limit, used, growth })
     }
 }
 
 /// By how many bytes operations enlarge the table. `delete-tree` does not count: to measure it
 /// would take a time that grows with the table.
-fn growth(table: &Table, ops: &[Op]) -> Result<u64, String> {
+fn growth(table: &Table, ops: &[Op]) -> Result<u64, QuotaError> {
     let mut sizes = BTreeMap::new();
     for op in ops {
         if let Some((key, value_bytes)) = written(op) {
             if key.len() > MAX_KEY_BYTES && table.get(key).is_none() {
-                return Err(format!("a key has {} bytes; the limit is {MAX_KEY_BYTES}", key.len()));
+                return Err(QuotaError::KeyTooLong(key.len()));
             }
             sizes.insert(key, entry_bytes(key, value_bytes));
         } else if matches!(op.verb, Verb::Delete | Verb::DeleteCas(_)) {

@@ -223,7 +223,7 @@ pub fn parse_bool(text: &str) -> Option<bool> {
 /// Why the expression is invalid or too large, on one line.
 pub fn regular_expression(text: &str) -> Result<Regex, String> {
     let mut budget = Budget::NEW;
-    budget.compile(text)
+    budget.compile(text).map_err(|e| e.to_string())
 }
 
 /// The character for which an escape of Go stands, and its length after the backslash.
@@ -313,7 +313,7 @@ impl Parser<'_> {
 
     fn comparison(&mut self) -> Result<Filter, FilterError> {
         let left = self.operand()?;
-        self.budget.take(COMPARISON_BYTES).map_err(|e| self.error_at(left.at, e))?;
+        self.budget.take(COMPARISON_BYTES).map_err(|e| self.error_at(left.at, e.to_string()))?;
         for (symbol, negated) in [("==", false), ("!=", true)] {
             if self.takes(symbol) {
                 let value = self.operand()?;

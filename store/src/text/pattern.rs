@@ -8,6 +8,21 @@ const MAX_TEXT_BYTES: usize = 32 << 10;
 /// What the smallest expression counts, in bytes.
 const MIN_BYTES: usize = 2 << 10;
 
+/// Why an expression cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PatternError {
+    #[error("it has {0} bytes; the limit is {MAX_TEXT_BYTES}")]
+    TooLong(usize),
+    #[error(
+        "too complex; the limit is {limit_mib} MiB for the whole expression, so use fewer \
+         comparisons, groups and repetitions"
+    )]
+    TooComplex { limit_mib: usize },
+    /// The last line of the parser's message.
+    #[error("{0}")]
+    Syntax(String),
+}
+
 /// The memory that all parts of a filter or a template may take together.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
@@ -27,7 +42,7 @@ impl Budget {
     }
 
     /// Takes some bytes.
-    pub(super) fn take(&mut self, bytes: usize) -> Result<(), String> {
+    pub(super) fn take(&mut self, bytes: usize) -> Result<(), PatternError> {
         if bytes > self.limit - self.used {
             return Err(self.exceeded());
         }
@@ -35,12 +50,8 @@ impl Budget {
         Ok(())
     }
 
-    fn exceeded(&self) -> String {
-        format!(
-            "too complex; the limit is {} MiB for the whole expression, so use fewer comparisons, \
-             groups and repetitions",
-            self.limit >> 20
-        )
+    const fn exceeded(&self) -> PatternError {
+        PatternError::TooComplex { limit_mib: self.limit >> 20 }
     }
 
     /// Compiles a regular expression. As in Go, `\d`, `\w`, `\s` and `\b` mean ASCII characters,
@@ -48,9 +59,9 @@ impl Budget {
     ///
     /// # Errors
     /// Why the expression is invalid or too large, on one line.
-    pub(crate) fn compile(&mut self, text: &str) -> Result<Regex, String> {
+    pub(crate) fn compile(&mut self, text: &str) -> Result<Regex, PatternError> {
         if text.len() > MAX_TEXT_BYTES {
-            return Err(format!("it has {} bytes; the limit is {MAX_TEXT_BYTES}", text.len()));
+            return Err(PatternError::TooLong(text.len()));
         }
         // The tables that these classes need in Unicode would make the binary larger.
         let (regex, size) = self.build(text, true).or_else(|_| self.build(text, false))?;
@@ -60,7 +71,7 @@ impl Budget {
     }
 
     /// The expression, and an upper bound of its size. The library only tells whether it fits.
-    fn build(&self, text: &str, is_unicode: bool) -> Result<(Regex, usize), String> {
+    fn build(&self, text: &str, is_unicode: bool) -> Result<(Regex, usize), PatternError> {
         let mut size = MIN_BYTES;
         while size <= self.limit - self.used {
             match RegexBuilder::new(text).unicode(is_unicode).size_limit(size).build() {
@@ -69,7 +80,9 @@ impl Budget {
                 Err(e) => {
                     let why = e.to_string();
                     let last = why.lines().last().unwrap_or_default();
-                    return Err(last.trim_start_matches("error: ").to_owned());
+                    return Err(PatternError::Syntax(
+                        last.trim_start_matches("error: ").to_owned(),
+                    ));
                 }
             }
         }
@@ -81,7 +94,7 @@ impl Budget {
 mod tests {
     use super::*;
 
-    fn cost(mut budget: Budget, text: &str) -> Result<usize, String> {
+    fn cost(mut budget: Budget, text: &str) -> Result<usize, PatternError> {
         budget.compile(text).map(|_| budget.used())
     }
 
@@ -102,7 +115,7 @@ mod tests {
     #[test]
     fn repetitions_and_groups_count() {
         for text in ["(a{400}){400}", &"(a)".repeat(150)] {
-            let e = cost(Budget::NEW, text).unwrap_err();
+            let e = cost(Budget::NEW, text).unwrap_err().to_string();
             assert!(e.contains("the limit is 2 MiB"), "{e}");
             assert!(cost(Budget::STORED, text).is_ok(), "{text}");
         }

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_base::persist::write_until_saved;
+use quorate_base::persist::{PersistError, write_until_saved};
 use quorate_catalog::topics::Topic;
 use quorate_host::clock::{self, now_ms, since_epoch};
 use store::{
@@ -259,12 +259,12 @@ impl Gate {
     ///
     /// # Errors
     /// It could not be written to disk. It is in use all the same, and is written later.
-    pub fn set_token(&self, change: impl Fn(&mut AgentTokens)) -> Result<(), String> {
+    pub fn set_token(&self, change: impl Fn(&mut AgentTokens)) -> Result<(), PersistError> {
         change(&mut self.tokens.write().unwrap_or_else(PoisonError::into_inner));
         let Some(dir) = &self.dir else { return Ok(()) };
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut kept);
-        kept.save(dir).inspect_err(|_| self.unsaved.notify_one()).map_err(|e| e.to_string())
+        kept.save(dir).inspect_err(|_| self.unsaved.notify_one())
     }
 
     /// Writes the tokens again after a failure.

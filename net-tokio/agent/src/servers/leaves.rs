@@ -227,7 +227,11 @@ impl Leaves {
         if let (Some(leaf), true) = self.find(service, root) {
             return Ok(leaf);
         }
-        admitted.or_else(|why| self.has(service).then_some(()).ok_or(StoreError::Denied(why)))?;
+        if let Err(e) = admitted
+            && !self.has(service)
+        {
+            return Err(StoreError::Denied(e.to_string()));
+        }
         let mut failed = self.asking.lock().await;
         let old = match self.find(service, root) {
             (Some(leaf), true) => return Ok(leaf),

@@ -1,8 +1,10 @@
 //! Finds out whose token of another system it is, for logins at the leader.
 //!
+//! - `error` says why a login fails.
 //! - `jwt` checks signatures.
 //! - `fetch` sends the requests to other systems.
 
+mod error;
 mod fetch;
 mod jwt;
 #[cfg(test)]
@@ -20,10 +22,11 @@ use serde_json::{Value, json};
 use store::login::{Config, Identity, Jwt, KeySource, Kubernetes, Proof, Question};
 use tokio::time::Instant;
 
+use error::{DiscoveryError, KeySourceError, LoginError};
 use fetch::{Wanted, fetch};
 use jwt::{Key, Signed};
 
-pub use jwt::{Key as Jwk, Signed as Jws};
+pub use jwt::{JwtError, Key as Jwk, Signed as Jws};
 
 /// Time after which the keys of another system are fetched again.
 const OLD: Duration = Duration::from_secs(3600);
@@ -53,18 +56,18 @@ impl Logins {
     ///
     /// # Errors
     /// Why the token does not count, or the method does not work.
-    pub(crate) async fn answer(&self, question: Question) -> Result<Proof, String> {
+    pub(crate) async fn answer(&self, question: Question) -> Result<Proof, LoginError> {
         let Question { method, bearer } = question;
-        let identity = match (method.config()?, bearer) {
+        let identity = match (method.config().map_err(LoginError::Config)?, bearer) {
             (Config::Jwt(jwt), Some(token)) => self.owner(&jwt, &token).await?,
             (Config::Jwt(jwt), None) => {
                 let checked = self.keys(&jwt.keys, Duration::ZERO).await;
-                checked.map_err(|e| format!("Invalid Auth Method: {e}"))?;
+                checked.map_err(LoginError::InvalidKeySource)?;
                 Identity::default()
             }
             (Config::Kubernetes(kubernetes), Some(token)) => review(&kubernetes, &token).await?,
             (Config::Kubernetes(kubernetes), None) => {
-                check(&kubernetes).map_err(|e| format!("Invalid Auth Method: {e}"))?;
+                check(&kubernetes)?;
                 Identity::default()
             }
         };
@@ -72,34 +75,35 @@ impl Logins {
     }
 
     /// The owner of a JSON Web Token.
-    async fn owner(&self, jwt: &Jwt, token: &str) -> Result<Identity, String> {
-        let signed = Signed::parse(token).map_err(|e| format!("error parsing token: {e}"))?;
+    async fn owner(&self, jwt: &Jwt, token: &str) -> Result<Identity, LoginError> {
+        let signed = Signed::parse(token).map_err(LoginError::MalformedToken)?;
         if !jwt.algorithms.is_empty() && !jwt.algorithms.contains(&signed.algorithm) {
-            return Err(format!(
-                "error verifying token: the algorithm {} is not in JWTSupportedAlgs",
-                signed.algorithm
-            ));
+            return Err(LoginError::Algorithm(signed.algorithm));
         }
         for oldest in [OLD, RECENT] {
             let keys = self.keys(&jwt.keys, oldest).await;
-            let keys = keys.map_err(|e| format!("error verifying token: {e}"))?;
+            let keys = keys.map_err(LoginError::NoKeys)?;
             if let Some(claims) = signed.verify(&keys) {
-                return jwt.identify(&claims?, i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX));
+                let claims = claims.map_err(LoginError::MalformedClaims)?;
+                let now = i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX);
+                return jwt.identify(&claims, now).map_err(LoginError::RefusedClaims);
             }
             if !jwt.keys.given.is_empty() {
                 break;
             }
         }
-        Err("no known key successfully validated the token signature".into())
+        Err(LoginError::Signature)
     }
 
     /// The public keys of a system. `oldest`: they are fetched again if they were known for longer.
-    async fn keys(&self, source: &KeySource, oldest: Duration) -> Result<Arc<[Key]>, String> {
+    async fn keys(
+        &self,
+        source: &KeySource,
+        oldest: Duration,
+    ) -> Result<Arc<[Key]>, KeySourceError> {
         if !source.given.is_empty() {
             let keys = source.given.iter().enumerate().map(|(place, pem)| {
-                Key::from_pem(pem).map_err(|e| {
-                    format!("error parsing public key JWTValidationPubKeys[{place}]: {e}")
-                })
+                Key::from_pem(pem).map_err(|e| KeySourceError::Static(place, e))
             });
             return keys.collect();
         }
@@ -129,13 +133,13 @@ impl Logins {
                 );
                 Ok(keys)
             }
-            (Err(e), _) => Err(format!("error checking {field}: {e}")),
+            (Err(e), _) => Err(KeySourceError::Remote(field, e)),
         }
     }
 }
 
 /// Fetches the public keys of a system.
-async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, String> {
+async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, DiscoveryError> {
     let get = |url: String| async move {
         let wanted = Wanted { url: &url, authorities: &source.authorities, ..Wanted::default() };
         fetch(wanted).await
@@ -146,38 +150,36 @@ async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, String> {
         let found = get(format!("{provider}/.well-known/openid-configuration")).await?;
         let issuer = found["issuer"].as_str().unwrap_or_default();
         if issuer.trim_end_matches('/') != provider {
-            return Err(format!("it says that it is {issuer:?}"));
+            return Err(DiscoveryError::OtherIssuer(issuer.into()));
         }
         place_of_keys(provider, &found)?.clone_into(&mut set);
     }
     let found = get(set).await?;
-    let keys = found["keys"].as_array().ok_or("the answer has no list of keys")?;
+    let keys = found["keys"].as_array().ok_or(DiscoveryError::NoKeys)?;
     // Systems have keys for other purposes, too.
     Ok(keys.iter().filter_map(Key::from_jwk).collect())
 }
 
 /// Where a provider says that its keys are. Over plain HTTP, anybody on the way could replace them.
-fn place_of_keys<'a>(provider: &str, about: &'a Value) -> Result<&'a str, String> {
+fn place_of_keys<'a>(provider: &str, about: &'a Value) -> Result<&'a str, DiscoveryError> {
     let is_tls = |url: &str| url.get(..8).is_some_and(|s| s.eq_ignore_ascii_case("https://"));
-    let place = about["jwks_uri"].as_str().ok_or("it has no jwks_uri")?;
+    let place = about["jwks_uri"].as_str().ok_or(DiscoveryError::NoJwksUri)?;
     if is_tls(provider) && !is_tls(place) {
-        return Err(format!("its jwks_uri {place:?} does not begin with https://"));
+        return Err(DiscoveryError::PlainHttp(place.into()));
     }
     Ok(place)
 }
 
 /// Checks the configuration for Kubernetes, as far as this is possible without asking it.
-fn check(kubernetes: &Kubernetes) -> Result<(), String> {
-    fetch::authorities(&kubernetes.authority)
-        .map_err(|e| format!("error parsing kubernetes ca cert: {e}"))?;
-    Signed::parse(&kubernetes.token)
-        .map_err(|e| format!("Config.ServiceAccountJWT is not a valid JWT: {e}"))?;
+fn check(kubernetes: &Kubernetes) -> Result<(), LoginError> {
+    fetch::authorities(&kubernetes.authority).map_err(LoginError::InvalidCa)?;
+    Signed::parse(&kubernetes.token).map_err(LoginError::InvalidReviewerToken)?;
     Ok(())
 }
 
 /// Asks Kubernetes whose token it is.
-async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, String> {
-    Signed::parse(token).map_err(|e| format!("failed to parse and validate JWT: {e}"))?;
+async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, LoginError> {
+    Signed::parse(token).map_err(LoginError::MalformedAccountToken)?;
     let host = match kubernetes.host.trim_end_matches('/') {
         host if host.contains("://") => host.to_owned(),
         host => format!("https://{host}"),
@@ -190,21 +192,20 @@ async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, String
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token }
     });
     let path = format!("{host}/apis/authentication.k8s.io/v1/tokenreviews");
-    let found = ask(path, Some(body)).await.map_err(|e| format!("lookup failed: {e}"))?;
+    let found = ask(path, Some(body)).await.map_err(LoginError::Review)?;
     let status = &found["status"];
     if let Some(error) = status["error"].as_str().filter(|e| !e.is_empty()) {
-        return Err(format!("lookup failed: {error}"));
+        return Err(LoginError::ReviewStatus(error.into()));
     }
     if status["authenticated"] != true {
-        return Err("lookup failed: service account jwt not valid".into());
+        return Err(LoginError::NotAuthenticated);
     }
     let user = &status["user"];
     let name = user["username"].as_str().unwrap_or_default();
     let account = name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
-    let (namespace, name) =
-        account.ok_or("lookup failed: username returned is not a service account")?;
+    let (namespace, name) = account.ok_or(LoginError::NoServiceAccount)?;
     let path = format!("{host}/api/v1/namespaces/{namespace}/serviceaccounts/{name}");
-    let found = ask(path, None).await.map_err(|e| format!("annotation lookup failed: {e}"))?;
+    let found = ask(path, None).await.map_err(LoginError::Annotation)?;
     let service = found["metadata"]["annotations"][SERVICE_NAME].as_str().unwrap_or(name);
     Ok(Identity::of_account(namespace, service, user["uid"].as_str().unwrap_or_default()))
 }

@@ -140,7 +140,7 @@ impl Store {
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
     /// of all authorities. Without a key, only the authorities that this agent knows as a server.
     pub async fn certify(&self, application: &Application) -> Result<String, String> {
-        store::limits::check_certificate_names(&application.names)?;
+        store::limits::check_certificate_names(&application.names).map_err(|e| e.to_string())?;
         let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
         let known = match issuer {
             Some(issuer) => self.agent_cas(issuer).await?.unwrap_or_default(),

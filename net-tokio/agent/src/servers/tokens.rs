@@ -26,6 +26,18 @@ const UNKNOWN_TIME: Duration = Duration::from_secs(10);
 /// Number of such tokens.
 const UNKNOWN_TOKENS: usize = 1024;
 
+/// Why nothing is replicated from the primary datacenter.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ReplicationError {
+    #[error("acl.tokens.replication is not set")]
+    NoToken,
+    #[error("some servers here are too old for that; upgrade them")]
+    OldServers,
+    /// The request to it has failed. The replication status shows the same text.
+    #[error("{0}")]
+    Primary(String),
+}
+
 /// What this datacenter copies of the tokens that another one keeps.
 #[derive(Clone, Copy)]
 pub enum Copied<'a> {
@@ -212,7 +224,11 @@ impl Store {
     ///
     /// # Errors
     /// Why that datacenter did not answer.
-    pub async fn follow(&self, what: Copied<'_>, primary: &str) -> Result<bool, String> {
+    pub(super) async fn follow(
+        &self,
+        what: Copied<'_>,
+        primary: &str,
+    ) -> Result<bool, ReplicationError> {
         let changes = Arc::clone(&self.keeper().changes);
         let before = *changes.lock().await;
         let Some(mut answer) = self.fetch(what, primary).await else { return Ok(false) };
@@ -225,15 +241,13 @@ impl Store {
         let failed = if let News::Failed(why) = &answer { Some(why.clone()) } else { None };
         let request = what.request(what.paths().0, Vec::new(), Some(answer));
         match (self.ask_self(Request::Manage(Box::new(request))).await, failed) {
-            (_, Some(why)) => Err(why),
+            (_, Some(why)) => Err(ReplicationError::Primary(why)),
             // Some of what that datacenter has may not count here, so only this one knows it.
             (Some(Response::Managed(_, Managed { status: 200, body })), None) => {
                 *changes += u64::from(body == "true");
                 Ok(body == "true")
             }
-            (Some(Response::Upgrade(_)), None) => {
-                Err("some servers here are too old for that; upgrade them".into())
-            }
+            (Some(Response::Upgrade(_)), None) => Err(ReplicationError::OldServers),
             // Another server leads now, or the disk is full, which is in the log.
             _ => Ok(false),
         }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::Value;
 use store::{
     access::{Access, Kind},
-    limits::{MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_length},
+    limits::{LimitError, MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_length},
     state::{Answer, Behavior, Command, Query, Session, SessionId},
     text::{
         duration::{go_duration, parse_duration},
@@ -153,8 +153,8 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
         }
         Ok(true)
     })?;
-    check_length("Name", &s.name, MAX_DESCRIPTION_BYTES).map_err(ApiError::Body)?;
-    check_length("TTL", &s.ttl, MAX_NAME_BYTES).map_err(ApiError::Body)?;
+    check_length("Name", &s.name, MAX_DESCRIPTION_BYTES).map_err(too_long)?;
+    check_length("TTL", &s.ttl, MAX_NAME_BYTES).map_err(too_long)?;
     let checks = s.checks.len() + s.node_checks.len() + s.service_checks.len();
     if checks > MAX_CHECKS {
         let what = format!("the session has {checks} checks; the limit is {MAX_CHECKS}");
@@ -164,6 +164,10 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
     let shortest = view.lead().and_then(|(_, lead)| lead.shortest_ttl_ms);
     s.ttl_ms = ttl(&s.ttl, shortest.map_or(SHORTEST_TTL, Duration::from_millis))?;
     Ok(s)
+}
+
+fn too_long(error: LimitError) -> ApiError {
+    ApiError::Body(error.to_string())
 }
 
 /// A lock delay: a text such as `15s`, or a number of seconds or nanoseconds.

@@ -6,19 +6,17 @@ use store::access::Caller;
 use tokio::time::{Instant, sleep};
 
 use super::{ACL_POLL_INTERVAL, Gate};
-use crate::servers::Copied;
+use crate::servers::tokens::{Copied, ReplicationError};
 
 /// Time between two looks at the datacenter that keeps the tokens.
 const COPYING: Duration = Duration::from_secs(1);
 /// The same for the tokens that somebody has used here, if it does not give all of them.
 const COPYING_USED: Duration = Duration::from_secs(10);
-/// What is missing for a copy of the rest.
-const NO_TOKEN: &str = "acl.tokens.replication is not set";
 
 /// Tells in the log when a copy ends or goes on.
 struct Report {
     what: &'static str,
-    last: Option<String>,
+    last: Option<ReplicationError>,
 }
 
 impl Report {
@@ -27,10 +25,10 @@ impl Report {
     }
 
     /// `result`: why there is no copy.
-    fn tell(&mut self, primary: &str, result: Option<String>) {
+    fn tell(&mut self, primary: &str, result: Option<ReplicationError>) {
         let what = self.what;
         match &result {
-            Some(why) if result != self.last && why == NO_TOKEN => {
+            Some(why @ ReplicationError::NoToken) if result != self.last => {
                 tracing::info!(
                     subject = %what, datacenter = %primary, error = %why,
                     "this datacenter has its own {what}, not those of {primary}: {why}"
@@ -82,7 +80,7 @@ impl Gate {
                 tokens.tell(primary, self.copy_all(what, primary).await);
             }
             let result = match is_partial {
-                true => Some(NO_TOKEN.to_owned()),
+                true => Some(ReplicationError::NoToken),
                 false => self.copy_all(Copied::Connections(&caller), primary).await,
             };
             has_rules |= result.is_none();
@@ -91,7 +89,7 @@ impl Gate {
     }
 
     /// Returns why it does not work.
-    async fn copy_all(&self, what: Copied<'_>, primary: &str) -> Option<String> {
+    async fn copy_all(&self, what: Copied<'_>, primary: &str) -> Option<ReplicationError> {
         // As long as there is something new, there may be more.
         loop {
             match self.store.follow(what, primary).await {

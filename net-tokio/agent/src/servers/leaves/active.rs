@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_base::cache::{BoundedCache, Capacity};
-use store::limits::{MAX_NAME_BYTES, check_length};
+use store::limits::{LimitError, MAX_NAME_BYTES, check_length};
 
 /// Maximum number of certificates that an agent keeps. It is more than the services of an agent.
 pub(super) const MAX_CERTIFICATES: usize = 20_000;
@@ -16,6 +16,18 @@ const CAPACITY: Capacity = Capacity {
     what: "service certificates",
     consequence: "further services get none from this agent",
 };
+
+/// Why a service gets no certificate from this agent.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AdmitError {
+    #[error(transparent)]
+    Name(#[from] LimitError),
+    #[error(
+        "too many services use certificates of this agent; the limit is {MAX_CERTIFICATES}, \
+         so ask another agent"
+    )]
+    Full,
+}
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -32,15 +44,12 @@ impl ActiveServices {
     ///
     /// # Errors
     /// Its name is too long, or too many others need theirs.
-    pub(super) fn admit(&mut self, service: &str) -> Result<(), String> {
+    pub(super) fn admit(&mut self, service: &str) -> Result<(), AdmitError> {
         check_length("the service name", service, MAX_NAME_BYTES)?;
         if self.0.insert(service.to_owned(), (), 0) {
             return Ok(());
         }
-        Err(format!(
-            "too many services use certificates of this agent; the limit is {MAX_CERTIFICATES}, \
-             so ask another agent"
-        ))
+        Err(AdmitError::Full)
     }
 }
 
@@ -52,7 +61,7 @@ mod tests {
     async fn a_further_service_waits_until_another_one_is_idle() {
         let mut active = ActiveServices::default();
         (0..MAX_CERTIFICATES).for_each(|n| active.admit(&n.to_string()).unwrap());
-        assert!(active.admit("new").unwrap_err().contains("the limit is 20000"));
+        assert!(active.admit("new").unwrap_err().to_string().contains("the limit is 20000"));
         assert_eq!(active.admit("0"), Ok(()));
         tokio::time::advance(CAPACITY.idle).await;
         assert_eq!(active.admit("new"), Ok(()));

@@ -3,10 +3,10 @@
 use std::{io, sync::Arc, time::Duration};
 
 use http_body_util::{BodyExt, Limited};
-use hyper::Uri;
+use hyper::{StatusCode, Uri, http::uri::InvalidUri};
 use quorate_base::{
     connect::Limit,
-    request::{Outgoing, Secure, Secured, redirect, send},
+    request::{Outgoing, Secure, Secured, SendError, redirect, send},
     transport::Duplex,
 };
 use quorate_certificates::tls::{self, client_builder, provider, trusted_by_host, words};
@@ -22,6 +22,44 @@ const REDIRECTS: u32 = 5;
 const TYPES: &str = "application/json, application/jwk-set+json, */*;q=0.5";
 /// Most bytes of an answer.
 const BYTES: usize = 1 << 20;
+
+/// A request has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{url}: {cause}")]
+pub(crate) struct FetchError {
+    url: String,
+    cause: FetchFailure,
+}
+
+/// Why it has failed.
+#[derive(Debug, thiserror::Error)]
+enum FetchFailure {
+    #[error("invalid URL: {0}")]
+    Url(#[from] InvalidUri),
+    #[error("{0}")]
+    Transport(#[from] SendError),
+    #[error("it leads to {0}, which is not safe; if you trust that address, set it instead")]
+    UnsafeRedirect(Box<Uri>),
+    #[error("it leads elsewhere more than {REDIRECTS} times")]
+    TooManyRedirects,
+    #[error("the answer is not complete: {0}")]
+    Incomplete(Box<dyn std::error::Error + Send + Sync>),
+    #[error("{}", format!("{} {}", .0, .1).trim())]
+    Status(StatusCode, String),
+    #[error("the answer is no JSON: {0}")]
+    Json(serde_json::Error),
+}
+
+/// Why a PEM text has no usable CA certificates.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CaPemError {
+    #[error("there is no certificate in it")]
+    Empty,
+    #[error("it {0}")]
+    Pem(tls::pem::PemError),
+    #[error(transparent)]
+    Invalid(#[from] Error),
+}
 
 /// A request.
 #[derive(Clone, Copy, Default)]
@@ -39,14 +77,14 @@ pub(super) struct Wanted<'a> {
 ///
 /// # Errors
 /// There is no answer, its status is no success, or it is no JSON.
-pub(super) async fn fetch(wanted: Wanted<'_>) -> Result<Value, String> {
+pub(super) async fn fetch(wanted: Wanted<'_>) -> Result<Value, FetchError> {
     let url = wanted.url;
-    follow(wanted, Limit::new(TIME)).await.map_err(|e| format!("{url}: {e}"))
+    follow(wanted, Limit::new(TIME)).await.map_err(|cause| FetchError { url: url.into(), cause })
 }
 
 /// Also asks where the answer says that the content is.
-async fn follow(wanted: Wanted<'_>, limit: Limit) -> Result<Value, String> {
-    let mut url: Uri = wanted.url.parse().map_err(|e| format!("invalid URL: {e}"))?;
+async fn follow(wanted: Wanted<'_>, limit: Limit) -> Result<Value, FetchFailure> {
+    let mut url: Uri = wanted.url.parse()?;
     for _ in 0..=REDIRECTS {
         match ask(&wanted, &url, limit).await? {
             Reply::Content(content) => return Ok(content),
@@ -56,16 +94,13 @@ async fn follow(wanted: Wanted<'_>, limit: Limit) -> Result<Value, String> {
                 if !is_same && !wanted.token.is_empty()
                     || url.scheme_str() == Some("https") && next.scheme_str() != Some("https")
                 {
-                    return Err(format!(
-                        "it leads to {next}, which is not safe; if you trust that address, set \
-                         it instead"
-                    ));
+                    return Err(FetchFailure::UnsafeRedirect(Box::new(next)));
                 }
                 url = next;
             }
         }
     }
-    Err(format!("it leads elsewhere more than {REDIRECTS} times"))
+    Err(FetchFailure::TooManyRedirects)
 }
 
 /// What the other side has answered.
@@ -75,7 +110,7 @@ enum Reply {
     Elsewhere(Uri),
 }
 
-async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, String> {
+async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, FetchFailure> {
     let mut headers = vec![("User-Agent", "quorate"), ("Accept", TYPES)];
     let token = format!("Bearer {}", wanted.token);
     if !wanted.token.is_empty() {
@@ -94,21 +129,21 @@ async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, Stri
         is_confined: false,
     };
     let (response, _connection) =
-        send(outgoing, &Trust(wanted.authorities), limit).await.map_err(|e| e.to_string())?;
+        send(outgoing, &Trust(wanted.authorities), limit).await.map_err(FetchFailure::Transport)?;
     let status = response.status();
     // A request with content is not sent to anybody else.
     if let Some(next) = redirect(url, &response).filter(|_| wanted.body.is_none()) {
-        return next.map(Reply::Elsewhere).map_err(|e| e.to_string());
+        return next.map(Reply::Elsewhere).map_err(FetchFailure::Transport);
     }
     let body = Limited::new(response.into_body(), BYTES).collect();
-    let body = limit.wait("no end of the answer", body).await.map_err(|e| e.to_string())?;
-    let body = body.map_err(|e| format!("the answer is not complete: {e}"))?.to_bytes();
+    let body = limit.wait("no end of the answer", body).await.map_err(SendError::from)?;
+    let body = body.map_err(FetchFailure::Incomplete)?.to_bytes();
     if !status.is_success() {
         let text = String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
-        return Err(format!("{status} {text}").trim().to_owned());
+        return Err(FetchFailure::Status(status, text));
     }
     let content = serde_json::from_slice(&body);
-    content.map(Reply::Content).map_err(|e| format!("the answer is no JSON: {e}"))
+    content.map(Reply::Content).map_err(FetchFailure::Json)
 }
 
 /// The certificates of authorities in PEM. Empty: those that this host trusts.
@@ -139,13 +174,13 @@ impl Secure for Trust<'_> {
 ///
 /// # Errors
 /// There are none.
-pub(super) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(super) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, CaPemError> {
     let all = match tls::pem::certificates(pem) {
-        Err(tls::pem::PemError::NoCertificate) => Err("there is no certificate in it".to_owned()),
-        read => read.map_err(|e| format!("it {e}")),
+        Err(tls::pem::PemError::NoCertificate) => Err(CaPemError::Empty),
+        read => read.map_err(CaPemError::Pem),
     }?;
     let mut roots = RootCertStore::empty();
-    all.iter().try_for_each(|one| roots.add(one.clone())).map_err(|e| e.to_string())?;
+    all.iter().try_for_each(|one| roots.add(one.clone()))?;
     Ok(all)
 }
 
@@ -154,7 +189,7 @@ async fn trusting(pem: &str) -> Result<ClientConfig, String> {
         let read = spawn_blocking(trusted_by_host);
         read.await.map_err(|e| e.to_string())?
     } else {
-        authorities(pem)?
+        authorities(pem).map_err(|e| e.to_string())?
     };
     let config = client_builder(Arc::new(provider()));
     let config = config.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;

@@ -18,6 +18,35 @@ use x509_parser::{
 /// Most bytes of a token.
 const BYTES: usize = 64 << 10;
 
+/// Why a token or a public key cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum JwtError {
+    /// The token exceeds the limit.
+    #[error("it has more than {BYTES} bytes")]
+    TooLong,
+    /// It does not consist of header, claims and signature.
+    #[error("compact JWS format must have three parts")]
+    NotCompact,
+    /// One of them cannot be decoded.
+    #[error("a part of it is no Base64")]
+    Base64,
+    /// The header is no JSON.
+    #[error(transparent)]
+    Header(serde_json::Error),
+    /// The header has `crit`.
+    #[error("it uses extensions that are unknown here")]
+    CriticalExtension,
+    /// The header lacks `alg`.
+    #[error("it names no algorithm")]
+    NoAlgorithm,
+    /// The claims are no JSON.
+    #[error("failed to unmarshal claims: {0}")]
+    Claims(serde_json::Error),
+    /// The PEM text has no usable key.
+    #[error("data does not contain any valid RSA, ECDSA, or ED25519 public keys")]
+    NoPublicKey,
+}
+
 /// A signed token, as it arrives.
 #[derive(Debug)]
 pub struct Signed<'a> {
@@ -83,35 +112,32 @@ impl<'a> Signed<'a> {
     ///
     /// # Errors
     /// It is no signed token.
-    pub fn parse(token: &'a str) -> Result<Self, String> {
+    pub fn parse(token: &'a str) -> Result<Self, JwtError> {
         let token = token.trim();
         if token.len() > BYTES {
-            return Err(format!("it has more than {BYTES} bytes"));
+            return Err(JwtError::TooLong);
         }
         let parts: Vec<&str> = token.split('.').collect();
         let [head, claims, signature] = parts[..] else {
-            return Err("compact JWS format must have three parts".into());
+            return Err(JwtError::NotCompact);
         };
         let message = &token[..head.len() + 1 + claims.len()];
-        let part = |text| decode(text).ok_or_else(|| "a part of it is no Base64".to_owned());
-        let head: Value = serde_json::from_slice(&part(head)?).map_err(|e| e.to_string())?;
+        let part = |text| decode(text).ok_or(JwtError::Base64);
+        let head: Value = serde_json::from_slice(&part(head)?).map_err(JwtError::Header)?;
         // Extensions that must be understood.
         if head.get("crit").is_some() {
-            return Err("it uses extensions that are unknown here".into());
+            return Err(JwtError::CriticalExtension);
         }
-        let algorithm = head["alg"].as_str().ok_or("it names no algorithm")?.to_owned();
+        let algorithm = head["alg"].as_str().ok_or(JwtError::NoAlgorithm)?.to_owned();
         let key = head["kid"].as_str().map(str::to_owned);
         Ok(Self { algorithm, key, message, claims: part(claims)?, signature: part(signature)? })
     }
 
     /// The claims, if one of these keys has signed them. `None`: none of them has.
-    pub(super) fn verify(&self, keys: &[Key]) -> Option<Result<Value, String>> {
+    pub(super) fn verify(&self, keys: &[Key]) -> Option<Result<Value, JwtError>> {
         let is_named = |key: &&Key| key.id.is_none() || self.key.is_none() || key.id == self.key;
         keys.iter().filter(is_named).find(|key| self.is_by(key))?;
-        Some(
-            serde_json::from_slice(&self.claims)
-                .map_err(|e| format!("failed to unmarshal claims: {e}")),
-        )
+        Some(serde_json::from_slice(&self.claims).map_err(JwtError::Claims))
     }
 
     /// The algorithm has to fit the kind of the key, so a public key is never taken for a secret.
@@ -152,7 +178,7 @@ impl Key {
     ///
     /// # Errors
     /// There is no key that can check the signatures of tokens.
-    pub(super) fn from_pem(pem: &str) -> Result<Self, String> {
+    pub(super) fn from_pem(pem: &str) -> Result<Self, JwtError> {
         let pem = pem.as_bytes();
         let content = match SubjectPublicKeyInfoDer::from_pem_slice(pem) {
             Ok(der) => {
@@ -163,8 +189,7 @@ impl Key {
                 content(certificate.public_key())
             }),
         };
-        let content =
-            content.ok_or("data does not contain any valid RSA, ECDSA, or ED25519 public keys")?;
+        let content = content.ok_or(JwtError::NoPublicKey)?;
         Ok(Self { id: None, content })
     }
 }

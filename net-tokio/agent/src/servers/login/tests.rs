@@ -123,7 +123,7 @@ fn method(config: Value) -> Method {
 }
 
 async fn ask(logins: &Logins, method: &Method, bearer: Option<String>) -> Result<Proof, String> {
-    logins.answer(Question { method: method.clone(), bearer }).await
+    logins.answer(Question { method: method.clone(), bearer }).await.map_err(|e| e.to_string())
 }
 
 #[test]
@@ -291,7 +291,7 @@ async fn an_answer_may_be_at_another_address() {
     }
     // The token of this agent stays with the one who has given it.
     let wanted = Wanted { url: &format!("{here}/b/d?e=1"), token: "secret", ..Wanted::default() };
-    assert!(fetch(wanted).await.unwrap_err().contains("not safe"));
+    assert!(fetch(wanted).await.unwrap_err().to_string().contains("not safe"));
 }
 
 /// A key that `openssl` has made for this test, and a token that it has signed.

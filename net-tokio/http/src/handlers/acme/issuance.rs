@@ -56,7 +56,8 @@ pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
         }
     }
     // An order promises a certificate, so it has the limits of one.
-    check_certificate_names(&names).map_err(|e| Problem::new("rejectedIdentifier", &e))?;
+    check_certificate_names(&names)
+        .map_err(|e| Problem::new("rejectedIdentifier", &e.to_string()))?;
     Ok(names)
 }
 

@@ -122,7 +122,7 @@ impl SignedRequest {
     pub(super) fn check(&self, key: &AccountKey) -> Result<(), Problem> {
         self.check_algorithm()?;
         let key = Jwk::from_jwk(&key.clone().into()).ok_or_else(bad_key)?;
-        let signed = Jws::parse(&self.token).map_err(|e| malformed(&e))?;
+        let signed = Jws::parse(&self.token).map_err(|e| malformed(&e.to_string()))?;
         if signed.is_by(&key) { Ok(()) } else { Err(malformed("the signature is wrong")) }
     }
 
