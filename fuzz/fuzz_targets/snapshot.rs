@@ -9,7 +9,7 @@ use hyper::body::Bytes;
 use net_tokio::fuzzing::Parser;
 use sha2::{Digest, Sha256};
 use store::{
-    access::{Access, Book, Kind},
+    access::{Access, AclState, Kind},
     archive::{self, Extras},
     state::{Command, Op, Outcome, Session, SessionId, State, Verb},
 };
@@ -172,7 +172,7 @@ fn state(data: &[u8]) -> bool {
 
 /// Does what clients and agents do after a restore.
 fn use_restored(mut state: State) {
-    let mut book = Book::new("dc1");
+    let mut book = AclState::new("dc1");
     book.set("acl/switch/", br#"{"is_on":true,"denies":true}"#);
     state.own().tree("").for_each(|(key, entry)| book.set(key, &entry.value));
     if let Some(who) = book.who("s", 0) {

@@ -20,10 +20,13 @@ mod rules;
 mod seen;
 mod translate;
 
-pub use book::{Book, Denied, Who};
+pub use book::{AclState, Denied, Who};
 pub use caller::{Caller, NOBODY};
-pub use copy::Copy;
+pub use copy::AclReplica;
 pub use records::{Switch, is_uuid};
 pub use rules::{Access, Kind, Rules, Whole};
 pub use seen::{Need, Seen};
 pub use translate::translate;
+
+#[doc(hidden)]
+pub use {AclReplica as Copy, AclState as Book};

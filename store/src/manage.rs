@@ -58,7 +58,7 @@ mod token;
 
 pub use config::check_entry;
 pub(crate) use config::first as first_entry;
-pub(crate) use request::{Around, Copying, Plan, Then, delete, put};
 pub use request::{Manage, Managed, News, Proof, Question};
+pub(crate) use request::{Plan, PlanContext, ReplicationStatus, Then, delete, put};
 pub use routes::{ROUTES, Right, Route};
 pub(crate) use routes::{finish, handed_over, plan};

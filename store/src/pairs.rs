@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// Most pairs in a datacenter. Further ones are not kept until old ones expire.
-pub const MOST: usize = 10_000;
+pub const MAX_PAIRS: usize = 10_000;
+#[doc(hidden)]
+pub const MOST: usize = MAX_PAIRS;
 /// Number of days for which a pair is kept. A job that runs once a month is not forgotten.
 pub const DAYS: u64 = 40;
 /// The length of a day in seconds.
@@ -125,7 +127,7 @@ impl Pairs {
 
     /// Number of further pairs that can be kept.
     pub fn room(&self, now: u64) -> usize {
-        MOST.saturating_sub(self.iter(now).count())
+        MAX_PAIRS.saturating_sub(self.iter(now).count())
     }
 
     /// The pairs that change if all this was seen at this second, with their new times.
@@ -185,17 +187,17 @@ mod tests {
         let mut pairs = Pairs::default();
         let one =
             |n| Sighting { source: format!("s{n}"), destination: "db".into(), is_refused: false };
-        let many: Vec<Sighting> = (0..MOST + 5).map(one).collect();
+        let many: Vec<Sighting> = (0..MAX_PAIRS + 5).map(one).collect();
         for pair in pairs.changes(&many, NOON) {
             pairs.set(&id(pair.source, pair.destination), Some(pair.times));
         }
-        assert_eq!((pairs.iter(NOON).count(), pairs.room(NOON)), (MOST, 0));
+        assert_eq!((pairs.iter(NOON).count(), pairs.room(NOON)), (MAX_PAIRS, 0));
         assert_eq!(see(&mut pairs, "web", false, NOON + DAY), 0);
         assert_eq!(see(&mut pairs, "s1", false, NOON + DAY), 1, "known ones go on");
         let later = NOON + DAYS * DAY + 1;
         assert_eq!(see(&mut pairs, "web", false, later), 1);
         assert_eq!(pairs.iter(later).map(|p| p.source).collect::<Vec<_>>(), ["s1", "web"]);
-        assert_eq!(pairs.expired(later).count(), MOST - 1);
+        assert_eq!(pairs.expired(later).count(), MAX_PAIRS - 1);
     }
 
     #[test]

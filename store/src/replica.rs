@@ -65,16 +65,16 @@ pub use requests::{Ack, Refusal, Reply, Ticket};
 /// Time between two ticks.
 pub const TICK: Duration = Duration::from_millis(50);
 /// Ticks between two heartbeats of the leader.
-const HEARTBEAT: usize = 2;
+const HEARTBEAT_TICKS: usize = 2;
 /// Ticks after which a server without a leader may call an election. Each election adds a random
 /// number of ticks below this one.
-const ELECTION: usize = 20;
+const ELECTION_TICKS: usize = 20;
 /// Ticks between two reviews of sessions and servers by the leader.
-const REVIEW: u64 = 10;
+const REVIEW_TICKS: u64 = 10;
 /// Ticks between two requests to be confirmed or to join.
-const ASK: u64 = 4;
+const JOIN_RETRY_TICKS: u64 = 4;
 /// Ticks after which the confirmation of a majority is enough.
-const CONFIRM: u64 = 20;
+const CONFIRM_TICKS: u64 = 20;
 
 /// Sizes, and the seed of elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -313,7 +313,7 @@ impl Replica {
             return;
         }
         self.now += 1;
-        if self.now.is_multiple_of(ASK) {
+        if self.now.is_multiple_of(JOIN_RETRY_TICKS) {
             self.ask();
         }
         if !self.is_confirmed || self.raft.is_none() {
@@ -479,8 +479,8 @@ impl Replica {
             let mut h = SipHasher13::new_with_keys(self.settings.seed, self.identity.id);
             h.write_u64(self.identity.start.number);
             h.write_u64(self.timeout.draws);
-            // The remainder is below `ELECTION`.
-            self.timeout.ticks = ELECTION + (h.finish() % ELECTION as u64) as usize;
+            // The remainder is below `ELECTION_TICKS`.
+            self.timeout.ticks = ELECTION_TICKS + (h.finish() % ELECTION_TICKS as u64) as usize;
         }
         raft.raft.set_randomized_election_timeout(self.timeout.ticks);
         if is_new {
@@ -498,8 +498,8 @@ impl Replica {
         let is_gone = |node| self.presence.get(node).is_some_and(Presence::is_gone);
         let alive = servers.iter().filter(|(_, s)| s.is_voter && !is_gone(&s.node));
         let rank = alive.take_while(|(id, _)| *id != self.identity.id).count();
-        self.timeout.ticks = (ELECTION + 2 + 3 * rank).min(2 * ELECTION - 1);
-        raft.raft.election_elapsed = ELECTION;
+        self.timeout.ticks = (ELECTION_TICKS + 2 + 3 * rank).min(2 * ELECTION_TICKS - 1);
+        raft.raft.election_elapsed = ELECTION_TICKS;
         raft.raft.set_randomized_election_timeout(self.timeout.ticks);
     }
 }

@@ -40,24 +40,24 @@ pub use request::{Call, Elsewhere, Request, Response};
 
 use crate::{
     access::{Caller, Who},
-    manage::{Copying, Manage, Then},
+    manage::{Manage, ReplicationStatus, Then},
     replica::{
         Ack, Health, Image, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence, Replica,
         Settings, Snapshot, Ticket, Why, Write,
     },
     state::{Changes, Session},
 };
-use ledger::Ledger;
+use ledger::AclChangeLog;
 use repeat::Attempts;
 use waiting::{Waiting, WaitingQueries};
 
 /// Ticks after which a new leader says that it leads, even if the former one has not caught up.
-const HANDOVER: u64 = 20;
+const HANDOVER_TICKS: u64 = 20;
 /// Ticks without a leader after which that is reported.
-const LEADERLESS: u64 = 40;
+const LEADERLESS_TICKS: u64 = 40;
 /// Ticks after which an initial voter that nobody knows is no longer awaited. Also the time between
 /// two reports of the same problem.
-const UNKNOWN: u64 = 1200;
+const UNKNOWN_VOTER_TICKS: u64 = 1200;
 /// Time for which a forward clock step may turn out to be a mistake, in milliseconds.
 const STEP_GRACE_MS: u64 = 3_600_000;
 
@@ -161,7 +161,7 @@ pub struct Server<C> {
     /// What has changed since waiting queries were looked at.
     changes: Changes,
     control: Control,
-    ledger: Ledger,
+    ledger: AclChangeLog,
     /// The latest term in which this server leads, and an index from that time. Its state has all
     /// earlier tokens once it has reached it.
     led_from: (u64, u64),
@@ -174,7 +174,7 @@ pub struct Server<C> {
     /// The index with which an operator lets the first token be created again.
     reset: Option<u64>,
     /// How the copy of the tokens of another datacenter is.
-    copying: Copying,
+    copying: ReplicationStatus,
     outputs: VecDeque<Output<C>>,
 }
 
@@ -212,13 +212,13 @@ impl<C> Server<C> {
             leaderless: 0,
             changes: Changes::default(),
             control: Control::default(),
-            ledger: Ledger::default(),
+            ledger: AclChangeLog::default(),
             led_from: (0, 0),
             clock: 0,
             monotonic: 0,
             keeps_tokens_until: 0,
             reset: None,
-            copying: Copying::default(),
+            copying: ReplicationStatus::default(),
             outputs: VecDeque::new(),
         };
         if let Some(image) = image {
@@ -341,10 +341,10 @@ impl<C> Server<C> {
     fn awaits_voter(&mut self, voters: &[NodeId]) -> bool {
         let missing = voters.iter().find(|id| match self.members.all.get(*id) {
             Some(member) => member.presence == Presence::Failed,
-            None => self.ticks < UNKNOWN,
+            None => self.ticks < UNKNOWN_VOTER_TICKS,
         });
         let failed = missing.filter(|id| self.members.all.contains_key(*id));
-        if let Some(id) = failed.filter(|_| self.ticks % UNKNOWN == LEADERLESS) {
+        if let Some(id) = failed.filter(|_| self.ticks % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS) {
             self.report(Event::Awaits(*id));
         }
         missing.is_some()
@@ -449,10 +449,12 @@ impl<C> Server<C> {
             let term = self.replica().map_or(0, Replica::term);
             self.report(Event::Elected(id, term));
             let former = std::mem::replace(&mut self.reported_leader, leader);
-            self.former = former.map(|former| (former, self.ticks + HANDOVER));
+            self.former = former.map(|former| (former, self.ticks + HANDOVER_TICKS));
         }
-        if self.leaderless >= LEADERLESS {
-            if self.leaderless % UNKNOWN == LEADERLESS || self.obstacle != self.reported_obstacle {
+        if self.leaderless >= LEADERLESS_TICKS {
+            if self.leaderless % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS
+                || self.obstacle != self.reported_obstacle
+            {
                 self.report(Event::Leaderless(self.obstacle.clone()));
                 self.reported_obstacle.clone_from(&self.obstacle);
             }

@@ -30,10 +30,13 @@ pub use expiry::Expiry;
 pub(crate) use keys::entry_bytes;
 pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
 pub use machine::{Changes, Command, State};
-pub use named::{Answered, Attempt, Known, Name, Named};
+pub use named::{Answered, Attempt, Name, Named, WriteStatus};
 pub use own::{AGENT_CAS, Key};
 pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
 pub use servers::{Server, ServerChange, Servers};
 pub use sessions::{Behavior, Session, SessionId, Sessions};
 pub(crate) use sized::QuotaSize;
+
+#[doc(hidden)]
+pub use WriteStatus as Known;

@@ -25,7 +25,7 @@ use crate::{
     rpc::{keys::Keys, remote::Links},
     servers::{
         self, Datacenters, LocalRequest, Store,
-        access::{AccessConfig, Gate},
+        access::{AccessConfig, AclResolver},
     },
     services::{CheckTls, Local, LocalParts},
 };
@@ -36,7 +36,7 @@ pub struct AgentHandle {
     node: NodeHandle,
     local: Arc<Local>,
     store: Arc<Store>,
-    access: Arc<Gate>,
+    access: Arc<AclResolver>,
     distances: Arc<Distances>,
     proxies: Arc<Proxies>,
 }
@@ -129,7 +129,7 @@ impl AgentHandle {
         let server = runs_store.then_some(server);
         let store = Store::new(links, history, server, datacenters, node.info.domain.clone());
         let store = Arc::new(store);
-        let gate = Gate::new(access, data_dir, place, published, Arc::clone(&store));
+        let gate = AclResolver::new(access, data_dir, place, published, Arc::clone(&store));
         let access = Arc::new(gate);
         let (distances, proxies) = Default::default();
         (Self { node, local, store, access, distances, proxies }, parts, requests)
@@ -156,7 +156,7 @@ impl AgentHandle {
     }
 
     /// Who may do what.
-    pub const fn access(&self) -> &Arc<Gate> {
+    pub const fn access(&self) -> &Arc<AclResolver> {
         &self.access
     }
 

@@ -69,7 +69,7 @@ use crate::{
     rpc::{keys::Keys, remote::Links},
 };
 use login::Logins;
-use tokens::{Keeper, UNKNOWN_TOKEN};
+use tokens::{PrimaryState, UNKNOWN_TOKEN};
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
 pub use server::{NODE_CHECK, StoreParts, StoreServer};
@@ -78,9 +78,9 @@ pub(crate) use stats::{Metric, StoreStats, Summary, Value};
 pub use store::client::ReadOptions;
 
 /// Time for a server to leave the log.
-const LEAVE_TIME: Duration = Duration::from_secs(3);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a server to answer where its log ends.
-pub(crate) const LOG_END_TIME: Duration = Duration::from_secs(2);
+pub(crate) const LOG_END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a request to the store failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -138,7 +138,7 @@ pub struct Store {
     /// The domain of DNS names.
     domain: String,
     /// Whom to ask about unknown tokens.
-    keeper: Mutex<Keeper>,
+    keeper: Mutex<PrimaryState>,
     write_ids: Arc<WriteIds>,
     /// What has changed in the cluster.
     history: Arc<History>,
@@ -340,13 +340,13 @@ impl Store {
     pub async fn leave(&self) {
         self.retire().await;
         let own = self.view.load().local_id;
-        let end = Instant::now() + LEAVE_TIME;
+        let end = Instant::now() + LEAVE_TIMEOUT;
         let is_needed = || self.view.load().is_needed();
         while self.server().is_some() && is_needed() && Instant::now() < end {
             self.ask_self(Request::Leave).await;
             let leader = self.view.load().lead().map(|(node, _)| node).filter(|l| *l != own);
             if let Some(leader) = leader {
-                self.attempt(leader, Request::Remove(own).into(), LEAVE_TIME, true).await;
+                self.attempt(leader, Request::Remove(own).into(), LEAVE_TIMEOUT, true).await;
             }
             sleep(LEADER_POLL_INTERVAL).await;
         }
@@ -372,7 +372,7 @@ impl Store {
     /// The last entry in the log of a server, and how long it took to answer. `None`: no answer.
     pub async fn log_end(&self, server: NodeId) -> Option<(Position, Duration)> {
         let start = Instant::now();
-        match self.attempt(server, Request::LogEnd.into(), LOG_END_TIME, false).await {
+        match self.attempt(server, Request::LogEnd.into(), LOG_END_TIMEOUT, false).await {
             Delivery::Answered(Response::LogEnd(end)) => Some((end, start.elapsed())),
             _ => None,
         }

@@ -21,7 +21,7 @@ use quorate_host::process;
 use quorate_proxy::PortOwner;
 use serde_json::Value;
 use store::{
-    access::{Access, Book, Denied, Kind, Who},
+    access::{Access, AclState, Denied, Kind, Who},
     addresses::NETWORK,
     names,
 };
@@ -269,7 +269,7 @@ impl Ownership<'_> {
 
 /// Whether a token is from an auth method of Nomad. Anybody can choose an ID like those of Nomad,
 /// but only an operator names methods. This takes time in proportion to the book.
-pub(super) fn is_from_nomad(book: &Book, who: &Who) -> bool {
+pub(super) fn is_from_nomad(book: &AclState, who: &Who) -> bool {
     let end = format!("/token/{}", who.accessor());
     // The tokens come before all entries whose names clients choose.
     let found = book.entries().find(|(key, _)| key.ends_with(&end));

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::PROTOCOL_VERSIONS;
 use store::{
-    access::{Access, Caller, Copy, Switch},
+    access::{Access, AclReplica, Caller, Switch},
     client::{ACL_POLL_INTERVAL, WriteIds, next_acl_query},
     manage::Manage,
     server::{Call, Control, Request, Response},
@@ -20,9 +20,9 @@ use store::{
 use super::{
     Event, RECOVERED, STOP, World,
     driver::{ATTEMPT_TIMEOUT, BLOCKING_TIMEOUT, Completion, PendingRequest, RETRY_INTERVAL},
-    host::{Host, Waiting},
+    host::{AttemptId, Host},
     rules::{DOCUMENTS, Document},
-    tokens::{Broken, Change, Entries, Policy, Token, Tokens, Truth, entries},
+    tokens::{Broken, Change, Entries, ExpectedAcls, Policy, Token, Tokens, entries},
 };
 use crate::keyed::{Draws, Purpose};
 
@@ -30,14 +30,14 @@ const DATACENTER: &str = "dc1";
 /// The secret of a token that may do everything.
 const MANAGEMENT: &str = "99999999-9999-4999-8999-999999999999";
 /// The number of the first caller. Those below are clients.
-const FIRST: usize = 100;
+const FIRST_CALLER: usize = 100;
 const AGENTS: usize = 3;
 /// Runs from this seed on also have rules between services.
-const RULES: u64 = 36_700_000_000;
+const FIRST_INTENTION_SEED: u64 = 36_700_000_000;
 /// The same for keys that expire.
-const EXPIRY: u64 = 122_700_000_000;
+const FIRST_EXPIRY_SEED: u64 = 122_700_000_000;
 /// Number of tokens of an operator.
-const TOKENS: usize = 4;
+const TOKENS_PER_OPERATOR: usize = 4;
 
 /// What a caller does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,9 +49,9 @@ enum Role {
 
 /// What a caller waits for.
 #[derive(Debug)]
-enum Doing {
+enum Operation {
     /// A newer copy. The answer agrees with what the log said when it was sent.
-    Update(Option<Truth>),
+    Update(Option<ExpectedAcls>),
     /// The answer to a request with the token of this accessor, which needs a right.
     Use {
         accessor: String,
@@ -63,10 +63,10 @@ enum Doing {
 }
 
 #[derive(Debug, Default)]
-struct Asking {
+struct CallerState {
     /// Names the current attempt.
     request: u64,
-    doing: Option<Doing>,
+    doing: Option<Operation>,
     sent: u64,
     pending: Option<PendingRequest>,
     /// Whether the last question for a newer copy has waited in vain.
@@ -76,7 +76,7 @@ struct Asking {
 #[derive(Debug)]
 struct Agent {
     write_ids: Arc<WriteIds>,
-    copy: Copy,
+    copy: AclReplica,
     /// Whether the leader has confirmed the copy since the last restart.
     is_confirmed: bool,
     /// What is on its disk.
@@ -90,7 +90,7 @@ struct Agent {
 pub(super) struct Agents {
     draws: Draws,
     all: Vec<Agent>,
-    callers: Vec<Asking>,
+    callers: Vec<CallerState>,
     tokens: Tokens,
     /// Whether operators also write rules between services.
     has_rules: bool,
@@ -115,16 +115,16 @@ impl Agents {
         Self {
             draws: Draws::new(seed, Purpose::Access, 0),
             all: (0..number).map(Agent::new).collect(),
-            callers: (0..3 * number).map(|_| Asking::default()).collect(),
+            callers: (0..3 * number).map(|_| CallerState::default()).collect(),
             tokens: Tokens::default(),
-            has_rules: seed >= RULES,
-            has_expiry: seed >= EXPIRY,
+            has_rules: seed >= FIRST_INTENTION_SEED,
+            has_expiry: seed >= FIRST_EXPIRY_SEED,
             seen: 0,
         }
     }
 
     pub(super) fn callers(&self) -> std::ops::Range<usize> {
-        FIRST..FIRST + self.callers.len()
+        FIRST_CALLER..FIRST_CALLER + self.callers.len()
     }
 
     const fn is_on(&self) -> bool {
@@ -162,8 +162,8 @@ impl Agents {
     }
 
     /// Whether a caller still waits. `None`: it is a client.
-    pub(super) fn waits(&self, (caller, request): Waiting) -> Option<bool> {
-        let asking = self.callers.get(caller.checked_sub(FIRST)?)?;
+    pub(super) fn waits(&self, (caller, request): AttemptId) -> Option<bool> {
+        let asking = self.callers.get(caller.checked_sub(FIRST_CALLER)?)?;
         Some(asking.request == request && asking.doing.is_some())
     }
 
@@ -176,7 +176,7 @@ impl Agents {
     pub(super) fn forget(&mut self) {
         self.tokens.forget();
         for asking in &mut self.callers {
-            if !matches!(asking.doing, Some(Doing::Update(_))) {
+            if !matches!(asking.doing, Some(Operation::Update(_))) {
                 (asking.doing, asking.pending) = (None, None);
             }
         }
@@ -185,30 +185,30 @@ impl Agents {
 
     /// The group of a caller. `None`: it is a client, which reaches all hosts.
     fn group(&self, caller: usize) -> Option<u64> {
-        self.all.get(caller.checked_sub(FIRST)? / 3).map(|agent| agent.group)
+        self.all.get(caller.checked_sub(FIRST_CALLER)? / 3).map(|agent| agent.group)
     }
 
     /// Whether an answer of a host in this group reaches the caller.
-    pub(super) fn is_reached(&self, (caller, _): Waiting, group: u64) -> bool {
+    pub(super) fn is_reached(&self, (caller, _): AttemptId, group: u64) -> bool {
         self.group(caller).is_none_or(|own| own == group)
     }
 
     /// A server answers. Returns a broken rule.
     pub(super) fn on_reply(
         &mut self,
-        (caller, request): Waiting,
+        (caller, request): AttemptId,
         response: &Response,
         state: &State,
     ) -> Option<(&'static str, String)> {
-        let asking = self.callers.get_mut(caller.checked_sub(FIRST)?)?;
+        let asking = self.callers.get_mut(caller.checked_sub(FIRST_CALLER)?)?;
         if let (Some(doing), Response::Answer(..)) = (&mut asking.doing, response)
             && asking.request == request
         {
-            let truth = Truth::of(state);
+            let truth = ExpectedAcls::of(state);
             match doing {
-                Doing::Update(expected) => *expected = Some(truth),
+                Operation::Update(expected) => *expected = Some(truth),
                 // Without access control, only the latest state may be shown to everybody.
-                Doing::Use { accessor, secret, needed: Some(_), is_stale }
+                Operation::Use { accessor, secret, needed: Some(_), is_stale }
                     if *is_stale || truth.is_on() =>
                 {
                     let index = state.index();
@@ -228,7 +228,7 @@ impl Agents {
 
     /// The end of a run: all copies have everything.
     pub(super) fn on_end(&self, state: &State) -> Option<(&'static str, String)> {
-        let truth = Truth::of(state);
+        let truth = ExpectedAcls::of(state);
         let wrong = |agent: &Agent| -> Option<Broken> {
             let rules = || self.tokens.rules.check(&agent.copy, STOP);
             self.tokens.compare(&agent.copy, &entries(&agent.copy.book), &truth).or_else(rules)
@@ -244,7 +244,7 @@ impl Agents {
     }
 
     /// A request with some token, also with one that was deleted.
-    fn use_token(&mut self) -> Option<(Doing, Call)> {
+    fn use_token(&mut self) -> Option<(Operation, Call)> {
         let token = self.draws.pick(&self.tokens.tokens).cloned()?;
         let key = format!("t/{}", self.draws.below(3)).into();
         let is_stale = self.draws.percent(20);
@@ -263,11 +263,14 @@ impl Agents {
         let is_stale = is_stale && needed == Some(Access::Read);
         let (accessor, secret) = (token.accessor, token.secret);
         let caller = Caller::new(&secret);
-        Some((Doing::Use { accessor, secret, needed, is_stale }, Call { caller, ..request.into() }))
+        Some((
+            Operation::Use { accessor, secret, needed, is_stale },
+            Call { caller, ..request.into() },
+        ))
     }
 
     /// The next change of an operator. Each of them changes only what it has created.
-    fn change(&mut self, owner: usize) -> (Doing, Call) {
+    fn change(&mut self, owner: usize) -> (Operation, Call) {
         if self.has_rules && self.draws.percent(40) {
             return self.change_rules(owner);
         }
@@ -286,7 +289,9 @@ impl Agents {
             (Some(p), _) if draw < 20 => Change::SetPolicy(Policy { access, ..p }),
             (Some(p), _) if draw < 24 => Change::DeletePolicy(p),
             (Some(p), Some(t)) if draw < 34 => Change::SetToken(Token { policy: p.id, ..t }),
-            (_, Some(t)) if draw < 64 || tokens.len() >= TOKENS => Change::DeleteToken(t),
+            (_, Some(t)) if draw < 64 || tokens.len() >= TOKENS_PER_OPERATOR => {
+                Change::DeleteToken(t)
+            }
             (Some(p), _) if draw < 95 => Change::AddToken(Token {
                 accessor: id,
                 secret,
@@ -301,7 +306,7 @@ impl Agents {
     }
 
     /// The same for rules between services.
-    fn change_rules(&mut self, owner: usize) -> (Doing, Call) {
+    fn change_rules(&mut self, owner: usize) -> (Operation, Call) {
         let is_settled = |d: &&Document| d.owner == owner && d.since.is_some();
         let known: Vec<Document> =
             self.tokens.rules.all.iter().filter(is_settled).cloned().collect();
@@ -315,9 +320,9 @@ impl Agents {
         self.send(Change::SetRules(Document { number, ..old }), [first, second])
     }
 
-    fn send(&self, change: Change, random: [[u8; 16]; 2]) -> (Doing, Call) {
+    fn send(&self, change: Change, random: [[u8; 16]; 2]) -> (Operation, Call) {
         let request = request(&change, random);
-        (Doing::Change(Box::new(change)), Call { caller: self.client(), ..request.into() })
+        (Operation::Change(Box::new(change)), Call { caller: self.client(), ..request.into() })
     }
 }
 
@@ -377,31 +382,31 @@ fn verdict(response: &Response) -> Option<bool> {
 impl World {
     /// A caller of an agent sends its next request, or another attempt.
     pub(super) fn caller_acts(&mut self, caller: usize) {
-        let (n, role) = role(caller - FIRST);
+        let (n, role) = role(caller - FIRST_CALLER);
         if role != Role::Copy && self.now >= STOP {
             return;
         }
-        let pending = self.agents.callers[caller - FIRST].pending.take();
+        let pending = self.agents.callers[caller - FIRST_CALLER].pending.take();
         let Some(mut pending) = pending.or_else(|| self.next_call(caller)) else {
             return self.after(100_000, Event::Caller(caller));
         };
         let leader = self.leader_for(n);
-        let asking = &mut self.agents.callers[caller - FIRST];
+        let asking = &mut self.agents.callers[caller - FIRST_CALLER];
         if !pending.is_in_doubt() {
             asking.sent = self.now;
         }
         let from = (caller, asking.request);
         self.send_attempt(from, &mut pending, leader);
-        self.agents.callers[caller - FIRST].pending = Some(pending);
+        self.agents.callers[caller - FIRST_CALLER].pending = Some(pending);
     }
 
     /// Begins the next request of a caller. `None`: there is no token to use yet.
     fn next_call(&mut self, caller: usize) -> Option<PendingRequest> {
-        let (n, role) = role(caller - FIRST);
+        let (n, role) = role(caller - FIRST_CALLER);
         let agents = &mut self.agents;
         let (doing, call) = match role {
             Role::Copy => {
-                let has_waited = agents.callers[caller - FIRST].has_waited;
+                let has_waited = agents.callers[caller - FIRST_CALLER].has_waited;
                 if agents.draws.percent(2) && self.now < RECOVERED {
                     agents.all[n].restart();
                     // It decides with that until it hears from a server.
@@ -415,10 +420,10 @@ impl World {
             Role::User => agents.use_token()?,
             Role::Operator => agents.change(n),
         };
-        if let Doing::Change(change) = &doing {
+        if let Operation::Change(change) = &doing {
             agents.tokens.begin(change);
         }
-        agents.callers[caller - FIRST].doing = Some(doing);
+        agents.callers[caller - FIRST_CALLER].doing = Some(doing);
         // After the faults, a change has to wake a blocking query.
         let timeout = if self.now < RECOVERED { BLOCKING_TIMEOUT } else { ATTEMPT_TIMEOUT };
         let ids = &agents.all[n].write_ids;
@@ -440,10 +445,10 @@ impl World {
     }
 
     /// An answer has arrived at a caller, or none has in time (`None`).
-    pub(super) fn caller_hears(&mut self, (caller, request): Waiting, answer: Option<Response>) {
-        let (n, role) = role(caller - FIRST);
+    pub(super) fn caller_hears(&mut self, (caller, request): AttemptId, answer: Option<Response>) {
+        let (n, role) = role(caller - FIRST_CALLER);
         let agents = &mut self.agents;
-        let asking = &mut agents.callers[caller - FIRST];
+        let asking = &mut agents.callers[caller - FIRST_CALLER];
         if asking.request != request {
             return;
         }
@@ -458,17 +463,22 @@ impl World {
         (asking.pending, asking.has_waited) = (None, matches!(completion, Completion::TimedOut));
         let broken = match (asking.doing.take(), completion) {
             (
-                Some(Doing::Update(Some(truth))),
+                Some(Operation::Update(Some(truth))),
                 Completion::Answered(Response::Answer(index, answer)),
             ) => {
                 let wrong = agents.update(n, (index, answer), &truth);
                 wrong.or_else(|| agents.tokens.rules.check(&agents.all[n].copy, sent))
             }
-            (Some(Doing::Use { accessor, needed, is_stale, .. }), Completion::Answered(answer)) => {
+            (
+                Some(Operation::Use { accessor, needed, is_stale, .. }),
+                Completion::Answered(answer),
+            ) => {
                 let verdict = verdict(&answer).filter(|_| !is_stale);
                 verdict.and_then(|v| agents.tokens.check(sent, &accessor, needed, v))
             }
-            (Some(Doing::Change(change)), completion) => agents.changed(now, *change, completion),
+            (Some(Operation::Change(change)), completion) => {
+                agents.changed(now, *change, completion)
+            }
             _ => None,
         };
         if let Some((rule, what)) = broken {
@@ -497,7 +507,7 @@ impl Agents {
         &mut self,
         n: usize,
         (index, answer): (u64, Answer),
-        truth: &Truth,
+        truth: &ExpectedAcls,
     ) -> Option<Broken> {
         let Answer::Access { is_whole, records } = answer else {
             return Some(("wrong-answer", format!("{answer:?} to an agent")));
@@ -545,10 +555,10 @@ impl Agents {
 
 impl Agent {
     fn new(number: usize) -> Self {
-        let write_ids = Arc::new(WriteIds::new((FIRST + number) as u64));
+        let write_ids = Arc::new(WriteIds::new((FIRST_CALLER + number) as u64));
         Self {
             write_ids,
-            copy: Copy::default(),
+            copy: AclReplica::default(),
             is_confirmed: false,
             saved: (0, Vec::new()),
             group: 0,
@@ -556,17 +566,17 @@ impl Agent {
     }
 
     /// Asks for a newer copy.
-    fn ask(&self, has_waited: bool) -> (Doing, Call) {
+    fn ask(&self, has_waited: bool) -> (Operation, Call) {
         let (query, options) = next_acl_query(&self.copy, self.is_confirmed);
         let (request, _) =
             if has_waited { options.after_timeout() } else { options }.request(query);
-        (Doing::Update(None), request.into())
+        (Operation::Update(None), request.into())
     }
 
     /// The process ends, and comes back with what is on its disk.
     fn restart(&mut self) {
         self.is_confirmed = false;
-        self.copy = Copy { index: self.saved.0, ..Copy::default() };
+        self.copy = AclReplica { index: self.saved.0, ..AclReplica::default() };
         self.saved.1.iter().for_each(|(key, value)| self.copy.book.set(key, value));
     }
 }

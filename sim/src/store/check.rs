@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Time after a change until all queries that wait for it must be answered, in microseconds. It
 /// includes that of a write to a disk.
-const WOKEN: u64 = 100_000;
+const MAX_WAKE_DELAY: u64 = 100_000;
 
 /// A broken rule, with its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,7 +139,7 @@ impl Checks {
             && let Some((index, written)) = self.known.get(key)
             && sent >= super::RECOVERED
             && index > after
-            && *written + WOKEN < now
+            && *written + MAX_WAKE_DELAY < now
         {
             let what = format!("{key} has index {index}, and the client waits since {after}");
             self.fail("not-woken", what);

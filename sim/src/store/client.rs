@@ -75,7 +75,7 @@ pub(super) struct Client {
 }
 
 /// After so many refused requests, a client asks one server after the other.
-const UNLUCKY: u32 = 15;
+const MAX_RANDOM_GUESSES: u32 = 15;
 
 fn value(client: usize, request: u64) -> bytes::Bytes {
     format!("{client}-{request}-{}", "x".repeat((request % 60) as usize)).into()
@@ -275,7 +275,7 @@ impl World {
         let client = &mut self.clients[number];
         client.refused += 1;
         let next = (client.server + 1) % self.hosts.len();
-        client.server = if client.refused > UNLUCKY { next } else { drawn };
+        client.server = if client.refused > MAX_RANDOM_GUESSES { next } else { drawn };
     }
 
     /// A server that runs.

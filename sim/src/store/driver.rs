@@ -11,7 +11,7 @@ use store::{
     server::{Request, Response},
 };
 
-use super::{Event, HEAL, World, host::Waiting};
+use super::{Event, HEAL, World, host::AttemptId};
 use crate::keyed::Draws;
 
 /// Timeout of an attempt, in microseconds. That of the agent is longer than a run.
@@ -97,7 +97,7 @@ impl World {
     /// Sends the next attempt. `host`: the one that the sender takes for the leader.
     pub(super) fn send_attempt(
         &mut self,
-        from: Waiting,
+        from: AttemptId,
         pending: &mut PendingRequest,
         host: Option<usize>,
     ) {

@@ -13,10 +13,10 @@ use store::{
 use super::{Event, World, disk::SimDisk};
 
 /// A client that waits, and the number of its request.
-pub(super) type Waiting = (usize, u64);
+pub(super) type AttemptId = (usize, u64);
 
 /// The one who asks as an operator or as the agent itself. Nobody hears the answer.
-pub(super) const OPERATOR: Waiting = (usize::MAX, 0);
+pub(super) const OPERATOR: AttemptId = (usize::MAX, 0);
 
 /// A host with its process and its disk.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(super) struct Host {
     pub(super) node: NodeId,
     /// Number of starts. Events of earlier processes are ignored.
     pub(super) boot: u32,
-    pub(super) server: Option<Server<Waiting>>,
+    pub(super) server: Option<Server<AttemptId>>,
     pub(super) disk: SimDisk,
     /// Time between two ticks by this host's clock, in microseconds.
     pub(super) tick: u64,
@@ -264,7 +264,7 @@ impl World {
         }
     }
 
-    pub(super) fn on_request(&mut self, n: usize, client: Waiting, mut call: Call) {
+    pub(super) fn on_request(&mut self, n: usize, client: AttemptId, mut call: Call) {
         if let Request::Query { is_stale: false, ack: ack @ None, .. } = &mut call.request
             && let Some((leader, confirmed)) = self.other_leader(n)
         {
@@ -339,7 +339,7 @@ impl World {
         self.begin_write(n);
     }
 
-    fn answer(&mut self, n: usize, client: Waiting, response: Response) {
+    fn answer(&mut self, n: usize, client: AttemptId, response: Response) {
         let host = &self.hosts[n];
         if let Some(state) = host.replica().map(Replica::state)
             && let Some((rule, what)) = self.agents.on_reply(client, &response, state)

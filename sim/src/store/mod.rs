@@ -28,7 +28,7 @@ use check::Checks;
 pub use check::Violation;
 use client::Client;
 use faults::Fault;
-use host::{Host, Waiting};
+use host::{AttemptId, Host};
 
 use crate::{
     keyed::{Draws, Purpose},
@@ -51,9 +51,9 @@ enum Event {
     Client(usize),
     /// A caller of an agent acts.
     Caller(usize),
-    Request(usize, Waiting, Call),
+    Request(usize, AttemptId, Call),
     /// `None`: the client no longer waits.
-    Answer(Waiting, Option<Response>),
+    Answer(AttemptId, Option<Response>),
     /// The first host hears from membership how the second one is doing.
     Hear(usize, usize),
     Fault(Fault),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use store::{access::Copy, intentions::Intention};
+use store::{access::AclReplica, intentions::Intention};
 
 use super::tokens::Broken;
 
@@ -82,7 +82,7 @@ impl Rules {
     }
 
     /// An agent has a copy of what the servers know since `sent`.
-    pub(super) fn check(&self, copy: &Copy, sent: u64) -> Option<Broken> {
+    pub(super) fn check(&self, copy: &AclReplica, sent: u64) -> Option<Broken> {
         let listed: Vec<_> = copy.book.intentions().iter().collect();
         self.all.iter().find_map(|document| {
             let has = number(copy, &listed, &document.destination);
@@ -100,7 +100,7 @@ impl Rules {
 
 /// The document that decides for a destination in a copy, or what is wrong. `listed` are all rules
 /// of the copy.
-fn number(copy: &Copy, listed: &[&Intention], destination: &str) -> Result<u64, String> {
+fn number(copy: &AclReplica, listed: &[&Intention], destination: &str) -> Result<u64, String> {
     let all = copy.book.intentions();
     let own = listed.iter().filter(|rule| rule.destination == destination);
     let own: BTreeMap<&str, _> = own.map(|rule| (&*rule.source, rule)).collect();

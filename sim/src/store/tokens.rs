@@ -1,13 +1,13 @@
 //! What must hold for tokens and policies.
 //!
-//! [`Tokens`] knows what operators were told, and so what a leader must allow. [`Truth`] is what
+//! [`Tokens`] knows what operators were told, and so what a leader must allow. [`ExpectedAcls`] is what
 //! the log says, worked out in a simple way. The copy of an agent has to agree with it.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use serde_json::Value;
 use store::{
-    access::{Access, Book, Copy},
+    access::{Access, AclReplica, AclState},
     state::{Key, State},
 };
 use xxhash_rust::xxh3::xxh3_128;
@@ -15,9 +15,9 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::rules::{Document, Rules};
 
 /// The names of what the log has for access control begin with this.
-const PLACE: &str = "acl/";
+const ACL_PREFIX: &str = "acl/";
 /// Number of secrets that are compared.
-const SECRETS: usize = 40;
+const MAX_COMPARED_SECRETS: usize = 40;
 
 /// A broken rule: its name, and what was seen.
 pub(super) type Broken = (&'static str, String);
@@ -102,7 +102,7 @@ impl Tokens {
             Change::AddToken(t) => {
                 self.tokens.push(t.clone());
                 self.secrets.push(t.secret.clone());
-                let old = self.secrets.len().saturating_sub(SECRETS);
+                let old = self.secrets.len().saturating_sub(MAX_COMPARED_SECRETS);
                 self.secrets.drain(..old);
             }
             Change::SetRules(new) => self.rules.begin(new),
@@ -181,7 +181,12 @@ impl Tokens {
     }
 
     /// Compares the copy of an agent with the log. `entries` are those of the copy.
-    pub(super) fn compare(&self, copy: &Copy, entries: &Entries, truth: &Truth) -> Option<Broken> {
+    pub(super) fn compare(
+        &self,
+        copy: &AclReplica,
+        entries: &Entries,
+        truth: &ExpectedAcls,
+    ) -> Option<Broken> {
         for secret in &self.secrets {
             let who = copy.book.who(secret, 0).filter(|who| who.is_controlled());
             let (has, must) = (who.as_ref().map(|who| who.accessor()), truth.owner(secret));
@@ -200,7 +205,7 @@ impl Tokens {
 }
 
 /// The entries of a book.
-pub(super) fn entries(book: &Book) -> Entries {
+pub(super) fn entries(book: &AclState) -> Entries {
     let mut entries: Entries = book.entries().collect();
     entries.sort();
     entries
@@ -208,7 +213,7 @@ pub(super) fn entries(book: &Book) -> Entries {
 
 /// What the log says at some moment.
 #[derive(Debug)]
-pub(super) struct Truth {
+pub(super) struct ExpectedAcls {
     /// Sorted by name.
     entries: Vec<(Key, Rc<Content>)>,
     /// Those of tokens.
@@ -225,7 +230,7 @@ struct Content {
 }
 
 /// Number of values that are remembered.
-const VALUES: usize = 2000;
+const MAX_CACHED_VALUES: usize = 2000;
 
 thread_local! {
     /// The same few values are compared again and again, so each is read once. They are found by a
@@ -236,7 +241,7 @@ thread_local! {
 
 fn read(bytes: &[u8]) -> Rc<Content> {
     READ.with_borrow_mut(|known| {
-        if known.len() >= VALUES {
+        if known.len() >= MAX_CACHED_VALUES {
             known.clear();
             PUBLIC.take();
         }
@@ -262,14 +267,14 @@ impl Content {
     }
 }
 
-impl Truth {
+impl ExpectedAcls {
     pub(super) fn of(state: &State) -> Self {
         // Only servers know which initial management tokens were used.
-        let own = state.own().tree(PLACE).filter(|(key, _)| !key.starts_with("acl/initial/"));
+        let own = state.own().tree(ACL_PREFIX).filter(|(key, _)| !key.starts_with("acl/initial/"));
         let own = own.map(|(key, entry)| (key.clone(), read(&entry.value)));
         let mut entries: Vec<_> = own.collect();
         // A book always has a switch.
-        for (key, value) in Book::default().entries() {
+        for (key, value) in AclState::default().entries() {
             if let Err(at) = entries.binary_search_by(|entry| (*entry.0).cmp(&key)) {
                 entries.insert(at, (key.into(), read(&value)));
             }
@@ -279,7 +284,7 @@ impl Truth {
     }
 
     fn get(&self, kind: &str, id: &str) -> Option<&Value> {
-        let key = format!("{PLACE}{kind}/{id}");
+        let key = format!("{ACL_PREFIX}{kind}/{id}");
         let at = self.entries.binary_search_by(|entry| (*entry.0).cmp(&key)).ok()?;
         Some(&self.entries[at].1.public)
     }

@@ -28,14 +28,14 @@ use crate::{
     limits::Usage,
     pairs::Pairs,
     prepared::Queries,
-    state::own::{PLACE, key},
+    state::own::{ACL_PREFIX, key},
 };
 use expired::ExpiredTokens;
 use rights_cache::RightsCache;
 
 /// Everything that agents and servers know about access.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct AclState {
     datacenter: String,
     switch: Switch,
     /// By accessor.
@@ -98,7 +98,7 @@ pub struct Denied {
     rule: String,
 }
 
-impl Book {
+impl AclState {
     /// A book without any entry. Policies can be limited to datacenters, so it needs the own one.
     pub fn new(datacenter: &str) -> Self {
         Self::default().at(datacenter)
@@ -138,7 +138,8 @@ impl Book {
 
     /// Takes over an entry of the log, or what agents get of it. An empty value: it was deleted.
     pub fn set(&mut self, key: &str, value: &[u8]) {
-        let Some((kind, id)) = key.strip_prefix(PLACE).and_then(|rest| rest.split_once('/')) else {
+        let Some((kind, id)) = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split_once('/'))
+        else {
             return;
         };
         self.usage.set(kind, id, value.len());
@@ -229,7 +230,7 @@ impl Book {
         Some(self.tokens.get(self.secrets.get(&hash(secret))?)?.is_local)
     }
 
-    /// Everything that [`Book::set`] has taken over. It stays as it is now, whatever follows.
+    /// Everything that [`AclState::set`] has taken over. It stays as it is now, whatever follows.
     pub fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
         let json = |value: serde_json::Result<Vec<u8>>| value.unwrap_or_default();
         let entry = move |kind: &str, id: &str, value| (key(kind, id).to_string(), json(value));

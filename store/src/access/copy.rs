@@ -4,21 +4,21 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::book::Book;
+use super::book::AclState;
 use crate::state::Key;
 
 /// What an agent knows about access. The leader sends it, and later what has changed.
 #[derive(Debug, Default)]
-pub struct Copy {
+pub struct AclReplica {
     /// The tokens, policies and roles.
-    pub book: Book,
+    pub book: AclState,
     /// Names what it contains, for the next question to the leader. 0: there is no copy.
     pub index: u64,
     /// When the leader has last confirmed it.
     pub confirmed: Option<SystemTime>,
 }
 
-impl Copy {
+impl AclReplica {
     /// Whether the agent can decide with it who may do what.
     pub const fn is_usable(&self) -> bool {
         self.index > 0 && self.book.is_on()

@@ -9,7 +9,7 @@ use crate::{
     encoding::hex,
     intentions::Intention,
     prepared::Prepared,
-    state::{Entry, own::PLACE},
+    state::{Entry, own::ACL_PREFIX},
 };
 
 /// The policy that allows everything. It always exists.
@@ -149,7 +149,7 @@ pub(crate) fn for_agents(
     entry: &Entry,
     accessor: impl Fn(&str) -> Option<String>,
 ) -> Vec<u8> {
-    let kind = key.strip_prefix(PLACE).and_then(|rest| rest.split('/').next());
+    let kind = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split('/').next());
     let value = &*entry.value;
     match kind {
         Some("token") => {

@@ -133,7 +133,7 @@ pub(super) const WHOLES: [(&str, Whole); 3] =
     [("acl", Whole::Acl), ("keyring", Whole::Keyring), ("operator", Whole::Operator)];
 
 /// Consul accepts these rules. They are for features that do not exist here, or for none at all.
-const IDLE: [&str; 6] =
+const IGNORED_RESOURCES: [&str; 6] =
     ["coordinate", "coordinate_prefix", "identity", "identity_prefix", "mesh", "peering"];
 
 /// The rules of one policy, or of several.
@@ -156,7 +156,7 @@ impl Rules {
         };
         for Entry { key, at, value } in entries {
             let key = key.to_ascii_lowercase();
-            if IDLE.contains(&key.as_str()) {
+            if IGNORED_RESOURCES.contains(&key.as_str()) {
                 continue;
             }
             if let Some((_, whole)) = WHOLES.iter().find(|(name, _)| *name == key) {

@@ -15,7 +15,7 @@ use super::rules::Access;
 use crate::{debug::shows, limits::MAX_NAME_BYTES};
 
 /// Most that an agent remembers since it was started.
-const MOST: usize = 50_000;
+const MAX_OBSERVATIONS: usize = 50_000;
 
 /// Something that somebody did: what is needed, a name or nothing, and the access, as in rules.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl Seen {
             return;
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        if known.len() < MOST && known.insert(hash) {
+        if known.len() < MAX_OBSERVATIONS && known.insert(hash) {
             // A rule for a prefix covers a name that is too long to keep.
             let end = (0..=MAX_NAME_BYTES).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
             let kind = match end < name.len() {
@@ -63,7 +63,7 @@ impl Seen {
 
     /// Whether it remembers nothing more.
     pub fn is_full(&self) -> bool {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).len() >= MOST
+        self.known.read().unwrap_or_else(PoisonError::into_inner).len() >= MAX_OBSERVATIONS
     }
 
     /// Takes what is new, with the accessors of the tokens.
@@ -89,7 +89,7 @@ mod tests {
         let kept = seen.take().into_iter().map(|(_, need)| (need.kind, need.name.len()));
         assert_eq!(Vec::from_iter(kept), [("key".into(), 512), ("key_prefix".into(), 510)]);
         assert!(!seen.is_full());
-        (0..MOST).for_each(|n| seen.add("a", "key", &n.to_string(), Access::Read));
-        assert_eq!((seen.take().len(), seen.is_full()), (MOST - 2, true));
+        (0..MAX_OBSERVATIONS).for_each(|n| seen.add("a", "key", &n.to_string(), Access::Read));
+        assert_eq!((seen.take().len(), seen.is_full()), (MAX_OBSERVATIONS - 2, true));
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::retry::REQUEST_TIMEOUT;
-use crate::{access::Copy, server::Request, state::Query};
+use crate::{access::AclReplica, server::Request, state::Query};
 
 /// Time between two queries for changed ACLs. Changes in between come together.
 pub const ACL_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,7 +40,7 @@ impl ReadOptions {
 
 /// The query whose answer updates a replica of the ACLs. `is_confirmed`: the leader has answered
 /// one since the agent started.
-pub fn next_acl_query(replica: &Copy, is_confirmed: bool) -> (Query, ReadOptions) {
+pub fn next_acl_query(replica: &AclReplica, is_confirmed: bool) -> (Query, ReadOptions) {
     // The first answer must not wait: it confirms the replica of an earlier run.
     let blocking = is_confirmed.then_some((replica.index, ACL_WAIT_TIME));
     // A follower could miss the deletion of a token.

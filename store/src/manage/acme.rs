@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::request::{Around, Manage, Managed, Planned, content, delete, done, put};
+use super::request::{Manage, Managed, PlanContext, Planned, content, delete, done, put};
 use crate::{
     authority::{Account, AccountKey, REVOCATION_PREFIX},
     state::{Op, own::key},
@@ -24,7 +24,7 @@ fn parse(request: &Manage) -> Result<Account, Managed> {
 
 /// Creates an account, or binds it to another token. With the parameter `signer`, the thumbprint
 /// of its current key, the account gets another key or is deactivated.
-pub(super) fn account(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn account(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (id, wanted) = (request.item.as_str(), parse(request)?);
     let public_key = AccountKey::new(&wanted.key);
     let public_key = public_key.ok_or_else(|| Managed::wrong("the account's key is not valid"))?;
@@ -57,7 +57,7 @@ pub(super) fn account(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// Fails if a token could get no certificate.
-fn check_token(around: &Around<'_>, accessor: &str) -> Result<(), Managed> {
+fn check_token(around: &PlanContext<'_>, accessor: &str) -> Result<(), Managed> {
     let who = around.book.owner(accessor, around.now);
     if !around.book.is_on() || who.is_some_and(|who| who.may_have_certificate()) {
         return Ok(());
@@ -69,7 +69,7 @@ fn check_token(around: &Around<'_>, accessor: &str) -> Result<(), Managed> {
 }
 
 /// Records that the certificate with a serial number is revoked. 409: it was already.
-pub(super) fn revoke(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn revoke(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (id, wanted) = (format!("{REVOCATION_PREFIX}{}", request.item), parse(request)?);
     if around.entry(KIND, &id).is_some() {
         return Err(Managed { status: 409, body: "the certificate is already revoked".into() });
@@ -85,7 +85,7 @@ pub(super) fn revoke(around: &Around<'_>, request: &Manage) -> Planned {
 /// limit: a useless one goes, or else the oldest one of the token that has the most. Expired
 /// revocations also go below the limit.
 fn evict(
-    around: &Around<'_>,
+    around: &PlanContext<'_>,
     is_revocation: bool,
     own: &str,
     is_useless: impl Fn(&Account) -> bool,

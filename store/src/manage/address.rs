@@ -1,14 +1,14 @@
 //! Gives services their virtual addresses.
 
-use super::request::{Around, Manage, Managed, Planned, answer, delete, done, put};
+use super::request::{Manage, Managed, PlanContext, Planned, answer, delete, done, put};
 use crate::state::own::key;
 
 /// Most addresses. If there are more, the oldest one is forgotten. A service that still exists then
 /// asks again, and gets the same one.
-const MOST: usize = 20_000;
+const MAX_ADDRESSES: usize = 20_000;
 
 /// Gives a service an address, unless it has one. Only agents ask for that.
-pub(super) fn give(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn give(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (name, known) = (request.item.to_ascii_lowercase(), around.book.addresses());
     if known.of(&name).is_some() {
         return answer(&true.into());
@@ -20,7 +20,7 @@ pub(super) fn give(around: &Around<'_>, request: &Manage) -> Planned {
         put(key("address", &name), &address, None),
         put(latest.clone(), &(), around.state.own().get(&latest)),
     ];
-    if known.all().len() >= MOST {
+    if known.all().len() >= MAX_ADDRESSES {
         let age = |name: &&String| around.entry("address", name).map(|entry| entry.create_index);
         ops.extend(known.all().keys().min_by_key(age).map(|name| delete(key("address", name))));
     }

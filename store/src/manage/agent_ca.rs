@@ -1,6 +1,6 @@
 //! Brings back the CAs of agents from a snapshot.
 
-use super::request::{Around, Manage, Managed, Planned, answer, done};
+use super::request::{Manage, Managed, PlanContext, Planned, answer, done};
 use crate::state::{AGENT_CAS, Key, Op, Verb};
 
 /// Maximum number of CAs in a snapshot. It has only those that are valid.
@@ -10,7 +10,7 @@ const MAX_BYTES: usize = 1 << 20;
 
 /// Adds those that the log does not have. The present ones stay: servers have certificates from
 /// them, and so have clients that are newer than the snapshot.
-pub(super) fn restore(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn restore(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if request.body.len() > MAX_BYTES {
         return Err(Managed::wrong("the CAs of agents have more than 1 MiB"));
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::request::{
-    Around, Manage, Managed, Plan, Planned, Proof, Question, Then, content, delete, put,
+    Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, content, delete, put,
 };
 use crate::{
     access::{Access, Kind, Who},
@@ -22,14 +22,14 @@ pub(super) const AUTHORITY: &str = "authority";
 /// The only kind of authority.
 const PROVIDER: &str = "consul";
 /// The shortest life of a certificate, as in Consul.
-const SHORTEST: u64 = 3_600_000;
+const MIN_LEAF_TTL: u64 = 3_600_000;
 /// The same with `SkipValidate`. Programs need some seconds to ask for the next one.
-const SHORTEST_IN_TESTS: u64 = 10_000;
+const MIN_UNVALIDATED_LEAF_TTL: u64 = 10_000;
 /// Most bytes of `RootCert`, which every agent and proxy gets.
 const MAX_ROOT_CERT_BYTES: usize = 64 << 10;
 const DAY: u64 = 86_400_000;
 /// A new authority counts from so much before its time on, because clocks differ.
-const EARLY: u64 = 3_600_000;
+const CA_BACKDATE: u64 = 3_600_000;
 
 /// The settings, in JSON in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,10 +72,10 @@ impl Settings {
     fn lifetimes(&self) -> Result<(u64, u64), Fault> {
         let leaf = self.time("LeafCertTTL", 3 * DAY)?;
         let root = self.time("RootCertTTL", 3650 * DAY)?;
-        if leaf < SHORTEST && !self.is_for_tests()? {
+        if leaf < MIN_LEAF_TTL && !self.is_for_tests()? {
             return Err("leaf cert TTL must be greater or equal than 1h0m0s".into());
         }
-        if leaf < SHORTEST_IN_TESTS {
+        if leaf < MIN_UNVALIDATED_LEAF_TTL {
             return Err("LeafCertTTL must be at least 10s, also with SkipValidate".into());
         }
         if root < 2 * leaf {
@@ -90,17 +90,17 @@ impl Settings {
     }
 }
 
-fn settings(around: &Around<'_>) -> Settings {
+fn settings(around: &PlanContext<'_>) -> Settings {
     around.entry("ca", "").map(content).unwrap_or_default()
 }
 
 /// Whether an authority is from the future: a clock was wrong, so nobody accepts it yet.
-const fn is_early(around: &Around<'_>, root: &Root) -> bool {
-    root.created > around.now + EARLY
+const fn is_early(around: &PlanContext<'_>, root: &Root) -> bool {
+    root.created > around.now + CA_BACKDATE
 }
 
 /// The authorities that count, the one that signs last.
-fn roots(around: &Around<'_>) -> Vec<Root> {
+fn roots(around: &PlanContext<'_>) -> Vec<Root> {
     let all = around.entries("authority").map(content::<Root>);
     let mut all: Vec<Root> = all.filter(|root| !is_early(around, root)).collect();
     all.sort_by(|a, b| (a.created, &a.id).cmp(&(b.created, &b.id)));
@@ -108,7 +108,12 @@ fn roots(around: &Around<'_>) -> Vec<Root> {
 }
 
 /// What has to be done for a request.
-fn order(around: &Around<'_>, request: &Manage, wanted: &Settings, leaf: Option<Leaf>) -> Order {
+fn order(
+    around: &PlanContext<'_>,
+    request: &Manage,
+    wanted: &Settings,
+    leaf: Option<Leaf>,
+) -> Order {
     let current = roots(around).pop();
     let (root, life) = wanted.lifetimes().unwrap_or((3650 * DAY, 3 * DAY));
     // Only the datacenter that keeps it replaces it.
@@ -137,7 +142,7 @@ fn made<'a>(request: &'a Manage, order: &Order) -> Option<&'a Made> {
 }
 
 /// Removes the CAs whose certificates have all expired. `life`: how long one lives.
-fn retire(around: &Around<'_>, life: u64) -> Vec<Op> {
+fn retire(around: &PlanContext<'_>, life: u64) -> Vec<Op> {
     let all = roots(around);
     let successors = all.iter().skip(1).map(|next| next.created);
     let outdated = all.iter().zip(successors);
@@ -146,7 +151,7 @@ fn retire(around: &Around<'_>, life: u64) -> Vec<Op> {
 }
 
 /// Adds an authority, and removes those whose certificates have ended. `life`: how long one lives.
-pub(super) fn add(around: &Around<'_>, new: &Root, life: u64) -> Vec<Op> {
+pub(super) fn add(around: &PlanContext<'_>, new: &Root, life: u64) -> Vec<Op> {
     let root = Root { created: around.now, ..new.clone() };
     let early = around.entries("authority").map(content::<Root>).filter(|r| is_early(around, r));
     let removed = early.map(|r| delete(key("authority", &r.id))).chain(retire(around, life));
@@ -155,7 +160,7 @@ pub(super) fn add(around: &Around<'_>, new: &Root, life: u64) -> Vec<Op> {
 
 /// Signs a certificate for whoever may change the service. Without a service, it only makes sure
 /// that there is an authority.
-pub(super) fn sign(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn sign(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let wrong = |e: &str| Managed::wrong(format!("the request for a certificate is wrong: {e}"));
     let leaf = match request.item.as_str() {
         "" => None,
@@ -175,7 +180,7 @@ pub(super) fn sign(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// Signs a certificate for an ACME client, if its token has the rights that the agent names.
-pub(super) fn sign_names(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn sign_names(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let wanted: AcmeLeaf = serde_json::from_slice(&request.body)
         .map_err(|e| Managed::wrong(format!("the request for a certificate is wrong: {e}")))?;
     let account = request.parameter("account").and_then(|id| around.book.accounts().get(id));
@@ -196,7 +201,7 @@ pub(super) fn sign_names(around: &Around<'_>, request: &Manage) -> Planned {
     signed(around, request, Some(Leaf { service, key: wanted.key, names: wanted.names }))
 }
 
-fn signed(around: &Around<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned {
+fn signed(around: &PlanContext<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned {
     let order = order(around, request, &settings(around), leaf);
     if order.leaf.is_none() && !order.replaces {
         return Ok(Plan::Answer(Managed::done()));
@@ -223,7 +228,7 @@ fn signed(around: &Around<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned 
 }
 
 /// What has to be done first if there is no authority, or another one has to take its place.
-pub(super) fn prepare(around: &Around<'_>, request: &Manage) -> Result<Option<Plan>, Managed> {
+pub(super) fn prepare(around: &PlanContext<'_>, request: &Manage) -> Result<Option<Plan>, Managed> {
     Ok(match signed(around, request, None)? {
         Plan::Answer(_) => None,
         Plan::Write(ops, _) => Some(Plan::Write(ops, Then::Answer(Managed::json(&json!({}))))),
@@ -231,7 +236,7 @@ pub(super) fn prepare(around: &Around<'_>, request: &Manage) -> Result<Option<Pl
     })
 }
 
-pub(super) fn read(around: &Around<'_>) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>) -> Planned {
     let entry = around.entry("ca", "");
     let mut config = settings(around).config;
     if config.is_empty() {
@@ -269,7 +274,7 @@ fn parse(body: &[u8]) -> Result<(String, Settings), Fault> {
 }
 
 /// Changes the settings. Another key of the operator is another authority.
-pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (provider, wanted) =
         parse(&request.body).map_err(|e| Managed::wrong(format!("Bad request: {e}")))?;
     if !matches!(provider.as_str(), "" | PROVIDER) {

@@ -7,8 +7,8 @@ use super::{
     grants::is_identity,
     names::is_name,
     request::{
-        Around, Manage, Managed, Planned, Then, answer, content, decoding, indexed, is_sent_back,
-        save,
+        Manage, Managed, PlanContext, Planned, Then, answer, content, decoding, indexed,
+        is_sent_back, save,
     },
 };
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
 /// What a rule gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Gift {
+pub(super) enum BindType {
     /// The rights of a service.
     Service,
     /// Those of the agent of a node.
@@ -51,7 +51,7 @@ pub(super) struct Binding {
     name: String,
 }
 
-impl Gift {
+impl BindType {
     fn parse(text: &str) -> Option<Self> {
         serde_json::from_value(text.into()).ok()
     }
@@ -84,7 +84,7 @@ impl Binding {
         &self,
         method: &Method,
         somebody: &Identity,
-    ) -> Result<Option<(Gift, String)>, BindingError> {
+    ) -> Result<Option<(BindType, String)>, BindingError> {
         if !self.selector.is_empty() {
             let (filter, _) =
                 Filter::parse_within(&self.selector, method.fields(), Budget::STORED)?;
@@ -92,7 +92,7 @@ impl Binding {
                 return Ok(None);
             }
         }
-        let gift = Gift::parse(&self.kind).ok_or(BindingError::UnknownType)?;
+        let gift = BindType::parse(&self.kind).ok_or(BindingError::UnknownType)?;
         let name = method.fill(&self.name, somebody)?;
         if !gift.accepts(&name) {
             return Err(BindingError::InvalidName { kind: self.kind.clone(), name });
@@ -111,19 +111,19 @@ pub(super) fn json(entry: &Entry) -> Value {
 }
 
 /// The rules of a method.
-pub(super) fn of(around: &Around<'_>, method: &str) -> Vec<Binding> {
+pub(super) fn of(around: &PlanContext<'_>, method: &str) -> Vec<Binding> {
     let all = around.entries("binding").map(content::<Binding>);
     all.filter(|rule| rule.method == method).collect()
 }
 
-pub(super) fn list(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let wanted = request.parameter("authmethod");
     let is_wanted =
         |entry: &&Entry| wanted.is_none_or(|name| content::<Binding>(entry).method == name);
     answer(&around.entries("binding").filter(is_wanted).map(json).collect())
 }
 
-pub(super) fn read(around: &Around<'_>, id: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
     answer(&json(around.entry("binding", id).ok_or_else(Managed::missing)?))
 }
 
@@ -137,7 +137,7 @@ from_object!(Binding {
 } is_sent_back);
 
 /// Checks everything about a rule.
-fn check(around: &Around<'_>, b: &Binding) -> Result<(), String> {
+fn check(around: &PlanContext<'_>, b: &Binding) -> Result<(), String> {
     if b.method.is_empty() {
         return Err("no AuthMethod is set".into());
     }
@@ -150,7 +150,7 @@ fn check(around: &Around<'_>, b: &Binding) -> Result<(), String> {
     if b.kind.is_empty() {
         return Err("no BindType is set".into());
     }
-    let gift = Gift::parse(&b.kind).ok_or_else(|| {
+    let gift = BindType::parse(&b.kind).ok_or_else(|| {
         format!("unknown BindType {:?}; use service, node, role or policy", b.kind)
     })?;
     if b.name.is_empty() {
@@ -162,7 +162,7 @@ fn check(around: &Around<'_>, b: &Binding) -> Result<(), String> {
 }
 
 /// Creates a rule, or changes the one in the path.
-pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let mut b: Binding = parse(&request.body).map_err(decoding("BindingRule"))?;
     let creates = request.item.is_empty();
     if !b.id.is_empty() && b.id != request.item {

@@ -8,11 +8,12 @@ use serde_json::{Map, Value, json};
 use super::{
     intention,
     request::{
-        Around, Copying, Manage, Managed, Plan, Planned, Then, answer, content, delete, put,
+        Manage, Managed, Plan, PlanContext, Planned, ReplicationStatus, Then, answer, content,
+        delete, put,
     },
 };
 use crate::{
-    access::{Access, Book, Denied, Kind, Who, Whole},
+    access::{Access, AclState, Denied, Kind, Who, Whole},
     intentions::{ALL, Intention},
     mesh::{self, Settings},
     state::{Entry, State, own::key},
@@ -76,7 +77,7 @@ fn parse(body: &[u8]) -> Result<Sent, Fault> {
     Ok(Sent { kind, name, fields })
 }
 
-fn permit(around: &Around<'_>, kind: &str, name: &str, access: Access) -> Result<(), Managed> {
+fn permit(around: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Result<(), Managed> {
     let who = around.who;
     let allowed: Result<(), Denied> = match kind {
         INTENTIONS => who.check(Kind::Intention, name, access),
@@ -102,7 +103,7 @@ fn json(kind: &str, name: &str, entry: &Entry) -> Value {
 }
 
 /// The intentions with one destination, as one entry.
-fn of_destination(around: &Around<'_>, name: &str) -> Option<Value> {
+fn of_destination(around: &PlanContext<'_>, name: &str) -> Option<Value> {
     let mut rules: Vec<&Intention> = around.book.intentions().to(name).collect();
     // As they were written, and then those that were created one by one.
     rules.sort_by_key(|r| (r.source == ALL, r.position == 0, r.position, &r.source));
@@ -132,7 +133,7 @@ fn of_destination(around: &Around<'_>, name: &str) -> Option<Value> {
     Some(found)
 }
 
-fn find(around: &Around<'_>, kind: &str, name: &str) -> Option<Value> {
+fn find(around: &PlanContext<'_>, kind: &str, name: &str) -> Option<Value> {
     match kind {
         INTENTIONS => of_destination(around, name),
         _ => {
@@ -143,7 +144,7 @@ fn find(around: &Around<'_>, kind: &str, name: &str) -> Option<Value> {
 }
 
 /// `KIND` lists the entries of a kind, and `KIND/NAME` shows one.
-pub(super) fn read(around: &Around<'_>, item: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, item: &str) -> Planned {
     let (kind, name) = item.split_once('/').unwrap_or((item, ""));
     settings(kind).map_err(Managed::failed)?;
     if !name.is_empty() {
@@ -170,7 +171,7 @@ pub(super) fn read(around: &Around<'_>, item: &str) -> Planned {
 
 /// Whether the request has `cas` with another index than the entry's, which is 0 if there is none.
 fn is_outdated(
-    around: &Around<'_>,
+    around: &PlanContext<'_>,
     request: &Manage,
     entry: (&str, &str),
 ) -> Result<bool, Managed> {
@@ -181,7 +182,7 @@ fn is_outdated(
 }
 
 /// Writes an entry, with `cas` only if it has this index.
-pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let sent = parse(&request.body);
     let sent =
         sent.map_err(|e| Managed::wrong(format!("Bad request: Request decoding failed: {e}")))?;
@@ -234,21 +235,21 @@ pub(crate) fn first(body: &[u8], random: [u8; 32]) -> Manage {
 /// # Errors
 /// What is wrong with it, or which of its settings do not exist here.
 pub fn check_entry(body: &[u8]) -> Result<(), String> {
-    let around = Around {
+    let around = PlanContext {
         state: &State::default(),
-        book: &Book::default(),
+        book: &AclState::default(),
         who: &Who::default(),
         secret: "",
         now: 0,
         reset: None,
         primary: None,
-        copying: &Copying::default(),
+        copying: &ReplicationStatus::default(),
     };
     write(&around, &first(body, [0; 32])).map(drop).map_err(|refused| refused.body)
 }
 
 /// Deletes an entry if there is one, with `cas` only if it has this index.
-pub(super) fn remove(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn remove(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let item = &request.item;
     let Some((kind, name)) = item.split_once('/').filter(|(_, name)| !name.is_empty()) else {
         let what = "Must provide both a kind and name to delete";

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     policy,
-    request::{Around, Managed},
+    request::{Managed, PlanContext},
 };
 use crate::{
     access::records::{Grants, NodeIdentity, ServiceIdentity},
@@ -86,7 +86,11 @@ impl Given {
     }
 
     /// Checks everything. `what`: a token or a role.
-    pub(super) fn resolve(mut self, around: &Around<'_>, what: &str) -> Result<Grants, Managed> {
+    pub(super) fn resolve(
+        mut self,
+        around: &PlanContext<'_>,
+        what: &str,
+    ) -> Result<Grants, Managed> {
         let has = |id: &str| around.book.policies().any(|p| p.id == id);
         let by_name = |name: &str| policy::by_name(around, name);
         let policies = resolve("policy", self.policies, has, by_name)?;
@@ -125,7 +129,7 @@ impl Given {
 }
 
 /// Adds the fields that have a value to JSON.
-pub(super) fn show(around: &Around<'_>, grants: &Grants, json: &mut Value) {
+pub(super) fn show(around: &PlanContext<'_>, grants: &Grants, json: &mut Value) {
     add_links(json, "Policies", &grants.policies, |id| around.book.policy_name(id));
     if !grants.services.is_empty() {
         json["ServiceIdentities"] = json!(grants.services);

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     names::rename,
-    request::{Around, Manage, Managed, Plan, Planned, Then, delete, done, put},
+    request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done, put},
 };
 use crate::{
     access::{Access, Kind},
@@ -117,7 +117,7 @@ fn problems(sent: &Sent) -> Vec<String> {
 }
 
 /// The rule that a client sends, if it is complete and the client may write it.
-fn read(around: &Around<'_>, body: &[u8]) -> Result<Intention, Managed> {
+fn read(around: &PlanContext<'_>, body: &[u8]) -> Result<Intention, Managed> {
     let wrong = |e| Managed::wrong(format!("Failed to decode request body: {e}"));
     let sent = parse(body).map_err(wrong)?;
     permit(around, &sent.rule.destination)?;
@@ -128,7 +128,7 @@ fn read(around: &Around<'_>, body: &[u8]) -> Result<Intention, Managed> {
     Ok(Intention { allows: sent.action == "allow", ..sent.rule })
 }
 
-fn permit(around: &Around<'_>, destination: &str) -> Result<(), Managed> {
+fn permit(around: &PlanContext<'_>, destination: &str) -> Result<(), Managed> {
     let allowed = around.who.check(Kind::Intention, destination, Access::Write);
     allowed.map_err(|e| Managed::denied(e.to_string()))
 }
@@ -139,7 +139,7 @@ pub(super) fn pair(rule: &Intention) -> String {
 }
 
 /// Writes a rule in the place of `old`.
-fn replace(around: &Around<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
+fn replace(around: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
     rule.created = old.map_or(around.now, |old| old.created);
     rule.updated = around.now;
     if let Some(old) = old.filter(|old| rule.position == 0 && old.destination == rule.destination) {
@@ -152,13 +152,13 @@ fn replace(around: &Around<'_>, old: Option<&Intention>, mut rule: Intention) ->
     ops
 }
 
-fn refuse_duplicate(around: &Around<'_>, rule: &Intention) -> Result<(), Managed> {
+fn refuse_duplicate(around: &PlanContext<'_>, rule: &Intention) -> Result<(), Managed> {
     let known = around.book.intentions().exact(&rule.source, &rule.destination);
     let Some(known) = known.filter(|known| known.id != rule.id) else { return Ok(()) };
     Err(Managed::failed(format!("duplicate intention found: {}", known.shown())))
 }
 
-pub(super) fn create(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn create(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let rule = read(around, &request.body)?;
     if !rule.id.is_empty() {
         return Err(Managed::wrong("ID must be empty when creating a new intention"));
@@ -169,7 +169,7 @@ pub(super) fn create(around: &Around<'_>, request: &Manage) -> Planned {
     Ok(Plan::Write(replace(around, None, rule), Then::Answer(done)))
 }
 
-pub(super) fn change(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn change(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let old = around.book.intentions().get(&request.item);
     let none =
         || Managed::failed(format!("Cannot modify non-existent intention: '{}'", request.item));
@@ -187,12 +187,12 @@ fn delete_ops(rule: &Intention) -> Vec<Op> {
     ops
 }
 
-fn remove_rule(around: &Around<'_>, rule: &Intention) -> Planned {
+fn remove_rule(around: &PlanContext<'_>, rule: &Intention) -> Planned {
     permit(around, &rule.destination)?;
     Ok(Plan::Write(delete_ops(rule), Then::Answer(Managed::done())))
 }
 
-pub(super) fn remove(around: &Around<'_>, id: &str) -> Planned {
+pub(super) fn remove(around: &PlanContext<'_>, id: &str) -> Planned {
     match around.book.intentions().get(id) {
         Some(rule) => remove_rule(around, rule),
         None => Err(Managed::failed(format!("Cannot delete non-existent intention: '{id}'"))),
@@ -216,7 +216,7 @@ fn wanted(request: &Manage) -> Result<(&str, &str), Managed> {
 }
 
 /// Creates or changes the rule for two names.
-pub(super) fn write_exact(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn write_exact(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
     let mut body = fields::object(&request.body)
         .map_err(|e| Managed::wrong(format!("Failed to decode request body: {e}")))?;
@@ -238,7 +238,7 @@ pub(super) fn write_exact(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// Deletes the rule for two names, if there is one.
-pub(super) fn remove_exact(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn remove_exact(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
     match around.book.intentions().exact(source, destination) {
         Some(rule) => remove_rule(around, rule),
@@ -250,13 +250,13 @@ pub(super) fn remove_exact(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// What removes all rules for a destination.
-pub(super) fn removal(around: &Around<'_>, destination: &str) -> Vec<Op> {
+pub(super) fn removal(around: &PlanContext<'_>, destination: &str) -> Vec<Op> {
     around.book.intentions().to(destination).flat_map(delete_ops).collect()
 }
 
 /// Replaces all rules for a destination by those in a document.
 pub(super) fn replace_all(
-    around: &Around<'_>,
+    around: &PlanContext<'_>,
     request: &Manage,
     destination: &str,
     mut document: Map<String, Value>,

@@ -6,12 +6,12 @@
 
 use serde_json::Value;
 
-use super::request::{Around, Manage, Managed, Plan, Planned, Question, content};
+use super::request::{Manage, Managed, Plan, PlanContext, Planned, Question, content};
 use crate::{
     limits::{
         LimitError, MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_certificate_names, check_length,
     },
-    state::{Op, Verb, own::PLACE},
+    state::{Op, Verb, own::ACL_PREFIX},
 };
 
 /// A field of a record: its name in the Raft log and in the API, and its maximum length in bytes.
@@ -34,7 +34,7 @@ const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
 ];
 
 /// The plan for a request, unless it exceeds a limit.
-pub(super) fn check(around: &Around<'_>, request: &Manage, plan: Plan) -> Planned {
+pub(super) fn check(around: &PlanContext<'_>, request: &Manage, plan: Plan) -> Planned {
     let checked = match &plan {
         // The primary datacenter has checked what is replicated from it. And an operator who has
         // lost all tokens needs a new one to delete others.
@@ -53,9 +53,9 @@ fn check_question(question: &Question) -> Result<(), LimitError> {
     check_length("the service name", &leaf.service, MAX_NAME_BYTES)
 }
 
-fn check_write(around: &Around<'_>, ops: &[Op]) -> Result<(), String> {
+fn check_write(around: &PlanContext<'_>, ops: &[Op]) -> Result<(), String> {
     for (kind, plural, quota_mib, fields) in KINDS {
-        let prefix = format!("{PLACE}{kind}/");
+        let prefix = format!("{ACL_PREFIX}{kind}/");
         let (mut added, mut removed) = (0, 0);
         for op in ops.iter().filter(|op| op.key.starts_with(&prefix)) {
             let old = around.state.own().get(&op.key);

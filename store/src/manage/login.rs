@@ -3,12 +3,12 @@
 use serde_json::{Map, Value};
 
 use super::{
-    binding::{self, Gift},
+    binding::{self, BindType},
     grants::add,
     policy,
     request::{
-        Around, Manage, Managed, Plan, Planned, Proof, Question, Then, content, decoding, delete,
-        done, save,
+        Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, content, decoding,
+        delete, done, save,
     },
     role,
 };
@@ -48,7 +48,7 @@ fn parse(body: &[u8]) -> Result<Wanted, fields::Fault> {
 
 /// What the rules of a method give to somebody. It is an error if that is nothing.
 fn gifts(
-    around: &Around<'_>,
+    around: &PlanContext<'_>,
     method: &Method,
     somebody: &Identity,
 ) -> Result<(Grants, Vec<String>), Managed> {
@@ -57,20 +57,20 @@ fn gifts(
     for rule in binding::of(around, &method.name) {
         match rule.gift(method, somebody).map_err(|e| Managed::failed(e.to_string()))? {
             None => {}
-            Some((Gift::Service, name)) => {
+            Some((BindType::Service, name)) => {
                 let service = ServiceIdentity { service_name: name, datacenters: Vec::new() };
                 add(&mut grants.services, service);
             }
-            Some((Gift::Node, name)) => {
+            Some((BindType::Node, name)) => {
                 let datacenter = around.book.datacenter().to_owned();
                 add(&mut grants.nodes, NodeIdentity { node_name: name, datacenter });
             }
             // Rules can name what does not exist yet.
-            Some((Gift::Role, name)) => match role::by_name(around, &name) {
+            Some((BindType::Role, name)) => match role::by_name(around, &name) {
                 Some(id) => add(&mut roles, id),
                 None => missing.push(format!("role {name:?}")),
             },
-            Some((Gift::Policy, name)) => match policy::by_name(around, &name) {
+            Some((BindType::Policy, name)) => match policy::by_name(around, &name) {
                 Some(id) => add(&mut grants.policies, id),
                 None => missing.push(format!("policy {name:?}")),
             },
@@ -90,7 +90,7 @@ fn gifts(
 }
 
 /// Creates a token for somebody who has one of another system.
-pub(super) fn login(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn login(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let wanted = parse(&request.body).map_err(decoding("Login"))?;
     let entry = around.entry("method", &wanted.method).ok_or_else(|| {
         Managed::denied(format!("ACL not found: there is no auth method {:?}", wanted.method))
@@ -131,7 +131,7 @@ pub(super) fn login(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// Deletes the token of the request, if it comes from a login.
-pub(super) fn logout(around: &Around<'_>) -> Planned {
+pub(super) fn logout(around: &PlanContext<'_>) -> Planned {
     let accessor = around.who.accessor();
     let token = around.entry("token", accessor).filter(|_| !around.secret.is_empty());
     let token: Token = token.map(content).ok_or_else(Managed::not_found)?;

@@ -8,8 +8,8 @@ use super::{
     binding,
     names::{INVALID, is_name},
     request::{
-        Around, Manage, Managed, Plan, Planned, Proof, Question, Then, answer, content, decoding,
-        delete, done, indexed, save,
+        Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, answer, content,
+        decoding, delete, done, indexed, save,
     },
     token,
 };
@@ -41,11 +41,11 @@ pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
     indexed(json, entry)
 }
 
-pub(super) fn list(around: &Around<'_>) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>) -> Planned {
     answer(&around.entries("method").map(|entry| json(entry, false)).collect())
 }
 
-pub(super) fn read(around: &Around<'_>, name: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, name: &str) -> Planned {
     answer(&json(around.entry("method", name).ok_or_else(Managed::missing)?, true))
 }
 
@@ -105,7 +105,7 @@ fn problem(m: &Method, lifetime: Duration) -> Option<String> {
 }
 
 /// Creates a method, or changes the one with its name.
-pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (mut m, lifetime) = parse(&request.body).map_err(decoding("AuthMethod"))?;
     if !request.item.is_empty() {
         if !m.name.is_empty() && m.name != request.item {
@@ -135,7 +135,7 @@ pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// Deletes a method with its binding rules and its tokens.
-pub(super) fn remove(around: &Around<'_>, name: &str) -> Planned {
+pub(super) fn remove(around: &PlanContext<'_>, name: &str) -> Planned {
     let rules = binding::of(around, name).into_iter().map(|rule| key("binding", &rule.id));
     let tokens = token::of_method(around, name).into_iter().map(|id| key("token", &id));
     let all = std::iter::once(key("method", name)).chain(rules).chain(tokens);

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::request::{Around, Manage, Managed, Planned, answer, content, delete, done};
+use super::request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done};
 use crate::{
     access::is_uuid,
     state::own::key,
@@ -41,7 +41,7 @@ pub(super) fn is_name(text: &str, longest: usize) -> bool {
 /// entry if there is one. `what`: `Policy` or `Role`, and the length of its longest name. `owner`:
 /// the ID of the one that has this name.
 pub(super) fn identify<'a>(
-    around: &Around<'a>,
+    around: &PlanContext<'a>,
     (request, creates): (&Manage, bool),
     (what, longest): (&str, usize),
     (name, owner): (&str, Option<String>),
@@ -63,7 +63,7 @@ pub(super) fn identify<'a>(
 }
 
 /// Deletes a policy or role, and its name.
-pub(super) fn remove(around: &Around<'_>, kind: &str, id: &str) -> Planned {
+pub(super) fn remove(around: &PlanContext<'_>, kind: &str, id: &str) -> Planned {
     let Some(entry) = around.entry(kind, id) else { return answer(&true.into()) };
     let mut ops = rename(kind, content::<Value>(entry)["name"].as_str(), None);
     ops.push(delete(key(kind, id)));

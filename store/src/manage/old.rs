@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    request::{Around, Manage, Managed, Plan, Planned, Then, answer, content, decoding, put},
+    request::{Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, put},
     token,
 };
 use crate::{
@@ -35,16 +35,16 @@ fn json(entry: &Entry) -> Option<Value> {
     })
 }
 
-fn find<'a>(around: &Around<'a>, secret: &str) -> Option<(&'a Entry, Token)> {
+fn find<'a>(around: &PlanContext<'a>, secret: &str) -> Option<(&'a Entry, Token)> {
     token::find(around, around.book.accessor(secret)?)
 }
 
-pub(super) fn read(around: &Around<'_>, secret: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, secret: &str) -> Planned {
     let found = find(around, secret).and_then(|(entry, _)| json(entry));
     answer(&found.into_iter().collect())
 }
 
-pub(super) fn list(around: &Around<'_>) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>) -> Planned {
     answer(&around.entries("token").filter_map(json).collect())
 }
 
@@ -72,7 +72,7 @@ fn parse(body: &[u8]) -> Result<Token, fields::Fault> {
 }
 
 /// Creates a token, or changes one.
-pub(super) fn write(around: &Around<'_>, request: &Manage, creates: bool) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -> Planned {
     let new = parse(&request.body).map_err(decoding("Token"))?;
     if !creates && new.secret.is_empty() {
         return Err(Managed::wrong("ACL ID must be set"));
@@ -98,7 +98,7 @@ pub(super) fn write(around: &Around<'_>, request: &Manage, creates: bool) -> Pla
 
 /// Writes a token. Without a secret, it gets one.
 fn save(
-    around: &Around<'_>,
+    around: &PlanContext<'_>,
     request: &Manage,
     new: Token,
     known: Option<(&Entry, Token)>,
@@ -123,14 +123,14 @@ fn save(
 }
 
 /// Creates another token that may do the same.
-pub(super) fn copy(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn copy(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let old = find(around, &request.item).map(|(_, old)| old).filter(|old| !old.kind.is_empty());
     let what = "Permission denied: there is no such token of Consul before version 1.4";
     let old = old.ok_or_else(|| Managed::denied(what))?;
     save(around, request, Token { secret: String::new(), ..old }, None)
 }
 
-pub(super) fn remove(around: &Around<'_>, secret: &str) -> Planned {
+pub(super) fn remove(around: &PlanContext<'_>, secret: &str) -> Planned {
     match around.book.accessor(secret) {
         None => answer(&true.into()),
         Some(ANONYMOUS) => Err(Managed::denied("Permission denied: Cannot delete anonymous token")),
@@ -151,7 +151,7 @@ pub(super) fn translated(rules: &str) -> Planned {
 }
 
 /// The same for the rules of a token.
-pub(super) fn translated_token(around: &Around<'_>, accessor: &str) -> Planned {
+pub(super) fn translated_token(around: &PlanContext<'_>, accessor: &str) -> Planned {
     match token::find(around, accessor) {
         None => Err(Managed::not_found()),
         Some((_, t)) if t.rules.is_empty() => {

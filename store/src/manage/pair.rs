@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use super::request::{Around, Manage, Planned, answer, decoding, delete, done, put};
+use super::request::{Manage, PlanContext, Planned, answer, decoding, delete, done, put};
 use crate::{
     pairs::{Pair, Sighting, id},
     state::{Key, Op, own::key},
 };
 
 /// Number of expired pairs that are removed at once.
-const REMOVED: usize = 500;
+const MAX_REMOVED_PAIRS: usize = 500;
 
 /// Adds what an agent has seen, and removes what has expired. The agent has checked the rights.
-pub(super) fn add(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn add(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let seen: Vec<Sighting> =
         serde_json::from_slice(&request.body).map_err(|e| decoding("Pairs")(e.to_string()))?;
     let (pairs, now) = (around.book.pairs(), around.now / 1000);
@@ -29,7 +29,7 @@ pub(super) fn add(around: &Around<'_>, request: &Manage) -> Planned {
     let written: BTreeSet<Key> = ops.iter().map(|op| op.key.clone()).collect();
     let expired = pairs.expired(now).map(|pair| place(&pair));
     // At least as many as are new, so that the log never has more than the limit.
-    let most = written.len().max(REMOVED);
+    let most = written.len().max(MAX_REMOVED_PAIRS);
     ops.extend(expired.filter(|key| !written.contains(key)).take(most).map(delete));
     done(ops)
 }

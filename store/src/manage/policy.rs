@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{
     names::{identify, remove, rename},
     request::{
-        Around, Manage, Managed, Plan, Planned, Then, answer, content, decoding, hashed,
+        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, hashed,
         is_sent_back, put,
     },
 };
@@ -32,21 +32,21 @@ pub(super) fn json(entry: &Entry, with_rules: bool) -> Value {
     hashed(json, entry)
 }
 
-pub(super) fn list(around: &Around<'_>) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>) -> Planned {
     answer(&around.entries("policy").map(|entry| json(entry, false)).collect())
 }
 
-pub(super) fn read(around: &Around<'_>, id: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
     answer(&json(around.entry("policy", id).ok_or_else(Managed::not_found)?, true))
 }
 
 /// The ID of the policy with a name.
-pub(super) fn by_name(around: &Around<'_>, name: &str) -> Option<String> {
+pub(super) fn by_name(around: &PlanContext<'_>, name: &str) -> Option<String> {
     let mut all = around.book.policies();
     all.find(|p| p.name.eq_ignore_ascii_case(name)).map(|p| p.id.clone())
 }
 
-pub(super) fn read_by_name(around: &Around<'_>, name: &str) -> Planned {
+pub(super) fn read_by_name(around: &PlanContext<'_>, name: &str) -> Planned {
     read(around, &by_name(around, name).ok_or_else(Managed::not_found)?)
 }
 
@@ -58,7 +58,7 @@ from_object!(Policy {
     "datacenters" => datacenters,
 } |name, value| name == "hash" || is_sent_back(name, value));
 
-pub(super) fn write(around: &Around<'_>, request: &Manage, creates: bool) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -> Planned {
     let mut p: Policy = parse(&request.body).map_err(decoding("Policy"))?;
     if creates && !p.id.is_empty() {
         return Err(Managed::wrong("Cannot specify the ID when creating a new policy"));
@@ -88,7 +88,7 @@ pub(super) fn write(around: &Around<'_>, request: &Manage, creates: bool) -> Pla
     Ok(Plan::Write(ops, Then::Show(place)))
 }
 
-pub(super) fn delete(around: &Around<'_>, id: &str) -> Planned {
+pub(super) fn delete(around: &PlanContext<'_>, id: &str) -> Planned {
     if id == MANAGEMENT {
         return Err(Managed::failed(
             "Delete operation not permitted on the builtin global-management policy",

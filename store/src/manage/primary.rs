@@ -22,7 +22,7 @@ use super::{
     authority::{self, AUTHORITY},
     intention, names,
     request::{
-        Around, Group, Manage, Managed, News, Plan, Planned, Then, answer, content, decoding,
+        Group, Manage, Managed, News, Plan, PlanContext, Planned, Then, answer, content, decoding,
         delete, mark,
     },
     token,
@@ -33,7 +33,7 @@ use crate::{
         records::{ANONYMOUS, Grants, MANAGEMENT, Role, Token},
     },
     encoding::hex,
-    state::{Key, Op, Verb, own::PLACE},
+    state::{Key, Op, Verb, own::ACL_PREFIX},
     text::fields,
 };
 
@@ -44,9 +44,9 @@ const CONNECTIONS: [&str; 3] = ["intention", "config", AUTHORITY];
 /// The mark of a copy of intentions and config entries.
 const RULES: &str = "rules";
 /// The length of the part of an ID that names a group.
-const GROUP: usize = 2;
+const GROUP_PREFIX_LENGTH: usize = 2;
 /// Size of an answer in bytes. What is left out comes with the next one.
-const ANSWER: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The tokens that somebody has used in a copy, and what it has for them.
 #[derive(Default, Serialize, Deserialize)]
@@ -61,13 +61,13 @@ fn kind(name: &str) -> &str {
 
 /// The entries of some kinds, in groups such as `token/3f`.
 fn groups(
-    around: &Around<'_>,
+    around: &PlanContext<'_>,
     kinds: &[&str],
     is_wanted: impl Fn(&str) -> bool,
 ) -> BTreeMap<String, Group> {
     let mut all: BTreeMap<String, Group> = BTreeMap::new();
-    for (key, entry) in around.state.own().tree(PLACE) {
-        let name = key.strip_prefix(PLACE).unwrap_or_default();
+    for (key, entry) in around.state.own().tree(ACL_PREFIX) {
+        let name = key.strip_prefix(ACL_PREFIX).unwrap_or_default();
         let Some((kind, id)) = name.split_once('/').filter(|(kind, _)| kinds.contains(kind)) else {
             continue;
         };
@@ -80,8 +80,9 @@ fn groups(
         }
         let text = String::from_utf8_lossy(&entry.value).into_owned();
         // Many names begin alike, but no IDs.
-        let hash = || hex(&Sha256::digest(id)[..GROUP / 2]);
-        let start = if kind == "config" { hash() } else { id.chars().take(GROUP).collect() };
+        let hash = || hex(&Sha256::digest(id)[..GROUP_PREFIX_LENGTH / 2]);
+        let start =
+            if kind == "config" { hash() } else { id.chars().take(GROUP_PREFIX_LENGTH).collect() };
         let group = format!("{kind}/{start}");
         all.entry(group).or_default().insert(name.to_owned(), text);
     }
@@ -98,7 +99,7 @@ fn digest(group: &Group) -> String {
 }
 
 /// What the copy of another datacenter lacks. The body has its digests.
-pub(super) fn compare(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn compare(around: &PlanContext<'_>, request: &Manage) -> Planned {
     differing(groups(around, &TOKENS, |_| true), &digests(request)?)
 }
 
@@ -109,7 +110,7 @@ fn digests(request: &Manage) -> Result<BTreeMap<String, String>, Managed> {
 }
 
 /// The same for connections between services.
-pub(super) fn compare_connections(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn compare_connections(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let mut theirs = digests(request)?;
     if around.book.is_on() {
         // They need one to sign with. It comes with the next answer.
@@ -124,7 +125,7 @@ pub(super) fn compare_connections(around: &Around<'_>, request: &Manage) -> Plan
 }
 
 /// The same for a copy that has only what belongs to tokens whose secrets it knows.
-pub(super) fn compare_used(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn compare_used(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let Used { secrets, digests } = serde_json::from_slice(&request.body)
         .map_err(|e| Managed::wrong(format!("Tokens decoding failed: {e}")))?;
     let belongings = belongings(around, &secrets);
@@ -132,7 +133,7 @@ pub(super) fn compare_used(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// The names of the tokens with these secrets, and of their roles and policies.
-fn belongings(around: &Around<'_>, secrets: &[String]) -> BTreeSet<String> {
+fn belongings(around: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut add = |grants: &Grants| {
         // That one exists everywhere.
@@ -166,7 +167,7 @@ fn differing(mut ours: BTreeMap<String, Group>, theirs: &BTreeMap<String, String
     ours.retain(|name, group| theirs.get(name) != Some(&digest(group)));
     let mut size = 0;
     ours.retain(|_, group| {
-        let is_next = size < ANSWER;
+        let is_next = size < MAX_RESPONSE_BYTES;
         size += group.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>();
         is_next
     });
@@ -175,7 +176,7 @@ fn differing(mut ours: BTreeMap<String, Group>, theirs: &BTreeMap<String, String
 
 /// Says what this copy has, and takes over what the primary datacenter has said. With the parameter
 /// `used`, this is about the tokens that somebody has used here.
-pub(super) fn follow(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn follow(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let is_partial = request.parameter("used").is_some();
     let is_marked = |name: &str| around.state.own().get(&mark(name)).is_some();
     let ours = groups(around, &TOKENS, |name| !is_partial || is_marked(name));
@@ -213,7 +214,7 @@ pub(super) fn follow(around: &Around<'_>, request: &Manage) -> Planned {
                 };
                 ops.push(Op { key: mark(name), verb });
             }
-            ops.push(Op { key: format!("{PLACE}{name}").into(), verb });
+            ops.push(Op { key: format!("{ACL_PREFIX}{name}").into(), verb });
         };
         for name in ours.keys().filter(|name| !theirs.contains_key(*name)) {
             write(name, Verb::Delete);
@@ -230,7 +231,7 @@ pub(super) fn follow(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// The same as [`follow`] for connections between services.
-pub(super) fn follow_connections(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn follow_connections(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let ours = groups(around, &CONNECTIONS, |_| true);
     let Some(News::Groups(news)) = request.news.as_deref() else {
         let digests: BTreeMap<_, _> =
@@ -252,13 +253,13 @@ pub(super) fn follow_connections(around: &Around<'_>, request: &Manage) -> Plann
     };
     let (old_names, new_names) = (names(&old), names(&new));
     let gone = old.keys().filter(|name| !new.contains_key(*name));
-    let gone = gone.map(|name| -> Key { format!("{PLACE}{name}").into() });
+    let gone = gone.map(|name| -> Key { format!("{ACL_PREFIX}{name}").into() });
     let mut ops: Vec<Op> = gone.chain(old_names).map(delete).collect();
     let set = |key, text: &str| {
         let value = text.to_owned().into_bytes().into();
         Op { key, verb: Verb::Set(value, 0) }
     };
-    ops.extend(new.iter().map(|(name, text)| set(format!("{PLACE}{name}").into(), text)));
+    ops.extend(new.iter().map(|(name, text)| set(format!("{ACL_PREFIX}{name}").into(), text)));
     ops.extend(new_names.into_iter().map(|key| set(key, "")));
     let has_authority = new.keys().any(|name| kind(name) == AUTHORITY);
     let marks = [(RULES, true), (AUTHORITY, has_authority)].into_iter().filter(|(_, is)| *is);
@@ -270,12 +271,12 @@ pub(super) fn follow_connections(around: &Around<'_>, request: &Manage) -> Plann
 
 /// Whether the primary datacenter has to answer a request about connections, because this one has a
 /// copy of its rules.
-pub(super) fn is_asked_for_rules(around: &Around<'_>, request: &Manage) -> bool {
+pub(super) fn is_asked_for_rules(around: &PlanContext<'_>, request: &Manage) -> bool {
     request.changes_rules() && around.keeper(RULES).is_some()
 }
 
 /// Whether the primary datacenter has to answer a request. `path`: without `/v1/acl/`.
-pub(super) fn is_asked(around: &Around<'_>, request: &Manage, path: &str) -> bool {
+pub(super) fn is_asked(around: &PlanContext<'_>, request: &Manage, path: &str) -> bool {
     let is_local =
         |id: &str| around.entry("token", id).is_some_and(|entry| content::<Token>(entry).is_local);
     around.primary.is_some()
@@ -294,7 +295,7 @@ pub(super) fn is_asked(around: &Around<'_>, request: &Manage, path: &str) -> boo
 }
 
 /// `GET /v1/acl/replication`: how the copy is.
-pub(super) fn status(around: &Around<'_>) -> Planned {
+pub(super) fn status(around: &PlanContext<'_>) -> Planned {
     let (copying, primary) = (around.copying, around.primary.unwrap_or_default());
     let is_copy = !primary.is_empty();
     let time = |ms| match ms {
@@ -302,7 +303,7 @@ pub(super) fn status(around: &Around<'_>) -> Planned {
         ms => token::time(ms),
     };
     let (failed, why) = copying.failure.clone().unwrap_or_default();
-    let index = around.state.own().index_of_tree(PLACE);
+    let index = around.state.own().index_of_tree(ACL_PREFIX);
     let index = if copying.success > 0 { index } else { 0 };
     let mut status = json!({
         "Enabled": is_copy, "Running": is_copy, "SourceDatacenter": primary,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{
     names::rename,
     request::{
-        Around, Manage, Managed, Plan, Planned, Then, answer, content, delete, indexed,
+        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, delete, indexed,
         is_sent_back, put,
     },
 };
@@ -61,7 +61,7 @@ from_object!(Prepared {
 } is_sent_back);
 
 /// What is wrong with a query.
-fn problem(around: &Around<'_>, query: &Prepared) -> Result<(), String> {
+fn problem(around: &PlanContext<'_>, query: &Prepared) -> Result<(), String> {
     if query.ruled_name().is_none() && query.session.is_empty() {
         return Err("Must be bound to a session, or have a Name".into());
     }
@@ -100,7 +100,7 @@ pub(crate) fn has_session(state: &State, query: &Prepared) -> bool {
 }
 
 /// Fails if the caller may not read or change a query.
-fn check(around: &Around<'_>, query: &Prepared, access: Access) -> Result<(), Managed> {
+fn check(around: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), Managed> {
     let Some(name) = query.ruled_name() else { return Ok(()) };
     around.who.check(Kind::Query, name, access).map_err(denied)
 }
@@ -114,7 +114,7 @@ fn missing() -> Managed {
 }
 
 /// The entry of a query with an ID.
-fn find<'a>(around: &Around<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
+fn find<'a>(around: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
     if !is_uuid(id) {
         return Err(Managed::wrong(format!(
             "{id:?} is no ID of a query; see GET /v1/query for all IDs, and use \
@@ -128,7 +128,10 @@ fn find<'a>(around: &Around<'a>, id: &str) -> Result<(&'a Entry, Prepared), Mana
 }
 
 /// The same for a request that changes it.
-fn find_to_change<'a>(around: &Around<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
+fn find_to_change<'a>(
+    around: &PlanContext<'a>,
+    id: &str,
+) -> Result<(&'a Entry, Prepared), Managed> {
     find(around, id).map_err(|e| match e.status {
         404 => Managed::failed(format!("Cannot modify non-existent prepared query: '{id}'")),
         _ => e,
@@ -136,18 +139,18 @@ fn find_to_change<'a>(around: &Around<'a>, id: &str) -> Result<(&'a Entry, Prepa
 }
 
 /// Whether the caller may see secrets.
-fn sees_tokens(around: &Around<'_>) -> bool {
+fn sees_tokens(around: &PlanContext<'_>) -> bool {
     around.who.check_whole(Whole::Acl, Access::Write).is_ok()
 }
 
-fn json(around: &Around<'_>, entry: &Entry, mut query: Prepared) -> Value {
+fn json(around: &PlanContext<'_>, entry: &Entry, mut query: Prepared) -> Value {
     if !query.token.is_empty() && !sees_tokens(around) {
         query.token = HIDDEN.into();
     }
     indexed(json!(query), entry)
 }
 
-pub(super) fn list(around: &Around<'_>) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>) -> Planned {
     let all = around.entries("query").map(|entry| (entry, content(entry)));
     let seen = all.filter(|(_, query): &(_, Prepared)| {
         let may_see = match query.ruled_name() {
@@ -160,14 +163,14 @@ pub(super) fn list(around: &Around<'_>) -> Planned {
     answer(&seen.map(|(entry, query)| json(around, entry, query)).collect())
 }
 
-pub(super) fn read(around: &Around<'_>, id: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
     let (entry, query) = find(around, id)?;
     check(around, &query, Access::Read)?;
     answer(&json!([json(around, entry, query)]))
 }
 
 /// What a query asks for if somebody uses this name.
-pub(super) fn explain(around: &Around<'_>, name: &str) -> Planned {
+pub(super) fn explain(around: &PlanContext<'_>, name: &str) -> Planned {
     let query = around.book.queries().find(name).map_err(|e| match e {
         NotPrepared::Unknown => missing(),
         e => Managed::wrong(e.to_string()),
@@ -184,7 +187,7 @@ pub(super) fn explain(around: &Around<'_>, name: &str) -> Planned {
 }
 
 /// Creates a query if `id` is empty, and changes the one with this ID otherwise.
-pub(super) fn write(around: &Around<'_>, request: &Manage, id: &str) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage, id: &str) -> Planned {
     let mut query = fields::parse::<Prepared>(&request.body).map_err(|e| {
         let e = e.trim_start_matches(UNREADABLE);
         Managed::wrong(format!("{UNREADABLE}{e}"))
@@ -216,7 +219,7 @@ pub(super) fn write(around: &Around<'_>, request: &Manage, id: &str) -> Planned 
     Ok(Plan::Write(ops, Then::Answer(answer)))
 }
 
-pub(super) fn remove(around: &Around<'_>, id: &str) -> Planned {
+pub(super) fn remove(around: &PlanContext<'_>, id: &str) -> Planned {
     let (_, query) = find_to_change(around, id)?;
     check(around, &query, Access::Write)?;
     let done = Managed { status: 200, body: String::new() };

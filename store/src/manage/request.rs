@@ -9,13 +9,13 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    access::{Book, Who},
+    access::{AclState, Who},
     authority::{Made, Order},
     debug::shows,
     login,
     state::{
         Attempt, Entry, Key, Op, SessionId, State, Verb,
-        own::{COPIED, key},
+        own::{REPLICATED_PREFIX, key},
     },
     text::fields::{Fault, is_empty},
 };
@@ -82,9 +82,9 @@ shows!(Managed { status });
 
 /// What an answer depends on, beside the request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Around<'a> {
+pub(crate) struct PlanContext<'a> {
     pub(crate) state: &'a State,
-    pub(crate) book: &'a Book,
+    pub(crate) book: &'a AclState,
     /// Who asks, and with which secret.
     pub(crate) who: &'a Who,
     pub(crate) secret: &'a str,
@@ -94,7 +94,7 @@ pub(crate) struct Around<'a> {
     pub(crate) reset: Option<u64>,
     /// The datacenter that keeps the tokens. `None`: this one.
     pub(crate) primary: Option<&'a str>,
-    pub(crate) copying: &'a Copying,
+    pub(crate) copying: &'a ReplicationStatus,
 }
 
 /// What follows from a request.
@@ -202,14 +202,14 @@ pub enum News {
 
 /// How the copy is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Copying {
+pub(crate) struct ReplicationStatus {
     /// When the primary datacenter has last answered, in milliseconds since 1970.
     pub(super) success: u64,
     /// When it has last failed to, and why.
     pub(super) failure: Option<(u64, String)>,
 }
 
-impl Copying {
+impl ReplicationStatus {
     /// Takes over what has just happened.
     pub(crate) fn note(&mut self, news: &News, now: u64) {
         match news {
@@ -223,10 +223,10 @@ pub(super) type Planned = Result<Plan, Managed>;
 
 /// The mark of something that this datacenter has copied from the primary one.
 pub(super) fn mark(name: &str) -> Key {
-    format!("{COPIED}{name}").into()
+    format!("{REPLICATED_PREFIX}{name}").into()
 }
 
-impl<'a> Around<'a> {
+impl<'a> PlanContext<'a> {
     /// The datacenter that keeps something for all, such as `authority`, if this one has a copy.
     pub(super) fn keeper(&self, what: &str) -> Option<&'a str> {
         self.primary.filter(|_| self.state.own().get(&mark(what)).is_some())

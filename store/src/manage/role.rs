@@ -6,19 +6,19 @@ use super::{
     grants::{self, Given},
     names::{identify, rename},
     request::{
-        Around, Manage, Managed, Plan, Planned, Then, answer, content, decoding, hashed, put,
+        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, hashed, put,
     },
 };
 use crate::{access::records::Role, state::Entry, state::own::key, text::fields};
 
-pub(super) fn json(around: &Around<'_>, entry: &Entry) -> Value {
+pub(super) fn json(around: &PlanContext<'_>, entry: &Entry) -> Value {
     let r: Role = content(entry);
     let mut json = json!({ "ID": r.id, "Name": r.name, "Description": r.description });
     grants::show(around, &r.grants, &mut json);
     hashed(json, entry)
 }
 
-pub(super) fn list(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let policy = request.parameter("policy");
     let has = |entry: &&Entry| {
         let policies = content::<Role>(entry).grants.policies;
@@ -28,17 +28,17 @@ pub(super) fn list(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// In Consul, the answer for a role that does not exist has no body.
-pub(super) fn read(around: &Around<'_>, id: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
     answer(&json(around, around.entry("role", id).ok_or_else(Managed::missing)?))
 }
 
 /// The ID of the role with a name.
-pub(super) fn by_name(around: &Around<'_>, name: &str) -> Option<String> {
+pub(super) fn by_name(around: &PlanContext<'_>, name: &str) -> Option<String> {
     let mut all = around.book.roles();
     all.find(|r| r.name.eq_ignore_ascii_case(name)).map(|r| r.id.clone())
 }
 
-pub(super) fn read_by_name(around: &Around<'_>, name: &str) -> Planned {
+pub(super) fn read_by_name(around: &PlanContext<'_>, name: &str) -> Planned {
     read(around, &by_name(around, name).ok_or_else(Managed::missing)?)
 }
 
@@ -55,7 +55,7 @@ fn parse(body: &[u8]) -> Result<(Role, Given), fields::Fault> {
 }
 
 /// Creates a role, or changes the one in the path.
-pub(super) fn write(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (mut r, given) = parse(&request.body).map_err(decoding("Role"))?;
     if !r.id.is_empty() && r.id != request.item {
         return Err(Managed::wrong("Role ID in URL and payload do not match"));

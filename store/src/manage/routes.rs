@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{
     acme, address, agent_ca, authority, autopilot, binding, config, intention, limits, login,
     method, names, old, pair, policy, primary, query,
-    request::{Around, Manage, Managed, Plan, Planned, Then, delete, done},
+    request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done},
     role, suggest, token,
 };
 use crate::{
@@ -42,7 +42,7 @@ pub struct Route {
     pub pattern: &'static str,
     /// What the caller needs.
     pub right: Right,
-    plan: fn(&Around<'_>, &Manage) -> Planned,
+    plan: fn(&PlanContext<'_>, &Manage) -> Planned,
     /// What the request does. Empty: only agents send it, clients cannot.
     pub about: &'static str,
 }
@@ -60,7 +60,7 @@ impl Route {
     }
 
     /// What to do about a request, if the caller has the right for it.
-    fn plan(&self, around: &Around<'_>, request: &Manage) -> Planned {
+    fn plan(&self, around: &PlanContext<'_>, request: &Manage) -> Planned {
         if let Some(path) = request.path.strip_prefix("/v1/acl/") {
             if !around.book.is_on() {
                 return Err(Managed { status: 401, body: "ACL support disabled".into() });
@@ -211,7 +211,7 @@ routes! {
 }
 
 /// What to do about a request.
-pub(crate) fn plan(around: &Around<'_>, request: &Manage) -> Plan {
+pub(crate) fn plan(around: &PlanContext<'_>, request: &Manage) -> Plan {
     let planned = match ROUTES.iter().find(|route| route.is_for(request)) {
         Some(route) => route.plan(around, request),
         None => Err(unknown(request)),
@@ -220,7 +220,7 @@ pub(crate) fn plan(around: &Around<'_>, request: &Manage) -> Plan {
 }
 
 /// Another server is to lead.
-fn transfer(around: &Around<'_>, request: &Manage) -> Planned {
+fn transfer(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let Some(id) = request.parameter("id") else { return Ok(Plan::HandOver(None)) };
     let wanted = id.parse::<NodeId>().ok();
     let server = around.state.servers().iter().find(|(_, s)| Some(s.node) == wanted);
@@ -250,7 +250,7 @@ fn unknown(request: &Manage) -> Managed {
 }
 
 /// The answer after a write.
-pub(crate) fn finish(around: &Around<'_>, then: &Then) -> Managed {
+pub(crate) fn finish(around: &PlanContext<'_>, then: &Then) -> Managed {
     let key = match then {
         Then::Answer(managed) => return managed.clone(),
         Then::Show(key) | Then::ShowOwn(key) | Then::ShowFirst(key) => key,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     policy::by_name,
-    request::{Around, Manage, Planned, answer, content, decoding, delete, done, put},
+    request::{Manage, PlanContext, Planned, answer, content, decoding, delete, done, put},
 };
 use crate::{
     access::{
@@ -19,18 +19,18 @@ use crate::{
 };
 
 /// Where the log has it. The accessor of the token follows.
-const SEEN: &str = "acl-seen/";
+const SEEN_PREFIX: &str = "acl-seen/";
 /// Most names of a kind for one token. If there are more, their beginnings take their place.
-const NAMES: usize = 100;
+const MAX_NAMES: usize = 100;
 /// From this number of names on, a rule for their beginning is shorter.
-const MANY: usize = 5;
+const MIN_NAMES_FOR_PREFIX: usize = 5;
 
 type Needs = BTreeSet<Need>;
 /// What is needed for each name. `true`: for all names that begin like this.
 type Rules = BTreeMap<(bool, String), Access>;
 
 /// Adds what an agent has seen.
-pub(super) fn add(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn add(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let new: Vec<(String, Need)> =
         serde_json::from_slice(&request.body).map_err(|e| decoding("Seen")(e.to_string()))?;
     let mut all = BTreeMap::<String, Needs>::new();
@@ -41,11 +41,11 @@ pub(super) fn add(around: &Around<'_>, request: &Manage) -> Planned {
     }
     let own = around.state.own();
     // Tokens that are gone need no policies.
-    let is_gone = |key: &&Key| !around.book.has_token(&key[SEEN.len()..]);
-    let gone = own.tree(SEEN).map(|(key, _)| key).filter(is_gone);
+    let is_gone = |key: &&Key| !around.book.has_token(&key[SEEN_PREFIX.len()..]);
+    let gone = own.tree(SEEN_PREFIX).map(|(key, _)| key).filter(is_gone);
     let mut ops: Vec<Op> = gone.cloned().map(delete).collect();
     for (accessor, new) in all {
-        let key: Key = format!("{SEEN}{accessor}").into();
+        let key: Key = format!("{SEEN_PREFIX}{accessor}").into();
         let known = own.get(&key);
         let old: Needs = known.map(content).unwrap_or_default();
         let needs = shorten(old.union(&new).cloned().collect());
@@ -64,12 +64,12 @@ fn shorten(needs: Needs) -> Needs {
     }
     let mut out = Needs::new();
     for ((kind, access), names) in kinds {
-        let (kind, names) = match names.len() > NAMES && !kind.ends_with("_prefix") {
+        let (kind, names) = match names.len() > MAX_NAMES && !kind.ends_with("_prefix") {
             false => (kind, names),
             true => {
                 let beginnings: BTreeSet<String> = names.iter().map(|n| beginning(n)).collect();
                 let all = || BTreeSet::from([String::new()]);
-                let names = if beginnings.len() > NAMES { all() } else { beginnings };
+                let names = if beginnings.len() > MAX_NAMES { all() } else { beginnings };
                 (kind + "_prefix", names)
             }
         };
@@ -102,7 +102,7 @@ fn smallest(needs: &[(&Need, bool)], is_key: bool) -> Rules {
     }
     for ((group, level), names) in groups {
         // A change of everything must not be suggested because many names look different.
-        if names.len() >= MANY && (level == Access::Read || !group.is_empty()) {
+        if names.len() >= MIN_NAMES_FOR_PREFIX && (level == Access::Read || !group.is_empty()) {
             let known = rules.entry((true, group)).or_insert(level);
             *known = level.max(*known);
         }
@@ -162,10 +162,10 @@ fn name(token: &Token) -> String {
 }
 
 /// A policy for each token that did something for which it still has no rule.
-pub(super) fn list(around: &Around<'_>) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>) -> Planned {
     let mut names = BTreeSet::new();
-    let all = around.state.own().tree(SEEN).filter_map(|(key, entry)| {
-        let accessor = &key[SEEN.len()..];
+    let all = around.state.own().tree(SEEN_PREFIX).filter_map(|(key, entry)| {
+        let accessor = &key[SEEN_PREFIX.len()..];
         let token: Token = content(around.entry("token", accessor)?);
         let mut needs: Needs = content(entry);
         let who = around.book.owner(accessor, around.now)?;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{request::put, *};
 use crate::{
     access::{
-        Access, Book, Kind, Who,
+        Access, AclState, Kind, Who,
         records::{ANONYMOUS, MANAGEMENT, Policy, Switch},
     },
     authority::{Made, Root},
@@ -25,19 +25,19 @@ const NOW: u64 = 1_800_000_000_000;
 /// A cluster with access control, and what clients ask it.
 struct Cluster {
     state: State,
-    book: Book,
+    book: AclState,
     index: u64,
     reset: Option<u64>,
     random: u8,
     primary: Option<&'static str>,
-    copying: Copying,
+    copying: ReplicationStatus,
 }
 
 impl Cluster {
     fn new() -> Self {
         let state = State::new(Servers::default());
-        let book = Book::new("dc1");
-        let (primary, copying) = (None, Copying::default());
+        let book = AclState::new("dc1");
+        let (primary, copying) = (None, ReplicationStatus::default());
         let mut cluster = Self { state, book, index: 1, reset: None, random: 0, primary, copying };
         let switch = Switch { is_on: true, denies: true, lists_need_rule: false };
         let management = Policy {
@@ -118,10 +118,10 @@ impl Cluster {
         (managed.status, managed.body)
     }
 
-    fn around<'a>(&'a self, who: &'a Who, secret: &'a str) -> Around<'a> {
+    fn around<'a>(&'a self, who: &'a Who, secret: &'a str) -> PlanContext<'a> {
         let (state, book, reset) = (&self.state, &self.book, self.reset);
         let (primary, copying) = (self.primary, &self.copying);
-        Around { state, book, who, secret, now: NOW, reset, primary, copying }
+        PlanContext { state, book, who, secret, now: NOW, reset, primary, copying }
     }
 
     /// A field of the answer, which must have status 200.

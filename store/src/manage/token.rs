@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     grants::{self, Given, Link, resolve},
     request::{
-        Around, Manage, Managed, Plan, Planned, Then, answer, content, decoding, delete, done,
+        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, delete, done,
         hashed, put, save,
     },
     role,
@@ -47,7 +47,7 @@ pub(super) fn time(ms: u64) -> String {
 }
 
 /// A token as clients see it. Lists have no secrets.
-fn json(around: &Around<'_>, t: &Token, entry: &Entry, secret: Option<String>) -> Value {
+fn json(around: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<String>) -> Value {
     let mut json = json!({ "AccessorID": t.accessor });
     match (&secret, t.rules.is_empty()) {
         (_, true) => {}
@@ -73,7 +73,7 @@ fn json(around: &Around<'_>, t: &Token, entry: &Entry, secret: Option<String>) -
 
 /// The answer with a token. `then` says whether its secret is shown to anybody. That of the first
 /// token is shown twice, as in Consul.
-pub(super) fn show(around: &Around<'_>, entry: &Entry, then: &Then) -> Managed {
+pub(super) fn show(around: &PlanContext<'_>, entry: &Entry, then: &Then) -> Managed {
     let t: Token = content(entry);
     let may_see = !matches!(then, Then::Show(_))
         || around.who.may_whole(Whole::Acl, Access::Write)
@@ -87,13 +87,13 @@ pub(super) fn show(around: &Around<'_>, entry: &Entry, then: &Then) -> Managed {
 }
 
 /// The token with an accessor, if it has not expired.
-pub(super) fn find<'a>(around: &Around<'a>, accessor: &str) -> Option<(&'a Entry, Token)> {
+pub(super) fn find<'a>(around: &PlanContext<'a>, accessor: &str) -> Option<(&'a Entry, Token)> {
     let entry = around.entry("token", accessor)?;
     let token: Token = content(entry);
     (!token.is_expired(around.now)).then_some((entry, token))
 }
 
-pub(super) fn list(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn list(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let is_wanted = |t: &Token| {
         let has = |name, ids: &[String]| {
             request.parameter(name).is_none_or(|id| ids.iter().any(|known| known == id))
@@ -111,18 +111,18 @@ pub(super) fn list(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// The accessors of the tokens that a login method has created.
-pub(super) fn of_method(around: &Around<'_>, method: &str) -> Vec<String> {
+pub(super) fn of_method(around: &PlanContext<'_>, method: &str) -> Vec<String> {
     let all = around.entries("token").map(content::<Token>);
     all.filter(|token| token.method == method).map(|token| token.accessor).collect()
 }
 
-pub(super) fn read(around: &Around<'_>, accessor: &str) -> Planned {
+pub(super) fn read(around: &PlanContext<'_>, accessor: &str) -> Planned {
     let (entry, _) = find(around, accessor).ok_or_else(Managed::not_found)?;
     Ok(Plan::Answer(show(around, entry, &Then::Show(key("token", accessor)))))
 }
 
 /// The token of the request itself.
-pub(super) fn own(around: &Around<'_>) -> Planned {
+pub(super) fn own(around: &PlanContext<'_>) -> Planned {
     if around.secret.is_empty() {
         return Err(Managed::not_found());
     }
@@ -149,7 +149,7 @@ fn first_secret(body: &[u8]) -> Result<Option<String>, fields::Fault> {
 }
 
 /// Creates the first token. It can create all others.
-pub(super) fn first(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn first(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let known = around.state.own().get(FIRST);
     if let Some(index) = known.map(|entry| entry.modify_index)
         && around.reset != Some(index)
@@ -229,7 +229,7 @@ pub(super) fn is_for_here(body: &[u8]) -> bool {
 }
 
 /// Checks what a client wants the token to do.
-fn resolved(around: &Around<'_>, wanted: Wanted) -> Result<Token, Managed> {
+fn resolved(around: &PlanContext<'_>, wanted: Wanted) -> Result<Token, Managed> {
     let has = |id: &str| around.book.roles().any(|r| r.id == id);
     let roles = resolve("role", wanted.roles, has, |name| role::by_name(around, name))?;
     let grants = wanted.grants.resolve(around, "token")?;
@@ -245,7 +245,7 @@ fn resolved(around: &Around<'_>, wanted: Wanted) -> Result<Token, Managed> {
 }
 
 /// The end of a new token.
-fn end(around: &Around<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed> {
+fn end(around: &PlanContext<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed> {
     let lifetime = match (wanted.lifetime, wanted.token.expires) {
         (None, None) => return Ok(None),
         (Some(_), Some(_)) => {
@@ -267,7 +267,12 @@ fn end(around: &Around<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed> {
 }
 
 /// Checks an ID that a client has chosen, or makes one.
-fn chosen(around: &Around<'_>, what: &str, given: &str, new: String) -> Result<String, Managed> {
+fn chosen(
+    around: &PlanContext<'_>,
+    what: &str,
+    given: &str,
+    new: String,
+) -> Result<String, Managed> {
     if given.is_empty() {
         return Ok(new);
     }
@@ -283,7 +288,7 @@ fn chosen(around: &Around<'_>, what: &str, given: &str, new: String) -> Result<S
     Err(Managed::failed(format!("Invalid Token: {problem}")))
 }
 
-fn add(around: &Around<'_>, request: &Manage, wanted: Wanted) -> Planned {
+fn add(around: &PlanContext<'_>, request: &Manage, wanted: Wanted) -> Planned {
     if !wanted.token.method.is_empty() {
         return Err(Managed::failed("AuthMethod field is disallowed outside of Login"));
     }
@@ -294,11 +299,11 @@ fn add(around: &Around<'_>, request: &Manage, wanted: Wanted) -> Planned {
     save(key("token", &token.accessor), &token, None, Then::Show)
 }
 
-pub(super) fn create(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn create(around: &PlanContext<'_>, request: &Manage) -> Planned {
     add(around, request, parse(&request.body).map_err(decoding("Token"))?)
 }
 
-pub(super) fn change(around: &Around<'_>, request: &Manage) -> Planned {
+pub(super) fn change(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if let Some(accessor) = request.item.strip_suffix("/clone") {
         return copy(around, request, accessor);
     }
@@ -336,7 +341,7 @@ pub(super) fn change(around: &Around<'_>, request: &Manage) -> Planned {
 }
 
 /// Creates another token that may do the same.
-fn copy(around: &Around<'_>, request: &Manage, accessor: &str) -> Planned {
+fn copy(around: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
     let wanted = parse(&request.body).map_err(decoding("Token"))?;
     let (_, old) = find(around, accessor).ok_or_else(Managed::not_found)?;
     if !old.method.is_empty() {
@@ -358,7 +363,7 @@ fn copy(around: &Around<'_>, request: &Manage, accessor: &str) -> Planned {
 
 /// Deletes a token. The secret of an initial one may be in the configuration of another server,
 /// which must not create it again when it leads.
-pub(super) fn revoke(around: &Around<'_>, accessor: &str) -> Planned {
+pub(super) fn revoke(around: &PlanContext<'_>, accessor: &str) -> Planned {
     let first = around.state.own().get(FIRST).map(content::<String>);
     let is_initial =
         |t: &Token| t.description == initial::DESCRIPTION || first.as_deref() == Some(accessor);
@@ -367,7 +372,7 @@ pub(super) fn revoke(around: &Around<'_>, accessor: &str) -> Planned {
     done([delete(key("token", accessor))].into_iter().chain(used).collect())
 }
 
-pub(super) fn remove(around: &Around<'_>, accessor: &str) -> Planned {
+pub(super) fn remove(around: &PlanContext<'_>, accessor: &str) -> Planned {
     let problem = match accessor {
         _ if !is_uuid(accessor) => "Accessor ID is missing or an invalid UUID",
         ANONYMOUS => "Delete operation not permitted on the anonymous token",

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Number of entries that a new server may be behind when it begins to vote.
-pub(super) const BEHIND: u64 = 64;
+pub(super) const MAX_TRAILING_ENTRIES: u64 = 64;
 
 /// How servers replace each other, and when one of them counts as healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ impl Default for Autopilot {
         Self {
             cleanup_dead_servers: true,
             last_contact_threshold: Duration::from_secs(2),
-            max_trailing_logs: BEHIND,
+            max_trailing_logs: MAX_TRAILING_ENTRIES,
             min_quorum: 0,
             server_stabilization_time: Duration::ZERO,
         }

@@ -143,7 +143,7 @@ impl Replica {
         let (before, wall) = (self.clock.now(), self.clock.wall);
         let expiry = self.state.keys().expiry();
         // A rebase that is too large would be measured with every tick.
-        if !self.now.is_multiple_of(super::REVIEW) {
+        if !self.now.is_multiple_of(super::REVIEW_TICKS) {
             return;
         }
         let bytes: usize = expiry.iter().map(|(key, _)| key.len() + OP_BYTES).sum();

@@ -7,7 +7,7 @@ use raft::{Config, RawNode};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ELECTION, HEARTBEAT, Identity, LogId, Start,
+    ELECTION_TICKS, HEARTBEAT_TICKS, Identity, LogId, Start,
     convert::{HardState, LogEntry, Position},
     log::Log,
 };
@@ -18,7 +18,7 @@ const MESSAGE_BYTES: u64 = 256 << 10;
 /// Bytes of entries that a majority does not have yet. Further writes are refused.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
 /// Number of messages with entries that a follower has not answered yet.
-const MESSAGES: usize = 64;
+const MAX_INFLIGHT_MESSAGES: usize = 64;
 
 /// Everything that a server keeps on disk.
 #[derive(Clone, Debug, PartialEq)]
@@ -180,11 +180,11 @@ impl Image {
         log.append(&entries);
         let config = Config {
             id: identity.id,
-            election_tick: ELECTION,
-            heartbeat_tick: HEARTBEAT,
+            election_tick: ELECTION_TICKS,
+            heartbeat_tick: HEARTBEAT_TICKS,
             applied: at.index,
             max_size_per_msg: MESSAGE_BYTES,
-            max_inflight_msgs: MESSAGES,
+            max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
             check_quorum: true,
             pre_vote: true,
             batch_append: true,

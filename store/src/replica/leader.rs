@@ -17,8 +17,8 @@ use quorate_core::NodeId;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use super::{
-    Body, Identity, Presence, REVIEW, Replica, TICK, Ticket,
-    autopilot::{Autopilot, BEHIND},
+    Body, Identity, Presence, REVIEW_TICKS, Replica, TICK, Ticket,
+    autopilot::{Autopilot, MAX_TRAILING_ENTRIES},
 };
 use crate::{
     encoding::encode,
@@ -27,15 +27,15 @@ use crate::{
 
 /// Ticks after which the sessions of a failed node end. An agent that crashes and restarts must not
 /// cost its clients their locks.
-const FAILED: u64 = 200;
+const FAILED_NODE_TICKS: u64 = 200;
 /// Ticks after which a server counts as gone if membership does not know it any more.
-const UNKNOWN: u64 = 1200;
+const UNKNOWN_SERVER_TICKS: u64 = 1200;
 /// Ticks before the end of a lock delay from which on clients wait for it. Many of them try again
 /// exactly when it is over by their own clocks, and only seconds later if they are refused.
-const SOON: u64 = 20;
+const LOCK_DELAY_WAIT_TICKS: u64 = 20;
 /// Ticks after which the parts of a snapshot are dropped if no other one follows: the agent that
 /// has sent them is gone.
-const ABANDONED: u64 = 12_000;
+const ABANDONED_RESTORE_TICKS: u64 = 12_000;
 /// Time after its end at which even a new leader deletes a key, in milliseconds.
 const OVERDUE_MS: u64 = 30_000;
 
@@ -108,7 +108,7 @@ impl Leader {
                 }
                 Health::CheckMissing if self.complete.contains(&s.id) => true,
                 Health::NodeFailed | Health::CheckMissing => {
-                    *self.failed.entry(s.id).or_insert(now) + FAILED <= now
+                    *self.failed.entry(s.id).or_insert(now) + FAILED_NODE_TICKS <= now
                 }
                 Health::Bad => true,
             };
@@ -124,7 +124,7 @@ impl Leader {
         if self.restoring.0 != restoring {
             self.restoring = (restoring, now);
         }
-        restoring > 0 && now >= self.restoring.1 + ABANDONED
+        restoring > 0 && now >= self.restoring.1 + ABANDONED_RESTORE_TICKS
     }
 
     /// The lock delays that are over.
@@ -176,7 +176,7 @@ impl Replica {
         if !self.is_serving() {
             return;
         }
-        let is_due = self.now.is_multiple_of(REVIEW);
+        let is_due = self.now.is_multiple_of(REVIEW_TICKS);
         let Some(leader) = &mut self.leader else { return };
         let all = self.state.sessions();
         let delays = leader.ended_delays(self.now, all);
@@ -221,7 +221,7 @@ impl Replica {
         let is_soon = |key: &Key| {
             let name = delays.delay_of(key).map(|delay| (key.clone(), delay.since));
             let end = name.and_then(|name| leader.delays.get(&name));
-            end.is_some_and(|end| (now + 1..=now + SOON).contains(end))
+            end.is_some_and(|end| (now + 1..=now + LOCK_DELAY_WAIT_TICKS).contains(end))
         };
         ops.iter().any(|op| matches!(op.verb, Verb::Lock(..)) && is_soon(&op.key))
     }
@@ -253,7 +253,8 @@ impl Replica {
         let version = |node| self.versions.get(node).copied();
         let others: Vec<_> = others.map(|(id, s)| (id, progress(id), version(&s.node))).collect();
         let latest = others.iter().map(|(_, matched, _)| *matched).max().unwrap_or(0);
-        let ready = others.iter().filter(|(_, matched, _)| matched + BEHIND >= latest);
+        let ready =
+            others.iter().filter(|(_, matched, _)| matched + MAX_TRAILING_ENTRIES >= latest);
         let next = ready.min_by_key(|(id, _, version)| (Reverse(*version), *id < me, *id));
         let Some((id, ..)) = next else { return false };
         raft.transfer_leader(*id);
@@ -320,10 +321,10 @@ impl Replica {
                 Some(Presence::Alive) => false,
                 // Another one has taken its place, or it has never had one.
                 _ if wanted.cleanup_dead_servers && (is_enough || !server.is_voter) => {
-                    now >= since + FAILED
+                    now >= since + FAILED_NODE_TICKS
                 }
                 Some(Presence::Failed) => false,
-                None => now >= since + UNKNOWN,
+                None => now >= since + UNKNOWN_SERVER_TICKS,
             };
             if is_replaced || is_gone || leader.unwanted.contains(&id) {
                 return Some(ServerChange::Remove(id));
@@ -332,7 +333,7 @@ impl Replica {
             // A server that has confirmed nothing may not know yet that it was added.
             let is_close = progress.is_some_and(|p| {
                 let is_active = p.recent_active && p.matched > 0;
-                is_active && p.matched + BEHIND >= raft.raft.raft_log.committed
+                is_active && p.matched + MAX_TRAILING_ENTRIES >= raft.raft.raft_log.committed
             });
             if !is_close {
                 leader.ready.remove(&id);

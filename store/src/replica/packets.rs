@@ -4,7 +4,7 @@ use quorate_core::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CONFIRM, Identity, Image, LogId, Output, Presence, Replica, Start, Why,
+    CONFIRM_TICKS, Identity, Image, LogId, Output, Presence, Replica, Start, Why,
     convert::{Position, RaftMessage},
     ready::InFlight,
 };
@@ -101,7 +101,7 @@ impl Replica {
         let confirmed = voters.iter().filter(|(id, _)| is_confirmed(id)).count();
         let is_gone = |s: &Server| self.presence.get(&s.node).is_some_and(Presence::is_gone);
         let is_complete = voters.iter().all(|(id, s)| is_confirmed(id) || is_gone(s));
-        let is_enough = 2 * confirmed > voters.len() && (is_complete || self.now >= CONFIRM);
+        let is_enough = 2 * confirmed > voters.len() && (is_complete || self.now >= CONFIRM_TICKS);
         if !self.is_confirmed && (is_enough || voters.is_empty()) {
             self.is_confirmed = true;
             self.hasten();

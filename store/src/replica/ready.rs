@@ -23,9 +23,9 @@ use crate::{
 
 /// One of this number of writes contains the commit index, so that a restarted server does not
 /// begin far in the past.
-const COMMITS: u64 = 64;
+const WRITES_PER_COMMIT_INDEX: u64 = 64;
 /// Ticks that a write may take.
-const STUCK: u64 = 60;
+const WRITE_TIMEOUT_TICKS: u64 = 60;
 
 /// What happens when a write is on disk.
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ impl Replica {
     /// Whether the disk is full or hangs. A server that hears nobody then gives up the lead, and
     /// another one takes over.
     pub(super) fn is_stuck(&self) -> bool {
-        !self.in_flight.is_empty() && self.now >= self.written_at + STUCK
+        !self.in_flight.is_empty() && self.now >= self.written_at + WRITE_TIMEOUT_TICKS
     }
 
     /// Whether a snapshot of the leader is not on disk yet. The library must not be asked for
@@ -155,7 +155,8 @@ impl Replica {
             // A commit index alone is not worth a write: the others tell it again.
             let now = (raft.raft.term, raft.raft.vote);
             if ready.must_sync()
-                && (now != self.written_vote || self.next_token.is_multiple_of(COMMITS))
+                && (now != self.written_vote
+                    || self.next_token.is_multiple_of(WRITES_PER_COMMIT_INDEX))
             {
                 self.written_vote = now;
                 let commit = raft.raft.raft_log.committed;

@@ -3,10 +3,10 @@
 use quorate_core::NodeId;
 use raft::StateRole;
 
-use super::{Position, Presence, Replica, autopilot::BEHIND};
+use super::{Position, Presence, Replica, autopilot::MAX_TRAILING_ENTRIES};
 
 /// Ticks after the start until a server can know how far the others are.
-const SETTLED: u64 = 40;
+const STARTUP_TICKS: u64 = 40;
 
 /// A server's part in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,8 +87,8 @@ impl Replica {
     /// another server may stop.
     pub fn is_ready(&self) -> bool {
         let votes = self.state.servers().get(self.identity.id).is_some_and(|s| s.is_voter);
-        let is_settled = self.is_serving() || (self.is_confirmed && self.now >= SETTLED);
-        votes && is_settled && self.leader().is_some() && self.behind() < BEHIND
+        let is_settled = self.is_serving() || (self.is_confirmed && self.now >= STARTUP_TICKS);
+        votes && is_settled && self.leader().is_some() && self.behind() < MAX_TRAILING_ENTRIES
     }
 
     /// If this server leads: whether all servers are alive and keep up, and how many voters may
@@ -98,7 +98,7 @@ impl Replica {
         let is_fit = |id: u64, node| {
             let is_alive = self.presence.get(node) == Some(&Presence::Alive);
             let keeps_up = |p: &raft::Progress| {
-                p.recent_active && p.matched + BEHIND >= raft.raft_log.committed
+                p.recent_active && p.matched + MAX_TRAILING_ENTRIES >= raft.raft_log.committed
             };
             id == self.identity.id || (is_alive && raft.prs().get(id).is_some_and(keeps_up))
         };

@@ -13,12 +13,12 @@ use super::{Output, Presence, Replica};
 use crate::state::{Command, Outcome, SessionId};
 
 /// Ticks after which a leader asks again whether it still leads.
-const REPEAT: u64 = 6;
+const READ_RETRY_TICKS: u64 = 6;
 
 /// Ticks during which all servers are asked, after one of them did not answer.
-const ALL: u64 = 100;
+const BROADCAST_TICKS: u64 = 100;
 /// Ticks without a leader after which waiting writes are answered.
-const LEADERLESS: u64 = 40;
+const LEADERLESS_TICKS: u64 = 40;
 
 /// Names a request to the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -209,7 +209,7 @@ impl Replica {
             return;
         }
         self.proposals.leaderless += 1;
-        if self.proposals.leaderless > LEADERLESS {
+        if self.proposals.leaderless > LEADERLESS_TICKS {
             for (_, (_, ticket)) in std::mem::take(&mut self.proposals.waiting) {
                 self.reply(ticket, Reply::Unknown);
             }
@@ -217,11 +217,11 @@ impl Replica {
     }
 
     pub(super) fn tick_reads(&mut self) {
-        let is_late = |round: &mut Round| self.now >= round.began + REPEAT;
+        let is_late = |round: &mut Round| self.now >= round.began + READ_RETRY_TICKS;
         if self.is_serving()
             && let Some(round) = self.reads.round.take_if(is_late)
         {
-            self.reads.asks_all_until = self.now + ALL;
+            self.reads.asks_all_until = self.now + BROADCAST_TICKS;
             self.begin_round(round.reads);
         }
     }

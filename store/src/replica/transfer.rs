@@ -12,7 +12,7 @@ use raft::{
 
 use super::{
     Identity, Presence, Replica,
-    autopilot::BEHIND,
+    autopilot::MAX_TRAILING_ENTRIES,
     convert::{Position, RaftMessage},
     log::conf_state,
     packets::Body,
@@ -20,9 +20,9 @@ use super::{
 use crate::state::State;
 
 /// Ticks after which an unanswered part is sent again.
-const REPEAT: u64 = 6;
+const RESEND_TICKS: u64 = 6;
 /// Ticks without an answer after which the transfer ends.
-const GIVE_UP: u64 = 100;
+const TIMEOUT_TICKS: u64 = 100;
 
 /// A snapshot on its way to a follower.
 #[derive(Debug)]
@@ -74,7 +74,8 @@ impl Replica {
         let (log, servers) = (raft.store(), self.state.servers());
         self.catching_up.retain(|id, (index, bytes)| {
             let presence = servers.get(*id).and_then(|s| self.presence.get(&s.node));
-            let is_behind = |matched| matched < *index || matched + BEHIND < log.applied;
+            let is_behind =
+                |matched| matched < *index || matched + MAX_TRAILING_ENTRIES < log.applied;
             raft.raft.prs().get(*id).is_some_and(|p| is_behind(p.matched))
                 && !presence.is_some_and(Presence::is_gone)
                 && log.bytes <= self.settings.log_bytes.saturating_add(*bytes)
@@ -100,9 +101,9 @@ impl Replica {
     /// Repeats parts, and ends transfers that nobody answers.
     pub(super) fn tick_transfers(&mut self) {
         let now = self.now;
-        let due = self.transfers.iter().filter(|(_, t)| now >= t.sent + REPEAT);
+        let due = self.transfers.iter().filter(|(_, t)| now >= t.sent + RESEND_TICKS);
         for (to, answered) in due.map(|(to, t)| (*to, t.answered)).collect::<Vec<_>>() {
-            if now >= answered + GIVE_UP {
+            if now >= answered + TIMEOUT_TICKS {
                 self.end_transfer(to, SnapshotStatus::Failure);
             } else {
                 self.send_part(to);

@@ -5,8 +5,8 @@ use std::{cell::Cell, sync::Arc};
 use siphasher::sip::SipHasher13;
 
 use super::{
-    Call, Event, LEADERLESS, Quotas, Request, Response, Server, UNKNOWN, answer_size::excess,
-    ledger::Ledger,
+    Call, Event, LEADERLESS_TICKS, Quotas, Request, Response, Server, UNKNOWN_VOTER_TICKS,
+    answer_size::excess, ledger::AclChangeLog,
 };
 use crate::{
     access::{
@@ -27,9 +27,9 @@ use crate::{
 };
 
 /// Ticks between two looks at what access control needs.
-const LOOK: u64 = 10;
+const ACL_REVIEW_TICKS: u64 = 10;
 /// Number of expired tokens, and of ended queries, that are removed at once.
-const REMOVED: usize = 1000;
+const MAX_REMOVED_RECORDS: usize = 1000;
 
 /// The rules of the policy that allows everything.
 const ALL_RULES: &str = r#"acl = "write"
@@ -96,7 +96,7 @@ impl<C> Server<C> {
     pub(super) fn read_ledger(&mut self) {
         let read = |replica: &Replica| {
             let log_id = &replica.identity().log_id;
-            Ledger::read(&self.control.datacenter, log_id, replica.state())
+            AclChangeLog::read(&self.control.datacenter, log_id, replica.state())
         };
         let ledger = self.replica().map(read);
         self.ledger = ledger.unwrap_or_default();
@@ -217,7 +217,9 @@ impl<C> Server<C> {
 
     /// Writes what access control needs: the switch, what always exists, and the end of tokens.
     pub(super) fn review_access(&mut self) {
-        if !self.ticks.is_multiple_of(LOOK) || !self.replica().is_some_and(Replica::is_serving) {
+        if !self.ticks.is_multiple_of(ACL_REVIEW_TICKS)
+            || !self.replica().is_some_and(Replica::is_serving)
+        {
             return;
         }
         self.learn();
@@ -233,7 +235,9 @@ impl<C> Server<C> {
         if outdated.is_empty() {
             // If this is lost, the next look repeats it.
             replica.propose(Ticket::NONE, &command);
-        } else if ticks % UNKNOWN == LEADERLESS && self.wanted().is_some_and(|s| s.is_on) {
+        } else if ticks % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS
+            && self.wanted().is_some_and(|s| s.is_on)
+        {
             self.report(Event::Outdated(outdated));
         }
     }
@@ -336,7 +340,7 @@ impl<C> Server<C> {
                 ops.push(put(FIRST.into(), &accessor, None));
             }
         }
-        let count = if self.monotonic < self.keeps_tokens_until { 0 } else { REMOVED };
+        let count = if self.monotonic < self.keeps_tokens_until { 0 } else { MAX_REMOVED_RECORDS };
         let expired = book.expired(self.clock).take(count);
         ops.extend(expired.map(|accessor| delete(key("token", accessor))));
         ops
@@ -346,7 +350,7 @@ impl<C> Server<C> {
     fn ended_queries(&self) -> Vec<Op> {
         let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
         let has_ended = |query: &&Prepared| !has_session(state, query);
-        let ended = self.ledger.book.queries().iter().filter(has_ended).take(REMOVED);
+        let ended = self.ledger.book.queries().iter().filter(has_ended).take(MAX_REMOVED_RECORDS);
         ended.flat_map(removal).collect()
     }
 }

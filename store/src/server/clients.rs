@@ -5,7 +5,7 @@ use super::{
 };
 use crate::{
     access::{Caller, Who},
-    manage::{self, Around, Manage, Plan},
+    manage::{self, Manage, Plan, PlanContext},
     replica::{Refusal, Replica, Reply, Ticket},
     state::{Command, Outcome, State, Topic},
 };
@@ -330,9 +330,9 @@ impl<C> Server<C> {
         state: &'a State,
         who: &'a Who,
         caller: &'a Caller,
-    ) -> Around<'a> {
+    ) -> PlanContext<'a> {
         let book = &self.ledger.book;
-        Around {
+        PlanContext {
             state,
             book,
             who,

@@ -5,20 +5,20 @@ use std::collections::{BTreeSet, VecDeque};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    access::{Book, records::for_agents},
+    access::{AclState, records::for_agents},
     encoding::encode,
     replica::LogId,
-    state::{Answer, Changes, Key, State, own::PLACE},
+    state::{Answer, Changes, Key, State, own::ACL_PREFIX},
 };
 
 /// Number of changes that are remembered. Whoever knows less gets everything.
-const CHANGES: usize = 8192;
+const MAX_CHANGES: usize = 8192;
 /// The bits of a version that contain the index.
 const INDEX_BITS: u32 = 44;
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
-    pub(super) book: Book,
+pub(super) struct AclChangeLog {
+    pub(super) book: AclState,
     /// The index of the last change.
     index: u64,
     /// Names the log, in the bits above the index.
@@ -28,12 +28,12 @@ pub(super) struct Ledger {
     since: u64,
 }
 
-impl Ledger {
+impl AclChangeLog {
     /// Reads everything.
     pub(super) fn read(datacenter: &str, log_id: &LogId, state: &State) -> Self {
-        let mut book = Book::new(datacenter);
-        state.own().tree(PLACE).for_each(|(key, entry)| book.set(key, &entry.value));
-        let index = state.own().index_of_tree(PLACE);
+        let mut book = AclState::new(datacenter);
+        state.own().tree(ACL_PREFIX).for_each(|(key, entry)| book.set(key, &entry.value));
+        let index = state.own().index_of_tree(ACL_PREFIX);
         let log_id = (SipHasher13::new().hash(&encode(log_id)) | 1) << INDEX_BITS;
         Self { book, index, log_id, latest: VecDeque::new(), since: index }
     }
@@ -52,13 +52,13 @@ impl Ledger {
 
     /// Takes over what has changed.
     pub(super) fn learn(&mut self, state: &State, changes: &Changes) {
-        for key in changes.own.iter().filter(|key| key.starts_with(PLACE)) {
+        for key in changes.own.iter().filter(|key| key.starts_with(ACL_PREFIX)) {
             let value = state.own().get(key).map(|entry| &entry.value[..]);
             self.book.set(key, value.unwrap_or_default());
             self.index = self.index.max(state.own().index_of(key));
             self.latest.push_back((self.index, key.clone()));
         }
-        while self.latest.len() > CHANGES {
+        while self.latest.len() > MAX_CHANGES {
             self.since = self.latest.pop_front().map_or(self.since, |(index, _)| index);
         }
     }
@@ -69,7 +69,7 @@ impl Ledger {
         let index = version ^ self.log_id;
         let is_whole = index < self.since || index > self.index;
         let keys: BTreeSet<&Key> = match is_whole {
-            true => state.own().tree(PLACE).map(|(key, _)| key).collect(),
+            true => state.own().tree(ACL_PREFIX).map(|(key, _)| key).collect(),
             false => {
                 let new = self.latest.iter().rev().take_while(|(at, _)| *at > index);
                 new.map(|(_, key)| key).collect()

@@ -11,11 +11,11 @@ use super::{Attempt, Call, Pending, Request, Response, Server, access::hide};
 use crate::{
     manage::{self, Then},
     replica::Replica,
-    state::{Answered, Command, Known, Outcome},
+    state::{Answered, Command, Outcome, WriteStatus},
 };
 
 /// Number of repeated writes that are remembered.
-const REPEATED: usize = 1 << 16;
+const MAX_REPEATED_WRITES: usize = 1 << 16;
 
 /// The repeated writes of a term.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ impl Attempts {
         let counts = attempt.term == term && attempt.doubts >= latest;
         if counts && attempt.doubts > latest {
             self.latest.insert(name, attempt.doubts);
-            if self.latest.len() > REPEATED {
+            if self.latest.len() > MAX_REPEATED_WRITES {
                 self.latest.pop_first();
             }
         }
@@ -81,32 +81,34 @@ impl<C> Server<C> {
     pub(super) fn repeat(&mut self, call: Call, client: C) {
         self.learn();
         match self.known(&call) {
-            Known::Done(answered) => {
+            WriteStatus::Done(answered) => {
                 let response = self.answer_again(&call, answered);
                 self.reply(client, response.unwrap_or(Response::Unknown));
             }
-            Known::Forgotten => self.reply(client, Response::Unknown),
-            Known::Not => self.handle(call, client),
+            WriteStatus::Forgotten => self.reply(client, Response::Unknown),
+            WriteStatus::Not => self.handle(call, client),
         }
     }
 
-    fn known(&self, call: &Call) -> Known {
+    fn known(&self, call: &Call) -> WriteStatus {
         let state = self.replica().map(Replica::state);
-        let (Some(state), Some(attempt)) = (state, &call.attempt) else { return Known::Not };
+        let (Some(state), Some(attempt)) = (state, &call.attempt) else { return WriteStatus::Not };
         match &call.request {
             Request::Write(Command::Keys(_) | Command::Own(_)) => {
                 state.named().find(attempt.name, attempt.known)
             }
             Request::Manage(_) => match state.named().find(attempt.name, attempt.known) {
                 // Somebody else had written in the meantime, and the leader has planned it again.
-                Known::Done(Answered { outcome: Some(Outcome::Refused(_)), .. }) => Known::Not,
+                WriteStatus::Done(Answered { outcome: Some(Outcome::Refused(_)), .. }) => {
+                    WriteStatus::Not
+                }
                 known => known,
             },
             Request::Write(Command::Restore { offset, part, is_last }) => {
                 state.find_part((*offset, part.len() as u64, *is_last), attempt.known)
             }
             // To create or end the same session again makes no difference.
-            _ => Known::Not,
+            _ => WriteStatus::Not,
         }
     }
 

@@ -17,9 +17,9 @@ use super::{
 use crate::versions::{NAMES, RELEASED};
 
 /// Number of deleted keys whose index is remembered.
-const DELETED: usize = 8192;
+const MAX_TOMBSTONES: usize = 8192;
 /// Number of keys that one entry of the log deletes because their time is over.
-const EXPIRED: usize = 4096;
+const MAX_EXPIRED_PER_ENTRY: usize = 4096;
 /// What an entry counts towards the quota besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
@@ -307,7 +307,7 @@ impl Table {
 
     /// Deletes keys whose time is over, and returns them. `now`: in milliseconds since 1970.
     pub(super) fn expire(&mut self, index: u64, now: u64) -> Vec<Key> {
-        let over: Vec<Key> = self.expiry.over(now).take(EXPIRED).cloned().collect();
+        let over: Vec<Key> = self.expiry.over(now).take(MAX_EXPIRED_PER_ENTRY).cloned().collect();
         for key in &over {
             self.delete(index, key.clone(), &mut Undo::new());
             self.expiry.set(key, None);
@@ -435,10 +435,10 @@ impl Table {
         let Some(entry) = self.take(&key) else { return };
         self.deleted.insert(key.clone(), Deleted { index, lock_index: entry.lock_index });
         undo.push((key, Some(entry)));
-        if self.deleted.len() > DELETED {
+        if self.deleted.len() > MAX_TOMBSTONES {
             let mut all: Vec<u64> = self.deleted.values().map(|d| d.index).collect();
             all.sort_unstable();
-            let index = all[DELETED / 2];
+            let index = all[MAX_TOMBSTONES / 2];
             let old = self.deleted.values().filter(|d| d.index <= index);
             let lock_index = old.map(|d| d.lock_index).max().unwrap_or(0);
             let lock_index = lock_index.max(self.forgotten.lock_index);

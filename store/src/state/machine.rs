@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     keys::{Op, Outcome, Table, Verb},
-    named::{Answered, Known, Name, Named},
+    named::{Answered, Name, Named, WriteStatus},
     own::{Key, is_saved},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
@@ -143,7 +143,11 @@ impl State {
 
     /// What has become of a part of a snapshot: its offset, its length, and whether it is the last
     /// one. An agent has first sent it when it knew this index.
-    pub fn find_part(&self, (offset, length, is_last): (u64, u64, bool), known: u64) -> Known {
+    pub fn find_part(
+        &self,
+        (offset, length, is_last): (u64, u64, bool),
+        known: u64,
+    ) -> WriteStatus {
         let there = self.restoring() as u64;
         let is_done = match is_last {
             // If another snapshot has replaced it since then, that makes no difference.
@@ -151,10 +155,10 @@ impl State {
             false => there == offset + length && length > 0,
         };
         match is_done {
-            true => Known::Done(Answered::done(self.index)),
+            true => WriteStatus::Done(Answered::done(self.index)),
             false if offset == 0 && is_last => self.named.unknown(known),
-            false if offset == 0 || there == offset => Known::Not,
-            false => Known::Forgotten,
+            false if offset == 0 || there == offset => WriteStatus::Not,
+            false => WriteStatus::Forgotten,
         }
     }
 

@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use super::keys::{Found, Op, Outcome, Verb};
 
 /// The beginning of an operation that is a name.
-const MARK: &str = "\0write/";
+const WRITE_ID_PREFIX: &str = "\0write/";
 /// Number of agents whose writes are remembered.
-const WRITERS: usize = 4096;
+const MAX_WRITERS: usize = 4096;
 /// Size of all remembered answers, in bytes.
-const BYTES: usize = 16 << 20;
+const MAX_TOTAL_BYTES: usize = 16 << 20;
 /// Answers that are larger are not remembered.
-const ANSWER_BYTES: usize = 64 << 10;
+const MAX_ANSWER_BYTES: usize = 64 << 10;
 
 /// The name of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,12 +37,12 @@ impl Name {
     /// The operation that names a command. `note` is returned with the answer.
     pub fn to_op(self, note: &str) -> Op {
         let Self { writer, number, open } = self;
-        let key = format!("{MARK}{writer:x}/{number:x}/{open:x}/{note}");
+        let key = format!("{WRITE_ID_PREFIX}{writer:x}/{number:x}/{open:x}/{note}");
         Op { key: key.into(), verb: Verb::GetTree }
     }
 
     fn read(op: &Op) -> Option<(Self, &str)> {
-        let mut parts = op.key.strip_prefix(MARK)?.splitn(4, '/');
+        let mut parts = op.key.strip_prefix(WRITE_ID_PREFIX)?.splitn(4, '/');
         let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
         let name = Self { writer: number()?, number: number()?, open: number()? };
         Some((name, parts.next()?)).filter(|_| op.verb == Verb::GetTree)
@@ -125,7 +125,7 @@ impl Eq for Named {}
 
 /// What is known about a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Known {
+pub enum WriteStatus {
     /// It was carried out.
     Done(Answered),
     /// It was not.
@@ -141,19 +141,19 @@ impl Named {
     }
 
     /// What has become of a write that an agent has first sent when it knew this index.
-    pub fn find(&self, name: Name, known: u64) -> Known {
+    pub fn find(&self, name: Name, known: u64) -> WriteStatus {
         let writer = self.writers.get(&name.writer);
         let is_over = writer.is_some_and(|writer| name.number < writer.open);
         match writer.and_then(|writer| writer.answers.get(&name.number)) {
-            Some(answered) => Known::Done(answered.clone()),
-            None if is_over => Known::Forgotten,
+            Some(answered) => WriteStatus::Done(answered.clone()),
+            None if is_over => WriteStatus::Forgotten,
             None => self.unknown(known),
         }
     }
 
     /// What has become of a write that is not here.
-    pub(super) const fn unknown(&self, known: u64) -> Known {
-        if known < self.since { Known::Forgotten } else { Known::Not }
+    pub(super) const fn unknown(&self, known: u64) -> WriteStatus {
+        if known < self.since { WriteStatus::Forgotten } else { WriteStatus::Not }
     }
 
     pub(super) fn add(&mut self, index: u64, (name, note): (Name, String), outcome: &Outcome) {
@@ -165,7 +165,7 @@ impl Named {
             writer.bytes -= size(&old.remove());
         }
         let size_of_outcome = outcome_size(outcome);
-        let outcome = (size_of_outcome <= ANSWER_BYTES).then(|| outcome.clone());
+        let outcome = (size_of_outcome <= MAX_ANSWER_BYTES).then(|| outcome.clone());
         let answered = Answered { index, outcome, note };
         writer.bytes += size(&answered);
         // If a condition had failed, the leader may have written it again under the same name.
@@ -173,7 +173,7 @@ impl Named {
             writer.bytes -= size(&old);
         }
         self.bytes = self.bytes + writer.bytes - before;
-        if self.writers.len() > WRITERS || self.bytes > BYTES {
+        if self.writers.len() > MAX_WRITERS || self.bytes > MAX_TOTAL_BYTES {
             self.forget_half();
         }
     }
@@ -227,15 +227,15 @@ mod tests {
         state.apply(3, put("2", Some(name(5, 7, 7))));
         let note = "a/note".to_owned();
         let answered = Answered { index: 2, outcome: Some(outcome), note };
-        assert_eq!(state.named().find(first, 0), Known::Done(answered));
-        assert_eq!(state.named().find(name(5, 8, 7), 0), Known::Not);
+        assert_eq!(state.named().find(first, 0), WriteStatus::Done(answered));
+        assert_eq!(state.named().find(name(5, 8, 7), 0), WriteStatus::Not);
         state.apply(4, put("3", Some(name(u64::MAX, 8, 8))));
-        assert_eq!(state.named().find(first, 0), Known::Forgotten);
+        assert_eq!(state.named().find(first, 0), WriteStatus::Forgotten);
         // A server that got a snapshot does not know what was carried out before.
         let copy = State::from_bytes(&state.to_bytes()).unwrap();
         let next = name(u64::MAX, 8, 8);
-        assert_eq!(copy.named().find(next, 3), Known::Forgotten);
-        assert_eq!(copy.named().find(next, 4), Known::Not);
+        assert_eq!(copy.named().find(next, 3), WriteStatus::Forgotten);
+        assert_eq!(copy.named().find(next, 4), WriteStatus::Not);
     }
 
     #[test]
@@ -255,15 +255,15 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let mut state = State::new(Servers::default());
-        for index in 2..3 * WRITERS as u64 {
+        for index in 2..3 * MAX_WRITERS as u64 {
             state.apply(index, put("1", Some(name(index, 1, 1))));
         }
         let named = state.named();
-        assert!(named.writers.len() <= WRITERS, "{}", named.writers.len());
+        assert!(named.writers.len() <= MAX_WRITERS, "{}", named.writers.len());
         let sizes = named.writers.values().map(|writer| writer.bytes);
         assert_eq!(named.bytes, sizes.sum::<usize>());
-        assert_eq!(named.find(name(2, 1, 1), 1), Known::Forgotten);
-        let last = 3 * WRITERS as u64 - 1;
-        assert!(matches!(named.find(name(last, 1, 1), 1), Known::Done(_)));
+        assert_eq!(named.find(name(2, 1, 1), 1), WriteStatus::Forgotten);
+        let last = 3 * MAX_WRITERS as u64 - 1;
+        assert!(matches!(named.find(name(last, 1, 1), 1), WriteStatus::Done(_)));
     }
 }

@@ -8,9 +8,9 @@ use crate::versions::{NAMES, OWN};
 pub type Key = Arc<str>;
 
 /// Those of tokens and all else about access begin with this, and those of prepared queries.
-pub(crate) const PLACE: &str = "acl/";
+pub(crate) const ACL_PREFIX: &str = "acl/";
 /// The marks of what another datacenter has said about single tokens begin with this.
-pub(crate) const COPIED: &str = "acl-copied/";
+pub(crate) const REPLICATED_PREFIX: &str = "acl-copied/";
 /// The pairs of services that were seen begin with this.
 pub(crate) const PAIRS: &str = "acl/pair/";
 /// The CAs of agents begin with this. The rest of a name is the time at which the CA came into the
@@ -31,13 +31,15 @@ pub(super) fn since(key: &str) -> u8 {
 
 /// The name of an entry, such as `acl/policy/ID`.
 pub(crate) fn key(kind: &str, id: &str) -> Key {
-    format!("{PLACE}{kind}/{id}").into()
+    format!("{ACL_PREFIX}{kind}/{id}").into()
 }
 
 /// Whether snapshots for clients contain this: everything about access, except whether it is
 /// controlled. Servers have that in their configuration. What proxies have seen stays true after a
 /// restore, so it is left out, too.
 pub(super) fn is_saved(key: &str) -> bool {
-    let kind = key.strip_prefix(PLACE).filter(|_| !key.starts_with(PAIRS));
-    key == FIRST || key.starts_with(COPIED) || kind.is_some_and(|kind| !kind.starts_with("switch/"))
+    let kind = key.strip_prefix(ACL_PREFIX).filter(|_| !key.starts_with(PAIRS));
+    key == FIRST
+        || key.starts_with(REPLICATED_PREFIX)
+        || kind.is_some_and(|kind| !kind.starts_with("switch/"))
 }

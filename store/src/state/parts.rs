@@ -11,7 +11,7 @@ use super::{
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_OWN},
     named::Named,
-    own::{Key, PLACE},
+    own::{ACL_PREFIX, Key},
     servers::Servers,
     sessions::{SessionId, Sessions},
 };
@@ -65,7 +65,7 @@ impl State {
             _ => return None,
         };
         let mut kinds = BTreeMap::new();
-        let names = own.iter().filter_map(|(key, _)| key.strip_prefix(PLACE)?.split_once('/'));
+        let names = own.iter().filter_map(|(key, _)| key.strip_prefix(ACL_PREFIX)?.split_once('/'));
         // An entry without an ID is about the whole kind.
         for (kind, _) in names.filter(|(_, id)| !id.is_empty()) {
             *kinds.entry(kind.to_owned()).or_default() += 1;

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     handle::{AgentHandle, CachedEndpoints},
-    servers::leaves::LOOK,
+    servers::leaves::LEAF_POLL_INTERVAL,
 };
 
 /// Most instances of one host that a client names. Each takes 27 bytes in a handshake.
@@ -88,10 +88,10 @@ impl WatchedState for EndpointsWatch {
     async fn wait(&mut self) {
         match &self.next {
             Next::Change(service, index) => {
-                wait_for_instances(&self.handle, service, *index, LOOK).await;
+                wait_for_instances(&self.handle, service, *index, LEAF_POLL_INTERVAL).await;
             }
             Next::Ask(_) => {}
-            Next::Later => sleep(LOOK).await,
+            Next::Later => sleep(LEAF_POLL_INTERVAL).await,
         }
     }
 }

@@ -12,7 +12,7 @@ use quorate_catalog::{
 };
 use quorate_proxy::plan::{Instance, PATIENCE_MS, Service, Setup, Sidecar};
 use serde_json::Value;
-use store::access::{Book, Caller, Who};
+use store::access::{AclState, Caller, Who};
 use tokio::sync::watch;
 
 use super::{
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     handle::AgentHandle,
-    servers::{StoreError, leaves::LOOK},
+    servers::{StoreError, leaves::LEAF_POLL_INTERVAL},
     services::{
         self, CheckFields, Outcome, Registry, ServiceDefinition, ServiceFields, endpoints::NOMAD,
     },
@@ -124,7 +124,7 @@ impl WatchedState for SetupWatch {
         Ok(Arc::new(setup))
     }
 
-    /// Tokens and certificates change without a signal, so it waits no longer than [`LOOK`].
+    /// Tokens and certificates change without a signal, so it waits no longer than [`LEAF_POLL_INTERVAL`].
     async fn wait(&mut self) {
         // A host can have hundreds of sidecars. Only its own registration concerns each.
         let is_new = || match &self.wanted {
@@ -139,14 +139,14 @@ impl WatchedState for SetupWatch {
         tokio::select! {
             () = local => {}
             Ok(()) = self.claims.changed(), if matches!(self.wanted, Wanted::Host(_)) => {}
-            () = self.handle.changes().wait(&Topic::Intentions, self.index, LOOK) => {}
+            () = self.handle.changes().wait(&Topic::Intentions, self.index, LEAF_POLL_INTERVAL) => {}
         }
     }
 }
 
 impl SetupWatch {
     /// Everything except the certificates, and what [`add_host`] returns.
-    fn services(&self, book: &Book) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
+    fn services(&self, book: &AclState) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
         let (info, registry) = (&self.handle.info, self.handle.local().registry());
         let mut setup = Setup {
             datacenter: info.label.as_str().to_owned(),
@@ -266,7 +266,7 @@ fn given_name(sidecar: &Sidecar) -> &str {
 }
 
 /// Adds a service, unless it is there. `settings`: those of its proxy.
-fn add<'a>(setup: &'a mut Setup, book: &Book, name: &str, settings: &Value) -> &'a mut Service {
+fn add<'a>(setup: &'a mut Setup, book: &AclState, name: &str, settings: &Value) -> &'a mut Service {
     setup.services.entry(store::names::key(name)).or_insert_with(|| {
         let defaults = Defaults::of(book, name);
         Service {
@@ -292,7 +292,7 @@ fn owned(record: &ServiceRecord) -> Instance {
 /// programs do not count as the host, and need this proxy for nothing but virtual addresses.
 fn add_host(
     setup: &mut Setup,
-    book: &Book,
+    book: &AclState,
     registry: &Registry,
     claims: &BTreeMap<String, usize>,
 ) -> BTreeSet<String> {

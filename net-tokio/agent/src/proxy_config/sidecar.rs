@@ -3,7 +3,7 @@
 use quorate_catalog::record::{PROXY, ServiceRecord};
 use quorate_proxy::plan::{Address, Destination, PATIENCE_MS, Sidecar, Upstream};
 use serde_json::Value;
-use store::{access::Book, text::fields::plain_name};
+use store::{access::AclState, text::fields::plain_name};
 
 /// The field of an object, however its name is written. In files, an object may be in a list.
 fn field<'a>(of: &'a Value, name: &str) -> &'a Value {
@@ -37,7 +37,7 @@ pub(super) struct Defaults<'a> {
 }
 
 impl<'a> Defaults<'a> {
-    pub(super) fn of(book: &'a Book, service: &str) -> Self {
+    pub(super) fn of(book: &'a AclState, service: &str) -> Self {
         let entry = |kind, name| book.config(kind, name).unwrap_or(&Value::Null);
         Self {
             service: entry("service-defaults", service),
@@ -83,7 +83,7 @@ impl<'a> Defaults<'a> {
 }
 
 /// What a registered proxy has to do. `None`: the service is no proxy.
-pub(super) fn read(book: &Book, record: &ServiceRecord) -> Option<Sidecar> {
+pub(super) fn read(book: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
     record.extra("Kind").filter(|kind| kind == PROXY)?;
     let mut settings = record.extra("Proxy").filter(Value::is_object)?;
     let service = text(&settings["DestinationServiceName"])?;
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_registration_counts_before_config_entries() {
-        let mut book = Book::new("dc1");
+        let mut book = AclState::new("dc1");
         let service = json!({"LocalConnectTimeoutMs": 70, "UpstreamConfig": {
             "defaults": [{"connect_timeout_ms": 100}],
             "Overrides": [{"Name": "db", "ConnectTimeoutMs": 200}],

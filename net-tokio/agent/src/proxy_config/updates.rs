@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_base::task;
 use quorate_proxy::plan::Rules;
-use store::{access::Book, intentions::ALL};
+use store::{access::AclState, intentions::ALL};
 use tokio::{sync::mpsc, time::sleep};
 
 use super::error::ProxyConfigError;
@@ -56,7 +56,7 @@ pub(super) fn follow<S: WatchedState>(mut source: S) -> News<S::State> {
 }
 
 /// Who may connect to a service.
-pub(super) fn rules(book: &Book, service: &str) -> Rules {
+pub(super) fn rules(book: &AclState, service: &str) -> Rules {
     let default = book.may_connect(ALL, service);
     let named = [service, ALL].into_iter().flat_map(|name| book.intentions().to(name));
     let sources = named.filter(|rule| book.may_connect(&rule.source, service) != default);
@@ -83,7 +83,7 @@ mod tests {
             default: bool,
         ) {
             let names = ["*", "Web", "db", "db2"];
-            let mut book = Book::new("dc1");
+            let mut book = AclState::new("dc1");
             book.set_default_for_connections(Some(default));
             for (id, ((from, to), allows)) in given.into_iter().enumerate() {
                 let (from, to) = (names[from], names[to]);

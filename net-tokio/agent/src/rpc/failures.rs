@@ -14,11 +14,11 @@ use quorate_certificates::tls::{UNKNOWN_CA, words};
 use tokio::time::Instant;
 
 /// A failure counts for this time, and is logged again after it.
-const LATELY: Duration = Duration::from_secs(60);
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 /// Time in which an agent that starts gets its certificate.
-const STARTING: Duration = Duration::from_secs(5);
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
 /// Number of failures that are remembered.
-const FAILURES: usize = 256;
+const MAX_FAILURES: usize = 256;
 
 #[derive(Debug)]
 struct Failure {
@@ -27,16 +27,16 @@ struct Failure {
 }
 
 /// The recent failures, by the address and the reason. The two directions can have different ones.
-type Recent = BTreeMap<(IpAddr, String), Failure>;
+type RecentFailures = BTreeMap<(IpAddr, String), Failure>;
 
 /// Why connections have failed lately.
 #[derive(Clone, Debug, Default)]
-pub struct Failures(Arc<Mutex<Recent>>);
+pub struct Failures(Arc<Mutex<RecentFailures>>);
 
 impl Failures {
-    fn recent(&self) -> MutexGuard<'_, Recent> {
+    fn recent(&self) -> MutexGuard<'_, RecentFailures> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, failure| failure.at.elapsed() < LATELY);
+        all.retain(|_, failure| failure.at.elapsed() < FAILURE_TTL);
         all
     }
 
@@ -57,12 +57,12 @@ impl Failures {
         }
         let mut recent = self.recent();
         let key = (ip, why.clone());
-        if recent.len() >= FAILURES && !recent.contains_key(&key) {
+        if recent.len() >= MAX_FAILURES && !recent.contains_key(&key) {
             return;
         }
         let new = || Failure { at: Instant::now(), is_logged: !is_lasting };
         let failure = recent.entry(key).or_insert_with(new);
-        if !failure.is_logged && (!may_pass || failure.at.elapsed() >= STARTING) {
+        if !failure.is_logged && (!may_pass || failure.at.elapsed() >= STARTUP_GRACE) {
             tracing::warn!(
                 subject = %what, addr = %ip, error = %why,
                 "store: {what} failed: {ip} ({why})"
@@ -110,11 +110,11 @@ mod tests {
         failures.recent().values_mut().for_each(|failure| assert!(failure.is_logged));
         failures.add("connection", at(1), &broken("no TLS"));
         assert_eq!(failures.recent().len(), 2);
-        tokio::time::sleep(LATELY).await;
+        tokio::time::sleep(FAILURE_TTL).await;
         assert_eq!(failures.with(at(1).ip()), None);
         (0..=255).for_each(|n| failures.add("connection", at(n), &broken("no TLS")));
         failures.add("connection", SocketAddr::from(([10, 0, 1, 1], 1)), &broken("no TLS"));
-        assert_eq!(failures.recent().len(), FAILURES);
+        assert_eq!(failures.recent().len(), MAX_FAILURES);
         failures.clear(at(1).ip());
         assert_eq!(failures.with(at(1).ip()), None);
     }
@@ -127,7 +127,7 @@ mod tests {
             failures.recent()[&(at.ip(), "none yet".to_owned())].is_logged
         };
         assert!(!is_logged() && !is_logged());
-        tokio::time::sleep(STARTING).await;
+        tokio::time::sleep(STARTUP_GRACE).await;
         assert!(is_logged());
     }
 }

@@ -27,27 +27,27 @@ use crate::rpc::keys::ServerTls;
 
 const MAGIC: [u8; 3] = *b"Qs\x01";
 /// In the head: this side only wants a certificate.
-const APPLIES: u8 = 2;
+const FLAG_CERTIFICATE: u8 = 2;
 /// In the head: this side wants a stream, see [`Purpose::Stream`].
-const STREAMS: u8 = 4;
+const FLAG_STREAM: u8 = 4;
 /// In the head: it ends with a node ID.
-const NAMED: u8 = 8;
-/// The protocol version from which servers know [`NAMED`].
-pub(crate) const NAMED_SINCE: u8 = 5;
+const FLAG_NODE_ID: u8 = 8;
+/// The protocol version from which servers know [`FLAG_NODE_ID`].
+pub(crate) const NODE_ID_SINCE: u8 = 5;
 /// Size of the content of a frame.
 pub(crate) const FRAME_BYTES: usize = 1 << 20;
 /// Bit in the length of a frame: the message goes on in the next one.
-const MORE: u32 = 1 << 31;
+const CONTINUATION_BIT: u32 = 1 << 31;
 /// Maximum size of a message. Snapshots are the largest ones.
 pub(crate) const MAX_BYTES: usize = 1 << 30;
 /// Time until a connection to a host that does not answer at all is closed.
-const SILENCE: Duration = Duration::from_secs(8);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(8);
 /// The same for Raft packets. The election that follows must end before a session is overdue.
-const RAFT_SILENCE: Duration = Duration::from_secs(3);
+const RAFT_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for streams, whose other side may write to a slow disk or to a slow client.
-const PATIENCE: Duration = Duration::from_secs(660);
+const STREAM_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(660);
 /// Time for the heads.
-const HEAD_TIME: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The receiving half of a connection.
 pub(crate) struct Reader<R = Box<dyn AsyncRead + Send + Unpin>> {
@@ -80,11 +80,11 @@ fn head(
     let text = label.as_str().as_bytes();
     let mut out = MAGIC.to_vec();
     let mark = match purpose {
-        Purpose::Certificate => APPLIES,
-        Purpose::Stream => STREAMS,
+        Purpose::Certificate => FLAG_CERTIFICATE,
+        Purpose::Stream => FLAG_STREAM,
         Purpose::Everything | Purpose::Raft => 0,
     };
-    let mark = mark | node.map_or(0, |_| NAMED);
+    let mark = mark | node.map_or(0, |_| FLAG_NODE_ID);
     // A label has at most 64 bytes.
     out.extend([u8::from(key.is_some()) | mark, u8::try_from(text.len()).unwrap_or(0)]);
     out.extend(text);
@@ -98,7 +98,7 @@ fn head(
 
 /// Agents that speak with each other: those of a datacenter, or the servers of all datacenters.
 #[derive(Clone, Copy)]
-pub(crate) struct Circle<'a> {
+pub(crate) struct PoolCredentials<'a> {
     pub label: &'a Label,
     /// `None`: they do not encrypt.
     pub keys: Option<&'a Keyring>,
@@ -106,7 +106,7 @@ pub(crate) struct Circle<'a> {
 
 /// What the other side's head says.
 struct Head<'a> {
-    circle: Circle<'a>,
+    circle: PoolCredentials<'a>,
     /// The ID of its key.
     key: [u8; 4],
     salt: Salt,
@@ -117,7 +117,7 @@ struct Head<'a> {
 /// Reads the other side's head. `allowed`: what it may want.
 async fn read_head<'a, R: AsyncRead + Unpin>(
     io: &mut R,
-    circles: &[Circle<'a>],
+    circles: &[PoolCredentials<'a>],
     allowed: Purpose,
 ) -> io::Result<Head<'a>> {
     let mut start = [0; MAGIC.len() + 2];
@@ -131,7 +131,7 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
     let circle = circles.iter().find(|c| c.label.as_str().as_bytes() == theirs);
     let circle = *circle.ok_or_else(|| invalid("the other agent belongs to another datacenter"))?;
     let is_encrypted = circle.keys.is_some();
-    if allowed == Purpose::Certificate && mode & APPLIES == 0 {
+    if allowed == Purpose::Certificate && mode & FLAG_CERTIFICATE == 0 {
         // An agent that has just started is about to get one.
         let why = "it has no certificate, which verify_incoming requires; see auto_encrypt there";
         return Err(io::Error::new(io::ErrorKind::NotFound, why));
@@ -145,10 +145,10 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
         io.read_exact(&mut salt).await?;
     }
     let mut node = None;
-    if mode & NAMED != 0 {
+    if mode & FLAG_NODE_ID != 0 {
         node = Some(NodeId::from_bytes(io.read_u128().await?.to_be_bytes()));
     }
-    let purpose = if mode & STREAMS != 0 { Purpose::Stream } else { Purpose::Everything };
+    let purpose = if mode & FLAG_STREAM != 0 { Purpose::Stream } else { Purpose::Everything };
     let purpose = if allowed == Purpose::Certificate { allowed } else { purpose };
     Ok(Head { circle, key, salt, purpose, node })
 }
@@ -183,9 +183,9 @@ pub(crate) async fn open(
 ) -> io::Result<Connection> {
     // If an option cannot be set, the connection still works.
     let _ = match purpose {
-        Purpose::Stream => stream.set_user_timeout(PATIENCE),
-        Purpose::Raft => stream.set_silence_timeout(RAFT_SILENCE),
-        _ => stream.set_silence_timeout(SILENCE),
+        Purpose::Stream => stream.set_user_timeout(STREAM_DEAD_PEER_TIMEOUT),
+        Purpose::Raft => stream.set_silence_timeout(RAFT_DEAD_PEER_TIMEOUT),
+        _ => stream.set_silence_timeout(DEAD_PEER_TIMEOUT),
     };
     let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
     let (certificates, name) = (&tls.certificates, &tls.server_name(datacenter));
@@ -213,7 +213,7 @@ pub(crate) async fn open(
 
 /// Lets the other side of a stream read as slowly as it likes.
 pub(crate) fn be_patient(socket: &SocketOptions) -> io::Result<()> {
-    socket.set_user_timeout(PATIENCE)
+    socket.set_user_timeout(STREAM_DEAD_PEER_TIMEOUT)
 }
 
 /// Protects a connection that the other side has opened. Also returns whether it may do everything,
@@ -223,7 +223,7 @@ pub(crate) async fn accept(
     tls: Option<&ServerTls>,
     has_key: bool,
 ) -> io::Result<(Connection, Purpose)> {
-    let _ = stream.set_silence_timeout(SILENCE);
+    let _ = stream.set_silence_timeout(DEAD_PEER_TIMEOUT);
     let everything = |stream| Ok((Connection::Plain(stream), Purpose::Everything));
     let Some(ServerTls { certificates, .. }) = tls else { return everything(stream) };
     let settings = certificates.settings();
@@ -242,7 +242,7 @@ pub(crate) async fn accept(
 }
 
 /// Begins a connection that this side has opened. `purpose`: what it is for. `node`: this agent, if
-/// the other side knows [`NAMED_SINCE`].
+/// the other side knows [`NODE_ID_SINCE`].
 pub(crate) async fn begin(
     connection: Connection,
     label: &Label,
@@ -256,9 +256,9 @@ pub(crate) async fn begin(
     let exchange = async {
         wr.write_all(&head(label, key.map(|key| (key.id().0, own)), purpose, node)).await?;
         wr.flush().await?;
-        read_head(&mut rd, &[Circle { label, keys }], Purpose::Everything).await
+        read_head(&mut rd, &[PoolCredentials { label, keys }], Purpose::Everything).await
     };
-    let theirs = timeout(HEAD_TIME, exchange).await??.salt;
+    let theirs = timeout(HANDSHAKE_TIMEOUT, exchange).await??.salt;
     let ciphers = key.map(|key| StreamCipher::pair(key, &own, &theirs));
     let (outgoing, incoming) = ciphers.unzip();
     Ok((Reader { io: rd, cipher: incoming }, Writer { io: wr, cipher: outgoing }))
@@ -269,7 +269,7 @@ pub(crate) async fn begin(
 /// label and the node that the other side names, and can refuse it.
 pub(crate) async fn answer<'a, F: Future<Output = io::Result<()>>>(
     connection: Connection,
-    circles: &[Circle<'a>],
+    circles: &[PoolCredentials<'a>],
     purpose: Purpose,
     admit: impl FnOnce(&'a Label, Option<NodeId>) -> F,
 ) -> io::Result<(Reader, Writer, &'a Label, Purpose)> {
@@ -289,7 +289,7 @@ pub(crate) async fn answer<'a, F: Future<Output = io::Result<()>>>(
         wr.flush().await?;
         io::Result::Ok((key, theirs))
     };
-    let (key, theirs) = timeout(HEAD_TIME, exchange).await??;
+    let (key, theirs) = timeout(HANDSHAKE_TIMEOUT, exchange).await??;
     let ciphers = key.map(|key| StreamCipher::pair(key, &theirs.salt, &own));
     let (incoming, outgoing) = ciphers.unzip();
     let (rd, wr) = (Reader { io: rd, cipher: incoming }, Writer { io: wr, cipher: outgoing });
@@ -319,7 +319,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         for n in 0..count {
             let end = bytes.len().min((n + 1) * FRAME_BYTES);
             let body = &mut bytes[n * FRAME_BYTES..end];
-            let more = if n + 1 < count { MORE } else { 0 };
+            let more = if n + 1 < count { CONTINUATION_BIT } else { 0 };
             let length = (u32::try_from(body.len()).unwrap_or(0) | more).to_le_bytes();
             self.io.write_all(&length).await?;
             match &mut self.cipher {
@@ -359,7 +359,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             let mut length = [0; 4];
             self.io.read_exact(&mut length).await?;
             let number = u32::from_le_bytes(length);
-            let size = (number & !MORE) as usize;
+            let size = (number & !CONTINUATION_BIT) as usize;
             if size > FRAME_BYTES || message.len() + size > limit {
                 return Err(invalid("a frame is too large"));
             }
@@ -381,7 +381,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if !is_intact {
                 return Err(invalid("a frame is damaged"));
             }
-            if number & MORE == 0 {
+            if number & CONTINUATION_BIT == 0 {
                 return Ok(message);
             }
         }

@@ -31,15 +31,15 @@ use crate::rpc::{
 };
 
 /// Timeout for opening a connection.
-const CONNECT_TIME: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two looks at the addresses of a connection.
-const LOOK: Duration = Duration::from_millis(200);
+const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for a certificate.
-const ANSWER_TIME: Duration = Duration::from_secs(5);
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of requests that wait to be sent on one connection.
-const QUEUE: usize = 1024;
+const MAX_QUEUED_REQUESTS: usize = 1024;
 /// Number of packets that wait to be sent on one connection.
-const PACKETS: usize = 4096;
+const MAX_QUEUED_PACKETS: usize = 4096;
 
 /// The two ends of a connection to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Route {
     /// takes seconds to notice that.
     pub(crate) async fn changed(&self, view: &ArcSwap<View>) {
         while Self::of(&view.load(), self.server).as_ref() == Some(self) {
-            sleep(LOOK).await;
+            sleep(ROUTE_POLL_INTERVAL).await;
         }
     }
 
@@ -77,10 +77,10 @@ impl Route {
         let label = &view_now.label;
         let datacenter = view_now.by_id(self.server).map_or("", |m| view_now.datacenter(m));
         let server = view_now.by_id(self.server);
-        let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NAMED_SINCE);
+        let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NODE_ID_SINCE);
         let node = reads_id.then_some(view_now.local_id);
         let opened = async {
-            let stream = timeout(CONNECT_TIME, TcpStream::connect_from(to, self.own)).await??;
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect_from(to, self.own)).await??;
             let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
             link::begin(connection, label, ring.as_ref(), purpose, node).await
         };
@@ -102,11 +102,11 @@ impl fmt::Display for Route {
     }
 }
 
-type Waiting = (Request, oneshot::Sender<Response>);
+type PendingResponses = (Request, oneshot::Sender<Response>);
 
 /// A connection for requests.
 struct Link {
-    requests: mpsc::Sender<Waiting>,
+    requests: mpsc::Sender<PendingResponses>,
     opened: Instant,
     /// Ends it at once.
     close: oneshot::Sender<()>,
@@ -132,7 +132,7 @@ impl Links {
         &self.view
     }
 
-    fn existing(&self, server: NodeId) -> Option<mpsc::Sender<Waiting>> {
+    fn existing(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.get(&server).map(|link| link.requests.clone()).filter(|link| !link.is_closed())
     }
@@ -173,19 +173,20 @@ impl Links {
         let (mut rd, mut wr) = route.connect(&self.view, &self.keys, Purpose::Certificate).await?;
         wr.send(encode_request(1, &Request::Sign(application))).await?;
         wr.flush().await?;
-        let answer = timeout(ANSWER_TIME, rd.receive()).await??;
+        let answer = timeout(CERTIFICATE_TIMEOUT, rd.receive()).await??;
         let unknown = server::Response::Unknown.into();
         Ok(decode_response(&answer).map_or(unknown, |(_, response)| response))
     }
 
-    async fn open(&self, server: NodeId) -> Option<mpsc::Sender<Waiting>> {
+    async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let route = Route::of(&self.view.load(), server)?;
         let (rd, wr) = route.connect(&self.view, &self.keys, Purpose::Everything).await.ok()?;
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|_, link| !link.requests.is_closed());
         // Another request may have opened one in the meantime.
         let link = open.entry(server).or_insert_with(|| {
-            let ((requests, rx), (close, closed)) = (mpsc::channel(QUEUE), oneshot::channel());
+            let ((requests, rx), (close, closed)) =
+                (mpsc::channel(MAX_QUEUED_REQUESTS), oneshot::channel());
             let view = Arc::clone(&self.view);
             let outdated = async move {
                 tokio::select! {
@@ -205,7 +206,7 @@ impl Links {
 async fn run(
     mut rd: Reader,
     mut wr: Writer,
-    mut requests: mpsc::Receiver<Waiting>,
+    mut requests: mpsc::Receiver<PendingResponses>,
     outdated: impl Future<Output = ()>,
 ) {
     let waiting = Mutex::new(BTreeMap::<u64, oneshot::Sender<Response>>::new());
@@ -239,7 +240,7 @@ async fn run(
             waiting.values().any(|reply| !reply.is_closed())
         };
         while is_needed() {
-            sleep(LOOK).await;
+            sleep(ROUTE_POLL_INTERVAL).await;
         }
         io::Result::Ok(())
     };
@@ -271,7 +272,7 @@ impl Peers {
     /// Sends a packet. It is lost if the connection is slow or broken.
     pub(crate) fn send(&mut self, to: NodeId, packet: Box<Packet>) {
         let link = self.links.entry(to).or_insert_with(|| {
-            let (tx, rx) = mpsc::channel(PACKETS);
+            let (tx, rx) = mpsc::channel(MAX_QUEUED_PACKETS);
             task::spawn(feed(Arc::clone(&self.view), self.keys.clone(), to, rx));
             tx
         });

@@ -25,7 +25,7 @@ use quorate_base::persist::{PersistError, write_until_saved};
 use quorate_catalog::topics::Topic;
 use quorate_host::clock::{self, now_ms, since_epoch};
 use store::{
-    access::{Book, Caller, Copy, NOBODY, Seen, Who, is_uuid},
+    access::{AclReplica, AclState, Caller, NOBODY, Seen, Who, is_uuid},
     client::{ACL_POLL_INTERVAL, next_acl_query},
     manage::Manage,
     prepared::{NotPrepared, Prepared},
@@ -45,11 +45,11 @@ use traffic::Traffic;
 pub use config::{AccessConfig, AgentTokens};
 
 /// Time that a request waits for the first copy, or for a token of a moment ago.
-const FIRST: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two reports of what clients do without a rule.
-const REPORT: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which the leader is asked again whose secret it is that somebody has chosen.
-const REMEMBERED: Duration = Duration::from_secs(30);
+const SECRET_CACHE_TTL: Duration = Duration::from_secs(30);
 
 /// Why nobody can be identified.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,13 +66,13 @@ pub enum AccessError {
 }
 
 /// Decides who may do what.
-pub struct Gate {
+pub struct AclResolver {
     config: AccessConfig,
     node: String,
     datacenter: String,
     published: Published,
     store: Arc<Store>,
-    copy: RwLock<Copy>,
+    copy: RwLock<AclReplica>,
     /// Whether the leader has confirmed the copy since this agent started.
     is_confirmed: AtomicBool,
     /// What clients do without a rule.
@@ -90,13 +90,13 @@ pub struct Gate {
     chosen: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
-impl fmt::Debug for Gate {
+impl fmt::Debug for AclResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Gate").finish_non_exhaustive()
+        f.debug_struct("AclResolver").finish_non_exhaustive()
     }
 }
 
-impl Gate {
+impl AclResolver {
     /// Begins with the saved copy of the ACLs, if there is one.
     pub fn new(
         config: AccessConfig,
@@ -105,8 +105,8 @@ impl Gate {
         published: Published,
         store: Arc<Store>,
     ) -> Self {
-        let (mut copy, seen) = (Copy::default(), Arc::<Seen>::default());
-        copy.book = Book::new(&datacenter);
+        let (mut copy, seen) = (AclReplica::default(), Arc::<Seen>::default());
+        copy.book = AclState::new(&datacenter);
         copy.book.set_seen(Arc::clone(&seen));
         copy.book.set_default_for_connections(config.connections);
         let dir = data_dir.filter(|_| config.keeps_tokens);
@@ -130,12 +130,12 @@ impl Gate {
         }
     }
 
-    fn copy(&self) -> RwLockReadGuard<'_, Copy> {
+    fn copy(&self) -> RwLockReadGuard<'_, AclReplica> {
         self.copy.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether access control is on: here, in the copy, or as the leader says.
-    fn is_on(&self, copy: &Copy) -> bool {
+    fn is_on(&self, copy: &AclReplica) -> bool {
         let wanted = self.config.switch.is_some_and(|switch| switch.is_on);
         wanted || copy.book.is_on() || self.published.view.load().is_controlled()
     }
@@ -192,7 +192,7 @@ impl Gate {
             let (accessor, then) = all.get(secret)?;
             // Without a leader, it counts as long as the copy has the token.
             let is_fresh =
-                then.elapsed() < REMEMBERED || self.published.view.load().lead().is_none();
+                then.elapsed() < SECRET_CACHE_TTL || self.published.view.load().lead().is_none();
             copy.book.owner(accessor, now_ms()).filter(|_| is_fresh)
         };
         found.or_else(chosen).ok_or(AccessError::Unknown)
@@ -208,7 +208,7 @@ impl Gate {
         loop {
             match self.known(caller.secret()) {
                 // Access control was turned on a moment ago, or the agent has just started.
-                Err(AccessError::NoCopy(_)) if start.elapsed() < FIRST => {
+                Err(AccessError::NoCopy(_)) if start.elapsed() < CATCH_UP_TIMEOUT => {
                     sleep(ACL_POLL_INTERVAL).await
                 }
                 // Without a leader, nothing is newer than the copy.
@@ -238,7 +238,7 @@ impl Gate {
         let is_local = || self.copy().book.is_local(caller.secret());
         if is_local().is_none() && !caller.secret().is_empty() && self.is_controlled() {
             // It may be newer than the copy.
-            let _ = timeout(FIRST, self.who(caller)).await;
+            let _ = timeout(CATCH_UP_TIMEOUT, self.who(caller)).await;
         }
         match is_local() {
             Some(true) => Caller::new(NOBODY),
@@ -299,7 +299,7 @@ impl Gate {
             let owner = self.copy().book.owner(&accessor, now_ms());
             match owner {
                 Some(who) => break who,
-                None if start.elapsed() > FIRST => return Err(AccessError::Unknown),
+                None if start.elapsed() > CATCH_UP_TIMEOUT => return Err(AccessError::Unknown),
                 None => sleep(ACL_POLL_INTERVAL / 4).await,
             }
         };
@@ -307,7 +307,7 @@ impl Gate {
             return Ok(who);
         }
         let mut all = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, (_, then)| then.elapsed() < 2 * REMEMBERED);
+        all.retain(|_, (_, then)| then.elapsed() < 2 * SECRET_CACHE_TTL);
         all.insert(caller.secret().to_owned(), (accessor, Instant::now()));
         Ok(who)
     }
@@ -352,14 +352,14 @@ impl Gate {
         let start = Instant::now();
         while self.published.view.load().lead().is_none() {
             // An agent that has just started may find one in a moment.
-            if self.has_copy() || start.elapsed() > FIRST {
+            if self.has_copy() || start.elapsed() > CATCH_UP_TIMEOUT {
                 return;
             }
             sleep(ACL_POLL_INTERVAL).await;
         }
         // The first copy is on its way. Another question would get everything once more.
         while !self.has_copy() {
-            if start.elapsed() > FIRST {
+            if start.elapsed() > CATCH_UP_TIMEOUT {
                 return;
             }
             sleep(ACL_POLL_INTERVAL / 4).await;
@@ -367,19 +367,19 @@ impl Gate {
         let known = self.copy().index;
         let reading = ReadOptions { is_stale: false, blocking: None };
         let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading);
-        let Ok(Ok((latest, ..))) = timeout(FIRST, asked).await else { return };
-        while latest != known && self.copy().index == known && start.elapsed() < FIRST {
+        let Ok(Ok((latest, ..))) = timeout(CATCH_UP_TIMEOUT, asked).await else { return };
+        while latest != known && self.copy().index == known && start.elapsed() < CATCH_UP_TIMEOUT {
             sleep(ACL_POLL_INTERVAL / 4).await;
         }
     }
 
-    /// Whether there is a copy, so that [`Gate::with_book`] knows something.
+    /// Whether there is a copy, so that [`AclResolver::with_book`] knows something.
     pub fn has_copy(&self) -> bool {
         self.copy().index > 0
     }
 
     /// Looks something up in the copy.
-    pub fn with_book<T>(&self, look: impl FnOnce(&Book) -> T) -> T {
+    pub fn with_book<T>(&self, look: impl FnOnce(&AclState) -> T) -> T {
         look(&self.copy().book)
     }
 
@@ -387,7 +387,7 @@ impl Gate {
     pub async fn follow(self: Arc<Self>, dir: Option<PathBuf>) {
         if let Some(saved) = dir.as_deref().and_then(file::load) {
             let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
-            *copy = Copy { book: saved.book.at(&self.datacenter), ..saved };
+            *copy = AclReplica { book: saved.book.at(&self.datacenter), ..saved };
             copy.book.set_seen(Arc::clone(&self.seen));
             copy.book.set_default_for_connections(self.config.connections);
         }
@@ -405,11 +405,11 @@ impl Gate {
     /// Finds out whose token DNS uses, because its questions cannot wait for that.
     async fn ask_for_dns(&self) {
         loop {
-            sleep(REPORT).await;
+            sleep(REPORT_INTERVAL).await;
             let caller = self.dns_caller();
             if self.is_controlled() && self.somebody(&caller).is_none() {
                 // The next look repeats it.
-                let _ = timeout(FIRST, self.who(&caller)).await;
+                let _ = timeout(CATCH_UP_TIMEOUT, self.who(&caller)).await;
             }
         }
     }
@@ -424,7 +424,7 @@ impl Gate {
     async fn report(&self) {
         let mut was_full = false;
         loop {
-            sleep(REPORT).await;
+            sleep(REPORT_INTERVAL).await;
             if self.seen.is_full() && !std::mem::replace(&mut was_full, true) {
                 tracing::warn!(
                     "too many requests without an ACL rule: 'acl suggest' misses further \
@@ -499,8 +499,8 @@ impl Gate {
         records: Vec<(store::state::Key, hyper::body::Bytes)>,
     ) {
         let is_about_connections =
-            is_whole || records.iter().any(|(key, _)| Book::is_about_connections(key));
-        let has_pairs = records.iter().any(|(key, _)| Book::is_pair(key));
+            is_whole || records.iter().any(|(key, _)| AclState::is_about_connections(key));
+        let has_pairs = records.iter().any(|(key, _)| AclState::is_pair(key));
         let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
         copy.update(&self.datacenter, index, is_whole, records, clock::now());
         drop(copy);

@@ -34,15 +34,15 @@ use crate::{
 };
 
 /// A datacenter counts as cut off if it has not answered for this long.
-const SILENCE: Duration = Duration::from_millis(900);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Time between an answer and the next look whether a datacenter still answers.
-const PAUSE: Duration = Duration::from_millis(200);
+const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for the first answer, because a new connection takes several round trips.
-const FIRST: Duration = Duration::from_secs(3);
+const FIRST_PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two looks at what has changed.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that any question may take. Blocking queries wait for up to ten minutes, and a bit longer.
-const LONGEST: Duration = Duration::from_secs(11 * 60);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 
 type Answer<'a> = Pin<Box<dyn Future<Output = Replied> + Send + 'a>>;
 
@@ -169,28 +169,28 @@ impl Datacenters {
                 };
                 tasks.entry(name).or_insert_with_key(keep);
             }
-            sleep(PAUSE).await;
+            sleep(PING_INTERVAL).await;
         }
     }
 
     async fn keep_way(self: Arc<Self>, datacenter: String) {
         // Connections fail until both sides accept the certificates of each other.
-        let _ = timeout(FIRST, self.begin_trust(&datacenter)).await;
+        let _ = timeout(FIRST_PING_TIMEOUT, self.begin_trust(&datacenter)).await;
         // Without random numbers, all servers ask the same one.
         let mut turn = random::u32().unwrap_or_default() as usize;
         loop {
             let servers = self.servers(&datacenter);
             if let Some(server) = servers.get(turn % servers.len().max(1)) {
-                let mut time = FIRST;
+                let mut time = FIRST_PING_TIMEOUT;
                 while timeout(time, self.answers(*server, &datacenter)).await == Ok(true) {
-                    time = SILENCE;
+                    time = UNREACHABLE_TIMEOUT;
                     self.ways().insert(datacenter.clone(), (*server, Instant::now()));
-                    sleep(PAUSE).await;
+                    sleep(PING_INTERVAL).await;
                 }
                 self.links.close(*server);
             }
             turn = turn.wrapping_add(1);
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -215,20 +215,23 @@ impl Datacenters {
     /// The server that answers for a datacenter.
     pub(super) fn way(&self, datacenter: &str) -> Option<NodeId> {
         let (server, last) = *self.ways().get(datacenter)?;
-        (last.elapsed() < SILENCE).then_some(server)
+        (last.elapsed() < UNREACHABLE_TIMEOUT).then_some(server)
     }
 
     /// Whether a datacenter has been silent for so long that a question need not wait for it.
     fn is_lost(&self, datacenter: &str) -> bool {
-        self.ways().get(datacenter).is_some_and(|(_, last)| last.elapsed() > 3 * SILENCE)
+        self.ways()
+            .get(datacenter)
+            .is_some_and(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
     }
 
     /// The datacenters except `own` that do not answer.
     pub fn silent(&self, own: &str) -> Vec<String> {
         let others = self.all().into_keys().filter(|name| !name.eq_ignore_ascii_case(own));
         let ways = self.ways();
-        let is_silent =
-            |name: &String| ways.get(name).is_none_or(|(_, last)| last.elapsed() > 3 * SILENCE);
+        let is_silent = |name: &String| {
+            ways.get(name).is_none_or(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
+        };
         others.filter(is_silent).collect()
     }
 
@@ -245,7 +248,7 @@ impl Datacenters {
             {
                 let silent = async {
                     while self.way(&datacenter) == Some(server) {
-                        sleep(LOOK).await;
+                        sleep(POLL_INTERVAL).await;
                     }
                 };
                 let answered = tokio::select! {
@@ -256,14 +259,14 @@ impl Datacenters {
                     Some(response) => return response,
                     None if !repeats => return server::Response::Unknown.into(),
                     // It has waited for a change until now.
-                    None if start.elapsed() > 2 * SILENCE => start = Instant::now(),
+                    None if start.elapsed() > 2 * UNREACHABLE_TIMEOUT => start = Instant::now(),
                     None => {}
                 }
             }
-            if start.elapsed() >= SILENCE || self.is_lost(&datacenter) {
+            if start.elapsed() >= UNREACHABLE_TIMEOUT || self.is_lost(&datacenter) {
                 return Response::NoPath(true);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -358,11 +361,11 @@ impl Store {
         let is_alone = view.local().is_some_and(|m| m.record.role.is_server());
         let mut last = if is_alone { Response::NoPath(false) } else { refused() };
         for server in servers {
-            match self.attempt_there(server, request.clone(), LONGEST, false).await {
+            match self.attempt_there(server, request.clone(), FORWARD_TIMEOUT, false).await {
                 // One that has just started knows less than the others.
                 Delivery::Answered(Response::NoPath(is_known)) => {
                     last = Response::NoPath(is_known || last == Response::NoPath(true));
-                    if is_known && start.elapsed() >= SILENCE {
+                    if is_known && start.elapsed() >= UNREACHABLE_TIMEOUT {
                         break;
                     }
                 }

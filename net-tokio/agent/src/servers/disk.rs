@@ -26,11 +26,11 @@ use tokio::{
 use super::stats::StoreStats;
 
 /// Time for the last writes when the agent stops.
-const CLOSE_TIME: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two attempts, after an error.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Number of encoded parts of a snapshot that wait to be written.
-const PARTS: usize = 2;
+const MAX_QUEUED_PARTS: usize = 2;
 
 /// What the thread has to do.
 #[derive(Debug)]
@@ -79,7 +79,8 @@ impl Writer {
             if sent.is_ok() {
                 let file = path.unwrap_or_default();
                 stats.file.get_or_init(|| file.clone());
-                let work = Work { disk, file, stats, has_data, next: None, is_copying: false };
+                let work =
+                    WriterState { disk, file, stats, has_data, next: None, is_copying: false };
                 work.run(waiting, &sender, &status).await;
             }
         };
@@ -101,7 +102,7 @@ impl Writer {
     pub(super) async fn finish(self) {
         let Self { jobs, done: _done, mut problem } = self;
         drop(jobs);
-        let _ = timeout(CLOSE_TIME, problem.wait_for(Option::is_some)).await;
+        let _ = timeout(CLOSE_TIMEOUT, problem.wait_for(Option::is_some)).await;
     }
 
     /// Why nothing can be written now.
@@ -111,7 +112,7 @@ impl Writer {
 }
 
 /// The state of the thread.
-struct Work {
+struct WriterState {
     disk: Option<Disk>,
     file: PathBuf,
     stats: Arc<StoreStats>,
@@ -122,7 +123,7 @@ struct Work {
     is_copying: bool,
 }
 
-impl Work {
+impl WriterState {
     async fn run(
         mut self,
         mut jobs: mpsc::UnboundedReceiver<Job>,
@@ -204,7 +205,7 @@ impl Work {
             if done.is_closed() {
                 return false;
             }
-            thread::sleep(PAUSE).await;
+            thread::sleep(RETRY_BACKOFF).await;
         }
         self.stats.disk_writes.add(began.elapsed());
         if problem.send_replace(None).is_some() {
@@ -225,7 +226,8 @@ impl Work {
         {
             let (at, base) = (snapshot.at, snapshot.base);
             // A large state takes long to encode.
-            let parts = thread::produce("snapshot", PARTS, move |send| snapshot.encode(send));
+            let parts =
+                thread::produce("snapshot", MAX_QUEUED_PARTS, move |send| snapshot.encode(send));
             let Ok(parts) = parts else { return };
             disk.begin(at, base, parts);
             self.is_copying = true;

@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{Answers, stream};
 use crate::rpc::{
-    link::{self, Circle, Connection, Purpose, Reader, Writer},
+    link::{self, Connection, PoolCredentials, Purpose, Reader, Writer},
     message::{
         Received, Request, decode_message, decode_response, encode_packet, encode_request,
         encode_response,
@@ -62,8 +62,10 @@ async fn answer(
     stream: DuplexStream,
     allowed: Purpose,
 ) -> io::Result<(Reader, Writer, &'static Label, Purpose)> {
-    let circles =
-        [Circle { label: &LABELS[0], keys: None }, Circle { label: &LABELS[1], keys: Some(&KEYS) }];
+    let circles = [
+        PoolCredentials { label: &LABELS[0], keys: None },
+        PoolCredentials { label: &LABELS[1], keys: Some(&KEYS) },
+    ];
     link::answer(Connection::Tls(Box::new(stream)), &circles, allowed, |_, _| async { Ok(()) })
         .await
 }

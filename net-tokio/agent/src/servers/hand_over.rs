@@ -19,20 +19,20 @@ use tokio::time::{Instant, sleep};
 use super::{LEADER_POLL_INTERVAL, Store};
 
 /// Time for a server to answer everybody before it stops.
-const RETIRE_TIME: Duration = Duration::from_secs(2);
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the last answers to leave this host.
 const FLUSH_TIME: Duration = Duration::from_millis(20);
 /// Time for which all servers must have been alive. An older leader may choose one that has just
 /// started and cannot lead yet. Nobody can write then for a second.
-const SETTLED: Duration = Duration::from_secs(5);
+const STABILIZATION_TIME: Duration = Duration::from_secs(5);
 /// The protocol version since which a leader asks one server after the other to lead.
-const IN_TURN: u8 = 3;
+const ROUND_ROBIN_SINCE: u8 = 3;
 
 impl Store {
     /// The server in this process is about to stop. If it leads, another one takes over, and this
     /// one answers those who still wait for it.
     pub async fn retire(&self) {
-        let end = Instant::now() + RETIRE_TIME;
+        let end = Instant::now() + RETIRE_TIMEOUT;
         while self.server().is_some() && Instant::now() < end {
             match self.ask_self(Request::Retire).await {
                 Some(Response::Busy) => sleep(LEADER_POLL_INTERVAL).await,
@@ -46,7 +46,7 @@ impl Store {
         let store = Arc::clone(self);
         task::spawn(async move {
             // To a leader that is to remove itself, this means just that.
-            store.attempt(leader, Request::Remove(leader).into(), RETIRE_TIME, true).await;
+            store.attempt(leader, Request::Remove(leader).into(), RETIRE_TIMEOUT, true).await;
         });
     }
 }
@@ -58,9 +58,9 @@ pub(super) fn older_leader(view: &View, replica: &Replica) -> Option<NodeId> {
     let old = view.by_id(leader).filter(|m| m.status == Status::Alive).map(version)?;
     let own = view.local().map(version)?;
     let now = Duration::from_millis(now_ms());
-    let is_settled = |m: &Member| changed_at(m.status_index) + SETTLED <= now;
+    let is_settled = |m: &Member| changed_at(m.status_index) + STABILIZATION_TIME <= now;
     // Those that do not ask in turn might only ask each other.
-    let is_sure = |m: &Member| is_settled(m) && (old >= IN_TURN || version(m) > old);
+    let is_sure = |m: &Member| is_settled(m) && (old >= ROUND_ROBIN_SINCE || version(m) > old);
     let mut others = view.live_servers().filter(|m| m.record.id != leader);
     (old < own && others.all(is_sure)).then_some(leader)
 }

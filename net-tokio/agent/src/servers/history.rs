@@ -18,18 +18,18 @@ use crate::{
 };
 
 /// Time between two comparisons, plus up to the same time again.
-const PAUSE: Duration = Duration::from_secs(15);
+const SYNC_INTERVAL: Duration = Duration::from_secs(15);
 /// Time between two attempts until the first comparison.
-const FIRST: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The same while the reason is known, and somebody may repair it.
-const REPAIR: Duration = Duration::from_secs(5);
+const KNOWN_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 /// The same after many that have failed.
-const LONGEST: Duration = Duration::from_secs(600);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// Number of spans in a question.
-const SPANS: usize = 32;
+const SPANS_PER_REQUEST: usize = 32;
 /// A span with more changes is divided into so many parts first.
-const MANY: usize = 200;
-const PARTS: u64 = 12;
+const MAX_CHANGES_PER_SPAN: usize = 200;
+const PARTS_PER_SPAN: u64 = 12;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Question {
@@ -67,7 +67,7 @@ impl Answer {
 
 /// Divides a span at multiples of [`STEP`].
 fn parts((from, to): Span) -> impl Iterator<Item = Span> {
-    let width = ((to - from) / PARTS).next_multiple_of(STEP).max(STEP);
+    let width = ((to - from) / PARTS_PER_SPAN).next_multiple_of(STEP).max(STEP);
     (0..)
         .map(move |n| from + n * width)
         .take_while(move |start| *start < to)
@@ -77,7 +77,7 @@ fn parts((from, to): Span) -> impl Iterator<Item = Span> {
 impl Store {
     /// Keeps the history like that of the leader. Never returns.
     pub async fn follow_history(self: Arc<Self>) {
-        let (mut since, mut pause) = (0, FIRST);
+        let (mut since, mut pause) = (0, INITIAL_BACKOFF);
         loop {
             let more = random::u32().unwrap_or_default() % 1000;
             sleep(pause + pause * more / 1000).await;
@@ -98,12 +98,12 @@ impl Store {
                 since = comparison.since;
                 // What this agent has missed until it was ready must not wait.
                 let is_complete = comparison.until > self.history.log().ready.unwrap_or(u64::MAX);
-                pause = if is_complete { PAUSE } else { FIRST };
+                pause = if is_complete { SYNC_INTERVAL } else { INITIAL_BACKOFF };
             } else {
                 // Some agents may not use the server port, and do without.
                 pause = match self.trouble() {
-                    Some(_) => REPAIR,
-                    None => LONGEST.min(2 * pause),
+                    Some(_) => KNOWN_FAILURE_BACKOFF,
+                    None => MAX_BACKOFF.min(2 * pause),
                 };
             }
         }
@@ -166,7 +166,7 @@ impl<'a> Comparison<'a> {
     }
 
     fn next(&mut self) -> Option<Question> {
-        self.asked = self.todo.split_off(self.todo.len().saturating_sub(SPANS));
+        self.asked = self.todo.split_off(self.todo.len().saturating_sub(SPANS_PER_REQUEST));
         if self.asked.is_empty() {
             let offers = std::mem::take(&mut self.offers);
             return (!offers.is_empty()).then_some(Question::Offer(self.own, offers));
@@ -209,9 +209,10 @@ fn answer(history: &History, question: Question) -> Answer {
                         return Found::Same;
                     }
                     let copy = |(key, change): (&Key, &Change)| (key.clone(), change.clone());
-                    let changes: Vec<_> = log.within(span).map(copy).take(MANY + 1).collect();
+                    let changes: Vec<_> =
+                        log.within(span).map(copy).take(MAX_CHANGES_PER_SPAN + 1).collect();
                     // What happened in one step is never divided.
-                    let is_small = changes.len() <= MANY || span.1 - span.0 <= STEP;
+                    let is_small = changes.len() <= MAX_CHANGES_PER_SPAN || span.1 - span.0 <= STEP;
                     if is_small {
                         Found::Changes(log.within(span).map(copy).collect())
                     } else {

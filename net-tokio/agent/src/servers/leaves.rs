@@ -30,17 +30,17 @@ const FILE: &str = "service-certificates";
 /// The first version of its format.
 const VERSION: u32 = 3;
 /// So many bytes of the file cost a pause of one second after it was written.
-const PACE: usize = 40_000;
+const SAVED_BYTES_PER_SECOND: usize = 40_000;
 
 /// Seconds between two certificates for a service, if clocks that differ make each one useless. For
 /// those that live for minutes, a third of their life is enough.
-const PAUSE: u64 = 60;
+const MIN_RENEWAL_SECONDS: u64 = 60;
 /// Time until the leader is asked again, if it has given no certificate.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF: Duration = Duration::from_secs(5);
 /// Seconds for which a failure counts. Later, nobody seems to need the certificate any more.
-const LATELY: u64 = 600;
+const FAILURE_TTL_SECONDS: u64 = 600;
 /// Seconds for which an expired certificate is remembered.
-const EXPIRED: u64 = 3600;
+const KEEP_EXPIRED_SECONDS: u64 = 3600;
 
 /// A certificate in the file: the service, the key, the certificate, the ID of the authority that
 /// has signed it, and the index.
@@ -81,14 +81,14 @@ impl Leaf {
         let is_old = now > self.half();
         // As long as the clocks differ, the next one would be no better.
         let life = self.content.end.saturating_sub(self.content.begin);
-        let may_repeat = now > self.index / 1000 + PAUSE.min(life / 3);
+        let may_repeat = now > self.index / 1000 + MIN_RENEWAL_SECONDS.min(life / 3);
         root != self.root || (is_old || self.content.begin > now) && may_repeat
     }
 }
 
 /// What is known of the certificates.
 #[derive(Debug, Default)]
-struct Known {
+struct LeafCache {
     /// The latest one of each service.
     leaves: BTreeMap<String, Arc<Leaf>>,
     /// Why a service has got no other one, and when that was, in seconds since 1970.
@@ -101,7 +101,7 @@ struct Known {
 /// The certificates of services.
 #[derive(Debug, Default)]
 pub struct Leaves {
-    known: Mutex<Known>,
+    known: Mutex<LeafCache>,
     /// One request to the leader at a time, so that a service has one certificate. Has the last
     /// failure that others would share.
     asking: tokio::sync::Mutex<Option<(Instant, StoreError)>>,
@@ -110,7 +110,7 @@ pub struct Leaves {
 }
 
 impl Leaves {
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, LeafCache> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -152,11 +152,11 @@ impl Leaves {
     /// expired.
     fn expiring(&self) -> BTreeMap<String, Expiring> {
         let (now, mut known) = (now_ms() / 1000, self.known());
-        let Known { leaves, failures, .. } = &mut *known;
-        leaves.retain(|_, leaf| leaf.content.end + EXPIRED > now);
+        let LeafCache { leaves, failures, .. } = &mut *known;
+        leaves.retain(|_, leaf| leaf.content.end + KEEP_EXPIRED_SECONDS > now);
         failures.retain(|service, (at, why)| {
             // Who lacks the right may not ask again.
-            let counts = matches!(why, StoreError::Denied(_)) || *at + LATELY > now;
+            let counts = matches!(why, StoreError::Denied(_)) || *at + FAILURE_TTL_SECONDS > now;
             counts && leaves.contains_key(service)
         });
         let late = failures.iter().filter_map(|(service, (_, why))| {
@@ -192,7 +192,7 @@ impl Leaves {
     /// Writes the file. It waits for the disk. Returns the time until the next write, which is
     /// longer for a large file.
     fn save(&self) -> Duration {
-        let Some(dir) = self.dir.get() else { return LOOK };
+        let Some(dir) = self.dir.get() else { return LEAF_POLL_INTERVAL };
         let leaves = {
             let mut known = self.known();
             known.has_news = false;
@@ -202,11 +202,13 @@ impl Leaves {
             (service, &leaf.key, &leaf.certificate, &leaf.root, leaf.index)
         });
         match write_sealed(dir, FILE, VERSION, &saved.collect::<Vec<_>>()) {
-            Ok(bytes) => LOOK.mul_f64(1.0 + bytes as f64 / PACE as f64),
+            Ok(bytes) => {
+                LEAF_POLL_INTERVAL.mul_f64(1.0 + bytes as f64 / SAVED_BYTES_PER_SECOND as f64)
+            }
             Err(e) => {
                 tracing::warn!(error = %e, "certificates of services not saved, trying again: {e}");
                 self.known().has_news = true;
-                Duration::from_secs(PAUSE)
+                Duration::from_secs(MIN_RENEWAL_SECONDS)
             }
         }
     }
@@ -237,7 +239,8 @@ impl Leaves {
             (Some(leaf), true) => return Ok(leaf),
             (old, _) => old,
         };
-        let recent = failed.as_ref().filter(|(at, _)| old.is_some() && at.elapsed() < AGAIN);
+        let recent =
+            failed.as_ref().filter(|(at, _)| old.is_some() && at.elapsed() < RETRY_BACKOFF);
         let applied = match recent {
             Some((_, why)) => Err(why.clone()),
             None => {
@@ -268,7 +271,7 @@ impl Store {
     pub async fn keep_leaves(self: Arc<Self>) {
         let mut next = Instant::now();
         loop {
-            sleep(LOOK).await;
+            sleep(LEAF_POLL_INTERVAL).await;
             self.history.note_expiring(self.leaves.expiring());
             if Instant::now() >= next {
                 next = Instant::now() + self.save_leaves().await;
@@ -283,12 +286,12 @@ impl Store {
         }
         let store = Arc::clone(self);
         // It fails only if it panics, which is in the log.
-        spawn_blocking(move || store.leaves.save()).await.unwrap_or(AGAIN)
+        spawn_blocking(move || store.leaves.save()).await.unwrap_or(RETRY_BACKOFF)
     }
 }
 
 /// Time between two looks at a certificate for which somebody waits.
-pub const LOOK: Duration = Duration::from_secs(1);
+pub const LEAF_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 async fn apply(
     store: &Store,

@@ -30,20 +30,20 @@ use super::{Answers, REQUEST_TIMEOUT, Store, stream};
 use crate::{
     pool::node::NodeHandle,
     rpc::{
-        link::{self, Circle, Purpose, Reader, Writer, invalid},
+        link::{self, PoolCredentials, Purpose, Reader, Writer, invalid},
         message::{Received, Request, Response, decode_message, encode_response},
     },
 };
 
 /// Number of connections from all agents.
-pub(super) const CONNECTIONS: usize = 16_384;
+pub(super) const MAX_CONNECTIONS: usize = 16_384;
 /// Time between two looks at this host's address.
-const LOOK: Duration = Duration::from_secs(1);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which an agent has to know who connects to it.
-const JOINING: Duration = Duration::from_secs(1);
+const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What answers on the server port.
-pub(super) struct Port {
+pub(super) struct ServerPort {
     pub(super) node: NodeHandle,
     pub(super) store: Arc<Store>,
     /// Takes packets of other servers.
@@ -54,13 +54,13 @@ pub(super) struct Port {
 
 /// Accepts up to `most` connections at a time. If the agent moves to another address, so does a
 /// port that listens only on its address.
-pub(super) async fn listen(port: Port, mut listener: TcpListener, most: usize) {
+pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: usize) {
     let (port, limit) = (Arc::new(port), ConnectionLimit::new(most));
     let bound = listener.local_addr().map(|addr| addr.ip());
     let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
     let follows = bound.is_ok_and(is_own);
     loop {
-        let accepted = match timeout(LOOK, listener.accept()).await {
+        let accepted = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
             Ok(accepted) => accepted,
             Err(_) => {
                 if follows {
@@ -73,7 +73,7 @@ pub(super) async fn listen(port: Port, mut listener: TcpListener, most: usize) {
             Ok(accepted) => accepted,
             Err(e) => {
                 tracing::warn!(error = %e, "store: cannot accept a connection: {e}");
-                sleep(LOOK).await;
+                sleep(ADDRESS_POLL_INTERVAL).await;
                 continue;
             }
         };
@@ -130,7 +130,7 @@ fn is_member(pool: &NodeHandle, ip: IpAddr, named: Option<NodeId>, has_key: bool
 
 /// Fails if the agent at the other end is no member. `is_near`: it speaks for this datacenter.
 async fn admit(
-    port: &Port,
+    port: &ServerPort,
     from: SocketAddr,
     is_near: bool,
     named: Option<NodeId>,
@@ -139,7 +139,7 @@ async fn admit(
     let wan = port.store.datacenters().filter(|_| !is_near);
     let pool = wan.as_ref().map_or(&port.node, |all| all.node());
     // While two clusters join, the other side may be a moment faster.
-    let end = Instant::now() + JOINING;
+    let end = Instant::now() + UNKNOWN_PEER_TIMEOUT;
     while !is_member(pool, ip, named, has_key) {
         if Instant::now() >= end {
             // An agent that has just started knows nobody yet.
@@ -151,23 +151,25 @@ async fn admit(
             }
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        sleep(JOINING / 20).await;
+        sleep(UNKNOWN_PEER_TIMEOUT / 20).await;
     }
     Ok(())
 }
 
 /// Begins a connection.
-async fn begin(port: &Port, stream: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
-    let Port { node, store, .. } = port;
+async fn begin(port: &ServerPort, stream: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
+    let ServerPort { node, store, .. } = port;
     let (tls, keys) = (store.keys().tls(), store.keys().get());
     // The servers of all datacenters.
     let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
     let socket = stream.options()?;
     let (connection, purpose) = link::accept(stream, tls, keys.is_some()).await?;
     let own = &node.info.label;
-    let mut circles = vec![Circle { label: own, keys: keys.as_ref() }];
+    let mut circles = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
     circles.extend(
-        others.iter().map(|(view, keys)| Circle { label: &view.label, keys: keys.as_ref() }),
+        others
+            .iter()
+            .map(|(view, keys)| PoolCredentials { label: &view.label, keys: keys.as_ref() }),
     );
     let admit = |label, named| admit(port, from, label == own, named);
     let (rd, wr, label, purpose) = link::answer(connection, &circles, purpose, admit).await?;
@@ -177,7 +179,7 @@ async fn begin(port: &Port, stream: TcpStream, from: SocketAddr) -> io::Result<A
     Ok(Accepted { rd, wr, purpose, is_near: label == own })
 }
 
-async fn serve(port: &Arc<Port>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
+async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     let Accepted { mut rd, wr, purpose, is_near } = begin(port, stream, from).await?;
     if purpose == Purpose::Stream {
         stream::answer(&port.answers, rd, wr, is_near).await;
@@ -242,7 +244,7 @@ fn is_application(message: &Received) -> bool {
 }
 
 /// Answers a request. `is_near`: the agent that sends it is in this datacenter.
-async fn respond(port: &Port, from: SocketAddr, request: Request, is_near: bool) -> Response {
+async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near: bool) -> Response {
     let store = &port.store;
     match request {
         Request::Store(call) => ask_store(store, call).await.into(),
@@ -350,7 +352,7 @@ mod tests {
         let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
         let (node, store) = (handle.node().clone(), Arc::clone(handle.store()));
         let (packets, _received) = mpsc::channel(1);
-        let port = Port { node, store, packets, answers: Weak::<Nobody>::new() };
+        let port = ServerPort { node, store, packets, answers: Weak::<Nobody>::new() };
         let listener = TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let to = listener.local_addr().unwrap();
         let _server = Task::start(listen(port, listener, 2));

@@ -23,26 +23,26 @@ use store::login::{Config, Identity, Jwt, KeySource, Kubernetes, Proof, Question
 use tokio::time::Instant;
 
 use error::{DiscoveryError, KeySourceError, LoginError};
-use fetch::{Wanted, fetch};
+use fetch::{JsonRequest, fetch};
 use jwt::{Key, Signed};
 
 pub use jwt::{JwtError, Key as Jwk, Signed as Jws};
 
 /// Time after which the keys of another system are fetched again.
-const OLD: Duration = Duration::from_secs(3600);
+const JWKS_TTL: Duration = Duration::from_secs(3600);
 /// The same if a token has another key. Anybody can send such tokens.
-const RECENT: Duration = Duration::from_secs(2);
+const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(2);
 /// The annotation of a service account that has the name of its service, as in Consul.
-const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
+const SERVICE_NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
 
 /// The keys of other systems, and when they were fetched. By their address, and the authorities for
 /// it.
-type Known = BTreeMap<(String, String), (Instant, Arc<[Key]>)>;
+type JwksCache = BTreeMap<(String, String), (Instant, Arc<[Key]>)>;
 
 /// Checks the tokens of other systems.
 #[derive(Default)]
 pub(crate) struct Logins {
-    known: Mutex<Known>,
+    known: Mutex<JwksCache>,
 }
 
 impl fmt::Debug for Logins {
@@ -80,7 +80,7 @@ impl Logins {
         if !jwt.algorithms.is_empty() && !jwt.algorithms.contains(&signed.algorithm) {
             return Err(LoginError::Algorithm(signed.algorithm));
         }
-        for oldest in [OLD, RECENT] {
+        for oldest in [JWKS_TTL, MIN_JWKS_INTERVAL] {
             let keys = self.keys(&jwt.keys, oldest).await;
             let keys = keys.map_err(LoginError::NoKeys)?;
             if let Some(claims) = signed.verify(&keys) {
@@ -121,7 +121,7 @@ impl Logins {
         match (fetched, last) {
             (Ok(keys), _) => {
                 let mut all = known();
-                all.retain(|_, (then, _)| then.elapsed() < OLD);
+                all.retain(|_, (then, _)| then.elapsed() < JWKS_TTL);
                 all.insert(place, (Instant::now(), Arc::clone(&keys)));
                 Ok(keys)
             }
@@ -141,7 +141,8 @@ impl Logins {
 /// Fetches the public keys of a system.
 async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, DiscoveryError> {
     let get = |url: String| async move {
-        let wanted = Wanted { url: &url, authorities: &source.authorities, ..Wanted::default() };
+        let wanted =
+            JsonRequest { url: &url, authorities: &source.authorities, ..JsonRequest::default() };
         fetch(wanted).await
     };
     let mut set = source.set.clone();
@@ -186,7 +187,7 @@ async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, LoginE
     };
     let ask = |path: String, body: Option<Value>| async move {
         let (authorities, token) = (&kubernetes.authority, &kubernetes.token);
-        fetch(Wanted { url: &path, authorities, token, body: body.as_ref() }).await
+        fetch(JsonRequest { url: &path, authorities, token, body: body.as_ref() }).await
     };
     let body = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token }
@@ -206,6 +207,7 @@ async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, LoginE
     let (namespace, name) = account.ok_or(LoginError::NoServiceAccount)?;
     let path = format!("{host}/api/v1/namespaces/{namespace}/serviceaccounts/{name}");
     let found = ask(path, None).await.map_err(LoginError::Annotation)?;
-    let service = found["metadata"]["annotations"][SERVICE_NAME].as_str().unwrap_or(name);
+    let service =
+        found["metadata"]["annotations"][SERVICE_NAME_ANNOTATION].as_str().unwrap_or(name);
     Ok(Identity::of_account(namespace, service, user["uid"].as_str().unwrap_or_default()))
 }

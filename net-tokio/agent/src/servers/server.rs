@@ -38,7 +38,7 @@ use super::{
     Answers, LocalRequest, Store,
     disk::{Found, Writer},
     hand_over::older_leader,
-    listener::{CONNECTIONS, Port, listen},
+    listener::{MAX_CONNECTIONS, ServerPort, listen},
 };
 use crate::{
     pool::node::{NodeHandle, RequestError},
@@ -50,21 +50,21 @@ pub const NODE_CHECK: &str = "serfHealth";
 /// The file in the data directory.
 const FILE: &str = "store.redb";
 /// The file with which an operator lets the first token be created again, as in Consul.
-const RESET: &str = "acl-bootstrap-reset";
+const ACL_RESET_FILE: &str = "acl-bootstrap-reset";
 /// The file with which Consul recovers from the loss of a quorum.
-const PEERS: &str = "raft/peers.json";
+const PEERS_FILE: &str = "raft/peers.json";
 /// Number of packets and of requests that wait for the server.
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// Number of inputs before the server's output is carried out.
-const BATCH: usize = 256;
+const MAX_BATCH_INPUTS: usize = 256;
 /// Ticks between two looks at queries whose clients have gone, and at servers that were replaced.
-const CLEANING: u64 = 200;
+const CLEANUP_TICKS: u64 = 200;
 /// Time until another attempt to say who leads, if the agent refuses that.
-const ANNOUNCING: Duration = Duration::from_secs(10);
+const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
 /// Ticks between two looks at whether an older server leads.
-const RELIEVING: u64 = 60;
+const LEADER_VERSION_TICKS: u64 = 60;
 /// A server that has failed for this long may be removed.
-const LOST: Duration = Duration::from_secs(10);
+const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a server needs.
 pub struct StoreParts {
@@ -129,15 +129,15 @@ async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<
 
 /// A way to a server in this process.
 pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
-    mpsc::channel(QUEUE)
+    mpsc::channel(QUEUE_CAPACITY)
 }
 
 /// Starts a server. It reads its file in the background, see [`StoreServer::opened`].
 pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let StoreParts { node, store, requests, listener, data_dir, control, answers } = parts;
-    let reset = data_dir.as_ref().map(|dir| dir.join(RESET));
+    let reset = data_dir.as_ref().map(|dir| dir.join(ACL_RESET_FILE));
     if let Some(peers) =
-        data_dir.as_ref().map(|dir| dir.join(PEERS)).filter(|path| fs::exists(path))
+        data_dir.as_ref().map(|dir| dir.join(PEERS_FILE)).filter(|path| fs::exists(path))
     {
         tracing::warn!(
             path = %peers.display(),
@@ -148,7 +148,7 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     }
     let stats = Arc::clone(&store.stats);
     let (writer, found) = Writer::start(data_dir.map(|dir| dir.join(FILE)), stats)?;
-    let (packet_tx, mut packets) = mpsc::channel(QUEUE);
+    let (packet_tx, mut packets) = mpsc::channel(QUEUE_CAPACITY);
     let peers = Peers::new(store.view.clone(), store.keys().clone());
     let driven = (node.clone(), Arc::clone(&store));
     let (stop, mut stopped) = oneshot::channel();
@@ -170,8 +170,8 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
             Err(e) => drop(opened_tx.send(Err(e))),
         }
     });
-    let port = Port { node, store, packets: packet_tx, answers: Arc::downgrade(&answers) };
-    let listener = Task::start(listen(port, listener, CONNECTIONS));
+    let port = ServerPort { node, store, packets: packet_tx, answers: Arc::downgrade(&answers) };
+    let listener = Task::start(listen(port, listener, MAX_CONNECTIONS));
     let opened = Some(opened);
     Ok(StoreServer { opened, stop, server, _listener: listener, _answers: answers })
 }
@@ -246,7 +246,7 @@ impl Driver {
                 Some(packet) = packets.recv() => self.server.receive(packet),
                 Some(request) = requests.recv() => self.on_request(request),
             }
-            for _ in 0..BATCH {
+            for _ in 0..MAX_BATCH_INPUTS {
                 if let Ok(packet) = packets.try_recv() {
                     self.server.receive(packet);
                 } else if let Ok(request) = requests.try_recv() {
@@ -295,13 +295,13 @@ impl Driver {
                  step; they hold until the servers restart"
             );
         }
-        if self.ticks.is_multiple_of(RELIEVING)
+        if self.ticks.is_multiple_of(LEADER_VERSION_TICKS)
             && let Some(replica) = self.server.replica()
             && let Some(leader) = older_leader(&view, replica)
         {
             self.store.relieve(leader);
         }
-        if self.ticks.is_multiple_of(CLEANING) {
+        if self.ticks.is_multiple_of(CLEANUP_TICKS) {
             self.server.forget_clients(|client| client.reply.is_closed());
             self.remove_replaced(&view);
         }
@@ -319,7 +319,7 @@ impl Driver {
             let failed_for =
                 || Duration::from_millis(now_ms()).saturating_sub(changed_at(m.status_index));
             let is_lost = m.status == Status::Failed && m.record.role.is_server();
-            is_lost && !is_counted(m) && failed_for() >= LOST
+            is_lost && !is_counted(m) && failed_for() >= DEAD_SERVER_TIMEOUT
         };
         if !Autopilot::of(state).cleanup_dead_servers {
             return;
@@ -375,7 +375,7 @@ impl Driver {
             && let Some(own) = self.node.view().local().and_then(View::server_addr)
         {
             managed.body += &format!(
-                "; if all tokens are lost, write the reset index to the file {RESET} in the data \
+                "; if all tokens are lost, write the reset index to the file {ACL_RESET_FILE} in the data \
                  directory of the leader, which is {own}, and try again"
             );
         }
@@ -401,7 +401,7 @@ impl Driver {
                 && e != CommandError::Leaving
             {
                 tracing::error!(error = %e, "store: no agent learns who leads the servers: {e}");
-                sleep(ANNOUNCING).await;
+                sleep(ANNOUNCE_BACKOFF).await;
             }
             is_busy.store(false, Ordering::Relaxed);
         });

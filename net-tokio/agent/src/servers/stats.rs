@@ -16,9 +16,9 @@ use store::replica::{Progress, Replica, Role, TICK};
 use tokio::time::Instant;
 
 /// Time after which a value no longer counts for the quantiles.
-const RECENT: Duration = Duration::from_secs(60);
+const SAMPLE_TTL: Duration = Duration::from_secs(60);
 /// Number of values that count for the quantiles.
-const LATEST: usize = 1024;
+const MAX_SAMPLES: usize = 1024;
 
 /// How long something took.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl Times {
         s.count += 1;
         s.sum += ms;
         s.squares += ms * ms;
-        if s.latest.len() == LATEST {
+        if s.latest.len() == MAX_SAMPLES {
             s.latest.pop_front();
         }
         s.latest.push_back((Instant::now(), ms));
@@ -67,7 +67,7 @@ impl Summary {
 
     /// The value that this part of the latest ones does not exceed. Not a number if there are none.
     pub(crate) fn quantile(&self, part: f64) -> f64 {
-        let recent = self.latest.iter().filter(|(at, _)| at.elapsed() < RECENT);
+        let recent = self.latest.iter().filter(|(at, _)| at.elapsed() < SAMPLE_TTL);
         let mut values: Vec<f64> = recent.map(|(_, ms)| *ms).collect();
         values.sort_by(f64::total_cmp);
         let last = values.len().saturating_sub(1);
@@ -101,13 +101,13 @@ pub struct StoreStats {
     contacts: Times,
     /// How often this server became a follower, a candidate and the leader.
     roles: [AtomicU64; 3],
-    now: Mutex<Now>,
+    now: Mutex<ServerGauges>,
     progress: Mutex<Option<Progress>>,
 }
 
 /// The server at its last tick.
 #[derive(Debug, Default)]
-struct Now {
+struct ServerGauges {
     role: Option<Role>,
     gauges: Vec<Metric>,
 }

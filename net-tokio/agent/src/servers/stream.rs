@@ -22,17 +22,17 @@ use crate::rpc::{
 };
 
 /// Members know streams from this protocol version on.
-const STREAMS: u8 = 4;
+const STREAMS_SINCE: u8 = 4;
 /// Size of a part, and of what waits to be sent.
 const PART_BYTES: usize = 64 << 10;
 /// Time for the other side to read the last answer. If its own data were still unread when the
 /// connection is closed, it would get an error instead.
 const LINGER: Duration = Duration::from_secs(2);
 /// Time for a connection to another datacenter.
-const FAR_TIME: Duration = Duration::from_secs(3);
+const WAN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn knows_streams(view: &View, server: NodeId) -> bool {
-    view.by_id(server).is_some_and(|m| m.record.protocol.1 >= STREAMS)
+    view.by_id(server).is_some_and(|m| m.record.protocol.1 >= STREAMS_SINCE)
 }
 
 /// Sends a stream in messages, until it ends.
@@ -138,7 +138,7 @@ impl Store {
         if !all.knows(&name) {
             return Err(StoreError::NoDatacenter);
         }
-        let end = Instant::now() + FAR_TIME;
+        let end = Instant::now() + WAN_CONNECT_TIMEOUT;
         while Instant::now() < end {
             if let Some(server) = all.way(&name) {
                 if !knows_streams(&all.node().view(), server) {

@@ -27,7 +27,7 @@ use tokio::{
 use super::{LocalRequest, Store, StoreError, listener::ask_store};
 use crate::rpc::{
     keys::Keys,
-    link::{Circle, Connection, Purpose, Reader, Writer, answer, begin},
+    link::{Connection, PoolCredentials, Purpose, Reader, Writer, answer, begin},
     message::{self, Received, decode_message},
     remote::{Links, Peers},
 };
@@ -49,7 +49,7 @@ async fn connect(a: (&str, Option<u8>), b: (&str, Option<u8>)) -> (Half, Half) {
             if opens {
                 return begin(connection, &label, keys, ALL, None).await;
             }
-            let circles = [Circle { label: &label, keys }];
+            let circles = [PoolCredentials { label: &label, keys }];
             answer(connection, &circles, ALL, |_, _| async { Ok(()) })
                 .await
                 .map(|(rd, wr, ..)| (rd, wr))
@@ -121,7 +121,7 @@ fn packet() -> Box<Packet> {
 async fn next(listener: &TcpListener) -> (Received, Reader, Writer) {
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
-        let circles = [Circle { label: &Label::new("dc1").unwrap(), keys: None }];
+        let circles = [PoolCredentials { label: &Label::new("dc1").unwrap(), keys: None }];
         let (mut rd, wr, ..) = answer(
             Connection::Plain(quorate_host::net::TcpStream::Os(stream)),
             &circles,

@@ -22,9 +22,9 @@ use crate::rpc::message::{Asked, Replied};
 /// What a leader answers to a token that does not exist.
 pub(super) const UNKNOWN_TOKEN: &str = "ACL not found";
 /// Time after which another datacenter is asked again about a token that it does not know.
-const UNKNOWN_TIME: Duration = Duration::from_secs(10);
+const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Number of such tokens.
-const UNKNOWN_TOKENS: usize = 1024;
+const MAX_UNKNOWN_TOKENS: usize = 1024;
 
 /// Why nothing is replicated from the primary datacenter.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,7 @@ pub(super) enum ReplicationError {
 
 /// What this datacenter copies of the tokens that another one keeps.
 #[derive(Clone, Copy)]
-pub enum Copied<'a> {
+pub enum ReplicationScope<'a> {
     /// All of them. The caller has a right to that.
     All(&'a Caller),
     /// Those that somebody has used here, and the one with this secret.
@@ -49,7 +49,7 @@ pub enum Copied<'a> {
     Connections(&'a Caller),
 }
 
-impl Copied<'_> {
+impl ReplicationScope<'_> {
     /// The request to the leader here, and the one to the other datacenter.
     const fn paths(&self) -> (&'static str, &'static str) {
         match self {
@@ -85,7 +85,7 @@ fn with_secret(used: String, more: Option<&str>) -> String {
 
 /// Whom a server asks about a token that it does not know: the datacenter that keeps the tokens.
 #[derive(Default)]
-pub(super) struct Keeper {
+pub(super) struct PrimaryState {
     /// `None`: this server has a copy of all tokens, or does not lead.
     name: Option<String>,
     /// With whose rights it copies the rules for connections.
@@ -125,11 +125,11 @@ impl Store {
         };
         if let Some(primary) = awaited {
             // If it cannot be reached, this datacenter keeps rules of its own for now.
-            let _ = Box::pin(self.follow(Copied::Connections(&copier), &primary)).await;
+            let _ = Box::pin(self.follow(ReplicationScope::Connections(&copier), &primary)).await;
         }
     }
 
-    fn keeper(&self) -> MutexGuard<'_, Keeper> {
+    fn keeper(&self) -> MutexGuard<'_, PrimaryState> {
         self.keeper.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -138,7 +138,7 @@ impl Store {
         let secret = caller.secret();
         let name = {
             let mut keeper = self.keeper();
-            keeper.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TIME);
+            keeper.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
             match &keeper.name {
                 Some(name) if !secret.is_empty() && !keeper.unknown.contains_key(secret) => {
                     name.clone()
@@ -146,11 +146,11 @@ impl Store {
                 _ => return false,
             }
         };
-        match Box::pin(self.follow(Copied::Used(Some(secret)), &name)).await {
+        match Box::pin(self.follow(ReplicationScope::Used(Some(secret)), &name)).await {
             Ok(true) => true,
             Ok(false) => {
                 let mut keeper = self.keeper();
-                if keeper.unknown.len() < UNKNOWN_TOKENS {
+                if keeper.unknown.len() < MAX_UNKNOWN_TOKENS {
                     keeper.unknown.insert(secret.to_owned(), Instant::now());
                 }
                 false
@@ -172,9 +172,9 @@ impl Store {
             (keeper.name.is_some(), keeper.copier.clone())
         };
         let what = match path.starts_with("/v1/acl/") {
-            true if is_partial => Copied::Used(None),
-            true => Copied::All(caller),
-            false => Copied::Connections(&copier),
+            true if is_partial => ReplicationScope::Used(None),
+            true => ReplicationScope::All(caller),
+            false => ReplicationScope::Connections(&copier),
         };
         // The next look repeats it.
         let _ = Box::pin(self.follow(what, primary)).await;
@@ -226,7 +226,7 @@ impl Store {
     /// Why that datacenter did not answer.
     pub(super) async fn follow(
         &self,
-        what: Copied<'_>,
+        what: ReplicationScope<'_>,
         primary: &str,
     ) -> Result<bool, ReplicationError> {
         let changes = Arc::clone(&self.keeper().changes);
@@ -254,7 +254,7 @@ impl Store {
     }
 
     /// Asks that datacenter what differs here. `None`: this server does not lead.
-    async fn fetch(&self, what: Copied<'_>, primary: &str) -> Option<News> {
+    async fn fetch(&self, what: ReplicationScope<'_>, primary: &str) -> Option<News> {
         let (local, remote) = what.paths();
         let request = Request::Manage(Box::new(what.request(local, Vec::new(), None)));
         let Response::Managed(_, Managed { status: 200, body: digests }) =
@@ -263,8 +263,10 @@ impl Store {
             return None;
         };
         let (caller, body) = match what {
-            Copied::All(caller) | Copied::Connections(caller) => (caller, digests),
-            Copied::Used(more) => (&Caller::Anybody, with_secret(digests, more)),
+            ReplicationScope::All(caller) | ReplicationScope::Connections(caller) => {
+                (caller, digests)
+            }
+            ReplicationScope::Used(more) => (&Caller::Anybody, with_secret(digests, more)),
         };
         let asked = what.request(remote, body.into_bytes(), None);
         let answer = match self.ask_primary(caller, primary, &asked).await {
@@ -272,7 +274,7 @@ impl Store {
                 serde_json::from_str::<BTreeMap<_, _>>(&body).map_err(|e| e.to_string())
             }
             Response::Managed(_, Managed { status: 404 | 405 | 501, .. }) => {
-                let is_partial = matches!(what, Copied::Used(_));
+                let is_partial = matches!(what, ReplicationScope::Used(_));
                 let or = if is_partial { ", or set acl.tokens.replication" } else { "" };
                 Err(format!("{primary} is too old for that; upgrade it{or}"))
             }

@@ -11,9 +11,9 @@ use super::datacenters::Datacenters;
 use crate::rpc::message::Response;
 
 /// Time between two questions at most. A new authority signs after one lifetime of a certificate.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Time after a question that was not answered.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 impl Datacenters {
     /// Keeps accepting the certificates of a datacenter. Returns if this server has none from its
@@ -21,7 +21,7 @@ impl Datacenters {
     pub(super) async fn keep_trust(self: Arc<Self>, datacenter: String) {
         let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
         let Some(issuer) = issuer.filter(|issuer| issuer.serves_servers) else { return };
-        let usual = LONGEST.min(issuer.settings.lifetime / 12);
+        let usual = MAX_POLL_INTERVAL.min(issuer.settings.lifetime / 12);
         loop {
             sleep(usual).await;
             self.begin_trust(&datacenter).await;
@@ -42,7 +42,7 @@ impl Datacenters {
                     return tls.certificates.trust(datacenter, authorities).await;
                 }
                 Ok(Response::Store(server::Response::NotLeader)) => return,
-                _ => sleep(PAUSE).await,
+                _ => sleep(RETRY_BACKOFF).await,
             }
         }
     }

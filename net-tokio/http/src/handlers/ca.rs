@@ -1,6 +1,6 @@
 //! `connect/ca` and `agent/connect`: certificates for services, and whether one may connect.
 
-use quorate_agent::{handle::AgentHandle, servers::leaves::LOOK};
+use quorate_agent::{handle::AgentHandle, servers::leaves::LEAF_POLL_INTERVAL};
 use quorate_base::clock::date_and_time;
 use quorate_catalog::topics::Topic;
 use quorate_certificates::{
@@ -138,7 +138,7 @@ pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         let leaf = handle.store().leaves.get(handle.store(), wanted, call.caller).await?;
         match &waiting {
             Some(w) if leaf.index == w.index && start.elapsed() < w.wait + jitter(w.wait) => {
-                sleep(LOOK).await;
+                sleep(LEAF_POLL_INTERVAL).await;
             }
             _ => break (leaf, root),
         }

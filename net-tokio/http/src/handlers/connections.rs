@@ -10,7 +10,7 @@ use quorate_host::clock::since_epoch;
 use quorate_proxy::plan::Count;
 use serde::Serialize;
 use store::{
-    access::{Book, Kind},
+    access::{AclState, Kind},
     intentions::{ALL, Intention},
     pairs::{self, Pair},
 };
@@ -42,7 +42,7 @@ pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
 
 /// What one caller may know.
 struct VisibleTraffic<'a> {
-    book: &'a Book,
+    book: &'a AclState,
     /// In seconds since 1970.
     now: u64,
     /// Whether it may read a name.
@@ -265,8 +265,8 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
 
     /// Rules are `web may db` and `web not db`, pairs are `web allowed db` and `web refused db`.
-    fn book<T: AsRef<str>>(lines: &[T]) -> Book {
-        let mut book = Book::new("dc1");
+    fn book<T: AsRef<str>>(lines: &[T]) -> AclState {
+        let mut book = AclState::new("dc1");
         for line in lines.iter().map(AsRef::as_ref) {
             let [source, word, destination] = line.split(' ').collect::<Vec<_>>()[..] else {
                 panic!("{line}")
@@ -286,7 +286,7 @@ mod tests {
     }
 
     /// For somebody who may read everything but `secret`.
-    fn known(book: &Book) -> VisibleTraffic<'_> {
+    fn known(book: &AclState) -> VisibleTraffic<'_> {
         VisibleTraffic { book, now: NOW, sees: &|name| name != "secret", sees_rules: &|_| true }
     }
 

@@ -8,7 +8,7 @@ use quorate_agent::handle::AgentHandle;
 use quorate_catalog::topics::Topic;
 use serde_json::{Value, json};
 use store::{
-    access::{Access, Book, Kind, is_uuid},
+    access::{Access, AclState, Kind, is_uuid},
     intentions::{ALL, Intention, Side},
 };
 
@@ -133,7 +133,7 @@ pub(crate) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
 const MAX_LISTED_SERVICES: usize = 5;
 
 /// Which services may not connect to this one, and the rule that says so. Empty: all may.
-pub(crate) fn obstacle(book: &Book, service: &str) -> String {
+pub(crate) fn obstacle(book: &AclState, service: &str) -> String {
     // Nobody seems to use rules. The default of access control says nothing then.
     if book.intentions().iter().next().is_none() {
         return String::new();
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn the_rules_in_a_few_words() {
         let told = |rules: &[&str], service: &str| {
-            let mut book = Book::new("dc1");
+            let mut book = AclState::new("dc1");
             for (id, rule) in rules.iter().enumerate() {
                 let [source, action, destination] = rule.split(' ').collect::<Vec<_>>()[..] else {
                     panic!("{rule}")

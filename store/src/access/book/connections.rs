@@ -1,18 +1,18 @@
-//! What a [`Book`] says about connections between services.
+//! What a [`AclState`] says about connections between services.
 
 use std::collections::BTreeMap;
 
-use super::{Book, Denied, Who};
+use super::{AclState, Denied, Who};
 use crate::{
     access::rules::{Access, Kind},
     addresses::Addresses,
     authority::{Account, Root},
     intentions::Intentions,
     names,
-    state::own::PLACE,
+    state::own::ACL_PREFIX,
 };
 
-impl Book {
+impl AclState {
     /// Whether services may connect without a rule (`default_intention_policy`). `None`: access
     /// control decides.
     pub const fn set_default_for_connections(&mut self, allows: Option<bool>) {
@@ -48,7 +48,7 @@ impl Book {
 
     /// Whether an entry with this name says something about connections between services.
     pub fn is_about_connections(key: &str) -> bool {
-        let rest = key.strip_prefix(PLACE).unwrap_or_default();
+        let rest = key.strip_prefix(ACL_PREFIX).unwrap_or_default();
         ["intention/", "authority/", "address/", "config/"]
             .iter()
             .any(|kind| rest.starts_with(kind))

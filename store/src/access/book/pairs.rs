@@ -1,9 +1,9 @@
-//! What a [`Book`] says about the connections that proxies have seen.
+//! What a [`AclState`] says about the connections that proxies have seen.
 
-use super::Book;
+use super::AclState;
 use crate::{pairs::Pairs, state::own::PAIRS};
 
-impl Book {
+impl AclState {
     /// The services that were seen to connect to each other.
     pub const fn pairs(&self) -> &Pairs {
         &self.pairs
@@ -14,7 +14,7 @@ impl Book {
         key.starts_with(PAIRS)
     }
 
-    /// Their part of [`Book::entries`].
+    /// Their part of [`AclState::entries`].
     pub(super) fn stored_pairs(&self) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
         self.pairs.stored().map(|(id, times)| {
             (format!("{PAIRS}{id}"), serde_json::to_vec(&times).unwrap_or_default())

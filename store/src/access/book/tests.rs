@@ -10,8 +10,8 @@ fn entry(value: &[u8]) -> Entry {
 }
 
 /// A book in which one token has this role and these policies.
-fn book(switch: &str, policies: &[&str]) -> Book {
-    let mut book = Book::new("dc1");
+fn book(switch: &str, policies: &[&str]) -> AclState {
+    let mut book = AclState::new("dc1");
     book.set("acl/switch/", switch.as_bytes());
     let ids: Vec<String> = (0..policies.len()).map(|n| n.to_string()).collect();
     for (id, rules) in ids.iter().zip(policies) {
@@ -74,7 +74,7 @@ fn agents_get_no_secret_of_a_prepared_query() {
         let sent = for_agents("acl/query/q", &entry(text.as_bytes()), |secret| {
             accessor.filter(|_| secret == SECRET).map(str::to_owned)
         });
-        let mut book = Book::new("dc1");
+        let mut book = AclState::new("dc1");
         book.set("acl/query/q", &sent);
         assert_eq!(book.queries().find("shop").unwrap().token, want);
     }

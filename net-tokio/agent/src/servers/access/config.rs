@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use store::access::Switch;
 
 /// The tokens that were set over HTTP.
-const TOKENS: &str = "acl-tokens.json";
+const TOKENS_FILE: &str = "acl-tokens.json";
 
 /// What the configuration says about access control.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct AgentTokens {
 impl AgentTokens {
     /// Those that were set over HTTP.
     pub(super) fn kept(dir: &Path) -> Self {
-        let path = dir.join(TOKENS);
+        let path = dir.join(TOKENS_FILE);
         let read = match fs::read(&path) {
             Ok(bytes) => from_json(&bytes).map_err(|e| e.to_string()),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Self::default(),
@@ -72,7 +72,7 @@ impl AgentTokens {
 
     /// Writes those that were set over HTTP.
     pub(super) fn save(&self, dir: &Path) -> Result<(), PersistError> {
-        replace_file_with(dir, TOKENS, true, |file| write_json(file, self))
+        replace_file_with(dir, TOKENS_FILE, true, |file| write_json(file, self))
     }
 
     /// These tokens, and the other ones where there are none.

@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 
 use store::{access::Caller, authority::Root, manage::Manage};
 
-use super::Gate;
+use super::AclResolver;
 use crate::servers::{StoreError, leaves::random};
 
-impl Gate {
+impl AclResolver {
     /// Lets the leader make something, and waits until the copy has it.
     async fn have_made(&self, path: &str, item: &str) -> Result<(), StoreError> {
         let (method, path, item) = ("POST".into(), path.into(), item.into());

@@ -20,7 +20,7 @@ use serde::{
     de::{MapAccess, Visitor},
 };
 use serde_json::value::RawValue;
-use store::access::{Book, Copy};
+use store::access::{AclReplica, AclState};
 
 const FILE: &str = "access.json";
 /// The index of a copy that may differ from the leader's. No log has it, so the leader sends
@@ -50,11 +50,11 @@ impl Serialize for Written {
 }
 
 /// What was read.
-struct Read(Book);
+struct Read(AclState);
 
 impl<'de> Deserialize<'de> for Read {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self(Book::default()))
+        deserializer.deserialize_map(Self(AclState::default()))
     }
 }
 
@@ -75,7 +75,7 @@ impl<'de> Visitor<'de> for Read {
 
 /// Reads the copy of an earlier run. `None`: there is none, or it cannot be read, which is in the
 /// log. The servers have it, too.
-pub(super) fn load(dir: &Path) -> Option<Copy> {
+pub(super) fn load(dir: &Path) -> Option<AclReplica> {
     let path = dir.join(FILE);
     match read(&path) {
         Ok(copy) => Some(copy),
@@ -91,12 +91,12 @@ pub(super) fn load(dir: &Path) -> Option<Copy> {
     }
 }
 
-fn read(path: &Path) -> io::Result<Copy> {
+fn read(path: &Path) -> io::Result<AclReplica> {
     let mut file = File::open(path)?;
     let is_verified = Checksum::JSON.verify_file(&file)?;
     file.rewind()?;
     let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
-    Ok(Copy {
+    Ok(AclReplica {
         book: saved.entries.0,
         index: if is_verified { saved.index } else { saved.index.min(UNVERIFIED) },
         confirmed: Some(UNIX_EPOCH + Duration::from_millis(saved.confirmed)),
@@ -104,7 +104,7 @@ fn read(path: &Path) -> io::Result<Copy> {
 }
 
 /// What to write of a copy. It stays as it is now, whatever follows.
-pub(super) fn saved(copy: &Copy) -> Saved<Written> {
+pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
     let confirmed = copy.confirmed.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
     Saved {
         index: copy.index,

@@ -5,21 +5,21 @@ use std::{sync::PoisonError, time::Duration};
 use store::access::Caller;
 use tokio::time::{Instant, sleep};
 
-use super::{ACL_POLL_INTERVAL, Gate};
-use crate::servers::tokens::{Copied, ReplicationError};
+use super::{ACL_POLL_INTERVAL, AclResolver};
+use crate::servers::tokens::{ReplicationError, ReplicationScope};
 
 /// Time between two looks at the datacenter that keeps the tokens.
-const COPYING: Duration = Duration::from_secs(1);
+const REPLICATION_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for the tokens that somebody has used here, if it does not give all of them.
-const COPYING_USED: Duration = Duration::from_secs(10);
+const USED_TOKENS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Tells in the log when a copy ends or goes on.
-struct Report {
+struct ReplicationLogger {
     what: &'static str,
     last: Option<ReplicationError>,
 }
 
-impl Report {
+impl ReplicationLogger {
     const fn new(what: &'static str) -> Self {
         Self { what, last: None }
     }
@@ -50,17 +50,18 @@ impl Report {
     }
 }
 
-impl Gate {
+impl AclResolver {
     /// Copies what another datacenter keeps for all, while this server leads.
     pub(super) async fn follow_primary(&self) {
         let Some(primary) = self.config.primary.as_deref() else { return };
-        let mut tokens = Report::new("tokens and policies");
-        let mut rules = Report::new("rules and authorities for connections");
+        let mut tokens = ReplicationLogger::new("tokens and policies");
+        let mut rules = ReplicationLogger::new("rules and authorities for connections");
         let mut latest = None::<Instant>;
         let replication =
             || self.tokens.read().unwrap_or_else(PoisonError::into_inner).replication.clone();
         let mut has_rules = false;
-        for pause in std::iter::once(Duration::ZERO).chain(std::iter::repeat(COPYING)) {
+        for pause in std::iter::once(Duration::ZERO).chain(std::iter::repeat(REPLICATION_INTERVAL))
+        {
             sleep(pause).await;
             let view = self.published.view.load();
             let leads = view.lead().is_some_and(|(leader, _)| leader == view.local_id);
@@ -73,15 +74,20 @@ impl Gate {
             if !leads {
                 continue;
             }
-            let is_due = has_token || latest.is_none_or(|then| then.elapsed() >= COPYING_USED);
+            let is_due =
+                has_token || latest.is_none_or(|then| then.elapsed() >= USED_TOKENS_INTERVAL);
             if is_controlled && is_due {
                 latest = Some(Instant::now());
-                let what = if has_token { Copied::All(&caller) } else { Copied::Used(None) };
+                let what = if has_token {
+                    ReplicationScope::All(&caller)
+                } else {
+                    ReplicationScope::Used(None)
+                };
                 tokens.tell(primary, self.copy_all(what, primary).await);
             }
             let result = match is_partial {
                 true => Some(ReplicationError::NoToken),
-                false => self.copy_all(Copied::Connections(&caller), primary).await,
+                false => self.copy_all(ReplicationScope::Connections(&caller), primary).await,
             };
             has_rules |= result.is_none();
             rules.tell(primary, result);
@@ -89,7 +95,11 @@ impl Gate {
     }
 
     /// Returns why it does not work.
-    async fn copy_all(&self, what: Copied<'_>, primary: &str) -> Option<ReplicationError> {
+    async fn copy_all(
+        &self,
+        what: ReplicationScope<'_>,
+        primary: &str,
+    ) -> Option<ReplicationError> {
         // As long as there is something new, there may be more.
         loop {
             match self.store.follow(what, primary).await {

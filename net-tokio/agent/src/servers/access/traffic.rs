@@ -17,17 +17,17 @@ use store::{
 };
 use tokio::time::sleep;
 
-use super::{Gate, REPORT};
+use super::{AclResolver, REPORT_INTERVAL};
 
 /// Most pairs with counters. Each side of a pair counts.
-const MOST: usize = 5000;
+const MAX_COUNTED_PAIRS: usize = 5000;
 /// Seconds without a report after which a pair gives its place to a new one. Proxies report open
 /// connections once an hour.
-const IDLE: u64 = 2 * 3600;
+const IDLE_SECONDS: u64 = 2 * 3600;
 /// Most pairs in one request to the leader.
-const BATCH: usize = 500;
+const MAX_PAIRS_PER_REQUEST: usize = 500;
 /// Time until the leader is asked again, if it has not taken a request.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// What proxies have reported.
 #[derive(Debug, Default)]
@@ -42,13 +42,13 @@ pub(super) struct Traffic {
 
 impl Traffic {
     fn add(&mut self, counts: Vec<Count>, now: u64) {
-        if self.counts.len() + counts.len() > MOST {
-            self.counts.retain(|_, (_, then)| now.saturating_sub(*then) < IDLE);
+        if self.counts.len() + counts.len() > MAX_COUNTED_PAIRS {
+            self.counts.retain(|_, (_, then)| now.saturating_sub(*then) < IDLE_SECONDS);
         }
         for count in counts {
             self.remember(sightings(&count));
             let key = (count.source, count.destination, count.is_incoming);
-            if self.counts.len() >= MOST && !self.counts.contains_key(&key) {
+            if self.counts.len() >= MAX_COUNTED_PAIRS && !self.counts.contains_key(&key) {
                 self.dropped += 1;
                 continue;
             }
@@ -63,7 +63,7 @@ impl Traffic {
     }
 
     fn remember(&mut self, seen: impl IntoIterator<Item = Sighting>) {
-        let room = pairs::MOST.saturating_sub(self.new.len());
+        let room = pairs::MAX_PAIRS.saturating_sub(self.new.len());
         self.new.extend(seen.into_iter().take(room));
     }
 
@@ -89,7 +89,7 @@ fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
     })
 }
 
-impl Gate {
+impl AclResolver {
     fn traffic(&self) -> MutexGuard<'_, Traffic> {
         self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -108,13 +108,13 @@ impl Gate {
     /// Tells the leader about the pairs that the copy lacks, or has with another day.
     pub(super) async fn report_pairs(&self) {
         loop {
-            sleep(REPORT).await;
+            sleep(REPORT_INTERVAL).await;
             let mut seen = Vec::from_iter(mem::take(&mut self.traffic().new));
             while !seen.is_empty() {
-                let batch = seen.split_off(seen.len().saturating_sub(BATCH));
+                let batch = seen.split_off(seen.len().saturating_sub(MAX_PAIRS_PER_REQUEST));
                 if !self.tell(&batch).await {
                     self.traffic().remember(mem::take(&mut seen).into_iter().chain(batch));
-                    sleep(RETRY).await;
+                    sleep(RETRY_BACKOFF).await;
                 }
             }
         }
@@ -167,12 +167,15 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_idle_pairs_make_room() {
         let mut traffic = Traffic::default();
-        let many = pairs::MOST + 10;
+        let many = pairs::MAX_PAIRS + 10;
         traffic.add((0..many).map(|n| count(&format!("s{n}"), 1, 0)).collect(), 1);
-        assert_eq!((traffic.counts.len(), traffic.new.len()), (MOST, pairs::MOST));
-        assert_eq!(traffic.dropped, (many - MOST) as u64);
-        traffic.add(vec![count("s1", 1, 0), count("late", 1, 0)], IDLE);
-        traffic.add(vec![count("web", 1, 0)], IDLE + 1);
+        assert_eq!(
+            (traffic.counts.len(), traffic.new.len()),
+            (MAX_COUNTED_PAIRS, pairs::MAX_PAIRS)
+        );
+        assert_eq!(traffic.dropped, (many - MAX_COUNTED_PAIRS) as u64);
+        traffic.add(vec![count("s1", 1, 0), count("late", 1, 0)], IDLE_SECONDS);
+        traffic.add(vec![count("web", 1, 0)], IDLE_SECONDS + 1);
         assert_eq!(traffic.sums(), [count("s1", 2, 0), count("web", 1, 0)]);
     }
 }

@@ -15,13 +15,13 @@ use serde_json::Value;
 use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore, pki_types::CertificateDer};
 
 /// Time for the whole request.
-const TIME: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of times that an answer may lead to another address.
-const REDIRECTS: u32 = 5;
+const MAX_REDIRECTS: u32 = 5;
 /// The key sets of Kubernetes are only sent as their own type.
-const TYPES: &str = "application/json, application/jwk-set+json, */*;q=0.5";
+const ACCEPTED_TYPES: &str = "application/json, application/jwk-set+json, */*;q=0.5";
 /// Most bytes of an answer.
-const BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// A request has failed.
 #[derive(Debug, thiserror::Error)]
@@ -40,7 +40,7 @@ enum FetchFailure {
     Transport(#[from] SendError),
     #[error("it leads to {0}, which is not safe; if you trust that address, set it instead")]
     UnsafeRedirect(Box<Uri>),
-    #[error("it leads elsewhere more than {REDIRECTS} times")]
+    #[error("it leads elsewhere more than {MAX_REDIRECTS} times")]
     TooManyRedirects,
     #[error("the answer is not complete: {0}")]
     Incomplete(Box<dyn std::error::Error + Send + Sync>),
@@ -63,7 +63,7 @@ pub(crate) enum CaPemError {
 
 /// A request.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Wanted<'a> {
+pub(super) struct JsonRequest<'a> {
     pub(super) url: &'a str,
     /// Who may have issued the certificate of the server, in PEM. Empty: whom this host trusts.
     pub(super) authorities: &'a str,
@@ -77,15 +77,17 @@ pub(super) struct Wanted<'a> {
 ///
 /// # Errors
 /// There is no answer, its status is no success, or it is no JSON.
-pub(super) async fn fetch(wanted: Wanted<'_>) -> Result<Value, FetchError> {
+pub(super) async fn fetch(wanted: JsonRequest<'_>) -> Result<Value, FetchError> {
     let url = wanted.url;
-    follow(wanted, Limit::new(TIME)).await.map_err(|cause| FetchError { url: url.into(), cause })
+    follow(wanted, Limit::new(FETCH_TIMEOUT))
+        .await
+        .map_err(|cause| FetchError { url: url.into(), cause })
 }
 
 /// Also asks where the answer says that the content is.
-async fn follow(wanted: Wanted<'_>, limit: Limit) -> Result<Value, FetchFailure> {
+async fn follow(wanted: JsonRequest<'_>, limit: Limit) -> Result<Value, FetchFailure> {
     let mut url: Uri = wanted.url.parse()?;
-    for _ in 0..=REDIRECTS {
+    for _ in 0..=MAX_REDIRECTS {
         match ask(&wanted, &url, limit).await? {
             Reply::Content(content) => return Ok(content),
             Reply::Elsewhere(next) => {
@@ -110,8 +112,8 @@ enum Reply {
     Elsewhere(Uri),
 }
 
-async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, FetchFailure> {
-    let mut headers = vec![("User-Agent", "quorate"), ("Accept", TYPES)];
+async fn ask(wanted: &JsonRequest<'_>, url: &Uri, limit: Limit) -> Result<Reply, FetchFailure> {
+    let mut headers = vec![("User-Agent", "quorate"), ("Accept", ACCEPTED_TYPES)];
     let token = format!("Bearer {}", wanted.token);
     if !wanted.token.is_empty() {
         headers.push(("Authorization", &token));
@@ -135,7 +137,7 @@ async fn ask(wanted: &Wanted<'_>, url: &Uri, limit: Limit) -> Result<Reply, Fetc
     if let Some(next) = redirect(url, &response).filter(|_| wanted.body.is_none()) {
         return next.map(Reply::Elsewhere).map_err(FetchFailure::Transport);
     }
-    let body = Limited::new(response.into_body(), BYTES).collect();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect();
     let body = limit.wait("no end of the answer", body).await.map_err(SendError::from)?;
     let body = body.map_err(FetchFailure::Incomplete)?.to_bytes();
     if !status.is_success() {

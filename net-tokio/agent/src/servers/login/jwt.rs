@@ -16,13 +16,13 @@ use x509_parser::{
 };
 
 /// Most bytes of a token.
-const BYTES: usize = 64 << 10;
+const MAX_TOKEN_BYTES: usize = 64 << 10;
 
 /// Why a token or a public key cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
     /// The token exceeds the limit.
-    #[error("it has more than {BYTES} bytes")]
+    #[error("it has more than {MAX_TOKEN_BYTES} bytes")]
     TooLong,
     /// It does not consist of header, claims and signature.
     #[error("compact JWS format must have three parts")]
@@ -62,11 +62,11 @@ pub struct Signed<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
     id: Option<String>,
-    content: Content,
+    content: KeyMaterial,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Content {
+enum KeyMaterial {
     /// Modulus and exponent.
     Rsa(Vec<u8>, Vec<u8>),
     /// A point on a curve, which its length tells.
@@ -114,7 +114,7 @@ impl<'a> Signed<'a> {
     /// It is no signed token.
     pub fn parse(token: &'a str) -> Result<Self, JwtError> {
         let token = token.trim();
-        if token.len() > BYTES {
+        if token.len() > MAX_TOKEN_BYTES {
             return Err(JwtError::TooLong);
         }
         let parts: Vec<&str> = token.split('.').collect();
@@ -144,11 +144,11 @@ impl<'a> Signed<'a> {
     pub fn is_by(&self, key: &Key) -> bool {
         let (message, signature) = (self.message.as_bytes(), &self.signature);
         match &key.content {
-            Content::Rsa(n, e) => rsa(&self.algorithm).is_some_and(|parameters| {
+            KeyMaterial::Rsa(n, e) => rsa(&self.algorithm).is_some_and(|parameters| {
                 RsaPublicKeyComponents { n, e }.verify(parameters, message, signature).is_ok()
             }),
-            Content::Point(point) => is_by_point(&self.algorithm, point, message, signature),
-            Content::Ed25519(bytes) => {
+            KeyMaterial::Point(point) => is_by_point(&self.algorithm, point, message, signature),
+            KeyMaterial::Ed25519(bytes) => {
                 let key = UnparsedPublicKey::new(&signature::ED25519, bytes);
                 self.algorithm == "EdDSA" && key.verify(message, signature).is_ok()
             }
@@ -164,11 +164,11 @@ impl Key {
         }
         let part = |name: &str| decode(jwk[name].as_str()?);
         let content = match (jwk["kty"].as_str()?, jwk["crv"].as_str().unwrap_or_default()) {
-            ("RSA", _) => Content::Rsa(number(&part("n")?), number(&part("e")?)),
+            ("RSA", _) => KeyMaterial::Rsa(number(&part("n")?), number(&part("e")?)),
             ("EC", "P-256" | "P-384" | "P-521") => {
-                Content::Point([vec![4], part("x")?, part("y")?].concat())
+                KeyMaterial::Point([vec![4], part("x")?, part("y")?].concat())
             }
-            ("OKP", "Ed25519") => Content::Ed25519(part("x")?),
+            ("OKP", "Ed25519") => KeyMaterial::Ed25519(part("x")?),
             _ => return None,
         };
         Some(Self { id: jwk["kid"].as_str().map(str::to_owned), content })
@@ -194,15 +194,15 @@ impl Key {
     }
 }
 
-fn content(info: &SubjectPublicKeyInfo<'_>) -> Option<Content> {
+fn content(info: &SubjectPublicKeyInfo<'_>) -> Option<KeyMaterial> {
     match info.parsed().ok()? {
-        PublicKey::RSA(key) => Some(Content::Rsa(number(key.modulus), number(key.exponent))),
+        PublicKey::RSA(key) => Some(KeyMaterial::Rsa(number(key.modulus), number(key.exponent))),
         PublicKey::EC(point) if matches!(point.data().len(), 65 | 97 | 133) => {
-            Some(Content::Point(point.data().to_vec()))
+            Some(KeyMaterial::Point(point.data().to_vec()))
         }
         // Its object identifier is 1.3.101.112.
         PublicKey::Unknown(bytes) if info.algorithm.algorithm.to_string() == "1.3.101.112" => {
-            Some(Content::Ed25519(bytes.to_vec()))
+            Some(KeyMaterial::Ed25519(bytes.to_vec()))
         }
         _ => None,
     }

@@ -172,13 +172,13 @@ async fn keys_are_fetched_again_when_another_one_signs() {
     let early = ask(&logins, &by_set, Some(two.sign("web"))).await;
     assert!(early.unwrap_err().contains("no known key"), "anybody could make it fetch keys");
     tokio::time::pause();
-    tokio::time::advance(2 * RECENT).await;
+    tokio::time::advance(2 * MIN_JWKS_INTERVAL).await;
     tokio::time::resume();
     assert!(ask(&logins, &by_set, Some(two.sign("web"))).await.is_ok());
     // The system is down, and the keys are old.
     answers.lock().unwrap().clear();
     tokio::time::pause();
-    tokio::time::advance(2 * OLD).await;
+    tokio::time::advance(2 * JWKS_TTL).await;
     tokio::time::resume();
     assert!(ask(&logins, &by_set, Some(two.sign("web"))).await.is_ok());
 }
@@ -290,7 +290,8 @@ async fn an_answer_may_be_at_another_address() {
         }
     }
     // The token of this agent stays with the one who has given it.
-    let wanted = Wanted { url: &format!("{here}/b/d?e=1"), token: "secret", ..Wanted::default() };
+    let wanted =
+        JsonRequest { url: &format!("{here}/b/d?e=1"), token: "secret", ..JsonRequest::default() };
     assert!(fetch(wanted).await.unwrap_err().to_string().contains("not safe"));
 }
 

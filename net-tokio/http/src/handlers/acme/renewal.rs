@@ -10,7 +10,7 @@ use quorate_certificates::{
 };
 use serde_json::json;
 use store::{
-    access::Book,
+    access::AclState,
     authority::{Account, REVOCATION_PREFIX},
 };
 use x509_parser::certificate::X509Certificate;
@@ -35,7 +35,7 @@ fn window(begin: u64, life: u64, signs_since: u64) -> (u64, u64) {
 }
 
 /// Whether a service CA has signed a certificate.
-fn is_issued(book: &Book, certificate: &X509Certificate<'_>) -> bool {
+fn is_issued(book: &AclState, certificate: &X509Certificate<'_>) -> bool {
     let (message, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value);
     let mut all = book.roots().into_iter().flat_map(|root| pem::certificates(&root.certificate));
     all.any(|chain| {
