@@ -2,8 +2,8 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `copy` is what an agent knows.
-//! - `book` knows who has which rights.
+//! - `acl_replica` is what an agent knows.
+//! - `acl_state` knows who has which rights.
 //! - `initial` remembers which initial management tokens were created.
 //! - `seen` remembers what is allowed only by default.
 //! - `translate` reads rules of Consul before version 1.4.
@@ -11,18 +11,18 @@
 //! - `records` are the tokens, policies and roles in the log.
 //! - `caller` says who sends a request.
 
-mod book;
+mod acl_replica;
+mod acl_state;
 mod caller;
-mod copy;
 pub(crate) mod initial;
 pub(crate) mod records;
 mod rules;
 mod seen;
 mod translate;
 
-pub use book::{AclState, Denied, Who};
+pub use acl_replica::AclReplica;
+pub use acl_state::{AclState, Denied, Who};
 pub use caller::{Caller, NOBODY};
-pub use copy::AclReplica;
 pub use records::{Switch, is_uuid};
 pub use rules::{Access, Kind, Rules, Whole};
 pub use seen::{Need, Seen};

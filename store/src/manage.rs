@@ -13,7 +13,7 @@
 //! - `binding` says what those may do who log in.
 //! - `suggest` makes policies from what programs do.
 //! - `pair` keeps which services connect to each other.
-//! - `old` has tokens as Consul before version 1.4 had them.
+//! - `legacy_acl` has tokens as Consul before version 1.4 had them.
 //! - `token` has those of today.
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
@@ -39,11 +39,11 @@ mod binding;
 mod config;
 mod grants;
 mod intention;
+mod legacy_acl;
 mod limits;
 mod login;
 mod method;
 mod names;
-mod old;
 mod pair;
 mod policy;
 mod primary;

@@ -6,19 +6,19 @@
 //! waits.
 //!
 //! - `clients` answers requests. `waiting` has the queries that wait for a change.
-//! - `repeat` has writes that an agent sends again.
-//! - `access` says who may send them, and `ledger` has what it needs to know.
+//! - `deduplicate` has writes that an agent sends again.
+//! - `access` says who may send them, and `acl_changes` has what it needs to know.
 //! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
 //! - `request` has the requests and their answers.
 //! - `members` has what membership says, and why there may be no leader.
 
 mod access;
+mod acl_changes;
 mod answer_size;
 mod clients;
-mod ledger;
+mod deduplicate;
 mod members;
 mod quota;
-mod repeat;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -47,8 +47,8 @@ use crate::{
     },
     state::{Changes, Session},
 };
-use ledger::AclChangeLog;
-use repeat::Attempts;
+use acl_changes::AclChangeLog;
+use deduplicate::Attempts;
 use waiting::{Waiting, WaitingQueries};
 
 /// Ticks after which a new leader says that it leads, even if the former one has not caught up.

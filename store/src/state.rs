@@ -5,7 +5,7 @@
 //! - `query` answers clients.
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
-//! - `named` remembers the latest writes, so that none is carried out twice.
+//! - `write_ids` remembers the latest writes, so that none is carried out twice.
 //! - `keys` has keys with their entries.
 //! - `expiry` has the times at which keys are deleted.
 //! - `sessions` hold locks.
@@ -16,7 +16,6 @@
 mod expiry;
 mod keys;
 mod machine;
-mod named;
 pub(crate) mod own;
 mod parts;
 mod query;
@@ -25,18 +24,19 @@ mod sessions;
 mod sized;
 #[cfg(test)]
 pub(crate) mod tests;
+mod write_ids;
 
 pub use expiry::Expiry;
 pub(crate) use keys::entry_bytes;
 pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
 pub use machine::{Changes, Command, State};
-pub use named::{Answered, Attempt, Name, Named, WriteStatus};
 pub use own::{AGENT_CAS, Key};
 pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
 pub use servers::{Server, ServerChange, Servers};
 pub use sessions::{Behavior, Session, SessionId, Sessions};
 pub(crate) use sized::QuotaSize;
+pub use write_ids::{Answered, Attempt, Name, Named, WriteStatus};
 
 #[doc(hidden)]
 pub use WriteStatus as Known;

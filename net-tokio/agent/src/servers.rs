@@ -4,7 +4,7 @@
 //! server port if the leader is another agent.
 //!
 //! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
-//! - `hand_over` lets another server lead, before this one stops and during an upgrade.
+//! - `leader_transfer` lets another server lead, before this one stops and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
 //! - `disk` writes in the background, many changes at a time.
 //! - `datacenters` passes questions to other datacenters.
@@ -13,7 +13,7 @@
 //! - `sign` signs certificates for agents. `leaves` has those of the services of this one.
 //! - `stats` has the metrics.
 //! - `stream` lets servers answer requests for snapshots.
-//! - `tokens` copies tokens from another datacenter.
+//! - `replication` copies tokens from another datacenter.
 //! - `trust` accepts certificates that other datacenters have issued.
 //! - [`access`] decides who may do what. `login` asks other systems whose tokens these are.
 
@@ -22,19 +22,19 @@ mod datacenters;
 mod disk;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz_tests;
-mod hand_over;
 mod history;
 mod leader_client;
+mod leader_transfer;
 pub mod leaves;
 mod listener;
 pub mod login;
+mod replication;
 mod server;
 mod sign;
 mod stats;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod tokens;
 mod trust;
 
 use std::{
@@ -69,7 +69,7 @@ use crate::{
     rpc::{keys::Keys, remote::Links},
 };
 use login::Logins;
-use tokens::{PrimaryState, UNKNOWN_TOKEN};
+use replication::{PrimaryState, UNKNOWN_TOKEN};
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
 pub use server::{NODE_CHECK, StoreParts, StoreServer};

@@ -21,7 +21,7 @@ use super::{
     Event, RECOVERED, STOP, World,
     driver::{ATTEMPT_TIMEOUT, BLOCKING_TIMEOUT, Completion, PendingRequest, RETRY_INTERVAL},
     host::{AttemptId, Host},
-    rules::{DOCUMENTS, Document},
+    intentions::{DOCUMENTS, Document},
     tokens::{Broken, Change, Entries, ExpectedAcls, Policy, Token, Tokens, entries},
 };
 use crate::keyed::{Draws, Purpose};

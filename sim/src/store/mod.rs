@@ -11,7 +11,7 @@ mod disk;
 mod driver;
 mod faults;
 mod host;
-mod rules;
+mod intentions;
 mod tokens;
 
 use std::{collections::BTreeMap, fmt, hash::Hasher};

@@ -1,7 +1,7 @@
 //! What must hold for tokens and policies.
 //!
-//! [`Tokens`] knows what operators were told, and so what a leader must allow. [`ExpectedAcls`] is what
-//! the log says, worked out in a simple way. The copy of an agent has to agree with it.
+//! [`Tokens`] knows what operators were told, and so what a leader must allow. [`ExpectedAcls`]
+//! is what the log says, worked out in a simple way. The copy of an agent has to agree with it.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -12,7 +12,7 @@ use store::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::rules::{Document, Rules};
+use super::intentions::{Document, Rules};
 
 /// The names of what the log has for access control begin with this.
 const ACL_PREFIX: &str = "acl/";

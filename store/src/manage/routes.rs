@@ -5,8 +5,8 @@ use quorate_core::NodeId;
 use serde_json::json;
 
 use super::{
-    acme, address, agent_ca, authority, autopilot, binding, config, intention, limits, login,
-    method, names, old, pair, policy, primary, query,
+    acme, address, agent_ca, authority, autopilot, binding, config, intention, legacy_acl, limits,
+    login, method, names, pair, policy, primary, query,
     request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done},
     role, suggest, token,
 };
@@ -193,18 +193,21 @@ routes! {
         "get a token for one of another system: `{\"AuthMethod\": ..., \"BearerToken\": ...}`";
     POST "/v1/acl/logout" Token => |a, _| login::logout(a), "delete the token of the request";
     POST "/v1/acl/rules/translate" Acl(Read) =>
-        |_, r| old::translated(&String::from_utf8_lossy(&r.body)),
+        |_, r| legacy_acl::translated(&String::from_utf8_lossy(&r.body)),
         "rewrite rules of Consul before version 1.4";
-    GET "/v1/acl/rules/translate/{*accessor}" Acl(Read) => |a, r| old::translated_token(a, &r.item),
+    GET "/v1/acl/rules/translate/{*accessor}" Acl(Read) =>
+        |a, r| legacy_acl::translated_token(a, &r.item),
         "the same for a token";
-    PUT "/v1/acl/create" Acl(Write) => |a, r| old::write(a, r, true),
+    PUT "/v1/acl/create" Acl(Write) => |a, r| legacy_acl::write(a, r, true),
         "create a token like those before version 1.4";
-    PUT "/v1/acl/update" Acl(Write) => |a, r| old::write(a, r, false), "change one";
-    PUT "/v1/acl/clone/{*ACL}" Acl(Write) => old::copy, "create another one like it";
-    PUT "/v1/acl/destroy/{*ACL}" Acl(Write) => |a, r| old::remove(a, &r.item),
+    PUT "/v1/acl/update" Acl(Write) => |a, r| legacy_acl::write(a, r, false), "change one";
+    PUT "/v1/acl/clone/{*ACL}" Acl(Write) => legacy_acl::copy, "create another one like it";
+    PUT "/v1/acl/destroy/{*ACL}" Acl(Write) => |a, r| legacy_acl::remove(a, &r.item),
         "delete a token by its secret";
-    GET "/v1/acl/info/{*ACL}" Token => |a, r| old::read(a, &r.item), "such a token, by its secret";
-    GET "/v1/acl/list" Acl(Write) => |a, _| old::list(a), "all such tokens, with their secrets";
+    GET "/v1/acl/info/{*ACL}" Token => |a, r| legacy_acl::read(a, &r.item),
+        "such a token, by its secret";
+    GET "/v1/acl/list" Acl(Write) => |a, _| legacy_acl::list(a),
+        "all such tokens, with their secrets";
     PUT "/v1/quorate/pairs" Token => pair::add, "";
     PUT "/v1/acl/seen" Token => suggest::add, "";
     POST "/v1/acl/follow" Token => primary::follow, "";

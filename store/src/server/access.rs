@@ -6,7 +6,7 @@ use siphasher::sip::SipHasher13;
 
 use super::{
     Call, Event, LEADERLESS_TICKS, Quotas, Request, Response, Server, UNKNOWN_VOTER_TICKS,
-    answer_size::excess, ledger::AclChangeLog,
+    acl_changes::AclChangeLog, answer_size::excess,
 };
 use crate::{
     access::{

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     keys::{Op, Outcome, Table, Verb},
-    named::{Answered, Name, Named, WriteStatus},
     own::{Key, is_saved},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
+    write_ids::{Answered, Name, Named, WriteStatus},
 };
 use crate::{
     encoding::{decode_all, encode},

@@ -10,10 +10,10 @@ use serde::{Deserialize, de};
 use super::{
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_OWN},
-    named::Named,
     own::{ACL_PREFIX, Key},
     servers::Servers,
     sessions::{SessionId, Sessions},
+    write_ids::Named,
 };
 
 /// What a snapshot contains.

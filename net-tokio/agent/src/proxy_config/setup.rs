@@ -124,7 +124,8 @@ impl WatchedState for SetupWatch {
         Ok(Arc::new(setup))
     }
 
-    /// Tokens and certificates change without a signal, so it waits no longer than [`LEAF_POLL_INTERVAL`].
+    /// Tokens and certificates change without a signal, so it waits no longer than
+    /// [`LEAF_POLL_INTERVAL`].
     async fn wait(&mut self) {
         // A host can have hundreds of sidecars. Only its own registration concerns each.
         let is_new = || match &self.wanted {
@@ -139,7 +140,8 @@ impl WatchedState for SetupWatch {
         tokio::select! {
             () = local => {}
             Ok(()) = self.claims.changed(), if matches!(self.wanted, Wanted::Host(_)) => {}
-            () = self.handle.changes().wait(&Topic::Intentions, self.index, LEAF_POLL_INTERVAL) => {}
+            () = self.handle.changes()
+                .wait(&Topic::Intentions, self.index, LEAF_POLL_INTERVAL) => {}
         }
     }
 }

@@ -37,7 +37,7 @@ use tokio::{
 use super::{
     Answers, LocalRequest, Store,
     disk::{Found, Writer},
-    hand_over::older_leader,
+    leader_transfer::older_leader,
     listener::{MAX_CONNECTIONS, ServerPort, listen},
 };
 use crate::{
@@ -50,7 +50,7 @@ pub const NODE_CHECK: &str = "serfHealth";
 /// The file in the data directory.
 const FILE: &str = "store.redb";
 /// The file with which an operator lets the first token be created again, as in Consul.
-const ACL_RESET_FILE: &str = "acl-bootstrap-reset";
+const RESET_FILE: &str = "acl-bootstrap-reset";
 /// The file with which Consul recovers from the loss of a quorum.
 const PEERS_FILE: &str = "raft/peers.json";
 /// Number of packets and of requests that wait for the server.
@@ -135,7 +135,7 @@ pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
 /// Starts a server. It reads its file in the background, see [`StoreServer::opened`].
 pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let StoreParts { node, store, requests, listener, data_dir, control, answers } = parts;
-    let reset = data_dir.as_ref().map(|dir| dir.join(ACL_RESET_FILE));
+    let reset = data_dir.as_ref().map(|dir| dir.join(RESET_FILE));
     if let Some(peers) =
         data_dir.as_ref().map(|dir| dir.join(PEERS_FILE)).filter(|path| fs::exists(path))
     {
@@ -375,8 +375,8 @@ impl Driver {
             && let Some(own) = self.node.view().local().and_then(View::server_addr)
         {
             managed.body += &format!(
-                "; if all tokens are lost, write the reset index to the file {ACL_RESET_FILE} in the data \
-                 directory of the leader, which is {own}, and try again"
+                "; if all tokens are lost, write the reset index to the file {RESET_FILE} in the \
+                 data directory of the leader, which is {own}, and try again"
             );
         }
         if matches!(response, Response::Written(..)) {

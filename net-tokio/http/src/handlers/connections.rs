@@ -348,7 +348,7 @@ mod tests {
         let found = known(&book(&["web allowed db", "secret allowed db"])).suggestion();
         assert_eq!(rules(&found), ["web may db"]);
         assert!(found.incomplete.contains("token"));
-        let many: Vec<String> = (0..pairs::MOST).map(|n| format!("s{n} allowed db")).collect();
+        let many: Vec<String> = (0..pairs::MAX_PAIRS).map(|n| format!("s{n} allowed db")).collect();
         let found = known(&book(&many)).suggestion();
         assert!(found.rules.iter().all(|rule| rule.action == "allow"));
         assert!(found.incomplete.contains("more pairs"));

@@ -6,7 +6,7 @@ use store::access::Caller;
 use tokio::time::{Instant, sleep};
 
 use super::{ACL_POLL_INTERVAL, AclResolver};
-use crate::servers::tokens::{ReplicationError, ReplicationScope};
+use crate::servers::replication::{ReplicationError, ReplicationScope};
 
 /// Time between two looks at the datacenter that keeps the tokens.
 const REPLICATION_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::book::AclState;
+use super::acl_state::AclState;
 use crate::state::Key;
 
 /// What an agent knows about access. The leader sends it, and later what has changed.
