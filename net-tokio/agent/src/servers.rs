@@ -154,7 +154,7 @@ impl fmt::Debug for Store {
 
 impl Store {
     /// `server`: the way to the one in this process, for which [`start`] gets the other side.
-    pub fn new(
+    pub(crate) fn new(
         links: Links,
         history: Arc<History>,
         server: Option<mpsc::Sender<LocalRequest>>,

@@ -31,7 +31,7 @@ type RecentFailures = BTreeMap<(IpAddr, String), Failure>;
 
 /// Why connections have failed lately.
 #[derive(Clone, Debug, Default)]
-pub struct Failures(Arc<Mutex<RecentFailures>>);
+pub(crate) struct Failures(Arc<Mutex<RecentFailures>>);
 
 impl Failures {
     fn recent(&self) -> MutexGuard<'_, RecentFailures> {
@@ -41,7 +41,7 @@ impl Failures {
     }
 
     /// Notes that a connection has failed. `what`: the connection.
-    pub fn add(&self, what: &str, with: SocketAddr, e: &io::Error) {
+    pub(crate) fn add(&self, what: &str, with: SocketAddr, e: &io::Error) {
         let (ip, why) = (with.ip().to_canonical(), words(e));
         // The network, and an agent that starts or stops, repair themselves.
         let may_pass = e.kind() == io::ErrorKind::NotFound;
@@ -72,7 +72,7 @@ impl Failures {
     }
 
     /// Why connections with this address fail.
-    pub fn with(&self, ip: IpAddr) -> Option<String> {
+    pub(crate) fn with(&self, ip: IpAddr) -> Option<String> {
         let (ip, recent) = (ip.to_canonical(), self.recent());
         let with = recent.iter().filter(|((other, _), _)| *other == ip);
         with.max_by_key(|(_, failure)| failure.at).map(|((_, why), _)| why.clone())
@@ -85,7 +85,7 @@ impl Failures {
     }
 
     /// A connection with this address works.
-    pub fn clear(&self, ip: IpAddr) {
+    pub(crate) fn clear(&self, ip: IpAddr) {
         self.recent().retain(|(other, _), _| *other != ip.to_canonical());
     }
 }

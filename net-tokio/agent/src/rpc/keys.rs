@@ -15,7 +15,7 @@ pub struct Keys {
     /// The certificates for the server port.
     tls: Option<Arc<ServerTls>>,
     /// Why connections fail that these should protect.
-    pub failures: Failures,
+    pub(crate) failures: Failures,
 }
 
 /// The certificates for the server port.
@@ -48,12 +48,12 @@ impl Keys {
     }
 
     /// The gossip keys, if traffic is encrypted.
-    pub fn get(&self) -> Option<Keyring> {
+    pub(crate) fn get(&self) -> Option<Keyring> {
         self.ring.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Sets the keys, if they have changed.
-    pub fn set(&self, keys: Option<&Keyring>) {
+    pub(crate) fn set(&self, keys: Option<&Keyring>) {
         if self.ring.read().unwrap_or_else(PoisonError::into_inner).as_ref() != keys {
             *self.ring.write().unwrap_or_else(PoisonError::into_inner) = keys.cloned();
         }

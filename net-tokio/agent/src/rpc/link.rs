@@ -99,9 +99,9 @@ fn head(
 /// Agents that speak with each other: those of a datacenter, or the servers of all datacenters.
 #[derive(Clone, Copy)]
 pub(crate) struct PoolCredentials<'a> {
-    pub label: &'a Label,
+    pub(crate) label: &'a Label,
     /// `None`: they do not encrypt.
-    pub keys: Option<&'a Keyring>,
+    pub(crate) keys: Option<&'a Keyring>,
 }
 
 /// What the other side's head says.

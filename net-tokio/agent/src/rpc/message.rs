@@ -39,7 +39,7 @@ pub(crate) const SINCE: u8 = 3;
 
 /// What an agent asks a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
+pub(crate) enum Request {
     /// Something for the store.
     Store(Call),
     /// This agent wants a certificate.
@@ -52,7 +52,7 @@ pub enum Request {
 
 /// A server's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Response {
+pub(crate) enum Response {
     /// The store's answer. It also has those that refuse a request.
     Store(server::Response),
     /// A certificate, and those of all authorities of the cluster, in PEM.
@@ -67,11 +67,11 @@ pub enum Response {
 
 /// A question for a datacenter. Its servers answer as if the client had asked them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Passed {
+pub(crate) struct Passed {
     /// The datacenter that has to answer.
-    pub datacenter: String,
+    pub(crate) datacenter: String,
     /// What the client wants.
-    pub asked: Asked,
+    pub(crate) asked: Asked,
 }
 
 /// A question that agents pass on.
@@ -133,7 +133,7 @@ impl Asked {
 
 impl Request {
     /// The first protocol version that knows it.
-    pub fn since(&self) -> u8 {
+    pub(crate) fn since(&self) -> u8 {
         match self {
             Self::Store(call) => call.request.since(),
             Self::Sign(_) | Self::Pass(..) | Self::History(_) => SINCE,

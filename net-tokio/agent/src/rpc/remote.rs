@@ -113,22 +113,22 @@ struct Link {
 }
 
 /// The connections for requests to other servers.
-pub struct Links {
+pub(crate) struct Links {
     view: Arc<ArcSwap<View>>,
     keys: Keys,
     open: Mutex<BTreeMap<NodeId, Link>>,
 }
 
 impl Links {
-    pub fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
+    pub(crate) fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
         Self { view, keys, open: Mutex::new(BTreeMap::new()) }
     }
 
-    pub const fn keys(&self) -> &Keys {
+    pub(crate) const fn keys(&self) -> &Keys {
         &self.keys
     }
 
-    pub const fn view(&self) -> &Arc<ArcSwap<View>> {
+    pub(crate) const fn view(&self) -> &Arc<ArcSwap<View>> {
         &self.view
     }
 
@@ -138,7 +138,7 @@ impl Links {
     }
 
     /// Sends a request. `None`: it was not sent. If the connection breaks, the receiver fails.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         server: NodeId,
         request: Request,
@@ -153,7 +153,7 @@ impl Links {
     }
 
     /// Ends the connection to a server. The next request opens another one.
-    pub fn close(&self, server: NodeId) {
+    pub(crate) fn close(&self, server: NodeId) {
         let link = self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&server);
         // It may have ended already.
         let _ = link.map(|link| link.close.send(()));
@@ -161,13 +161,17 @@ impl Links {
 
     /// Lets the next request open another connection, unless the present one is younger than `age`.
     /// Requests on the present one still get their answers, if it was only slow.
-    pub fn replace(&self, server: NodeId, age: Duration) {
+    pub(crate) fn replace(&self, server: NodeId, age: Duration) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|id, link| *id != server || link.opened.elapsed() < age);
     }
 
     /// Sends a request for a certificate, on a connection of its own.
-    pub async fn apply(&self, server: NodeId, application: Application) -> io::Result<Response> {
+    pub(crate) async fn apply(
+        &self,
+        server: NodeId,
+        application: Application,
+    ) -> io::Result<Response> {
         let gone = || io::Error::other("it is no server any more");
         let route = Route::of(&self.view.load(), server).ok_or_else(gone)?;
         let (mut rd, mut wr) = route.connect(&self.view, &self.keys, Purpose::Certificate).await?;

@@ -98,7 +98,7 @@ impl fmt::Debug for AclResolver {
 
 impl AclResolver {
     /// Begins with the saved copy of the ACLs, if there is one.
-    pub fn new(
+    pub(crate) fn new(
         config: AccessConfig,
         data_dir: Option<PathBuf>,
         (node, datacenter): (String, String),

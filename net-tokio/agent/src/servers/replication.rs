@@ -40,7 +40,7 @@ pub(super) enum ReplicationError {
 
 /// What this datacenter copies of the tokens that another one keeps.
 #[derive(Clone, Copy)]
-pub enum ReplicationScope<'a> {
+pub(super) enum ReplicationScope<'a> {
     /// All of them. The caller has a right to that.
     All(&'a Caller),
     /// Those that somebody has used here, and the one with this secret.

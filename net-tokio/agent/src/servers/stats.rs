@@ -26,12 +26,12 @@ pub(crate) struct Times(Mutex<Summary>);
 
 /// All values since the agent started, in milliseconds.
 #[derive(Clone, Debug, Default)]
-pub struct Summary {
-    pub count: u64,
-    pub sum: f64,
+pub(crate) struct Summary {
+    pub(crate) count: u64,
+    pub(crate) sum: f64,
     squares: f64,
-    pub min: f64,
-    pub max: f64,
+    pub(crate) min: f64,
+    pub(crate) max: f64,
     latest: VecDeque<(Instant, f64)>,
 }
 
@@ -77,7 +77,7 @@ impl Summary {
 
 /// The value of a metric.
 #[derive(Clone, Debug)]
-pub enum Value {
+pub(crate) enum Value {
     /// Goes up and down.
     Gauge(u64),
     /// Only goes up.
@@ -158,7 +158,7 @@ impl StoreStats {
     }
 
     /// All metrics.
-    pub fn metrics(&self) -> Vec<Metric> {
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
         let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
         let times = |t: &Times| Value::Summary(Box::new(lock(&t.0).clone()));
         let mut all = lock(&self.now).gauges.clone();
