@@ -48,7 +48,7 @@ impl Keys {
     }
 
     /// The gossip keys, if traffic is encrypted.
-    pub(crate) fn get(&self) -> Option<Keyring> {
+    pub fn get(&self) -> Option<Keyring> {
         self.ring.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
