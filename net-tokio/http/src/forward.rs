@@ -131,7 +131,8 @@ pub(super) async fn fall_back(
         .collect();
     let is_about_service =
         uri.path().starts_with("/v1/health/service/") && reply.status.is_success();
-    check_failover(FALLBACK_PARAMETER, named.len()).map_err(|e| ApiError::Parameter(e.to_string()))?;
+    check_failover(FALLBACK_PARAMETER, named.len())
+        .map_err(|e| ApiError::Parameter(e.to_string()))?;
     if named.is_empty() || !is_about_service || has_healthy(&reply.body) {
         return Ok(reply);
     }
