@@ -172,9 +172,13 @@ fn the_ports_of_a_sidecar_belong_to_its_service() {
     done(&agent, MANAGEMENT, REGISTER, &named);
     lacks(&agent, &web, REGISTER, &at("127.1", 7300), DB);
     let upstream = json!({ "Upstreams": [{ "DestinationName": "mail", "LocalBindPort": 7200 }] });
-    for proxy in [upstream, json!({ "LocalServicePort": 7200 })] {
+    let local = |port: u16| json!({ "LocalServicePort": port });
+    for proxy in [upstream, local(7200), local(7201), local(5000)] {
         let connect = json!({ "SidecarService": { "Proxy": proxy } });
-        lacks(&agent, &web, REGISTER, &json!({ "Name": "web", "Connect": connect }), DB);
+        for id in ["web", "_nomad-task-web"] {
+            let service = json!({ "Name": "web", "ID": id, "Connect": connect });
+            lacks(&agent, &web, REGISTER, &service, DB);
+        }
     }
     for address in ["240.1.2.3", "::ffff:240.1.2.3"] {
         lacks(&agent, &web, REGISTER, &at(address, 1), ("node:write", "one"));
@@ -199,6 +203,7 @@ fn only_a_login_of_nomad_shares_a_port_with_its_services() {
     let service = |name: &str, id: &str, port: u16| json!({ "Name": name, "ID": id, "Port": port });
     done(&agent, MANAGEMENT, REGISTER, &service("db", "_nomad-task-db", 5432));
     done(&agent, MANAGEMENT, REGISTER, &service("db", "db", 5433));
+    done(&agent, &web, REGISTER, &service("web", "_nomad-task-db-sidecar-proxy", 0));
     let shared = service("web", "_nomad-task-web", 5432);
     lacks(&agent, &web, REGISTER, &shared, DB);
     lacks(&agent, &login("gitlab"), REGISTER, &shared, DB);

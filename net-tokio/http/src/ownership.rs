@@ -246,13 +246,17 @@ impl Ownership<'_> {
         if record.is_ordinary() || self.instance(HOST_PROXY).is_none() {
             return Ok(());
         }
-        let known = self.instance(id).map(|old| Endpoint::all(id, &old)).unwrap_or_default();
-        let mut new = Endpoint::all(id, record);
+        let known = self.instance(id).map(|old| Endpoint::all(&old)).unwrap_or_default();
+        let mut new = Endpoint::all(record);
         new.retain(|at| !known.contains(at));
         let node = self.node_ip();
-        let others = Endpoint::registered(registry).map(|(id, _)| &registry.services()[id].record);
-        others.filter(|other| other.is_ordinary()).try_for_each(|other| {
-            self.refuse_if(&other.name, || new.iter().any(|at| at.is_reached_by(other, node)))
+        // A sidecar with another address has a loopback interface of its own.
+        let mut others = Endpoint::registered(registry).filter(|(id, _)| {
+            let other = &registry.services()[*id].record;
+            other.is_ordinary() || host(&other.address, node).is_none_or(|ip| ip == THIS_HOST)
+        });
+        others.try_for_each(|(_, other)| {
+            self.refuse_if(&other.service, || new.iter().any(|at| at.conflicts_with(&other, node)))
         })
     }
 

@@ -27,18 +27,19 @@ pub struct Endpoint {
     pub service: String,
     address: String,
     port: u16,
+    /// Whether it is the listener of an upstream.
+    is_upstream: bool,
 }
 
 impl Endpoint {
     /// Those of an instance. A proxy has those of its destination and of its upstream listeners.
-    pub fn all(id: &str, record: &ServiceRecord) -> Vec<Self> {
+    pub fn all(record: &ServiceRecord) -> Vec<Self> {
         if record.is_ordinary() {
             let (service, address) = (record.name.clone(), record.address.clone());
-            let own = Self { service, address, port: record.port };
+            let own = Self { service, address, port: record.port, is_upstream: false };
             return if own.port > 0 { vec![own] } else { Vec::new() };
         }
-        // A sidecar of Nomad has its ports in the network of its allocation.
-        if id.starts_with(NOMAD) || record.extra("Kind").is_none_or(|kind| kind != PROXY) {
+        if record.extra("Kind").is_none_or(|kind| kind != PROXY) {
             return Vec::new();
         }
         let proxy = record.extra("Proxy").unwrap_or_default();
@@ -49,12 +50,14 @@ impl Endpoint {
                 service: service.to_owned(),
                 address: address.as_str().unwrap_or_default().to_owned(),
                 port: u16::try_from(port).ok().filter(|port| *port > 0)?,
+                is_upstream: false,
             })
         };
         let local = &proxy["LocalServiceAddress"];
         let paths = proxy["Expose"]["Paths"].as_array().into_iter().flatten();
         let upstreams = proxy["Upstreams"].as_array().into_iter().flatten();
         let listeners = upstreams.map(|one| at(&one["LocalBindAddress"], &one["LocalBindPort"]));
+        let listeners = listeners.map(|at| Some(Self { is_upstream: true, ..at? }));
         let exposed = paths.map(|path| at(local, &path["LocalPathPort"]));
         listeners.chain(exposed).chain([at(local, &proxy["LocalServicePort"])]).flatten().collect()
     }
@@ -62,16 +65,33 @@ impl Endpoint {
     /// Those of all instances on this agent, each with the ID of its instance.
     pub fn registered(registry: &Registry) -> impl Iterator<Item = (&String, Self)> {
         let all = registry.services();
-        // With a sidecar, the port of a Nomad service is inside its allocation.
-        let is_inside = |id: &str| id.starts_with(NOMAD) && all.contains_key(&sidecar_id(id));
-        let on_host = all.iter().filter(move |(id, _)| !is_inside(id));
-        on_host.flat_map(|(id, one)| Self::all(id, &one.record).into_iter().map(move |at| (id, at)))
+        // Anybody can register an ID. Only the service's own token can name it as a destination.
+        let has_sidecar = |id: &str, name: &str| {
+            let sidecar = all.get(&sidecar_id(id)).map(|one| &one.record);
+            let proxy = sidecar.filter(|one| one.extra("Kind").is_some_and(|kind| kind == PROXY));
+            let proxy = proxy.and_then(|one| one.extra("Proxy")).unwrap_or_default();
+            proxy["DestinationServiceName"].as_str().is_some_and(|own| names::same(own, name))
+        };
+        // The ports of a Nomad service and its sidecar are inside their allocation.
+        let on_host = all.iter().filter(move |(id, one)| {
+            !id.starts_with(NOMAD) || one.record.is_ordinary() && !has_sidecar(id, &one.record.name)
+        });
+        on_host.flat_map(|(id, one)| Self::all(&one.record).into_iter().map(move |at| (id, at)))
     }
 
     /// Whether the clients of an instance can arrive here. `node`: the address of this agent.
     pub fn is_reached_by(&self, record: &ServiceRecord, node: Option<IpAddr>) -> bool {
-        self.port == record.port
-            && match (host(&record.address, node), host(&self.address, node)) {
+        self.is_at(&record.address, record.port, node)
+    }
+
+    /// Whether the clients of one can arrive at the other. Of two upstreams, only one can listen.
+    pub fn conflicts_with(&self, other: &Self, node: Option<IpAddr>) -> bool {
+        !(self.is_upstream && other.is_upstream) && self.is_at(&other.address, other.port, node)
+    }
+
+    fn is_at(&self, address: &str, port: u16, node: Option<IpAddr>) -> bool {
+        self.port == port
+            && match (host(address, node), host(&self.address, node)) {
                 (Some(theirs), Some(own)) => own == theirs,
                 // A name can resolve to any address.
                 _ => true,
