@@ -315,6 +315,9 @@ fn no_other_user_can_open_the_lock() {
     let Some(lab) = lab!() else { return };
     let dir = lab.path("private");
     fs::create_dir(&dir).unwrap();
+    // As version 0.4.0 has left it.
+    fs::write(dir.join("lock"), "").unwrap();
+    fs::set_permissions(dir.join("lock"), fs::Permissions::from_mode(0o644)).unwrap();
     let _open = DataDir::open(&dir, None).unwrap();
     assert_eq!(fs::metadata(dir.join("lock")).unwrap().permissions().mode() & 0o077, 0);
 }

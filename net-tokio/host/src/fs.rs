@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, Read, Write},
-    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
@@ -65,7 +65,12 @@ impl File {
             options.write(true).create(create).truncate(truncate).append(append);
             options.mode(if secret { 0o600 } else { 0o666 });
         }
-        options.open(path).map(|file| Self(Inner::Os(file)))
+        let file = options.open(path)?;
+        if write.is_some_and(|write| write.secret) {
+            // It may have existed with another mode. Some file systems have no modes.
+            let _ = file.set_permissions(std::fs::Permissions::from_mode(0o600));
+        }
+        Ok(Self(Inner::Os(file)))
     }
 
     /// Its length and the like.
