@@ -39,6 +39,7 @@ mod trust;
 
 use std::{
     fmt,
+    pin::Pin,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -56,7 +57,7 @@ use store::{
     client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
     manage::{Manage, Managed, Proof, Question},
     replica::{Ack, Position},
-    server::{Call, Request, Response},
+    server::{Attempt, Call, Request, Response},
     state::{Answer, Command, Outcome, Query, SessionId},
 };
 use tokio::{
@@ -286,33 +287,44 @@ impl Store {
         let Call { request: Request::Manage(asked), caller, attempt } = call else {
             return self.hand_in(call).await;
         };
-        self.copy_before(&asked).await;
-        let mut proof = None;
-        // A login method may change in the meantime.
-        for _ in 0..3 {
-            let request = Manage { proof: proof.take(), ..(*asked).clone() };
-            let request = Request::Manage(Box::new(request));
-            match self.hand_in(Call { request, caller: caller.clone(), attempt }).await? {
-                Response::Ask(question) => match self.find_out(*question).await {
-                    Ok(found) => proof = Some(found),
-                    Err(e) => return Some(Response::Managed(0, Managed::failed(e))),
-                },
-                Response::AskPrimary(name) => {
-                    // A server there may ask this one, but not about the same.
-                    let answer = Box::pin(self.ask_primary(&caller, &name, &asked)).await;
-                    // The client may use here at once what it has created.
-                    self.follow_change(&caller, &name, &asked.path).await;
-                    return Some(answer);
-                }
-                Response::Denied(why) if why == UNKNOWN_TOKEN => {
-                    if !self.learn_token(&caller).await {
-                        return Some(Response::Denied(why));
-                    }
-                }
-                response => return Some(response),
+        self.manage_self(asked, caller, attempt).await
+    }
+
+    /// The future is large. Boxed, it is compiled once, and KV requests do not copy it.
+    #[inline(never)]
+    fn manage_self(
+        &self,
+        asked: Box<Manage>,
+        caller: Caller,
+        attempt: Option<Attempt>,
+    ) -> Pin<Box<dyn Future<Output = Option<Response>> + Send + '_>> {
+        Box::pin(async move {
+            if let Some(primary) = self.primary_for(&asked) {
+                return Some(self.forward_change(&caller, &primary, &asked).await);
             }
-        }
-        Some(Response::Busy)
+            let mut proof = None;
+            // A login method may change in the meantime.
+            for _ in 0..3 {
+                let request = Manage { proof: proof.take(), ..(*asked).clone() };
+                let request = Request::Manage(Box::new(request));
+                match self.hand_in(Call { request, caller: caller.clone(), attempt }).await? {
+                    Response::Ask(question) => match self.find_out(*question).await {
+                        Ok(found) => proof = Some(found),
+                        Err(e) => return Some(Response::Managed(0, Managed::failed(e))),
+                    },
+                    Response::AskPrimary(name) => {
+                        return Some(self.forward_change(&caller, &name, &asked).await);
+                    }
+                    Response::Denied(why) if why == UNKNOWN_TOKEN => {
+                        if !self.learn_token(&caller).await {
+                            return Some(Response::Denied(why));
+                        }
+                    }
+                    response => return Some(response),
+                }
+            }
+            Some(Response::Busy)
+        })
     }
 
     /// Answers what the store cannot know.

@@ -70,6 +70,7 @@ impl User {
             self.expect("acl", (self.token_works(EXPIRING).await, false))?;
         }
         self.expect("certificate", (self.has_certificate().await, ()))?;
+        let is_allowed = is_allowed.filter(|_| self.scenario.shares_intentions(self.host()));
         let Some(is_allowed) = is_allowed else { return Ok(()) };
         let check =
             client.ask("GET /v1/connect/intentions/check?source=web&destination=db", "").await;
@@ -110,7 +111,9 @@ impl User {
     /// A service gets a certificate that is valid now, from the CA that signs now.
     async fn has_certificate(&self) -> Result<(), String> {
         let leaf = self.client.ask("GET /v1/agent/connect/ca/leaf/web", "").await?.json();
-        let roots = self.client.ask("GET /v1/connect/ca/roots?dc=dc1&consistent", "").await?.json();
+        let dc = if self.scenario.shares_ca(self.host()) { "dc1" } else { "dc2" };
+        let request = format!("GET /v1/connect/ca/roots?dc={dc}&consistent");
+        let roots = self.client.ask(&request, "").await?.json();
         let root = roots["Roots"].as_array().into_iter().flatten().find(|r| r["Active"] == true);
         let pem = |text: &Value| {
             let parsed = parse_x509_pem(text.as_str().unwrap_or_default().as_bytes());

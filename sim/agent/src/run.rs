@@ -168,7 +168,8 @@ impl World {
         let db = self.machines[0].stack.listen(SocketAddr::from(([0; 4], DB_PORT))).ok()?;
         self.spawn(echo(TcpListener::Simulated(db)));
         // The last host may be in the second datacenter, which is just joining.
-        let (first, last) = (self.users[0].clone(), self.users.last()?.clone());
+        let last = self.users.iter().rfind(|user| self.scenario.shares_intentions(user.host()))?;
+        let (first, last) = (self.users[0].clone(), last.clone());
         self.wait_for(
             async move { tokio::join!(biased; first.set_up(), last.set_first_intention()) },
         )?;

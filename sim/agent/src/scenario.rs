@@ -165,6 +165,16 @@ impl Scenario {
         self.steps.iter().any(|step| step.kind == kind)
     }
 
+    /// Whether a host has the intentions of the first datacenter.
+    pub(crate) fn shares_intentions(&self, host: usize) -> bool {
+        host < self.primary() || !self.has("acl") || self.has("replication")
+    }
+
+    /// Whether a host has the service CA of the first datacenter.
+    pub(crate) fn shares_ca(&self, host: usize) -> bool {
+        host < self.primary() || self.has("acl") && self.has("replication")
+    }
+
     /// Whether a host is the client behind NAT.
     pub(crate) fn is_behind_nat(&self, host: usize) -> bool {
         self.has("nat") && self.clients > 0 && host + 1 == self.primary()

@@ -1,6 +1,9 @@
 //! Drives [`store::client`], which has the retry rules, and explains why a request failed.
 
-use std::sync::{PoisonError, atomic::Ordering};
+use std::{
+    pin::Pin,
+    sync::{PoisonError, atomic::Ordering},
+};
 
 use quorate_catalog::{
     lead::{broken_disks, obstacle},
@@ -26,7 +29,19 @@ use crate::{
 
 impl Store {
     /// Sends a request to the leader. Waits for a new one if necessary.
-    pub(super) async fn ask_leader(
+    ///
+    /// Boxed, it is compiled once, and not for each crate that calls it.
+    #[inline(never)]
+    pub(super) fn ask_leader<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: Request,
+        time: Duration,
+    ) -> Pin<Box<dyn Future<Output = Result<Response, StoreError>> + Send + 'a>> {
+        Box::pin(self.retry(caller, request, time))
+    }
+
+    async fn retry(
         &self,
         caller: &Caller,
         request: Request,
@@ -156,7 +171,7 @@ impl Store {
         if let Request::Query { ack, .. } = &mut call.request {
             *ack = *self.ack.lock().unwrap_or_else(PoisonError::into_inner);
         }
-        match self.attempt_there(server, call.into(), time, leads).await {
+        match Box::pin(self.attempt_there(server, call.into(), time, leads)).await {
             Delivery::Answered(message::Response::Store(response)) => Delivery::Answered(response),
             Delivery::NotSent => Delivery::NotSent,
             Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,

@@ -25,6 +25,8 @@ pub(super) const UNKNOWN_TOKEN: &str = "ACL not found";
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Number of such tokens.
 const MAX_UNKNOWN_TOKENS: usize = 1024;
+/// What is wrong with a primary datacenter that lacks the route for replication.
+const TOO_OLD: &str = "is too old for that; upgrade it";
 
 /// Why nothing is replicated from the primary datacenter.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +38,13 @@ pub(super) enum ReplicationError {
     /// The request to it has failed. The replication status shows the same text.
     #[error("{0}")]
     Primary(String),
+}
+
+impl ReplicationError {
+    /// Whether replication waits for an upgrade. Until then, this datacenter is on its own.
+    pub(super) fn needs_upgrade(&self) -> bool {
+        *self == Self::OldServers || matches!(self, Self::Primary(why) if why.contains(TOO_OLD))
+    }
 }
 
 /// What this datacenter copies of the tokens that another one keeps.
@@ -90,8 +99,8 @@ pub(super) struct PrimaryState {
     name: Option<String>,
     /// With whose rights it copies the rules for connections.
     copier: Caller,
-    /// The datacenter whose rules for connections it should have, until it has got them once.
-    awaited: Option<String>,
+    /// The datacenter whose intentions and config entries replace those of this one.
+    intention_source: Option<String>,
     /// Secrets that it does not know either, and when it has said so.
     unknown: BTreeMap<String, Instant>,
     /// Number of its answers that have changed something here. Locked while one is written.
@@ -109,24 +118,27 @@ impl Store {
         }
     }
 
-    /// Says from which datacenter this leader has not got the rules for connections yet.
-    pub(crate) fn await_rules(&self, primary: Option<&str>) {
-        self.keeper().awaited = primary.map(str::to_owned);
+    /// Says which datacenter takes the changes of intentions and config entries.
+    pub(crate) fn set_intention_source(&self, primary: Option<&str>) {
+        self.keeper().intention_source = primary.map(str::to_owned);
     }
 
-    /// Gets those rules before a client changes any. The first copy would replace its change.
-    pub(super) async fn copy_before(&self, request: &Manage) {
-        if !request.changes_rules() {
-            return;
-        }
-        let (awaited, copier) = {
-            let keeper = self.keeper();
-            (keeper.awaited.clone(), keeper.copier.clone())
-        };
-        if let Some(primary) = awaited {
-            // If it cannot be reached, this datacenter keeps rules of its own for now.
-            let _ = Box::pin(self.follow(ReplicationScope::Connections(&copier), &primary)).await;
-        }
+    /// The datacenter that must take this change. The log names it only after the first
+    /// replication, which would replace an earlier change.
+    pub(super) fn primary_for(&self, request: &Manage) -> Option<String> {
+        self.keeper().intention_source.clone().filter(|_| request.changes_rules())
+    }
+
+    /// Forwards a change. Its client may use the result in this datacenter at once.
+    pub(super) async fn forward_change(
+        &self,
+        caller: &Caller,
+        primary: &str,
+        request: &Manage,
+    ) -> Response {
+        let answer = self.ask_primary(caller, primary, request).await;
+        self.follow_change(caller, primary, &request.path).await;
+        answer
     }
 
     fn keeper(&self) -> MutexGuard<'_, PrimaryState> {
@@ -166,7 +178,7 @@ impl Store {
     }
 
     /// Takes over what a client has changed with a request to the datacenter that keeps the tokens.
-    pub(super) async fn follow_change(&self, caller: &Caller, primary: &str, path: &str) {
+    async fn follow_change(&self, caller: &Caller, primary: &str, path: &str) {
         let (is_partial, copier) = {
             let keeper = self.keeper();
             (keeper.name.is_some(), keeper.copier.clone())
@@ -276,7 +288,7 @@ impl Store {
             Response::Managed(_, Managed { status: 404 | 405 | 501, .. }) => {
                 let is_partial = matches!(what, ReplicationScope::Used(_));
                 let or = if is_partial { ", or set acl.tokens.replication" } else { "" };
-                Err(format!("{primary} is too old for that; upgrade it{or}"))
+                Err(format!("{primary} {TOO_OLD}{or}"))
             }
             Response::Managed(_, Managed { body, .. }) if body == UNKNOWN_TOKEN => {
                 Err(format!("{primary} does not know the token in acl.tokens.replication"))

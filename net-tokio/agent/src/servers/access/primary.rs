@@ -59,7 +59,6 @@ impl AclResolver {
         let mut latest = None::<Instant>;
         let replication =
             || self.tokens.read().unwrap_or_else(PoisonError::into_inner).replication.clone();
-        let mut has_rules = false;
         for pause in std::iter::once(Duration::ZERO).chain(std::iter::repeat(REPLICATION_INTERVAL))
         {
             sleep(pause).await;
@@ -70,7 +69,8 @@ impl AclResolver {
             let (is_controlled, has_token) = (self.is_controlled(), token.is_some());
             let is_partial = is_controlled && !has_token;
             self.store.set_keeper(Some(primary).filter(|_| leads && is_partial), &caller);
-            self.store.await_rules(Some(primary).filter(|_| !has_rules && !is_partial));
+            let is_too_old = rules.last.as_ref().is_some_and(ReplicationError::needs_upgrade);
+            self.store.set_intention_source(Some(primary).filter(|_| !is_too_old && !is_partial));
             if !leads {
                 continue;
             }
@@ -89,7 +89,6 @@ impl AclResolver {
                 true => Some(ReplicationError::NoToken),
                 false => self.copy_all(ReplicationScope::Connections(&caller), primary).await,
             };
-            has_rules |= result.is_none();
             rules.tell(primary, result);
         }
     }
