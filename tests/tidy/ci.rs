@@ -99,6 +99,7 @@ fn all_injected_bugs_apply() {
         for path in files_in(dir).iter().map(|name| format!("{dir}/{name}")) {
             let hunks = expected(&read(&path));
             assert!(!hunks.is_empty(), "{path} changes nothing");
+            assert!(read(&path).contains("cfg!(true)"), "{path}: guard the bug with cfg!(true)");
             for (file, lines) in hunks {
                 let code = read(&file);
                 let code: Vec<&str> = code.lines().collect();
@@ -112,7 +113,7 @@ fn all_injected_bugs_apply() {
 }
 
 /// Scripts that only measure.
-const BENCHMARKS: [&str; 8] = [
+const BENCHMARKS: [&str; 9] = [
     "access-cost",
     "agent-memory",
     "compare-proxies",
@@ -120,6 +121,7 @@ const BENCHMARKS: [&str; 8] = [
     "compare-writes",
     "new-agent",
     "register-many",
+    "request-cost",
     "tls-cost",
 ];
 
