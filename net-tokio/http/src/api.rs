@@ -202,6 +202,9 @@ impl Api {
         }
         // As in Consul, nobody learns without a token that there is more.
         reply.is_filtered &= !caller.secret().is_empty();
+        if !query.has(blocking::FALLBACK_PARAMETER) {
+            return Ok(reply);
+        }
         Box::pin(forward::fall_back(self, uri, &call, reply)).await
     }
 

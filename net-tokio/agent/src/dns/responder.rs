@@ -135,14 +135,17 @@ impl Responder {
             return Answer::bare(ResponseCode::ServFail);
         };
         let prepared = other.and_then(|other| other.prepared.as_ref());
+        // What waits is boxed. Otherwise each query would allocate and copy room for it.
         match answer(&self.zone, &view, question, cx, &who, prepared) {
             Outcome::Reply(reply) => reply,
-            Outcome::Forward => match self.forwarder.forward(request.as_slice(), query).await {
-                Some(m) => forwarded(m),
-                None => Answer::bare(ResponseCode::ServFail),
-            },
+            Outcome::Forward => {
+                match Box::pin(self.forwarder.forward(request.as_slice(), query)).await {
+                    Some(m) => forwarded(m),
+                    None => Answer::bare(ResponseCode::ServFail),
+                }
+            }
             Outcome::Datacenter(name, unknown) => {
-                if !self.elsewhere.knows(&self.handle, &name).await {
+                if !Box::pin(self.elsewhere.knows(&self.handle, &name)).await {
                     return unknown;
                 }
                 let mut found = Answer { code: ResponseCode::NoError, ..unknown };
@@ -152,15 +155,17 @@ impl Responder {
             // Nobody passes a question on twice.
             Outcome::Pass(_, reply) | Outcome::FallBack(reply) if other.is_some() => reply,
             Outcome::Pass(datacenter, unknown) => {
-                let answer = self.ask(request, &datacenter, None).await;
+                let answer = Box::pin(self.ask(request, &datacenter, None)).await;
                 answer.map_or(unknown, |(answer, _)| answer)
             }
             Outcome::Prepared(name, unknown) => {
                 let asked = (request, question, cx);
-                self.prepared(asked, who, &name).await.unwrap_or(unknown)
+                Box::pin(self.prepared(asked, who, &name)).await.unwrap_or(unknown)
             }
-            Outcome::Virtual(name, unknown) => self.virtual_address(question, &name, unknown).await,
-            Outcome::FallBack(reply) => self.fall_back(request).await.unwrap_or(reply),
+            Outcome::Virtual(name, unknown) => {
+                Box::pin(self.virtual_address(question, &name, unknown)).await
+            }
+            Outcome::FallBack(reply) => Box::pin(self.fall_back(request)).await.unwrap_or(reply),
         }
     }
 }
