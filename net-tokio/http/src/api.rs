@@ -190,6 +190,17 @@ impl Api {
         let (past, filter) = (&**self.history(), None);
         let call =
             Call { param, query, body, upload, accepted, caller, permit, past, filter, has_hidden };
+        self.handle_call(route, (method, uri, path), call).await
+    }
+
+    /// Runs the handler, and again if the permissions have changed while it waited.
+    async fn handle_call(
+        &self,
+        route: &Route,
+        (method, uri, path): (&Method, &Uri, &str),
+        call: Call<'_>,
+    ) -> Result<Reply, ApiError> {
+        let Call { query, caller, .. } = call;
         // In a box, because the compiler limits how deeply futures are nested.
         let mut reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
         let has_waited = method == Method::GET && (query.has("index") || query.has("hash"));
