@@ -115,10 +115,15 @@ impl User {
 
     /// Finishes a rotation that has failed. A new host begins with the latest gossip key.
     pub(crate) async fn finish_rotation(&self, key: u8) -> Option<()> {
-        if key > 0 {
-            let body = json!({"Key": gossip_key(key)}).to_string();
-            self.insist("POST /v1/operator/keyring", body.clone()).await?;
-            self.insist("PUT /v1/operator/keyring", body).await?;
+        let end = Instant::now() + PATIENCE;
+        while key > 0
+            && let Err(why) = self.rotate_key(key).await
+        {
+            if Instant::now() >= end {
+                self.checks().check("operator", false, || why);
+                return None;
+            }
+            sleep(Duration::from_millis(500)).await;
         }
         Some(())
     }
@@ -127,6 +132,15 @@ impl User {
     pub(crate) async fn rotate_key(&self, number: u8) -> Result<(), String> {
         let body = json!({"Key": gossip_key(number)}).to_string();
         self.client.ask("POST /v1/operator/keyring", body.clone()).await?;
+        // A member that is down would be locked out, as the manual says.
+        let pools = self.client.ask("GET /v1/operator/keyring", "").await?.json();
+        let pools = pools.as_array().into_iter().flatten();
+        let copies: u64 = pools.filter_map(|pool| pool["Keys"][gossip_key(number)].as_u64()).sum();
+        // Servers are in two pools.
+        let wanted = 2 * self.scenario.members() - self.scenario.clients;
+        if copies != wanted as u64 {
+            return Err(format!("{copies} of {wanted} keyrings have the new gossip key"));
+        }
         self.client.ask("PUT /v1/operator/keyring", body).await?;
         self.see(format!("gossip key {number} is in use"));
         Ok(())

@@ -18,7 +18,7 @@ use crate::{
     lock,
     process::Machine,
     random::Random,
-    scenario::Scenario,
+    scenario::{Kind, Scenario},
 };
 
 const SESSION_TTL: Duration = Duration::from_secs(10);
@@ -197,7 +197,11 @@ impl User {
     /// Competes for a lock. The session has no health checks, so only its TTL ends it.
     async fn lock(&self, mut random: Random) {
         let session = json!({"TTL": "10s", "LockDelay": "0s", "Checks": [], "NodeChecks": []});
-        while self.host() < self.scenario.primary() {
+        // The sessions of a node end with it.
+        let ends = [Kind::Leave, Kind::Replace, Kind::Clone];
+        let stays =
+            !self.scenario.steps.iter().any(|s| s.host == self.host() && ends.contains(&s.kind));
+        while stays && self.host() < self.scenario.primary() {
             sleep(Duration::from_millis(random.between(1000, 6000))).await;
             let (epoch, until) = {
                 let checks = self.checks();
