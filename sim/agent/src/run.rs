@@ -35,7 +35,9 @@ use crate::{
     workload::{User, echo},
 };
 
-/// Time for a cluster to converge, at its start and after the faults.
+/// Time for a new cluster to converge.
+const STARTUP: Duration = Duration::from_secs(40);
+/// The same after the faults.
 const CONVERGENCE: Duration = Duration::from_secs(120);
 /// Time for which the last step's fault lasts.
 const LAST_STEP: Duration = Duration::from_secs(5);
@@ -174,7 +176,7 @@ impl World {
             async move { tokio::join!(biased; first.set_up(), last.set_first_intention()) },
         )?;
         self.users.iter().for_each(|user| self.spawn(user.clone().work()));
-        self.converge()?;
+        self.converge(STARTUP)?;
         lock(&self.checks).is_gentle = self.scenario.steps.iter().all(|s| GENTLE.contains(&s.kind));
         let mut last_ms = 0;
         for step in self.scenario.steps.clone() {
@@ -263,8 +265,8 @@ impl World {
     }
 
     /// Waits until all agents answer correctly at the same time.
-    fn converge(&mut self) -> Option<()> {
-        let end = self.now() + CONVERGENCE;
+    fn converge(&mut self, time: Duration) -> Option<()> {
+        let end = self.now() + time;
         loop {
             let (users, turn) = (self.users.clone(), Arc::clone(&self.operator));
             let listening = self.listening.keys().copied().collect();
@@ -293,7 +295,7 @@ impl World {
             self.replace_disk(self.scenario.members());
         }
         (0..self.machines.len()).for_each(|host| self.start(host));
-        self.converge()
+        self.converge(CONVERGENCE)
     }
 
     fn heal(&mut self) {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_certificates::issuer::Application;
 use store::server;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::datacenters::Datacenters;
 use crate::rpc::message::Response;
@@ -23,9 +23,20 @@ impl Datacenters {
         let Some(issuer) = issuer.filter(|issuer| issuer.serves_servers) else { return };
         let usual = MAX_POLL_INTERVAL.min(issuer.settings.lifetime / 12);
         loop {
-            sleep(usual).await;
+            let due = Instant::now() + usual;
+            sleep(RETRY_BACKOFF.min(usual)).await;
+            while Instant::now() < due && !self.meets_unknown_ca(&datacenter) {
+                sleep(RETRY_BACKOFF).await;
+            }
             self.begin_trust(&datacenter).await;
         }
+    }
+
+    /// Whether its servers have lately shown a certificate from an unknown CA, as new ones do.
+    fn meets_unknown_ca(&self, datacenter: &str) -> bool {
+        let view = self.node().view();
+        let mut servers = self.servers(datacenter).into_iter().filter_map(|id| view.by_id(id));
+        servers.any(|server| self.keys().failures.has_unknown_ca(server.record.addr.ip()))
     }
 
     /// Asks a datacenter for its authorities until it answers, or issues no certificates.
