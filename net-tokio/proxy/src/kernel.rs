@@ -100,7 +100,7 @@ mod missing {
         None
     }
 
-    pub fn owner(_: SocketAddr, _: Option<SocketAddr>, _: u32) -> Option<Owner> {
+    pub(crate) fn owner(_: SocketAddr, _: Option<SocketAddr>, _: u32) -> Option<Owner> {
         None
     }
 
