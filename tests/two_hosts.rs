@@ -221,7 +221,8 @@ fn agents_on_one_network_need_no_address() {
 fn all_programs_find_names_of_the_cluster_and_all_others() {
     let Some(_lab) = lab!(private) else { return };
     require(&["getent", "awk"]);
-    let names = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/names");
+    // A checkout below /tmp is hidden from the hosts.
+    let names = quoted(include_str!("../packaging/names"));
     let site = "quorate agent -dev -node=site -domain=company -bind=172.20.20.10 -client=0.0.0.0 \
          -dns-port=53 > agent.log &
         touch /mnt/site
@@ -252,7 +253,7 @@ fn all_programs_find_names_of_the_cluster_and_all_others() {
         $names remove
         check 'ls /etc/quorate.d | wc -l' 0
     "#;
-    let host = format!("names={}\n{host}", quoted(&names.display().to_string()));
+    let host = format!("names=/tmp/names; printf %s {names} >$names; chmod +x $names\n{host}");
     on_two_hosts(&[site.to_owned(), host]);
 }
 
