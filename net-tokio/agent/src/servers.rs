@@ -303,7 +303,7 @@ impl Store {
                 return Some(self.forward_change(&caller, &primary, &asked).await);
             }
             let mut proof = None;
-            // A login method may change in the meantime.
+            // An auth method may change in the meantime.
             for _ in 0..3 {
                 let request = Manage { proof: proof.take(), ..(*asked).clone() };
                 let request = Request::Manage(Box::new(request));
