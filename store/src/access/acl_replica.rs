@@ -1,11 +1,11 @@
 //! The copy of tokens, policies and roles that an agent has.
 
-use std::time::SystemTime;
+use std::{collections::BTreeSet, time::SystemTime};
 
 use bytes::Bytes;
 
 use super::acl_state::AclState;
-use crate::state::Key;
+use crate::state::{Key, own::key};
 
 /// What an agent knows about access. The leader sends it, and later what has changed.
 #[derive(Debug, Default)]
@@ -22,6 +22,23 @@ impl AclReplica {
     /// Whether the agent can decide with it who may do what.
     pub const fn is_usable(&self) -> bool {
         self.index > 0 && self.book.is_on()
+    }
+
+    /// The keys of the tokens that [`AclReplica::update`] would remove.
+    pub fn deleted_tokens(&self, is_whole: bool, records: &[(Key, Bytes)]) -> Vec<String> {
+        let prefix = key("token", "");
+        let accessors = |is_deleted: bool| -> BTreeSet<&str> {
+            let all = records.iter().filter(|(_, value)| value.is_empty() == is_deleted);
+            all.filter_map(|(key, _)| key.strip_prefix(&*prefix)).collect()
+        };
+        let mut deleted = accessors(true);
+        deleted.retain(|id| self.book.has_token(id));
+        if is_whole {
+            let kept = accessors(false);
+            deleted
+                .extend(self.book.accessors().map(String::as_str).filter(|id| !kept.contains(id)));
+        }
+        deleted.into_iter().map(|id| format!("{prefix}{id}")).collect()
     }
 
     /// Takes over an [answer](crate::state::Answer::Access) of the leader and its index.

@@ -275,6 +275,10 @@ impl AclState {
         self.secrets.get(&hash(secret)).map(String::as_str)
     }
 
+    pub(super) fn accessors(&self) -> impl Iterator<Item = &String> {
+        self.tokens.keys()
+    }
+
     pub(crate) fn has_token(&self, accessor: &str) -> bool {
         self.tokens.contains_key(accessor)
     }

@@ -6,6 +6,7 @@
 
 mod config;
 mod connections;
+mod deletions;
 mod file;
 mod primary;
 mod traffic;
@@ -13,7 +14,7 @@ mod traffic;
 use std::{
     collections::BTreeMap,
     fmt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, Ordering},
@@ -23,7 +24,10 @@ use std::{
 
 use quorate_base::persist::{PersistError, write_until_saved};
 use quorate_catalog::topics::Topic;
-use quorate_host::clock::{self, now_ms, since_epoch};
+use quorate_host::{
+    clock::{self, now_ms, since_epoch},
+    thread::spawn_blocking,
+};
 use store::{
     access::{AclReplica, AclState, Caller, NOBODY, Seen, Who, is_uuid},
     client::{ACL_POLL_INTERVAL, next_acl_query},
@@ -40,12 +44,15 @@ use crate::{
     catalog::published::Published,
     servers::{ReadOptions, Store},
 };
+use deletions::Deletions;
 use traffic::Traffic;
 
 pub use config::{AccessConfig, AgentTokens};
 
 /// Time that a request waits for the first copy, or for a token of a moment ago.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a slow disk can delay the deletion of a token.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between two reports of what clients do without a rule.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which the leader is asked again whose secret it is that somebody has chosen.
@@ -73,6 +80,7 @@ pub struct AclResolver {
     published: Published,
     store: Arc<Store>,
     copy: RwLock<AclReplica>,
+    deletions: Deletions,
     /// Whether the leader has confirmed the copy since this agent started.
     is_confirmed: AtomicBool,
     /// What clients do without a rule.
@@ -123,6 +131,7 @@ impl AclResolver {
             published,
             store,
             copy: RwLock::new(copy),
+            deletions: Deletions::default(),
             is_confirmed: AtomicBool::new(false),
             seen,
             traffic: Mutex::default(),
@@ -385,18 +394,18 @@ impl AclResolver {
 
     /// Keeps the copy up to date, on disk as well.
     pub async fn follow(self: Arc<Self>, dir: Option<PathBuf>) {
-        if let Some(saved) = dir.as_deref().and_then(file::load) {
+        if let Some(saved) = dir.as_deref().and_then(|dir| self.deletions.load_copy(dir)) {
             let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
             *copy = AclReplica { book: saved.book.at(&self.datacenter), ..saved };
             copy.book.set_seen(Arc::clone(&self.seen));
             copy.book.set_default_for_connections(self.config.connections);
         }
         tokio::join!(
-            self.ask_leader(),
+            self.ask_leader(dir.as_deref()),
             self.ask_for_dns(),
             self.report(),
             self.report_pairs(),
-            self.keep(dir),
+            self.keep(dir.as_deref()),
             self.keep_tokens(),
             self.follow_primary()
         );
@@ -448,7 +457,7 @@ impl AclResolver {
         }
     }
 
-    async fn ask_leader(&self) {
+    async fn ask_leader(self: &Arc<Self>, dir: Option<&Path>) {
         loop {
             // Also without ACLs: intentions and prepared queries must be here before an outage.
             let has_leader = self.published.view.load().lead().is_some();
@@ -456,6 +465,8 @@ impl AclResolver {
                 let (query, reading) = next_acl_query(&self.copy(), self.is_confirmed());
                 let asked = self.store.query(&Caller::Anybody, query, reading).await;
                 if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
+                    let deleted = self.copy().deleted_tokens(is_whole, &records);
+                    self.save_deletions(dir, deleted).await;
                     self.update(index, is_whole, records);
                     self.is_confirmed.store(true, Ordering::Release);
                 }
@@ -464,18 +475,23 @@ impl AclResolver {
         }
     }
 
+    async fn save_deletions(self: &Arc<Self>, dir: Option<&Path>, keys: Vec<String>) {
+        let Some(dir) = dir.filter(|_| !keys.is_empty()) else { return };
+        let (gate, dir, index) = (Arc::clone(self), dir.to_owned(), self.copy().index);
+        let write = spawn_blocking(move || gate.deletions.add(&dir, index, keys));
+        // A failure removes the saved copy. `keep` writes it again, and reports the error.
+        let _ = timeout(DELETION_TIMEOUT, write).await;
+    }
+
     /// Writes the copy to its file when it has changed, a large one less often.
-    async fn keep(self: &Arc<Self>, dir: Option<PathBuf>) {
+    async fn keep(self: &Arc<Self>, dir: Option<&Path>) {
         let Some(dir) = dir else { return };
         let mut saved = self.copy().index;
         loop {
             let (index, start) = (self.copy().index, Instant::now());
             if index != saved {
-                let (gate, dir) = (Arc::clone(self), dir.clone());
-                let save = move || {
-                    let saved = file::saved(&gate.copy());
-                    file::save(&dir, &saved)
-                };
+                let (gate, dir) = (Arc::clone(self), dir.to_owned());
+                let save = move || gate.deletions.save_copy(&dir, || file::saved(&gate.copy()));
                 let mut has_failed = false;
                 let report = |e| {
                     has_failed = true;

@@ -22,15 +22,15 @@ use serde::{
 use serde_json::value::RawValue;
 use store::access::{AclReplica, AclState};
 
-const FILE: &str = "access.json";
+pub(super) const FILE: &str = "access.json";
 /// The index of a copy that may differ from the leader's. No log has it, so the leader sends
 /// everything.
-const UNVERIFIED: u64 = 1;
+pub(super) const UNVERIFIED: u64 = 1;
 
 /// The copy in a file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Saved<T> {
-    index: u64,
+    pub(super) index: u64,
     /// When the leader has last confirmed it, in milliseconds since 1970.
     confirmed: u64,
     /// The values by name.
@@ -81,14 +81,18 @@ pub(super) fn load(dir: &Path) -> Option<AclReplica> {
         Ok(copy) => Some(copy),
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         Err(e) => {
-            let path = path.display();
-            tracing::warn!(
-                %path, error = %e,
-                "access rules not read: {path}: {e} (fetching them from the servers)"
-            );
+            warn_unreadable(&path, &e);
             None
         }
     }
+}
+
+pub(super) fn warn_unreadable(path: &Path, e: &io::Error) {
+    let path = path.display();
+    tracing::warn!(
+        %path, error = %e,
+        "access rules not read: {path}: {e} (fetching them from the servers)"
+    );
 }
 
 fn read(path: &Path) -> io::Result<AclReplica> {
@@ -113,10 +117,10 @@ pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
     }
 }
 
-/// Writes it. If that fails, the outdated file is removed, which needs no space: after a restart,
-/// it would bring deleted tokens back.
-pub(super) fn save(dir: &Path, saved: &Saved<Written>) -> Result<(), PersistError> {
-    replace_file_with(dir, FILE, true, |file| write_json(file, saved)).inspect_err(|_| {
+/// Writes the copy, or a file that corrects it. If that fails, the outdated copy is removed, which
+/// needs no space: after a restart, it would bring deleted tokens back.
+pub(super) fn save(dir: &Path, name: &str, saved: &impl Serialize) -> Result<(), PersistError> {
+    replace_file_with(dir, name, true, |file| write_json(file, saved)).inspect_err(|_| {
         // If this fails as well, the disk takes no change at all.
         let _ = fs::remove_file(dir.join(FILE)).and_then(|()| File::open(dir)?.sync_all());
     })

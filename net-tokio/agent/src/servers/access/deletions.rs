@@ -1,0 +1,114 @@
+//! A write-ahead record of deleted tokens.
+//!
+//! The whole copy of the ACLs can be large, so it is saved some time after a change. A deletion is
+//! written here before it takes effect, so that a crash in between does not bring the token back.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::Path,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_base::persist::{PersistError, checksum::from_json};
+use quorate_host::fs;
+use serde::{Deserialize, Serialize};
+use store::access::AclReplica;
+
+use super::file::{self, Saved, UNVERIFIED, Written};
+
+const FILE: &str = "deleted-tokens.json";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Content {
+    /// The key of each token, and the index of the last copy that has it.
+    tokens: BTreeMap<String, u64>,
+}
+
+/// The deleted tokens that the saved copy may still have. It is locked while its file is written.
+#[derive(Debug, Default)]
+pub(super) struct Deletions(Mutex<Content>);
+
+impl Deletions {
+    fn lock(&self) -> MutexGuard<'_, Content> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the copy of an earlier run, without the tokens that were deleted after it was saved.
+    pub(super) fn load_copy(&self, dir: &Path) -> Option<AclReplica> {
+        let (mut copy, path) = (file::load(dir)?, dir.join(FILE));
+        let content: Content = match fs::read(&path).and_then(|bytes| from_json(&bytes)) {
+            Ok(content) => content,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Some(copy),
+            Err(e) => {
+                file::warn_unreadable(&path, &e);
+                return None;
+            }
+        };
+        content.tokens.keys().for_each(|key| copy.book.set(key, &[]));
+        // A restore may have brought them back.
+        copy.index = copy.index.min(UNVERIFIED);
+        self.lock().tokens = content.tokens.into_keys().map(|key| (key, 0)).collect();
+        Some(copy)
+    }
+
+    /// Records that the update of the copy with this index deletes these tokens.
+    pub(super) fn add(
+        &self,
+        dir: &Path,
+        index: u64,
+        keys: Vec<String>,
+    ) -> Result<(), PersistError> {
+        let mut content = self.lock();
+        content.tokens.extend(keys.into_iter().map(|key| (key, index)));
+        file::save(dir, FILE, &*content)
+    }
+
+    /// Saves the current copy, and then forgets the deletions that it contains.
+    pub(super) fn save_copy(
+        &self,
+        dir: &Path,
+        current: impl FnOnce() -> Saved<Written>,
+    ) -> Result<(), PersistError> {
+        let before = self.lock().clone();
+        let copy = current();
+        file::save(dir, file::FILE, &copy)?;
+        let mut content = self.lock();
+        content.tokens.retain(|key, at| *at == copy.index || before.tokens.get(key) != Some(at));
+        if !content.tokens.is_empty() {
+            return file::save(dir, FILE, &*content);
+        }
+        // A file that stays only makes the next start fetch everything.
+        let _ = fs::remove_file(dir.join(FILE));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deletion_stays_on_disk_until_a_later_copy_is_saved() {
+        let (dir, deletions) = (tempfile::tempdir().unwrap(), Deletions::default());
+        let dir = dir.path();
+        let copy = |index| file::saved(&AclReplica { index, ..AclReplica::default() });
+        let after_a_crash = || {
+            let next = Deletions::default();
+            let index = next.load_copy(dir)?.index;
+            Some((index, next.0.into_inner().unwrap().tokens.into_keys().collect::<String>()))
+        };
+        deletions.add(dir, 5, vec!["a".into()]).unwrap();
+        deletions.save_copy(dir, || copy(5)).unwrap();
+        assert_eq!(after_a_crash(), Some((UNVERIFIED, "a".into())));
+
+        let overtaken = || deletions.add(dir, 7, vec!["b".into()]).map(|()| copy(6)).unwrap();
+        deletions.save_copy(dir, overtaken).unwrap();
+        assert_eq!(after_a_crash(), Some((UNVERIFIED, "b".into())));
+
+        fs::write(dir.join(FILE), "damaged").unwrap();
+        assert_eq!(after_a_crash(), None);
+        deletions.save_copy(dir, || copy(8)).unwrap();
+        assert_eq!(after_a_crash(), Some((8, String::new())));
+    }
+}
