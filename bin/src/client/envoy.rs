@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 
 use super::{
     http::{Client, HttpError},
-    options::variable,
+    options::{ENVOY_TOKEN_VARIABLE, variable},
     request::{READ_TIMEOUT, get_raw},
 };
 use crate::{cli::parse::Parsed, output, text::escape};
@@ -49,7 +49,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     });
     match file {
         Ok(file) if p.switch("bootstrap") == Some(true) => output::print(&format!("{file:#}\n")),
-        Ok(file) => output::fail(&start(p, &file)),
+        Ok(file) => output::fail(&start(p, file, client.token())),
         Err(e) => output::fail(&format!("Error: {e}")),
     }
 }
@@ -124,8 +124,11 @@ async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
 }
 
 /// Replaces this process by Envoy. Returns why that is not possible.
-fn start(p: &Parsed, bootstrap: &Value) -> String {
-    let file = match in_memory(&bootstrap.to_string()) {
+fn start(p: &Parsed, mut content: Value, token: &str) -> String {
+    if !token.is_empty() {
+        bootstrap::hide_token(&mut content);
+    }
+    let file = match in_memory(&content.to_string()) {
         Ok(file) => file,
         Err(e) => return format!("Error: cannot pass the bootstrap file to Envoy: {e}"),
     };
@@ -137,11 +140,11 @@ fn start(p: &Parsed, bootstrap: &Value) -> String {
     if !more.iter().any(|word| own.iter().any(|flag| word.starts_with(flag))) {
         command.arg("--disable-hot-restart");
     }
-    let e = command.args(more).exec();
+    let e = command.args(more).env(ENVOY_TOKEN_VARIABLE, token).exec();
     format!("Error: cannot start {program}: {e}; install Envoy, or name it with -envoy-binary")
 }
 
-/// A file that the next program inherits. It is never on a disk, because it contains the token.
+/// A file that the next program inherits. It is never on a disk, because it can have a private key.
 #[cfg(target_os = "linux")]
 fn in_memory(text: &str) -> io::Result<File> {
     let flags = rustix::fs::MemfdFlags::empty();

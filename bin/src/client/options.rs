@@ -17,6 +17,9 @@ use super::{
 };
 use crate::cli::parse::Parsed;
 
+/// Has the token of a proxy that `connect envoy` starts.
+pub(crate) const ENVOY_TOKEN_VARIABLE: &str = "QUORATE_ENVOY_TOKEN";
+
 /// Why the options cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OptionsError {

@@ -11,7 +11,7 @@ use net_tokio::{
 use serde_json::Value;
 
 use super::purpose::{Options, Purpose};
-use crate::client::{addr::Endpoint, http::Client};
+use crate::client::{addr::Endpoint, http::Client, options::ENVOY_TOKEN_VARIABLE};
 
 /// What counts of Envoy's arguments.
 #[derive(Debug, PartialEq, Eq)]
@@ -95,7 +95,8 @@ fn client(file: &Value) -> Result<Client, String> {
     let mut all = metadata.as_array().into_iter().flatten().chain([metadata]);
     let token =
         all.find(|one| one["key"] == "x-consul-token").and_then(|one| one["value"].as_str());
-    let headers = token.map(|token| ("x-consul-token", token.to_owned()));
+    let token = token.map(str::to_owned).or_else(|| env::var(ENVOY_TOKEN_VARIABLE).ok());
+    let headers = token.map(|token| ("x-consul-token", token));
     let client = Client::new(endpoint, headers.into_iter().collect());
     if agent["transport_socket"].is_null() {
         return Ok(client);

@@ -11,8 +11,8 @@ const FLAGS: &[Flag] = &[
     one(
         "admin-bind",
         "address:port",
-        "Address of Envoy's admin API. Anybody who reaches it controls the proxy. Default \
-         localhost:19000.",
+        "Address of Envoy's admin API, or unix://PATH. Anybody who reaches it controls the proxy. \
+         Default localhost:19000.",
     ),
     one("admin-access-log-path", "path", "Access log of Envoy's admin API."),
     one(

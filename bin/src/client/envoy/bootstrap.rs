@@ -7,7 +7,10 @@ use net_tokio::envoy::message::HAS_RTO_MAX;
 use serde_json::{Value, json};
 
 use super::{Proxy, xds_endpoint::XdsEndpoint};
-use crate::{cli::parse::Parsed, client::addr::Endpoint};
+use crate::{
+    cli::parse::Parsed,
+    client::{addr::Endpoint, options::ENVOY_TOKEN_VARIABLE},
+};
 
 const AGENT: &str = "local_agent";
 const ADMIN: &str = "self_admin";
@@ -37,16 +40,11 @@ pub(super) fn file(
                     envoy_bootstrap_json_tpl, or change the output of -bootstrap"
             .into());
     }
-    let admin = resolve("-admin-bind", p.given("admin-bind").unwrap_or("localhost:19000"))?;
+    let (admin, to_admin) = admin_addresses(p.given("admin-bind").unwrap_or("localhost:19000"))?;
     let mut listeners = admin_listeners(p, proxy)?;
     let mut clusters = vec![agent(way)?];
     if !listeners.is_empty() {
-        let ip = match admin.ip() {
-            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
-            ip => ip,
-        };
-        clusters.push(cluster(ADMIN, &socket(SocketAddr::new(ip, admin.port()))));
+        clusters.push(cluster(ADMIN, &to_admin));
     }
     clusters.extend(proxy.objects("envoy_extra_static_clusters_json")?);
     listeners.extend(proxy.objects("envoy_extra_static_listeners_json")?);
@@ -54,7 +52,7 @@ pub(super) fn file(
     // By default, Envoy waits up to 30 seconds before it connects to a restarted agent.
     let pauses = json!({ "retry_back_off": { "base_interval": "0.2s", "max_interval": "1s" } });
     let mut file = json!({
-        "admin": { "address": socket(admin) },
+        "admin": { "address": admin },
         "node": { "id": proxy.id, "cluster": proxy.service },
         "static_resources": { "clusters": clusters, "listeners": listeners },
         "dynamic_resources": {
@@ -92,6 +90,39 @@ pub(super) fn file(
         file["tracing"] = tracing;
     }
     Ok(file)
+}
+
+/// Where the admin interface listens, and where Envoy itself reaches it.
+fn admin_addresses(text: &str) -> Result<(Value, Value), String> {
+    if let Some(path) = text.strip_prefix("unix://").filter(|path| !path.is_empty()) {
+        let only_for_owner = json!({ "pipe": { "path": path, "mode": 0o600 } });
+        return Ok((only_for_owner, json!({ "pipe": { "path": path } })));
+    }
+    let at = resolve("-admin-bind", text)?;
+    let ip = match at.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    Ok((socket(at), socket(SocketAddr::new(ip, at.port()))))
+}
+
+/// Lets Envoy take its token from [`ENVOY_TOKEN_VARIABLE`]: its admin interface shows the whole
+/// file to every local user.
+pub(super) fn hide_token(file: &mut Value) {
+    file["dynamic_resources"]["ads_config"]["grpc_services"][0]["initial_metadata"] = json!([]);
+    let value = format!("%ENVIRONMENT({ENVOY_TOKEN_VARIABLE})%");
+    let append = json!({ "append": { "header": { "key": "x-consul-token", "value": value } } });
+    let mutation = typed(
+        "extensions.filters.http.header_mutation.v3.HeaderMutation",
+        json!({ "mutations": { "request_mutations": [append] } }),
+    );
+    let codec = typed("extensions.filters.http.upstream_codec.v3.UpstreamCodec", json!({}));
+    let options = &mut file["static_resources"]["clusters"][0]["typed_extension_protocol_options"];
+    options[format!("envoy.{HTTP_OPTIONS}")]["http_filters"] = json!([
+        { "name": "token", "typed_config": mutation },
+        { "name": "codec", "typed_config": codec },
+    ]);
 }
 
 impl Proxy {

@@ -57,6 +57,18 @@ fn the_flags_of_nomad() {
 }
 
 #[test]
+fn local_users_get_neither_the_token_nor_the_admin_socket() {
+    let line = "-admin-bind unix:///run/admin.sock -envoy-ready-bind-port 9";
+    let mut file = made(line, &[PLAIN], &Value::Null).unwrap();
+    let pipe = json!({ "path": "/run/admin.sock", "mode": 0o600 });
+    assert_eq!(file["admin"]["address"]["pipe"], pipe);
+    assert!(file["static_resources"]["clusters"][1].to_string().contains("/run/admin.sock"));
+    assert!(file.to_string().contains("secret"));
+    bootstrap::hide_token(&mut file);
+    assert!(!file.to_string().contains("secret"));
+}
+
+#[test]
 fn tls_is_used_where_the_agent_has_it() {
     for (line, ports, place, is_tls) in [
         ("-ca-file=CA", &[PLAIN, SECURE][..], json!(8502), false),
