@@ -1,4 +1,4 @@
-//! Warnings about settings that give every host of the network too much.
+//! Warnings about settings that give every host of the network, or every container, too much.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use net_tokio::{services::Scripts, start::AgentConfig};
 /// The warnings for an agent whose addresses are set.
 pub(super) fn warnings(agent: &AgentConfig) -> Vec<String> {
     let unless = match agent.access.switch {
-        Some(switch) if switch.is_on && switch.denies => return Vec::new(),
+        Some(switch) if switch.is_on && switch.denies => return unrestricted_sources(agent),
         Some(_) => "",
         // The agent follows its servers, whose configuration is not known here.
         None => ", unless the servers enforce ACLs",
@@ -38,6 +38,23 @@ pub(super) fn warnings(agent: &AgentConfig) -> Vec<String> {
     scripts.into_iter().chain(grpc).collect()
 }
 
+/// Registration from Docker and Nomad needs no token, which surprises where ACLs deny by default.
+fn unrestricted_sources(agent: &AgentConfig) -> Vec<String> {
+    let (docker, nomad) = (&agent.registration.docker, &agent.registration.nomad);
+    let all = [
+        ("docker", "container", docker.enabled, &docker.allowed_services),
+        ("nomad", "job", nomad.enabled, &nomad.allowed_services),
+    ];
+    let open = all.iter().filter(|(.., enabled, names)| *enabled == Some(true) && names.is_empty());
+    open.map(|(key, who, ..)| {
+        format!(
+            "{key}.allowed_services is not set: despite ACLs, every {who} can add an instance to \
+             any service (list the names that it may use)"
+        )
+    })
+    .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use crate::config::{
@@ -57,6 +74,15 @@ mod tests {
         let all = super::warnings(&plan.agent);
         assert!(all.iter().all(|warning| plan.warnings.contains(warning)));
         all.iter().filter_map(|warning| warning.split(' ').next()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn with_acls_docker_and_nomad_need_a_list_of_services() {
+        let deny = r#"acl { enabled = true, default_policy = "deny" }"#;
+        let both = "docker.allowed_services nomad.allowed_services";
+        assert_eq!(warned(&format!("{deny}, docker {{}}, nomad {{}}")), both);
+        assert_eq!(warned(&format!(r#"{deny}, docker {{ allowed_services = ["*"] }}"#)), "");
+        assert_eq!(warned("docker {}, nomad {}"), "");
     }
 
     #[test]
