@@ -9,7 +9,8 @@ use std::{
 use quorate_base::{persist::checksum::Checksum, text::decode};
 use quorate_host::fs;
 use tokio_rustls::rustls::{
-    ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
+    ClientConfig, Error, InconsistentKeys, NamedGroup, RootCertStore, ServerConfig,
+    SupportedProtocolVersion,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
@@ -391,7 +392,11 @@ pub(super) fn client(
     files: &Files,
     is_stranger: bool,
 ) -> Result<Option<ClientConfig>, TlsError> {
-    let provider = provider(settings)?;
+    let mut provider = provider(settings)?;
+    if settings.verify_outgoing {
+        // Agents prefer it wherever it is offered, and it takes ten times as long as the others.
+        Arc::make_mut(&mut provider).kx_groups.retain(|g| g.name() != NamedGroup::secp384r1);
+    }
     let builder = client_builder(Arc::clone(&provider))
         .with_protocol_versions(versions(settings))?
         .dangerous();
