@@ -46,7 +46,9 @@ pub fn generate(seed: u64) -> Scenario {
             Kind::Block => random.pick(&[8300, 8300, 8301, 8302]),
             Kind::Lose => random.pick(&[5, 20, 50]),
             Kind::Clock => random.pick(&[-3600, -90, -5, 5, 90, 3600]),
-            _ => range.map_or(0, |range| random.between(0, *range.end() as u64) as i64),
+            _ => range.map_or(0, |range| {
+                range.start() + random.between(0, range.end().abs_diff(*range.start())) as i64
+            }),
         };
         let step = Step { at_ms, kind, host, number };
         scenario.steps.push(step);

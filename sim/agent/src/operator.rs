@@ -103,7 +103,8 @@ impl User {
 
     /// Replaces the service CA by a new one with this name.
     pub(crate) async fn rotate_ca(&self, name: String) {
-        let (key, mut ca) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
+        let mut ca = CertificateParams::default();
         ca.distinguished_name.push(DnType::CommonName, &name);
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root = ca.self_signed(&key).expect("a certificate").pem();

@@ -137,7 +137,9 @@ impl World {
             }
             Kind::Clock => machine.clock_offset_ms.store(self.skipped_ms + number * 1000, Relaxed),
             Kind::Heal => self.heal(),
-            _ => {}
+            // The scenario lacks what these need.
+            Kind::Move | Kind::Reuse | Kind::Clone | Kind::Expire | Kind::Revoke => {}
+            _ => unreachable!("the step {kind:?} has no effect"),
         }
     }
 
