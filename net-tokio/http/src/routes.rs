@@ -1,6 +1,5 @@
 //! The table of methods, paths, permissions and handlers. It is used for routing, for `Allow`
-//! headers and `OPTIONS`, and for the list of paths in the documentation. What only the leader can
-//! answer is in `store/src/manage/routes.rs`.
+//! headers and for `OPTIONS`. What only the leader can answer is in `store/src/manage/routes.rs`.
 
 use std::{borrow::Cow, fmt::Write as _, pin::Pin, sync::LazyLock};
 
@@ -371,7 +370,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     own().into_iter().chain(managed).collect()
 });
 
-/// Formats the table as Markdown, for the documentation.
+/// Formats the table as Markdown.
 pub fn routes_as_markdown() -> String {
     let mut out = String::from("| Method | Path | |\n|---|---|---|\n");
     for r in &*ROUTES {
