@@ -29,12 +29,23 @@ pub(crate) fn command(program: &[&str], is_shell: bool) -> Command {
     command
 }
 
-/// Whether a program was successful. The error says how it has ended, in Go's words.
-pub(crate) fn success(status: ExitStatus) -> Result<(), String> {
+/// How a program has failed, in Go's words.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ExitError {
+    #[error("exit status {0}")]
+    Code(i32),
+    #[error("{0}")]
+    Signal(ExitStatus),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Whether a program was successful.
+pub(crate) fn success(status: ExitStatus) -> Result<(), ExitError> {
     match status.code() {
         Some(0) => Ok(()),
-        Some(code) => Err(format!("exit status {code}")),
-        None => Err(status.to_string()),
+        Some(code) => Err(ExitError::Code(code)),
+        None => Err(ExitError::Signal(status)),
     }
 }
 
@@ -114,8 +125,8 @@ impl Child {
     ///
     /// # Errors
     /// It was not successful.
-    pub(crate) async fn ended(&mut self) -> Result<(), String> {
-        self.child.wait().await.map_err(|e| e.to_string()).and_then(success)
+    pub(crate) async fn ended(&mut self) -> Result<(), ExitError> {
+        success(self.child.wait().await?)
     }
 
     /// Sends a signal, and kills the program if it has not ended after 5 seconds.

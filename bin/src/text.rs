@@ -28,12 +28,14 @@ fn distance(a: &str, b: &str) -> usize {
     if a.len() > 64 || b.len() > 64 { usize::MAX } else { strsim::osa_distance(a, b) }
 }
 
+/// A text is not a duration. The message is the expected form.
+#[derive(Debug, thiserror::Error)]
+#[error("a number with a unit, such as 500ms, 30s, 10m, 72h or 1m30s")]
+pub(crate) struct InvalidDuration;
+
 /// Parses a duration in Go's format.
-///
-/// # Errors
-/// The form that a duration has.
-pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
-    parse_duration(text).map_err(|_| "a number with a unit, such as 500ms, 30s, 10m, 72h or 1m30s")
+pub(crate) fn duration(text: &str) -> Result<Duration, InvalidDuration> {
+    parse_duration(text).map_err(|_| InvalidDuration)
 }
 
 /// Whether a character changes how others are shown, or shows nothing: control characters, line

@@ -55,15 +55,24 @@ use run::refuse;
 
 pub(crate) use log::inherit as inherit_log;
 
+/// Why the log cannot start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LogError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Open(io::Error),
+}
+
 /// Starts the log of a process that is no agent, on standard output.
 ///
 /// # Errors
 /// The level is unknown.
-pub(crate) fn log_for(level: &str, is_json: bool) -> Result<(), String> {
+pub(crate) fn log_for(level: &str, is_json: bool) -> Result<(), LogError> {
     let settings =
         Settings { log_level: Some(level.to_owned()), log_json: is_json, ..Settings::default() };
-    let plan = LogPlan::new(&settings).map_err(|e| e.to_string())?;
-    log::init(&plan).map(drop).map_err(|e| e.to_string())
+    let plan = LogPlan::new(&settings)?;
+    log::init(&plan).map(drop).map_err(LogError::Open)
 }
 
 /// Runs an agent until it exits.

@@ -19,6 +19,17 @@ use crate::config::{
 /// Reads files and flags again.
 pub(super) type Replan = Arc<dyn Fn() -> Result<Plan, ConfigError> + Send + Sync>;
 
+/// Why a reload has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReloadError {
+    /// The previous configuration stays in effect.
+    #[error("{0}")]
+    Refused(String),
+    /// The new configuration is in effect, but its services are not saved or not announced.
+    #[error(transparent)]
+    Incomplete(LocalError),
+}
+
 /// The current configuration, and what is needed to reload it.
 pub(super) struct Reloader {
     pub(super) replan: Replan,
@@ -36,7 +47,7 @@ impl Reloader {
     ///
     /// # Errors
     /// The configuration is wrong, or the agent refuses it: the old one stays in effect.
-    pub(super) async fn reload(&mut self) -> Result<String, String> {
+    pub(super) async fn reload(&mut self) -> Result<String, ReloadError> {
         info!("Configuration reload triggered");
         match run_blocking(&self.sink, Sink::reopen).await {
             Ok(true) => info!("log file reopened"),
@@ -63,7 +74,7 @@ impl Reloader {
                 // The new services and checks are in effect.
                 LocalError::NotSaved(_) | LocalError::Node(_) | LocalError::Stopped => {
                     warn!(error = %e, "{e}");
-                    late = Some(e.to_string());
+                    late = Some(ReloadError::Incomplete(e));
                 }
                 e => return Err(refused(e)),
             }
@@ -108,10 +119,10 @@ impl Reloader {
 }
 
 /// Logs why a reload has changed nothing.
-fn refused(why: impl ToString) -> String {
+fn refused(why: impl ToString) -> ReloadError {
     let why = why.to_string();
     warn!(error = %why, "reload failed: {why} (the previous configuration stays in effect)");
-    why
+    ReloadError::Refused(why)
 }
 
 impl Reloader {

@@ -154,7 +154,7 @@ impl Requests {
                         notify(&[NotifyState::Ready]);
                     }
                     if let Some(waiting) = self.waiting.take() {
-                        let _ = waiting.send(done);
+                        let _ = waiting.send(done.map_err(|e| e.to_string()));
                     }
                 }
                 Request::Metrics => reloader.log_metrics().await,

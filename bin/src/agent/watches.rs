@@ -283,7 +283,7 @@ async fn run_program(
     let Err(e) = ended else { return Ok(()) };
     // All that could write have ended, apart from services.
     let last = timeout(ORPHAN_GRACE, output).await.ok().and_then(Result::ok).unwrap_or_default();
-    Err(if last.is_empty() { e } else { format!("{e}: {last}") })
+    Err(if last.is_empty() { e.to_string() } else { format!("{e}: {last}") })
 }
 
 /// Connects both outputs of a program with a new pipe.

@@ -269,7 +269,9 @@ async fn run(command: &str) {
     let mut started = program::command(&[command], true);
     let ended = match started.stdin(Stdio::null()).spawn() {
         Ok(mut child) => match tokio::time::timeout(HANDLER_WAIT, child.wait()).await {
-            Ok(status) => status.map_err(|e| e.to_string()).and_then(program::success),
+            Ok(status) => {
+                status.map_err(Into::into).and_then(program::success).map_err(|e| e.to_string())
+            }
             Err(_) => Err(format!("it still runs after {} s", HANDLER_WAIT.as_secs())),
         },
         Err(e) => Err(e.to_string()),

@@ -79,14 +79,14 @@ impl Keys<'_> {
     ///
     /// # Errors
     /// The agent did not answer.
-    pub(super) async fn exists(&self, key: &str, is_tree: bool) -> Result<bool, String> {
+    pub(super) async fn exists(&self, key: &str, is_tree: bool) -> Result<bool, HttpError> {
         let found = match is_tree {
             true => self.names(key, "/").await.map(|names| !names.is_empty()),
             false => self.read(key, &[], CHANGE_TIMEOUT).await.map(|(_, found)| !found.is_empty()),
         };
         match found {
             Err(HttpError::Status { code: 403, .. }) => Ok(false),
-            found => found.map_err(|e| format!("Error querying Consul agent: {e}")),
+            found => found,
         }
     }
 

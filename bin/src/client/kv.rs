@@ -37,8 +37,11 @@ async fn key(keys: Keys<'_>, is_tree: bool) -> Result<String, String> {
         [key] => *key,
         more => return Err(format!("Too many arguments (expected 1, got {})", more.len())),
     };
+    let failed = |e| format!("Error querying Consul agent: {e}");
     let name = match given.strip_prefix('/') {
-        Some(name) if !name.is_empty() && !keys.exists(given, is_tree).await? => name,
+        Some(name) if !name.is_empty() && !keys.exists(given, is_tree).await.map_err(failed)? => {
+            name
+        }
         Some("") => "",
         _ => given,
     };

@@ -22,7 +22,7 @@ use crate::{
     cli::parse::Parsed,
     config::subject::{KEYS, Subject},
     output,
-    program::{self, Child, Signals},
+    program::{self, Child, ExitError, Signals},
 };
 use seen_events::SeenEvents;
 
@@ -37,7 +37,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     if p.one("type").is_none_or(str::is_empty) {
         return output::fail(&p.spec.wrong_usage("Watch type must be specified"));
     }
-    let path = match subject(p).and_then(|subject| subject.path()) {
+    let path = match subject(p).and_then(|subject| subject.path().map_err(|e| e.to_string())) {
         Ok(path) => path,
         Err(what) => return output::fail(&what),
     };
@@ -218,9 +218,9 @@ async fn run(
     index: u64,
     state: &[u8],
     signals: &mut Signals,
-) -> Result<ControlFlow<()>, String> {
+) -> Result<ControlFlow<()>, ExitError> {
     let command = program::command(program, is_shell);
-    let mut child = start(command, index).map_err(|e| e.to_string())?;
+    let mut child = start(command, index)?;
     let ended = async {
         feed(&mut child, state).await;
         child.ended().await
@@ -271,7 +271,9 @@ mod tests {
     fn flags_become_requests() {
         let path = |line: &str| -> Result<String, String> {
             let words: Vec<_> = line.split_whitespace().map(String::from).collect();
-            subject(&parse(find("watch").unwrap(), &words).unwrap())?.path()
+            subject(&parse(find("watch").unwrap(), &words).unwrap())?
+                .path()
+                .map_err(|e| e.to_string())
         };
         for (line, want) in [
             ("-type=nodes -datacenter=dc2", "/v1/catalog/nodes?dc=dc2"),

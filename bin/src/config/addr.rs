@@ -58,7 +58,7 @@ pub(crate) enum AddrError {
     NotAnIp(String),
     /// An invalid template.
     #[error("the template '{text}' is not valid: {cause}")]
-    Template { text: String, cause: String },
+    Template { text: String, cause: template::AddrTemplateError },
     /// A template without a result.
     #[error("no address of this host matches '{text}' (it has {})", list(found))]
     NoMatch { text: String, found: Vec<HostAddr> },

@@ -74,7 +74,7 @@ impl Fields {
     fn watch(self) -> Result<Watch, String> {
         let service = self.service.ok_or("set service to the name of a service")?;
         let dir = self.out.ok_or("set out to the directory for the files")?;
-        let mut files = CertificateFiles::new(&service, dir)?;
+        let mut files = CertificateFiles::new(&service, dir).map_err(|e| e.to_string())?;
         files.owner = self.owner.unwrap_or_default();
         files.reload = self.reload.unwrap_or_default();
         files.password = self.password.unwrap_or(files.password);

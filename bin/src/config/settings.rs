@@ -200,6 +200,11 @@ pub(crate) enum Handler {
 /// The password that Java programs use if they are told none.
 const PASSWORD: &str = "changeit";
 
+/// The name of a service is unusable for its certificate files.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} cannot be the name of a file")]
+pub(crate) struct InvalidFileName(String);
+
 /// Where the certificate of a service is kept for other programs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CertificateFiles {
@@ -218,9 +223,9 @@ impl CertificateFiles {
     ///
     /// # Errors
     /// The service cannot be the name of a file.
-    pub(crate) fn new(service: &str, dir: PathBuf) -> Result<Self, String> {
+    pub(crate) fn new(service: &str, dir: PathBuf) -> Result<Self, InvalidFileName> {
         if service.contains('/') || service.starts_with('.') {
-            return Err(format!("{service:?} cannot be the name of a file"));
+            return Err(InvalidFileName(service.to_owned()));
         }
         let (owner, reload) = (String::new(), String::new());
         Ok(Self { service: service.to_owned(), dir, owner, password: PASSWORD.into(), reload })

@@ -7,6 +7,19 @@ pub(crate) const KEYS: &str = "/v1/kv/";
 /// The path of all events.
 pub(crate) const EVENTS: &str = "/v1/event/list";
 
+/// Why a watch is invalid, in Consul's words.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SubjectError {
+    #[error("Must specify a single {0} to watch")]
+    Missing(&'static str),
+    #[error("Cannot specify service and state")]
+    ServiceAndState,
+    #[error("Unsupported watch type: {0}")]
+    UnsupportedType(String),
+    #[error("Watch type must be specified")]
+    NoType,
+}
+
 /// What a watch looks at, as flags or a configuration file describe it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are those of Consul's parameters")]
@@ -30,20 +43,20 @@ impl Subject {
     ///
     /// # Errors
     /// What is missing or wrong, in Consul's words.
-    pub(crate) fn path(&self) -> Result<String, String> {
+    pub(crate) fn path(&self) -> Result<String, SubjectError> {
         let service = self.service.as_deref().map(escape);
         let mut parameters = Vec::new();
         let path = match self.kind.as_deref() {
             Some("nodes") => "/v1/catalog/nodes".to_owned(),
             Some("services") => "/v1/catalog/services".to_owned(),
             Some("service") => {
-                let service = service.ok_or("Must specify a single service to watch")?;
+                let service = service.ok_or(SubjectError::Missing("service"))?;
                 parameters.extend(self.passing_only.filter(|on| *on).map(|_| ("passing", "1")));
                 parameters.extend(self.tags.iter().map(|tag| ("tag", &**tag)));
                 format!("/v1/health/service/{service}")
             }
             Some("checks") => match (service, self.state.as_deref()) {
-                (Some(_), Some(_)) => return Err("Cannot specify service and state".to_owned()),
+                (Some(_), Some(_)) => return Err(SubjectError::ServiceAndState),
                 (Some(service), None) => format!("/v1/health/checks/{service}"),
                 (None, state) => format!("/v1/health/state/{}", escape(state.unwrap_or("any"))),
             },
@@ -52,27 +65,26 @@ impl Subject {
                 EVENTS.to_owned()
             }
             Some("key") => {
-                let key = self.key.as_deref().ok_or("Must specify a single key to watch")?;
+                let key = self.key.as_deref().ok_or(SubjectError::Missing("key"))?;
                 format!("{KEYS}{}", escape(key))
             }
             Some("keyprefix") => {
-                let prefix =
-                    self.prefix.as_deref().ok_or("Must specify a single prefix to watch")?;
+                let prefix = self.prefix.as_deref().ok_or(SubjectError::Missing("prefix"))?;
                 parameters.push(("recurse", "1"));
                 format!("{KEYS}{}", escape(prefix))
             }
             Some("agent_service") => {
                 let id = self.service_id.as_deref();
-                let id = id.ok_or("Must specify a single service ID to watch")?;
+                let id = id.ok_or(SubjectError::Missing("service ID"))?;
                 format!("/v1/agent/service/{}", escape(id))
             }
             Some("connect_roots") => "/v1/agent/connect/ca/roots".to_owned(),
             Some("connect_leaf") => {
-                let service = service.ok_or("Must specify a single service to watch")?;
+                let service = service.ok_or(SubjectError::Missing("service"))?;
                 format!("/v1/agent/connect/ca/leaf/{service}")
             }
-            Some(other) => return Err(format!("Unsupported watch type: {other}")),
-            None => return Err("Watch type must be specified".to_owned()),
+            Some(other) => return Err(SubjectError::UnsupportedType(other.to_owned())),
+            None => return Err(SubjectError::NoType),
         };
         parameters.extend(self.filter.as_deref().map(|filter| ("filter", filter)));
         parameters.extend(self.datacenter.as_deref().map(|dc| ("dc", dc)));

@@ -10,7 +10,10 @@ use net_tokio::{
 };
 use serde_json::Value;
 
-use super::purpose::{Options, Purpose};
+use super::{
+    error::ProxyError,
+    purpose::{Options, Purpose},
+};
 use crate::client::{addr::Endpoint, http::Client, options::ENVOY_TOKEN_VARIABLE};
 
 /// What counts of Envoy's arguments.
@@ -53,10 +56,8 @@ impl<'a> Arguments<'a> {
     ///
     /// # Errors
     /// It cannot be read, or lacks something.
-    pub(super) fn options(&self) -> Result<Options, String> {
-        let wrong = |e: String| {
-            format!("cannot use {}: {e} (it must come from 'connect envoy -bootstrap')", self.file)
-        };
+    pub(super) fn options(&self) -> Result<Options, ProxyError> {
+        let wrong = |cause| ProxyError::Bootstrap { file: self.file.into(), cause };
         let bytes =
             net_tokio::base::input::read_file(self.file).map_err(|e| wrong(e.to_string()))?;
         let text = decode(&bytes).map_err(|e| wrong(e.to_string()))?;

@@ -7,11 +7,13 @@
 //! - `run` starts a proxy, and replaces it by a new program.
 //! - `agent_client` brings certificates, rules and instances from the agent.
 //! - `envoy` reads the arguments and the file of Envoy.
+//! - `error` says why a proxy cannot run.
 //! - `purpose` says what a proxy is for.
 
 mod agent_client;
 #[expect(clippy::disallowed_methods, reason = "starts real processes")]
 mod envoy;
+mod error;
 mod purpose;
 mod run;
 
@@ -26,6 +28,7 @@ use crate::{
     client::{http::Client, options},
     output,
 };
+use error::ProxyError;
 use purpose::Options;
 
 /// Runs a proxy until it gets a signal.
@@ -57,11 +60,13 @@ pub(crate) fn as_envoy(words: &[String]) -> Option<ExitCode> {
     Some(start(arguments.level(), false, arguments.options()))
 }
 
-fn start(level: &str, is_json: bool, options: Result<Options, String>) -> ExitCode {
-    exit_code(agent::log_for(level, is_json).and(options).and_then(run::run))
+fn start(level: &str, is_json: bool, options: Result<Options, ProxyError>) -> ExitCode {
+    exit_code(
+        agent::log_for(level, is_json).map_err(ProxyError::Log).and(options).and_then(run::run),
+    )
 }
 
-fn exit_code(done: Result<(), String>) -> ExitCode {
+fn exit_code(done: Result<(), ProxyError>) -> ExitCode {
     done.map_or_else(|e| output::fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
 }
 

@@ -9,6 +9,7 @@ use net_tokio::{
 };
 use serde_json::{Value, json};
 
+use super::error::{PrepareError, ProxyError};
 use crate::{
     cli::{parse::Parsed, table::UNTIL_STDIN_ENDS},
     client::http::Client,
@@ -68,7 +69,7 @@ impl Options {
     ///
     /// # Errors
     /// What is wrong with them.
-    pub(super) fn of(p: &Parsed, client: Client) -> Result<Self, String> {
+    pub(super) fn of(p: &Parsed, client: Client) -> Result<Self, ProxyError> {
         let from_env = |flag, name| {
             let variable = quorate_host::process::variable(name).filter(|value| !value.is_empty());
             p.given(flag).map(str::to_owned).or(variable)
@@ -80,19 +81,14 @@ impl Options {
             (None, Some(service), _) => Purpose::SidecarFor(service),
             (None, None, Some(service)) => given(p, service)?,
             _ if p.given("service-addr").is_some() || !p.many("upstream").is_empty() => {
-                return Err("-service or -proxy-id must be specified so that proxy can configure \
-                            itself."
-                    .into());
+                return Err(ProxyError::NoService);
             }
             _ => {
                 let listen = p.given("listen").map(|at| address("listen", at)).transpose()?;
                 Purpose::Host(listen.unwrap_or((String::new(), PORT)))
             }
         };
-        let network = |text: &&str| {
-            text.parse()
-                .map_err(|_| format!("-containers: '{text}' is not a network such as 10.88.0.0/16"))
-        };
+        let network = |text: &&str| text.parse().map_err(|_| ProxyError::Network((*text).into()));
         Ok(Self {
             is_virtual: matches!(purpose, Purpose::Host(_)) && p.switch("virtual") != Some(false),
             allows_plain_text: p.switch("plain-text") == Some(true),
@@ -104,30 +100,28 @@ impl Options {
 }
 
 /// Reads the value of a flag.
-fn address(flag: &str, text: &str) -> Result<Address, String> {
+fn address(flag: &str, text: &str) -> Result<Address, ProxyError> {
     let found = split(text).filter(|(_, port)| *port > 0);
-    found.ok_or_else(|| format!("-{flag}: '{text}' is not of the form address:port"))
+    found.ok_or_else(|| ProxyError::Address { flag: flag.into(), text: text.into() })
 }
 
 /// The same with a default for the host.
-fn address_or(flag: &str, text: &str, default: &str) -> Result<Address, String> {
+fn address_or(flag: &str, text: &str, default: &str) -> Result<Address, ProxyError> {
     let (host, port) = address(flag, text)?;
     Ok((if host.is_empty() { default.to_owned() } else { host }, port))
 }
 
 /// Reads the flags of a proxy without a registration.
-fn given(p: &Parsed, service: &str) -> Result<Purpose, String> {
+fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
     let local = match (p.given("listen"), p.given("service-addr")) {
         (Some(_), None) => {
-            return Err("-service-addr must be specified with -listen so the proxy knows the \
-                        backend service address."
-                .into());
+            return Err(ProxyError::NoServiceAddress);
         }
         (_, Some(local)) => address_or("service-addr", local, "127.0.0.1")?,
         _ => Address::default(),
     };
     let upstreams = p.many("upstream").into_iter().map(|given| {
-        let wrong = || format!("-upstream: '{given}' is not of the form name:[address:]port");
+        let wrong = || ProxyError::Upstream(given.into());
         let (name, at) = given.split_once(':').ok_or_else(wrong)?;
         let at = if at.contains(':') { at.to_owned() } else { format!(":{at}") };
         // As in Consul, the name may say what it is.
@@ -143,13 +137,13 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, String> {
         service: service.to_owned(),
         listen: p.given("listen").map(|at| address_or("listen", at, "0.0.0.0")).transpose()?,
         local,
-        upstreams: upstreams.collect::<Result<_, String>>()?,
+        upstreams: upstreams.collect::<Result<_, ProxyError>>()?,
         settings: Value::Null,
     };
     let more = p.given("register-id").map(|more| format!("-{more}")).unwrap_or_default();
     let id = (p.switch("register") == Some(true)).then(|| format!("{service}-proxy{more}"));
     if id.is_some() && sidecar.listen.is_none() {
-        return Err("-register needs -listen".into());
+        return Err(ProxyError::NoListen);
     }
     Ok(Purpose::Given(Box::new(sidecar), id))
 }
@@ -159,7 +153,7 @@ impl Purpose {
     ///
     /// # Errors
     /// The agent does not know the service, or refuses the registration.
-    pub(super) async fn begin(&self, client: &Client) -> Result<(Method, String), String> {
+    pub(super) async fn begin(&self, client: &Client) -> Result<(Method, String), PrepareError> {
         let asked = match self {
             Self::Host((_, port)) => {
                 return Ok((Method::PUT, format!("/v1/quorate/proxy/host/{port}")));
@@ -176,10 +170,7 @@ impl Purpose {
                         "Proxy": { "DestinationServiceName": sidecar.service },
                     });
                     let (path, body) = ("/v1/agent/service/register", service.to_string().into());
-                    client
-                        .send_body(Method::PUT, path, body, REQUEST_TIMEOUT)
-                        .await
-                        .map_err(|e| e.to_string())?;
+                    client.send_body(Method::PUT, path, body, REQUEST_TIMEOUT).await?;
                 }
                 format!("service={}", escape(&sidecar.service))
             }
@@ -198,10 +189,9 @@ impl Purpose {
 }
 
 /// The proxy that is registered for a service with this ID.
-async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
+async fn sidecar(client: &Client, service: &str) -> Result<String, PrepareError> {
     let body = client.send(Method::GET, "/v1/agent/services", REQUEST_TIMEOUT).await;
-    let all: Value = serde_json::from_slice(&body.map_err(|e| e.to_string())?)
-        .map_err(|e| format!("unexpected answer: {e}"))?;
+    let all: Value = serde_json::from_slice(&body?).map_err(PrepareError::Json)?;
     let all = all.as_object().into_iter().flatten();
     let is_its = |service_of: &Value| {
         service_of["Kind"] == "connect-proxy"
@@ -210,10 +200,9 @@ async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
     let found: Vec<&String> = all.filter(|(_, s)| is_its(s)).map(|(id, _)| id).collect();
     match found[..] {
         [id] => Ok(id.clone()),
-        [] => Err(format!("No sidecar proxy registered for {service}")),
-        _ => Err(format!(
-            "More than one sidecar proxy registered for {service}. Start proxy with -proxy-id and \
-             one of the following IDs: {found:?}"
-        )),
+        [] => Err(PrepareError::NoSidecar(service.into())),
+        _ => {
+            Err(PrepareError::SeveralSidecars(service.into(), found.into_iter().cloned().collect()))
+        }
     }
 }

@@ -31,6 +31,7 @@ use tokio::{
 
 use super::{
     agent_client,
+    error::ProxyError,
     purpose::{Options, Purpose, REQUEST_TIMEOUT},
 };
 use crate::agent::{files::raise_limit, run::watch_stdin, systemd::notify};
@@ -44,27 +45,31 @@ const DEFAULT_MAX_THREADS: usize = 8;
 ///
 /// # Errors
 /// Why it cannot start.
-pub(super) fn run(options: Options) -> Result<(), String> {
+pub(super) fn run(options: Options) -> Result<(), ProxyError> {
     // After an upgrade, the system names the old file, which is deleted.
-    let program = std::env::current_exe().map_err(|e| e.to_string())?;
-    let start = handover::start(&program).map_err(|e| format!("cannot replace the proxy: {e}"))?;
+    let program = std::env::current_exe()?;
+    let start = handover::start(&program).map_err(ProxyError::Handover)?;
     if matches!(start, Start::Done) {
         return Ok(());
     }
     raise_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| format!("cannot start the event loop: {e}"))?;
+    let runtime = runtime.map_err(ProxyError::EventLoop)?;
     let done = runtime.block_on(begin(options, &program, start));
     runtime.shutdown_background();
     done
 }
 
 /// The same on the current event loop.
-pub(super) async fn begin(options: Options, program: &Path, start: Start) -> Result<(), String> {
+pub(super) async fn begin(
+    options: Options,
+    program: &Path,
+    start: Start,
+) -> Result<(), ProxyError> {
     let client = options.client.clone().with_port_owners(Arc::default());
     let request = options.purpose.begin(&client).await;
-    let (method, path) = request.map_err(|e| format!("cannot prepare the proxy: {e}"))?;
-    serve(options, (&method, &path), (program, start)).await.map_err(|e| e.to_string())
+    let (method, path) = request.map_err(ProxyError::Prepare)?;
+    serve(options, (&method, &path), (program, start)).await.map_err(ProxyError::Io)
 }
 
 async fn serve(

@@ -75,6 +75,7 @@ use replication::{PrimaryState, UNKNOWN_TOKEN};
 pub use datacenters::{Answers, Datacenter, Datacenters};
 pub use server::{NODE_CHECK, StoreParts, StoreServer};
 pub use server::{channel, start};
+pub use sign::CertifyError;
 pub(crate) use stats::{Metric, StoreStats, Summary, Value};
 pub use store::client::ReadOptions;
 

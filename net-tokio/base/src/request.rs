@@ -36,7 +36,7 @@ use crate::{
     transport::Duplex,
 };
 
-pub use error::SendError;
+pub use error::{HandshakeError, SendError};
 
 /// Number of redirects that are followed, as in Go.
 const MAX_REDIRECTS: usize = 10;
@@ -105,7 +105,7 @@ pub trait Secure: Sync {
         host: &str,
         protocols: &[&str],
         limit: Limit,
-    ) -> impl Future<Output = Result<Secured, String>> + Send;
+    ) -> impl Future<Output = Result<Secured, HandshakeError>> + Send;
 
     /// What an error after the start means.
     fn words(&self, e: &rustls::Error) -> String;

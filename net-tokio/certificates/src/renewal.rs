@@ -1,7 +1,7 @@
 //! Certificates that renew themselves (`auto_encrypt`). The agent keeps what the cluster has issued
 //! in its data directory, and asks for the next certificate after a third of its life.
 
-use std::{path::PathBuf, time::Duration};
+use std::{error::Error, path::PathBuf, time::Duration};
 
 use quorate_base::persist::{checksum::Checksum, read_file, replace_file};
 use quorate_host::thread::spawn_blocking;
@@ -52,11 +52,12 @@ pub struct Renewal<N, A> {
     asked: Vec<String>,
 }
 
-impl<N, A, F> Renewal<N, A>
+impl<N, A, F, E> Renewal<N, A>
 where
     N: Fn() -> Vec<String>,
     A: Fn(Application) -> F,
-    F: Future<Output = Result<String, String>>,
+    F: Future<Output = Result<String, E>>,
+    E: Error,
 {
     /// `names` has the names and addresses of the agent. `apply` returns what the cluster issues,
     /// in PEM. For an application without a key, these are the authorities that this agent knows as
@@ -109,7 +110,8 @@ where
     }
 
     async fn renew(&mut self) -> Result<(), String> {
-        let authorities = (self.apply)(Application::for_authorities()).await?;
+        let authorities =
+            (self.apply)(Application::for_authorities()).await.map_err(|e| e.to_string())?;
         let is_outdated = !self.saved.ends_with(&authorities);
         if self.has_own {
             return if is_outdated { self.save(authorities).await } else { Ok(()) };
@@ -126,7 +128,7 @@ where
             names: names.clone(),
             is_server: self.is_server,
         };
-        let signed = (self.apply)(application).await?;
+        let signed = (self.apply)(application).await.map_err(|e| e.to_string())?;
         self.save(key.serialize_pem() + &signed).await?;
         self.asked = names;
         Ok(())

@@ -7,7 +7,7 @@ use super::{
     callers::Caller,
     plan::{Endpoints, Rules, Setup, is_denial, is_permission_denied, is_unregistered},
     state::Proxy,
-    targets::Targets,
+    targets::{Targets, TargetsError},
 };
 
 /// Why a program may not connect under its name.
@@ -16,7 +16,7 @@ pub(super) enum ScreenError {
     #[error("connection refused: the proxy leaves out {0}: {1}")]
     LeftOut(String, String),
     #[error("connection failed: {0}: {1}")]
-    NoIntentions(String, String),
+    NoIntentions(String, TargetsError),
     #[error(
         "connection refused: the program fits {0}, and not all of them may connect to {1} (set \
          connect.unit or connect.user for one)"

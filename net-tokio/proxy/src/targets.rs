@@ -42,12 +42,22 @@ pub(super) struct PeerSet {
     pub(super) plain: Vec<Peer>,
 }
 
+/// Why the instances of a service are unknown.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum TargetsError {
+    #[error("the agent has not answered yet")]
+    NoAnswer,
+    /// See [`Targets::set_problem`].
+    #[error("{0}")]
+    Agent(String),
+}
+
 /// The healthy instances of a service, as far as the agent has told them.
 #[derive(Debug)]
 pub struct Targets {
     /// What programs want to reach, for the log.
     pub(super) name: String,
-    known: watch::Sender<Result<Arc<PeerSet>, String>>,
+    known: watch::Sender<Result<Arc<PeerSet>, TargetsError>>,
     next: AtomicUsize,
     /// Those that have failed, and when.
     failed: Mutex<BTreeMap<Address, Instant>>,
@@ -56,7 +66,7 @@ pub struct Targets {
 impl Targets {
     /// None is known yet. `name`: what programs want to reach.
     pub fn new(name: String) -> Self {
-        let known = watch::Sender::new(Err("the agent has not answered yet".into()));
+        let known = watch::Sender::new(Err(TargetsError::NoAnswer));
         // So that proxies do not all begin with the same instance.
         let next = AtomicUsize::new(random::u32().unwrap_or(0) as usize);
         Self { name, known, next, failed: Mutex::default() }
@@ -82,7 +92,9 @@ impl Targets {
     /// Notes why the agent does not tell them. Those that are known stay.
     pub fn set_problem(&self, why: &str) {
         self.known.send_if_modified(|known| {
-            known.as_mut().err().into_iter().for_each(|old| why.clone_into(old));
+            if let Err(old) = known {
+                *old = TargetsError::Agent(why.to_owned());
+            }
             false
         });
     }
@@ -93,7 +105,7 @@ impl Targets {
     }
 
     /// The latest ones, or why there are none.
-    pub(super) fn latest(&self) -> Result<Arc<PeerSet>, String> {
+    pub(super) fn latest(&self) -> Result<Arc<PeerSet>, TargetsError> {
         self.known.borrow().clone()
     }
 

@@ -16,7 +16,7 @@ use std::{
 use quorate_agent::{
     handle::AgentHandle,
     proxy_config as feed,
-    proxy_config::{News, Wanted},
+    proxy_config::{News, ProxyConfigError, Wanted},
 };
 use quorate_proxy::plan::{Destination, Endpoints, Setup, is_denial, is_unregistered};
 use store::access::Caller;
@@ -38,7 +38,7 @@ const BIND_ERROR: &str = "cannot bind";
 /// Maximum number of characters that the log shows of a text from Envoy.
 const MAX_LOGGED_CHARS: usize = 500;
 
-type Update<T> = Result<Arc<T>, String>;
+type Update<T> = Result<Arc<T>, ProxyConfigError>;
 
 /// A destination that the proxy has an upstream for.
 struct UpstreamWatch {
@@ -145,6 +145,7 @@ impl XdsStream<'_> {
     fn on_setup(&mut self, setup: Update<Setup>) {
         self.setup = None;
         match setup
+            .map_err(|e| e.to_string())
             .and_then(|setup| self.rebuild(&setup).map(|()| setup).map_err(|e| e.to_string()))
         {
             Ok(setup) => {
@@ -210,6 +211,7 @@ impl XdsStream<'_> {
                 (followed.latest, followed.told) = (Some(reach), String::new());
             }
             Err(why) => {
+                let why = why.to_string();
                 if is_news(&mut followed.told, &why) {
                     let (id, name, why) = (shown(&self.id), shown(&to.name), shown(&why));
                     tracing::warn!(

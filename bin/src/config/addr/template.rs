@@ -84,6 +84,45 @@ fn is_forwarded(ip: IpAddr) -> bool {
     !is_in(ip, NOT_FORWARDED)
 }
 
+/// Why an address template is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AddrTemplateError {
+    #[error("'}}}}' is missing")]
+    Unclosed,
+    #[error("a closing quote is missing")]
+    UnclosedQuote,
+    #[error("it is empty")]
+    Empty,
+    #[error("a function is missing")]
+    NoFunction,
+    #[error("'{0}' needs a list of addresses")]
+    NeedsList(String),
+    #[error("the result is a list; add '| attr \"address\"'")]
+    ResultIsList,
+    #[error("'{0}' is not a number")]
+    Number(String),
+    #[error("'{0}' is not a valid regular expression")]
+    Regex(String),
+    #[error(
+        "'{0}' is not a known attribute; use address, name, network, mask_bits, string or type"
+    )]
+    Attribute(String),
+    #[error("'{0}' is not a network")]
+    Network(String),
+    #[error("'{0}' is not a type; use ip, ipv4 or ipv6")]
+    Type(String),
+    #[error("'{0}' is not a known selector; use name, address, network, rfc, size, type or flags")]
+    Selector(String),
+    #[error("'{0}' is not a known flag; use for example up or forwardable")]
+    Flag(String),
+    #[error("cannot sort by '{0}'; use address, default, name, private, size or type")]
+    SortKey(String),
+    #[error("'{0}' is not supported here; the functions are {FUNCTIONS}")]
+    Function(String),
+    #[error("RFC '{}' is not supported; use one of {}", .0, RFCS.map(|(name, _)| name).join(", "))]
+    Rfc(String),
+}
+
 /// The result of a function.
 enum Value {
     Addrs(Vec<HostAddr>),
@@ -94,11 +133,11 @@ enum Value {
 ///
 /// # Errors
 /// What is wrong, without the text.
-pub(super) fn render(host: &Host, text: &str) -> Result<String, String> {
+pub(super) fn render(host: &Host, text: &str) -> Result<String, AddrTemplateError> {
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, inner)) = rest.split_once("{{") {
-        let (inner, after) = inner.split_once("}}").ok_or("'}}' is missing")?;
+        let (inner, after) = inner.split_once("}}").ok_or(AddrTemplateError::Unclosed)?;
         out.push_str(before);
         out.push_str(&evaluate(host, inner.trim_start_matches('-').trim_end_matches('-'))?);
         rest = after;
@@ -107,7 +146,7 @@ pub(super) fn render(host: &Host, text: &str) -> Result<String, String> {
     Ok(out)
 }
 
-fn evaluate(host: &Host, pipeline: &str) -> Result<String, String> {
+fn evaluate(host: &Host, pipeline: &str) -> Result<String, AddrTemplateError> {
     let mut value = None;
     for words in commands(pipeline)? {
         let args: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -115,24 +154,24 @@ fn evaluate(host: &Host, pipeline: &str) -> Result<String, String> {
             None => source(host, &args)?,
             Some(Value::Addrs(addrs)) => pipe(host, &args, addrs)?,
             Some(Value::Text(_)) => {
-                return Err(format!("'{}' needs a list of addresses", args[0]));
+                return Err(AddrTemplateError::NeedsList(args[0].into()));
             }
         });
     }
     match value {
         Some(Value::Text(text)) => Ok(text),
-        Some(Value::Addrs(_)) => Err("the result is a list; add '| attr \"address\"'".into()),
-        None => Err("it is empty".into()),
+        Some(Value::Addrs(_)) => Err(AddrTemplateError::ResultIsList),
+        None => Err(AddrTemplateError::Empty),
     }
 }
 
 /// Splits a pipeline into commands, and each command into words. Texts are in double quotes or
 /// backquotes.
-fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, String> {
+fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, AddrTemplateError> {
     let mut all = vec![Vec::new()];
     let mut chars = pipeline.chars().peekable();
     while let Some(c) = chars.next() {
-        let words = all.last_mut().ok_or("it is empty")?;
+        let words = all.last_mut().ok_or(AddrTemplateError::Empty)?;
         match c {
             _ if c.is_whitespace() => {}
             '|' => all.push(Vec::new()),
@@ -148,11 +187,14 @@ fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, String> {
             }
         }
     }
-    if all.iter().any(Vec::is_empty) { Err("a function is missing".into()) } else { Ok(all) }
+    if all.iter().any(Vec::is_empty) { Err(AddrTemplateError::NoFunction) } else { Ok(all) }
 }
 
 /// The rest of a quoted text.
-fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String, String> {
+fn quoted(
+    chars: &mut impl Iterator<Item = char>,
+    quote: char,
+) -> Result<String, AddrTemplateError> {
     let mut word = String::new();
     while let Some(c) = chars.next() {
         match c {
@@ -168,15 +210,11 @@ fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String,
             _ => word.push(c),
         }
     }
-    Err("a closing quote is missing".into())
-}
-
-fn unknown(args: &[&str]) -> String {
-    format!("'{}' is not supported here; the functions are {FUNCTIONS}", args.join(" "))
+    Err(AddrTemplateError::UnclosedQuote)
 }
 
 /// The first function of a pipeline.
-fn source(host: &Host, args: &[&str]) -> Result<Value, String> {
+fn source(host: &Host, args: &[&str]) -> Result<Value, AddrTemplateError> {
     let all = || host.addrs.clone();
     let text = |mut addrs: Vec<HostAddr>, only_first: bool| {
         addrs.truncate(if only_first { 1 } else { usize::MAX });
@@ -217,12 +255,12 @@ fn source(host: &Host, args: &[&str]) -> Result<Value, String> {
             addrs.retain(|a| name.is_match(a.interface.as_bytes()));
             text(addrs, only_first)
         }
-        _ => return Err(unknown(args)),
+        _ => return Err(AddrTemplateError::Function(args.join(" "))),
     })
 }
 
 /// A function that gets a list of addresses.
-fn pipe(host: &Host, args: &[&str], mut addrs: Vec<HostAddr>) -> Result<Value, String> {
+fn pipe(host: &Host, args: &[&str], mut addrs: Vec<HostAddr>) -> Result<Value, AddrTemplateError> {
     match args {
         [which @ ("include" | "exclude"), selector, value] => {
             let fits = selected(selector, value)?;
@@ -247,7 +285,7 @@ fn pipe(host: &Host, args: &[&str], mut addrs: Vec<HostAddr>) -> Result<Value, S
             let value = attribute(name)?;
             return Ok(Value::Text(addrs.first().map(value).unwrap_or_default()));
         }
-        _ => return Err(unknown(args)),
+        _ => return Err(AddrTemplateError::Function(args.join(" "))),
     }
     Ok(Value::Addrs(addrs))
 }
@@ -256,17 +294,17 @@ fn join(addrs: &[HostAddr], separator: &str, value: impl Fn(&HostAddr) -> String
     addrs.iter().map(value).collect::<Vec<_>>().join(separator)
 }
 
-fn number(text: &str) -> Result<usize, String> {
-    text.parse().map_err(|_| format!("'{text}' is not a number"))
+fn number(text: &str) -> Result<usize, AddrTemplateError> {
+    text.parse().map_err(|_| AddrTemplateError::Number(text.into()))
 }
 
-fn regex(text: &str) -> Result<Regex, String> {
+fn regex(text: &str) -> Result<Regex, AddrTemplateError> {
     let regex = RegexBuilder::new(text).unicode(false).build();
-    regex.map_err(|_| format!("'{text}' is not a valid regular expression"))
+    regex.map_err(|_| AddrTemplateError::Regex(text.into()))
 }
 
 /// A property of an address.
-fn attribute(name: &str) -> Result<fn(&HostAddr) -> String, String> {
+fn attribute(name: &str) -> Result<fn(&HostAddr) -> String, AddrTemplateError> {
     Ok(match name.to_ascii_lowercase().as_str() {
         "address" => |a| a.ip.to_string(),
         "name" => |a| a.interface.clone(),
@@ -274,19 +312,14 @@ fn attribute(name: &str) -> Result<fn(&HostAddr) -> String, String> {
         "mask_bits" => |a| a.prefix.to_string(),
         "string" => HostAddr::to_string,
         "type" => |a| if a.ip.is_ipv4() { "IPv4".into() } else { "IPv6".into() },
-        _ => {
-            return Err(format!(
-                "'{name}' is not a known attribute; use address, name, network, mask_bits, string \
-                 or type"
-            ));
-        }
+        _ => return Err(AddrTemplateError::Attribute(name.into())),
     })
 }
 
 type Selector = Box<dyn Fn(&HostAddr) -> bool>;
 
 /// The condition of `include` and `exclude`.
-fn selected(selector: &str, value: &str) -> Result<Selector, String> {
+fn selected(selector: &str, value: &str) -> Result<Selector, AddrTemplateError> {
     let alternatives: Vec<String> = value.split('|').map(str::to_ascii_lowercase).collect();
     Ok(match selector.to_ascii_lowercase().as_str() {
         "name" => {
@@ -298,17 +331,14 @@ fn selected(selector: &str, value: &str) -> Result<Selector, String> {
             Box::new(move |a| address.is_match(a.to_string().as_bytes()))
         }
         "network" => {
-            let parse = |n: &String| network(n).ok_or(format!("'{n}' is not a network"));
+            let parse = |n: &String| network(n).ok_or(AddrTemplateError::Network(n.clone()));
             let networks: Vec<IpNet> = alternatives.iter().map(parse).collect::<Result<_, _>>()?;
             Box::new(move |a| networks.iter().any(|n| n.contains(&a.ip)))
         }
         "rfc" | "rfcs" => {
             let networks = alternatives.iter().map(|rfc| {
                 let known = RFCS.iter().find(|(name, _)| name == rfc).map(|(_, n)| *n);
-                known.ok_or_else(|| {
-                    let names = RFCS.map(|(name, _)| name).join(", ");
-                    format!("RFC '{rfc}' is not supported; use one of {names}")
-                })
+                known.ok_or_else(|| AddrTemplateError::Rfc(rfc.clone()))
             });
             let networks: Vec<&[&str]> = networks.collect::<Result<_, _>>()?;
             Box::new(move |a| networks.iter().any(|n| is_in(a.ip, n)))
@@ -321,7 +351,7 @@ fn selected(selector: &str, value: &str) -> Result<Selector, String> {
             if let Some(other) =
                 alternatives.iter().find(|t| !matches!(t.as_str(), "ip" | "ipv4" | "ipv6"))
             {
-                return Err(format!("'{other}' is not a type; use ip, ipv4 or ipv6"));
+                return Err(AddrTemplateError::Type(other.clone()));
             }
             Box::new(move |a| {
                 let own = if a.ip.is_ipv4() { "ipv4" } else { "ipv6" };
@@ -333,16 +363,11 @@ fn selected(selector: &str, value: &str) -> Result<Selector, String> {
                 alternatives.iter().map(|f| flag(f)).collect::<Result<_, _>>()?;
             Box::new(move |a| all.iter().all(|has| has(a)))
         }
-        _ => {
-            return Err(format!(
-                "'{selector}' is not a known selector; use name, address, network, rfc, size, type \
-                 or flags"
-            ));
-        }
+        _ => return Err(AddrTemplateError::Selector(selector.into())),
     })
 }
 
-fn flag(name: &str) -> Result<fn(&HostAddr) -> bool, String> {
+fn flag(name: &str) -> Result<fn(&HostAddr) -> bool, AddrTemplateError> {
     Ok(match name {
         "up" => |a| a.flags.contains(Flags::IFF_UP),
         "down" => |a| !a.flags.contains(Flags::IFF_UP),
@@ -353,9 +378,7 @@ fn flag(name: &str) -> Result<fn(&HostAddr) -> bool, String> {
         "forwardable" => |a| is_forwarded(a.ip),
         "global unicast" => |a| !a.ip.is_loopback() && !is_link_local(a.ip),
         "link-local unicast" => |a| is_link_local(a.ip),
-        _ => {
-            return Err(format!("'{name}' is not a known flag; use for example up or forwardable"));
-        }
+        _ => return Err(AddrTemplateError::Flag(name.into())),
     })
 }
 
@@ -378,9 +401,9 @@ fn by_size(a: &HostAddr, b: &HostAddr) -> Ordering {
 }
 
 /// Sorts by one or more keys. `-` before a key reverses the order.
-fn sort(host: &Host, keys: &str, addrs: &mut [HostAddr]) -> Result<(), String> {
+fn sort(host: &Host, keys: &str, addrs: &mut [HostAddr]) -> Result<(), AddrTemplateError> {
     type Compare = fn(&Host, &HostAddr, &HostAddr) -> Ordering;
-    let compare = |key: &str| -> Result<(bool, Compare), String> {
+    let compare = |key: &str| -> Result<(bool, Compare), AddrTemplateError> {
         let key = key.trim().to_ascii_lowercase();
         let compare: Compare = match key.trim_start_matches(['+', '-']) {
             "address" => |_, a, b| a.ip.cmp(&b.ip),
@@ -389,11 +412,7 @@ fn sort(host: &Host, keys: &str, addrs: &mut [HostAddr]) -> Result<(), String> {
             "private" => |_, a, b| is_private(b.ip).cmp(&is_private(a.ip)),
             "size" => |_, a, b| by_size(a, b),
             "type" => |_, a, b| by_type(a, b),
-            _ => {
-                return Err(format!(
-                    "cannot sort by '{key}'; use address, default, name, private, size or type"
-                ));
-            }
+            _ => return Err(AddrTemplateError::SortKey(key)),
         };
         Ok((key.starts_with('-'), compare))
     };

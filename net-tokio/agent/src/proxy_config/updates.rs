@@ -14,7 +14,7 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// The complete state after each change, or why there is none now. It is followed as long as this
 /// exists.
-pub type News<T> = mpsc::Receiver<Result<Arc<T>, String>>;
+pub type News<T> = mpsc::Receiver<Result<Arc<T>, ProxyConfigError>>;
 
 /// Something that changes.
 pub(super) trait WatchedState: Send + 'static {
@@ -34,12 +34,14 @@ pub(super) fn follow<S: WatchedState>(mut source: S) -> News<S::State> {
         let mut last = None;
         let each = async {
             loop {
-                let state = source.look().await.map_err(|e| e.to_string());
-                let is_same = match (&last, &state) {
+                let state = source.look().await;
+                // Errors are compared by their messages.
+                let seen = state.as_ref().map(Arc::clone).map_err(ToString::to_string);
+                let is_same = match (&last, &seen) {
                     (Some(Ok(old)), Ok(new)) if Arc::ptr_eq(old, new) => true,
-                    _ => last.as_ref() == Some(&state),
+                    _ => last.as_ref() == Some(&seen),
                 };
-                last = Some(state.clone());
+                last = Some(seen);
                 if !is_same && to.send(state).await.is_err() {
                     return;
                 }

@@ -1,15 +1,16 @@
 //! Signs certificates for other agents, and asks other servers for one. The log has the
 //! authorities with their keys, so that each server can sign.
 
-use std::net::IpAddr;
+use std::{io, net::IpAddr};
 
 use quorate_catalog::view::View;
 use quorate_certificates::{
     issuer::{Application, Issuer, StoredCa, now},
-    tls::{Authority, is_usable, words},
+    tls::{Authority, CaError, is_usable, words},
 };
 use store::{
     access::Caller,
+    limits::LimitError,
     manage::Manage,
     server::{self, Request},
     state::{AGENT_CAS, Answer, Command, Key, Op, Query, Verb},
@@ -20,21 +21,55 @@ use crate::{
     servers::{REQUEST_TIMEOUT, Store, StoreError},
 };
 
+/// Why an agent gets no certificate from the cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum CertifyError {
+    /// The requested names exceed a limit.
+    #[error(transparent)]
+    Names(#[from] LimitError),
+    /// The configured CA is unusable.
+    #[error(transparent)]
+    Ca(#[from] CaError),
+    /// This server cannot create the CA or the certificate.
+    #[error(transparent)]
+    Sign(#[from] rcgen::Error),
+    /// These servers cannot store a CA.
+    #[error("these servers are too old: {}; upgrade them", .0.join(", "))]
+    ServersTooOld(Vec<String>),
+    /// No other server is alive.
+    #[error("no server is in reach")]
+    NoServer,
+    /// This server does not know the request.
+    #[error("{0} is too old to issue certificates; upgrade it")]
+    IssuerTooOld(String),
+    /// The certificate from this server has expired, or is not valid yet.
+    #[error("the one from {0} is not valid now; correct the clock of this host or of {0}")]
+    ClockSkew(String),
+    /// The cluster has no CA for agents.
+    #[error("the leader has not made an authority yet; set auto_encrypt.allow_tls on all servers")]
+    NoCa,
+    /// This server has refused the request.
+    #[error("{0} issues none; set auto_encrypt.allow_tls there")]
+    NotIssuer(String),
+    /// The RPC to this server has failed.
+    #[error("cannot ask {}: {}", .0, words(.1))]
+    Rpc(String, io::Error),
+}
+
 impl Store {
     /// The authorities that are valid now, the oldest one first. Adds one if it is time for that,
     /// which only the leader can. `None`: this server does not know them yet.
     ///
     /// # Errors
     /// Why there is none.
-    async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, String> {
+    async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, CertifyError> {
         let Some(known) = self.known_cas().await else { return Ok(None) };
-        if !issuer.needs_another(&known).map_err(|e| e.to_string())? {
+        if !issuer.needs_another(&known)? {
             return Ok(Some(known));
         }
         let new = match &issuer.settings.authority {
             Some(own) => own.clone(),
-            None => Authority::create(&issuer.domain, issuer.settings.authority_lifetime)
-                .map_err(|e| e.to_string())?,
+            None => Authority::create(&issuer.domain, issuer.settings.authority_lifetime)?,
         };
         let key = format!("{AGENT_CAS}{:012}", now()).into();
         let op = Op { key, verb: Verb::Cas(new.to_pem().into(), 0, 0) };
@@ -47,8 +82,7 @@ impl Store {
                 let view = self.view.load();
                 let name =
                     |id| view.by_id(id).map_or(id.to_string(), |m| m.record.name.to_string());
-                let names: Vec<_> = servers.into_iter().map(name).collect();
-                Err(format!("these servers are too old: {}; upgrade them", names.join(", ")))
+                Err(CertifyError::ServersTooOld(servers.into_iter().map(name).collect()))
             }
             _ => Ok(Some(known)),
         }
@@ -139,8 +173,8 @@ impl Store {
 
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
     /// of all authorities. Without a key, only the authorities that this agent knows as a server.
-    pub async fn certify(&self, application: &Application) -> Result<String, String> {
-        store::limits::check_certificate_names(&application.names).map_err(|e| e.to_string())?;
+    pub async fn certify(&self, application: &Application) -> Result<String, CertifyError> {
+        store::limits::check_certificate_names(&application.names)?;
         let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
         let known = match issuer {
             Some(issuer) => self.agent_cas(issuer).await?.unwrap_or_default(),
@@ -150,34 +184,27 @@ impl Store {
             _ if application.is_for_authorities() => {
                 Ok(known.iter().map(|(_, a)| a.certificate()).collect())
             }
-            Some(issuer) => issuer.sign(&known, application).map_err(|e| e.to_string()),
+            Some(issuer) => Ok(issuer.sign(&known, application)?),
             None => self.apply(application).await,
         }
     }
 
     /// Asks the other servers for a certificate, one after the other. Returns it with those of all
     /// authorities.
-    async fn apply(&self, application: &Application) -> Result<String, String> {
+    async fn apply(&self, application: &Application) -> Result<String, CertifyError> {
         let view = self.view.load_full();
-        let mut problem = "no server is in reach".to_owned();
+        let mut problem = CertifyError::NoServer;
         for server in view.live_servers().filter(|m| m.record.id != view.local_id) {
-            let (id, name) = (server.record.id, &server.record.name);
+            let (id, name) = (server.record.id, server.record.name.to_string());
             problem = if !self.knows(id, message::SINCE) {
-                format!("{name} is too old to issue certificates; upgrade it")
+                CertifyError::IssuerTooOld(name)
             } else {
                 match self.links.apply(id, application.clone()).await {
                     Ok(Response::Signed(pem)) if is_usable(&pem) => return Ok(pem),
-                    Ok(Response::Signed(_)) => format!(
-                        "the one from {name} is not valid now; correct the clock of this host or \
-                         of {name}"
-                    ),
-                    Ok(Response::Store(server::Response::Busy)) => {
-                        "the leader has not made an authority yet; set \
-                                           auto_encrypt.allow_tls on all servers"
-                            .to_owned()
-                    }
-                    Ok(_) => format!("{name} issues none; set auto_encrypt.allow_tls there"),
-                    Err(e) => format!("cannot ask {name}: {}", words(&e)),
+                    Ok(Response::Signed(_)) => CertifyError::ClockSkew(name),
+                    Ok(Response::Store(server::Response::Busy)) => CertifyError::NoCa,
+                    Ok(_) => CertifyError::NotIssuer(name),
+                    Err(e) => CertifyError::Rpc(name, e),
                 }
             };
         }

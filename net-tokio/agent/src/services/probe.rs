@@ -1,6 +1,7 @@
 //! One run of a check: a request, a connection or a script.
 
 mod connect;
+mod error;
 mod http;
 mod http2;
 mod script;
@@ -14,9 +15,10 @@ use quorate_base::connect::Limit;
 use quorate_catalog::record::CheckStatus;
 
 use super::{CheckDefinition, CheckTls, Outcome, Probe};
+use error::ProbeError;
 
 /// The status and the output, or why there is no result.
-type ProbeResult = Result<(CheckStatus, String), String>;
+type ProbeResult = Result<(CheckStatus, String), ProbeError>;
 
 /// What a run has: its time, and certificates.
 #[derive(Clone, Copy)]
@@ -75,11 +77,9 @@ async fn run_with(
         | Probe::Alias { .. }
         | Probe::Maintenance
         | Probe::Copied
-        | Probe::Later(_) => {
-            Err(format!("a check of the type {} does not run", check.probe.kind()))
-        }
+        | Probe::Later(_) => Err(ProbeError::NotRunnable(check.probe.kind())),
     };
-    let (status, output) = done.unwrap_or_else(|cause| (CheckStatus::Critical, cause));
+    let (status, output) = done.unwrap_or_else(|cause| (CheckStatus::Critical, cause.to_string()));
     Outcome { status, output }
 }
 

@@ -5,6 +5,23 @@ use quorate_catalog::url::UrlError;
 
 use crate::connect::{DialError, TimedOut};
 
+/// Why TLS does not start on a connection.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The trusted CAs or the TLS settings are unusable.
+    #[error("{0}")]
+    Config(String),
+    /// The server has not answered in time.
+    #[error(transparent)]
+    Timeout(#[from] TimedOut),
+    /// The server has closed the connection.
+    #[error("TLS: the server closed the connection; it may not expect TLS on this port")]
+    Closed,
+    /// The handshake has failed, as the caller's [`super::Secure`] explains it.
+    #[error("{0}")]
+    Failed(String),
+}
+
 /// Why a request has no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
@@ -20,9 +37,9 @@ pub enum SendError {
     /// A step has taken too long.
     #[error(transparent)]
     Timeout(#[from] TimedOut),
-    /// The handshake has failed, as the caller's [`super::Secure`] explains it.
-    #[error("{0}")]
-    Tls(String),
+    /// The handshake has failed.
+    #[error(transparent)]
+    Tls(HandshakeError),
     /// The proxy at this address has failed.
     #[error("proxy {0}: {1}")]
     Proxy(String, Box<Self>),

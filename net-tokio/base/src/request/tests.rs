@@ -78,12 +78,14 @@ impl Secure for Trust {
         host: &str,
         protocols: &[&str],
         _: Limit,
-    ) -> Result<Secured, String> {
+    ) -> Result<Secured, HandshakeError> {
         #[allow(deprecated, reason = "no post-quantum algorithms are needed")]
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().unwrap();
         let config = config.with_root_certificates(Arc::clone(&self.0)).with_no_client_auth();
-        Secured::start(config, stream, host, protocols).await.map_err(|e| e.to_string())
+        Secured::start(config, stream, host, protocols)
+            .await
+            .map_err(|e| HandshakeError::Failed(e.to_string()))
     }
 
     fn words(&self, e: &rustls::Error) -> String {

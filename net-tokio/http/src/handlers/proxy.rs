@@ -46,7 +46,7 @@ fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
                     known = state;
                     Some(Line::Changes(changes))
                 }
-                Ok(Some(Err(why))) => Some(Line::Problem(why)),
+                Ok(Some(Err(why))) => Some(Line::Problem(why.to_string())),
                 Err(_) => None,
             };
             let text = line.and_then(|line| serde_json::to_string(&line).ok()).unwrap_or_default();

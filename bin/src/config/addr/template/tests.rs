@@ -107,7 +107,7 @@ fn errors_say_what_to_write() {
         ("{{ GetAllInterfaces | sort \"x\" }}", "cannot sort by 'x'"),
         ("{{ GetAllInterfaces | limit x }}", "'x' is not a number"),
     ] {
-        let e = render(&several(), template).unwrap_err();
+        let e = render(&several(), template).unwrap_err().to_string();
         assert!(e.contains(want), "{template}: {e}");
     }
 }

@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::{StatusCode, Uri, http::uri::InvalidUri};
 use quorate_base::{
     connect::Limit,
-    request::{Outgoing, Secure, Secured, SendError, redirect, send},
+    request::{HandshakeError, Outgoing, Secure, Secured, SendError, redirect, send},
     transport::Duplex,
 };
 use quorate_certificates::tls::{self, client_builder, provider, trusted_by_host, words};
@@ -158,13 +158,11 @@ impl Secure for Trust<'_> {
         host: &str,
         protocols: &[&str],
         limit: Limit,
-    ) -> Result<Secured, String> {
-        let started = Secured::start(trusting(self.0).await?, stream, host, protocols);
-        let started = limit
-            .wait("no answer to the TLS handshake", started)
-            .await
-            .map_err(|e| e.to_string())?;
-        started.map_err(|e| words(&e))
+    ) -> Result<Secured, HandshakeError> {
+        let config = trusting(self.0).await.map_err(HandshakeError::Config)?;
+        let started = Secured::start(config, stream, host, protocols);
+        let started = limit.wait("no answer to the TLS handshake", started).await?;
+        started.map_err(|e| HandshakeError::Failed(words(&e)))
     }
 
     fn words(&self, e: &Error) -> String {

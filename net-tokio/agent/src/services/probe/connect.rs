@@ -1,6 +1,6 @@
 //! Connections of checks, and why they fail. The errors are in Consul's words.
 
-use std::{error::Error, fmt::Display, net::SocketAddr};
+use std::{error::Error, fmt::Display, io, net::SocketAddr};
 
 use quorate_base::{
     connect::{dial, first, resolve},
@@ -13,7 +13,7 @@ use quorate_catalog::{
 use quorate_host::{net::UdpClient, thread::spawn_blocking};
 
 use super::{
-    ProbeContext, ProbeResult,
+    ProbeContext, ProbeError, ProbeResult,
     tls::{self, Stream, Trust},
 };
 use crate::services::listening::{Socket, covers, sockets};
@@ -27,7 +27,8 @@ pub(super) async fn tcp(target: &str, tls: Option<&Tls>, terms: ProbeContext<'_>
 
 /// Sends an empty datagram to `host:port`, and waits for an answer.
 pub(super) async fn udp(target: &str, terms: ProbeContext<'_>) -> ProbeResult {
-    let failed = |what: &dyn Display| format!("dial udp {target}: {what}");
+    let failed =
+        |what: &dyn Display| ProbeError::Udp { target: target.into(), cause: what.to_string() };
     let addresses = resolve(target, terms.limit).await.map_err(|e| failed(&e))?;
     let ask = |address: SocketAddr| async move {
         let socket = UdpClient::connect(address).await?;
@@ -43,14 +44,15 @@ pub(super) async fn udp(target: &str, terms: ProbeContext<'_>) -> ProbeResult {
 
 /// Looks whether a socket of this host is open at `ip:port` or `ip:port/udp`.
 pub(super) async fn listening(target: &str) -> ProbeResult {
-    let (at, protocol) = parse_target(target).ok_or_else(|| format!("invalid address {target}"))?;
+    let (at, protocol) =
+        parse_target(target).ok_or_else(|| ProbeError::ListenAddress(target.into()))?;
     let takes = move |s: &Socket| s.address.port() == at.port() && covers(s.address.ip(), at.ip());
     let look = move || sockets(protocol).map(|all| all.iter().any(takes));
     // The kernel can skip a line if other sockets are closed at the same time.
-    let found = spawn_blocking(move || std::io::Result::Ok(look()? || look()?)).await;
-    match found.map_err(|e| e.to_string())?.map_err(|e| e.to_string())? {
+    let found = spawn_blocking(move || io::Result::Ok(look()? || look()?)).await;
+    match found.map_err(io::Error::other).flatten().map_err(ProbeError::SocketTable)? {
         true => Ok((CheckStatus::Passing, format!("A program listens on {target}"))),
-        false => Err(format!("No program listens on {target}")),
+        false => Err(ProbeError::NotListening(target.into())),
     }
 }
 
@@ -61,8 +63,8 @@ pub(super) async fn open(
     tls: Option<&Tls>,
     protocols: &[&str],
     terms: ProbeContext<'_>,
-) -> Result<Box<dyn Stream>, String> {
-    let stream = Box::new(dial(target, terms.limit).await.map_err(|e| e.to_string())?);
+) -> Result<Box<dyn Stream>, ProbeError> {
+    let stream = Box::new(dial(target, terms.limit).await?);
     let Some(tls) = tls else { return Ok(stream) };
     let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
     let trust = Trust { tls, own: terms.tls, is_anonymous: terms.is_confined };

@@ -13,7 +13,7 @@ use quorate_base::{
 use quorate_catalog::record::CheckStatus;
 use tokio::time::timeout_at;
 
-use super::{ProbeContext, ProbeResult, Tail, connect::words, tls::Trust};
+use super::{ProbeContext, ProbeError, ProbeResult, Tail, connect::words, tls::Trust};
 use crate::services::Probe;
 
 /// Runs an HTTP check.
@@ -23,7 +23,7 @@ pub(super) async fn get(
     terms: ProbeContext<'_>,
 ) -> ProbeResult {
     let Probe::Http { url, method, headers, body, disable_redirects, tls } = probe else {
-        return Err("this is not an HTTP check".into());
+        return Err(ProbeError::NotHttpCheck);
     };
     let mut headers = headers.clone();
     // As in Consul: filters of logs look for this name.
@@ -38,7 +38,7 @@ pub(super) async fn get(
     let outgoing = Outgoing { url, method, headers, body, disable_redirects, is_confined };
     // All hosts see the output, and a query from a container's environment can have a secret.
     let url = url.split_once('?').filter(|_| is_confined).map_or(url.as_str(), |(url, _)| url);
-    let failed = |e: String| format!("{method} \"{url}\": {e}");
+    let failed = |cause| ProbeError::Http { method: method.clone(), url: url.into(), cause };
     let trust = Trust { tls, own: terms.tls, is_anonymous: is_confined };
     let (response, _connection) =
         send(outgoing, &trust, terms.limit).await.map_err(|e| failed(e.to_string()))?;

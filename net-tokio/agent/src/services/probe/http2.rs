@@ -11,7 +11,7 @@ use quorate_base::{connect::is_closed, request::exchange, task::Task};
 use quorate_catalog::{record::CheckStatus, services::definition::Tls};
 
 use super::{
-    ProbeContext, ProbeResult,
+    ProbeContext, ProbeError, ProbeResult,
     connect::{open, words},
 };
 
@@ -45,21 +45,14 @@ const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNO
 /// Sends a ping to `host:port`.
 pub(super) async fn ping(target: &str, tls: Option<&Tls>, terms: ProbeContext<'_>) -> ProbeResult {
     let stream = open(target, tls, &["h2"], terms).await?;
-    let failed = |e: h2::Error| format!("HTTP2 ping failed: {}", reason(&e));
-    let started = terms
-        .limit
-        .wait("no HTTP/2 connection", client::handshake(stream))
-        .await
-        .map_err(|e| e.to_string())?;
+    let failed = |e: h2::Error| ProbeError::Ping(reason(&e));
+    let started = terms.limit.wait("no HTTP/2 connection", client::handshake(stream)).await?;
     // Dropping the first part would end the connection.
     let (_requests, mut connection) = started.map_err(failed)?;
-    let mut pings = connection.ping_pong().ok_or("HTTP2 ping failed")?;
+    let mut pings = connection.ping_pong().ok_or(ProbeError::PingUnavailable)?;
     let _connection = Task::start(async { drop(connection.await) });
-    let answered = terms
-        .limit
-        .wait("HTTP2 ping failed: no answer", pings.ping(Ping::opaque()))
-        .await
-        .map_err(|e| e.to_string())?;
+    let answered =
+        terms.limit.wait("HTTP2 ping failed: no answer", pings.ping(Ping::opaque())).await?;
     answered.map_err(failed)?;
     Ok((CheckStatus::Passing, "HTTP2 ping was successful".into()))
 }
@@ -73,12 +66,12 @@ pub(super) async fn health(
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let scheme = if tls.is_some() { "https" } else { "http" };
     let url = format!("{scheme}://{address}{HEALTH_PATH}");
-    let url: Uri = url.parse().map_err(|e| format!("invalid address {address}: {e}"))?;
+    let url: Uri = url.parse().map_err(|e| ProbeError::GrpcAddress(address.into(), e))?;
     let request = Request::post(url)
         .header(CONTENT_TYPE, "application/grpc")
         .header(TE, "trailers")
         .body(Full::<Bytes>::from(health_request(service)?))
-        .map_err(|e| e.to_string())?;
+        .map_err(ProbeError::GrpcRequest)?;
     let stream = open(address, tls, &["h2"], terms).await?;
     let answer = async {
         let (answer, _connection) = exchange(stream, true, request).await?;
@@ -89,23 +82,21 @@ pub(super) async fn health(
     let (head, body) = terms
         .limit
         .wait("no answer", answer)
-        .await
-        .map_err(|e| e.to_string())?
-        .map_err(|e| reason(&*e))?;
+        .await?
+        .map_err(|e| ProbeError::GrpcTransport(reason(&*e)))?;
     // An error without a message has no trailers, but more headers.
     let trailer = |name| body.trailers().and_then(|t| t.get(name)).or(head.headers.get(name));
     let text = |name| trailer(name).and_then(|v| v.to_str().ok()).unwrap_or_default();
     match text("grpc-status") {
         "0" => {}
-        "" => return Err(format!("the answer is not gRPC: {}", head.status)),
-        code => return Err(refusal(service, code, text("grpc-message"))),
+        "" => return Err(ProbeError::NotGrpc(head.status)),
+        code => return Err(ProbeError::GrpcRefused(refusal(service, code, text("grpc-message")))),
     }
     match health_status(&body.to_bytes()) {
         1 => Ok((CheckStatus::Passing, format!("gRPC check {target}: success"))),
         status => {
             let name = STATUSES.get(usize::from(status)).unwrap_or(&"not known");
-            let what = "gRPC application didn't report service healthy";
-            Err(format!("{what}: status {status} ({name})"))
+            Err(ProbeError::GrpcUnhealthy(status, name))
         }
     }
 }
@@ -141,10 +132,10 @@ fn reason(e: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// A `HealthCheckRequest`, whose only field is the name of the service, in a frame of gRPC.
-fn health_request(service: &str) -> Result<Vec<u8>, String> {
+fn health_request(service: &str) -> Result<Vec<u8>, ProbeError> {
     // Longer names would need a longer encoding of the length.
     let length = u8::try_from(service.len()).ok().filter(|n| *n < 128);
-    let length = length.ok_or("the name of the gRPC service is longer than 127 bytes")?;
+    let length = length.ok_or(ProbeError::GrpcServiceName)?;
     if service.is_empty() {
         return Ok(vec![0; 5]);
     }

@@ -16,7 +16,7 @@ use quorate_host::{
 };
 use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver, time::sleep_until};
 
-use super::{ProbeContext, ProbeResult, Tail, connect::words};
+use super::{ProbeContext, ProbeError, ProbeResult, Tail, connect::words};
 
 /// Maximum size of Docker's answer about the state of a container, which can contain warnings.
 const STATE_BYTES: usize = 4096;
@@ -29,10 +29,12 @@ pub(super) async fn run(
     terms: ProbeContext<'_>,
 ) -> ProbeResult {
     let Some((program, rest)) = args.split_first() else {
-        return Err("args is empty".into());
+        return Err(ProbeError::NoArgs);
     };
-    let (mut child, mut output) = start(program, rest)
-        .map_err(|e| format!("cannot run '{program}': {}", obstacle(program, &e)))?;
+    let (mut child, mut output) = start(program, rest).map_err(|e| ProbeError::ScriptStart {
+        program: program.clone(),
+        cause: obstacle(program, &e),
+    })?;
     let mut tail = Tail::new(output_bytes);
     let mut buffer = [0; 4096];
     let mut is_open = true;
@@ -44,9 +46,8 @@ pub(super) async fn run(
             },
             exit = child.0.wait() => break exit,
             () = sleep_until(terms.limit.end) => {
-                let late = format!("Timed out ({:?}) running check", terms.limit.time);
                 let output = tail.text_with_note();
-                return Err(if output.is_empty() { late } else { format!("{late}\n\n{output}") });
+                return Err(ProbeError::ScriptTimeout { time: terms.limit.time, output });
             }
         }
     };
@@ -58,7 +59,7 @@ pub(super) async fn run(
             _ => break,
         }
     }
-    let exit = exit.map_err(|e| format!("'{program}' is lost: {e}"))?;
+    let exit = exit.map_err(|e| ProbeError::ScriptLost(program.clone(), e))?;
     let status = match exit.code() {
         Some(0) => CheckStatus::Passing,
         Some(1) => CheckStatus::Warning,

@@ -112,10 +112,10 @@ esac
     ] {
         let args = [program.to_owned()];
         let run = script::run_in_container(&docker, container, &args, 99, terms).await;
-        assert_eq!(run, Ok((status, output.to_owned())), "{program} in {container}");
+        assert_eq!(run.unwrap(), (status, output.to_owned()), "{program} in {container}");
     }
     let none = script::run_in_container("/no/docker", "up", &["true".to_owned()], 99, terms).await;
-    assert!(none.unwrap_err().starts_with("cannot run '/no/docker': "));
+    assert!(none.unwrap_err().to_string().starts_with("cannot run '/no/docker': "));
 }
 
 #[tokio::test]

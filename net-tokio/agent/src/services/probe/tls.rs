@@ -10,7 +10,7 @@ use std::{
 
 use quorate_base::{
     connect::{self, Limit, is_closed},
-    request::{Secure, Secured},
+    request::{HandshakeError, Secure, Secured},
 };
 use quorate_catalog::services::definition::Tls;
 use quorate_certificates::tls::{Anybody, client_builder, lenient, provider, trusted_by_host};
@@ -50,7 +50,7 @@ impl Secure for Trust<'_> {
         host: &str,
         protocols: &[&str],
         limit: Limit,
-    ) -> Result<Secured, String> {
+    ) -> Result<Secured, HandshakeError> {
         let host = match &*self.tls.server_name {
             "" => host,
             name => name,
@@ -59,15 +59,12 @@ impl Secure for Trust<'_> {
             let config = config(*self).await?;
             Secured::start(config, stream, host, protocols).await
         };
-        let started = limit
-            .wait("TLS: no answer to the handshake", started)
-            .await
-            .map_err(|e| e.to_string())?;
+        let started = limit.wait("TLS: no answer to the handshake", started).await?;
         started.map_err(|e| match is_closed(&e) {
-            true => {
-                "TLS: the server closed the connection; it may not expect TLS on this port".into()
+            true => HandshakeError::Closed,
+            false => {
+                HandshakeError::Failed(format!("TLS: {}", connect::words(&e, |e| self.words(e))))
             }
-            false => format!("TLS: {}", connect::words(&e, |e| self.words(e))),
         })
     }
 
