@@ -17,12 +17,12 @@ use quorate_core::NodeId;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use super::{
-    Body, Identity, Presence, REVIEW_TICKS, Replica, TICK, Ticket,
+    Body, ELECTION_TICKS, Identity, Presence, REVIEW_TICKS, Replica, TICK, Ticket,
     autopilot::{Autopilot, MAX_TRAILING_ENTRIES},
 };
 use crate::{
     encoding::encode,
-    state::{Command, Key, Op, ServerChange, Session, SessionId, Sessions, Verb},
+    state::{Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, Verb},
 };
 
 /// Ticks after which the sessions of a failed node end. An agent that crashes and restarts must not
@@ -70,6 +70,8 @@ pub(super) struct Leader {
     ready: BTreeMap<u64, u64>,
     /// Servers that an operator or they themselves want to remove.
     unwanted: Vec<u64>,
+    /// The voters to remove, and the time after which the remaining ones have to answer for that.
+    departing: BTreeMap<u64, u64>,
     /// Size of the parts of a snapshot that is being restored, and since when.
     restoring: (usize, u64),
     /// Since when it answers clients, and the index that was committed then.
@@ -117,6 +119,22 @@ impl Leader {
             }
         }
         over
+    }
+
+    /// Whether the other voters are a quorum without this one. It may still vote for its own
+    /// removal, so they have to show that they are alive. Membership would know too late.
+    fn can_spare(
+        &mut self,
+        id: u64,
+        (me, now): (u64, u64),
+        servers: &Servers,
+        heard: &BTreeMap<u64, u64>,
+    ) -> bool {
+        let last = heard.get(&id).map_or(0, |at| now.min(at + ELECTION_TICKS as u64));
+        let since = *self.departing.entry(id).or_insert(last);
+        let others = || servers.voters().filter(|other| *other != id);
+        let is_alive = |other: &u64| *other == me || heard.get(other).is_some_and(|at| *at > since);
+        2 * others().filter(is_alive).count() > others().count()
     }
 
     /// Whether nobody sends the rest of a snapshot any more.
@@ -226,7 +244,7 @@ impl Replica {
         ops.iter().any(|op| matches!(op.verb, Verb::Lock(..)) && is_soon(&op.key))
     }
 
-    /// Removes a server from the log, as soon as no other change is in progress.
+    /// Removes a server from the log, once no other change is in progress and a quorum remains.
     pub fn remove_server(&mut self, id: u64) {
         if let Some(leader) = &mut self.leader {
             leader.unwanted.push(id);
@@ -301,6 +319,7 @@ impl Replica {
         let (Some(raft), Some(leader)) = (&self.raft, &mut self.leader) else { return None };
         let servers = self.state.servers();
         leader.absent.retain(|id, _| servers.get(*id).is_some());
+        leader.departing.retain(|id, _| servers.get(*id).is_some());
         leader.ready.retain(|id, _| servers.get(*id).is_some());
         let (wanted, voters) = (Autopilot::of(&self.state), servers.voters().count());
         let surplus = voters > servers.expected() as usize;
@@ -327,8 +346,12 @@ impl Replica {
                 None => now >= since + UNKNOWN_SERVER_TICKS,
             };
             if is_replaced || is_gone || leader.unwanted.contains(&id) {
-                return Some(ServerChange::Remove(id));
+                if !server.is_voter || leader.can_spare(id, (me, now), servers, &self.heard) {
+                    return Some(ServerChange::Remove(id));
+                }
+                continue;
             }
+            leader.departing.remove(&id);
             let progress = raft.raft.prs().get(id);
             // A server that has confirmed nothing may not know yet that it was added.
             let is_close = progress.is_some_and(|p| {
