@@ -371,11 +371,8 @@ async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) 
         }
     }
     let fallbacks = out.fallbacks(agent.own().addr, &agent.lost_servers());
-    for addr in fallbacks.into_iter().take(CONCURRENT_JOINS) {
-        if agent.fall_back(addr).await.is_ok() {
-            out.joined += 1;
-            break;
-        }
+    if !fallbacks.is_empty() {
+        out.joined += usize::from(fall_back(agent, targets, &out.known, fallbacks).await);
     }
     out.failures.sort();
     if out.found_self && out.joined == 0 && out.failures.is_empty() {
@@ -384,6 +381,26 @@ async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) 
     let failure = out.failures.first().filter(|_| out.joined == 0 && agent.is_alone());
     agent.looked(failure.map(|(_, why)| why.clone()));
     out
+}
+
+/// Follows another cluster, if the targets still have its addresses. A name may have moved on during
+/// the round, and left its address to a stranger.
+async fn fall_back(
+    agent: &impl Join,
+    targets: &[JoinTarget],
+    known: &JoinProgress,
+    foreign: Vec<SocketAddr>,
+) -> bool {
+    let mut listed = BTreeSet::new();
+    for target in targets {
+        listed.extend(addresses(agent, target, known).await.unwrap_or_default());
+    }
+    for addr in foreign.into_iter().filter(|addr| listed.contains(addr)).take(CONCURRENT_JOINS) {
+        if agent.fall_back(addr).await.is_ok() {
+            return true;
+        }
+    }
+    false
 }
 
 /// The addresses of a target.
