@@ -186,7 +186,9 @@ impl Checks {
 
     /// An agent has accepted the revocable token, or has said that it does not exist.
     pub(crate) fn token(&mut self, host: usize, works: bool) {
-        if self.revoked.is_some() && !works {
+        // New servers know no token until the restore, which says nothing about a failed deletion.
+        if self.revoked.is_some_and(|is_acknowledged| is_acknowledged || self.epoch == 0) && !works
+        {
             self.refusing.insert(host);
         }
         if self.refusing.contains(&host) {

@@ -43,13 +43,13 @@ pub(crate) struct Link {
 impl Link {
     /// An address as the processes of this host see it. The network has only public addresses.
     pub(crate) fn inside(&self, addr: SocketAddr) -> SocketAddr {
-        let Some(public) = self.address else { return addr };
+        let public = self.address.unwrap_or(PRIVATE_ADDRESS);
         self.translate(addr, (public, PRIVATE_ADDRESS), (PUBLISHED_PORT.1, PUBLISHED_PORT.0))
     }
 
     /// The inverse of [`Self::inside`].
     pub(crate) fn outside(&self, addr: SocketAddr) -> SocketAddr {
-        let Some(public) = self.address else { return addr };
+        let public = self.address.unwrap_or(PRIVATE_ADDRESS);
         self.translate(addr, (PRIVATE_ADDRESS, public), PUBLISHED_PORT)
     }
 
