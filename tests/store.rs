@@ -379,6 +379,7 @@ fn sessions_end_with_their_node_but_not_with_a_restart_of_its_agent() {
     let one = lab.agent("one", "127.0.0.10").server().start();
     let spec = lab.agent("two", "127.0.0.11").arg("-retry-join=127.0.0.10");
     let mut two = spec.start();
+    two.sees(&[("one", "alive"), ("two", "alive")], SOON);
     one.sees(&[("one", "alive"), ("two", "alive")], SOON);
     let created = send(&two, "PUT", "/v1/session/create", "");
     assert_eq!(created.0, 200, "{}", created.1);
