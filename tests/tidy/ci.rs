@@ -113,7 +113,7 @@ fn all_injected_bugs_apply() {
 }
 
 /// Scripts that only measure.
-const BENCHMARKS: [&str; 9] = [
+const BENCHMARKS: [&str; 10] = [
     "access-cost",
     "agent-memory",
     "compare-proxies",
@@ -122,6 +122,7 @@ const BENCHMARKS: [&str; 9] = [
     "new-agent",
     "register-many",
     "request-cost",
+    "sim-coverage",
     "tls-cost",
 ];
 

@@ -383,7 +383,7 @@ async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) 
     out
 }
 
-/// Follows another cluster, if the targets still have its addresses. A name may have moved on during
+/// Follows another cluster, if the targets still have its addresses. A name may have moved during
 /// the round, and left its address to a stranger.
 async fn fall_back(
     agent: &impl Join,
