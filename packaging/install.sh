@@ -40,8 +40,11 @@ add_user() {
     fi
 }
 
+need_root() { [ "$(id -u)" = 0 ] || { echo "This needs root: sudo $0" >&2; exit 1; }; }
+
 case $1 in
 --remove)
+    need_root
     for unit in quorate-proxy quorate; do
         if has_systemd && [ -e "$units/$unit.service" ]; then systemctl disable --now "$unit"; fi
     done
@@ -71,10 +74,16 @@ case $1 in
     exit 1
     ;;
 esac
-[ "$(id -u)" = 0 ] || { echo "This needs root: sudo $0" >&2; exit 1; }
+need_root
 
 put() { mkdir -p "${3%/*}" && install -m "$1" "$2" "$3"; }
-put 755 quorate "$to/bin/quorate"
+put 755 quorate "$to/bin/quorate.new"
+if ! "$to/bin/quorate.new" version; then
+    rm "$to/bin/quorate.new"
+    echo "This program does not run here. Use the archive for $(uname -sm)." >&2
+    exit 1
+fi
+mv -f "$to/bin/quorate.new" "$to/bin/quorate"
 put 755 names "$to/lib/quorate/names"
 put 644 quorate.1 "$to/share/man/man1/quorate.1"
 put 644 quorate.bash "$to/share/bash-completion/completions/quorate"
@@ -87,7 +96,6 @@ if [ ! -e /etc/quorate.d/quorate.hcl ]; then
     chown root:quorate /etc/quorate.d
     chmod 750 /etc/quorate.d
 fi
-"$to/bin/quorate" version
 "$to/lib/quorate/names" upgrade
 if has_systemd; then
     for unit in quorate.service quorate-proxy.service quorate-names.service quorate-names.path; do
@@ -116,6 +124,7 @@ elif is_macos; then
     echo "Edit /etc/quorate.d/quorate.hcl, and run:" \
         "launchctl enable system/quorate && launchctl bootstrap system $plist"
 else
+    [ -e /var/lib/quorate ] || install -d -o quorate -g quorate -m 700 /var/lib/quorate
     echo "Edit /etc/quorate.d/quorate.hcl, and run: quorate agent -config-dir=/etc/quorate.d"
 fi
 echo "To let all programs find names such as web.service.consul, run: $to/lib/quorate/names add"

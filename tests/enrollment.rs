@@ -269,6 +269,8 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
     let (file, flags) = (lab.write("check.hcl", check).display().to_string(), c1.flags());
     let line = format!("agent {flags} -client={} -config-file={file} -until-stdin-ends", c1.ip);
     server.kill();
+    let empty = c1.spawn("QUORATE_INVITATION=", &line).finish(SOON);
+    assert!(empty.stderr.contains("QUORATE_INVITATION is empty"), "{empty:?}");
     let mut agent = c1.spawn(&variable, &line);
     agent.line("not enrolled yet: no server is reachable", SOON);
     let _server = s1.start();

@@ -133,7 +133,7 @@ async fn first_plan(p: &Parsed, host: &Host) -> Result<Plan, SetupError> {
         return Ok(Plan::new(mode, settings, host)?);
     };
     if mode == Mode::Dev {
-        return Err(SetupError::Invalid("-dev cannot use an invitation".into()));
+        return Err(SetupError::Invalid("-dev takes no invitation; run 'agent' without it".into()));
     }
     // The first process of a container gets only the signals that it catches.
     let catch = |signal| Signals::catch(signal).map_err(|e| SetupError::Invalid(e.to_string()));

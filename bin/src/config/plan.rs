@@ -221,7 +221,9 @@ fn encrypt(key: Option<&str>) -> Result<Option<Keyring>> {
 fn check_platform(s: &Settings, mode: Mode) -> Result<()> {
     let server = lacks(Feature::Server).filter(|_| s.server && mode != Mode::Dev);
     let syslog = lacks(Feature::Syslog).filter(|_| s.enable_syslog);
-    server.or(syslog).map_or(Ok(()), |why| Err(ConfigError::Platform(why)))
+    let has_files = s.watches.iter().any(|w| matches!(w.handler, Handler::Certificate(_)));
+    let files = lacks(Feature::CertificateFiles).filter(|_| has_files);
+    server.or(syslog).or(files).map_or(Ok(()), |why| Err(ConfigError::Platform(why)))
 }
 
 fn data_dir(s: &Settings, cx: &mut Context<'_>) -> Result<Option<PathBuf>> {

@@ -282,6 +282,10 @@ impl Settings {
             (text, path) => (text.clone().map(|text| text.0), path.clone()),
         };
         let text = match given {
+            // The command that was to set it may have failed.
+            (None, None) if process::variable(process::INVITATION_VARIABLE).is_some() => {
+                return Err(ConfigError::Issuing("QUORATE_INVITATION is empty; set or remove it"));
+            }
             (None, None) => return Ok(None),
             (Some(text), None) => text,
             (None, Some(path)) if path.to_string_lossy().parse::<Invitation>().is_ok() => {

@@ -54,7 +54,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let Some(service) = Service::start(p, &site.dir, false).await? else {
         if let Some(snapshot) = snapshot {
             print(&format!(
-                "The cluster is empty until you run:\n  quorate snapshot restore {snapshot:?}\n"
+                "When the agent is up, restore the data:\n  quorate snapshot restore {snapshot:?}\n"
             ));
         }
         return Ok(());

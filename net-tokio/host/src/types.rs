@@ -18,6 +18,8 @@ pub enum Feature {
     Syslog,
     /// Finding the process behind a port.
     PortOwners,
+    /// Files with the certificate of a service, which are replaced through a symbolic link.
+    CertificateFiles,
 }
 
 /// How a child process is asked to end.

@@ -47,7 +47,11 @@ pub const fn lacks(feature: Feature) -> Option<&'static str> {
         Feature::OsServiceChecks => {
             Some(r#"os_service needs Windows; use args = ["systemctl", "is-active", "NAME"]"#)
         }
-        Feature::Server | Feature::Proxy | Feature::Syslog | Feature::PortOwners => None,
+        Feature::Server
+        | Feature::Proxy
+        | Feature::Syslog
+        | Feature::PortOwners
+        | Feature::CertificateFiles => None,
     }
 }
 
