@@ -1,13 +1,13 @@
 //! The DNS server. It answers lookups of local nodes and services from the view, without waiting.
 //!
 //! - [`answer`](answer()) is a pure function: it computes a reply from zone, view and question.
+//! - [`quorate_catalog::dns::wire`] does the same for the usual queries, from bytes to bytes.
 //! - [`Responder`] forwards queries for other domains, and limits the size of replies.
 //! - [`DnsServer`] reads and writes the sockets.
 //!
 //! [`DnsServer`] replaces `hickory_server::Server`, which has no limit for concurrent tasks and
 //! connections. Here, at most 256 queries wait for other DNS servers, and at most
-//! [`MAX_CONNECTIONS`] TCP connections are open. Throughput is about the same: 182,000 against
-//! 154,000 lookups per second with 4,000 in flight (two cores shared with dnsperf, debug build).
+//! [`MAX_CONNECTIONS`] TCP connections are open.
 //!
 //! Invariants: UDP replies have at most 512 bytes, or 1,232 with EDNS. Clients on the same host get
 //! as many as they ask for. Replies that do not fit have the TC flag, unless they are a random
@@ -16,9 +16,11 @@
 
 mod encode;
 mod federation;
+mod packet;
 mod responder;
 mod server;
 mod truncate;
+mod udp;
 
 #[cfg(test)]
 mod tests;
@@ -29,6 +31,7 @@ pub use quorate_catalog::dns::{
 };
 
 pub use self::{
+    packet::{reply_to_other, reply_to_packet},
     responder::{Other, Responder},
-    server::{DnsError, DnsServer, MAX_CONNECTIONS, reply_to_other, reply_to_packet},
+    server::{DnsError, DnsServer, MAX_CONNECTIONS},
 };

@@ -3,6 +3,7 @@
 pub mod answer;
 pub mod owner;
 pub mod service;
+pub mod wire;
 pub mod zone;
 
 use std::{net::SocketAddr, time::Duration};

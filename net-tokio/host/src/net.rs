@@ -27,7 +27,7 @@ pub use self::{
 };
 pub use crate::{
     simulated::Received,
-    sys::{interface_index, kernel, local_sockets as unix, resolver_config},
+    sys::{Batch, BatchSocket, interface_index, kernel, local_sockets as unix, resolver_config},
     types::ListeningSocket,
 };
 use crate::{

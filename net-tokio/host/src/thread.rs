@@ -16,7 +16,7 @@ use tokio::{
     task::{JoinError, JoinHandle},
 };
 
-use crate::simulated::current;
+use crate::simulated::{current, require_os};
 pub use crate::sys::BLOCKING_THREADS;
 
 /// A task whose type is erased, so that the code that spawns it is compiled only once.
@@ -172,6 +172,41 @@ pub fn produce<T: Send + 'static>(
     let (sender, items) = std::sync::mpsc::sync_channel(capacity);
     Builder::new().name(name.into()).spawn(move || work(&mut |item| sender.send(item).is_ok()))?;
     Ok(Box::new(items.into_iter()))
+}
+
+/// A thread that can pause. Dropping this wakes it, and waits for its end.
+#[derive(Debug)]
+pub struct Worker(Option<thread::JoinHandle<()>>);
+
+impl Worker {
+    /// Starts it.
+    ///
+    /// # Errors
+    /// The host is simulated, or the system starts no thread.
+    pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+        require_os()?;
+        Builder::new().name(name.into()).spawn(work).map(Some).map(Self)
+    }
+
+    /// Ends its current or next pause.
+    pub fn wake(&self) {
+        self.0.iter().for_each(|worker| worker.thread().unpark());
+    }
+
+    /// Pauses the calling thread until it is woken, or at most for this time. It may end earlier.
+    pub fn pause(limit: Option<Duration>) {
+        limit.map_or_else(thread::park, thread::park_timeout);
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.wake();
+        // During a panic, nobody may have told it to end.
+        if let Some(worker) = self.0.take().filter(|_| !thread::panicking()) {
+            let _ = worker.join();
+        }
+    }
 }
 
 /// Starts a thread with an event loop of its own, which never ends.

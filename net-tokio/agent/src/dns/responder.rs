@@ -2,6 +2,7 @@
 //! the reply. It waits only for recursors.
 
 use std::{
+    cell::Cell,
     net::{IpAddr, SocketAddr},
     sync::{
         Arc,
@@ -22,7 +23,8 @@ use quorate_base::{counters::DnsCounters, forward::Forwarder};
 use quorate_catalog::{
     dns::{
         answer::{Answer, Context, Outcome, Question, address, answer, wants},
-        zone::{ParsedName, QueryTarget, Transport, Zone},
+        wire,
+        zone::{ParsedName, QueryTarget, Zone},
     },
     view::View,
 };
@@ -83,7 +85,40 @@ pub struct Responder {
     pub counters: Arc<DnsCounters>,
 }
 
+/// What the hot path answers from. Queries that were received together share it.
+pub(super) struct ResponderState<'a> {
+    pub responder: &'a Arc<Responder>,
+    view: Arc<View>,
+    /// `None`: the DNS token is unknown.
+    who: Option<Who>,
+    next_context: Cell<Context>,
+}
+
+impl ResponderState<'_> {
+    /// Writes the reply to a usual query into the empty `out`. `None`: `out` is of no use.
+    pub(super) fn write_reply(
+        &self,
+        packet: &[u8],
+        (from, protocol): (SocketAddr, Protocol),
+        out: &mut Vec<u8>,
+    ) -> Option<()> {
+        let query = wire::Query::parse(packet)?;
+        let limit = |protocol| limit_bytes(protocol, from.ip(), query.edns_bytes);
+        let cx = Context { max_bytes: limit(protocol), ..self.next_context.get() };
+        self.next_context.set(Context { seed: cx.seed.wrapping_add(1), ..cx });
+        let source = (&self.responder.zone, &*self.view, self.who.as_ref()?);
+        query.reply(source, cx, limit(Protocol::Udp), out)
+    }
+}
+
 impl Responder {
+    pub(super) fn state(self: &Arc<Self>) -> ResponderState<'_> {
+        let (view, access) = (self.handle.view(), self.handle.access());
+        let who = access.somebody(&access.dns_caller());
+        let next_context = Cell::new(self.context(&view, 0, None));
+        ResponderState { responder: self, view, who, next_context }
+    }
+
     /// The DNS servers for other domains.
     pub(super) fn recursors(&self) -> &[SocketAddr] {
         &self.zone.config.recursors
@@ -350,12 +385,9 @@ impl Responder {
     /// The encoded reply to a query. Nothing if it cannot be encoded. `other`: the datacenter that
     /// has passed it on.
     pub(super) async fn respond(&self, request: &Request, other: Option<&Other>) -> Vec<u8> {
-        let transport = match request.protocol() {
-            Protocol::Udp => Transport::Udp,
-            _ => Transport::Tcp,
-        };
-        let limit = |transport| limit_bytes(transport, request.src().ip(), request.edns.as_ref());
-        let (size, limit) = (limit(Transport::Udp), limit(transport));
+        let edns_bytes = request.edns.as_ref().map(Edns::max_payload);
+        let limit = |protocol| limit_bytes(protocol, request.src().ip(), edns_bytes);
+        let (size, limit) = (limit(Protocol::Udp), limit(request.protocol()));
         let mut reply = self.reply(request, limit, other).await;
         let edns = request.edns.as_ref().map(|e| reply_edns(e, size, &reply));
         if edns.is_none() && reply.code.high() > 0 {

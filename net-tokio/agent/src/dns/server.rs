@@ -5,27 +5,18 @@
 //! connection is closed if the client sends no query, or does not read a reply, for
 //! [`TCP_IDLE_TIMEOUT`].
 
-use std::{
-    future::{Future, poll_fn},
-    io,
-    net::SocketAddr,
-    path::Path,
-    pin::{Pin, pin},
-    sync::Arc,
-    task::Poll,
-    time::Duration,
-};
+use std::{io, net::SocketAddr, path::Path, pin::pin, sync::Arc, time::Duration};
 
-use hickory_server::{net::xfer::Protocol, server::Request};
+use hickory_server::net::xfer::Protocol;
 use quorate_base::{
     counters::{DnsCounters, count},
     limit::ConnectionLimit,
     relay::{self, Relay},
     sockets::bind_when_free,
 };
-use quorate_catalog::dns::zone::{Transport, Zone, ZoneError};
+use quorate_catalog::dns::zone::{Zone, ZoneError};
 use quorate_host::{
-    net::{DatagramSocket, ReadHalf, Received, TcpListener, TcpStream, WriteHalf, is_local},
+    net::{DatagramSocket, ReadHalf, TcpListener, TcpStream, WriteHalf, is_local},
     random,
 };
 use tokio::{
@@ -38,20 +29,18 @@ use tracing::debug;
 
 use super::{
     DnsConfig,
-    responder::{Other, Responder},
+    packet::{ERROR_BACKOFF, MAX_QUERY_BYTES, reply_to},
+    responder::Responder,
+    udp::serve_udp,
 };
 use crate::handle::AgentHandle;
 
 /// Maximum number of open TCP connections. Further ones are closed at once.
 pub const MAX_CONNECTIONS: usize = 10_240;
-/// Largest accepted query. A question has at most 271 bytes, the rest is EDNS.
-const MAX_QUERY_BYTES: usize = 4096;
 /// Time after which an idle TCP connection is closed.
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of queries of a TCP connection that can wait for recursors. Further ones are not read.
 const MAX_WAITING: usize = 64;
-/// Pause after a socket error.
-const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +101,7 @@ impl DnsServer {
         let mut tasks = JoinSet::new();
         for socket in udp {
             let relay = relay(&responder, socket.local_addr()?);
-            tasks.spawn(serve_udp(Arc::new(socket), Arc::clone(&responder), relay));
+            tasks.spawn(serve_udp(socket, Arc::clone(&responder), relay));
         }
         for listener in tcp {
             let relay = relay(&responder, listener.local_addr()?);
@@ -134,7 +123,7 @@ impl DnsServer {
         self.tasks.spawn(async move {
             let socket = bind_when_free(|| DatagramSocket::bind(addr)).await;
             tracing::info!(%addr, "port is free: DNS {addr}");
-            serve_udp(Arc::new(socket), responder, passing).await;
+            serve_udp(socket, responder, passing).await;
         });
         let (responder, limit) = (Arc::clone(&self.responder), self.limit.clone());
         self.tasks.spawn(async move {
@@ -168,170 +157,6 @@ fn own_recursor(listen: SocketAddr, recursors: &[SocketAddr]) -> Option<SocketAd
 fn relay(responder: &Responder, listen: SocketAddr) -> Option<Arc<Relay>> {
     let is_on = listen.port() == relay::PORT && responder.recursors().is_empty();
     is_on.then(|| Arc::new(Relay::new(Path::new(relay::SERVERS))))
-}
-
-/// How to handle a packet, according to its header.
-enum Screened {
-    Ignore,
-    Refuse([u8; 12]),
-    Decode,
-}
-
-/// Checks a packet before it is decoded:
-/// - Replies are ignored. Otherwise two servers could answer each other forever.
-/// - Packets with several questions are refused, because decoding them takes more memory.
-/// - A compressed name is refused. The reply repeats the question byte by byte, and a compression
-///   pointer could only refer to the header, which is different in the reply.
-fn screen(packet: &[u8]) -> Screened {
-    let Some(head) = packet.first_chunk::<12>() else { return Screened::Ignore };
-    if head[2] & 0x80 != 0 {
-        return Screened::Ignore;
-    }
-    match u16::from_be_bytes([head[4], head[5]]) {
-        0 => Screened::Decode,
-        1 if !first_name_is_compressed(packet) => Screened::Decode,
-        _ => Screened::Refuse(form_error(head)),
-    }
-}
-
-/// Whether the first name contains a compression pointer (RFC 1035 §4.1.4) or an unknown type of
-/// label.
-fn first_name_is_compressed(packet: &[u8]) -> bool {
-    let mut rest = packet.get(12..).unwrap_or_default();
-    while let Some((&length @ 1.., labels)) = rest.split_first() {
-        if length & 0xc0 != 0 {
-            return true;
-        }
-        rest = labels.get(usize::from(length)..).unwrap_or_default();
-    }
-    false
-}
-
-/// A FORMERR reply that consists of a header, with the ID, opcode and RD flag of the query.
-fn form_error(head: &[u8; 12]) -> [u8; 12] {
-    let mut reply = [0; 12];
-    reply[..2].copy_from_slice(&head[..2]);
-    reply[2] = 0x80 | (head[2] & 0x79);
-    reply[3] = 1;
-    reply
-}
-
-type Reply = Pin<Box<dyn Future<Output = Vec<u8>> + Send>>;
-
-/// Handles a packet. `None` means that it gets no reply.
-fn reply_to(
-    responder: &Arc<Responder>,
-    relay: Option<&Arc<Relay>>,
-    packet: &[u8],
-    from: SocketAddr,
-    protocol: Protocol,
-) -> Option<Result<Reply, [u8; 12]>> {
-    let counters = &responder.counters;
-    match screen(packet) {
-        Screened::Ignore => {
-            count(&counters.dns_drop_not_queries);
-            return None;
-        }
-        Screened::Refuse(reply) => {
-            count(&counters.dns_drop_malformed);
-            return Some(Err(reply));
-        }
-        Screened::Decode => {}
-    }
-    let Ok(request) = Request::from_bytes(packet.to_vec(), from, protocol) else {
-        count(&counters.dns_drop_malformed);
-        return packet.first_chunk().map(|head| Err(form_error(head)));
-    };
-    count(&counters.dns_queries);
-    let responder = Arc::clone(responder);
-    let ours = async move { responder.respond(&request, None).await };
-    let Some(relay) = relay.filter(|_| from.ip().to_canonical().is_loopback()) else {
-        return Some(Ok(Box::pin(ours)));
-    };
-    let (relay, packet, is_tcp) = (Arc::clone(relay), packet.to_vec(), protocol == Protocol::Tcp);
-    Some(Ok(Box::pin(async move { relay.reply(&packet, is_tcp, ours).await })))
-}
-
-/// Handles one packet in the same way as [`DnsServer`], without a socket. `None` means that
-/// the packet gets no reply.
-pub async fn reply_to_packet(
-    responder: &Arc<Responder>,
-    packet: &[u8],
-    from: SocketAddr,
-    transport: Transport,
-) -> Option<Vec<u8>> {
-    let protocol = match transport {
-        Transport::Udp => Protocol::Udp,
-        Transport::Tcp => Protocol::Tcp,
-    };
-    match reply_to(responder, None, packet, from, protocol)? {
-        Err(refusal) => Some(refusal.to_vec()),
-        Ok(reply) => Some(reply.await).filter(|bytes| !bytes.is_empty()),
-    }
-}
-
-/// The reply to a query that another datacenter has passed on. Empty: there is none.
-pub async fn reply_to_other(
-    responder: &Responder,
-    packet: &[u8],
-    is_tcp: bool,
-    other: &Other,
-) -> Vec<u8> {
-    // Whoever passes it on limits the size for the client.
-    let from = SocketAddr::from(([127, 0, 0, 1], 53));
-    let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
-    match Request::from_bytes(packet.to_vec(), from, protocol) {
-        Ok(request) => responder.respond(&request, Some(other)).await,
-        Err(_) => Vec::new(),
-    }
-}
-
-async fn serve_udp(
-    socket: Arc<DatagramSocket>,
-    responder: Arc<Responder>,
-    relay: Option<Arc<Relay>>,
-) {
-    let mut forwards = JoinSet::new();
-    let mut buf = vec![0; MAX_QUERY_BYTES];
-    loop {
-        while forwards.try_join_next().is_some() {}
-        let got = match socket.recv(&mut buf).await {
-            Ok(got) => got,
-            Err(error) => {
-                debug!(text.error = %error, "cannot read DNS socket");
-                sleep(ERROR_BACKOFF).await;
-                continue;
-            }
-        };
-        if got.from.port() == 0 {
-            continue;
-        }
-        let packet = &buf[..got.len];
-        match reply_to(&responder, relay.as_ref(), packet, got.from, Protocol::Udp) {
-            None => {}
-            Some(Err(refusal)) => send(&socket, &refusal, got).await,
-            Some(Ok(mut reply)) => {
-                // A reply that needs no recursor is ready at the first poll.
-                match poll_fn(|cx| Poll::Ready(reply.as_mut().poll(cx))).await {
-                    Poll::Ready(bytes) => send(&socket, &bytes, got).await,
-                    Poll::Pending => {
-                        let socket = Arc::clone(&socket);
-                        forwards.spawn(async move { send(&socket, &reply.await, got).await });
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// Replies to `query` from the address to which it was sent.
-async fn send(socket: &DatagramSocket, bytes: &[u8], query: Received) {
-    if bytes.is_empty() {
-        return;
-    }
-    if let Err(error) = socket.send(bytes, query.from, query.to).await {
-        debug!(text.error = %error, text.client = %query.from, "cannot send DNS reply");
-    }
 }
 
 async fn serve_tcp(
@@ -386,20 +211,15 @@ async fn serve_connection(
                 return Err(error);
             }
         };
-        let mut reply = match reply_to(responder, relay, &packet, from, Protocol::Tcp) {
-            None => return Ok(()),
-            Some(Err(refusal)) => {
-                write_reply(&writer, &refusal).await?;
-                continue;
-            }
-            Some(Ok(reply)) => reply,
-        };
-        match poll_fn(|cx| Poll::Ready(reply.as_mut().poll(cx))).await {
-            Poll::Ready(bytes) => write_reply(&writer, &bytes).await?,
-            Poll::Pending => {
+        let mut out = Vec::new();
+        let pending = reply_to(&responder.state(), relay, &packet, (from, Protocol::Tcp), &mut out);
+        match pending {
+            Some(reply) => {
                 let writer = Arc::clone(&writer);
                 waiting.spawn(async move { write_reply(&writer, &reply.await).await });
             }
+            None if out.is_empty() => return Ok(()),
+            None => write_reply(&writer, &out).await?,
         }
     }
 }
@@ -441,22 +261,6 @@ async fn write_reply(writer: &Mutex<WriteHalf>, bytes: &[u8]) -> io::Result<()> 
     let framed = [&len.to_be_bytes()[..], bytes].concat();
     let mut writer = writer.lock().await;
     timeout(TCP_IDLE_TIMEOUT, writer.write_all(&framed)).await?
-}
-
-/// The reply to a UDP packet, if it is ready at once.
-#[cfg(test)]
-pub(super) fn reply_now(responder: &Arc<Responder>, packet: &[u8]) -> Option<Vec<u8>> {
-    let from = SocketAddr::from(([127, 0, 0, 1], 9));
-    match reply_to(responder, None, packet, from, Protocol::Udp)? {
-        Err(refusal) => Some(refusal.to_vec()),
-        Ok(mut reply) => {
-            let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
-            match reply.as_mut().poll(&mut cx) {
-                Poll::Ready(bytes) => Some(bytes),
-                Poll::Pending => None,
-            }
-        }
-    }
 }
 
 #[cfg(test)]

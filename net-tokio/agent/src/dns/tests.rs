@@ -1,5 +1,6 @@
 //! Tests of replies that are computed from a fixed view.
 
+mod hot_path;
 mod services;
 mod wire;
 

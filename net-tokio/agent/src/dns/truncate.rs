@@ -9,8 +9,8 @@ use hickory_proto::{
     op::{Edns, Metadata},
     rr::{RData, Record},
 };
-use hickory_server::zone_handler::Queries;
-use quorate_catalog::dns::{PLAIN_UDP_BYTES, answer::Answer, zone::Transport};
+use hickory_server::{net::xfer::Protocol, zone_handler::Queries};
+use quorate_catalog::dns::{PLAIN_UDP_BYTES, answer::Answer};
 
 use super::encode::encode;
 
@@ -29,13 +29,12 @@ fn opt_bytes(edns: &Edns) -> u16 {
 }
 
 /// The maximum size of a reply to `client` in bytes.
-pub(super) fn limit_bytes(transport: Transport, client: IpAddr, edns: Option<&Edns>) -> u16 {
+pub(super) fn limit_bytes(protocol: Protocol, client: IpAddr, edns_bytes: Option<u16>) -> u16 {
     let is_local = client.to_canonical().is_loopback();
     let most = if is_local { LOCAL_UDP_BYTES } else { EDNS_UDP_BYTES };
-    match (transport, edns) {
-        (Transport::Tcp, _) => u16::MAX,
-        (Transport::Udp, None) => PLAIN_UDP_BYTES,
-        (Transport::Udp, Some(e)) => e.max_payload().clamp(PLAIN_UDP_BYTES, most),
+    match protocol {
+        Protocol::Udp => edns_bytes.unwrap_or(0).clamp(PLAIN_UDP_BYTES, most),
+        _ => u16::MAX,
     }
 }
 

@@ -220,6 +220,15 @@ pub(super) fn host_name(text: &str) -> Option<Name> {
     Name::from_labels(labels.map(str::as_bytes)).ok()
 }
 
+/// The parts of a TXT record with metadata. RFC 1464 requires `key=value`. As in Consul, keys with
+/// the prefix `rfc1035-` are left out.
+pub(super) fn meta_text<'a>(key: &'a str, value: &'a str) -> [&'a str; 3] {
+    match key.get(..8) {
+        Some(prefix) if prefix.eq_ignore_ascii_case("rfc1035-") => ["", "", value],
+        _ => [key, "=", value],
+    }
+}
+
 /// An A or AAAA record.
 pub fn address(name: Name, ttl_s: u32, ip: IpAddr) -> Record {
     let data = match ip {
@@ -245,7 +254,7 @@ pub(super) struct Lookup<'a> {
     pub view: &'a View,
     pub domain: &'a Domain,
     /// How many of the last labels of the name are the nearest [`QueryTarget::Apex`].
-    apex: usize,
+    pub apex: usize,
     pub q: Question<'a>,
     pub cx: Context,
     pub who: &'a Who,
@@ -322,7 +331,7 @@ impl<'a> Lookup<'a> {
 
     /// Whether there are names below one that is nothing itself (RFC 8020). Resolvers that ask for
     /// one label after the other would stop at it.
-    fn has_below(&self, target: &QueryTarget) -> bool {
+    pub(super) fn has_below(&self, target: &QueryTarget) -> bool {
         let is_below = |name: &str, above: &str| {
             let start = name.len().checked_sub(above.len() + 1);
             start.and_then(|at| name.as_bytes().get(at..)).is_some_and(|end| {
@@ -382,13 +391,17 @@ impl<'a> Lookup<'a> {
         reply
     }
 
-    fn node(&self, name: &str) -> Option<Answer> {
+    pub(super) fn find_node(&self, name: &str) -> Option<&'a Member> {
         let find = |name: &str| self.view.by_name(name).filter(|m| m.status != Status::Left);
         let in_full = || {
             let mut suffixes = self.zone.node_suffixes.iter();
-            suffixes.find_map(|suffix| find(&format!("{name}{suffix}")))
+            suffixes.find_map(|suffix| find(&[name, suffix].concat()))
         };
-        let member = find(name).or_else(in_full).filter(|m| sees(self.who, m))?;
+        find(name).or_else(in_full).filter(|m| sees(self.who, m))
+    }
+
+    fn node(&self, name: &str) -> Option<Answer> {
+        let member = self.find_node(name)?;
         let ttl_s = self.zone.config.node_ttl_s;
         let mut reply = Answer::found();
         match node_ip(&self.cx, member, self.q.kind) {
@@ -417,12 +430,7 @@ impl<'a> Lookup<'a> {
     /// The member's metadata as TXT records.
     fn meta(&self, m: &'a Member) -> impl Iterator<Item = Record> + use<'_, 'a> {
         m.record.meta.iter().map(|(k, v)| {
-            // RFC 1464 requires `key=value`. As in Consul, keys with the prefix `rfc1035-` are left
-            // out, and only the value is returned.
-            let text = match k.get(..8) {
-                Some(prefix) if prefix.eq_ignore_ascii_case("rfc1035-") => v.to_owned(),
-                _ => format!("{k}={v}"),
-            };
+            let text = meta_text(k, v).concat();
             // One string in a TXT record has at most 255 bytes (RFC 1035 §3.3).
             let mut chunks: Vec<&[u8]> = text.as_bytes().chunks(255).collect();
             if chunks.is_empty() {

@@ -40,10 +40,11 @@ const RECORD_BYTES: u16 = 16;
 type Selected<'a> = (&'a Service, Cow<'a, Instances>);
 
 /// A healthy instance.
-struct Healthy<'a> {
+#[derive(Clone, Copy)]
+pub(super) struct Healthy<'a> {
     member: &'a Member,
     instance: &'a Instance,
-    weight: u16,
+    pub weight: u16,
     port: u16,
     /// Its own IP address and port for hosts outside, if those count.
     outside: Option<(IpAddr, u16)>,
@@ -75,12 +76,12 @@ impl<'a> Healthy<'a> {
         Some(Self { port, outside, ..self })
     }
 
-    fn port(&self) -> u16 {
+    pub(super) fn port(&self) -> u16 {
         self.outside.map_or(self.port, |(_, port)| port)
     }
 
     /// Its IP address for this type of question. `None`: it has a host name.
-    fn ip(&self, cx: &Context, kind: RecordType) -> Option<IpAddr> {
+    pub(super) fn ip(&self, cx: &Context, kind: RecordType) -> Option<IpAddr> {
         let of_version = || self.instance.ip_of(version(kind)?);
         match self.instance.address {
             _ if self.outside.is_some() => self.outside.map(|(ip, _)| ip),
@@ -89,6 +90,12 @@ impl<'a> Healthy<'a> {
             Address::Ip(ip) => Some(ip),
             Address::Host => None,
         }
+    }
+
+    /// Its node, if the node's name leads to `ip`: as in Consul, that is only the usual address.
+    pub(super) fn node_at(&self, ip: IpAddr) -> Option<&'a Member> {
+        let has_own = !matches!(self.instance.address, Address::Node);
+        Some(self.member).filter(|member| !has_own && member.ip() == Some(ip))
     }
 
     /// Its host name, if it has no IP address. `None` if the name is not valid in DNS.
@@ -103,6 +110,16 @@ impl<'a> Healthy<'a> {
 impl<'a> Lookup<'a> {
     /// `None`: no healthy instance has this name.
     pub(crate) fn service(&self, asked: &ServiceName) -> Option<Answer> {
+        self.with_instances(asked, |all, ttl_s| self.records(all, ttl_s))
+    }
+
+    /// Calls `write` with the instances for an answer in their order, and with the TTL. `None`: no
+    /// healthy instance has this name.
+    pub(super) fn with_instances<T>(
+        &self,
+        asked: &ServiceName,
+        write: impl FnOnce(&mut dyn Iterator<Item = Healthy<'_>>, u32) -> T,
+    ) -> Option<T> {
         let ((service, all), port) = self.select(asked)?;
         // A proxy is a service of its own.
         let is_secure = matches!(asked, ServiceName::Secure(_));
@@ -127,10 +144,10 @@ impl<'a> Lookup<'a> {
             RecordType::AAAA => !service.is_ipv4() || self.view.has_ipv6(),
             _ => false,
         };
-        if !has_records {
-            return Some(Answer::found());
-        }
-        Some(self.records(healthy, self.zone.config.service_ttl.of(service.name())))
+        Some(write(
+            &mut healthy.take_while(|_| has_records),
+            self.zone.config.service_ttl.of(service.name()),
+        ))
     }
 
     /// `None`: a prepared query finds nothing here.
@@ -296,7 +313,7 @@ impl<'a> Lookup<'a> {
     }
 
     /// The number of instances in an answer. If there are more, the answer is truncated.
-    fn limit(&self) -> usize {
+    pub(super) fn limit(&self) -> usize {
         let fitting = usize::from(self.cx.max_bytes / RECORD_BYTES);
         match self.cx.max_bytes {
             ..=PLAIN_UDP_BYTES => self.zone.config.udp_answer_limit.min(fitting),
@@ -361,13 +378,7 @@ impl<'a> Lookup<'a> {
     /// has an address of its own.
     fn target(&self, i: &Healthy<'_>) -> Option<(Name, Option<IpAddr>)> {
         let Some(ip) = i.ip(&self.cx, self.q.kind) else { return Some((i.host()?, None)) };
-        let node = match i.instance.address {
-            // As in Consul, the name of a node leads to its usual address.
-            Address::Node if i.member.ip() == Some(ip) => {
-                node_name(self.zone, self.domain, i.member)
-            }
-            _ => None,
-        };
+        let node = i.node_at(ip).and_then(|node| node_name(self.zone, self.domain, node));
         let name = node.or_else(|| {
             let hex = match ip {
                 IpAddr::V4(ip) => format!("{:08x}", ip.to_bits()),
@@ -429,8 +440,7 @@ fn by_weight<'i>(
         Reverse((i.weight == 0, time.to_bits(), at))
     };
     let mut order: BinaryHeap<_> = all.iter().enumerate().map(key).collect();
-    let mut all: Vec<_> = all.into_iter().map(Some).collect();
-    std::iter::from_fn(move || order.pop().and_then(|Reverse((.., at))| all[at].take()))
+    std::iter::from_fn(move || order.pop().map(|Reverse((.., at))| all[at]))
 }
 
 /// A random number above 0 and up to 1 (SplitMix64).

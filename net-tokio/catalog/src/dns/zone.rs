@@ -39,7 +39,7 @@ pub enum ZoneError {
 pub struct Domain {
     /// The full name, in lower case.
     pub(super) apex: Name,
-    labels: Vec<Vec<u8>>,
+    pub(super) labels: Vec<Vec<u8>>,
 }
 
 /// The agent's domains and DNS settings.
@@ -146,8 +146,14 @@ impl Zone {
 
     /// Parses a name. If one domain contains the other, the longer one counts.
     pub fn parse(&self, name: &Name) -> ParsedName<'_> {
-        let labels: Vec<Vec<u8>> = name.iter().map(<[u8]>::to_ascii_lowercase).collect();
-        let inside = self.domains.iter().filter(|d| labels.ends_with(&d.labels));
+        let (mut labels, lowercase): (Vec<&[u8]>, _);
+        labels = name.iter().collect();
+        if labels.iter().any(|label| label.iter().any(u8::is_ascii_uppercase)) {
+            lowercase = name.to_lowercase();
+            labels = lowercase.iter().collect();
+        }
+        let end = |domain: &Domain| &labels[labels.len().saturating_sub(domain.labels.len())..];
+        let inside = self.domains.iter().filter(|domain| domain.labels == end(domain));
         if let Some(domain) = inside.max_by_key(|d| d.labels.len()) {
             let rest = &labels[..labels.len() - domain.labels.len()];
             let (below, target) = self.target(rest);
@@ -158,7 +164,7 @@ impl Zone {
 
     /// What labels before the domain mean, and how many are below the nearest
     /// [`QueryTarget::Apex`].
-    fn target(&self, labels: &[Vec<u8>]) -> (usize, QueryTarget) {
+    fn target(&self, labels: &[&[u8]]) -> (usize, QueryTarget) {
         // A dot inside a label is not a separator. No valid name contains one.
         let texts: Option<Vec<&str>> = labels
             .iter()
@@ -354,7 +360,7 @@ fn encoded_address(hex: &str) -> Option<IpAddr> {
 }
 
 /// Parses the name of a reverse lookup (RFC 1035 §3.5, RFC 3596 §2.5).
-fn reverse(labels: &[Vec<u8>]) -> Option<IpAddr> {
+fn reverse(labels: &[&[u8]]) -> Option<IpAddr> {
     match labels {
         [d @ .., kind, arpa] if d.len() == 4 && kind == b"in-addr" && arpa == b"arpa" => {
             let mut octets = [0; 4];

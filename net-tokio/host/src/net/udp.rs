@@ -68,6 +68,17 @@ impl DatagramSocket {
         }
     }
 
+    /// The same socket for threads. Afterwards, this one can only `recv` and `send`.
+    ///
+    /// # Errors
+    /// This system has no batches, or the system's error.
+    pub fn for_batches(&self) -> io::Result<sys::BatchSocket> {
+        match &self.0 {
+            Inner::Os(os) => sys::BatchSocket::new(&os.socket),
+            Inner::Simulated(_) => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
     /// Waits for a datagram. Cancel safe.
     pub async fn recv(&self, buf: &mut [u8]) -> io::Result<Received> {
         match &self.0 {

@@ -1,5 +1,6 @@
 //! What Linux does differently from macOS.
 
+mod batch;
 mod delivery;
 pub mod kernel;
 mod listening;
@@ -24,8 +25,11 @@ use rustix::{
 use socket2::Socket;
 use tokio::net::TcpSocket;
 
-pub use self::delivery::delivery;
 pub(crate) use self::listening::listening_sockets;
+pub use self::{
+    batch::{Batch, BatchSocket},
+    delivery::delivery,
+};
 use crate::types::{Feature, Resources, Usage};
 
 /// The socket of the syslog daemon.

@@ -2,9 +2,9 @@
 
 use std::{fs::File, io, time::Duration};
 
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
-use crate::types::Delivery;
+use crate::{simulated::Received, types::Delivery};
 
 pub const HAS_LINUX_SOCKET_OPTIONS: bool = false;
 
@@ -26,6 +26,39 @@ pub const fn has_rto_max() -> bool {
 
 pub fn in_memory(_: &str, _: &str) -> io::Result<(File, String)> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "that needs Linux"))
+}
+
+#[derive(Debug)]
+pub struct BatchSocket(std::convert::Infallible);
+
+impl BatchSocket {
+    pub(crate) fn new(_: &UdpSocket) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub const fn interrupt(&self) {}
+
+    pub const fn try_reply(&self, _: &[u8], _: Received) -> io::Result<()> {
+        match self.0 {}
+    }
+}
+
+pub struct Batch;
+
+impl Batch {
+    pub const fn new(_: usize) -> Self {
+        Self
+    }
+
+    pub const fn receive(&mut self, socket: &BatchSocket, _: bool) -> io::Result<bool> {
+        match socket.0 {}
+    }
+
+    pub fn requests(&mut self) -> impl Iterator<Item = (&[u8], Received, &mut Vec<u8>)> {
+        std::iter::empty()
+    }
+
+    pub fn send(&mut self, _: &BatchSocket, _: impl Fn(io::Error, Received)) {}
 }
 
 pub mod kernel {

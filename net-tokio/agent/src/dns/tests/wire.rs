@@ -541,7 +541,10 @@ proptest! {
         let (handle, _parts) = agent(view(members()));
         let zone = Zone::new(&handle.info, DnsConfig::default()).unwrap();
         let responder = Arc::new(Responder::new(handle, zone, 1));
-        if let Some(reply) = crate::dns::server::reply_now(&responder, &packet) {
+        let client = (([127, 0, 0, 1], 9).into(), hickory_server::net::xfer::Protocol::Udp);
+        let mut reply = Vec::new();
+        crate::dns::packet::reply_to(&responder.state(), None, &packet, client, &mut reply);
+        if !reply.is_empty() {
             prop_assert!(reply.len() >= 12 && reply.len() <= 1232);
             prop_assert_eq!(&reply[..2], &packet[..2]);
             prop_assert_eq!(reply[2] & 0x80, 0x80);

@@ -72,7 +72,7 @@ pub(crate) fn recv_now(socket: &UdpSocket, buf: &mut [u8]) -> io::Result<Receive
 
 /// `to` has the family of the socket.
 pub(crate) fn send_now(
-    socket: &UdpSocket,
+    socket: &impl AsRawFd,
     bytes: &[u8],
     to: SocketAddr,
     source: Option<IpAddr>,

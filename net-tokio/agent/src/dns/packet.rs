@@ -1,0 +1,150 @@
+//! Turns a packet into its reply, without a socket.
+
+use std::{
+    net::SocketAddr,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use hickory_server::{net::xfer::Protocol, server::Request};
+use quorate_base::{counters::count, relay::Relay};
+use quorate_catalog::dns::zone::Transport;
+
+use super::responder::{Other, Responder, ResponderState};
+
+/// Largest accepted query. A question has at most 271 bytes, the rest is EDNS.
+pub(super) const MAX_QUERY_BYTES: usize = 4096;
+/// Pause after a socket error.
+pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(20);
+
+/// How to handle a packet, according to its header.
+enum Screened {
+    Ignore,
+    Refuse,
+    Decode,
+}
+
+/// Checks a packet before it is decoded:
+/// - Replies are ignored. Otherwise two servers could answer each other forever.
+/// - Packets with several questions are refused, because decoding them takes more memory.
+/// - A compressed name is refused. The reply repeats the question byte by byte, and a compression
+///   pointer could only refer to the header, which is different in the reply.
+fn screen(packet: &[u8]) -> Screened {
+    let Some(head) = packet.first_chunk::<12>() else { return Screened::Ignore };
+    if head[2] & 0x80 != 0 {
+        return Screened::Ignore;
+    }
+    match u16::from_be_bytes([head[4], head[5]]) {
+        0 => Screened::Decode,
+        1 if !first_name_is_compressed(packet) => Screened::Decode,
+        _ => Screened::Refuse,
+    }
+}
+
+/// Whether the first name contains a compression pointer (RFC 1035 §4.1.4) or an unknown type of
+/// label.
+fn first_name_is_compressed(packet: &[u8]) -> bool {
+    let mut rest = packet.get(12..).unwrap_or_default();
+    while let Some((&length @ 1.., labels)) = rest.split_first() {
+        if length & 0xc0 != 0 {
+            return true;
+        }
+        rest = labels.get(usize::from(length)..).unwrap_or_default();
+    }
+    false
+}
+
+/// A FORMERR reply that consists of a header, with the ID, opcode and RD flag of the query.
+fn form_error(head: &[u8; 12]) -> [u8; 12] {
+    let mut reply = [0; 12];
+    reply[..2].copy_from_slice(&head[..2]);
+    reply[2] = 0x80 | (head[2] & 0x79);
+    reply[3] = 1;
+    reply
+}
+
+/// A reply that waits for another server. Empty: there is none.
+pub(super) type PendingReply = Pin<Box<dyn Future<Output = Vec<u8>> + Send>>;
+
+/// Writes the reply to a packet into the empty `out`, unless it is pending or there is none.
+pub(super) fn reply_to(
+    state: &ResponderState<'_>,
+    relay: Option<&Arc<Relay>>,
+    packet: &[u8],
+    (from, protocol): (SocketAddr, Protocol),
+    out: &mut Vec<u8>,
+) -> Option<PendingReply> {
+    let counters = &state.responder.counters;
+    if state.write_reply(packet, (from, protocol), out).is_some() {
+        count(&counters.dns_queries);
+        return None;
+    }
+    out.clear();
+    let request = match screen(packet) {
+        Screened::Ignore => {
+            count(&counters.dns_drop_not_queries);
+            return None;
+        }
+        Screened::Refuse => None,
+        Screened::Decode => Request::from_bytes(packet.to_vec(), from, protocol).ok(),
+    };
+    let Some(request) = request else {
+        count(&counters.dns_drop_malformed);
+        out.extend(form_error(packet.first_chunk()?));
+        return None;
+    };
+    count(&counters.dns_queries);
+    let responder = Arc::clone(state.responder);
+    let ours = async move { responder.respond(&request, None).await };
+    let mut reply: PendingReply = match relay.filter(|_| from.ip().to_canonical().is_loopback()) {
+        None => Box::pin(ours),
+        Some(relay) => {
+            let (relay, packet) = (Arc::clone(relay), packet.to_vec());
+            Box::pin(async move { relay.reply(&packet, protocol == Protocol::Tcp, ours).await })
+        }
+    };
+    // A reply that needs no other server is ready at the first poll.
+    match reply.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(bytes) => *out = bytes,
+        Poll::Pending => return Some(reply),
+    }
+    None
+}
+
+/// Handles one packet in the same way as [`DnsServer`](super::DnsServer), without a socket. `None`
+/// means that the packet gets no reply.
+pub async fn reply_to_packet(
+    responder: &Arc<Responder>,
+    packet: &[u8],
+    from: SocketAddr,
+    transport: Transport,
+) -> Option<Vec<u8>> {
+    let protocol = match transport {
+        Transport::Udp => Protocol::Udp,
+        Transport::Tcp => Protocol::Tcp,
+    };
+    let mut out = Vec::new();
+    let pending = reply_to(&responder.state(), None, packet, (from, protocol), &mut out);
+    if let Some(reply) = pending {
+        out = reply.await;
+    }
+    Some(out).filter(|bytes| !bytes.is_empty())
+}
+
+/// The reply to a query that another datacenter has passed on. Empty: there is none.
+pub async fn reply_to_other(
+    responder: &Responder,
+    packet: &[u8],
+    is_tcp: bool,
+    other: &Other,
+) -> Vec<u8> {
+    // Whoever passes it on limits the size for the client.
+    let from = SocketAddr::from(([127, 0, 0, 1], 53));
+    let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
+    match Request::from_bytes(packet.to_vec(), from, protocol) {
+        Ok(request) => responder.respond(&request, Some(other)).await,
+        Err(_) => Vec::new(),
+    }
+}

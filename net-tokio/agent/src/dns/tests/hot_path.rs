@@ -1,0 +1,130 @@
+//! The hot path must answer as hickory's path does.
+
+use std::{
+    pin::pin,
+    task::{Context as TaskContext, Poll, Waker},
+};
+
+use hickory_proto::{
+    op::{Edns, Message, MessageType, OpCode, Query},
+    rr::{RData, rdata::opt::EdnsOption},
+};
+use hickory_server::{net::xfer::Protocol, server::Request};
+
+use super::{
+    services::{instance, with},
+    *,
+};
+
+fn catalog() -> View {
+    let mut all = vec![
+        instance(2, "web", "", 1, &[]),
+        instance(2, "web-1", "", 2, &["a.b"]),
+        instance(2, "web-2", "10.1.1.2", 8085, &["v1", "Canary"]),
+        instance(1, "web-3", "10.1.1.2", 8085, &["v1"]),
+        instance(1, "web-4", "10.1.1.2", 8080, &["udp"]),
+        instance(3, "web-5", "", 3, &[]),
+        instance(5, "down", "", 1, &[]),
+        instance(8, "odd", "", 1, &[]),
+        instance(2, "named", "agent-one.node.consul", 81, &[]),
+    ];
+    for n in 0..90 {
+        all.push(instance(1, &format!("many-{n}"), &format!("10.2.0.{n}"), 80 + n, &[]));
+        all.push(instance(2, &format!("six-{n}"), &format!("2001:db8::{n}"), 81, &[]));
+    }
+    with(all)
+}
+
+fn configs() -> [DnsConfig; 4] {
+    let soa = SoaConfig { expire_s: u32::MAX, min_ttl_s: 70_000, ..SoaConfig::default() };
+    let service_ttl = ServiceTtl::new(vec![("w*".into(), 100_000)]);
+    let recursors = vec!["127.0.0.1:9".parse().unwrap()];
+    let usual = DnsConfig::default;
+    [
+        usual(),
+        DnsConfig { enable_truncate: true, node_ttl_s: 7, soa, service_ttl, ..usual() },
+        DnsConfig { udp_answer_limit: 99, node_meta_txt: false, recursors, ..usual() },
+        DnsConfig { a_record_limit: Some(2), enable_truncate: true, ..usual() },
+    ]
+}
+
+fn query(name: &str, kind: RecordType, edns_bytes: Option<u16>) -> Vec<u8> {
+    let mut message = Message::new(4711, MessageType::Query, OpCode::Query);
+    message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+    if let Some(bytes) = edns_bytes {
+        let mut edns = Edns::new();
+        edns.set_max_payload(bytes).options_mut().insert(EdnsOption::Unknown(10, vec![7; 8]));
+        message.set_edns(edns);
+    }
+    message.to_vec().unwrap()
+}
+
+/// Returns whether the hot path has answered.
+fn compare(handle: &AgentHandle, zone: &Zone, packet: &[u8], protocol: Protocol) -> bool {
+    let seed = packet.iter().map(|byte| u64::from(*byte)).sum();
+    let [hot, cold] =
+        [(); 2].map(|()| Arc::new(Responder::new(handle.clone(), zone.clone(), seed)));
+    let (from, mut out) = (SocketAddr::from(([10, 0, 0, 9], 4000)), Vec::new());
+    if hot.state().write_reply(packet, (from, protocol), &mut out).is_none() {
+        return false;
+    }
+    let request = Request::from_bytes(packet.to_vec(), from, protocol).unwrap();
+    let cx = &mut TaskContext::from_waker(Waker::noop());
+    let Poll::Ready(expected) = pin!(cold.respond(&request, None)).poll(cx) else { panic!() };
+    let [mut got, expected] = [&out, &expected].map(|bytes| {
+        let mut message = Message::from_vec(bytes).unwrap();
+        for record in &mut message.authorities {
+            let RData::SOA(soa) = &mut record.data else { panic!("{record}") };
+            soa.serial = 0;
+        }
+        message
+    });
+    if protocol == Protocol::Udp {
+        assert!(out.len() <= usize::from(got.max_payload()), "{got}");
+        if got.queries[0].query_type() == RecordType::SRV && expected.answers.len() > 12 {
+            got.answers.truncate(expected.answers.len());
+            got.additionals.truncate(expected.additionals.len());
+        }
+    }
+    // Only the text tells TTLs and the case of names apart.
+    assert_eq!(got.to_string(), expected.to_string());
+    assert_eq!(got, expected);
+    true
+}
+
+#[test]
+fn usual_queries_get_the_same_replies() {
+    let (handle, _parts) = agent(catalog());
+    let usual = "agent-two.node Agent-One.NODE.dc1 web.eu.example.node eu.example.node gone.node \
+        No.Node.DC1.dc web.service WEB.service.dc1 v1.web.service b.web.service _web._tcp \
+        _web._v1.service many.service six.service down.service none.service web.connect";
+    let unusual = "named.service odd.service node 0a000001.addr web.service.dc2 web.query";
+    let sizes = [None, Some(512), Some(700), Some(4096)].map(|bytes| (bytes, Protocol::Udp));
+    for (config, domain) in configs().into_iter().zip(["consul", "ALT.example"].iter().cycle()) {
+        let zone = Zone::new(&info(), config).unwrap();
+        for name in usual.split(' ').chain(unusual.split(' ')) {
+            for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
+                for (bytes, protocol) in sizes.into_iter().chain([(None, Protocol::Tcp)]) {
+                    let packet = query(&format!("{name}.{domain}."), kind, bytes);
+                    let is_hot = compare(&handle, &zone, &packet, protocol);
+                    assert!(is_hot || unusual.split(' ').any(|n| n == name), "{name} {kind}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn damaged_queries_get_the_same_replies_or_leave_the_hot_path() {
+    let (handle, _parts) = agent(catalog());
+    let zone = Zone::new(&info(), DnsConfig::default()).unwrap();
+    let packet = query("web.service.consul.", RecordType::SRV, Some(1232));
+    for at in 0..packet.len() {
+        assert!(!compare(&handle, &zone, &packet[..at], Protocol::Udp), "cut at {at}");
+        for byte in 0..=u8::MAX {
+            let mut changed = packet.clone();
+            changed[at] = byte;
+            compare(&handle, &zone, &changed, Protocol::Udp);
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! DNS over UDP.
+//!
+//! Where the system has batches, a socket moves to a thread at its first query. That needs two
+//! system calls per batch, and does not wait for the rest of the agent. A thread that gets a full
+//! batch wakes a further one, which helps until the queue is empty.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use hickory_server::net::xfer::Protocol;
+use quorate_base::relay::Relay;
+use quorate_host::{
+    net::{Batch, BatchSocket, DatagramSocket, Received},
+    thread::{self, Worker},
+};
+use tokio::{runtime::Handle, sync::mpsc, task::JoinSet, time::sleep};
+use tracing::debug;
+
+use super::{
+    packet::{ERROR_BACKOFF, MAX_QUERY_BYTES, PendingReply, reply_to},
+    responder::Responder,
+};
+
+/// More threads would only contend for the socket's queue.
+const MAX_THREADS: usize = 4;
+
+pub(super) async fn serve_udp(
+    socket: DatagramSocket,
+    responder: Arc<Responder>,
+    relay: Option<Arc<Relay>>,
+) {
+    // An error shows again when the socket is read.
+    let _ = socket.readable().await;
+    let (pending, mut replies) = mpsc::unbounded_channel();
+    let Ok(threads) = Threads::start(&socket, &responder, relay.clone(), pending) else {
+        return serve_on_event_loop(Arc::new(socket), responder, relay).await;
+    };
+    drop(socket);
+    let mut forwards = JoinSet::new();
+    while let Some((reply, query)) = replies.recv().await {
+        while forwards.try_join_next().is_some() {}
+        let shared = Arc::downgrade(&threads.shared);
+        forwards.spawn(async move {
+            let bytes = reply.await;
+            if let Some(shared) = shared.upgrade().filter(|_| !bytes.is_empty())
+                && let Err(error) = shared.socket.try_reply(&bytes, query)
+            {
+                log_unsent(error, query);
+            }
+        });
+    }
+}
+
+/// Replies that wait for other servers. Those who ask these limit their number.
+type PendingReplies = mpsc::UnboundedSender<(PendingReply, Received)>;
+
+/// The threads of a socket. Dropping this ends them, and closes the socket.
+struct Threads {
+    shared: Arc<Shared>,
+    _first: Worker,
+}
+
+struct Shared {
+    socket: BatchSocket,
+    responder: Arc<Responder>,
+    relay: Option<Arc<Relay>>,
+    pending: PendingReplies,
+    runtime: Handle,
+    max_threads: usize,
+    is_stopped: AtomicBool,
+}
+
+impl Threads {
+    fn start(
+        socket: &DatagramSocket,
+        responder: &Arc<Responder>,
+        relay: Option<Arc<Relay>>,
+        pending: PendingReplies,
+    ) -> io::Result<Self> {
+        let shared = Arc::new(Shared {
+            socket: socket.for_batches()?,
+            responder: Arc::clone(responder),
+            relay,
+            pending,
+            runtime: Handle::current(),
+            max_threads: thread::parallelism().min(MAX_THREADS),
+            is_stopped: AtomicBool::new(false),
+        });
+        Ok(Self { _first: shared.spawn(1)?, shared })
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.shared.is_stopped.store(true, Ordering::SeqCst);
+        self.shared.socket.interrupt();
+    }
+}
+
+impl Shared {
+    fn spawn(self: &Arc<Self>, number: usize) -> io::Result<Worker> {
+        let shared = Arc::clone(self);
+        Worker::spawn("dns", move || shared.serve(number))
+    }
+
+    fn serve(self: &Arc<Self>, number: usize) {
+        let _runtime = self.runtime.enter();
+        let (mut batch, mut next) = (Batch::new(MAX_QUERY_BYTES), None::<Worker>);
+        loop {
+            let received = batch.receive(&self.socket, number == 1);
+            if self.is_stopped.load(Ordering::SeqCst) {
+                return;
+            }
+            match (received, &next) {
+                (Ok(true), Some(next)) => next.wake(),
+                (Ok(true), None) if number < self.max_threads => next = self.spawn(number + 1).ok(),
+                (Ok(_), _) => {}
+                (Err(_), _) if number > 1 => Worker::pause(None),
+                (Err(error), _) if error.kind() == io::ErrorKind::Interrupted => {}
+                (Err(error), _) => {
+                    debug!(text.error = %error, "cannot read DNS socket");
+                    Worker::pause(Some(ERROR_BACKOFF));
+                }
+            }
+            self.answer(&mut batch);
+            batch.send(&self.socket, log_unsent);
+        }
+    }
+
+    fn answer(&self, batch: &mut Batch) {
+        let mut state = None;
+        for (packet, query, out) in batch.requests().filter(|(_, got, _)| got.from.port() != 0) {
+            let state = state.get_or_insert_with(|| self.responder.state());
+            let relay = self.relay.as_ref();
+            if let Some(reply) = reply_to(state, relay, packet, (query.from, Protocol::Udp), out) {
+                // Without a receiver, the server stops.
+                let _ = self.pending.send((reply, query));
+            }
+        }
+    }
+}
+
+async fn serve_on_event_loop(
+    socket: Arc<DatagramSocket>,
+    responder: Arc<Responder>,
+    relay: Option<Arc<Relay>>,
+) {
+    let mut forwards = JoinSet::new();
+    let (mut buf, mut out) = (vec![0; MAX_QUERY_BYTES], Vec::new());
+    loop {
+        while forwards.try_join_next().is_some() {}
+        let got = match socket.recv(&mut buf).await {
+            Ok(got) if got.from.port() == 0 => continue,
+            Ok(got) => got,
+            Err(error) => {
+                debug!(text.error = %error, "cannot read DNS socket");
+                sleep(ERROR_BACKOFF).await;
+                continue;
+            }
+        };
+        let (packet, client) = (&buf[..got.len], (got.from, Protocol::Udp));
+        out.clear();
+        if let Some(reply) = reply_to(&responder.state(), relay.as_ref(), packet, client, &mut out)
+        {
+            let socket = Arc::clone(&socket);
+            forwards.spawn(async move { send(&socket, &reply.await, got).await });
+        }
+        send(&socket, &out, got).await;
+    }
+}
+
+/// Replies to `query` from the address to which it was sent.
+async fn send(socket: &DatagramSocket, bytes: &[u8], query: Received) {
+    if !bytes.is_empty()
+        && let Err(error) = socket.send(bytes, query.from, query.to).await
+    {
+        log_unsent(error, query);
+    }
+}
+
+fn log_unsent(error: io::Error, query: Received) {
+    debug!(text.error = %error, text.client = %query.from, "cannot send DNS reply");
+}
