@@ -223,7 +223,10 @@ fn check_platform(s: &Settings, mode: Mode) -> Result<()> {
     let syslog = lacks(Feature::Syslog).filter(|_| s.enable_syslog);
     let has_files = s.watches.iter().any(|w| matches!(w.handler, Handler::Certificate(_)));
     let files = lacks(Feature::CertificateFiles).filter(|_| has_files);
-    server.or(syslog).or(files).map_or(Ok(()), |why| Err(ConfigError::Platform(why)))
+    let addresses = [&s.http_addr, &s.https_addr, &s.grpc_addr, &s.grpc_tls_addr];
+    let has_sockets = addresses.into_iter().flatten().any(|text| text.contains(http::UNIX));
+    let sockets = lacks(Feature::UnixSockets).filter(|_| has_sockets);
+    server.or(syslog).or(files).or(sockets).map_or(Ok(()), |why| Err(ConfigError::Platform(why)))
 }
 
 fn data_dir(s: &Settings, cx: &mut Context<'_>) -> Result<Option<PathBuf>> {

@@ -20,6 +20,8 @@ pub enum Feature {
     PortOwners,
     /// Files with the certificate of a service, which are replaced through a symbolic link.
     CertificateFiles,
+    /// Unix domain sockets.
+    UnixSockets,
 }
 
 /// How a child process is asked to end.

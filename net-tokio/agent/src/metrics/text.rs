@@ -146,7 +146,7 @@ fn pairs(all: &[Count]) -> String {
 fn process() -> String {
     let used = usage();
     let all = [
-        ("cpu_seconds", "processor time in seconds", used.cpu_seconds),
+        ("cpu_seconds", "CPU time in seconds", used.cpu_seconds),
         ("max_fds", "maximum number of open files", used.max_fds),
         ("open_fds", "number of open files", used.open_fds),
         ("resident_memory_bytes", "resident memory in bytes", used.resident_memory_bytes),

@@ -163,9 +163,12 @@ impl TcpStream {
         match self {
             Self::Os(stream) => {
                 stream.set_nodelay(true)?;
-                let keepalive = TcpKeepalive::new().with_time(silence / 2);
                 let interval = (silence / 8).max(Duration::from_secs(1));
-                SockRef::from(stream).set_tcp_keepalive(&keepalive.with_interval(interval))?;
+                let keepalive = TcpKeepalive::new().with_time(silence / 2).with_interval(interval);
+                let set = |keepalive| SockRef::from(stream).set_tcp_keepalive(&keepalive);
+                // Only on Linux does the user timeout end the probes. Windows Server 2016 cannot
+                // limit their number.
+                set(keepalive.clone().with_retries(4)).or_else(|_| set(keepalive))?;
             }
             Self::Simulated(stream) => stream.set_timeout(Timeout::Keepalive(silence)),
         }

@@ -55,7 +55,8 @@ pub const fn lacks(feature: Feature) -> Option<&'static str> {
         | Feature::Proxy
         | Feature::Syslog
         | Feature::PortOwners
-        | Feature::CertificateFiles => None,
+        | Feature::CertificateFiles
+        | Feature::UnixSockets => None,
     }
 }
 

@@ -34,7 +34,11 @@ pub const fn lacks(feature: Feature) -> Option<&'static str> {
             Some(r#"os_service needs Windows; use args = ["pgrep", "-x", "NAME"]"#)
         }
         Feature::PortOwners => Some("that needs Linux; list the ports with 'lsof -i -sTCP:LISTEN'"),
-        Feature::Server | Feature::Proxy | Feature::Syslog | Feature::CertificateFiles => None,
+        Feature::Server
+        | Feature::Proxy
+        | Feature::Syslog
+        | Feature::CertificateFiles
+        | Feature::UnixSockets => None,
     }
 }
 

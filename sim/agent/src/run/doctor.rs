@@ -18,7 +18,7 @@ const DIAGNOSIS: Duration = Duration::from_secs(60);
 /// A new sidecar is critical until its next health check.
 const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const ANSWER_TIME: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// The IDs that may describe a step. None: it is no fault.
 fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str] {
@@ -71,18 +71,18 @@ impl World {
         let all: Vec<_> = all?.into_iter().filter(counts).collect();
         let ids: Vec<_> = all.iter().map(|f| format!("{} {}", f["ID"], f["Nodes"])).collect();
         lock(&self.checks).see(&format!("n{}", host + 1), format!("doctor: {}", ids.join(", ")));
-        self.wait(PAUSE).map(|()| all)
+        self.wait(SETTLE_TIME).map(|()| all)
     }
 
     /// Each agent that can be asked names each fault, and nothing else. Then the faults end, and so
     /// do the findings. A scenario with `heal` has only that second part.
     pub(super) fn diagnose(&mut self) -> Option<()> {
         // Proxies report once a second, so failures of the startup may still count.
-        self.wait(3 * PAUSE)?;
+        self.wait(3 * SETTLE_TIME)?;
         if self.scenario.has_step(Kind::Heal) {
             return self.findings_end();
         }
-        let (servers, began) = (self.scenario.servers, self.now() - 3 * PAUSE);
+        let (servers, began) = (self.scenario.servers, self.now() - 3 * SETTLE_TIME);
         let mut faults = self.scenario.steps.clone();
         faults.retain(|step| !expected(step, servers, step.host).is_empty());
         if faults.is_empty() {

@@ -34,6 +34,7 @@ pub const fn lacks(feature: Feature) -> Option<&'static str> {
         Feature::Syslog => Some("enable_syslog: Windows has no syslog; use log_file"),
         Feature::PortOwners => Some("that needs Linux; list the ports with 'netstat -abn'"),
         Feature::CertificateFiles => Some(LINKS),
+        Feature::UnixSockets => Some(SOCKETS),
         Feature::OsServiceChecks => None,
     }
 }
