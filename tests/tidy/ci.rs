@@ -116,6 +116,7 @@ fn all_injected_bugs_apply() {
 const BENCHMARKS: [&str; 10] = [
     "access-cost",
     "agent-memory",
+    "compare-dns",
     "compare-proxies",
     "compare-speed",
     "compare-writes",

@@ -1,8 +1,10 @@
 //! The hot path must answer as hickory's path does.
 
 use std::{
+    collections::BTreeSet,
     pin::pin,
     task::{Context as TaskContext, Poll, Waker},
+    time::Duration,
 };
 
 use hickory_proto::{
@@ -10,6 +12,8 @@ use hickory_proto::{
     rr::{RData, rdata::opt::EdnsOption},
 };
 use hickory_server::{net::xfer::Protocol, server::Request};
+use quorate_host::net::{DatagramSocket, UdpClient};
+use tokio::time::timeout;
 
 use super::{
     services::{instance, with},
@@ -127,4 +131,35 @@ fn damaged_queries_get_the_same_replies_or_leave_the_hot_path() {
             compare(&handle, &zone, &changed, Protocol::Udp);
         }
     }
+}
+
+#[tokio::test]
+async fn each_query_of_a_burst_is_answered_from_the_address_that_it_asked() {
+    let (handle, _parts) = agent(catalog());
+    let socket = DatagramSocket::bind("0.0.0.0:0".parse().unwrap()).unwrap();
+    let (listen, mut clients) = (socket.local_addr().unwrap(), Vec::new());
+    for n in 0..60 {
+        // It drops replies from other addresses.
+        let client =
+            UdpClient::connect(([127, 0, 0, 1 + n % 3], listen.port()).into()).await.unwrap();
+        let kind = if n % 4 == 0 { RecordType::ANY } else { RecordType::A };
+        let mut packet = query("many.service.consul.", kind, None);
+        packet[1] = n;
+        if n % 7 == 0 {
+            client.send(b"no query").await.unwrap();
+        }
+        client.send(&packet).await.unwrap();
+        clients.push((n, client));
+    }
+    let server = DnsServer::start(handle, DnsConfig::default(), vec![socket], vec![]).unwrap();
+    let (mut buf, mut samples) = ([0; 512], BTreeSet::new());
+    for (n, client) in clients {
+        let length =
+            timeout(Duration::from_secs(30), client.recv(&mut buf)).await.unwrap().unwrap();
+        let answers = Message::from_vec(&buf[..length]).unwrap().answers;
+        assert_eq!((buf[1], answers.len()), (n, 3));
+        samples.insert(lines(&answers));
+    }
+    assert!(samples.len() > 40, "queries of one batch get the same instances");
+    server.shutdown().await;
 }
