@@ -28,6 +28,9 @@ use super::{
 
 /// More threads would only contend for the socket's queue.
 const MAX_THREADS: usize = 4;
+/// Replies that wait for other servers, and as many that wait for their turn. Threads can outrun
+/// the event loop, so further queries of this kind are dropped, as by a full socket.
+const MAX_PENDING: usize = 1024;
 
 pub(super) async fn serve_udp(
     socket: DatagramSocket,
@@ -36,7 +39,7 @@ pub(super) async fn serve_udp(
 ) {
     // An error shows again when the socket is read.
     let _ = socket.readable().await;
-    let (pending, mut replies) = mpsc::unbounded_channel();
+    let (pending, mut replies) = mpsc::channel(MAX_PENDING);
     let Ok(threads) = Threads::start(&socket, &responder, relay.clone(), pending) else {
         return serve_on_event_loop(Arc::new(socket), responder, relay).await;
     };
@@ -44,6 +47,9 @@ pub(super) async fn serve_udp(
     let mut forwards = JoinSet::new();
     while let Some((reply, query)) = replies.recv().await {
         while forwards.try_join_next().is_some() {}
+        if forwards.len() >= MAX_PENDING {
+            forwards.join_next().await;
+        }
         let shared = Arc::downgrade(&threads.shared);
         forwards.spawn(async move {
             let bytes = reply.await;
@@ -56,8 +62,7 @@ pub(super) async fn serve_udp(
     }
 }
 
-/// Replies that wait for other servers. Those who ask these limit their number.
-type PendingReplies = mpsc::UnboundedSender<(PendingReply, Received)>;
+type PendingReplies = mpsc::Sender<(PendingReply, Received)>;
 
 /// The threads of a socket. Dropping this ends them, and closes the socket.
 struct Threads {
@@ -138,8 +143,7 @@ impl Shared {
             let state = state.get_or_insert_with(|| self.responder.state());
             let relay = self.relay.as_ref();
             if let Some(reply) = reply_to(state, relay, packet, (query.from, Protocol::Udp), out) {
-                // Without a receiver, the server stops.
-                let _ = self.pending.send((reply, query));
+                let _ = self.pending.try_send((reply, query));
             }
         }
     }
