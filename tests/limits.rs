@@ -1,6 +1,7 @@
 //! Tries each input of `docs/limits.md` at its limit and just past it. The agent runs under a cap
 //! on memory, so an input that is multiplied on its way ends it.
 
+mod cluster;
 mod network;
 mod quotas;
 

@@ -301,7 +301,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             datagram_bytes: 1400,
-            members: 16_384,
+            members: 131_072,
             tombstones: 16_384,
             streams: 256,
             watched: 64,

@@ -53,7 +53,10 @@ pub enum CommandError {
     #[error("{0}")]
     TooManyRecords(#[from] TooManyRecords),
     /// There is no room for another record.
-    #[error("the catalog is full; remove services that are not needed")]
+    #[error(
+        "the catalog is full; remove services that are not needed, or raise \
+         limits.catalog_max_size on all agents"
+    )]
     CatalogFull,
     /// The keyring cannot be changed like this.
     #[error("{0}")]

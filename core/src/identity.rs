@@ -1,6 +1,6 @@
 //! A member's ID, name and version.
 
-use alloc::string::String;
+use alloc::{boxed::Box, string::String};
 use core::{cmp::Ordering, fmt, hash::Hasher, str::FromStr};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use siphasher::sip::SipHasher13;
@@ -134,7 +134,7 @@ macro_rules! text_type {
     ($(#[$doc:meta])* $name:ident, $max:expr) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-        pub struct $name(String);
+        pub struct $name(Box<str>);
 
         impl $name {
             /// Maximum length in bytes.
@@ -147,7 +147,7 @@ macro_rules! text_type {
             pub fn new(s: impl Into<String>) -> Result<Self, NameError> {
                 let s = s.into();
                 check(&s, $max)?;
-                Ok(Self(s))
+                Ok(Self(s.into()))
             }
 
             /// The text.

@@ -2,7 +2,7 @@
 
 use alloc::{string::String, sync::Arc, vec::Vec};
 use core::{fmt, net::SocketAddr};
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::{
     bounded::{BoundedString, BoundedVec},
@@ -103,8 +103,22 @@ pub enum PairsError {
 ///
 /// A member's record travels in a datagram beside a ping. So it has only [`Pairs::fitting`], and
 /// other members refuse a record with more.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Pairs(BoundedVec<(Key, Value), { Pairs::MAX }>);
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Pairs(
+    /// Their number, then each key and value behind its length. A number is one character.
+    Option<Arc<str>>,
+);
+
+fn push_number(text: &mut String, n: usize) {
+    text.push(char::from_u32(n as u32).unwrap_or_default());
+}
+
+fn take_number(text: &mut &str) -> usize {
+    let mut chars = text.chars();
+    let n = chars.next().map_or(0, |c| c as usize);
+    *text = chars.as_str();
+    n
+}
 
 type Key = BoundedString<{ Pairs::MAX_KEY }>;
 type Value = BoundedString<{ Pairs::MAX_VALUE }>;
@@ -135,27 +149,38 @@ impl Pairs {
         if v.len() > Self::MAX {
             return Err(PairsError::TooMany(v.len()));
         }
-        let mut out = Vec::with_capacity(v.len());
-        for (k, v) in v {
-            let (Ok(key), Ok(value)) = (BoundedString::new(k.clone()), BoundedString::new(v))
-            else {
-                return Err(PairsError::TooLong(k));
-            };
-            out.push((key, value));
+        let is_long = |(k, v): &&(String, String)| k.len() > Key::MAX || v.len() > Value::MAX;
+        if let Some((key, _)) = v.iter().find(is_long) {
+            return Err(PairsError::TooLong(key.clone()));
         }
-        let out = Self(BoundedVec::truncated(out));
+        let out = Self::pack(v.iter().map(|(k, v)| (k.as_str(), v.as_str())));
         out.check()?;
         Ok(out)
     }
 
+    /// Their number and lengths are within the limits.
+    fn pack<'a>(all: impl ExactSizeIterator<Item = (&'a str, &'a str)>) -> Self {
+        if all.len() == 0 {
+            return Self(None);
+        }
+        let mut text = String::with_capacity(Self::RECORD_BYTES);
+        push_number(&mut text, all.len());
+        for part in all.flat_map(<[&str; 2]>::from) {
+            push_number(&mut text, part.len());
+            text.push_str(part);
+        }
+        Self(Some(text.into()))
+    }
+
     /// Checks that keys are valid, sorted and unique.
     fn check(&self) -> Result<(), PairsError> {
-        for (i, (k, _)) in self.0.iter().enumerate() {
+        let mut before = "";
+        for (k, _) in self.iter() {
             if k.is_empty() || k.chars().any(|c| c.is_whitespace() || c.is_control()) {
-                return Err(PairsError::Key(k.as_str().into()));
+                return Err(PairsError::Key(k.into()));
             }
-            if i > 0 && self.0[i - 1].0 >= *k {
-                return Err(PairsError::Duplicate(k.as_str().into()));
+            if core::mem::replace(&mut before, k) >= k {
+                return Err(PairsError::Duplicate(k.into()));
             }
         }
         Ok(())
@@ -165,17 +190,24 @@ impl Pairs {
     #[must_use]
     pub fn fitting(&self) -> Self {
         let mut room = Self::RECORD_BYTES;
-        let fits = self.0.iter().filter(|(k, v)| {
+        let fits = self.iter().filter(|(k, v)| {
             let rest = room.checked_sub(k.len() + v.len());
             room = rest.unwrap_or(room);
             rest.is_some()
         });
-        Self(BoundedVec::truncated(fits.cloned().collect()))
+        Self::pack(fits.collect::<Vec<_>>().into_iter())
     }
 
     /// All pairs, sorted by key.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
-        self.0.iter().map(|(k, v)| (k.as_str(), v.as_str()))
+        let mut rest = self.0.as_deref().unwrap_or_default();
+        let count = take_number(&mut rest);
+        let mut next = move || {
+            let (len, part) = (take_number(&mut rest), rest);
+            rest = &part[len..];
+            &part[..len]
+        };
+        (0..count).map(move |_| (next(), next()))
     }
 
     /// The value of a key.
@@ -185,18 +217,31 @@ impl Pairs {
 
     /// Number of pairs.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.iter().len()
     }
 
     /// Whether there are no pairs.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.is_none()
+    }
+}
+
+impl fmt::Debug for Pairs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+impl Serialize for Pairs {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        s.collect_seq(self.iter())
     }
 }
 
 impl<'de> Deserialize<'de> for Pairs {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        let p = Self(Deserialize::deserialize(d)?);
+        let all = BoundedVec::<(Key, Value), { Self::MAX }>::deserialize(d)?;
+        let p = Self::pack(all.iter().map(|(k, v)| (k.as_str(), v.as_str())));
         p.check().map_err(de::Error::custom)?;
         let bytes: usize = p.iter().map(|(k, v)| k.len() + v.len()).sum();
         if bytes > Self::RECORD_BYTES {

@@ -120,6 +120,7 @@ const BENCHMARKS: [&str; 11] = [
     "compare-proxies",
     "compare-speed",
     "compare-writes",
+    "large-cluster",
     "new-agent",
     "register-many",
     "request-cost",

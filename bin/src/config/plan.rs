@@ -107,6 +107,7 @@ impl Plan {
         agent.node_id = s.node_id.as_ref().map(node_id).transpose()?;
         check_settings(&s, &mut agent.services.settings)?;
         registration::check(&agent)?;
+        server::check_limits(&agent)?;
         server::plan(&mut agent.server)?;
         server::check_snapshots(&agent, &mut cx)?;
         (agent.label, agent.meta) = (label(&s)?, Pairs::new(s.node_meta.clone())?);

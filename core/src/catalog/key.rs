@@ -2,9 +2,9 @@
 
 use alloc::{sync::Arc, vec::Vec};
 use core::{fmt, ops::Deref};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::bounded::{BoundedBytes, BoundedString, TooLong};
+use crate::bounded::TooLong;
 
 /// The kind of a record, which says what its body contains.
 ///
@@ -50,7 +50,7 @@ impl RecordKind {
 pub struct RecordKey {
     /// The kind.
     pub kind: RecordKind,
-    id: Arc<str>,
+    pub(super) id: Arc<str>,
 }
 
 impl RecordKey {
@@ -102,17 +102,38 @@ impl Serialize for RecordKey {
     }
 }
 
+/// Is decoded with one allocation.
+struct RecordId(Arc<str>);
+
+impl<'de> Deserialize<'de> for RecordId {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        struct Text;
+        impl de::Visitor<'_> for Text {
+            type Value = RecordId;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("the ID of a record")
+            }
+
+            fn visit_str<E: de::Error>(self, id: &str) -> Result<RecordId, E> {
+                RecordKey::service(id).map(|key| RecordId(key.id)).map_err(E::custom)
+            }
+        }
+        d.deserialize_str(Text)
+    }
+}
+
 impl<'de> Deserialize<'de> for RecordKey {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        let (kind, id) = <(RecordKind, BoundedString<{ Self::MAX_ID }>)>::deserialize(d)?;
-        Ok(Self { kind, id: id.as_str().into() })
+        let (kind, RecordId(id)) = Deserialize::deserialize(d)?;
+        Ok(Self { kind, id })
     }
 }
 
 /// The content of a record: a value in the encoding of its kind. The catalog never looks inside, so
 /// fields of later versions are kept and passed on. Clones are cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Body(Arc<[u8]>);
+pub struct Body(pub(super) Arc<[u8]>);
 
 impl Body {
     /// Maximum size in bytes.
@@ -152,6 +173,10 @@ impl Serialize for Body {
 
 impl<'de> Deserialize<'de> for Body {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        BoundedBytes::<{ Self::MAX }>::deserialize(d).map(|b| Self((*b).into()))
+        let bytes = <&[u8]>::deserialize(d)?;
+        if bytes.len() > Self::MAX {
+            return Err(de::Error::custom(TooLong { len: bytes.len(), max: Self::MAX }));
+        }
+        Ok(Self(bytes.into()))
     }
 }

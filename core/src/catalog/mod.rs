@@ -24,9 +24,16 @@
 //!   [`Node::restore_catalog`](crate::Node::restore_catalog) before the first input, and then write
 //!   all services and checks of this agent with `replace`. A lost or outdated copy costs a transfer
 //!   and no data.
+//!
+//! In a large catalog, the records of other agents are [`PackedRecords`]. An index can share them,
+//! see [`Catalog::packed`].
 
+mod copy;
+mod delta;
 mod key;
 mod own;
+mod packed;
+mod replica;
 mod set;
 mod shared;
 
@@ -36,11 +43,13 @@ use alloc::{
 };
 use serde::{Deserialize, Serialize};
 
+pub use copy::{CatalogCopy, CatalogDecoder};
 pub use key::{Body, RecordKey, RecordKind};
+pub use packed::{PackedRecords, RecordRef, UnpackedRecords};
 pub use set::{Entry, Top};
 pub use shared::{is_shared, shared_owner};
 
-use self::{own::OwnRecords, set::Set};
+use self::{own::OwnRecords, packed::Templates, replica::Replica, set::Set};
 pub(crate) use self::{own::Publication, set::size};
 use crate::{
     bounded::BoundedVec,
@@ -53,6 +62,12 @@ pub const OWN_RECORDS: usize = 16_384;
 /// Number of records that an agent may own besides, for what the cluster needs to know of it and
 /// for maintenance modes.
 pub const RESERVED_RECORDS: usize = 256;
+
+/// Records are packed once the catalog has this many bytes, or this part of a low limit.
+const PACKED_FROM_BYTES: usize = 4 << 20;
+const PACKED_FROM_PART: usize = 64;
+/// Larger sets are not packed, because each change unpacks all of their records.
+const MAX_PACKED_BYTES: usize = 512 << 10;
 
 /// An agent would own this number of records, more than [`OWN_RECORDS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,12 +86,6 @@ pub struct RecordChange {
     pub key: RecordKey,
     /// Its content. `None`: it is gone.
     pub body: Option<Body>,
-}
-
-/// A copy of the catalog, to be kept on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CatalogCopy {
-    sets: Vec<(NodeId, Top, Vec<Entry>)>,
 }
 
 /// What one agent tells another about the records of an owner.
@@ -117,12 +126,18 @@ pub(crate) enum Learned {
 pub struct Catalog {
     me: NodeId,
     /// What each owner has published, this agent included.
-    sets: BTreeMap<NodeId, Set>,
+    sets: BTreeMap<NodeId, Replica>,
+    templates: Templates,
+    pub(crate) packed_from: usize,
     own: OwnRecords,
     digest: Digest,
     bytes: usize,
     /// Records that the driver has not been told of.
     changed: BTreeSet<(NodeId, RecordKey)>,
+    /// Owners of packed records, of which the driver has been told none.
+    unreported: BTreeSet<NodeId>,
+    /// The packed records that the driver is being told of.
+    reporting: Option<(NodeId, UnpackedRecords)>,
     synced: bool,
     /// Shared records that were removed, the oldest first.
     removed: VecDeque<NodeId>,
@@ -137,6 +152,10 @@ impl Catalog {
             digest: Digest::default(),
             bytes: 0,
             changed: BTreeSet::new(),
+            templates: Templates::default(),
+            packed_from: PACKED_FROM_BYTES,
+            unreported: BTreeSet::new(),
+            reporting: None,
             synced: false,
             removed: VecDeque::new(),
         }
@@ -144,21 +163,39 @@ impl Catalog {
 
     // ---- reading ----
 
-    /// The content of a record.
+    /// The content of a record. If the owner's records are packed, it keeps all of them in unpacked
+    /// form until they change. [`Catalog::find`] does not.
     pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<&Body> {
         if owner == self.me
             && let Some(waiting) = self.own.waiting.get(key)
         {
             return waiting.as_ref();
         }
-        self.sets.get(&owner)?.get(key)
+        self.sets.get(&owner)?.set().get(key)
     }
 
-    /// The records of an agent, in no particular order.
+    /// The content of a record.
+    pub fn find(&self, owner: NodeId, key: &RecordKey) -> Option<Body> {
+        match self.packed(owner) {
+            Some(all) => all.unpack().get(key).map(RecordRef::to_body),
+            None => self.get(owner, key).cloned(),
+        }
+    }
+
+    /// The records of an agent, if they are packed.
+    pub fn packed(&self, owner: NodeId) -> Option<&PackedRecords> {
+        self.sets.get(&owner)?.packed()
+    }
+
+    pub(crate) fn owner_count(&self) -> usize {
+        self.sets.len()
+    }
+
+    /// The records of an agent, in no particular order. It unpacks like [`Catalog::get`].
     pub fn records(&self, owner: NodeId) -> impl Iterator<Item = (&RecordKey, &Body)> {
         let waiting = Some(&self.own.waiting).filter(|_| owner == self.me);
         let is_replaced = move |key| waiting.is_some_and(|w| w.contains_key(key));
-        let published = self.sets.get(&owner).into_iter().flat_map(Set::iter);
+        let published = self.sets.get(&owner).into_iter().flat_map(|s| s.set().iter());
         let waiting = waiting.into_iter().flatten().filter_map(|(k, b)| Some((k, b.as_ref()?)));
         published.filter(move |(key, _)| !is_replaced(key)).chain(waiting)
     }
@@ -168,7 +205,7 @@ impl Catalog {
         self.sets.keys().copied()
     }
 
-    /// Estimated memory of the published records in bytes.
+    /// Estimated memory of the published records in bytes, if none of them were packed.
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -197,7 +234,7 @@ impl Catalog {
 
     /// The newest change of an owner.
     pub(crate) fn top(&self, owner: NodeId) -> Top {
-        self.sets.get(&owner).map(Set::top).unwrap_or_default()
+        self.sets.get(&owner).map(Replica::top).unwrap_or_default()
     }
 
     /// The newest change of each owner, sorted by owner.
@@ -212,37 +249,54 @@ impl Catalog {
             let next = self.changed.range(first..).next().filter(|c| c.0 == self.me)?.clone();
             self.changed.take(&next)?
         } else {
+            while self.changed.is_empty() {
+                self.reporting = None;
+                let owner = self.unreported.pop_first()?;
+                let all = self.sets.get(&owner).into_iter().flat_map(Replica::entries);
+                self.changed.extend(all.map(|(key, _)| (owner, key)));
+            }
             self.changed.pop_first()?
         };
-        let body = self.get(owner, &key).cloned();
+        if self.reporting.as_ref().is_none_or(|(known, _)| *known != owner) {
+            self.reporting = self.packed(owner).map(|all| (owner, all.unpack()));
+        }
+        let body = match &self.reporting {
+            Some((_, all)) => all.get(&key).map(RecordRef::to_body),
+            None => self.get(owner, &key).cloned(),
+        };
         Some(RecordChange { owner, key, body })
     }
 
-    // ---- copies ----
-
-    /// What to keep on disk. Takes time proportional to the number of records, but copies no
-    /// content.
-    pub fn copy(&self) -> CatalogCopy {
-        let copy = |(id, s): (&NodeId, &Set)| (*id, s.top(), all(s));
-        CatalogCopy { sets: self.sets.iter().map(copy).collect() }
+    /// Offers the packed records of new owners. Those that are taken count as reported.
+    pub(crate) fn report_packed(&mut self, mut take: impl FnMut(NodeId, &PackedRecords) -> bool) {
+        self.unreported.retain(|owner| {
+            !self.sets.get(owner).and_then(Replica::packed).is_some_and(|all| take(*owner, all))
+        });
     }
 
-    /// Continues with a copy from disk. Damaged parts are ignored.
-    pub(crate) fn restore(&mut self, copy: CatalogCopy) {
-        for (id, top, entries) in copy.sets {
-            self.change(id, |set| set.learn(top, true, entries));
-        }
-    }
+    // ---- changing ----
 
-    /// Changes a set, and whatever depends on it.
+    /// Changes a set in plain form, and whatever depends on it.
     fn change(
         &mut self,
         owner: NodeId,
         change: impl FnOnce(&mut Set) -> Option<Vec<RecordKey>>,
     ) -> bool {
+        self.change_replica(owner, |set, _| set.as_plain(change))
+    }
+
+    fn change_replica(
+        &mut self,
+        owner: NodeId,
+        change: impl FnOnce(&mut Replica, &mut Templates) -> Option<Vec<RecordKey>>,
+    ) -> bool {
+        self.reporting = None;
         let set = self.sets.entry(owner).or_default();
         let (old, bytes) = (fingerprint(owner, set), set.bytes());
-        let changed = change(set);
+        let changed = change(set, &mut self.templates);
+        if bytes == 0 && set.bytes() > 0 && set.packed().is_some() {
+            self.unreported.insert(owner);
+        }
         let new = fingerprint(owner, set);
         self.bytes = self.bytes + set.bytes() - bytes;
         if set.top().number == 0 {
@@ -259,18 +313,19 @@ impl Catalog {
             self.sets.remove(&oldest);
         }
         let is_changed = changed.is_some();
-        self.changed.extend(changed.into_iter().flatten().map(|key| (owner, key)));
+        if !self.unreported.contains(&owner) {
+            self.changed.extend(changed.into_iter().flatten().map(|key| (owner, key)));
+        }
         is_changed
     }
 
     /// Forgets the records of an owner.
     pub(crate) fn forget(&mut self, owner: NodeId) {
         if self.sets.contains_key(&owner) {
-            self.change(owner, |set| {
-                let keys = set.iter().map(|(key, _)| key.clone()).collect();
-                *set = Set::default();
-                Some(keys)
+            self.change_replica(owner, |set, _| {
+                Some(core::mem::take(set).entries().into_iter().map(|(key, _)| key).collect())
             });
+            self.unreported.remove(&owner);
         }
     }
 
@@ -306,12 +361,24 @@ impl Catalog {
             return Learned::Disputed;
         }
         let known = self.sets.get(&owner);
-        let replaced = if whole { known.map_or(0, Set::bytes) } else { 0 };
-        let old = |key: &RecordKey| known.filter(|_| !whole).and_then(|set| set.get(key));
-        if !has_room(self.bytes - replaced, &entries, old, limit) {
+        let replaced = if whole { known.map_or(0, Replica::bytes) } else { 0 };
+        let kept = known.filter(|_| !whole);
+        let fits = has_room(self.bytes - replaced, &entries, |_| None, limit)
+            || kept.is_some_and(|set| has_room(self.bytes, &entries, set.finder(), limit));
+        if !fits {
             return Learned::Full;
         }
-        let is_complete = self.change(owner, |set| set.learn(top, whole, entries));
+        let packs = self.bytes >= self.packed_from.min(limit / PACKED_FROM_PART)
+            && is_packable(owner, kept.map_or(0, Replica::bytes) + total_size(&entries));
+        let is_complete = self.change_replica(owner, |set, templates| {
+            if !packs {
+                return set.as_plain(|set| set.learn(top, whole, entries));
+            }
+            let mut packed = core::mem::take(set).into_packed(templates);
+            let changed = packed.learn(top, whole, &entries, templates);
+            *set = Replica::Packed(packed);
+            changed
+        });
         if is_complete { Learned::New } else { Learned::Incomplete }
     }
 
@@ -320,10 +387,7 @@ impl Catalog {
         let set = self.sets.get(&owner);
         let changes = set.filter(|_| after > 0).and_then(|s| s.changes(after));
         let whole = changes.is_none();
-        let entries = match changes {
-            Some(changes) => changes.into_iter().map(|c| c.1).collect(),
-            None => set.map(all).unwrap_or_default(),
-        };
+        let entries = changes.or_else(|| set.map(Replica::entries)).unwrap_or_default();
         let top = self.top(owner);
         let part = |entries| {
             let entries = BoundedVec::truncated(entries);
@@ -347,15 +411,15 @@ impl Catalog {
 
 /// Whether there is room for these entries, if `bytes` are in use. `old` finds what they replace.
 /// What is removed, or what the cluster itself needs, always has room.
-fn has_room<'a>(
+fn has_room(
     bytes: usize,
     entries: &[Entry],
-    old: impl Fn(&RecordKey) -> Option<&'a Body>,
+    old: impl Fn(&RecordKey) -> Option<Body>,
     limit: usize,
 ) -> bool {
     let (mut more, mut less, mut is_needed) = (0, 0, true);
     for (key, body) in entries {
-        less += old(key).map_or(0, |old| size(key, old));
+        less += old(key).map_or(0, |old| size(key, &old));
         more += body.as_ref().map_or(0, |new| size(key, new));
         is_needed &= body.is_none() || key.kind.is_needed();
     }
@@ -366,12 +430,15 @@ fn has_room<'a>(
 const PART_BYTES: usize = 65_536;
 
 /// What a set adds to the digest: nothing if it is a removed shared record, which may be forgotten.
-fn fingerprint(owner: NodeId, set: &Set) -> Option<Fingerprint> {
+fn fingerprint(owner: NodeId, set: &Replica) -> Option<Fingerprint> {
     let counts = set.top().number > 0 && !(set.len() == 0 && is_shared(owner));
     counts.then(|| Fingerprint::of_records(owner, set.top().number, set.top().hash))
 }
 
-/// All records of a set.
-fn all(set: &Set) -> Vec<Entry> {
-    set.iter().map(|(key, body)| (key.clone(), Some(body.clone()))).collect()
+fn total_size(entries: &[Entry]) -> usize {
+    entries.iter().filter_map(|(key, body)| Some(size(key, body.as_ref()?))).sum()
+}
+
+fn is_packable(owner: NodeId, bytes: usize) -> bool {
+    !is_shared(owner) && bytes <= MAX_PACKED_BYTES
 }

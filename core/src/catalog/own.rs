@@ -10,7 +10,8 @@ use core::time::Duration;
 use super::{
     Catalog, OWN_RECORDS, RESERVED_RECORDS, Records, TooManyRecords,
     key::{Body, RecordKey},
-    set::{Entry, Set},
+    replica::Replica,
+    set::Entry,
 };
 use crate::{bounded::BoundedVec, identity::NodeId, time::Instant};
 
@@ -86,7 +87,7 @@ impl Catalog {
             let others: Vec<RecordKey> = others.map(|(key, _)| key.clone()).collect();
             changes.extend(others.into_iter().map(|key| (key, None)));
         }
-        let published = self.sets.get(&self.me).map_or(0, Set::len);
+        let published = self.sets.get(&self.me).map_or(0, Replica::len);
         // Counting takes long, and matters only near the limit.
         let limit = OWN_RECORDS + RESERVED_RECORDS;
         if published + self.own.waiting.len() + changes.len() > limit {
@@ -142,7 +143,7 @@ impl Catalog {
 
     /// The changes of an owner after a number, as far as the latest fit into a datagram.
     pub(super) fn announcement(&self, owner: NodeId, after: u64) -> Records {
-        let changes = self.sets.get(&owner).and_then(|s| s.changes(after));
+        let changes = self.sets.get(&owner).and_then(|s| s.set().changes(after));
         let mut changes = changes.unwrap_or_default();
         let mut sizes: BTreeMap<u64, usize> = BTreeMap::new();
         for (number, e) in &changes {

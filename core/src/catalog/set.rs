@@ -12,12 +12,15 @@ use core::hash::Hasher;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::key::{Body, RecordKey};
+use super::{
+    key::{Body, RecordKey},
+    packed::RecordRef,
+};
 
 /// Number of removed records whose keys a copy remembers, for others that missed their removal.
 const REMOVED_KEPT: usize = 64;
 /// Memory that a record takes besides its ID and content, in bytes.
-const OVERHEAD: usize = 128;
+pub(super) const OVERHEAD: usize = 128;
 
 /// A record to write, or to remove (`None`).
 pub type Entry = (RecordKey, Option<Body>);
@@ -33,6 +36,13 @@ pub struct Top {
     /// Hash of all records after it.
     #[serde(with = "postcard::fixint::le")]
     pub hash: u64,
+}
+
+impl Top {
+    /// The change with this number, after which the owner has these records.
+    pub fn of(number: u64, records: &[Entry]) -> Self {
+        Self { number, hash: Set::default().hash_after(records) }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,9 +65,13 @@ pub(super) struct Set {
 }
 
 fn hash(key: &RecordKey, body: &Body) -> u64 {
+    hash_of(RecordRef::new(key, body))
+}
+
+pub(super) fn hash_of(RecordRef { kind, id, body }: RecordRef<'_>) -> u64 {
     let mut h = SipHasher13::new_with_keys(0x71_75_6f_72_61_74_65, 6);
-    h.write(&[key.kind.0]);
-    h.write(key.id().as_bytes());
+    h.write(&[kind.0]);
+    h.write(id.as_bytes());
     h.write(&[0xff]);
     h.write(body);
     h.finish()

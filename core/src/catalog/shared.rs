@@ -38,7 +38,7 @@ pub fn is_shared(owner: NodeId) -> bool {
 impl Catalog {
     /// Whether all of these shared records have room.
     pub(crate) fn can_share(&self, entries: &[Entry], limit: usize) -> bool {
-        let old = |key: &RecordKey| self.get(shared_owner(key), key);
+        let old = |key: &RecordKey| self.find(shared_owner(key), key);
         has_room(self.bytes, entries, old, self.bytes + self.room(limit))
     }
 

@@ -151,6 +151,8 @@ pub(crate) struct Context {
     pub(crate) envelope: Envelope,
     pub(crate) streams: BTreeMap<StreamId, Stream>,
     pub(super) streams_opened: u64,
+    /// Until then, this node has only the first parts of a long member list.
+    pub(super) list_expected_until: Instant,
     /// The state to keep on disk. Change it, then call [`Context::persist`].
     pub(crate) durable: Durable,
     tokens: u64,
@@ -190,6 +192,7 @@ impl Context {
             envelope,
             streams: BTreeMap::new(),
             streams_opened: 0,
+            list_expected_until: Instant::ZERO,
             tokens: 0,
             unsaved: None,
             corrections_left: 0,
@@ -206,6 +209,12 @@ impl Context {
 
     pub(crate) fn is_running(&self) -> bool {
         self.state == LocalState::Running
+    }
+
+    /// Whether a join has brought only a part of the member list so far. A comparison would fetch
+    /// the rest again, or take the services of that part for all.
+    pub(crate) fn has_partial_list(&self) -> bool {
+        self.now < self.list_expected_until
     }
 
     pub(crate) const fn count(&mut self, c: Counter) {

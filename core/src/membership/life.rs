@@ -82,8 +82,11 @@ impl Life {
     /// a time. They may be on the other side of a partition that began before the restart.
     pub(crate) fn on_rejoin_timer(&mut self, cx: &mut Context, members: &Members) {
         let alone = members.live_ids().is_empty();
-        let known: BTreeSet<SocketAddr> = members.iter().map(|m| m.addr()).collect();
-        let missed = |p: &Arc<Record>| alone || !known.contains(&p.addr);
+        let mut unknown: BTreeSet<SocketAddr> = self.peers.iter().map(|p| p.addr).collect();
+        for m in members.iter() {
+            unknown.remove(&m.addr());
+        }
+        let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr);
         self.peers.retain(|p| missed(p) && cx.now < self.rejoin_until);
         if self.peers.is_empty() {
             return;
@@ -179,7 +182,8 @@ impl Life {
         self.arm_reap(cx);
         let (failed, left) =
             (cx.config.tuning.reconnect_timeout, cx.config.tuning.tombstone_timeout);
-        for m in members.iter() {
+        let now = cx.now;
+        for m in members.gone().take_while(|m| now.since(m.since) >= failed.min(left)) {
             let gone_for = cx.now.since(m.since);
             let over = match m.state() {
                 State::Failed => gone_for >= failed,

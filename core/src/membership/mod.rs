@@ -21,6 +21,7 @@
 
 mod admission;
 mod bootstrap;
+mod budget;
 mod connection;
 mod context;
 mod coordinates;

@@ -5,6 +5,7 @@ use core::net::SocketAddr;
 
 use super::{Node, context::Outgoing, sharing, spread::Topic};
 use crate::{
+    config::Limits,
     durable::Persist,
     event::Event,
     identity::NodeId,
@@ -118,6 +119,16 @@ impl Node {
         {
             wire::append_message(&d, buf);
         }
+    }
+
+    /// The limits that it was created with.
+    pub fn limits(&self) -> &Limits {
+        &self.cx.config.limits
+    }
+
+    /// Size of the member list on a stream in bytes. A join writes it at once.
+    pub const fn member_list_bytes(&self) -> usize {
+        self.members.bytes()
     }
 
     /// The next action on a stream, in order.

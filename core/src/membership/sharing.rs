@@ -20,11 +20,13 @@
 //! So a node that still expects records itself ends with `Reject` instead of `Done`. The opener
 //! keeps what it got, and tries another one.
 
+mod node;
+
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
 use super::{
-    Node,
+    budget::ComparisonBudget,
     connection::Owner,
     context::{Action, Context},
     events::encode,
@@ -33,10 +35,7 @@ use super::{
 };
 use crate::{
     bounded::BoundedVec,
-    catalog::{
-        Catalog, CatalogCopy, Entry, Learned, Publication, RecordChange, Records, Top, is_shared,
-        size,
-    },
+    catalog::{Catalog, Entry, Learned, Publication, Records, Top, is_shared, size},
     digest::{bucket, is_set},
     error::{CommandError, JoinError},
     identity::NodeId,
@@ -51,7 +50,7 @@ use crate::{
 const CATALOG_VERSION: u8 = 2;
 /// Size of a digest message in bytes.
 pub(super) const DIGEST_BYTES: usize = 27;
-/// Number of owners whose records are asked for at a time, since the answers wait in memory.
+/// Number of owners in one request. At most two are open, since the answers wait in memory.
 const BATCH: usize = 64;
 /// Maximum number of streams on which this node compares or fetches records.
 const MAX_STREAMS: usize = 3;
@@ -62,6 +61,8 @@ pub(super) const STALL: Duration = Duration::from_secs(3);
 const COMPARE_DELAY: Duration = Duration::from_millis(250);
 /// Time until the next comparison after one that changed nothing.
 const COMPARE_BACKOFF: Duration = Duration::from_secs(1);
+/// A node whose catalog is full asks for further owners in one comparison per this time.
+const FULL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Longest time until a node tries another member for its first comparison.
 const CATCH_UP_AGAIN: Duration = Duration::from_millis(200);
@@ -102,6 +103,11 @@ pub(crate) struct Sharing {
     fruitless: Option<Instant>,
     /// Until then, this node knows that others have records, although it has not compared yet.
     expects_until: Instant,
+    budget: ComparisonBudget,
+    /// How often records had no room.
+    drops: u64,
+    /// See [`FULL_BACKOFF`].
+    full_until: Instant,
 }
 
 /// This version of the program speaks protocol version 2 without the catalog.
@@ -140,6 +146,9 @@ impl Sharing {
             differing: None,
             fruitless: None,
             expects_until: Instant::ZERO,
+            budget: ComparisonBudget::default(),
+            drops: 0,
+            full_until: Instant::ZERO,
         }
     }
 
@@ -232,7 +241,10 @@ impl Sharing {
                 self.announced.remove(&r.owner);
             }
             Learned::Disputed => self.publish(cx, members),
-            Learned::Full => cx.count(Counter::DropFull),
+            Learned::Full => {
+                cx.count(Counter::DropFull);
+                self.drops += 1;
+            }
             Learned::Known | Learned::Outdated | Learned::Incomplete => {}
         }
         learned
@@ -253,8 +265,17 @@ impl Sharing {
 
     // ---- when to compare and fetch ----
 
+    fn first_comparison(&self) -> Option<&Session> {
+        self.sessions.values().find(|s| s.compared.is_some() && !self.catalog.is_synced())
+    }
+
+    /// Whether the first comparison is fetching a large catalog.
+    fn is_loading(&self) -> bool {
+        self.first_comparison().is_some_and(|s| !s.wanted.is_empty())
+    }
+
     fn expects_records(&self, now: Instant) -> bool {
-        !self.catalog.is_synced() && now < self.expects_until
+        !self.catalog.is_synced() && now < self.expects_until || self.is_loading()
     }
 
     /// Tells a joining member that the cluster has records, if it does.
@@ -294,6 +315,7 @@ impl Sharing {
             return;
         }
         if self.differing.is_none()
+            && cx.now >= self.budget.next
             && self.fruitless.is_none_or(|at| cx.now >= at + COMPARE_BACKOFF)
         {
             self.differing = Some(d);
@@ -326,7 +348,11 @@ impl Sharing {
 
     fn compare(&mut self, cx: &mut Context, members: &Members, with: NodeId) {
         let compares = self.sessions.values().any(|s| s.compared.is_some());
-        if !compares && let Some(to) = members.addr(with) {
+        if !compares
+            && !cx.has_partial_list()
+            && let Some(to) = members.addr(with)
+        {
+            self.budget.spend(cx.now, self.catalog.owner_count());
             let compared = Some(self.catalog.digest());
             let theirs = Some(BTreeMap::new());
             self.open(cx, Session { compared, theirs, ..Session::new(to) });
@@ -420,12 +446,16 @@ impl Sharing {
     /// The other side has these changes.
     fn on_tops(&mut self, cx: &mut Context, members: &Members, id: StreamId, t: &Tops) {
         let mut disputed = false;
+        let is_full = cx.now < self.full_until && self.catalog.is_synced();
+        let only_known = is_full || id.is_accepted() && self.is_loading();
         let Some(s) = self.sessions.get_mut(&id) else { return };
         for (owner, top) in t.items.iter() {
-            if *top > self.catalog.top(*owner) && *owner == members.my_id() {
+            let known = self.catalog.top(*owner);
+            if *top > known && *owner == members.my_id() {
                 self.catalog.learn(*owner, *top, false, Vec::new(), usize::MAX);
                 disputed = true;
-            } else if *top > self.catalog.top(*owner) && is_kept(members, *owner) {
+            } else if *top > known && is_kept(members, *owner) && !(only_known && known.number == 0)
+            {
                 s.wanted.insert(*owner, false);
             }
         }
@@ -459,12 +489,16 @@ impl Sharing {
             return;
         }
         let (owner, top, whole) = (r.owner, r.top, r.whole);
+        let is_comparison = s.compared.is_some() || id.is_accepted();
         let was_synced = self.catalog.is_synced();
         match self.learn(cx, members, r, parts) {
             // Others may lack it, too. They know the rest of what this node has just learned.
             Learned::New if was_synced => {
                 let entries = BoundedVec::default();
                 announce(cx, Records { owner, top, whole: false, more: false, entries });
+            }
+            Learned::Full if is_comparison && cx.now >= self.full_until => {
+                self.full_until = cx.now + FULL_BACKOFF;
             }
             Learned::Incomplete if !whole => {
                 if let Some(s) = self.sessions.get_mut(&id) {
@@ -478,14 +512,15 @@ impl Sharing {
     /// Asks for the next records. The opener says when it has all, and then the other side.
     fn proceed(&mut self, cx: &mut Context, id: StreamId) -> bool {
         let Some(s) = self.sessions.get_mut(&id) else { return false };
-        if !s.asked.is_empty() || s.theirs.is_some() {
+        if s.theirs.is_some() {
             return false;
         }
-        if let Some(m) = ask(&self.catalog, s) {
+        while (s.asked.is_empty() || s.asked.len() <= BATCH && s.wanted.len() >= BATCH)
+            && let Some(m) = ask(&self.catalog, s)
+        {
             cx.say(id, &[m]);
-            return false;
         }
-        if id.is_accepted() != s.done {
+        if !s.asked.is_empty() || id.is_accepted() != s.done {
             return false;
         }
         s.done = true;
@@ -539,33 +574,6 @@ fn tops(bits: [u64; 4], all: Vec<(NodeId, Top)>) -> Vec<Message> {
     let mut say: Vec<Message> = parts.into_iter().map(|p| message(p, false)).collect();
     say.push(message(last, true));
     say
-}
-
-impl Node {
-    /// The services and checks of all agents.
-    pub const fn catalog(&self) -> &Catalog {
-        &self.sharing.catalog
-    }
-
-    /// Estimated memory in bytes that new services and checks may take in the catalog.
-    pub fn catalog_room(&self) -> usize {
-        self.sharing.catalog.room(self.cx.config.limits.catalog_bytes)
-    }
-
-    /// Continues with a copy of the catalog that an earlier run left on disk. Call it before the
-    /// first input. All records in it count as changed.
-    pub fn restore_catalog(&mut self, copy: CatalogCopy) {
-        self.sharing.catalog.restore(copy);
-    }
-
-    /// The next service or check that appeared, changed or is gone. Take all of them after each
-    /// input. Several changes of one record count as one. While the first comparison runs, those of
-    /// other agents wait for its end: an index is built much faster from all of them at once.
-    pub fn poll_record(&mut self) -> Option<RecordChange> {
-        let Sharing { catalog, sessions, .. } = &mut self.sharing;
-        let only_own = !catalog.is_synced() && sessions.values().any(|s| s.compared.is_some());
-        catalog.next_change(only_own)
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,12 @@ use core::{fmt::Debug, ops::Deref};
 use serde::{Deserialize, Serialize};
 
 use super::strict::{self, MessageError};
-use crate::{bounded::BoundedBytes, digest::Fingerprint, identity::NodeId, record::Claim};
+use crate::{
+    bounded::BoundedBytes,
+    digest::Fingerprint,
+    identity::NodeId,
+    record::{Claim, Pairs},
+};
 
 /// The tag of a claim message. Its body begins with the 16 bytes of the member's ID.
 pub const CLAIM: u8 = 6;
@@ -61,6 +66,12 @@ impl Packed {
         &self.message[3..]
     }
 
+    /// Tags and metadata of a claim that nobody else has yet, to replace them by equal ones.
+    pub(crate) fn pairs_mut(self: &mut Arc<Self>) -> Option<[&mut Pairs; 2]> {
+        let record = Arc::get_mut(&mut Arc::get_mut(self)?.claim.record)?;
+        Some([&mut record.tags, &mut record.meta])
+    }
+
     /// What the claim adds to a digest.
     pub(crate) const fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
@@ -113,6 +124,11 @@ impl ClaimList {
         lists.push(bytes);
         let list = |b: Vec<u8>| BoundedBytes::new(b).ok().map(Self);
         lists.into_iter().filter(|b| !b.is_empty()).filter_map(list).collect()
+    }
+
+    /// Whether it is so long that another one may follow.
+    pub(crate) fn is_long(&self) -> bool {
+        self.0.len() > Self::MAX_BYTES / 8 * 7
     }
 
     /// The encoded claims in order. Nothing follows an error.

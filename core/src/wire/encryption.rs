@@ -28,6 +28,8 @@ pub const SALT_BYTES: usize = 16;
 pub(super) const ENCRYPTION_HEAD_BYTES: usize = 4 + SALT_BYTES + 8;
 /// Number of counters below the newest one that are still accepted.
 const WINDOW: u64 = 1024;
+/// Number of senders with a cipher and a window. Of quieter ones, only the highest counter is kept.
+const MAX_ACTIVE_PEERS: usize = 4096;
 /// Number of earlier boot IDs that a node recognizes as its own.
 const MAX_OLD_BOOT_IDS: usize = 16;
 /// Number of words in a window.
@@ -263,6 +265,8 @@ pub struct Encryptor {
     counter: u64,
     cipher: ChaCha20Poly1305,
     peers: BTreeMap<Salt, Peer>,
+    /// The highest counter of each other sender, and when it was last heard.
+    quiet: BTreeMap<Salt, (u64, Instant)>,
     peers_max: usize,
     /// Time and sender of the datagrams that are opened next.
     arrival: (Instant, SocketAddr),
@@ -294,7 +298,17 @@ impl Encryptor {
         let cipher = cipher.unwrap_or_else(|| ChaCha20Poly1305::new(&[0; 32].into()));
         let arrival = (Instant::ZERO, SocketAddr::from(([0; 4], 0)));
         let (earlier, peers) = (Vec::new(), BTreeMap::new());
-        Self { ring, boot, earlier, counter: 0, cipher, peers, peers_max, arrival }
+        Self {
+            ring,
+            boot,
+            earlier,
+            counter: 0,
+            cipher,
+            peers,
+            quiet: BTreeMap::new(),
+            peers_max,
+            arrival,
+        }
     }
 
     /// Encrypts with a new key from now on, as after a start. `boot` must be random.
@@ -390,11 +404,13 @@ impl Encryptor {
                 (p.key, p.cipher) = (id, Some(cipher.clone()));
             }
         } else if let Some(cipher) = fresh {
-            if counter == 0 {
+            let highest = self.quiet.get(&boot).map_or(0, |(highest, _)| *highest);
+            if counter <= highest {
                 return Err(DecryptError::Replay);
             }
+            self.quiet.remove(&boot);
             self.make_room();
-            let (cipher, window) = (Some(cipher), Window::default());
+            let (cipher, window) = (Some(cipher), Window { highest, seen: [u64::MAX; WORDS] });
             self.peers.insert(boot, Peer { key: id, cipher, window, heard: self.arrival });
         }
         if let Some(p) = self.peers.get_mut(&boot) {
@@ -405,11 +421,24 @@ impl Encryptor {
     }
 
     fn make_room(&mut self) {
-        if self.peers.len() >= self.peers_max {
-            let quietest = self.peers.iter().min_by_key(|(_, p)| p.heard).map(|(b, _)| *b);
-            quietest.into_iter().for_each(|b| drop(self.peers.remove(&b)));
+        if self.peers.len() < self.peers_max.min(MAX_ACTIVE_PEERS) {
+            return;
+        }
+        for (boot, p) in take_oldest(&mut self.peers, |p| p.heard.0) {
+            self.quiet.insert(boot, (p.window.highest, p.heard.0));
+        }
+        while self.quiet.len() > self.peers_max.saturating_sub(self.peers.len() + 1) {
+            take_oldest(&mut self.quiet, |(_, heard)| *heard);
         }
     }
+}
+
+/// Takes a sixteenth of the senders, so that the search is rare.
+fn take_oldest<T>(all: &mut BTreeMap<Salt, T>, heard: fn(&T) -> Instant) -> Vec<(Salt, T)> {
+    let mut order: Vec<_> = all.iter().map(|(boot, sender)| (heard(sender), *boot)).collect();
+    order.sort_unstable();
+    order.truncate(order.len().div_ceil(16));
+    order.iter().filter_map(|(_, boot)| all.remove_entry(boot)).collect()
 }
 
 /// Decrypts a datagram without replay protection, for traces.

@@ -57,8 +57,7 @@ pub fn health(view: &View, m: &Member, i: &Instance, ignored: &[String]) -> Chec
         return view.health(i);
     }
     let counts = |id: &str| !ignored.iter().any(|ignored| ignored == id);
-    let node = view.services.of_node(m.record.id);
-    let all = node.into_iter().flat_map(|n| n.own_checks()).chain(i.checks());
+    let all = view.services.own_checks(m.record.id).chain(i.checks());
     let status = all.filter(|check| counts(check.id())).map(|c| c.status).max();
     match m.is_passing() || !counts(ALIVE) {
         true => status.unwrap_or(CheckStatus::Passing),

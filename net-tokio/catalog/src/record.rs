@@ -6,7 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{Pairs, TooLong, catalog::Body};
+use quorate_core::{
+    Pairs, TooLong,
+    catalog::{Body, RecordKey},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -195,6 +198,53 @@ pub struct CheckRecord {
     /// Fields of a later version, encoded.
     #[serde(skip)]
     pub more: Vec<u8>,
+}
+
+/// What the index needs of a [`ServiceRecord`], without copies.
+pub(crate) struct ServiceRef<'a> {
+    pub(crate) name: &'a str,
+    /// Name and tags, encoded.
+    pub(crate) head: &'a [u8],
+    pub(crate) address: &'a str,
+    /// The whole record, if it has further fields.
+    with_extra: Option<&'a [u8]>,
+}
+
+impl<'a> ServiceRef<'a> {
+    /// Accepts what [`ServiceRecord::decode`] accepts.
+    pub(crate) fn decode(body: &'a [u8]) -> Option<Self> {
+        type Texts<'t> = Vec<(&'t str, &'t str)>;
+        type Others<'t> = (u16, Vec<(&'t str, &'t str, u16)>, Texts<'t>, Weights, bool);
+        let ((name, _), rest): ((_, Vec<&str>), _) = postcard::take_from_bytes(body).ok()?;
+        let (address, _, extra): (_, Others<'_>, Texts<'_>) = postcard::from_bytes(rest).ok()?;
+        let head = &body[..body.len() - rest.len()];
+        Some(Self { name, head, address, with_extra: (!extra.is_empty()).then_some(body) })
+    }
+
+    pub(crate) fn offers(&self) -> Option<String> {
+        ServiceRecord::decode(self.with_extra?)?.offers()
+    }
+}
+
+/// The same of a [`CheckRecord`].
+#[derive(Deserialize)]
+pub(crate) struct CheckRef<'a> {
+    _name: &'a [u8],
+    /// Empty also if no instance can have this ID.
+    pub(crate) service_id: &'a str,
+    #[serde(with = "status")]
+    pub(crate) status: CheckStatus,
+    #[serde(borrow)]
+    _texts: [&'a [u8]; 4],
+    pub(crate) since: u64,
+}
+
+impl<'a> CheckRef<'a> {
+    pub(crate) fn decode(body: &'a [u8]) -> Option<Self> {
+        let check: Self = postcard::from_bytes(body).ok()?;
+        let is_valid = check.service_id.len() <= RecordKey::MAX_ID;
+        Some(if is_valid { check } else { Self { service_id: "", ..check } })
+    }
 }
 
 mod status {

@@ -13,6 +13,7 @@ mod services;
 pub mod shared;
 mod sorted;
 pub mod steps;
+mod tree;
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -31,7 +32,9 @@ use hosts::Hosts;
 use members::{Members, Sorted};
 use shared::{Located, Removals, Tags, Temporary};
 
-pub use services::{Address, Check, Instance, Instances, OfNode, Service, Services};
+pub use services::{
+    Address, BulkLoad, Check, Instance, Instances, OfNode, Service, ServiceListing, Services,
+};
 
 pub use member::{Member, Status};
 pub use member::{OUTSIDE_TAG, version_tag};
@@ -161,7 +164,12 @@ impl View {
 
     /// Number of members with a status.
     pub fn count(&self, status: Status) -> usize {
-        self.members().filter(|m| m.status == status).count()
+        self.members.count(status)
+    }
+
+    /// The nodes whose names may end with a dot and these labels. Letter case does not matter.
+    pub fn nodes_below(&self, labels: &str) -> impl Iterator<Item = &Member> {
+        self.members.below(labels).chain(self.hosts.below(labels))
     }
 
     /// All servers among the members.
@@ -224,7 +232,7 @@ impl View {
         if !self.by_id(id).is_some_and(Member::is_passing) {
             return CheckStatus::Critical;
         }
-        self.services.of_node(id).map_or(CheckStatus::Passing, OfNode::status)
+        self.services.node_status(id)
     }
 
     /// Servers that are alive.

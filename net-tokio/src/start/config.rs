@@ -103,6 +103,8 @@ pub struct ServerConfig {
     pub entries: Vec<Vec<u8>>,
     /// How large the KV store and the sessions may grow. Those of the leader count.
     pub quotas: Quotas,
+    /// Number of RPC connections from all agents (`limits.rpc_max_conns`).
+    pub max_connections: usize,
     /// Scheduled snapshots (`snapshots`).
     pub snapshots: SnapshotConfig,
 }
@@ -157,6 +159,7 @@ impl AgentConfig {
                 session_ttl_min: SHORTEST_TTL,
                 entries: Vec::new(),
                 quotas: Quotas::default(),
+                max_connections: 16_384,
                 snapshots: SnapshotConfig::default(),
             },
             telemetry: Telemetry::default(),

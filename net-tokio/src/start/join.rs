@@ -37,16 +37,21 @@ impl Join for Joiner {
 
     fn lost(&self) -> BTreeSet<SocketAddr> {
         let view = self.node.view();
-        let addrs = |status: Status| -> BTreeSet<SocketAddr> {
-            view.members().filter(|m| m.status == status).map(|m| m.record.addr).collect()
-        };
-        let failed = addrs(Status::Failed);
-        if failed.is_empty() { failed } else { &failed - &addrs(Status::Alive) }
+        if view.count(Status::Failed) == 0 {
+            return BTreeSet::new();
+        }
+        let addrs =
+            |status| view.members().filter(move |m| m.status == status).map(|m| m.record.addr);
+        let mut failed: BTreeSet<SocketAddr> = addrs(Status::Failed).collect();
+        for addr in addrs(Status::Alive) {
+            failed.remove(&addr);
+        }
+        failed
     }
 
     fn lost_servers(&self) -> BTreeSet<SocketAddr> {
         let view = self.node.view();
-        let servers = || view.members().filter(|m| m.record.role.is_server());
+        let servers = || view.servers();
         if servers().any(|m| !matches!(m.status, Status::Failed | Status::Left)) {
             return BTreeSet::new();
         }

@@ -29,7 +29,7 @@ pub(super) fn known_others(
         });
     }
     let is_old = !others.is_empty();
-    others.retain(|id| handle.view().services.of_node(*id).is_some());
+    others.retain(|id| handle.view().services.has_node(*id));
     is_old.then_some(others)
 }
 
@@ -40,7 +40,7 @@ pub(super) fn known_others(
 pub(super) async fn until_back(handle: &AgentHandle, others: Option<Vec<NodeId>>) {
     let Some(others) = others else { return };
     let is_back = |view: &View, id| {
-        let has_services = view.services.of_node(id).is_some();
+        let has_services = view.services.has_node(id);
         view.by_id(id).is_some_and(|m| match m.is_passing() {
             true => has_services,
             // Others know of the failure. If only this agent has noticed it, it may be a restart.

@@ -49,6 +49,7 @@ pub(super) async fn start(
         store: Arc::clone(handle.store()),
         requests,
         listener,
+        max_connections: config.server.max_connections,
         data_dir: config.data_dir.clone(),
         control,
         answers: answers(config, handle)?,

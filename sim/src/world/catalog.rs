@@ -55,6 +55,10 @@ impl Services {
 
     /// An agent starts.
     pub(super) fn start(&self, node: &mut Node, now: Instant) {
+        // Half of the agents work as in a large catalog.
+        if node.record().id.as_bytes()[15].is_multiple_of(2) {
+            node.pack_records_from(0);
+        }
         node.restore_catalog(self.copy.clone());
         // A node refuses commands only if it leaves.
         node.command(now, self.command()).ok();

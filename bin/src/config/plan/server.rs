@@ -12,6 +12,20 @@ use store::{access::Switch, text::duration::go_duration};
 use super::values::{Context, Mode, Result, port};
 use crate::config::{error::ConfigError, settings::Settings};
 
+/// Refuses limits with which no cluster works. 0 does not turn them off.
+pub(super) fn check_limits(agent: &AgentConfig) -> Result {
+    for (key, value, least, allowed) in [
+        ("limits.max_members", agent.limits.members, 2, "at least 2"),
+        ("limits.catalog_max_size", agent.limits.catalog_bytes, 65_536, "at least 65536 bytes"),
+        ("limits.rpc_max_conns", agent.server.max_connections, 64, "at least 64"),
+    ] {
+        if value < least {
+            return Err(ConfigError::Value { key, value: value.to_string(), allowed });
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn role(s: &Settings, cx: &mut Context<'_>) -> Result<Role> {
     let expect = s.bootstrap_expect;
     if expect < 0 {

@@ -14,6 +14,7 @@ use core::{net::SocketAddr, time::Duration};
 
 use self::{difference::Difference, held::holder_of, join_storm::JoinStorm, joins::Joins};
 use super::{
+    budget::ComparisonBudget,
     connection::{Owner, Stream},
     context::{Action, Context, Origin, Reason},
     members::{Members, common_version},
@@ -54,6 +55,17 @@ impl Session {
     const fn of(kind: Kind) -> Self {
         Self { kind, join: None, spread: true, learned: 0 }
     }
+
+    /// A part of a long list has arrived. The next one has as much time.
+    fn on_long_list(&self, cx: &mut Context, id: StreamId, has_list: bool) {
+        let deadline = cx.now + cx.config.tuning.stream_timeout;
+        if self.learned < cx.config.limits.members {
+            cx.timers.set(Timer::Stream(id), deadline);
+        }
+        if !self.spread && !has_list {
+            cx.list_expected_until = deadline;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -91,6 +103,7 @@ pub(crate) struct Exchange {
     not_before: Instant,
     /// Number of comparisons in a row that changed nothing.
     fruitless: u32,
+    budget: ComparisonBudget,
 }
 
 impl Exchange {
@@ -233,7 +246,7 @@ impl Exchange {
     pub(crate) fn on_message(
         &mut self,
         cx: &mut Context,
-        members: &Members,
+        members: &mut Members,
         id: StreamId,
         m: Message,
     ) -> Result<bool, JoinError> {
@@ -251,7 +264,12 @@ impl Exchange {
                 introduce(cx, record, remote, s.spread);
             }
             (_, Message::Reject(r)) => return Err(rejected(members, r)),
-            (_, Message::Claims(all)) => s.learned += learn_all(cx, members, &all, s.spread)?,
+            (_, Message::Claims(all)) => {
+                s.learned += learn_all(cx, members, &all, s.spread)?;
+                if all.is_long() {
+                    s.on_long_list(cx, id, self.crowd.has_list);
+                }
+            }
             (_, Message::Forgotten(f)) => {
                 for id in difference::to_forget(members, &f) {
                     cx.act(Action::Remove(id));
@@ -306,6 +324,9 @@ impl Exchange {
         if complete && matches!(s.kind, Kind::Full | Kind::Referred) && !id.is_accepted() {
             self.crowd.has_list = true;
         }
+        if complete && !id.is_accepted() {
+            cx.list_expected_until = Instant::ZERO;
+        }
         if self.sync == Some(id) {
             self.sync = None;
         }
@@ -351,6 +372,7 @@ impl Exchange {
     /// Nothing has changed for a while: a ping brings back a digest to compare.
     pub(crate) fn on_settle_timer(&mut self, cx: &mut Context, members: &Members) {
         let due = (self.last_change + cx.config.tuning.digest_quiet).max(self.not_before);
+        let due = due.max(self.budget.next);
         if cx.now < due {
             cx.timers.set(Timer::Settle, due);
             return;
@@ -373,6 +395,9 @@ impl Exchange {
         if quiet.is_zero() || root == own || !cx.is_running() || self.sync.is_some() {
             return;
         }
+        if cx.has_partial_list() || cx.now < self.budget.next {
+            return;
+        }
         // Under packet loss, something always changes, and that is when differences stay longest.
         // The pause grows with the list, since the cost of a comparison does, too.
         let changing = cx.now < self.last_change + quiet;
@@ -385,6 +410,7 @@ impl Exchange {
         let Some(to) = members.addr(with) else { return };
         self.sync = self.open(cx, to, Session::of(Kind::Differences(Box::default())));
         let wait = (quiet * (1 << self.fruitless.min(8))).min(LONGEST_WAIT);
+        self.budget.spend(cx.now, members.live_count());
         self.fruitless += 1;
         self.last_sync = cx.now;
         self.not_before = cx.now + wait;
@@ -433,7 +459,8 @@ pub(crate) fn rejected(members: &Members, r: Reject) -> JoinError {
 /// Why a stream of another member is refused, whatever it is for.
 pub(crate) fn refusal(cx: &Context, h: &Hello) -> Option<Reject> {
     let (min, max) = cx.config.tuning.protocol;
-    if !cx.is_running() {
+    let needs_list = matches!(h.purpose, Purpose::Sync | Purpose::Catalog);
+    if !cx.is_running() || needs_list && cx.has_partial_list() {
         return Some(Reject::Unavailable);
     }
     let common = common_version((min, max), h.record.protocol);
@@ -460,7 +487,7 @@ fn all_claims(members: &Members) -> Vec<Message> {
 /// Learns a list of claims. Returns the number of those about live members.
 fn learn_all(
     cx: &mut Context,
-    members: &Members,
+    members: &mut Members,
     all: &ClaimList,
     spread: bool,
 ) -> Result<usize, JoinError> {

@@ -206,8 +206,7 @@ impl Members {
 
     /// Makes room by removing the member that has been gone for longest.
     fn make_room(&self, cx: &mut Context) -> bool {
-        let gone = self.all.values().filter(|m| !m.is_live());
-        let oldest = gone.min_by_key(|m| m.since).map(|m| m.claim.id());
+        let oldest = self.gone().next().map(|m| m.claim.id());
         oldest.into_iter().for_each(|id| cx.act(Action::Remove(id)));
         oldest.is_some()
     }

@@ -22,7 +22,7 @@ use super::{context::Context, random::Random};
 use crate::{
     digest::Digest,
     identity::{Name, NodeId, Version},
-    record::{Record, State, Statement},
+    record::{Pairs, Record, State, Statement},
     stats::Counter,
     time::Instant,
     wire::{MessageError, Packed, Sender, SharedClaims},
@@ -37,6 +37,8 @@ pub(crate) struct Member {
     pub(crate) since: Instant,
     /// Whether this node has reached it since it became alive.
     pub(crate) verified: bool,
+    /// Its position among the live members or the missing ones, if it is one of them.
+    position: u32,
 }
 
 impl Member {
@@ -73,18 +75,27 @@ pub(crate) struct Members {
     live: Vec<NodeId>,
     /// Members that are gone but did not say so themselves. They may be back, or never have left.
     missing: Vec<NodeId>,
+    /// Failed and left members, by the time at which they entered that state.
+    gone: BTreeSet<(Instant, NodeId)>,
+    /// Tags and metadata that were seen lately. Many members have the same.
+    pairs: BTreeSet<Pairs>,
     /// Members by the hash of their name.
     names: List<(u32, NodeId), ()>,
     /// Members that must answer a probe before a name conflict is reported.
     contested: BTreeSet<NodeId>,
     digest: Digest,
+    bytes: usize,
     tombstones: BTreeMap<NodeId, Tombstone>,
+    /// The same by time.
+    tombstone_times: BTreeSet<(Instant, NodeId)>,
     revision: u64,
     /// Members that the driver has not been told of since they changed.
     changed: BTreeSet<NodeId>,
     shared: Option<Arc<dyn SharedClaims>>,
 }
 
+/// Number of different tags and metadata that new members are compared with.
+const MAX_SHARED_PAIRS: usize = 4096;
 /// Acks can carry a coordinate from this protocol version on.
 const PLACED_ACKS: u8 = 2;
 
@@ -103,12 +114,6 @@ fn is_missing(claim: &Packed) -> bool {
     }
 }
 
-fn drop_from(list: &mut Vec<NodeId>, id: NodeId) {
-    if let Some(at) = list.iter().position(|x| *x == id) {
-        list.swap_remove(at);
-    }
-}
-
 impl Members {
     pub(crate) fn new(me: Arc<Packed>) -> Self {
         Self {
@@ -120,7 +125,11 @@ impl Members {
             names: List::new(),
             contested: BTreeSet::new(),
             digest: Digest::default(),
+            bytes: 0,
             tombstones: BTreeMap::new(),
+            tombstone_times: BTreeSet::new(),
+            gone: BTreeSet::new(),
+            pairs: BTreeSet::new(),
             revision: 1,
             changed: BTreeSet::new(),
             shared: None,
@@ -172,15 +181,30 @@ impl Members {
     }
 
     /// Decodes a claim, or finds it if it is the known one: gossip repeats itself.
-    pub(crate) fn decode(&self, body: &[u8]) -> Result<Arc<Packed>, MessageError> {
+    pub(crate) fn decode(&mut self, body: &[u8]) -> Result<Arc<Packed>, MessageError> {
         if let Some(shared) = &self.shared {
             return shared.decode(body);
         }
         let known = Packed::peek_id(body).and_then(|id| self.claim(id));
-        match known.filter(|c| c.body() == body) {
-            Some(c) => Ok(Arc::clone(c)),
-            None => Packed::decode(body),
+        if let Some(known) = known.filter(|c| c.body() == body) {
+            return Ok(Arc::clone(known));
         }
+        let mut claim = Packed::decode(body)?;
+        if self.pairs.len() > MAX_SHARED_PAIRS.min(2 * self.all.len()) {
+            self.pairs.clear();
+        }
+        for pairs in claim.pairs_mut().into_iter().flatten() {
+            match self.pairs.get(pairs) {
+                Some(same) => *pairs = same.clone(),
+                None => drop(self.pairs.insert(pairs.clone())),
+            }
+        }
+        Ok(claim)
+    }
+
+    /// Failed and left members, beginning with the one that has been so for longest.
+    pub(crate) fn gone(&self) -> impl Iterator<Item = &Member> {
+        self.gone.iter().filter_map(|(_, id)| self.get(*id))
     }
 
     /// A member other than this node.
@@ -254,6 +278,11 @@ impl Members {
         &self.digest
     }
 
+    /// Size of all claims in bytes.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Rises with every change.
     pub(crate) const fn revision(&self) -> u64 {
         self.revision
@@ -317,59 +346,66 @@ impl Members {
         let id = claim.id();
         let before = self.all.get(id).map(|m| Arc::clone(&m.claim));
         let was_live = before.as_ref().is_some_and(|b| b.is_live());
-        if let Some(b) = &before {
-            self.unlist(b);
-        }
+        self.unlist(id, claim.is_live());
         self.digest.add(claim.fingerprint());
+        self.bytes += claim.message().len();
         self.names.get_or_insert((claim.name_hash(), id), || ());
-        match (was_live, claim.is_live()) {
-            (true, false) => drop_from(&mut self.live, id),
-            (false, true) => {
-                reserve_one(&mut self.live);
-                self.live.push(id);
-            }
-            _ => {}
-        }
-        if is_missing(claim) {
-            self.missing.push(id);
-        }
         let moved = before.as_ref().is_none_or(|b| b.record.addr != claim.record.addr);
         let m = self.all.get_or_insert(id, || Member {
             claim: Arc::clone(claim),
             since: now,
             verified: false,
+            position: 0,
         });
+        if claim.is_live() && !was_live || is_missing(claim) {
+            let list = if claim.is_live() { &mut self.live } else { &mut self.missing };
+            m.position = list.len() as u32;
+            reserve_one(list);
+            list.push(id);
+        }
         if m.state() != claim.state() {
             m.since = now;
         }
         m.verified &= was_live && claim.is_live() && !moved;
         m.claim = Arc::clone(claim);
-        self.tombstones.remove(&id);
+        if !claim.is_live() {
+            self.gone.insert((m.since, id));
+        }
+        if let Some(tombstone) = self.tombstones.remove(&id) {
+            self.tombstone_times.remove(&(tombstone.since, id));
+        }
         self.touch(id);
         before
     }
 
-    /// Removes what was derived from a claim, except the place in `live`.
-    fn unlist(&mut self, claim: &Packed) {
-        self.digest.remove(claim.fingerprint());
-        self.names.remove((claim.name_hash(), claim.id()));
-        if is_missing(claim) {
-            drop_from(&mut self.missing, claim.id());
+    /// Removes what was derived from the claim about a member.
+    fn unlist(&mut self, id: NodeId, stays_live: bool) {
+        let Some(m) = self.all.get(id) else { return };
+        self.digest.remove(m.claim.fingerprint());
+        self.names.remove((m.claim.name_hash(), id));
+        self.bytes -= m.claim.message().len();
+        self.gone.remove(&(m.since, id));
+        if m.is_live() && !stays_live || is_missing(&m.claim) {
+            let list = if m.is_live() { &mut self.live } else { &mut self.missing };
+            let position = m.position;
+            list.swap_remove(position as usize);
+            if let Some(moved) = list.get(position as usize).and_then(|id| self.all.get_mut(*id)) {
+                moved.position = position;
+            }
         }
     }
 
     /// Removes a member and returns the last claim about it. Its version is remembered, so that old
     /// claims do not bring it back.
     pub(crate) fn remove(&mut self, cx: &mut Context, id: NodeId) -> Option<Arc<Packed>> {
+        self.unlist(id, false);
         let claim = self.all.remove(id)?.claim;
-        self.unlist(&claim);
-        drop_from(&mut self.live, id);
         self.contested.remove(&id);
         self.tombstones.insert(id, Tombstone { claim: Arc::clone(&claim), since: cx.now });
+        self.tombstone_times.insert((cx.now, id));
         if self.tombstones.len() > cx.config.limits.tombstones
-            && let Some((id, _)) = self.tombstones.iter().min_by_key(|(_, t)| t.since)
+            && let Some((_, oldest)) = self.tombstone_times.pop_first()
         {
-            let oldest = *id;
             self.tombstones.remove(&oldest);
             cx.count(Counter::TombstonesDropped);
         }

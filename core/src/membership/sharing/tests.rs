@@ -324,3 +324,33 @@ fn a_full_catalog_takes_removals_and_what_the_cluster_needs() {
     w.run(secs(1));
     assert_eq!(shared(&w, full), [large(1), large(1)]);
 }
+
+/// A comparison would count, although this node could keep the records of only a few owners.
+#[test]
+fn nothing_is_compared_while_a_long_member_list_arrives() {
+    let mut node = World::new(1).hosts.remove(0).node;
+    let mut now = Instant::ZERO;
+    node.command(now, Command::Join { addr: addr(1) }).unwrap();
+    let Some(StreamAction::Open { id: join, .. }) = node.poll_stream() else { panic!("no join") };
+    node.handle_stream(now, join, StreamEvent::Connected);
+    let head = wire::stream_head(&config(0).label);
+    node.handle_stream(now, join, StreamEvent::Data(&head));
+    let claims = Vec::from_iter((1000..7000_u128).map(|n| {
+        let (id, name) = (NodeId::from_bytes(n.to_le_bytes()), name(n as usize));
+        let record = Record { protocol: PROTOCOL_VERSIONS, ..Record::of_client(id, name, addr(1)) };
+        Packed::new(Claim { record: record.into(), statement: Statement::Alive })
+    }));
+    let lists = wire::ClaimList::pack(claims.iter().map(|claim| &**claim));
+    // All of them together take longer than a stream may.
+    for message in lists.into_iter().map(Message::Claims).chain([Message::Done(())]) {
+        now = now + secs(4);
+        while let Some(at) = node.poll_timeout().filter(|at| *at <= now) {
+            node.handle_timeout(at);
+            assert!(node.sharing.sessions.is_empty());
+        }
+        let mut bytes = Vec::new();
+        wire::append_frame(&message, &mut bytes);
+        node.handle_stream(now, join, StreamEvent::Data(&bytes));
+    }
+    assert_eq!((node.members().count(), node.sharing.sessions.len()), (6000, 1));
+}

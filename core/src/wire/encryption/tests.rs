@@ -157,3 +157,23 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_sender_that_was_quiet_among_thousands_cannot_be_replayed() {
+    let ring = Keyring::new(Key::new(&[1; 32]).unwrap());
+    let sender = |n: u128| Encryptor::new(ring.clone(), n.to_be_bytes(), 100_000);
+    let send = |from: &mut Encryptor| {
+        let mut bytes = Vec::new();
+        from.begin(&mut bytes);
+        from.finish(ENCRYPTION_HEAD_BYTES, &mut bytes);
+        bytes
+    };
+    let (mut receiver, mut first) = (sender(0), sender(1));
+    let mut open = |bytes: &Vec<u8>| receiver.open(ENCRYPTION_HEAD_BYTES, &mut bytes.clone());
+    let [old, late, new] = [(); 3].map(|()| send(&mut first));
+    assert_eq!(open(&old), Ok(()));
+    (2..5000).for_each(|n| open(&send(&mut sender(n))).unwrap());
+    let replay = Err(DecryptError::Replay);
+    assert_eq!([&old, &new, &old, &late].map(open), [replay, Ok(()), replay, Ok(())]);
+    assert!(receiver.peers.len() <= MAX_ACTIVE_PEERS);
+}

@@ -18,6 +18,7 @@
 
 use std::{
     collections::HashMap,
+    hash::BuildHasher as _,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -36,13 +37,19 @@ struct Table {
     latest: u64,
     /// The index at which a name was last forgotten.
     forgotten: u64,
-    /// The index of the last change of each topic.
-    changed: HashMap<Topic, u64>,
+    /// The index of the last change of each topic, by [`Table::key`].
+    changed: HashMap<u64, u64>,
     /// Wakes the queries that wait for a topic. Only topics with waiting queries are in it.
     waiting: HashMap<Topic, Arc<Notify>>,
 }
 
 impl Table {
+    /// Each node has two topics, whose names would take ten times the memory. If two topics had the
+    /// same hash, a query would return early.
+    fn key(&self, topic: &Topic) -> u64 {
+        self.changed.hasher().hash_one(topic)
+    }
+
     fn wake(&self, topic: &Topic) {
         if let Some(waiting) = self.waiting.get(topic) {
             waiting.notify_waiters();
@@ -69,7 +76,7 @@ impl Changes {
     pub fn index(&self, topic: &Topic) -> u64 {
         let table = self.lock();
         let unknown = if topic.is_named() { table.forgotten } else { table.first };
-        table.changed.get(topic).copied().unwrap_or(unknown)
+        table.changed.get(&table.key(topic)).copied().unwrap_or(unknown)
     }
 
     /// Sets the index of the changed topics and wakes the queries that wait for them. Call it after
@@ -80,14 +87,16 @@ impl Changes {
         let is_health = |topic: &Topic| matches!(topic, Topic::Service(_) | Topic::Checks);
         if touched.0.iter().any(|(topic, _)| is_health(topic)) {
             table.wake(&Topic::AllInstances);
-            table.changed.insert(Topic::AllInstances, index);
+            let key = table.key(&Topic::AllInstances);
+            table.changed.insert(key, index);
         }
         for (topic, exists) in touched.0 {
             table.wake(&topic);
+            let key = table.key(&topic);
             if exists {
-                table.changed.insert(topic, index);
+                table.changed.insert(key, index);
             } else {
-                table.changed.remove(&topic);
+                table.changed.remove(&key);
                 table.forgotten = index;
             }
         }

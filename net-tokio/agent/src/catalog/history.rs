@@ -30,7 +30,7 @@ use quorate_catalog::{
 };
 use quorate_core::{
     EventId, NodeId,
-    catalog::{RecordChange, RecordKind},
+    catalog::{Body, RecordChange, RecordKey, RecordKind},
 };
 use quorate_host::clock;
 use tokio::sync::Notify;
@@ -350,23 +350,25 @@ impl ChangeRecorder<'_> {
 
     /// These records are about to replace those in `services`.
     pub fn records(&mut self, services: &Services, new: &[RecordChange]) {
-        let only = self.only;
-        let counts = |change: &&RecordChange| only.is_none_or(|only| only == change.owner);
-        for RecordChange { owner, key, body } in new.iter().filter(counts) {
-            let node = services.of_node(*owner);
-            let (before, at) = match key.kind {
-                RecordKind::SERVICE => {
-                    let old = node.and_then(|n| n.instance(key.id()));
-                    (old.map(|i| i.body.clone()), self.at)
-                }
+        for changes in new.chunk_by(|a, b| a.owner == b.owner) {
+            if self.only.is_none_or(|only| only == changes[0].owner) {
+                self.records_of(changes, services.bodies_on(changes[0].owner));
+            }
+        }
+    }
+
+    fn records_of(&mut self, new: &[RecordChange], old: impl Fn(&RecordKey) -> Option<Body>) {
+        for RecordChange { owner, key, body } in new {
+            let before = old(key);
+            let at = match key.kind {
+                RecordKind::SERVICE => self.at,
                 RecordKind::CHECK => {
-                    let old = node.and_then(|n| n.checks.get(key.id()));
-                    let record = body.as_ref().and_then(|b| CheckRecord::decode(b));
+                    let [old, record] = [&before, body].map(|b| CheckRecord::decode(b.as_ref()?));
                     let record = record.filter(|r| old.is_some_and(|old| old.status != r.status));
                     // Its agent knows best when it has changed. A wrong clock does not count.
                     let since = record.map(|r| r.since).filter(|since| *since > 0);
                     let since = since.filter(|s| self.at.abs_diff(*s) < 60);
-                    (old.map(|c| c.body.clone()), since.unwrap_or(self.at))
+                    since.unwrap_or(self.at)
                 }
                 _ => continue,
             };
@@ -377,6 +379,9 @@ impl ChangeRecorder<'_> {
 
     /// A node has changed.
     pub fn node(&mut self, id: NodeId, before: Option<&Member>, after: Option<&Member>) {
+        if self.only.is_some() {
+            return;
+        }
         let change = Change { before: NodeState::of(before), after: NodeState::of(after) };
         self.add(self.at, What::Node, id, change);
     }

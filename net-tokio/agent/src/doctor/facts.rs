@@ -5,7 +5,7 @@ use std::{net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
 use quorate_catalog::{
     doctor::report::{Notice, NoticeKind, Report, Snapshots, shortened},
     record::HOST_PROXY,
-    view::{SERVER_SERVICE, Service},
+    view::{SERVER_SERVICE, ServiceListing},
 };
 use quorate_certificates::tls::Certificates;
 use quorate_host::{fs, net::lookup_host, thread::spawn_blocking};
@@ -121,8 +121,8 @@ fn hidden_from_dns(handle: &AgentHandle) -> Vec<String> {
     }
     let who = gate.somebody(&gate.dns_caller()).map(Who::unobserved);
     let may = |kind, name: &str| who.as_ref().is_some_and(|who| who.may(kind, name, Access::Read));
-    let is_hidden = |service: &&Service| {
-        let mut nodes = service.instances().iter().filter_map(|i| view.by_id(i.node));
+    let is_hidden = |service: &ServiceListing<'_>| {
+        let mut nodes = service.nodes().filter_map(|id| view.by_id(id));
         !may(Kind::Service, service.name())
             || !nodes.any(|m| may(Kind::Node, m.record.name.as_str()))
     };
@@ -131,9 +131,9 @@ fn hidden_from_dns(handle: &AgentHandle) -> Vec<String> {
         ![SERVER_SERVICE, HOST_PROXY].contains(name) && !name.ends_with("-sidecar-proxy")
     };
     view.services
-        .iter()
+        .listings()
         .filter(is_hidden)
-        .map(Service::name)
+        .map(ServiceListing::name)
         .filter(is_wanted)
         .map(shortened)
         .collect()

@@ -10,6 +10,7 @@
 //! ack that has already arrived would count as missing.
 
 mod events;
+mod full;
 mod grace;
 mod meta;
 mod publish;
@@ -56,6 +57,8 @@ pub use publish::SERVER_TAG;
 const BATCH: usize = 64;
 /// Number of batches read before the timers run.
 const BATCHES: usize = 8;
+/// A long member list is published in parts of this size. Changes that wait take ten times as much.
+const LIST_PART_BYTES: usize = 128 << 10;
 /// Size of the receive buffer: no datagram is larger.
 const DATAGRAM_BYTES: usize = 65_536;
 /// Time at shutdown to save the state and to close streams.
@@ -124,6 +127,7 @@ pub struct Driver<N: Net, C> {
     /// start in the same place.
     leaves: Vec<Reply>,
     user_events: UserEvents,
+    limit_warnings: full::LimitWarnings,
     /// The local state that was logged last.
     logged_state: LocalState,
     /// The cluster ID that was logged last.
@@ -161,6 +165,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             publisher: parts.publisher,
             logged_state: LocalState::Starting,
             logged_cluster: None,
+            limit_warnings: full::LimitWarnings::default(),
             ending: None,
             incoming: vec![0; DATAGRAM_BYTES],
             receive_errors: 0,
@@ -190,6 +195,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 writer.save_catalog(now, self.node.catalog(), has_shared);
             }
             self.log_local_state();
+            self.limit_warnings.log(&self.node, now);
             if let Some((at, stopped)) = &self.ending
                 && *at <= now
             {
@@ -302,7 +308,12 @@ impl<N: Net, C: Clock> Driver<N, C> {
         if matches!(event, StreamEvent::Finished | StreamEvent::Failed(Refused | Reset)) {
             self.publisher.host_answered(now);
         }
+        let parts = self.node.member_list_bytes() / LIST_PART_BYTES;
         self.node.handle_stream(now, id, event);
+        if self.node.member_list_bytes() / LIST_PART_BYTES > parts {
+            self.drain(now);
+            self.publisher.publish(&mut self.node, now);
+        }
         self.drain_streams(now);
     }
 
@@ -481,6 +492,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
     fn drain_streams(&mut self, now: Instant) -> bool {
         let mut any = false;
         self.streams.catalog_bytes = self.node.catalog().bytes();
+        self.streams.list_bytes = self.node.member_list_bytes();
         while let Some(action) = self.node.poll_stream() {
             any = true;
             match action {

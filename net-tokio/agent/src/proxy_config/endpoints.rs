@@ -213,7 +213,7 @@ fn shared(
     let (mut reach, mut nodes) = targets(&view, &wanted, false);
     if let Some(before) = before.as_ref().filter(|_| nodes.is_empty()) {
         // A proxy goes on while its agent is stopped, and the catalog lacks its services then.
-        let is_silent = |node| view.services.of_node(node).is_none() || !is_alive(&view, node);
+        let is_silent = |node| !view.services.has_node(node) || !is_alive(&view, node);
         nodes.clone_from(&before.nodes);
         reach.clone_from(&before.reach);
         reach.targets.retain(|target, way| *way != Transport::Plain && is_silent(nodes[target]));

@@ -37,8 +37,6 @@ use crate::{
     },
 };
 
-/// Number of connections from all agents.
-pub(super) const MAX_CONNECTIONS: usize = 16_384;
 /// Time between two looks at this host's address.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which an agent has to know who connects to it.
@@ -80,7 +78,9 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
             }
         };
         let Some(permit) = limit.admit(from.ip()) else {
-            let why = invalid("too many connections are open");
+            let why = invalid(
+                "too many connections are open, from this address or above limits.rpc_max_conns",
+            );
             port.store.keys().failures.add("connection from agent", from, &why);
             continue;
         };
@@ -147,7 +147,7 @@ async fn admit(
     while !is_member(pool, ip, named, has_key) {
         if Instant::now() >= end {
             // An agent that has just started knows nobody yet.
-            if port.node.view().members().count() > 1 {
+            if port.node.view().members().nth(1).is_some() {
                 tracing::warn!(
                     %from,
                     "store: connection refused: {from} (not the address of a member)"

@@ -38,7 +38,7 @@ use super::{
     Answers, LocalRequest, ReplicaCopy, Store,
     disk::{Found, Writer},
     leader_transfer::older_leader,
-    listener::{MAX_CONNECTIONS, ServerPort, listen},
+    listener::{ServerPort, listen},
 };
 use crate::{
     pool::node::{NodeHandle, RequestError},
@@ -76,6 +76,8 @@ pub struct StoreParts {
     pub requests: mpsc::Receiver<LocalRequest>,
     /// The server port.
     pub listener: TcpListener,
+    /// Number of connections from all agents.
+    pub max_connections: usize,
     /// `None`: nothing is kept.
     pub data_dir: Option<PathBuf>,
     /// The settings of the server.
@@ -134,7 +136,7 @@ pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
 
 /// Starts a server. It reads its file in the background, see [`StoreServer::opened`].
 pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
-    let StoreParts { node, store, requests, listener, data_dir, control, answers } = parts;
+    let StoreParts { node, store, requests, listener, data_dir, control, answers, .. } = parts;
     let reset = data_dir.as_ref().map(|dir| dir.join(RESET_FILE));
     if let Some(peers) =
         data_dir.as_ref().map(|dir| dir.join(PEERS_FILE)).filter(|path| fs::exists(path))
@@ -171,7 +173,7 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
         }
     });
     let port = ServerPort { node, store, packets: packet_tx, answers: Arc::downgrade(&answers) };
-    let listener = Task::start(listen(port, listener, MAX_CONNECTIONS));
+    let listener = Task::start(listen(port, listener, parts.max_connections));
     let opened = Some(opened);
     Ok(StoreServer { opened, stop, server, _listener: listener, _answers: answers })
 }
@@ -337,7 +339,7 @@ impl Driver {
         if !Autopilot::of(state).cleanup_dead_servers {
             return;
         }
-        for member in view.members().filter(is_replaced) {
+        for member in view.servers().filter(is_replaced) {
             let (node, store) = (self.node.clone(), Arc::clone(&self.store));
             let name = member.record.name.clone();
             tracing::info!(
@@ -497,7 +499,7 @@ fn health(view: &View, session: &Session) -> Health {
         return Health::Bad;
     }
     let checks = session.checks.iter().chain(&session.node_checks).chain(&session.service_checks);
-    let known = view.services.of_node(node.record.id);
+    let known = || view.services.of_node(node.record.id);
     let mut health = Health::Good;
     for id in checks {
         if id == NODE_CHECK {
@@ -506,7 +508,7 @@ fn health(view: &View, session: &Session) -> Health {
             }
             continue;
         }
-        match known.and_then(|n| n.checks.get(id)) {
+        match known().and_then(|n| n.checks.get(id)) {
             Some(check)
                 if check.status == CheckStatus::Critical && node.status == Status::Alive =>
             {

@@ -4,6 +4,7 @@
 //! no other file, so one that cannot be read is kept.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
@@ -11,25 +12,25 @@ use std::{
 
 use quorate_core::{
     Instant,
-    catalog::{Catalog, CatalogCopy},
+    catalog::{Catalog, CatalogCopy, CatalogDecoder},
 };
-use quorate_host::thread::spawn_blocking;
+use quorate_host::{fs::File, thread::spawn_blocking};
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     time::timeout,
 };
 
-use super::{DataDir, format, read_file, replace_file, set_aside};
+use super::{DataDir, format, replace_file_with, set_aside};
 
 /// The file.
 pub const CATALOG: &str = "catalog";
 /// [`CatalogCopy`] may grow at its end without another version. Headers of versions below 3 are
 /// shorter.
 const VERSION: u32 = 3;
-/// Maximum size of the file in bytes.
-const MAX_BYTES: usize = 1 << 29;
 /// Shortest time between two saves while the agent runs.
 const INTERVAL: Duration = Duration::from_secs(60);
+/// The same for each megabyte of a large catalog.
+const INTERVAL_PER_MB: Duration = Duration::from_secs(4);
 /// The same after a change that no other file contains, for each started megabyte.
 const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
 /// Time until another attempt after an error.
@@ -45,13 +46,21 @@ pub fn load_catalog(dir: &Path) -> Option<CatalogCopy> {
             "fetching all services from other members: {name}: {why} ({kept})"
         );
     };
-    let bytes = read_file(&path, MAX_BYTES).map_err(|e| unusable(&e)).ok()??;
-    let (version, _, payload) = format::unseal(&bytes).map_err(|e| unusable(&e)).ok()?;
-    let copy = (version == VERSION).then(|| postcard::take_from_bytes(payload).ok()).flatten();
+    let mut decoder = CatalogDecoder::default();
+    let read = |file| format::unseal_from(file, |bytes| decoder.push(bytes));
+    let version = match File::open(&path).and_then(read) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return None,
+        result => result.map_err(|e| unusable(&e)).ok()?,
+    };
+    let copy = decoder.finish().filter(|_| version == VERSION);
     if copy.is_none() {
         unusable(&"written by another version of quorate");
     }
-    copy.map(|(copy, _)| copy)
+    copy
+}
+
+fn megabytes(catalog: &Catalog) -> u32 {
+    u32::try_from(catalog.bytes() >> 20).unwrap_or(u32::MAX)
 }
 
 /// Saves copies of the catalog in the background.
@@ -87,14 +96,13 @@ impl CatalogFile {
         }
         self.writing = None;
         if now >= self.next && self.write(catalog) {
-            self.next = now + INTERVAL;
+            self.next = now + INTERVAL.max(INTERVAL_PER_MB * megabytes(catalog));
         }
     }
 
     /// The catalog contains something that no other file has.
     pub(super) fn hurry(&mut self, now: Instant, catalog: &Catalog) {
-        let megabytes = u32::try_from(catalog.bytes() >> 20).unwrap_or(u32::MAX);
-        let soon = now + URGENT_INTERVAL_PER_MB * megabytes.saturating_add(1);
+        let soon = now + URGENT_INTERVAL_PER_MB * megabytes(catalog).saturating_add(1);
         self.next = self.next.min(soon.max(self.retry));
     }
 
@@ -110,8 +118,9 @@ impl CatalogFile {
         let (done, writing) = oneshot::channel();
         self.writing = Some(writing);
         spawn_blocking(move || {
-            let bytes = format::seal(VERSION, 0, &copy, MAX_BYTES);
-            let written = bytes.and_then(|b| replace_file(&path, CATALOG, &b, true));
+            let written = replace_file_with(&path, CATALOG, true, |file| {
+                format::seal_into(VERSION, &copy, file)
+            });
             if let Err(e) = &written {
                 tracing::warn!(error = %e, "the copy of the services is not saved: {e}");
             }

@@ -14,8 +14,15 @@
 //! version. Versions 1 and 2 have no inverted copy. Decoding is strict: no byte may be missing or
 //! left over.
 
-use std::{fmt, hash::Hasher, net::SocketAddr, sync::Arc};
+use std::{
+    fmt,
+    hash::Hasher,
+    io::{self, Read, Write},
+    net::SocketAddr,
+    sync::Arc,
+};
 
+use postcard::ser_flavors::{Flavor, Size};
 use quorate_core::{BoundedVec, Durable, Memory, Name, NodeId, Record};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use siphasher::sip::SipHasher24;
@@ -67,6 +74,63 @@ pub(super) fn encode(sequence: u64, state: &Durable) -> Result<Vec<u8>, PersistE
     seal(VERSION, sequence, state, MAX_PAYLOAD)
 }
 
+fn head(version: u32, len: u32, sequence: u64) -> Vec<u8> {
+    let numbers = [version, !version, len].map(u32::to_le_bytes);
+    [&MAGIC, numbers.as_flattened(), &sequence.to_le_bytes()].concat()
+}
+
+/// Writes what postcard encodes in chunks, and keeps their checksum.
+struct ChunkWriter<'a> {
+    chunk: Vec<u8>,
+    sum: SipHasher24,
+    /// The file, or its first error.
+    file: io::Result<&'a mut dyn Write>,
+}
+
+impl ChunkWriter<'_> {
+    const CHUNK_BYTES: usize = 60 << 10;
+}
+
+impl Flavor for ChunkWriter<'_> {
+    type Output = io::Result<()>;
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.chunk.push(byte);
+        Ok(())
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        if self.chunk.len() >= Self::CHUNK_BYTES {
+            self.sum.write(&self.chunk);
+            if let Ok(Err(e)) = self.file.as_mut().map(|file| file.write_all(&self.chunk)) {
+                self.file = Err(e);
+            }
+            self.chunk.clear();
+        }
+        self.chunk.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(mut self) -> postcard::Result<Self::Output> {
+        self.sum.write(&self.chunk);
+        self.chunk.extend(self.sum.finish().to_le_bytes());
+        Ok(self.file.and_then(|file| file.write_all(&self.chunk)))
+    }
+}
+
+/// Writes what [`seal`] returns for the sequence number 0, without holding it in memory.
+pub(super) fn seal_into<T: Serialize>(
+    version: u32,
+    content: &T,
+    file: &mut dyn Write,
+) -> io::Result<()> {
+    let len = postcard::serialize_with_flavor(content, Size::default()).ok();
+    let len = len.and_then(|len| u32::try_from(len).ok()).ok_or(io::ErrorKind::FileTooLarge)?;
+    let (chunk, sum) = (head(version, len, 0), SipHasher24::new_with_key(&KEY));
+    postcard::serialize_with_flavor(content, ChunkWriter { chunk, sum, file: Ok(file) })
+        .map_err(|e| io::Error::other(e.to_string()))?
+}
+
 /// A file with this content.
 pub(super) fn seal<T: Serialize>(
     version: u32,
@@ -75,11 +139,7 @@ pub(super) fn seal<T: Serialize>(
     max: usize,
 ) -> Result<Vec<u8>, PersistError> {
     let too_large = PersistError::TooLarge;
-    let mut out = Vec::from(MAGIC);
-    out.extend_from_slice(&version.to_le_bytes());
-    out.extend_from_slice(&(!version).to_le_bytes());
-    out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&sequence.to_le_bytes());
+    let out = head(version, 0, sequence);
     let mut out = postcard::to_extend(content, out).map_err(|_| too_large(usize::MAX))?;
     let len = out.len() - HEAD;
     let short = u32::try_from(len).ok().filter(|_| len <= max).ok_or(too_large(len))?;
@@ -87,6 +147,37 @@ pub(super) fn seal<T: Serialize>(
     let sum = checksum(&out);
     out.extend_from_slice(&sum.to_le_bytes());
     Ok(out)
+}
+
+/// Like [`unseal`] from version 3 on, but hands the payload to `take` in chunks, before it is known
+/// to be intact. Returns the version.
+pub(super) fn unseal_from(mut file: impl Read, mut take: impl FnMut(&[u8])) -> io::Result<u32> {
+    const CHUNK_BYTES: usize = 1 << 20;
+    let fault = |fault: SlotFault| io::Error::other(fault.to_string());
+    let (mut sum, mut chunk, mut total) = (SipHasher24::new_with_key(&KEY), Vec::new(), 0);
+    let mut read = |chunk: &mut Vec<u8>, wanted: usize, is_last: bool| {
+        chunk.clear();
+        total += file.by_ref().take(wanted as u64 + u64::from(is_last)).read_to_end(chunk)?;
+        if chunk.len() == wanted { Ok(()) } else { Err(fault(SlotFault::Length(total))) }
+    };
+    read(&mut chunk, HEAD, false)?;
+    let Some((&[version, _, len, ..], _)) = chunk.strip_prefix(&MAGIC).map(<[u8]>::as_chunks)
+    else {
+        return Err(fault(SlotFault::Magic));
+    };
+    sum.write(&chunk);
+    let mut left = u32::from_le_bytes(len) as usize;
+    while left > 0 {
+        read(&mut chunk, left.min(CHUNK_BYTES), false)?;
+        left -= chunk.len();
+        sum.write(&chunk);
+        take(&chunk);
+    }
+    read(&mut chunk, CHECKSUM, true)?;
+    if chunk != sum.finish().to_le_bytes() {
+        return Err(fault(SlotFault::Checksum));
+    }
+    Ok(u32::from_le_bytes(version))
 }
 
 /// The version of a file that a newer quorate wrote, from its first [`START`] bytes.

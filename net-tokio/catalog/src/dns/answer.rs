@@ -343,7 +343,7 @@ impl<'a> Lookup<'a> {
                 self.has_below(&QueryTarget::Service((**name).clone()))
             }
             QueryTarget::Node(above) => {
-                let mut all = self.view.nodes().filter(|m| m.status != Status::Left);
+                let mut all = self.view.nodes_below(above).filter(|m| m.status != Status::Left);
                 all.any(|m| is_below(m.record.name.as_str(), above) && sees(self.who, m))
             }
             QueryTarget::Service(ServiceName::Plain(above)) | QueryTarget::Prepared(above)

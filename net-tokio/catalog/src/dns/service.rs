@@ -264,7 +264,7 @@ impl<'a> Lookup<'a> {
         // `NAME._TAG`, of which the name has further labels in front.
         let name = above.rsplit_once('.').filter(|(_, tag)| tag.starts_with('_'));
         let name = name.map_or(above, |(name, _)| name);
-        self.view.services.iter().any(|s| is_below(s.name(), name) && sees(s.name()))
+        self.view.services.listings_below(name).any(|s| is_below(s.name(), name) && sees(s.name()))
     }
 
     /// The healthy instances in random order. The chance to be next is proportional to the weight.

@@ -73,7 +73,7 @@ fn checks(view: &View, found: &mut Findings) {
         ["_node_maintenance", "_service_maintenance:"].iter().any(|id| check.id().starts_with(id))
     };
     for m in view.nodes().filter(|m| m.status == Status::Alive) {
-        let Some(node) = view.services.of_node(m.record.id) else { continue };
+        let Some(node) = view.services.notable_of(m.record.id) else { continue };
         if node.own_checks().any(|check| is_planned(check)) {
             continue;
         }

@@ -6,13 +6,21 @@ use std::net::IpAddr;
 use quorate_core::NodeId;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
-use super::{Member, shared::host_id, steps::counted};
+use super::{
+    Member,
+    members::{candidates, suffix_key, suffix_keys},
+    shared::host_id,
+    steps::counted,
+    tree::Tree,
+};
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub struct Hosts {
     by_id: RedBlackTreeMapSync<NodeId, Member>,
     by_ip: RedBlackTreeSetSync<(IpAddr, NodeId)>,
+    /// By [`suffix_keys`].
+    by_suffix: Tree<(u32, NodeId), u32>,
     /// Number of those that have a host name instead of an IP address.
     named: usize,
 }
@@ -32,6 +40,11 @@ impl Hosts {
         self.get(host_id(name)?)
     }
 
+    /// Those whose names may end with a dot and these labels.
+    pub(super) fn below(&self, labels: &str) -> impl Iterator<Item = &Member> {
+        candidates(&self.by_suffix, suffix_key(labels)).filter_map(|id| self.get(id))
+    }
+
     /// The first one with this address.
     pub fn by_ip(&self, ip: IpAddr) -> Option<&Member> {
         let first = (ip, NodeId::from_bytes([0; 16]));
@@ -47,6 +60,10 @@ impl Hosts {
 
     /// Adds, replaces or removes the node with this ID.
     pub fn set(&mut self, id: NodeId, new: Option<Member>) {
+        for (host, is_added) in [(self.by_id.get(&id), false), (new.as_ref(), true)] {
+            let keys = host.into_iter().flat_map(|m| suffix_keys(m.record.name.as_str()));
+            keys.for_each(|key| self.by_suffix.count((key, id), is_added));
+        }
         if let Some(old) = self.by_id.get(&id) {
             for ip in old.ips() {
                 self.by_ip.remove_mut(&(ip, id));

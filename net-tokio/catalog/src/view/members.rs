@@ -3,10 +3,9 @@
 use std::{cmp::Reverse, collections::HashMap, net::IpAddr, sync::Arc};
 
 use quorate_core::{BootstrapStatus, NodeId};
-use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use store::server::Leads;
 
-use super::{Member, Status, steps::counted};
+use super::{Member, Status, steps::counted, tree::Tree};
 
 /// A member at its place in the list: servers come first, sorted by name, then by ID.
 #[derive(Clone, Debug)]
@@ -42,11 +41,16 @@ impl Ord for Listed {
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Members {
-    list: RedBlackTreeSetSync<Listed>,
-    by_id: RedBlackTreeMapSync<NodeId, Arc<Member>>,
-    /// Names are in lower case. Several members can have the same name or address.
-    by_name: RedBlackTreeSetSync<(String, NodeId)>,
-    by_ip: RedBlackTreeSetSync<(IpAddr, NodeId)>,
+    list: Tree<Listed, ()>,
+    by_id: Tree<NodeId, Arc<Member>>,
+    /// By [`name_key`] of the name, and of each end of it that begins with a dot. Several members
+    /// can have the same name or address.
+    by_name: Tree<(u32, NodeId), ()>,
+    by_ip: Tree<(u32, NodeId), ()>,
+    /// Number of members with an IPv6 address.
+    with_ipv6: usize,
+    /// Number of members by the code of their status.
+    counts: [usize; 5],
     pub(super) bootstrap: BootstrapStatus,
     /// What servers say about the store when they lead it. The latest term counts.
     pub(super) leads: Leads,
@@ -67,61 +71,123 @@ fn priority(m: &Member) -> impl Ord + use<> {
     (rank, keeps_name, m.record.name_epoch, m.record.version.generation)
 }
 
+/// A hash that ignores letter case (FNV-1a).
+fn name_key(name: impl Iterator<Item = u8>) -> u32 {
+    name.fold(0x811c_9dc5, |h, b| (h ^ u32::from(b.to_ascii_lowercase())).wrapping_mul(0x0100_0193))
+}
+
+/// The hashes of all ends of a name that begin with a dot.
+pub(super) fn suffix_keys(name: &str) -> impl Iterator<Item = u32> {
+    name.match_indices('.').map(|(at, _)| suffix_key(&name[at + 1..]))
+}
+
+/// The hash of a dot and these labels.
+pub(super) fn suffix_key(labels: &str) -> u32 {
+    name_key(".".bytes().chain(labels.bytes()))
+}
+
+/// A hash of an address.
+pub(super) fn ip_key(ip: IpAddr) -> u32 {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.to_bits(),
+        IpAddr::V6(ip) => name_key(ip.octets().into_iter()),
+    }
+}
+
+/// The nodes that an index has under a hash, sorted by ID.
+pub(super) fn candidates<V: Clone>(
+    index: &Tree<(u32, NodeId), V>,
+    key: u32,
+) -> impl Iterator<Item = NodeId> {
+    let all = index.iter_from((key, NodeId::from_bytes([0; 16])));
+    all.map_while(move |((found, id), _)| (*found == key).then_some(*id))
+}
+
 impl Members {
     /// Servers come first. Sorted by name, then by ID.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Member>> {
-        counted(self.list.iter().map(|listed| &listed.0))
+        counted(self.list.iter().map(|(listed, ())| &listed.0))
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<&Arc<Member>> {
         self.by_id.get(&id)
     }
 
-    /// Of these members, the one that is found by the name or address that they share.
-    fn best<'m>(&'m self, ids: impl Iterator<Item = &'m NodeId>) -> Option<&'m Member> {
-        let order = |m: &&Arc<Member>| (priority(m), Reverse(Listed(Arc::clone(m))));
-        ids.filter_map(|id| self.by_id.get(id)).max_by_key(order).map(|m| &**m)
+    pub(super) const fn count(&self, status: Status) -> usize {
+        self.counts[status as usize]
+    }
+
+    /// Of the members that match, the one that is found by the name or address that they share.
+    fn best(
+        &self,
+        ids: impl Iterator<Item = NodeId>,
+        matches: impl Fn(&Member) -> bool,
+    ) -> Option<&Member> {
+        let order = |m: &Arc<Member>| (priority(m), Reverse(Listed(Arc::clone(m))));
+        let all = ids.filter_map(|id| self.get(id)).filter(|m| matches(m));
+        all.max_by(|a, b| order(a).cmp(&order(b))).map(|m| &**m)
     }
 
     /// The one with this name. Its case does not matter.
     pub(super) fn by_name(&self, name: &str) -> Option<&Member> {
-        let name = store::names::canonical(name).into_owned();
-        let first = (name.clone(), NodeId::from_bytes([0; 16]));
-        let found = self.by_name.range(first..).take_while(|(found, _)| *found == name);
-        self.best(found.map(|(_, id)| id))
+        let ids = candidates(&self.by_name, name_key(name.bytes()));
+        self.best(ids, |m| m.record.name.as_str().eq_ignore_ascii_case(name))
+    }
+
+    /// Those whose names may end with a dot and these labels.
+    pub(super) fn below(&self, labels: &str) -> impl Iterator<Item = &Member> {
+        let ids = candidates(&self.by_name, suffix_key(labels));
+        ids.filter_map(|id| self.get(id)).map(|m| &**m)
     }
 
     /// The one with this address.
     pub(super) fn by_ip(&self, ip: IpAddr) -> Option<&Member> {
-        let first = (ip, NodeId::from_bytes([0; 16]));
-        let found = self.by_ip.range(first..).take_while(|(found, _)| *found == ip);
-        self.best(found.map(|(_, id)| id))
+        self.best(candidates(&self.by_ip, ip_key(ip)), |m| m.ips().any(|own| own == ip))
     }
 
     /// Whether one has an IPv6 address.
-    pub(super) fn has_ipv6(&self) -> bool {
-        // IPv6 addresses are sorted behind all others.
-        self.by_ip.last().is_some_and(|(ip, _)| ip.is_ipv6())
+    pub(super) const fn has_ipv6(&self) -> bool {
+        self.with_ipv6 > 0
     }
 
     /// Adds, replaces or removes the member with this ID.
     pub(super) fn set(&mut self, id: NodeId, new: Option<Member>) {
-        let name = |m: &Member| (m.record.name.as_str().to_ascii_lowercase(), id);
-        if let Some(old) = self.by_id.get(&id).cloned() {
-            self.by_name.remove_mut(&name(&old));
-            for ip in old.ips() {
-                self.by_ip.remove_mut(&(ip, id));
-            }
-            self.list.remove_mut(&Listed(old));
+        let old = self.get(id).cloned();
+        if old.as_deref() == new.as_ref() {
+            return;
+        }
+        let has_same_keys = (old.as_ref().zip(new.as_ref()))
+            .is_some_and(|(a, b)| a.record.name == b.record.name && a.ips().eq(b.ips()));
+        if !has_same_keys {
+            old.iter().for_each(|old| self.index(id, old, false));
+            new.iter().for_each(|new| self.index(id, new, true));
+        }
+        if let Some(old) = old {
+            self.counts[old.status as usize] -= 1;
+            self.list.remove(&Listed(old));
         }
         let Some(new) = new.map(Arc::new) else {
-            self.by_id.remove_mut(&id);
+            self.by_id.remove(&id);
             return;
         };
-        self.by_name.insert_mut(name(&new));
-        new.ips().for_each(|ip| self.by_ip.insert_mut((ip, id)));
-        self.list.insert_mut(Listed(Arc::clone(&new)));
-        self.by_id.insert_mut(id, new);
+        self.counts[new.status as usize] += 1;
+        self.list.insert(Listed(Arc::clone(&new)), ());
+        self.by_id.insert(id, new);
+    }
+
+    fn index(&mut self, id: NodeId, m: &Member, is_added: bool) {
+        let write = |index: &mut Tree<_, ()>, key| match is_added {
+            true => index.insert((key, id), ()),
+            false => index.remove(&(key, id)).unwrap_or_default(),
+        };
+        let name = m.record.name.as_str();
+        suffix_keys(name)
+            .chain([name_key(name.bytes())])
+            .for_each(|key| write(&mut self.by_name, key));
+        m.ips().for_each(|ip| write(&mut self.by_ip, ip_key(ip)));
+        if m.ips().any(|ip| ip.is_ipv6()) {
+            self.with_ipv6 = if is_added { self.with_ipv6 + 1 } else { self.with_ipv6 - 1 };
+        }
     }
 }
 

@@ -38,6 +38,11 @@ impl Replaced {
         }
     }
 
+    /// Whether a member has registered such a service.
+    pub fn has(&self, owner: NodeId) -> bool {
+        self.0.contains_key(&owner)
+    }
+
     /// What a changed member changes in the catalog. `None`: it is gone or has left.
     pub fn offer(&self, owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
         let own = server_service(owner, member)?;

@@ -2,11 +2,15 @@
 //!
 //! [`Services`] is immutable for its readers. A change makes a new value that shares everything
 //! else with the old one. Records keep their encoded form, which they share with the catalog of
-//! `core`. Only what DNS needs is decoded in advance.
+//! `core`. Only what DNS needs is decoded in advance, and in a large catalog only on demand.
 
+mod bulk;
 mod instance;
 mod of_node;
+mod packed_node;
+mod packing;
 mod service;
+mod unpacked;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,18 +20,24 @@ use std::{
 
 use quorate_core::{
     NodeId,
-    catalog::{Body, RecordChange, RecordKey},
+    catalog::{Body, PackedRecords, RecordChange, RecordKey},
 };
-use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
-use super::sorted::HasId;
+use self::packed_node::PackedNode;
+use super::{
+    members::{candidates, ip_key, suffix_keys},
+    sorted::HasId,
+    tree::Tree,
+};
 use crate::{
     record::{CheckRecord, CheckStatus},
     topics::{Topic, Touched},
 };
 
+pub use bulk::BulkLoad;
 pub use instance::{Address, Instance};
 pub use of_node::OfNode;
+pub use packing::ServiceListing;
 pub use service::{Instances, Service};
 
 impl HasId for Check {
@@ -82,6 +92,24 @@ struct Move {
     is_added: bool,
     /// Whether more than its checks has changed.
     is_own: bool,
+    /// Whether its node is packed.
+    is_packed: bool,
+}
+
+/// A node before and after a change, or the part of it that the change concerns.
+struct NodeChange {
+    old: Arc<OfNode>,
+    new: Arc<OfNode>,
+    concerned: of_node::Concerned,
+    checks_changed: bool,
+}
+
+impl NodeChange {
+    fn new(id: NodeId, old: Arc<OfNode>, changes: Vec<RecordChange>, index: u64) -> Self {
+        let mut new = OfNode::clone(&old);
+        let (concerned, checks_changed) = new.write(&old, id, changes, index);
+        Self { old, new: Arc::new(new), concerned, checks_changed }
+    }
 }
 
 /// Moves by service, in lower case, each with the name as it was written.
@@ -96,11 +124,11 @@ struct Moves {
 }
 
 impl Moves {
-    fn add(&mut self, instance: &Arc<Instance>, is_added: bool, is_own: bool) {
+    fn add(&mut self, instance: &Arc<Instance>, is_added: bool, is_own: bool, is_packed: bool) {
         let add_to = |all: &mut ByName, name: &str| {
             let (written, moves) = all.entry(name.to_ascii_lowercase()).or_default();
             name.clone_into(written);
-            moves.push(Move { instance: Arc::clone(instance), is_added, is_own });
+            moves.push(Move { instance: Arc::clone(instance), is_added, is_own, is_packed });
         };
         add_to(&mut self.services, instance.name_and_tags().0);
         instance.offers().into_iter().for_each(|name| add_to(&mut self.secure, &name));
@@ -110,58 +138,63 @@ impl Moves {
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
-    nodes: RedBlackTreeMapSync<NodeId, Arc<OfNode>>,
+    nodes: Tree<NodeId, Arc<OfNode>>,
+    /// The other nodes.
+    packed: Tree<NodeId, Arc<PackedNode>>,
     /// By name, in lower case.
-    services: RedBlackTreeMapSync<Arc<str>, Arc<Service>>,
+    services: Tree<Arc<str>, Arc<Service>>,
     /// The instances to which clients connect with certificates, by the service that they reach:
     /// proxies, and services that use certificates themselves.
-    secure: RedBlackTreeMapSync<Arc<str>, Arc<Service>>,
-    /// The addresses that instances have of their own, each with the node and the instance.
-    addresses: RedBlackTreeSetSync<(IpAddr, NodeId, RecordKey)>,
+    secure: Tree<Arc<str>, Arc<Service>>,
+    /// The keys of `services`, by [`suffix_keys`].
+    by_suffix: Tree<(u32, String), u32>,
+    /// Number of instances by the hash of their own address, and by node.
+    addresses: Tree<(u32, NodeId), u32>,
 }
 
 impl Services {
-    /// All services, sorted by name.
+    /// All services, sorted by name. It unpacks a large catalog: prefer [`Services::listings`].
     pub fn iter(&self) -> impl Iterator<Item = &Service> {
-        self.services.values().map(|s| &**s)
+        self.matching(|_| true)
     }
 
     /// The service with this name. Its case does not matter.
     pub fn get(&self, name: &str) -> Option<&Service> {
-        find(&self.services, name)
+        Some(self.complete(find(&self.services, name)?, false))
     }
 
     /// The instances to which clients of the service with this name connect with certificates.
     pub fn secure(&self, name: &str) -> Option<&Service> {
-        find(&self.secure, name)
+        Some(self.complete(find(&self.secure, name)?, true))
     }
 
     /// What a node has registered. `None`: nothing.
     pub fn of_node(&self, node: NodeId) -> Option<&OfNode> {
-        self.nodes.get(&node).map(|n| &**n)
+        let plain = self.nodes.get(&node).map(|n| &**n);
+        plain.or_else(|| Some(self.packed.get(&node)?.whole(node)))
     }
 
     /// The first instance that has this address of its own.
     pub fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Instance>> {
-        let first = (ip, NodeId::from_bytes([0; 16]), RecordKey::service("").ok()?);
-        let (found, node, key) = self.addresses.range(first..).next()?;
-        self.of_node(*node)?.instance(key.id()).filter(|_| *found == ip)
+        let nodes = candidates(&self.addresses, ip_key(ip)).filter_map(|id| self.of_node(id));
+        nodes.flat_map(|node| node.instances.iter()).find(|i| i.ip() == Some(ip))
     }
 
     /// The names of the services on a node, in lower case.
     pub(crate) fn names_on(&self, node: NodeId) -> BTreeSet<String> {
-        let instances = self.of_node(node).into_iter().flat_map(|n| n.instances.iter());
-        instances.map(|i| i.name_and_tags().0.to_ascii_lowercase()).collect()
+        let mut names = BTreeSet::new();
+        self.visit_names(node, |name, _| names.extend([name.to_ascii_lowercase()]));
+        names
     }
 
     /// Adds the topics that depend on the health of a node, and, with `is_entry`, on its address
     /// and metadata.
     pub fn touch(&self, node: NodeId, is_entry: bool, touched: &mut Touched) {
         let (mut names, mut offered) = (BTreeSet::new(), BTreeSet::new());
-        for instance in self.of_node(node).into_iter().flat_map(|n| n.instances.iter()) {
-            offered.extend(instance.offers().map(|name| name.to_ascii_lowercase()));
-            names.insert(instance.name_and_tags().0.to_ascii_lowercase());
-        }
+        self.visit_names(node, |name, offers| {
+            offered.extend(offers.map(|name| name.to_ascii_lowercase()));
+            names.insert(name.to_ascii_lowercase());
+        });
         if is_entry && !names.is_empty() {
             touched.change(Topic::Services);
         }
@@ -183,33 +216,72 @@ impl Services {
         name: impl Fn(NodeId) -> Option<String>,
         touched: &mut Touched,
     ) {
+        self.apply_packed(changes, index, name, |_| None, touched);
+    }
+
+    /// The same. `packed` returns the records of a node after the changes, if the catalog has
+    /// packed them. They are shared if they are what readers should see.
+    pub fn apply_packed<'a>(
+        &mut self,
+        changes: Vec<RecordChange>,
+        index: u64,
+        name: impl Fn(NodeId) -> Option<String>,
+        packed: impl Fn(NodeId) -> Option<&'a PackedRecords>,
+        touched: &mut Touched,
+    ) {
         let mut by_node: BTreeMap<NodeId, Vec<RecordChange>> = BTreeMap::new();
         for change in changes {
             by_node.entry(change.owner).or_default().push(change);
         }
-        let mut moves = Moves::default();
+        let (mut moves, mut to_pack) = (Moves::default(), Vec::new());
         for (node, changes) in by_node {
-            self.change_node(node, name(node), changes, index, &mut moves, touched);
+            let change = self.change_node(node, changes, index, packed(node));
+            self.follow(node, name(node), change, &mut moves, touched);
+            to_pack.extend(packed(node).map(|records| (node, records)));
         }
         for (is_secure, all) in [(false, moves.services), (true, moves.secure)] {
             for (key, (name, moves)) in all {
-                self.change_service((is_secure, key), name, moves, touched);
+                self.change_service((is_secure, key), &name, &moves, touched);
             }
         }
+        to_pack.into_iter().for_each(|(node, records)| self.pack_node(node, records, index));
     }
 
     fn change_node(
         &mut self,
         id: NodeId,
-        name: Option<String>,
         changes: Vec<RecordChange>,
         index: u64,
+        records: Option<&PackedRecords>,
+    ) -> NodeChange {
+        if let Some((old, records)) = self.packed.get(&id).zip(records)
+            && let Some((new, change)) = old.change(id, &changes, index, records)
+        {
+            self.packed.insert(id, Arc::new(new));
+            return change;
+        }
+        self.unpack_node(id);
+        let old = self.nodes.get(&id).cloned().unwrap_or_default();
+        let change = NodeChange::new(id, old, changes, index);
+        if change.new.instances.is_empty() && change.new.checks.is_empty() {
+            self.nodes.remove(&id);
+        } else {
+            self.nodes.insert(id, Arc::clone(&change.new));
+        }
+        change
+    }
+
+    /// Derives addresses, moves and topics from the change of a node.
+    fn follow(
+        &mut self,
+        id: NodeId,
+        name: Option<String>,
+        change: NodeChange,
         moves: &mut Moves,
         touched: &mut Touched,
     ) {
-        let old = self.nodes.get(&id).cloned().unwrap_or_default();
-        let mut node = OfNode::clone(&old);
-        let (concerned, mut checks_changed) = node.write(&old, id, changes, index);
+        let NodeChange { old, new: node, concerned, mut checks_changed } = change;
+        let is_packed = self.packed.get(&id).is_some();
         let mut is_own = false;
         let mut find = node.instances.finder();
         for key in concerned.iter().flatten() {
@@ -224,16 +296,13 @@ impl Services {
             checks_changed |= !same_body && checks;
             let [old_ip, new_ip] = [before, now].map(|i| i.and_then(|i| i.ip()));
             if old_ip != new_ip {
-                if let Some(ip) = old_ip {
-                    self.addresses.remove_mut(&(ip, id, key.clone()));
-                }
-                new_ip.into_iter().for_each(|ip| self.addresses.insert_mut((ip, id, key.clone())));
+                old_ip.into_iter().for_each(|ip| self.addresses.count((ip_key(ip), id), false));
+                new_ip.into_iter().for_each(|ip| self.addresses.count((ip_key(ip), id), true));
             }
             for (instance, is_added) in [(before, false), (now, true)] {
-                instance.into_iter().for_each(|i| moves.add(i, is_added, !same_body));
+                instance.into_iter().for_each(|i| moves.add(i, is_added, !same_body, is_packed));
             }
         }
-        drop(find);
         // A node that is gone has no name here, and its topics are forgotten already.
         if let Some(name) = name {
             if is_own {
@@ -246,41 +315,47 @@ impl Services {
         if checks_changed {
             touched.change(Topic::Checks);
         }
-        if node.instances.is_empty() && node.checks.is_empty() {
-            self.nodes.remove_mut(&id);
-        } else {
-            self.nodes.insert_mut(id, Arc::new(node));
-        }
         // Checks of the node count for all of its services.
         if concerned.contains(&None) {
             self.touch(id, false, touched);
         }
     }
 
+    /// Changes the service with this name, which is created or removed if need be.
+    fn edit<T>(&mut self, is_secure: bool, name: &str, edit: impl FnOnce(&mut Service) -> T) -> T {
+        let all = if is_secure { &mut self.secure } else { &mut self.services };
+        let (key, mut new) = (store::names::canonical(name), None);
+        let service = match all.get_mut(&*key) {
+            // It is copied only if a reader may still have it.
+            Some(service) => Arc::make_mut(service),
+            None => new.insert(Service::new(name.to_owned())),
+        };
+        let result = edit(service);
+        let is_empty = service.is_empty();
+        if !is_secure && is_empty != new.is_some() {
+            suffix_keys(name)
+                .for_each(|hash| self.by_suffix.count((hash, key.to_string()), !is_empty));
+        }
+        if is_empty {
+            all.remove(&*key);
+        } else if let Some(new) = new {
+            all.insert(key.into(), Arc::new(new));
+        }
+        result
+    }
+
     fn change_service(
         &mut self,
         (is_secure, key): (bool, String),
-        name: String,
-        moves: Vec<Move>,
+        name: &str,
+        moves: &[Move],
         touched: &mut Touched,
     ) {
-        let all = if is_secure { &mut self.secure } else { &mut self.services };
-        if !all.contains_key(key.as_str()) {
-            all.insert_mut(key.as_str().into(), Arc::new(Service::new(name)));
-        }
-        // It is copied only if a reader may still have it.
-        let Some(service) = all.get_mut(key.as_str()).map(Arc::make_mut) else { return };
-        for m in &moves {
-            if m.is_added {
-                service.add(&m.instance);
-            } else {
-                service.remove(&m.instance);
-            }
-        }
-        let is_gone = service.is_empty();
-        if is_gone {
-            all.remove_mut(key.as_str());
-        }
+        let is_gone = self.edit(is_secure, name, |service| {
+            moves.iter().for_each(|m| service.write(&m.instance, m.is_added, m.is_packed));
+            service.is_empty()
+        });
+        self.complete_if_missed(&key, is_secure);
         if is_secure {
             let topic = Topic::Connect(key);
             return if is_gone { touched.forget(topic) } else { touched.change(topic) };
@@ -302,10 +377,7 @@ impl Services {
 }
 
 /// The service with this name, in any case.
-fn find<'a>(
-    all: &'a RedBlackTreeMapSync<Arc<str>, Arc<Service>>,
-    name: &str,
-) -> Option<&'a Service> {
+fn find<'a>(all: &'a Tree<Arc<str>, Arc<Service>>, name: &str) -> Option<&'a Service> {
     let found = all.get(name);
     found.or_else(|| all.get(&*store::names::canonical(name))).map(|s| &**s)
 }

@@ -188,6 +188,13 @@ pub struct News {
 }
 
 impl Shared {
+    /// Whether readers may see other services or checks of an agent than it has published.
+    pub fn concerns(&self, agent: NodeId) -> bool {
+        of_agent(&self.removals, Some(agent)).next().is_some()
+            || of_agent(&self.tags, Some(agent)).next().is_some()
+            || of_agent(&self.temporary, Some(agent)).next().is_some()
+    }
+
     /// A service or check of an agent, as readers should see it.
     fn as_seen(&self, target: &RecordOnNode, body: Option<Body>) -> Option<Body> {
         let Some(body) = body.filter(|_| !self.removals.contains_key(target)) else {
@@ -250,9 +257,17 @@ impl Shared {
             }
         }
         news.requests |= !asked.is_empty();
-        for target in asked.into_iter().chain(replaced) {
-            let body = self.as_seen(&target, catalog.get(target.0, &target.1).cloned());
-            seen.push(RecordChange { owner: target.0, key: target.1, body });
+        let targets = Vec::from_iter(asked.into_iter().chain(replaced));
+        for of_owner in targets.chunk_by(|a, b| a.0 == b.0) {
+            let packed = catalog.packed(of_owner[0].0).map(|all| all.unpack());
+            for target @ (owner, key) in of_owner {
+                let published = match &packed {
+                    Some(all) => all.get(key).map(|record| record.to_body()),
+                    None => catalog.find(*owner, key),
+                };
+                let body = self.as_seen(target, published);
+                seen.push(RecordChange { owner: *owner, key: key.clone(), body });
+            }
         }
         (seen, news)
     }

@@ -53,7 +53,7 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     let mut diagnosis = diagnose(&survey, &may_read);
     let sees_all = view.members().all(|m| sees_inside(m.record.name.as_str()))
         && view.hosts.iter().all(|m| reads(Kind::Node, m.record.name.as_str()))
-        && view.services.iter().all(|service| reads(Kind::Service, service.name()));
+        && view.services.listings().all(|service| reads(Kind::Service, service.name()));
     if !sees_all || has_hidden.get() {
         let cause = "this token may not read everything, so there may be more findings";
         diagnosis.findings.insert(0, Finding::fault("permission-denied", cause, ALL_RULES));

@@ -173,8 +173,7 @@ pub(crate) fn checks_of<'a>(
     m: &'a Member,
     instance: &'a Instance,
 ) -> Vec<CheckJson<'a>> {
-    let node = view.services.of_node(m.record.id);
-    let node = node.into_iter().flat_map(|n| n.own_checks());
+    let node = view.services.own_checks(m.record.id);
     let mut all: Vec<_> = node.map(|c| CheckJson::new(m, c, None)).collect();
     all.extend(m.external.is_none().then(|| CheckJson::serf_health(view, past, m)));
     all.sort_by_key(|c| c.id);
@@ -182,12 +181,21 @@ pub(crate) fn checks_of<'a>(
     all
 }
 
-/// All checks of a member, sorted by ID.
-fn all_checks<'a>(view: &'a View, past: &History, m: &'a Member) -> Vec<CheckJson<'a>> {
+/// The checks of a member, sorted by ID: at least those in this state.
+fn all_checks<'a>(
+    view: &'a View,
+    past: &History,
+    m: &'a Member,
+    state: &str,
+) -> Vec<CheckJson<'a>> {
     let is_agent = m.external.is_none();
     let mut all: Vec<_> =
         is_agent.then(|| CheckJson::serf_health(view, past, m)).into_iter().collect();
-    if let Some(node) = view.services.of_node(m.record.id) {
+    let node = match state {
+        ANY | "passing" => view.services.of_node(m.record.id),
+        _ => view.services.notable_of(m.record.id),
+    };
+    if let Some(node) = node {
         let service = |c: &Check| node.instance(c.service_id()).map(|i| &**i);
         all.extend(node.checks.iter().map(|c| CheckJson::new(m, c, service(c))));
         all.sort_by_key(|c| c.id);
@@ -198,7 +206,7 @@ fn all_checks<'a>(view: &'a View, past: &History, m: &'a Member) -> Vec<CheckJso
 /// `GET /v1/health/node/NAME`. Returns `[]` for an unknown node.
 pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let mut checks =
-        requested(view, call).map(|m| all_checks(view, call.past, m)).unwrap_or_default();
+        requested(view, call).map(|m| all_checks(view, call.past, m, ANY)).unwrap_or_default();
     checks.retain(|c| call.sees_service(&c.service_name));
     Reply::json(&checks, call.layout())
 }
@@ -211,7 +219,7 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         return ApiError::HealthState { given: wanted.to_owned(), known }.into();
     }
     let members = NodeSelector::new(call).list(view);
-    let checks = members.into_iter().flat_map(|m| all_checks(view, call.past, m));
+    let checks = members.into_iter().flat_map(|m| all_checks(view, call.past, m, wanted));
     let checks = checks.filter(|c| wanted == ANY || c.status == wanted);
     let checks: Vec<_> = checks.filter(|c| call.sees_service(&c.service_name)).collect();
     changed(view, call, checks, |check| check.written)

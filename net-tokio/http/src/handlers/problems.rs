@@ -129,7 +129,7 @@ impl Cause {
     }
 
     fn of_node(view: &View, past: &History, m: &Member) -> Vec<Self> {
-        let node = view.services.of_node(m.record.id).into_iter();
+        let node = view.services.notable_of(m.record.id).into_iter();
         let own: Vec<_> =
             node.flat_map(|n| n.own_checks()).filter_map(|c| Self::of_check(c)).collect();
         if !m.is_passing() {
@@ -276,7 +276,7 @@ impl<'a> VisibleCatalog<'a> {
     fn services(&self) -> Vec<Problem<'a>> {
         let Self { view, info, call } = *self;
         let mut all = Vec::new();
-        for service in view.services.iter().filter(|s| call.sees_service(s.name())) {
+        for service in view.services.matching(|name| call.sees_service(name)) {
             let seen = service.instances().iter().filter_map(|i| Some((view.by_id(i.node)?, i)));
             let seen: Vec<_> = seen.filter(|(m, _)| self.has(m)).collect();
             let is_critical = |i: &Arc<Instance>| view.health(i) == CheckStatus::Critical;
@@ -378,7 +378,7 @@ impl<'a> VisibleCatalog<'a> {
     /// Says how much the caller may see, if that is not everything.
     fn hidden(&self) -> Option<Problem<'a>> {
         let Self { view, call, .. } = *self;
-        let services = view.services.iter();
+        let services = view.services.listings();
         let services: Vec<bool> = services.map(|s| call.sees_service(s.name())).collect();
         let nodes: Vec<bool> = view.nodes().map(|m| self.has(m)).collect();
         if services.iter().chain(&nodes).all(|sees| *sees) {

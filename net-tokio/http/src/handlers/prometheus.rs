@@ -63,7 +63,7 @@ impl ScrapeTarget {
 
 /// The health of an instance, or `maintenance`.
 fn health(view: &View, i: &Instance) -> &'static str {
-    let node = view.services.of_node(i.node).into_iter().flat_map(|n| n.own_checks());
+    let node = view.services.own_checks(i.node);
     let mut checks = i.checks().iter().chain(node);
     let modes = [NODE_MAINTENANCE, SERVICE_MAINTENANCE];
     match checks.any(|c| modes.iter().any(|mode| c.id().starts_with(mode))) {
@@ -76,7 +76,7 @@ fn health(view: &View, i: &Instance) -> &'static str {
 pub(crate) fn targets(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let mut names: Vec<&str> = call.query.all("service").collect();
     if names.is_empty() {
-        names = view.services.iter().map(Service::name).collect();
+        names = view.services.matching(|name| call.sees_service(name)).map(Service::name).collect();
     }
     let mut all = Vec::new();
     for param in names {

@@ -252,8 +252,8 @@ fn on_nodes<'a, 'i>(
 pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let nodes = NodeSelector::new(call);
     if nodes.are_all() && call.filter.is_none() {
-        let all = view.services.iter().filter(|s| call.sees_service(s.name()));
-        let all: BTreeMap<&str, Vec<&str>> = all.map(|s| (s.name(), s.tags().collect())).collect();
+        let all = view.services.listings().filter(|s| call.sees_service(s.name()));
+        let all: BTreeMap<&str, Vec<&str>> = all.map(|s| (s.name(), s.tags())).collect();
         return Reply::json(&all, call.layout());
     }
     let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();

@@ -14,13 +14,13 @@ use quorate_catalog::{
     lead::LEAD,
     topics::{Topic, Touched, first_index, next_index},
     view::{
-        ALL_DATACENTERS, Member, Replaced, Status, View,
+        ALL_DATACENTERS, BulkLoad, Member, Replaced, Status, View,
         shared::{News, Shared, host_id},
     },
 };
 use quorate_core::{
     Coordinate, Instant, Label, LocalState, Node, NodeId, Record, Role, State,
-    catalog::{RecordChange, RecordKind},
+    catalog::{PackedRecords, RecordChange, RecordKind},
 };
 use store::server::Lead;
 
@@ -38,6 +38,9 @@ const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of records that are taken at a time. Taking all of a large catalog would need twice as
 /// much memory.
 const RECORD_BATCH: usize = 16_384;
+
+/// Services and nodes of a large catalog stay unpacked for one to two times this after a read.
+const UNPACKED_IDLE_TIME: Duration = Duration::from_secs(300);
 
 /// The tag with the role of a server in the pool of all datacenters: its port, how many servers it
 /// expects, and whether it begins alone.
@@ -78,6 +81,8 @@ pub struct Publisher {
     /// Where other connections than gossip find the current keys.
     keys: Keys,
     replaced: Replaced,
+    /// When idle services were last released.
+    released: Instant,
 }
 
 impl Publisher {
@@ -105,7 +110,9 @@ impl Publisher {
             spare: FailureGrace::default(),
             keys,
             replaced: Replaced::default(),
+            released: Instant::ZERO,
         };
+        publisher.take_packed(node);
         while publisher.update(node, Instant::ZERO).is_some() {}
         // What was there before is no change.
         publisher.published = publisher.view.clone().into();
@@ -150,7 +157,14 @@ impl Publisher {
             touched.change(Topic::Coordinates);
             self.announce(touched);
         }
-        let mut all = None;
+        // Later records are changes, which the history needs one by one.
+        let mut all = if self.view.is_synced { None } else { self.take_packed(node) };
+        if now >= self.released + UNPACKED_IDLE_TIME {
+            self.released = now;
+            if self.view.services.release_idle() {
+                all.get_or_insert_default();
+            }
+        }
         while let Some(touched) = self.update(node, now) {
             all.get_or_insert_with(Touched::default).extend(touched);
         }
@@ -159,6 +173,29 @@ impl Publisher {
             // Comes last, so that woken readers find the new view.
             self.announce(touched);
         }
+    }
+
+    /// Takes the bulk of a large catalog from the disk or from the first comparison.
+    fn take_packed(&mut self, node: &mut Node) -> Option<Touched> {
+        let (next, mut touched) = (next_index(self.view.index, self.time.1), None::<Touched>);
+        let mut bulk = BulkLoad::default();
+        node.poll_packed_records(|id, name, records| {
+            if self.shared.concerns(id)
+                || self.view.services.has_node(id)
+                || !bulk.add(id, records, next)
+            {
+                return false;
+            }
+            let touched = touched.get_or_insert_default();
+            if let Some(name) = name {
+                touched.change(Topic::node(name.as_str()));
+                touched.change(Topic::node_checks(name.as_str()));
+            }
+            true
+        });
+        bulk.finish(&mut self.view.services, touched.as_mut()?);
+        self.view.index = next;
+        touched
     }
 
     fn announce(&self, touched: Touched) {
@@ -205,18 +242,20 @@ impl Publisher {
             && records.is_empty()
             && news.nodes.is_empty()
             && members.is_empty();
-        (!is_same).then(|| self.merge(members, records, news))
+        (!is_same).then(|| self.merge(members, records, news, |id| node.catalog().packed(id)))
     }
 
     /// The members that have changed, and those that count in another way because of that. `None`:
     /// they are gone.
     fn look(&mut self, node: &Node, now: Instant, changed: BTreeSet<NodeId>) -> Changed {
-        let returns = |id| stopping().is_ok_and(|key| node.catalog().get(id, &key).is_some());
+        let returns = |id| stopping().is_ok_and(|key| node.catalog().find(id, &key).is_some());
         let mut members = Changed::new();
         for id in changed {
             let member = self.member(node, id);
             if id != node.local().record.id {
-                self.spare.note(now, id, [self.view.member(id), member.as_ref()], returns(id));
+                let returns =
+                    member.as_ref().is_some_and(|m| m.status == Status::Failed && returns(id));
+                self.spare.note(now, id, [self.view.member(id), member.as_ref()], returns);
             }
             members.insert(id, member);
         }
@@ -261,11 +300,12 @@ impl Publisher {
     }
 
     /// Takes changed members and records. Returns the topics that have changed.
-    fn merge(
+    fn merge<'a>(
         &mut self,
         members: Changed,
         mut records: Vec<RecordChange>,
         mut news: News,
+        packed: impl Fn(NodeId) -> Option<&'a PackedRecords>,
     ) -> Touched {
         let next = next_index(self.view.index, self.time.1);
         let mut touched = Touched::default();
@@ -292,7 +332,7 @@ impl Publisher {
         }
         let mut services = std::mem::take(&mut self.view.services);
         let name = |id| self.view.by_id(id).map(|m| m.record.name.to_string());
-        services.apply(records, next, name, &mut touched);
+        services.apply_packed(records, next, name, packed, &mut touched);
         self.view.services = services;
         if !touched.is_empty() {
             self.view.index = next;
@@ -341,8 +381,12 @@ impl Publisher {
                 news.nodes.insert(id);
             }
             if is_changed {
-                offers.extend(self.replaced.offer(id, now.as_ref()));
-                news.nodes.extend(names.iter().filter_map(|name| host_id(name.as_str())));
+                let is_server = before.iter().chain(&now).any(|m| m.record.role.is_server());
+                if is_server || self.replaced.has(id) {
+                    offers.extend(self.replaced.offer(id, now.as_ref()));
+                }
+                let hosts = names.iter().filter_map(|name| host_id(name.as_str()));
+                news.nodes.extend(hosts.filter(|id| self.shared.nodes.contains_key(id)));
             }
             self.view.set_member(id, now);
         }

@@ -37,13 +37,16 @@ const MAX_QUEUED_CHUNKS: usize = 64;
 const FIRST_CHUNK_BYTES: usize = 512;
 /// Size of the following chunks.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Maximum data waiting to be sent on one stream, besides all services and checks. A full member
-/// table fits.
+/// Maximum data waiting to be sent on one stream, besides all members, services and checks.
 const STREAM_BYTES: usize = 16 << 20;
-/// Maximum data waiting to be sent on all streams together, besides twice the services and checks.
+/// Maximum data waiting to be sent on all streams together, besides twice the services and checks,
+/// and [`CONCURRENT_LISTS`] member lists.
 const TOTAL_BYTES: usize = 64 << 20;
-/// Time after `Close` to send the queued data.
+/// A join storm needs eight.
+const CONCURRENT_LISTS: usize = 8;
+/// Time after `Close` to send the queued data, and again for each [`FLUSH_BYTES`] of it.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const FLUSH_BYTES: usize = 2 << 20;
 /// Time to wait afterwards for the remote end to close. An earlier close could reset the connection
 /// and lose data.
 const LINGER: Duration = Duration::from_secs(1);
@@ -97,11 +100,12 @@ struct Waiting {
 
 impl Waiting {
     /// Adds `n` bytes. Returns `false` if a limit is exceeded. `catalog`: the size of all services
-    /// and checks.
-    fn add(&self, n: usize, catalog: usize) -> bool {
+    /// and checks. `list`: that of the member list.
+    fn add(&self, n: usize, catalog: usize, list: usize) -> bool {
         let here = self.here.fetch_add(n, Ordering::Relaxed) + n;
         let all = self.all.fetch_add(n, Ordering::Relaxed) + n;
-        here <= STREAM_BYTES + catalog && all <= TOTAL_BYTES + 2 * catalog
+        here <= STREAM_BYTES + catalog + list
+            && all <= TOTAL_BYTES + 2 * catalog + CONCURRENT_LISTS * list
     }
 
     fn remove(&self, n: usize) {
@@ -134,6 +138,8 @@ pub(super) struct Streams<N: Net> {
     io: Arc<IoCounters>,
     /// Size of all services and checks in bytes. A member that knows none gets them at once.
     pub(super) catalog_bytes: usize,
+    /// The same for the member list.
+    pub(super) list_bytes: usize,
 }
 
 impl<N: Net> Streams<N> {
@@ -163,6 +169,7 @@ impl<N: Net> Streams<N> {
             tasks,
             io,
             catalog_bytes: 0,
+            list_bytes: 0,
         }
     }
 
@@ -221,7 +228,7 @@ impl<N: Net> Streams<N> {
     /// Too much data is waiting, because the remote end does not read. The stream is aborted.
     pub(super) fn write(&mut self, id: StreamId, bytes: Vec<u8>) -> Result<(), StreamError> {
         let Some(link) = self.links.get(&id) else { return Ok(()) };
-        if !link.waiting.add(bytes.len(), self.catalog_bytes) {
+        if !link.waiting.add(bytes.len(), self.catalog_bytes, self.list_bytes) {
             count(&self.io.io_streams_stalled);
             self.abort(id);
             return Err(StreamError::TimedOut);
@@ -401,7 +408,9 @@ impl<N: Net> Pump<N> {
     async fn run(mut self) {
         let mut end = if self.closing { End::Closed } else { self.exchange().await };
         if matches!(end, End::Closed) {
-            end = match timeout(FLUSH_TIMEOUT, self.flush()).await {
+            let parts = self.task.waiting.here.load(Ordering::Relaxed) / FLUSH_BYTES + 1;
+            let limit = FLUSH_TIMEOUT * u32::try_from(parts).unwrap_or(1);
+            end = match timeout(limit, self.flush()).await {
                 Ok(Ok(())) => End::Closed,
                 _ => End::Abort,
             };

@@ -40,6 +40,31 @@ pub struct OfNode {
 type Written = [Option<Arc<Check>>; 2];
 
 impl OfNode {
+    /// Both lists are sorted by ID. A check comes with the position of its instance.
+    pub(super) fn assemble(
+        mut instances: Vec<Instance>,
+        checks: Vec<(Option<usize>, Arc<Check>)>,
+    ) -> Self {
+        let mut node = Self::default();
+        for (at, check) in checks {
+            node.checks.write(check.id(), Some(Arc::clone(&check)));
+            if let Some(instance) = at.map(|at| &mut instances[at]) {
+                instance.status = instance.status.max(check.status);
+                let others = std::mem::take(&mut instance.checks);
+                instance.checks = others.into_iter().chain([check]).collect();
+            } else if check.service.is_some() {
+                node.orphans += 1;
+            } else {
+                node.counts[check.status as usize] += 1;
+                node.own.write(check.id(), Some(Arc::clone(&check)));
+            }
+        }
+        for instance in instances.into_iter().map(Arc::new) {
+            node.instances.write(instance.id(), Some(Arc::clone(&instance)));
+        }
+        node
+    }
+
     /// The checks that belong to no service.
     pub fn own_checks(&self) -> impl Iterator<Item = &Arc<Check>> {
         self.own.iter()

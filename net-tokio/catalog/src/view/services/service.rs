@@ -4,8 +4,8 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use quorate_core::NodeId;
 
-use super::{Address, Instance};
-use crate::view::sorted::Sorted;
+use super::{Address, Instance, unpacked::Unpacked};
+use crate::view::{sorted::Sorted, tree::Tree};
 
 /// Instances, sorted by node and ID.
 pub type Instances = Sorted<Instance>;
@@ -31,6 +31,18 @@ pub struct Service {
     weights: BTreeMap<u16, usize>,
     /// Number of those that have an IPv6 address or a host name of their own.
     others: usize,
+    /// The instances on packed nodes, which the other fields lack. Readers get a complete service.
+    pub(super) packed: Option<Box<PackedInstances>>,
+}
+
+/// The instances of a service on packed nodes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PackedInstances {
+    /// Their number by node and by tag.
+    pub(super) nodes: Tree<NodeId, u32>,
+    pub(super) tags: Tree<Arc<str>, u32>,
+    /// The service with all instances.
+    pub(super) complete: Unpacked<Service>,
 }
 
 impl Service {
@@ -49,7 +61,7 @@ impl Service {
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.instances.is_empty()
+        self.instances.is_empty() && self.packed.is_none()
     }
 
     /// The instances with a tag. Its case does not matter.
@@ -89,6 +101,25 @@ impl Service {
     /// The tags of all instances, sorted.
     pub fn tags(&self) -> impl Iterator<Item = &str> {
         self.tags.iter().map(|(tag, _)| &**tag)
+    }
+
+    /// Adds or removes an instance. `is_packed`: whether its node is.
+    pub(super) fn write(&mut self, instance: &Arc<Instance>, is_added: bool, is_packed: bool) {
+        if is_packed {
+            let packed = self.packed.get_or_insert_default();
+            packed.nodes.count(instance.node, is_added);
+            for tag in instance.name_and_tags().1 {
+                packed.tags.count(tag.into(), is_added);
+            }
+            self.packed.take_if(|packed| packed.nodes.is_empty());
+        } else if is_added {
+            self.add(instance);
+        } else {
+            self.remove(instance);
+        }
+        if let Some(all) = self.packed.as_mut().and_then(|p| p.complete.value.get_mut()) {
+            Arc::make_mut(all).write(instance, is_added, false);
+        }
     }
 
     /// Adds an instance that it does not have.

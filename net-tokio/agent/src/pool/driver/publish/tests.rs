@@ -36,6 +36,7 @@ fn publisher() -> Publisher {
         meta: Meta::default(),
         spare: FailureGrace::default(),
         keys: Keys::default(),
+        released: Instant::ZERO,
         replaced: Replaced::default(),
     }
 }
@@ -49,7 +50,7 @@ fn merge<const N: usize>(p: &mut Publisher, members: [MemberState; N]) -> Touche
     let gone = p.view.members().map(|m| (m.record.id, None));
     let mut changed: Changed = gone.collect();
     changed.extend(members.map(member).map(|m| (m.record.id, Some(m))));
-    p.merge(changed, Vec::new(), News::default())
+    p.merge(changed, Vec::new(), News::default(), |_| None)
 }
 
 /// The number of the last change of the list, and those at which member `n` was created, its
@@ -108,7 +109,7 @@ fn a_node_without_an_agent_is_hidden_while_a_member_has_its_name() {
     let host = Member { external, ..Member::new(record, Status::Alive) };
     p.shared.nodes.insert(id, host);
     let news = News { nodes: [id].into(), ..News::default() };
-    let t = p.merge(Changed::new(), Vec::new(), news);
+    let t = p.merge(Changed::new(), Vec::new(), news, |_| None);
     assert_eq!(t.shown(), "Checks Node(n2) NodeChecks(n2) Nodes");
     let is_host = |p: &Publisher| p.view.by_name("n2").unwrap().external.is_some();
     let two = |status| (self::record(2, 0), status, false, true);
@@ -147,6 +148,7 @@ fn people_can_replace_the_service_of_a_server() {
             Changed::new(),
             vec![RecordChange { owner, key: key.clone(), body }],
             News::default(),
+            |_| None,
         );
     };
     assert_eq!(ports(&p), [8300]);
@@ -196,12 +198,12 @@ fn steps_with(others: u32) -> [usize; 4] {
         let record = Arc::new(Record { id, ..of(n, port) });
         p.shared.nodes.insert(id, Member { external, ..Member::new(record, Status::Alive) });
         let news = News { nodes: [id].into(), ..News::default() };
-        assert!(!p.merge(Changed::new(), Vec::new(), news).is_empty());
+        assert!(!p.merge(Changed::new(), Vec::new(), news, |_| None).is_empty());
     };
     let member = |p: &mut Publisher, n, port| {
         let member = Member::new(Arc::new(of(n, port)), Status::Alive);
         let changed = Changed::from([(member.record.id, Some(member))]);
-        assert!(!p.merge(changed, Vec::new(), News::default()).is_empty());
+        assert!(!p.merge(changed, Vec::new(), News::default(), |_| None).is_empty());
     };
     (0..others).for_each(|n| host(&mut p, 2 * n, 1));
     (0..others).for_each(|n| member(&mut p, 2 * n + 1, 1));

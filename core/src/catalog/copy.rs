@@ -1,0 +1,178 @@
+//! The copy of the catalog for the disk: owner, newest change and records of each set. Packed
+//! records are encoded like the others, one set at a time.
+
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{
+    Catalog, Entry, PACKED_FROM_BYTES, PackedRecords, Top, is_packable,
+    packed::Templates,
+    replica::{PackedSet, Replica},
+    total_size,
+};
+use crate::identity::NodeId;
+
+/// A copy of the catalog, to be kept on disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogCopy {
+    sets: Vec<(NodeId, Top, Copied)>,
+}
+
+#[derive(Clone, Debug)]
+enum Copied {
+    Plain(Vec<Entry>),
+    /// Their hash was verified.
+    Packed(PackedRecords),
+}
+
+impl Copied {
+    fn into_entries(self) -> Vec<Entry> {
+        match self {
+            Self::Plain(entries) => entries,
+            Self::Packed(records) => records.unpack().entries(),
+        }
+    }
+}
+
+impl PartialEq for Copied {
+    fn eq(&self, other: &Self) -> bool {
+        self.clone().into_entries() == other.clone().into_entries()
+    }
+}
+
+impl Eq for Copied {}
+
+/// Is encoded like a [`super::Body`].
+struct BodyRef<'a>(&'a [u8]);
+
+impl Serialize for BodyRef<'_> {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        s.serialize_bytes(self.0)
+    }
+}
+
+impl Serialize for Copied {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Plain(entries) => entries.serialize(s),
+            Self::Packed(all) => {
+                s.collect_seq(all.unpack().iter().map(|r| ((r.kind, r.id), Some(BodyRef(r.body)))))
+            }
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Copied {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        Vec::deserialize(d).map(Self::Plain)
+    }
+}
+
+/// Decodes a [`CatalogCopy`] from postcard piece by piece, and packs a large one on the way.
+#[derive(Debug, Default)]
+pub struct CatalogDecoder {
+    copy: CatalogCopy,
+    /// The number of sets, once it is known.
+    count: Option<usize>,
+    plain_bytes: usize,
+    templates: Templates,
+    /// What is not decoded yet, and the length at which that is tried again.
+    waiting: Vec<u8>,
+    retry_len: usize,
+}
+
+impl CatalogDecoder {
+    /// Takes the next bytes.
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.waiting.extend_from_slice(bytes);
+        if self.waiting.len() >= self.retry_len {
+            self.decode();
+        }
+    }
+
+    /// `None`: the bytes do not begin with a copy.
+    pub fn finish(mut self) -> Option<CatalogCopy> {
+        self.decode();
+        (self.count == Some(self.copy.sets.len())).then_some(self.copy)
+    }
+
+    fn decode(&mut self) {
+        let mut rest = &self.waiting[..];
+        if self.count.is_none()
+            && let Ok((count, after)) = postcard::take_from_bytes(rest)
+        {
+            (self.count, rest) = (Some(count), after);
+        }
+        while Some(self.copy.sets.len()) < self.count
+            && let Ok((next, after)) = postcard::take_from_bytes::<(_, _, Vec<Entry>)>(rest)
+        {
+            let ((owner, top, entries), mut set) = (next, PackedSet::default());
+            let bytes = total_size(&entries);
+            let packs = self.plain_bytes >= PACKED_FROM_BYTES && is_packable(owner, bytes);
+            if packs && set.learn(top, true, &entries, &mut self.templates).is_some() {
+                self.copy.sets.push((owner, top, Copied::Packed(set.records)));
+            } else {
+                self.plain_bytes += bytes;
+                self.copy.sets.push((owner, top, Copied::Plain(entries)));
+            }
+            rest = after;
+        }
+        self.waiting.drain(..self.waiting.len() - rest.len());
+        self.retry_len = 2 * self.waiting.len();
+    }
+}
+
+impl Catalog {
+    /// What to keep on disk. It copies no content.
+    pub fn copy(&self) -> CatalogCopy {
+        let copy = |(id, set): (&NodeId, &Replica)| {
+            let packed = set.packed().cloned().map(Copied::Packed);
+            (*id, set.top(), packed.unwrap_or_else(|| Copied::Plain(set.entries())))
+        };
+        CatalogCopy { sets: self.sets.iter().map(copy).collect() }
+    }
+
+    /// Continues with a copy from disk. Damaged parts are ignored.
+    pub(crate) fn restore(&mut self, copy: CatalogCopy) {
+        for (id, top, copied) in copy.sets {
+            match copied {
+                Copied::Packed(records) if id != self.me && !self.sets.contains_key(&id) => self
+                    .change_replica(id, |set, _| {
+                        *set = Replica::Packed(PackedSet::new(top, records));
+                        Some(Vec::new())
+                    }),
+                other => self.change(id, |set| set.learn(top, true, other.into_entries())),
+            };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{format, vec};
+
+    use super::*;
+    use crate::catalog::{Body, RecordKey};
+
+    #[test]
+    fn packing_does_not_show_on_disk() {
+        let set = |n: u8| {
+            let key = |id| RecordKey::service(&format!("{id}")).unwrap();
+            let all = Vec::from_iter((0..3).map(|id| (key(id), Body::new(vec![n; 50_000]).ok())));
+            (NodeId::from_bytes([n; 16]), Top::of(1, &all), all)
+        };
+        let bytes = postcard::to_allocvec(&Vec::from_iter((0..40).map(set))).unwrap();
+        let decode = |bytes: &[u8]| {
+            let mut decoder = CatalogDecoder::default();
+            bytes.chunks(7001).for_each(|chunk| decoder.push(chunk));
+            decoder.finish()
+        };
+        assert!(decode(&bytes[..bytes.len() - 1]).is_none());
+        let mut catalog = Catalog::new(set(39).0);
+        catalog.restore(decode(&[&bytes[..], b"a later field"].concat()).unwrap());
+        assert_eq!([0, 38, 39].map(|n| catalog.packed(set(n).0).is_some()), [false, true, false]);
+        assert!(postcard::to_allocvec(&catalog.copy()).unwrap() == bytes);
+        assert_eq!(core::iter::from_fn(|| catalog.next_change(false)?.body).count(), 120);
+    }
+}

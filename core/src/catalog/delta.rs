@@ -1,0 +1,144 @@
+//! Delta encoding of a record against a similar one, its template: LZ77 (Ziv and Lempel 1977)
+//! with the template as a preset dictionary. Deltas exist only in memory.
+//!
+//! A delta repeats: number of literal bytes, those bytes, length of a copy, and its position in the
+//! template followed by the text. A length of 0 ends it. Numbers are LEB128.
+
+use alloc::vec::Vec;
+
+/// Bytes of the shortest copy.
+const MIN_COPY: usize = 4;
+/// The table of positions has 2 to the power of this many slots.
+const TABLE_BITS: u32 = 9;
+
+pub(super) fn write_number(mut n: usize, out: &mut Vec<u8>) {
+    while n >= 0x80 {
+        out.push(n as u8 | 0x80);
+        n >>= 7;
+    }
+    out.push(n as u8);
+}
+
+pub(super) fn read_number(rest: &mut &[u8]) -> usize {
+    let (mut n, mut shift) = (0, 0);
+    while let Some(byte) = rest.split_off_first() {
+        n |= usize::from(byte & 0x7f) << shift;
+        if *byte < 0x80 {
+            break;
+        }
+        shift += 7;
+    }
+    n
+}
+
+fn word(bytes: &[u8], at: usize) -> u32 {
+    bytes[at..].first_chunk().map_or(0, |word| u32::from_le_bytes(*word))
+}
+
+const fn slot(word: u32) -> usize {
+    (word.wrapping_mul(0x9e37_79b1) >> (32 - TABLE_BITS)) as usize
+}
+
+fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    let mut len = 0;
+    for (a, b) in a.as_chunks().0.iter().zip(b.as_chunks().0) {
+        let difference = u64::from_le_bytes(*a) ^ u64::from_le_bytes(*b);
+        if difference != 0 {
+            return len + difference.trailing_zeros() as usize / 8;
+        }
+        len += 8;
+    }
+    len + a[len..].iter().zip(&b[len..]).take_while(|(a, b)| a == b).count()
+}
+
+/// Appends the delta of a text. `window` has the template, and the text from `start` on.
+pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
+    // Positions are only hints, so it does not matter that large ones are cut.
+    let mut table = [0_u16; 1 << TABLE_BITS];
+    for (at, bytes) in window[..start].windows(MIN_COPY).enumerate() {
+        table[slot(word(bytes, 0))] = at as u16;
+    }
+    // `aligned`: where the template goes on if the literals replace as many of its bytes.
+    let (mut at, mut literals, mut aligned) = (start, start, 0);
+    while at + MIN_COPY <= window.len() {
+        let next = word(window, at);
+        let copy = |from: usize| match from < at && word(window, from) == next {
+            true => {
+                common_prefix(&window[from..if from < start { start } else { at }], &window[at..])
+            }
+            false => 0,
+        };
+        let hint = usize::from(table[slot(next)]);
+        let (near, far) = (copy(aligned), if hint == aligned { 0 } else { copy(hint) });
+        let (len, from) = if near >= far { (near, aligned) } else { (far, hint) };
+        if len < MIN_COPY {
+            table[slot(next)] = at as u16;
+            (at, aligned) = (at + 1, aligned + 1);
+            continue;
+        }
+        write_number(at - literals, out);
+        out.extend_from_slice(&window[literals..at]);
+        write_number(len, out);
+        write_number(from, out);
+        aligned = len + if from < start { from } else { aligned };
+        at += len;
+        literals = at;
+    }
+    write_number(window.len() - literals, out);
+    out.extend_from_slice(&window[literals..]);
+    write_number(0, out);
+}
+
+/// Takes a result of [`encode`] from `deltas`, and appends its text.
+pub(super) fn decode(template: &[u8], deltas: &mut &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
+    loop {
+        let literals = read_number(deltas);
+        out.extend_from_slice(deltas.split_off(..literals).unwrap_or_default());
+        let len = read_number(deltas);
+        if len == 0 {
+            return;
+        }
+        let from = read_number(deltas);
+        match from.checked_sub(template.len()) {
+            Some(from) => out.extend_from_within(start + from..start + from + len),
+            None => out.extend_from_slice(&template[from..from + len]),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns the size of the delta.
+    fn round_trip(template: &[u8], text: &[u8]) -> usize {
+        let (mut delta, mut out) = (Vec::new(), alloc::vec![7]);
+        encode(&[template, text].concat(), template.len(), &mut delta);
+        let mut rest = &delta[..];
+        decode(template, &mut rest, &mut out);
+        assert_eq!((&out[1..], rest.len()), (text, 0));
+        delta.len()
+    }
+
+    #[test]
+    fn only_differences_take_memory() {
+        let template = b"web-1f3a9c07 HTTP GET http://10.0.0.1:8080/health: 200 OK web-1f3a9c07";
+        let text = b"web-77e0b2d4 HTTP GET http://10.0.0.231:8080/health: 200 OK web-77e0b2d4";
+        assert!(round_trip(template, text) < 30);
+        let long: Vec<u8> = (0..20_000_u32).flat_map(|n| (n / 2).to_le_bytes()).collect();
+        round_trip(template, &long);
+    }
+
+    proptest! {
+        #[test]
+        fn every_text_comes_back(
+            template in prop::collection::vec(0u8..3, 0..300),
+            text in prop::collection::vec(0u8..3, 0..300),
+        ) {
+            round_trip(&template, &text);
+        }
+    }
+}

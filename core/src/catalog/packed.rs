@@ -1,0 +1,189 @@
+//! The records of one owner in a large catalog. Instances of a service differ in a few bytes, and
+//! so do their checks. So each record is a delta against a template that all of them share.
+
+use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Body, Entry, RecordKey, RecordKind,
+    delta::{self, read_number, write_number},
+    set::OVERHEAD,
+};
+
+/// Maximum size of a template in bytes.
+const MAX_TEMPLATE_BYTES: usize = 2048;
+
+/// ID and body of a record. The box makes the pointer, of which each record has one, half as large.
+type Template = Arc<Box<[u8]>>;
+
+/// The templates, by the hash of a record's kind and first field: the name of a service or check.
+/// That is only a guess at what is similar. Any template gives the right result.
+#[derive(Debug, Default)]
+pub(super) struct Templates {
+    all: BTreeMap<u64, Template>,
+    /// Their number after unused ones were last removed.
+    used: usize,
+}
+
+impl Templates {
+    fn of(&mut self, record: RecordRef<'_>) -> Template {
+        if self.all.len() > 2 * self.used {
+            self.all.retain(|_, template| Arc::strong_count(template) > 1);
+            self.used = self.all.len();
+        }
+        let name = record.body.first().and_then(|len| record.body.get(..=usize::from(*len)));
+        let key = xxh3_64(name.unwrap_or_default()) ^ u64::from(record.kind.0);
+        let text = record.id.bytes().chain(record.body.iter().copied());
+        let new = || Arc::new(text.take(MAX_TEMPLATE_BYTES).collect());
+        Arc::clone(self.all.entry(key).or_insert_with(new))
+    }
+}
+
+/// A record in [`UnpackedRecords`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordRef<'a> {
+    /// Its kind.
+    pub kind: RecordKind,
+    /// Its ID.
+    pub id: &'a str,
+    /// Its content.
+    pub body: &'a [u8],
+}
+
+impl<'a> RecordRef<'a> {
+    pub(super) fn new(key: &'a RecordKey, body: &'a Body) -> Self {
+        Self { kind: key.kind, id: key.id(), body }
+    }
+
+    /// A copy of its key.
+    pub fn to_key(self) -> RecordKey {
+        RecordKey { kind: self.kind, id: self.id.into() }
+    }
+
+    /// A copy of its content.
+    pub fn to_body(self) -> Body {
+        Body(self.body.into())
+    }
+}
+
+/// All records of an owner, in little memory. Clones are cheap.
+#[derive(Clone, Debug, Default)]
+pub struct PackedRecords(Arc<Deltas>);
+
+#[derive(Debug, Default)]
+struct Deltas {
+    /// One for each record.
+    templates: Box<[Template]>,
+    /// For each record: kind, length of the ID, and the delta of ID and body.
+    bytes: Box<[u8]>,
+    /// Size of all IDs and bodies.
+    text_bytes: usize,
+}
+
+impl PackedRecords {
+    /// The records are sorted by key.
+    pub(super) fn new(records: &[RecordRef<'_>], templates: &mut Templates) -> Self {
+        Self::default().repack(&UnpackedRecords::default(), records, templates)
+    }
+
+    /// The same, but it reuses the deltas of records that are in `old`, the unpacked `self`.
+    pub(super) fn repack(
+        &self,
+        old: &UnpackedRecords,
+        records: &[RecordRef<'_>],
+        templates: &mut Templates,
+    ) -> Self {
+        let text_bytes = records.iter().map(|r| r.id.len() + r.body.len()).sum();
+        let (mut bytes, mut window) = (Vec::with_capacity(text_bytes), Vec::new());
+        let mut known = old.iter().enumerate().peekable();
+        let pack = |record: &RecordRef<'_>| {
+            while known.next_if(|(_, r)| (r.kind, r.id) < (record.kind, record.id)).is_some() {}
+            if let Some((at, _)) = known.next_if(|(_, r)| r == record) {
+                let end = old.deltas.get(at + 1).copied().unwrap_or(self.0.bytes.len());
+                bytes.extend_from_slice(&self.0.bytes[old.deltas[at]..end]);
+                return Arc::clone(&self.0.templates[at]);
+            }
+            let template = templates.of(*record);
+            window.clear();
+            for part in [&template[..], record.id.as_bytes(), record.body] {
+                window.extend_from_slice(part);
+            }
+            write_number(record.kind.0.into(), &mut bytes);
+            write_number(record.id.len(), &mut bytes);
+            delta::encode(&window, template.len(), &mut bytes);
+            template
+        };
+        let templates = records.iter().map(pack).collect();
+        Self(Arc::new(Deltas { templates, bytes: bytes[..].into(), text_bytes }))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.templates.len()
+    }
+
+    /// What they count against the limit of the catalog: as much as on agents that do not pack.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.text_bytes + OVERHEAD * self.len()
+    }
+
+    /// Decodes all of them.
+    pub fn unpack(&self) -> UnpackedRecords {
+        let (mut text, mut rest) = (Vec::with_capacity(self.0.text_bytes), &self.0.bytes[..]);
+        let mut deltas = Vec::with_capacity(self.len());
+        let unpack = |template: &Template| {
+            deltas.push(self.0.bytes.len() - rest.len());
+            let (start, kind) = (text.len(), RecordKind(read_number(&mut rest) as u8));
+            let body = start + read_number(&mut rest);
+            delta::decode(template, &mut rest, &mut text);
+            (kind, [start, body, text.len()])
+        };
+        let places = self.0.templates.iter().map(unpack).collect();
+        UnpackedRecords { text, places, deltas }
+    }
+}
+
+impl From<&BTreeMap<RecordKey, Body>> for PackedRecords {
+    fn from(all: &BTreeMap<RecordKey, Body>) -> Self {
+        let all: Vec<_> = all.iter().map(|(key, body)| RecordRef::new(key, body)).collect();
+        Self::new(&all, &mut Templates::default())
+    }
+}
+
+/// The result of [`PackedRecords::unpack`].
+#[derive(Debug, Default)]
+pub struct UnpackedRecords {
+    text: Vec<u8>,
+    /// Where the ID and the body of each record begin, and where it ends.
+    places: Vec<(RecordKind, [usize; 3])>,
+    /// Where each record begins in packed form.
+    deltas: Vec<usize>,
+}
+
+impl UnpackedRecords {
+    fn at(&self, &(kind, [id, body, end]): &(RecordKind, [usize; 3])) -> RecordRef<'_> {
+        // It was a `str` before it was packed.
+        let id = str::from_utf8(&self.text[id..body]).unwrap_or_default();
+        RecordRef { kind, id, body: &self.text[body..end] }
+    }
+
+    /// All records, sorted by key.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = RecordRef<'_>> {
+        self.places.iter().map(|place| self.at(place))
+    }
+
+    /// The record with this key.
+    pub fn get(&self, key: &RecordKey) -> Option<RecordRef<'_>> {
+        let found = self
+            .places
+            .binary_search_by_key(&(key.kind, key.id().as_bytes()), |&(kind, [id, body, _])| {
+                (kind, &self.text[id..body])
+            });
+        Some(self.at(&self.places[found.ok()?]))
+    }
+
+    pub(super) fn entries(&self) -> Vec<Entry> {
+        self.iter().map(|r| (r.to_key(), Some(r.to_body()))).collect()
+    }
+}

@@ -1,0 +1,46 @@
+//! The rate of anti-entropy. In a large cluster, some update is always on its way, so digests
+//! always differ. And a comparison takes time in proportion to the size of the cluster.
+
+use core::time::Duration;
+
+use crate::time::Instant;
+
+/// Time between two comparisons for each member or owner: 10 s for 100,000.
+const INTERVAL_PER_ENTRY: Duration = Duration::from_micros(100);
+/// Number of comparisons that need not wait after a quiet time.
+const BURST: u32 = 8;
+
+/// A token bucket.
+#[derive(Debug, Default)]
+pub(super) struct ComparisonBudget {
+    /// When the bucket is full again.
+    full_at: Instant,
+    /// No comparison begins before this.
+    pub(super) next: Instant,
+}
+
+impl ComparisonBudget {
+    /// A comparison of this many entries begins.
+    pub(super) fn spend(&mut self, now: Instant, entries: usize) {
+        let interval = INTERVAL_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);
+        self.full_at = self.full_at.max(now) + interval;
+        self.next = now + self.full_at.since(now).saturating_sub(interval * (BURST - 1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_clusters_wait() {
+        let per_minute = |members| {
+            let mut budget = ComparisonBudget::default();
+            let tries = (0..1200).map(|n| Instant::ZERO + Duration::from_millis(50) * n);
+            tries
+                .filter(|&now| (now >= budget.next).then(|| budget.spend(now, members)).is_some())
+                .count()
+        };
+        assert_eq!([500, 100_000].map(per_minute), [1200, 13]);
+    }
+}

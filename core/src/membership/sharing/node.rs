@@ -1,0 +1,55 @@
+//! What a driver does with the catalog of its node.
+
+use crate::{
+    catalog::{Catalog, CatalogCopy, PackedRecords, RecordChange},
+    identity::{Name, NodeId},
+    membership::Node,
+};
+
+impl Node {
+    /// The services and checks of all agents.
+    pub const fn catalog(&self) -> &Catalog {
+        &self.sharing.catalog
+    }
+
+    /// Estimated memory in bytes that new services and checks may take in the catalog.
+    pub fn catalog_room(&self) -> usize {
+        self.sharing.catalog.room(self.cx.config.limits.catalog_bytes)
+    }
+
+    /// Continues with a copy of the catalog that an earlier run left on disk. Call it before the
+    /// first input. All records in it count as changed.
+    pub fn restore_catalog(&mut self, copy: CatalogCopy) {
+        self.sharing.catalog.restore(copy);
+    }
+
+    /// The next service or check that appeared, changed or is gone. Take all of them after each
+    /// input. Several changes of one record count as one. While the first comparison runs, those of
+    /// other agents wait for its end: an index is built much faster from all of them at once.
+    pub fn poll_record(&mut self) -> Option<RecordChange> {
+        let only_own = self.sharing.first_comparison().is_some();
+        self.sharing.catalog.next_change(only_own)
+    }
+
+    /// Offers the packed records of each new owner at once, with its name if it is a member.
+    /// [`Node::poll_record`] leaves out those for which `take` returns `true`.
+    pub fn poll_packed_records(
+        &mut self,
+        mut take: impl FnMut(NodeId, Option<&Name>, &PackedRecords) -> bool,
+    ) {
+        if self.sharing.first_comparison().is_none() {
+            let name = |id| self.members.get(id).map(|m| &m.claim.record.name);
+            self.sharing.catalog.report_packed(|owner, all| take(owner, name(owner), all));
+        }
+    }
+
+    /// Packs the records of others once the catalog has this many bytes, instead of 4 MiB.
+    pub const fn pack_records_from(&mut self, bytes: usize) {
+        self.sharing.catalog.packed_from = bytes;
+    }
+
+    /// How often records of others had no room: that part of [`crate::Counter::DropFull`].
+    pub const fn catalog_drops(&self) -> u64 {
+        self.sharing.drops
+    }
+}

@@ -1,0 +1,88 @@
+//! Adds the packed nodes of a whole catalog, many times faster than [`Services::apply`].
+
+use std::{collections::HashMap, sync::Arc};
+
+use quorate_core::{
+    NodeId,
+    catalog::{PackedRecords, RecordKind},
+};
+
+use super::{Services, ip_key, packed_node::PackedNode};
+use crate::{
+    record::ServiceRef,
+    topics::{Topic, Touched},
+    view::SERVER_SERVICE,
+};
+
+/// Collects instances, so that each service is written in one go. Nodes are positions in `nodes`.
+#[derive(Debug, Default)]
+pub struct BulkLoad {
+    nodes: Vec<(NodeId, Arc<PackedNode>)>,
+    /// By [`ServiceRef::head`].
+    instances: HashMap<Box<[u8]>, Vec<u32>>,
+    /// The same by the service that clients with certificates reach there.
+    secure: HashMap<(String, Box<[u8]>), Vec<u32>>,
+    addresses: Vec<(u32, u32)>,
+}
+
+impl BulkLoad {
+    /// Takes a node that the services do not have. `false`: its records need [`Services::apply`].
+    pub fn add(&mut self, id: NodeId, records: &PackedRecords, index: u64) -> bool {
+        let (all, at) = (records.unpack(), self.nodes.len() as u32);
+        let instances = all.iter().take_while(|r| r.kind == RecordKind::SERVICE);
+        let instances: Option<Vec<_>> = instances
+            .map(|r| ServiceRef::decode(r.body).filter(|_| r.id != SERVER_SERVICE))
+            .collect();
+        let node = PackedNode::new(records, &all, index);
+        let (Some(node), Some(instances)) = (node, instances) else { return false };
+        self.nodes.push((id, Arc::new(node)));
+        for instance in instances {
+            match self.instances.get_mut(instance.head) {
+                Some(nodes) => nodes.push(at),
+                None => drop(self.instances.insert(instance.head.into(), vec![at])),
+            }
+            if let Some(name) = instance.offers() {
+                self.secure.entry((name, instance.head.into())).or_default().push(at);
+            }
+            self.addresses.extend(instance.address.parse().map(|ip| (ip_key(ip), at)));
+        }
+        true
+    }
+
+    /// Adds the nodes, and the topics that change, except those of single nodes.
+    pub fn finish(mut self, services: &mut Services, touched: &mut Touched) {
+        let id = |at: u32| self.nodes[at as usize].0;
+        let own = self.instances.iter().map(|(head, nodes)| (None, head, nodes));
+        let secure = self.secure.iter().map(|((name, head), nodes)| (Some(&**name), head, nodes));
+        let groups = own.chain(secure).map(|(offered, head, nodes)| {
+            let (name, tags): (&str, Vec<&str>) = postcard::from_bytes(head).unwrap_or_default();
+            ((offered.is_some(), offered.unwrap_or(name)), tags, nodes)
+        });
+        let mut groups: Vec<_> = groups.collect();
+        groups.sort_unstable();
+        for same in groups.chunk_by(|a, b| a.0 == b.0) {
+            let (is_secure, name) = same[0].0;
+            let mut nodes: Vec<u32> = same.iter().flat_map(|group| group.2).copied().collect();
+            nodes.sort_unstable();
+            services.edit(is_secure, name, |service| {
+                let packed = service.packed.get_or_insert_default();
+                packed.complete.value.take();
+                nodes.into_iter().for_each(|at| packed.nodes.count(id(at), true));
+                for (_, tags, nodes) in same {
+                    tags.iter().for_each(|tag| packed.tags.add((*tag).into(), nodes.len() as u32));
+                }
+            });
+            if is_secure {
+                touched.change(Topic::connect(name));
+            } else {
+                touched.change(Topic::instances(name));
+                touched.change(Topic::service(name));
+            }
+        }
+        touched.change(Topic::Services);
+        touched.change(Topic::Checks);
+        self.addresses.sort_unstable();
+        self.addresses.iter().for_each(|(ip, at)| services.addresses.count((*ip, id(*at)), true));
+        self.nodes.into_iter().for_each(|(id, node)| services.packed.insert(id, node));
+    }
+}

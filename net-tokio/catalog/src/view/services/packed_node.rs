@@ -1,0 +1,200 @@
+//! The services and checks of a node, in the packed form that the catalog of `core` has.
+//!
+//! They are unpacked in groups: an instance with its checks. A group has the ID of the instance.
+//! The checks of the node itself are in the group with an empty ID.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_core::{
+    NodeId,
+    catalog::{PackedRecords, RecordChange, RecordKey, RecordKind, RecordRef, UnpackedRecords},
+};
+
+use super::{Check, Instance, OfNode, unpacked::Unpacked};
+use crate::{
+    record::{CheckRef, CheckStatus},
+    topics::index_at,
+};
+
+/// The indexes at which a record was created, modified and written.
+type Indexes = [u64; 3];
+
+/// A service or check.
+pub(super) struct Row<'a> {
+    pub(super) record: RecordRef<'a>,
+    pub(super) group: &'a str,
+    status: CheckStatus,
+    indexes: Indexes,
+}
+
+/// The services and checks, as if they had appeared at this index. Unreadable checks are left out.
+fn rows(all: &UnpackedRecords, index: u64) -> Vec<Row<'_>> {
+    let mut rows = Vec::with_capacity(all.iter().len());
+    rows.extend(all.iter().filter_map(|record| {
+        let (group, status, changed) = match record.kind {
+            RecordKind::SERVICE => (record.id, CheckStatus::Passing, index),
+            RecordKind::CHECK => {
+                let check = CheckRef::decode(record.body)?;
+                (check.service_id, check.status, index_at(index, check.since))
+            }
+            _ => return None,
+        };
+        Some(Row { record, group, status, indexes: [changed, changed, index] })
+    }));
+    rows
+}
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PackedNode {
+    pub(super) records: PackedRecords,
+    /// The index at which it was first packed.
+    index: u64,
+    /// The rows that have not appeared then, in postcard: position, and distances of the indexes.
+    other_indexes: Box<[u8]>,
+    /// The worst status of the node's own checks, if it has any.
+    pub(super) status: Option<CheckStatus>,
+    /// Whether all checks pass.
+    pub(super) is_passing: bool,
+    pub(super) whole: Unpacked<OfNode>,
+    /// See [`super::Services::notable_of`].
+    pub(super) notable: Unpacked<OfNode>,
+}
+
+impl PackedNode {
+    /// A node that appears at this index. `None`: it has records that are no services or checks.
+    pub(super) fn new(records: &PackedRecords, all: &UnpackedRecords, index: u64) -> Option<Self> {
+        let rows = rows(all, index);
+        Self::of_rows(records, &rows, index).filter(|_| rows.len() == all.iter().len())
+    }
+
+    fn of_rows(records: &PackedRecords, rows: &[Row<'_>], index: u64) -> Option<Self> {
+        let own = rows.iter().filter(|row| row.group.is_empty());
+        (!rows.is_empty()).then(|| Self {
+            records: records.clone(),
+            index,
+            status: own.map(|row| row.status).max(),
+            is_passing: rows.iter().all(|row| row.status == CheckStatus::Passing),
+            ..Self::default()
+        })
+    }
+
+    /// `all`: its unpacked records.
+    pub(super) fn rows<'a>(&self, all: &'a UnpackedRecords) -> Vec<Row<'a>> {
+        let mut rows = rows(all, self.index);
+        let others: Vec<(usize, [i64; 3])> =
+            postcard::from_bytes(&self.other_indexes).unwrap_or_default();
+        for (at, distances) in others {
+            let mut index = self.index;
+            rows[at].indexes = distances.map(|distance| {
+                index = index.wrapping_add_signed(distance);
+                index
+            });
+        }
+        rows
+    }
+
+    /// The node that consists of `part` and of the rows `rest`. `None`: `records` has something
+    /// else, for example because readers must not see one of them.
+    pub(super) fn pack<'a>(
+        records: &PackedRecords,
+        index: u64,
+        part: &OfNode,
+        rest: impl Iterator<Item = &'a Row<'a>>,
+    ) -> Option<Self> {
+        let all = records.unpack();
+        let (rows, mut others, mut rest) = (rows(&all, index), Vec::new(), rest.peekable());
+        let instances = part.instances.iter();
+        let instances =
+            instances.map(|i| (&i.key, &i.body, [i.create_index, i.modify_index, i.modify_index]));
+        let checks = part.checks.iter();
+        let checks = checks.map(|c| (&c.key, &c.body, [c.create_index, c.modify_index, c.written]));
+        let mut part = instances.chain(checks);
+        for (at, row) in rows.iter().enumerate() {
+            let RecordRef { kind, id, body, .. } = row.record;
+            let indexes = match rest.next_if(|other| other.record == row.record) {
+                Some(same) => same.indexes,
+                None => part.next().filter(|p| (p.0.kind, p.0.id(), &**p.1) == (kind, id, body))?.2,
+            };
+            if indexes != row.indexes {
+                let mut last = index;
+                let distance = |i: u64| i.wrapping_sub(std::mem::replace(&mut last, i));
+                others.push((at, indexes.map(distance).map(u64::cast_signed)));
+            }
+        }
+        if part.next().is_some() || rest.next().is_some() {
+            return None;
+        }
+        let other_indexes = postcard::to_allocvec(&others).ok()?[..].into();
+        Some(Self { other_indexes, ..Self::of_rows(records, &rows, index)? })
+    }
+
+    /// Unpacks the groups that have a matching row.
+    pub(super) fn unpack(&self, id: NodeId, wanted: impl Fn(&Row<'_>) -> bool) -> OfNode {
+        let all = self.records.unpack();
+        let rows = self.rows(&all);
+        let groups: BTreeSet<_> = rows.iter().filter(|r| wanted(r)).map(|r| r.group).collect();
+        unpack(id, rows.iter().filter(|row| groups.contains(row.group)))
+    }
+
+    pub(super) fn whole(&self, id: NodeId) -> &OfNode {
+        self.whole.get_or(|| unpack(id, self.rows(&self.records.unpack()).iter()))
+    }
+
+    pub(super) fn notable(&self, id: NodeId) -> &OfNode {
+        let is_notable = |row: &Row<'_>| row.group.is_empty() || row.status != CheckStatus::Passing;
+        self.notable.get_or(|| self.unpack(id, is_notable))
+    }
+
+    /// Applies changes to the groups that they concern. `None`: the result is not `records`.
+    pub(super) fn change(
+        &self,
+        id: NodeId,
+        changes: &[RecordChange],
+        index: u64,
+        records: &PackedRecords,
+    ) -> Option<(Self, super::NodeChange)> {
+        if let Some(whole) = self.whole.value.get() {
+            let change = super::NodeChange::new(id, Arc::clone(whole), changes.to_vec(), index);
+            let mut packed = Self::pack(records, self.index, &change.new, [].iter())?;
+            packed.whole = self.whole.clone();
+            packed.whole.value = Arc::clone(&change.new).into();
+            return Some((packed, change));
+        }
+        let (all, mut groups) = (self.records.unpack(), BTreeSet::new());
+        for RecordChange { key, body, .. } in changes {
+            if key.kind == RecordKind::CHECK {
+                let both = all.get(key).map(|old| old.body).into_iter().chain(body.as_deref());
+                groups.extend(both.filter_map(CheckRef::decode).map(|check| check.service_id));
+            } else {
+                groups.insert(key.id());
+            }
+        }
+        let rows = self.rows(&all);
+        let old = unpack(id, rows.iter().filter(|row| groups.contains(row.group)));
+        let change = super::NodeChange::new(id, Arc::new(old), changes.to_vec(), index);
+        let rest = rows.iter().filter(|row| !groups.contains(row.group));
+        Some((Self::pack(records, self.index, &change.new, rest)?, change))
+    }
+}
+
+/// The rows are sorted by key, so instances come before checks.
+fn unpack<'a>(node: NodeId, rows: impl Iterator<Item = &'a Row<'a>>) -> OfNode {
+    let (mut instances, mut checks) = (Vec::<Instance>::new(), Vec::new());
+    for &Row { record, group, status, indexes: [create_index, modify_index, written] } in rows {
+        let (key, body) = (record.to_key(), record.to_body());
+        if key.kind == RecordKind::SERVICE {
+            let new = Instance::new(node, key, body, None, modify_index);
+            instances.extend(new.map(|new| Instance { create_index, ..new }));
+            continue;
+        }
+        let at = instances.binary_search_by(|i| i.id().cmp(group)).ok();
+        let service = match at {
+            Some(at) => Some(instances[at].key.clone()),
+            None => RecordKey::service(group).ok().filter(|_| !group.is_empty()),
+        };
+        let check = Check { key, body, service, status, create_index, modify_index, written };
+        checks.push((at, Arc::new(check)));
+    }
+    OfNode::assemble(instances, checks)
+}

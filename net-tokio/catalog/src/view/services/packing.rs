@@ -1,0 +1,236 @@
+//! Services in a large catalog. Most agents are asked for a few of them. So nodes stay packed, and
+//! a service only knows on which of them it has instances. The first reader unpacks those. From
+//! then on, changes keep them up to date, until nobody has read them for a while.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_core::{
+    NodeId,
+    catalog::{Body, PackedRecords, RecordKey, RecordKind, RecordRef},
+};
+use store::names::{canonical, same};
+
+use super::{
+    Check, OfNode, Service, Services,
+    packed_node::{PackedNode, Row},
+};
+use crate::{
+    record::{CheckStatus, ServiceRef},
+    view::members::suffix_key,
+};
+
+/// What is known of a service without unpacking it.
+#[derive(Clone, Copy, Debug)]
+pub struct ServiceListing<'a>(&'a Service);
+
+impl<'a> ServiceListing<'a> {
+    /// As [`Service::name`].
+    pub fn name(self) -> &'a str {
+        self.0.name()
+    }
+
+    /// As [`Service::tags`].
+    pub fn tags(self) -> Vec<&'a str> {
+        let packed = self.0.packed.iter().flat_map(|p| p.tags.iter()).map(|(tag, _)| &**tag);
+        let mut all: Vec<_> = self.0.tags().chain(packed).collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    /// The nodes with an instance. They can repeat.
+    pub fn nodes(self) -> impl Iterator<Item = NodeId> {
+        let packed = self.0.packed.iter().flat_map(|p| p.nodes.iter()).map(|(node, _)| *node);
+        self.0.instances().iter().map(|i| i.node).chain(packed)
+    }
+}
+
+impl Services {
+    /// All services, sorted by name. Unlike [`Services::iter`], it unpacks nothing.
+    pub fn listings(&self) -> impl Iterator<Item = ServiceListing<'_>> {
+        self.services.iter().map(|(_, service)| ServiceListing(service))
+    }
+
+    /// The services whose names may end with a dot and these labels.
+    pub fn listings_below(&self, labels: &str) -> impl Iterator<Item = ServiceListing<'_>> {
+        let hash = suffix_key(labels);
+        let all = self.by_suffix.iter_from((hash, String::new()));
+        let names = all.map_while(move |((found, name), _)| (*found == hash).then_some(name));
+        names.filter_map(|name| Some(ServiceListing(self.services.get(name.as_str())?)))
+    }
+
+    /// Whether a node has registered anything.
+    pub fn has_node(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some() || self.packed.get(&node).is_some()
+    }
+
+    /// The worst status of a node's own checks.
+    pub fn node_status(&self, node: NodeId) -> CheckStatus {
+        let status = match self.packed.get(&node) {
+            Some(packed) => packed.status,
+            None => self.nodes.get(&node).map(|n| n.status()),
+        };
+        status.unwrap_or(CheckStatus::Passing)
+    }
+
+    /// As [`Services::of_node`], but it may lack instances whose checks all pass, and those checks.
+    pub fn notable_of(&self, node: NodeId) -> Option<&OfNode> {
+        match self.packed.get(&node) {
+            Some(p) => (p.status.is_some() || !p.is_passing).then(|| p.notable(node)),
+            None => self.of_node(node),
+        }
+    }
+
+    /// The checks of a node that belong to no service.
+    pub fn own_checks(&self, node: NodeId) -> impl Iterator<Item = &Arc<Check>> {
+        self.notable_of(node).into_iter().flat_map(OfNode::own_checks)
+    }
+
+    /// Looks up the records of a node's services and checks. It leaves nothing unpacked.
+    pub fn bodies_on(&self, node: NodeId) -> impl Fn(&RecordKey) -> Option<Body> {
+        let packed = self.packed.get(&node).map(|p| p.records.unpack());
+        let plain = self.nodes.get(&node);
+        move |key| match (&packed, key.kind) {
+            (Some(all), _) => all.get(key).map(RecordRef::to_body),
+            (None, RecordKind::SERVICE) => Some(plain?.instance(key.id())?.body.clone()),
+            (None, _) => Some(plain?.checks.get(key.id())?.body.clone()),
+        }
+    }
+
+    /// Shows the name of each instance on a node, and what it offers to clients with certificates.
+    pub(super) fn visit_names(&self, node: NodeId, mut visit: impl FnMut(&str, Option<String>)) {
+        for instance in self.nodes.get(&node).into_iter().flat_map(|n| n.instances.iter()) {
+            visit(instance.name_and_tags().0, instance.offers());
+        }
+        let Some(all) = self.packed.get(&node).map(|p| p.records.unpack()) else { return };
+        let services = all.iter().filter(|r| r.kind == RecordKind::SERVICE);
+        services.filter_map(|r| ServiceRef::decode(r.body)).for_each(|s| visit(s.name, s.offers()));
+    }
+
+    /// The service with its instances on packed nodes.
+    pub(super) fn complete<'a>(&self, service: &'a Service, is_secure: bool) -> &'a Service {
+        let Some(packed) = &service.packed else { return service };
+        let is_meant = |name: &str| same(name, service.name());
+        let belongs = |body: &[u8]| match is_secure {
+            true => ServiceRef::decode(body).and_then(|s| s.offers()).is_some_and(|n| is_meant(&n)),
+            false => postcard::from_bytes(body).is_ok_and(is_meant),
+        };
+        let wanted = |r: &Row<'_>| r.record.kind == RecordKind::SERVICE && belongs(r.record.body);
+        packed.complete.get_or(|| {
+            let mut all = service.clone();
+            all.packed = None;
+            for (id, _) in packed.nodes.iter() {
+                let Some(node) = self.packed.get(id) else { continue };
+                let part = node.whole.value.get().cloned();
+                let part = part.unwrap_or_else(|| Arc::new(node.unpack(*id, wanted)));
+                part.instances.iter().filter(|i| belongs(&i.body)).for_each(|i| all.add(i));
+            }
+            all
+        })
+    }
+
+    /// A reader that is still unpacking a service does so for the view before a change. If changes
+    /// come faster than that, each reader would begin again.
+    pub(super) fn complete_if_missed(&self, key: &str, is_secure: bool) {
+        let all = if is_secure { &self.secure } else { &self.services };
+        if let Some(service) = all.get(key)
+            && service.packed.as_ref().is_some_and(|packed| packed.complete.is_missed())
+        {
+            self.complete(service, is_secure);
+        }
+    }
+
+    /// As [`Services::iter`], for those with a matching name. It unpacks only their nodes.
+    pub fn matching(&self, wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = &Service> {
+        let all: Vec<_> = self.services.iter().filter(|(_, s)| wanted(s.name())).collect();
+        self.complete_all(&all);
+        all.into_iter().map(|(_, service)| self.complete(service, false))
+    }
+
+    /// Unpacks services, with one pass over the nodes.
+    fn complete_all(&self, services: &[&(Arc<str>, Arc<Service>)]) {
+        let mut open = BTreeMap::new();
+        for (key, service) in services {
+            if let Some(packed) = &service.packed
+                && packed.complete.value.get().is_none()
+            {
+                let mut all = Service::clone(service);
+                all.packed = None;
+                open.insert(&**key, (packed, all));
+            }
+        }
+        let nodes = open.values().flat_map(|(packed, _)| packed.nodes.iter()).map(|(id, _)| *id);
+        let nodes: BTreeSet<_> = nodes.collect();
+        for i in nodes.iter().filter_map(|id| self.of_node(*id)).flat_map(|n| n.instances.iter()) {
+            if let Some((_, all)) = open.get_mut(&*canonical(i.name_and_tags().0)) {
+                all.add(i);
+            }
+        }
+        for (packed, all) in open.into_values() {
+            packed.complete.get_or(|| all);
+        }
+    }
+
+    /// Packs a node, if these are its records. Readers see no difference.
+    pub(super) fn pack_node(&mut self, id: NodeId, records: &PackedRecords, index: u64) {
+        if let Some(node) = self.nodes.get(&id).cloned()
+            && let Some(packed) = PackedNode::pack(records, index, &node, [].iter())
+        {
+            self.nodes.remove(&id);
+            self.packed.insert(id, Arc::new(packed));
+            self.relocate(&node, true);
+        }
+    }
+
+    /// The opposite.
+    pub(super) fn unpack_node(&mut self, id: NodeId) {
+        if let Some(node) = self.packed.get(&id).map(|packed| packed.unpack(id, |_| true)) {
+            self.packed.remove(&id);
+            self.relocate(&node, false);
+            self.nodes.insert(id, Arc::new(node));
+        }
+    }
+
+    fn relocate(&mut self, node: &OfNode, is_packed: bool) {
+        for instance in node.instances.iter() {
+            let mut relocate = |is_secure, name: &str| {
+                self.edit(is_secure, name, |service| {
+                    service.write(instance, false, !is_packed);
+                    service.write(instance, true, is_packed);
+                });
+            };
+            relocate(false, instance.name_and_tags().0);
+            instance.offers().into_iter().for_each(|name| relocate(true, &name));
+        }
+    }
+
+    /// Drops what was unpacked and not read since the last call. Returns whether there was any.
+    pub fn release_idle(&mut self) -> bool {
+        let mut any = false;
+        for (id, node) in self.packed.clone().iter() {
+            let (whole, notable) = (node.whole.is_idle(), node.notable.is_idle());
+            if whole || notable {
+                let mut node = PackedNode::clone(node);
+                whole.then(|| node.whole.value.take());
+                notable.then(|| node.notable.value.take());
+                self.packed.insert(*id, Arc::new(node));
+                any = true;
+            }
+        }
+        for (is_secure, all) in [(false, self.services.clone()), (true, self.secure.clone())] {
+            for (name, service) in all.iter() {
+                if service.packed.as_ref().is_some_and(|packed| packed.complete.is_idle()) {
+                    self.edit(is_secure, name, |s| s.packed.as_mut()?.complete.value.take());
+                    any = true;
+                }
+            }
+        }
+        any
+    }
+}
+
+#[cfg(test)]
+mod tests;

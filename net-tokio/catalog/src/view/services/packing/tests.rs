@@ -1,0 +1,136 @@
+//! Readers see the same, whether nodes are packed or not.
+
+use proptest::prelude::*;
+use quorate_core::catalog::RecordChange;
+
+use super::*;
+use crate::{
+    record::{CheckRecord, ServiceRecord},
+    topics::Touched,
+    view::BulkLoad,
+};
+
+const NAMES: [&str; 3] = ["web", "DB", "cache"];
+
+fn node(n: u8) -> NodeId {
+    NodeId::from_bytes([n; 16])
+}
+
+fn service() -> impl Strategy<Value = (RecordKey, Body)> {
+    (0..4, 0..3_usize, 0..4_usize, 0..3, any::<bool>()).prop_map(|(id, name, tags, ip, native)| {
+        let record = ServiceRecord {
+            name: NAMES[name].into(),
+            tags: ["a", "b", "a"].map(String::from)[..tags].into(),
+            address: if ip > 0 { format!("10.0.0.{ip}") } else { String::new() },
+            extra: Vec::from_iter(native.then(|| ("Connect".into(), r#"{"Native":true}"#.into()))),
+            ..ServiceRecord::default()
+        };
+        (RecordKey::service(&format!("s{id}")).unwrap(), record.encode().unwrap())
+    })
+}
+
+fn check() -> impl Strategy<Value = (RecordKey, Body)> {
+    (0..5, 0..5, any::<bool>(), 0..2, 0..2_u64).prop_map(|(id, of, passes, output, since)| {
+        let record = CheckRecord {
+            service_id: if of < 4 { format!("s{of}") } else { String::new() },
+            status: if passes { CheckStatus::Passing } else { CheckStatus::Critical },
+            output: format!("{output}"),
+            since: since * 1_790_000_000,
+            ..CheckRecord::default()
+        };
+        (RecordKey::check(&format!("c{id}")).unwrap(), record.encode().unwrap())
+    })
+}
+
+fn entry() -> impl Strategy<Value = (RecordKey, Option<Body>)> {
+    (prop_oneof![service(), check()], 0..30).prop_map(|((key, body), how)| match how {
+        0 => (key, Body::new(vec![200]).ok()),
+        1..8 => (key, None),
+        _ => (key, Some(body)),
+    })
+}
+
+/// What one kind of reader sees. Each kind unpacks something else.
+fn read(all: &Services, kind: u8) -> String {
+    let nodes = [0, 1, 2].map(node);
+    match kind {
+        0 => format!("{:?}", NAMES.map(|name| (all.get(name), all.secure(name)))),
+        1 => format!("{:?}", nodes.map(|id| all.of_node(id))),
+        2 => format!("{:?}", Vec::from_iter(all.iter())),
+        3 => format!("{:?}", [1, 2].map(|n| all.by_ip([10, 0, 0, n].into()))),
+        4 => format!("{:?}", nodes.map(|id| Vec::from_iter(all.own_checks(id)))),
+        5 => {
+            let checks = nodes.iter().filter_map(|id| all.notable_of(*id));
+            let checks = checks.flat_map(|n| n.checks.iter());
+            format!("{:?}", Vec::from_iter(checks.filter(|c| c.status != CheckStatus::Passing)))
+        }
+        6 => format!("{:?}", Vec::from_iter(all.listings().map(|s| (s.name(), s.tags())))),
+        _ => format!("{:?}", nodes.map(|n| (all.node_status(n), all.has_node(n), all.names_on(n)))),
+    }
+}
+
+proptest! {
+    #[test]
+    fn answers_indexes_and_topics_are_the_same(
+        steps in prop::collection::vec(
+            (0u8..3, prop::collection::vec(entry(), 1..5), 0..12, 0u8..10), 1..40,
+        ),
+    ) {
+        let (mut plain, mut packed) = (Services::default(), Services::default());
+        let mut sets = [(); 3].map(|()| BTreeMap::new());
+        for (step, (n, entries, how, reader)) in (0..).zip(steps) {
+            let (owner, set, index) = (node(n), &mut sets[usize::from(n)], (1 << 42) + step * 1024);
+            let before = PackedRecords::from(&*set);
+            let changes = BTreeMap::from_iter(entries).into_iter().map(|(key, body)| {
+                set.remove(&key);
+                set.extend(body.clone().map(|body| (key.clone(), body)));
+                RecordChange { owner, key, body }
+            });
+            let changes: Vec<_> = changes.collect();
+            let records = PackedRecords::from(&*set);
+            let (name, mut wanted) = (|id: NodeId| Some(id.to_string()), Touched::default());
+            plain.apply(changes.clone(), index, name, &mut wanted);
+            let (mut bulk, mut found) = (BulkLoad::default(), Touched::default());
+            if how > 5 && !packed.has_node(owner) && bulk.add(owner, &records, index) {
+                bulk.finish(&mut packed, &mut found);
+            } else {
+                // The catalog may not pack them, or may have other records than readers see.
+                let source = |_| (how > 0).then_some(if how == 1 { &before } else { &records });
+                packed.apply_packed(changes, index, name, source, &mut found);
+                prop_assert_eq!(found.shown(), wanted.shown());
+            }
+            if how > 1 && set.values().all(|body| body.len() > 1) {
+                prop_assert!(packed.nodes.get(&owner).is_none());
+            }
+            if how % 2 == 0 {
+                packed.release_idle();
+            }
+            prop_assert_eq!(read(&packed, reader), read(&plain, reader));
+        }
+        for reader in 0..8 {
+            prop_assert_eq!(read(&packed, reader), read(&plain, reader));
+        }
+        packed.release_idle();
+        prop_assert_eq!(packed.release_idle(), !packed.packed.is_empty());
+        prop_assert!(!packed.release_idle());
+    }
+}
+
+#[test]
+fn a_service_that_changes_while_it_is_unpacked_is_unpacked_afterwards() {
+    let add = |all: &mut Services, n| {
+        let body =
+            ServiceRecord { name: "web".into(), ..ServiceRecord::default() }.encode().unwrap();
+        let key = RecordKey::service("web").unwrap();
+        let records = PackedRecords::from(&BTreeMap::from([(key.clone(), body.clone())]));
+        let changes = vec![RecordChange { owner: node(n), key, body: Some(body) }];
+        all.apply_packed(changes, 1, |_| None, |_| Some(&records), &mut Touched::default());
+        Arc::clone(all.services.get("web").unwrap())
+    };
+    let mut all = Services::default();
+    add(&mut all, 0).packed.as_ref().unwrap().complete.get_or(|| {
+        let next = add(&mut all, 1).packed.clone().unwrap();
+        assert_eq!(next.complete.value.get().map(|web| web.instances().len()), Some(2));
+        Service::default()
+    });
+}

@@ -1,0 +1,328 @@
+//! What the light members know, and their datagrams.
+
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    net::SocketAddr,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_core::{
+    BoundedVec, Claim, Config, Durable, Evidence, Instant, Label, Limits, Node, Place, Statement,
+    StreamAction, StreamEvent, StreamId, Tuning,
+    catalog::{Records, Top},
+    wire::{self, Encryptor, Envelope, Key, Keyring, Message, Purpose},
+};
+use quorate_host::net::DatagramSocket;
+use tokio::{task::spawn_local, time::sleep};
+
+use crate::{Result, host};
+
+/// The first hosts are never replaced. Host 0 is the real node.
+pub(crate) const STABLE_HOSTS: u32 = 101;
+/// An update reaches the agent up to this many milliseconds after the light members.
+const SPREAD_MS: u32 = 50;
+/// One update in so many does not reach it, so that anti-entropy has to.
+const MISSED_ONE_IN: u32 = 400;
+/// Maximum size of the records in an announcement. The agent fetches larger ones.
+const ANNOUNCED_BYTES: usize = 1200;
+/// Number of checks that fail at the same time.
+const MAX_FAILING: usize = 1000;
+
+pub(crate) struct Cluster {
+    pub(crate) label: Label,
+    pub(crate) key: Key,
+    pub(crate) is_churning: bool,
+    node: Node,
+    started: tokio::time::Instant,
+    socket: Rc<DatagramSocket>,
+    /// The agent, and its last digests of members and of the catalog.
+    agent: Option<SocketAddr>,
+    digests: (u64, u64),
+    envelopes: HashMap<u32, Envelope>,
+    live: Vec<u32>,
+    gone: HashSet<u32>,
+    /// The newest change of each host.
+    tops: Vec<Top>,
+    instances: u32,
+    /// The instances that fail, by host and slot, in the order in which they began to.
+    failing: VecDeque<(u32, u32)>,
+    counter: u64,
+}
+
+impl Cluster {
+    pub(crate) fn new(socket: Rc<DatagramSocket>, members: u32, instances: u32) -> Result<Self> {
+        let (own, label) = (host::record(0)?, Label::new("dc1")?);
+        // The node gets no timers, and believes failures at once.
+        let lateness = Duration::from_secs(1 << 20);
+        let tuning = Tuning { lateness, refused_grace: Duration::ZERO, ..Tuning::default() };
+        let limits = Limits { members: usize::MAX, catalog_bytes: usize::MAX, ..Limits::default() };
+        let config = Config {
+            name: own.name,
+            addr: own.addr,
+            label: label.clone(),
+            keys: None,
+            role: own.role,
+            tags: own.tags,
+            meta: own.meta,
+            durable: Durable::new(own.id),
+            rejoin_after_leave: false,
+            tuning: Arc::new(tuning),
+            limits: Arc::new(limits),
+        };
+        let mut cluster = Self {
+            label,
+            key: Key::new(&[0; 32])?,
+            is_churning: false,
+            node: Node::new(config, [0; 32], Instant::ZERO)?,
+            started: tokio::time::Instant::now(),
+            socket,
+            agent: None,
+            digests: (0, 0),
+            envelopes: HashMap::new(),
+            live: vec![0],
+            gone: HashSet::new(),
+            tops: vec![Top::default()],
+            instances,
+            failing: VecDeque::new(),
+            counter: 0,
+        };
+        cluster.drain(None);
+        // A node that knows nobody ignores gossip.
+        let (id, mut bytes) = (StreamId::accepted(0), wire::stream_head(&cluster.label));
+        let hello = wire::Hello { purpose: Purpose::Sync, record: host::record(1)? };
+        wire::append_frame(&Message::Hello(hello), &mut bytes);
+        let from = host::addr(1);
+        for event in
+            [StreamEvent::Accepted { from }, StreamEvent::Data(&bytes), StreamEvent::Finished]
+        {
+            cluster.on_stream(id, event);
+        }
+        (0..members).try_for_each(|_| cluster.add_host())?;
+        cluster.learn(&cluster.catalog_digest(1));
+        Ok(cluster)
+    }
+
+    pub(crate) fn below(&mut self, n: u32) -> u32 {
+        self.counter += 1;
+        (host::hash(self.counter) % u64::from(n)) as u32
+    }
+
+    pub(crate) fn is_live(&self, host: u32) -> bool {
+        !self.gone.contains(&host)
+    }
+
+    pub(crate) fn agrees(&self) -> bool {
+        self.digests == (self.node.digest(), self.node.catalog().digest())
+    }
+
+    pub(crate) fn ack(&self, host: u32, cookie: u64) -> wire::Ack {
+        wire::Ack { cookie, version: host::sender(host).version, root: self.node.digest() }
+    }
+
+    fn catalog_digest(&self, host: u32) -> Message {
+        let root = self.node.catalog().digest();
+        Message::CatalogDigest(wire::CatalogDigest { from: host::sender(host).id, root })
+    }
+
+    // ---- the real node ----
+
+    fn now(&self) -> Instant {
+        Instant::ZERO + self.started.elapsed()
+    }
+
+    /// Returns what the node writes to the stream, and whether it has closed it.
+    pub(crate) fn on_stream(&mut self, id: StreamId, event: StreamEvent<'_>) -> (Vec<u8>, bool) {
+        self.node.handle_stream(self.now(), id, event);
+        self.drain(Some(id))
+    }
+
+    /// Discards all other output.
+    fn drain(&mut self, stream: Option<StreamId>) -> (Vec<u8>, bool) {
+        let (now, mut written, mut is_closed) = (self.now(), Vec::new(), false);
+        while let Some(write) = self.node.poll_persist() {
+            self.node.handle_persisted(now, write.token);
+        }
+        while let Some(action) = self.node.poll_stream() {
+            match action {
+                StreamAction::Write { id, bytes } if Some(id) == stream => written.extend(bytes),
+                StreamAction::Close { id } | StreamAction::Abort { id } => {
+                    is_closed |= Some(id) == stream;
+                }
+                StreamAction::Open { .. } | StreamAction::Write { .. } => {}
+            }
+        }
+        while self.node.poll_event().is_some() {}
+        (written, is_closed)
+    }
+
+    fn learn(&mut self, message: &Message) {
+        let (head, mut bytes) = (wire::stream_head(&self.label), Vec::new());
+        wire::begin_datagram(&head, &mut bytes);
+        wire::append_message(message, &mut bytes);
+        wire::finish_datagram(&head, &mut bytes);
+        self.node.handle_datagram(self.now(), host::addr(1), &bytes);
+        self.drain(None);
+    }
+
+    // ---- datagrams ----
+
+    /// `is_stamped`: bare acks and heartbeats do not name the cluster.
+    fn send(&mut self, from: u32, delay_ms: u32, messages: &[Message], is_stamped: bool) {
+        let Some(agent) = self.agent else { return };
+        let envelope = self.envelopes.entry(from).or_insert_with(|| {
+            let (ring, salt) = (Keyring::new(self.key.clone()), *host::sender(from).id.as_bytes());
+            Envelope::new(self.label.clone(), Some(Encryptor::new(ring, salt, 1)))
+        });
+        let stamp = self.node.cluster().id().filter(|_| is_stamped);
+        let stamp =
+            stamp.map(|cluster| Message::ClusterStamp(wire::ClusterStamp { cluster, pair: 0 }));
+        let (socket, mut bytes) = (Rc::clone(&self.socket), Vec::new());
+        envelope.begin(&mut bytes);
+        let is_sent = |m: &&Message| !matches!(m, Message::CatalogDigest(d) if d.root == 0);
+        messages
+            .iter()
+            .filter(is_sent)
+            .chain(&stamp)
+            .for_each(|m| wire::append_message(m, &mut bytes));
+        envelope.finish(&mut bytes);
+        spawn_local(async move {
+            sleep(Duration::from_millis(delay_ms.into())).await;
+            socket.send(&bytes, agent, Some(host::addr(from).ip())).await
+        });
+    }
+
+    fn random_host(&mut self) -> u32 {
+        let at = self.below(self.live.len() as u32);
+        self.live[at as usize]
+    }
+
+    /// Two thirds of all gossip come from four neighbours in the ring.
+    fn gossip(&mut self, delay_ms: u32, messages: &[Message]) {
+        let from = if self.below(3) > 0 { 1 + self.below(4) } else { self.random_host() };
+        let delay_ms = delay_ms + self.below(SPREAD_MS);
+        self.send(from, delay_ms, messages, true);
+    }
+
+    /// The agent has sent a datagram to a host.
+    pub(crate) fn on_datagram(&mut self, agent: SocketAddr, to: u32, bytes: &[u8]) {
+        let body = wire::peek_datagram(Some(&Keyring::new(self.key.clone())), bytes);
+        let Some(body) = body.filter(|_| self.is_live(to)) else { return };
+        let mut updates = Vec::new();
+        for message in wire::messages(&body).flatten().flatten() {
+            match message {
+                Message::Ping(ping) => {
+                    (self.agent, self.digests.0) = (Some(agent), ping.root);
+                    let (ack, place) =
+                        (self.ack(to, ping.cookie), Place::from(&self.node.coordinate()));
+                    let answer = Message::PlacedAck(wire::PlacedAck { ack, place });
+                    self.send(to, 0, &[answer, self.catalog_digest(to)], false);
+                    let (other, target) =
+                        (self.random_host(), wire::Mark::new(ping.cookie, ping.from.id));
+                    let ping =
+                        wire::Ping { from: host::sender(other), target, root: ack.root, ..ping };
+                    self.send(other, 5, &[Message::Ping(ping), self.catalog_digest(other)], true);
+                }
+                Message::Heartbeat(beat) => {
+                    let beat = wire::Heartbeat {
+                        from: host::sender(to),
+                        root: self.node.digest(),
+                        ..beat
+                    };
+                    self.send(to, 5, &[Message::Heartbeat(beat), self.catalog_digest(to)], false);
+                }
+                Message::CatalogDigest(digest) => self.digests.1 = digest.root,
+                Message::Claim(_) | Message::Records(_) => {
+                    self.learn(&message);
+                    updates.push(message);
+                }
+                _ => {}
+            }
+        }
+        if !updates.is_empty() {
+            self.gossip(0, &updates);
+        }
+    }
+
+    // ---- churn ----
+
+    fn publish(&mut self, delay_ms: u32, mut message: Message) {
+        self.learn(&message);
+        if let Message::Records(all) = &mut message {
+            let sizes =
+                all.entries.iter().filter_map(|(k, b)| Some(k.id().len() + b.as_ref()?.len()));
+            if sizes.sum::<usize>() > ANNOUNCED_BYTES {
+                all.entries = BoundedVec::default();
+            }
+        }
+        if self.below(MISSED_ONE_IN) > 0 {
+            self.gossip(delay_ms, &[message]);
+        }
+    }
+
+    fn claim(&mut self, delay_ms: u32, host: u32, statement: Statement) -> Result {
+        let record = Arc::new(host::record(host)?);
+        self.publish(delay_ms, Message::Claim(Claim { record, statement }));
+        Ok(())
+    }
+
+    fn add_host(&mut self) -> Result {
+        let (host, mut entries) = (self.tops.len() as u32, Vec::new());
+        self.claim(0, host, Statement::Alive)?;
+        for slot in 0..self.instances {
+            entries.extend(host::instance(host, slot, true)?);
+        }
+        entries.sort();
+        let (owner, top) = (host::sender(host).id, Top::of(1 << 28, &entries));
+        self.live.push(host);
+        self.tops.push(top);
+        if !entries.is_empty() {
+            let entries = BoundedVec::new(entries)?;
+            let records = Records { owner, top, whole: false, more: false, entries };
+            self.publish(SPREAD_MS, Message::Records(records));
+        }
+        Ok(())
+    }
+
+    /// A host leaves or crashes, and a new one joins.
+    pub(crate) fn replace_host(&mut self) -> Result {
+        let at = STABLE_HOSTS + self.below(self.live.len() as u32 - STABLE_HOSTS);
+        let (host, by) = (self.live.swap_remove(at as usize), host::sender(1).id);
+        self.gone.insert(host);
+        if self.below(2) == 0 {
+            self.claim(0, host, Statement::Left { by: host::sender(host).id, prune: false })?;
+        } else {
+            self.claim(
+                0,
+                host,
+                Statement::Suspect { by, evidence: Evidence::Refused, confirmations: 1 },
+            )?;
+            self.claim(300, host, Statement::Failed { by })?;
+        }
+        self.add_host()
+    }
+
+    /// A random check fails, or a failing one passes again.
+    pub(crate) fn flip_check(&mut self) -> Result {
+        let failing =
+            (self.failing.len() > MAX_FAILING).then(|| self.failing.pop_front()).flatten();
+        let is_passing = failing.is_some();
+        let (host, slot) =
+            failing.unwrap_or_else(|| (self.random_host().max(1), self.below(self.instances)));
+        if self.failing.contains(&(host, slot)) || host < STABLE_HOSTS && slot == 0 {
+            return Ok(());
+        }
+        self.failing.extend(Some((host, slot)).filter(|_| !is_passing));
+        let (old, new) =
+            (host::instance(host, slot, !is_passing)?, host::instance(host, slot, is_passing)?);
+        let top = &mut self.tops[host as usize];
+        // The hash of a set is the sum over its records.
+        let hash = top.hash.wrapping_sub(Top::of(0, &old).hash).wrapping_add(Top::of(0, &new).hash);
+        *top = Top { number: top.number + 1, hash };
+        let (owner, entries) = (host::sender(host).id, BoundedVec::new(new[1..].to_vec())?);
+        let records = Records { owner, top: *top, whole: false, more: false, entries };
+        self.publish(0, Message::Records(records));
+        Ok(())
+    }
+}

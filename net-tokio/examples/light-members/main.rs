@@ -1,0 +1,92 @@
+//! Plays a large cluster for one real agent, over UDP and TCP with gossip encryption.
+//! `scripts/large-cluster` starts it in a network namespace in which all of 10.0.0.0/8 is local.
+//!
+//! Each light member has its own address and datagram key, and answers probes and liveness
+//! connections. All share one real [`quorate_core::Node`], which answers joins and anti-entropy.
+//! On average, a member receives what it sends. So for each ping, heartbeat, gossip datagram,
+//! comparison and fetch of the agent, a light member sends it one.
+//!
+//! It prints a line with node names and one with service names. Then it answers each line of its
+//! input: `rest`, `hosts` and `checks` choose the churn, and `agrees` compares the agent's digests.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "measures real processes")]
+
+mod cluster;
+mod host;
+mod streams;
+
+use std::{cell::RefCell, rc::Rc, time::Duration};
+
+use quorate_host::net::DatagramSocket;
+use tokio::{
+    net::TcpListener,
+    task::{LocalSet, spawn_blocking, spawn_local},
+    time::{Instant, sleep_until},
+};
+
+use cluster::{Cluster, STABLE_HOSTS};
+
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+type Shared = Rc<RefCell<Cluster>>;
+
+/// The time in which everything changes once: 1% per minute.
+const TURNOVER: Duration = Duration::from_secs(6000);
+
+fn main() -> Result {
+    let numbers: Vec<u32> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();
+    let [members @ 200..=1_000_000, instances @ 0..=150] = numbers[..] else {
+        return Err(
+            "usage: light-members MEMBERS (200 to 1000000) INSTANCES_EACH (0 to 150)".into()
+        );
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    LocalSet::new().block_on(&runtime, run(members, instances))
+}
+
+async fn run(members: u32, instances: u32) -> Result {
+    let any = ([0; 4], host::PORT).into();
+    let (socket, listener) = (Rc::new(DatagramSocket::bind(any)?), TcpListener::bind(any).await?);
+    let cluster = Rc::new(RefCell::new(Cluster::new(Rc::clone(&socket), members, instances)?));
+    spawn_local(receive(Rc::clone(&cluster), socket));
+    spawn_local(streams::accept(Rc::clone(&cluster), listener));
+    let names = (1..STABLE_HOSTS).map(host::name);
+    println!("{}", names.collect::<Vec<_>>().join(" "));
+    let services = (1..STABLE_HOSTS).filter(|_| instances > 0).map(|n| host::service_on(n, 0));
+    println!("{}", services.map(host::service_name).collect::<Vec<_>>().join(" "));
+    let mut churning = None;
+    while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
+        let start = |count, change| Some(spawn_local(churn(Rc::clone(&cluster), count, change)));
+        let next = match line?.as_str() {
+            "hosts" => start(members, Cluster::replace_host),
+            "checks" if instances > 0 => start(members * instances, Cluster::flip_check),
+            "rest" | "agrees" => None,
+            other => return Err(format!("unknown command: {other}").into()),
+        };
+        cluster.borrow_mut().is_churning = next.is_some();
+        std::mem::replace(&mut churning, next).into_iter().for_each(|task| task.abort());
+        println!("{}", cluster.borrow().agrees());
+    }
+    Ok(())
+}
+
+async fn receive(cluster: Shared, socket: Rc<DatagramSocket>) {
+    let mut buffer = [0; 2048];
+    loop {
+        if let Ok(got) = socket.recv(&mut buffer).await
+            && let Some(to) = got.to
+        {
+            cluster.borrow_mut().on_datagram(got.from, host::at(to), &buffer[..got.len]);
+        }
+    }
+}
+
+async fn churn(cluster: Shared, count: u32, change: fn(&mut Cluster) -> Result) {
+    let mut at = Instant::now();
+    loop {
+        at += TURNOVER / count * cluster.borrow_mut().below(201) / 100;
+        sleep_until(at).await;
+        if let Err(e) = change(&mut cluster.borrow_mut()) {
+            eprintln!("light-members: {e}");
+            std::process::exit(1);
+        }
+    }
+}
