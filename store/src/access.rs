@@ -9,6 +9,7 @@
 //! - `translate` reads rules of Consul before version 1.4.
 //! - `rules` reads those of today.
 //! - `records` are the tokens, policies and roles in the log.
+//! - `templates` has the templated policies.
 //! - `caller` says who sends a request.
 
 mod acl_replica;
@@ -18,6 +19,7 @@ pub(crate) mod initial;
 pub(crate) mod records;
 mod rules;
 mod seen;
+pub(crate) mod templates;
 mod translate;
 
 pub use acl_replica::AclReplica;

@@ -25,13 +25,15 @@ use crate::{
 
 /// The beginning of the state. The last character is the version of the format.
 const MAGIC: &[u8; 8] = b"quorate1";
+/// The beginning of Consul's state: a map with `LastIndex`, in MessagePack.
+const CONSUL_MAGIC: &[u8; 8] = b"\x81\xa9LastIn";
 const STATE: &str = "state.bin";
 const META: &str = "meta.json";
 const SUMS: &str = "SHA256SUMS";
 /// Size of a block in the archive. Each file fills whole ones.
 const BLOCK: usize = 512;
 /// Size of the parts in which the state is written and read.
-const PART_BYTES: usize = 256 << 10;
+pub(crate) const PART_BYTES: usize = 256 << 10;
 /// Longest content of [`SUMS`].
 const MAX_SUMS_BYTES: u64 = 1 << 20;
 /// Longest content of all copies of [`META`]. The whole catalog of an agent fits, in base64.
@@ -68,10 +70,9 @@ pub enum ArchiveError {
          copy the file as it is"
     )]
     Text,
-    /// Consul or a newer quorate has written it.
+    /// A newer version has written it.
     #[error(
-        "this snapshot is from Consul, or from a newer version of quorate; to move keys from \
-         Consul, use 'kv export' there and 'kv import' here"
+        "this snapshot has the format of a newer version of quorate or Consul; upgrade quorate"
     )]
     Foreign,
     /// It was changed.
@@ -191,9 +192,24 @@ pub fn unpack(
 /// # Errors
 /// As [`unpack`].
 pub fn unpack_with(
+    input: impl Read,
+    take: impl FnMut(Bytes, bool) -> bool,
+    take_extras: impl FnOnce(Extras),
+) -> Result<u64, ArchiveError> {
+    unpack_converting(input, take, take_extras, &mut |_, _| Ok(None))
+}
+
+/// Gets a part that is not the last one.
+pub(crate) type PartSink<'a> = dyn FnMut(Bytes) -> io::Result<()> + 'a;
+/// Turns Consul's state into parts, and returns the last one.
+type Converter<'a> = dyn FnMut(&mut dyn Read, &mut PartSink<'_>) -> io::Result<Option<Bytes>> + 'a;
+
+/// The same for a snapshot that may be Consul's.
+pub(crate) fn unpack_converting(
     mut input: impl Read,
     mut take: impl FnMut(Bytes, bool) -> bool,
     take_extras: impl FnOnce(Extras),
+    convert: &mut Converter<'_>,
 ) -> Result<u64, ArchiveError> {
     let mut start = Vec::new();
     input.by_ref().take(16).read_to_end(&mut start).map_err(|e| broken(&e))?;
@@ -210,7 +226,7 @@ pub fn unpack_with(
             b"meta.json" => (&mut meta, MAX_META_BYTES),
             b"SHA256SUMS" => (&mut sums, MAX_SUMS_BYTES),
             b"state.bin" if state.is_none() => {
-                state = Some(read_state(&mut file, &mut take).map_err(|e| broken(&e))?);
+                state = Some(read_state(&mut file, &mut take, convert).map_err(|e| broken(&e))?);
                 continue;
             }
             _ => continue,
@@ -287,34 +303,46 @@ impl<I: Iterator<Item = io::Result<Bytes>>> Read for Joined<I> {
     }
 }
 
-/// Reads the state. Returns its hash and the last part, or none if it is not quorate's.
+/// Hashes what is read.
+struct HashingReader<R>(R, Sha256);
+
+impl<R: Read> Read for HashingReader<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(out)?;
+        self.1.update(&out[..count]);
+        Ok(count)
+    }
+}
+
+/// Reads the state. Returns its hash and the last part, or none if its format is unknown.
 fn read_state(
     file: &mut impl Read,
     take: &mut impl FnMut(Bytes, bool) -> bool,
+    convert: &mut Converter<'_>,
 ) -> io::Result<(Sha256, Option<Bytes>)> {
-    let (mut hash, mut last) = (Sha256::new(), None);
-    let mut magic = Vec::new();
+    let (mut file, mut magic, mut last) = (HashingReader(file, Sha256::new()), Vec::new(), None);
+    let mut pass =
+        |part| take(part, false).then_some(()).ok_or_else(|| io::Error::other("nobody reads it"));
     file.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
-    hash.update(&magic);
-    let is_own = magic == MAGIC;
+    if magic == CONSUL_MAGIC {
+        last = convert(&mut magic.as_slice().chain(&mut file), &mut pass)?;
+    }
     loop {
         let mut part = Vec::with_capacity(PART_BYTES);
         file.by_ref().take(PART_BYTES as u64).read_to_end(&mut part)?;
         if part.is_empty() {
-            return Ok((hash, last.filter(|_| is_own)));
+            return Ok((file.1, last));
         }
-        hash.update(&part);
-        if let Some(before) = last.replace(part.into())
-            && is_own
-            && !take(before, false)
+        if magic == MAGIC
+            && let Some(before) = last.replace(part.into())
         {
-            return Err(io::Error::other("nobody reads it"));
+            pass(before)?;
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::state::tests::set;
 
@@ -324,6 +352,13 @@ mod tests {
         files.iter().for_each(|(name, content)| write_file(&mut out, name, content).unwrap());
         out.write_all(&[0; 2 * BLOCK]).unwrap();
         out.finish().unwrap()
+    }
+
+    /// An intact archive with this state.
+    pub(crate) fn with_state(state: &[u8]) -> Vec<u8> {
+        let sum = |name, content: &[u8]| line(Sha256::new_with_prefix(content), name);
+        let sums = sum(META, b"{}") + &sum(STATE, state);
+        archive(&[(META, b"{}"), (STATE, state), (SUMS, sums.as_bytes())])
     }
 
     fn read(bytes: &[u8]) -> Result<(u64, Option<State>), ArchiveError> {

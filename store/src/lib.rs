@@ -9,6 +9,7 @@
 //! - `formats` has an example of everything that is stored or sent, for tests.
 //! - [`client`] decides when an agent repeats a request, and when it gives up.
 //! - [`server`] runs a replica, and decides what becomes of the requests of clients.
+//! - [`consul`] reads Consul's snapshots.
 //! - [`manage`] has what operators change through the leader.
 //! - [`disk`] writes the log and snapshots of the state to a file.
 //! - [`replica`] is one server's part in the log: elections, replication, reads, servers that come
@@ -39,6 +40,7 @@ pub mod addresses;
 pub mod archive;
 pub mod authority;
 pub mod client;
+pub mod consul;
 mod debug;
 pub mod disk;
 mod encoding;

@@ -19,7 +19,7 @@
 //! - `token` has those of today.
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
-//! - `policy` has policies.
+//! - `policy` has policies, and `template` shows the templated ones.
 //! - `query` has prepared queries.
 //! - `config` has documents about services, such as all rules for one.
 //! - `intention` has the rules for who may connect to whom.
@@ -35,10 +35,10 @@
 mod acme;
 mod address;
 mod agent_ca;
-mod authority;
+pub(crate) mod authority;
 mod autopilot;
-mod binding;
-mod config;
+pub(crate) mod binding;
+pub(crate) mod config;
 mod grants;
 mod host;
 mod intention;
@@ -46,7 +46,7 @@ mod invitation;
 mod legacy_acl;
 mod limits;
 mod login;
-mod method;
+pub(crate) mod method;
 mod names;
 mod pair;
 mod policy;
@@ -56,6 +56,7 @@ mod request;
 mod role;
 mod routes;
 mod suggest;
+mod template;
 #[cfg(test)]
 mod tests;
 mod token;

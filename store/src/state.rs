@@ -5,15 +5,18 @@
 //! - `query` answers clients.
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
+//! - `import` is the format in which the data of Consul enters the log.
 //! - `write_ids` remembers the latest writes, so that none is carried out twice.
 //! - `keys` has keys with their entries.
 //! - `expiry` has the times at which keys are deleted.
 //! - `sessions` hold locks.
 //! - `servers` keep the log.
+//! - `source` joins the parts of a snapshot.
 //! - `sized` counts the bytes of keys and sessions.
 //! - `own` has the names of what the cluster keeps for itself.
 
 mod expiry;
+pub(crate) mod import;
 mod keys;
 mod machine;
 pub(crate) mod own;
@@ -22,6 +25,7 @@ mod query;
 mod servers;
 mod sessions;
 mod sized;
+mod source;
 #[cfg(test)]
 pub(crate) mod tests;
 mod write_ids;

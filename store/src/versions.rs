@@ -10,3 +10,5 @@ pub const RELEASED: u8 = 2;
 pub(crate) const OWN: u8 = 3;
 /// Members carry out repeated writes once, and know intentions and keys that expire.
 pub const NAMES: u8 = 4;
+/// Members know imports from Consul, templated policies and `builtin/global-read-only`.
+pub(crate) const IMPORTS: u8 = 5;

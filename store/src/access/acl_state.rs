@@ -28,7 +28,7 @@ use crate::{
     limits::Usage,
     pairs::Pairs,
     prepared::Queries,
-    state::own::{ACL_PREFIX, key},
+    state::own::{ACL_PREFIX, READ_ONLY, key},
 };
 use expired::ExpiredTokens;
 use rights_cache::RightsCache;
@@ -289,7 +289,8 @@ impl AclState {
 
     /// The name of a policy.
     pub(crate) fn policy_name(&self, id: &str) -> Option<String> {
-        self.policies.get(id).map(|(policy, _)| policy.name.clone())
+        let stored = self.policies.get(id).map(|(policy, _)| policy.name.clone());
+        stored.or_else(|| (id == READ_ONLY).then(|| Policy::read_only().name))
     }
 
     /// The name of a role.
@@ -320,6 +321,8 @@ impl AclState {
             names.extend(services.map(|s| format!("service/{}", s.service_name)));
             let nodes = grants.nodes.iter().filter(|n| n.datacenter == self.datacenter);
             names.extend(nodes.map(|n| format!("node/{}", n.node_name)));
+            let templates = grants.templates.iter().filter(|t| is_here(&t.datacenters));
+            names.extend(templates.filter_map(|t| Some(format!("text/{}", t.rules().ok()?))));
         }
         if !token.rules.is_empty() {
             names.push(format!("rules/{}", token.rules));
@@ -333,6 +336,9 @@ impl AclState {
         let (mut rules, mut policy_bytes) = (Rules::default(), 0);
         for name in &names {
             match name.split_once('/') {
+                Some(("policy", READ_ONLY)) => {
+                    rules.add(&own_rules("text", &Policy::read_only().rules))
+                }
                 Some(("policy", id)) => {
                     let policy = self.policies.get(id).filter(|(p, _)| is_here(&p.datacenters));
                     policy.into_iter().for_each(|(_, more)| rules.add(more));
@@ -366,6 +372,7 @@ fn own_rules(kind: &str, name: &str) -> Rules {
             service "{name}-sidecar-proxy" {{ policy = "write" }}
             {read} node_prefix "" {{ policy = "read" }}"#
         ),
+        "text" => name.to_owned(),
         "rules" => return Rules::stored(name, |old| Rules::parse(&translate(old)?)),
         _ => format!(r#"node "{name}" {{ policy = "write" }} {read}"#),
     };

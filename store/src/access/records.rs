@@ -3,13 +3,17 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::templates::TemplatedPolicy;
 use crate::{
     authority::Root,
     debug::shows,
     encoding::hex,
     intentions::Intention,
     prepared::Prepared,
-    state::{Entry, own::ACL_PREFIX},
+    state::{
+        Entry,
+        own::{ACL_PREFIX, READ_ONLY},
+    },
 };
 
 /// The policy that allows everything. It always exists.
@@ -18,6 +22,18 @@ pub(crate) const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 pub(crate) const OLD_MANAGEMENT: &str = "management";
 /// The token of those who have none. It always exists.
 pub(crate) const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
+
+/// The rules of the policy that allows everything.
+pub(crate) const ALL_RULES: &str = r#"acl = "write"
+keyring = "write"
+operator = "write"
+agent_prefix "" { policy = "write" }
+event_prefix "" { policy = "write" }
+key_prefix "" { policy = "write" }
+node_prefix "" { policy = "write" }
+query_prefix "" { policy = "write" }
+service_prefix "" { policy = "write" intentions = "write" }
+session_prefix "" { policy = "write" }"#;
 
 /// Whether access control is on, and what it allows by default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +72,8 @@ pub(crate) struct Grants {
     pub(crate) policies: Vec<String>,
     pub(crate) services: Vec<ServiceIdentity>,
     pub(crate) nodes: Vec<NodeIdentity>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) templates: Vec<TemplatedPolicy>,
 }
 
 /// A token.
@@ -103,6 +121,19 @@ pub(crate) struct Policy {
     pub(crate) rules: String,
     /// Where it counts. Empty: everywhere.
     pub(crate) datacenters: Vec<String>,
+}
+
+impl Policy {
+    /// The policy that reads everything. It exists without being in the log.
+    pub(crate) fn read_only() -> Self {
+        Self {
+            id: READ_ONLY.into(),
+            name: "builtin/global-read-only".into(),
+            description: "Builtin Policy that grants read access to everything".into(),
+            rules: ALL_RULES.replace("write", "read"),
+            datacenters: Vec::new(),
+        }
+    }
 }
 
 /// A role.

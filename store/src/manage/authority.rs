@@ -78,7 +78,7 @@ impl Settings {
         if leaf < MIN_UNVALIDATED_LEAF_TTL {
             return Err("LeafCertTTL must be at least 10s, also with SkipValidate".into());
         }
-        if root < 2 * leaf {
+        if root / 2 < leaf {
             return Err("RootCertTTL must be at least twice LeafCertTTL".into());
         }
         Ok((root, leaf))
@@ -88,6 +88,18 @@ impl Settings {
     fn given(&self) -> (String, String) {
         (self.text("rootcert"), self.text("privatekey"))
     }
+}
+
+/// The record for the `Config` of Consul's CA.
+pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, Fault> {
+    let mut settings = Settings { config };
+    if settings.given().0.is_empty() || settings.given().1.is_empty() {
+        // Consul has created the other half, and the CA has both.
+        settings
+            .config
+            .retain(|name, _| !matches!(&*fields::plain_name(name), "rootcert" | "privatekey"));
+    }
+    settings.lifetimes().map(|_| json!(settings))
 }
 
 fn settings(around: &PlanContext<'_>) -> Settings {
@@ -121,13 +133,14 @@ fn order(
     // That of the operator would only be replaced by itself.
     let is_old = wanted.given().0.is_empty()
         && current.as_ref().is_some_and(|r| around.now / DAY > (r.created + root / 2) / DAY);
+    let first_id = around.cluster_id.filter(|_| around.entries(AUTHORITY).next().is_none());
     Order {
         datacenter: around.book.datacenter().to_owned(),
         replaces: !is_copy
             && (current.is_none() || is_old || wanted.given() != settings(around).given()),
         current,
         given: wanted.given(),
-        id: request.id(0),
+        id: first_id.map_or_else(|| request.id(0), str::to_owned),
         lifetimes: (root, life),
         leaf,
     }

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    grants::is_identity,
     names::is_name,
     request::{
         Manage, Managed, PlanContext, Planned, Then, answer, content, decoding, indexed,
@@ -12,7 +11,11 @@ use super::{
     },
 };
 use crate::{
-    access::is_uuid,
+    access::{
+        is_uuid,
+        records::Policy,
+        templates::{TemplateError, TemplatedPolicy, Variables, is_identity},
+    },
     login::{BindNameError, Identity, Method},
     state::Entry,
     state::own::key,
@@ -25,7 +28,7 @@ use crate::{
 
 /// What a rule gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(super) enum BindType {
     /// The rights of a service.
     Service,
@@ -35,12 +38,14 @@ pub(super) enum BindType {
     Role,
     /// A policy.
     Policy,
+    /// A templated policy.
+    TemplatedPolicy,
 }
 
 /// A binding rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Binding {
+pub(crate) struct Binding {
     pub(super) id: String,
     pub(super) description: String,
     pub(super) method: String,
@@ -49,6 +54,9 @@ pub(super) struct Binding {
     kind: String,
     /// The name of the service, node, role or policy. It can have variables.
     name: String,
+    /// Those of a templated policy. They can have variables of the login, too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    variables: Option<Variables>,
 }
 
 impl BindType {
@@ -60,7 +68,9 @@ impl BindType {
         match self {
             Self::Service | Self::Node => is_identity(name),
             Self::Role => is_name(name, 256),
-            Self::Policy => is_name(name, 128),
+            Self::Policy => is_name(name, 128) || name == Policy::read_only().name,
+            // See `Binding::template`.
+            Self::TemplatedPolicy => true,
         }
     }
 }
@@ -74,11 +84,27 @@ pub(super) enum BindingError {
     UnknownType,
     #[error(transparent)]
     BindName(#[from] BindNameError),
+    #[error(transparent)]
+    Template(#[from] TemplateError),
     #[error("computed {kind:?} bind name for bind target is invalid: {name:?}")]
     InvalidName { kind: String, name: String },
 }
 
 impl Binding {
+    /// The templated policy with this name, for somebody.
+    pub(super) fn template(
+        &self,
+        name: String,
+        method: &Method,
+        somebody: &Identity,
+    ) -> Result<TemplatedPolicy, BindingError> {
+        let variable = self.variables.as_ref().map(|v| method.fill(&v.name, somebody));
+        let policy =
+            TemplatedPolicy::new(name, variable.transpose()?.map(|name| Variables { name }));
+        policy.rules()?;
+        Ok(policy)
+    }
+
     /// What it gives to somebody. `None`: it does not count for him.
     pub(super) fn gift(
         &self,
@@ -103,10 +129,13 @@ impl Binding {
 
 pub(super) fn json(entry: &Entry) -> Value {
     let b: Binding = content(entry);
-    let json = json!({
+    let mut json = json!({
         "ID": b.id, "Description": b.description, "AuthMethod": b.method, "Selector": b.selector,
         "BindType": b.kind, "BindName": b.name,
     });
+    if let Some(variables) = b.variables {
+        json["BindVars"] = json!(variables);
+    }
     indexed(json, entry)
 }
 
@@ -134,6 +163,7 @@ from_object!(Binding {
     "selector" => selector,
     "bindtype" => kind,
     "bindname" => name,
+    "bindvars" => variables,
 } is_sent_back);
 
 /// Checks everything about a rule.
@@ -143,6 +173,16 @@ fn check(around: &PlanContext<'_>, b: &Binding) -> Result<(), String> {
     }
     let method = around.entry("method", &b.method).map(content::<Method>);
     let method = method.ok_or_else(|| format!("cannot find auth method {:?}", b.method))?;
+    check_for(&method, b)
+}
+
+/// Checks a rule of Consul.
+pub(crate) fn imported(method: &Method, body: &[u8]) -> Result<Binding, String> {
+    let rule = parse(body)?;
+    check_for(method, &rule).map(|()| rule)
+}
+
+fn check_for(method: &Method, b: &Binding) -> Result<(), String> {
     if !b.selector.is_empty() {
         Filter::parse(&b.selector, method.fields())
             .map_err(|e| format!("Selector is invalid: {e}"))?;
@@ -151,13 +191,22 @@ fn check(around: &PlanContext<'_>, b: &Binding) -> Result<(), String> {
         return Err("no BindType is set".into());
     }
     let gift = BindType::parse(&b.kind).ok_or_else(|| {
-        format!("unknown BindType {:?}; use service, node, role or policy", b.kind)
+        format!(
+            "unknown BindType {:?}; use service, node, role, policy or templated-policy",
+            b.kind
+        )
     })?;
     if b.name.is_empty() {
         return Err("no BindName is set".into());
     }
     let name =
         method.fill(&b.name, &method.anybody()).map_err(|e| format!("invalid BindName: {e}"))?;
+    if gift == BindType::TemplatedPolicy {
+        return b.template(name, method, &method.anybody()).map(drop).map_err(|e| e.to_string());
+    }
+    if b.variables.as_ref().is_some_and(|variables| !variables.name.is_empty()) {
+        return Err("BindVars needs the BindType templated-policy".into());
+    }
     if gift.accepts(&name) { Ok(()) } else { Err("invalid BindName".into()) }
 }
 

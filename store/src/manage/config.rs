@@ -27,7 +27,7 @@ const PROXY: &str = "proxy-defaults";
 const GLOBAL: &str = "global";
 
 /// The settings that an entry of this kind can have.
-fn settings(kind: &str) -> Result<Settings, String> {
+pub(crate) fn settings(kind: &str) -> Result<Settings, String> {
     let why = match kind {
         INTENTIONS => return Ok(mesh::SERVICE_INTENTIONS),
         SERVICE => return Ok(mesh::SERVICE_DEFAULTS),
@@ -243,6 +243,7 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
         now: 0,
         reset: None,
         primary: None,
+        cluster_id: None,
         copying: &ReplicationStatus::default(),
     };
     write(&around, &first(body, [0; 32])).map(drop).map_err(|refused| refused.body)

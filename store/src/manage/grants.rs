@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     access::records::{Grants, NodeIdentity, ServiceIdentity},
+    access::templates::{TemplatedPolicy, is_identity},
     text::fields::{self, Fault, Field, from_object},
 };
 
@@ -24,6 +25,7 @@ pub(super) struct Given {
     policies: Vec<Link>,
     services: Vec<ServiceIdentity>,
     nodes: Vec<NodeIdentity>,
+    templates: Vec<TemplatedPolicy>,
 }
 
 const fn never(_: &str, _: &Value) -> bool {
@@ -36,16 +38,6 @@ from_object!(ServiceIdentity {
     "datacenters" => datacenters,
 } never);
 from_object!(NodeIdentity { "nodename" => node_name, "datacenter" => datacenter } never);
-
-/// Whether a name can stand in the rules that follow from an identity.
-pub(super) fn is_identity(name: &str) -> bool {
-    let is_inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
-    let is_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-    name.len() <= 256
-        && name.chars().all(is_inner)
-        && is_end(name.chars().next())
-        && is_end(name.chars().last())
-}
 
 /// Adds something that is not there yet.
 pub(super) fn add<T: PartialEq>(all: &mut Vec<T>, new: T) {
@@ -81,6 +73,7 @@ impl Given {
             "policies" => field.read_into(&mut self.policies),
             "serviceidentities" => field.read_into(&mut self.services),
             "nodeidentities" => field.read_into(&mut self.nodes),
+            "templatedpolicies" => field.read_into(&mut self.templates),
             _ => Ok(fields::is_empty(&field.value)),
         }
     }
@@ -91,7 +84,7 @@ impl Given {
         around: &PlanContext<'_>,
         what: &str,
     ) -> Result<Grants, Managed> {
-        let has = |id: &str| around.book.policies().any(|p| p.id == id);
+        let has = |id: &str| around.book.policy_name(id).is_some();
         let by_name = |name: &str| policy::by_name(around, name);
         let policies = resolve("policy", self.policies, has, by_name)?;
         let only = "Only alphanumeric characters, '-' and '_' are allowed";
@@ -121,10 +114,19 @@ impl Given {
             let what = format!("Node identity is missing the {missing} field on this {what}");
             return Err(Managed::failed(what));
         }
+        for template in &self.templates {
+            template.rules().map_err(|e| Managed::wrong(format!("Invalid {what}: {e}")))?;
+        }
+        self.templates.dedup();
         self.services.sort_by(|a, b| a.service_name.cmp(&b.service_name));
         self.nodes
             .sort_by(|a, b| (&a.node_name, &a.datacenter).cmp(&(&b.node_name, &b.datacenter)));
-        Ok(Grants { policies, services: self.services, nodes: self.nodes })
+        Ok(Grants {
+            policies,
+            services: self.services,
+            nodes: self.nodes,
+            templates: self.templates,
+        })
     }
 }
 
@@ -136,6 +138,9 @@ pub(super) fn show(around: &PlanContext<'_>, grants: &Grants, json: &mut Value) 
     }
     if !grants.nodes.is_empty() {
         json["NodeIdentities"] = json!(grants.nodes);
+    }
+    if !grants.templates.is_empty() {
+        json["TemplatedPolicies"] = json!(grants.templates);
     }
 }
 

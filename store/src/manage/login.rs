@@ -65,6 +65,10 @@ fn gifts(
                 let datacenter = around.book.datacenter().to_owned();
                 add(&mut grants.nodes, NodeIdentity { node_name: name, datacenter });
             }
+            Some((BindType::TemplatedPolicy, name)) => {
+                let policy = rule.template(name, method, somebody);
+                add(&mut grants.templates, policy.map_err(|e| Managed::failed(e.to_string()))?);
+            }
             // Rules can name what does not exist yet.
             Some((BindType::Role, name)) => match role::by_name(around, &name) {
                 Some(id) => add(&mut roles, id),

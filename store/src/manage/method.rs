@@ -104,6 +104,13 @@ fn problem(m: &Method, lifetime: Duration) -> Option<String> {
     }
 }
 
+/// Checks a method of Consul without asking its provider. Consul can allow longer lifetimes.
+pub(crate) fn imported(body: &[u8]) -> Result<Method, String> {
+    let (method, _) = parse(body)?;
+    problem(&method, Duration::ZERO).map_or_else(|| method.config().map(drop), Err)?;
+    Ok(method)
+}
+
 /// Creates a method, or changes the one with its name.
 pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let (mut m, lifetime) = parse(&request.body).map_err(decoding("AuthMethod"))?;

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done};
+use super::request::{Manage, Managed, Plan, PlanContext, Planned, answer, content, delete, done};
 use crate::{
     access::is_uuid,
     state::own::key,
@@ -13,9 +13,11 @@ use crate::{
 pub(super) const INVALID: &str =
     "invalid Name. Only alphanumeric characters, '-' and '_' are allowed";
 
+const PREFIX: &str = "acl-name/";
+
 /// The entry that says that a name is taken. Letter case does not count.
 pub(super) fn key_of(kind: &str, name: &str) -> Key {
-    format!("acl-name/{kind}/{}", name.to_lowercase()).into()
+    format!("{PREFIX}{kind}/{}", name.to_lowercase()).into()
 }
 
 /// Keeps names unique: each one is an entry. Returns what to write if `name` takes the place of
@@ -29,6 +31,19 @@ pub(super) fn rename(kind: &str, old: Option<&str>, name: Option<&str>) -> Vec<O
     let old = old.map(delete);
     let new = new.map(|key| Op { key, verb: Verb::Cas(Default::default(), 0, 0) });
     old.into_iter().chain(new).collect()
+}
+
+/// Lets a plan take names whose owners a restore has removed. Their entries are still there, so the
+/// write would be refused and planned again without end.
+pub(super) fn reclaim(around: &PlanContext<'_>, mut plan: Plan) -> Plan {
+    let Plan::Write(ops, _) = &mut plan else { return plan };
+    for op in ops.iter_mut().filter(|op| op.key.starts_with(PREFIX)) {
+        if let (Verb::Cas(_, _, 0), Some(left)) = (&op.verb, around.state.own().get(&op.key)) {
+            // With other flags, it gets another index. So only one of two writers succeeds.
+            op.verb = Verb::Cas(Default::default(), left.modify_index, left.modify_index);
+        }
+    }
+    plan
 }
 
 /// Whether a text has 1 to `longest` letters, digits, dashes and underscores.
@@ -51,7 +66,10 @@ pub(super) fn identify<'a>(
     let known = around.entry(&kind, &id);
     let problem = match () {
         () if name.is_empty() => format!("Invalid {what}: no Name is set"),
-        () if !is_name(name, longest) => format!("Invalid {what}: {INVALID}"),
+        // A name from Consul can have a slash.
+        () if !is_name(name, longest) && owner.as_ref() != Some(&id) => {
+            format!("Invalid {what}: {INVALID}")
+        }
         () if !is_uuid(&id) => format!("{what} ID invalid UUID"),
         () if !creates && known.is_none() => format!("cannot find {kind} {id}"),
         () if owner.is_some_and(|owner| owner != id) => {

@@ -15,7 +15,7 @@ use crate::{
         records::{MANAGEMENT, Policy},
     },
     state::Entry,
-    state::own::key,
+    state::own::{READ_ONLY, key},
     text::fields::{self, from_object, parse},
 };
 
@@ -37,12 +37,18 @@ pub(super) fn list(around: &PlanContext<'_>) -> Planned {
 }
 
 pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
+    if id == READ_ONLY && around.entry("policy", id).is_none() {
+        let value = json!(Policy::read_only()).to_string().into();
+        let entry = Entry { value, create_index: 1, modify_index: 1, ..Entry::default() };
+        return answer(&json(&entry, true));
+    }
     answer(&json(around.entry("policy", id).ok_or_else(Managed::not_found)?, true))
 }
 
 /// The ID of the policy with a name.
 pub(super) fn by_name(around: &PlanContext<'_>, name: &str) -> Option<String> {
-    let mut all = around.book.policies();
+    let builtin = Policy::read_only();
+    let mut all = around.book.policies().chain([&builtin]);
     all.find(|p| p.name.eq_ignore_ascii_case(name)).map(|p| p.id.clone())
 }
 
@@ -66,6 +72,7 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -
     if !creates && !p.id.is_empty() && p.id != request.item {
         return Err(Managed::wrong("Policy ID in URL and payload do not match"));
     }
+    refuse_read_only(&request.item)?;
     let name = (p.name.as_str(), by_name(around, &p.name));
     let (id, known) = identify(around, (request, creates), ("Policy", 128), name)?;
     p.id = id;
@@ -88,7 +95,13 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -
     Ok(Plan::Write(ops, Then::Show(place)))
 }
 
+fn refuse_read_only(id: &str) -> Result<(), Managed> {
+    let what = "builtin/global-read-only cannot be changed or deleted; create another policy";
+    if id == READ_ONLY { Err(Managed::failed(what)) } else { Ok(()) }
+}
+
 pub(super) fn delete(around: &PlanContext<'_>, id: &str) -> Planned {
+    refuse_read_only(id)?;
     if id == MANAGEMENT {
         return Err(Managed::failed(
             "Delete operation not permitted on the builtin global-management policy",

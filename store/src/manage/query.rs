@@ -71,6 +71,16 @@ fn problem(around: &PlanContext<'_>, query: &Prepared) -> Result<(), String> {
     if !has_session(around.state, query) {
         return Err(format!("invalid session {:?}", query.session));
     }
+    check_content(query)
+}
+
+/// Checks a query of Consul.
+pub(crate) fn imported(body: &[u8]) -> Result<Prepared, String> {
+    let query = fields::parse(body)?;
+    check_content(&query).map(|()| query)
+}
+
+fn check_content(query: &Prepared) -> Result<(), String> {
     if !matches!(query.template.kind.as_str(), "" | BY_PREFIX) {
         return Err(format!("Bad Template.Type {:?}; use {BY_PREFIX:?}", query.template.kind));
     }

@@ -95,6 +95,8 @@ pub(crate) struct PlanContext<'a> {
     /// The datacenter that keeps the tokens. `None`: this one.
     pub(crate) primary: Option<&'a str>,
     pub(crate) copying: &'a ReplicationStatus,
+    /// The ID of the first CA of services, which names the trust domain.
+    pub(crate) cluster_id: Option<&'a str>,
 }
 
 /// What follows from a request.

@@ -8,7 +8,7 @@ use super::{
     acme, address, agent_ca, authority, autopilot, binding, config, host, intention, invitation,
     legacy_acl, limits, login, method, names, pair, policy, primary, query,
     request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done},
-    role, suggest, token,
+    role, suggest, template, token,
 };
 use crate::{
     access::{
@@ -80,7 +80,7 @@ impl Route {
             Operator(access) => around.who.check_whole(Whole::Operator, access),
         };
         allowed.map_err(|e: Denied| Managed::denied(e.to_string()))?;
-        limits::check(around, request, (self.plan)(around, request)?)
+        limits::check(around, request, names::reclaim(around, (self.plan)(around, request)?))
     }
 }
 
@@ -162,6 +162,11 @@ routes! {
     PUT "/v1/acl/policy/{*id}" Acl(Write) => |a, r| policy::write(a, r, false), "change a policy";
     DELETE "/v1/acl/policy/{*id}" Acl(Write) => |a, r| policy::delete(a, &r.item),
         "delete a policy";
+    GET "/v1/acl/templated-policies" Acl(Read) => |_, _| template::list(), "all templated policies";
+    GET "/v1/acl/templated-policy/name/{*name}" Acl(Read) => |_, r| template::read(&r.item),
+        "one templated policy";
+    POST "/v1/acl/templated-policy/preview/{*name}" Acl(Read) => |_, r| template::preview(r),
+        "its rules for a variable: `{\"Name\": ...}`";
     GET "/v1/acl/roles" Acl(Read) => role::list, "all roles; `?policy=`";
     GET "/v1/acl/role/name/{*name}" Acl(Read) => |a, r| role::read_by_name(a, &r.item),
         "the role with a name";

@@ -121,7 +121,17 @@ impl Cluster {
     fn around<'a>(&'a self, who: &'a Who, secret: &'a str) -> PlanContext<'a> {
         let (state, book, reset) = (&self.state, &self.book, self.reset);
         let (primary, copying) = (self.primary, &self.copying);
-        PlanContext { state, book, who, secret, now: NOW, reset, primary, copying }
+        PlanContext {
+            state,
+            book,
+            who,
+            secret,
+            now: NOW,
+            reset,
+            primary,
+            copying,
+            cluster_id: None,
+        }
     }
 
     /// A field of the answer, which must have status 200.

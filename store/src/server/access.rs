@@ -11,7 +11,7 @@ use super::{
 use crate::{
     access::{
         Access, Caller, Denied, Kind, Seen, Switch, Who, Whole, initial,
-        records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Token},
+        records::{ALL_RULES, ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Token},
     },
     debug::shows,
     manage::{
@@ -30,18 +30,6 @@ use crate::{
 const ACL_REVIEW_TICKS: u64 = 10;
 /// Number of expired tokens, and of ended queries, that are removed at once.
 const MAX_REMOVED_RECORDS: usize = 1000;
-
-/// The rules of the policy that allows everything.
-const ALL_RULES: &str = r#"acl = "write"
-keyring = "write"
-operator = "write"
-agent_prefix "" { policy = "write" }
-event_prefix "" { policy = "write" }
-key_prefix "" { policy = "write" }
-node_prefix "" { policy = "write" }
-query_prefix "" { policy = "write" }
-service_prefix "" { policy = "write" intentions = "write" }
-session_prefix "" { policy = "write" }"#;
 
 /// What the configuration of a server says about access control, and about other things that the
 /// leader decides.
@@ -65,6 +53,8 @@ pub struct Control {
     pub entries: Vec<Vec<u8>>,
     /// How large the KV store and the sessions may grow while this server leads.
     pub quotas: Quotas,
+    /// The UUID in the trust domain, if this server creates the first CA of services.
+    pub cluster_id: Option<String>,
 }
 
 // Without the secret.

@@ -11,7 +11,11 @@ use crate::{
 };
 
 impl<C> Server<C> {
-    pub(super) fn reply(&mut self, client: C, response: Response) {
+    pub(super) fn reply(&mut self, client: C, mut response: Response) {
+        // Agents compare these indexes with those of keys, and send the latest with a retry.
+        if let Response::Written(index, _) | Response::Managed(index, _) = &mut response {
+            *index += self.replica().map_or(0, |replica| replica.state().index_offset());
+        }
         self.outputs.push_back(Output::Reply(client, response));
     }
 
@@ -239,7 +243,7 @@ impl<C> Server<C> {
             topic => {
                 let index = state.index_of(&topic);
                 // An index that does not exist yet comes from another cluster.
-                (index, index > waiting.after || waiting.after > state.index())
+                (index, index > waiting.after || waiting.after > state.client_index())
             }
         };
         if is_news {
@@ -341,6 +345,7 @@ impl<C> Server<C> {
             reset: self.reset,
             primary: self.control.primary.as_deref(),
             copying: &self.copying,
+            cluster_id: self.control.cluster_id.as_deref(),
         }
     }
 }

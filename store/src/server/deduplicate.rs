@@ -93,11 +93,12 @@ impl<C> Server<C> {
     fn known(&self, call: &Call) -> WriteStatus {
         let state = self.replica().map(Replica::state);
         let (Some(state), Some(attempt)) = (state, &call.attempt) else { return WriteStatus::Not };
+        let known = attempt.known.saturating_sub(state.index_offset());
         match &call.request {
             Request::Write(Command::Keys(_) | Command::Own(_)) => {
-                state.named().find(attempt.name, attempt.known)
+                state.named().find(attempt.name, known)
             }
-            Request::Manage(_) => match state.named().find(attempt.name, attempt.known) {
+            Request::Manage(_) => match state.named().find(attempt.name, known) {
                 // Somebody else had written in the meantime, and the leader has planned it again.
                 WriteStatus::Done(Answered { outcome: Some(Outcome::Refused(_)), .. }) => {
                     WriteStatus::Not
@@ -105,7 +106,7 @@ impl<C> Server<C> {
                 known => known,
             },
             Request::Write(Command::Restore { offset, part, is_last }) => {
-                state.find_part((*offset, part.len() as u64, *is_last), attempt.known)
+                state.find_part((*offset, part.len() as u64, *is_last), known)
             }
             // To create or end the same session again makes no difference.
             _ => WriteStatus::Not,

@@ -475,7 +475,7 @@ impl Table {
     }
 
     /// What turns the entries with some of the keys into those of a snapshot.
-    pub(super) fn towards(&self, old: &Self, is_meant: fn(&str) -> bool) -> Vec<Op> {
+    pub(super) fn towards(&self, old: &Self, is_meant: impl Fn(&str) -> bool) -> Vec<Op> {
         let op = |key: &Key, verb| Op { key: key.clone(), verb };
         let gone = self.entries.keys().filter(|key| is_meant(key) && old.get(key).is_none());
         let is_other = |(key, entry): &(&Key, &Entry)| {
@@ -493,11 +493,17 @@ impl Table {
 
     /// Takes the entries of a snapshot. All of them count as changed, and no lock gets a number
     /// that it has had before.
-    pub(super) fn replace(&mut self, index: u64, old: Self) {
+    ///
+    /// With `keeps_indexes`, an entry keeps its indexes unless its key has had as high a one here.
+    /// Otherwise, a blocking query would miss the change, and an outdated `cas` could succeed.
+    pub(super) fn replace(&mut self, index: u64, old: Self, keeps_indexes: bool) {
         let before = std::mem::take(&mut self.entries);
         let mut entries = old.entries;
         entries.change_all(|key, entry| {
-            (entry.create_index, entry.modify_index) = (index, index);
+            let seen = before.get(key).map_or_else(|| self.deleted(key).index, |e| e.modify_index);
+            if !keeps_indexes || entry.modify_index <= seen {
+                (entry.create_index, entry.modify_index) = (index, index);
+            }
             let last =
                 before.get(key).map_or_else(|| self.deleted(key).lock_index, |e| e.lock_index);
             entry.lock_index = entry.lock_index.max(last.saturating_add(u64::from(last > 0)));

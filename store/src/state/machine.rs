@@ -9,15 +9,16 @@ use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    keys::{Op, Outcome, Table, Verb},
-    own::{Key, is_saved},
+    import::{self, IMPORT, Record},
+    keys::{Entry, Op, Outcome, Table, Verb},
+    own::{Key, has_builtin_grants, is_saved},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
     write_ids::{Answered, Name, Named, WriteStatus},
 };
 use crate::{
     encoding::{decode_all, encode},
-    versions::{NAMES, OWN, RELEASED},
+    versions::{IMPORTS, NAMES, OWN, RELEASED},
 };
 
 /// Version of the encoding of commands and snapshots. A server stops its store when it meets a
@@ -27,6 +28,8 @@ pub(super) const FORMAT: u8 = 1;
 pub(super) const WITH_OWN: u8 = 2;
 /// A snapshot that also has that, and the times at which keys expire.
 pub(super) const WITH_EXPIRY: u8 = 3;
+/// A snapshot that also has these, and [`State::index_offset`].
+pub(super) const WITH_OFFSET: u8 = 4;
 
 /// An entry of the log: a change that clients or the leader have requested.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +105,8 @@ pub struct State {
     pub(super) own: Table,
     #[serde(skip)]
     pub(super) named: Named,
+    #[serde(skip)]
+    pub(super) index_offset: u64,
 }
 
 impl State {
@@ -113,6 +118,17 @@ impl State {
     /// The index of the last applied entry.
     pub const fn index(&self) -> u64 {
         self.index
+    }
+
+    /// By how much the indexes of keys and sessions exceed those of the log. After an import, they
+    /// continue above Consul's last index.
+    pub const fn index_offset(&self) -> u64 {
+        self.index_offset
+    }
+
+    /// The index of the last applied entry as clients see it.
+    pub const fn client_index(&self) -> u64 {
+        self.index.saturating_add(self.index_offset)
     }
 
     /// Keys and values.
@@ -182,7 +198,7 @@ impl State {
     /// Applies the entry at this index.
     pub fn apply(&mut self, index: u64, command: Command) -> (Outcome, Changes) {
         self.index = index;
-        let mut changes = Changes::default();
+        let (index, mut changes) = (self.client_index(), Changes::default());
         let outcome = match command {
             Command::Keys(ops) => self.run(false, ops, &mut changes.keys),
             Command::CreateSession(session) => {
@@ -203,7 +219,7 @@ impl State {
                 Outcome::Done
             }
             Command::Restore { offset, part, is_last } => {
-                let outcome = self.restore(index, (offset, part, is_last), &mut changes.own);
+                let outcome = self.restore((offset, part, is_last), &mut changes.own);
                 changes.all = is_last && outcome == Outcome::Done;
                 outcome
             }
@@ -219,8 +235,9 @@ impl State {
     /// Carries out operations on keys, and remembers the result if they have a name.
     fn run(&mut self, is_own: bool, mut ops: Vec<Op>, changed: &mut Vec<Key>) -> Outcome {
         let (name, index) = (Name::take(&mut ops), self.index);
+        let shown = if is_own { index } else { self.client_index() };
         let keys = if is_own { &mut self.own } else { &mut self.keys };
-        let outcome = match keys.run(index, ops, &self.sessions, changed) {
+        let outcome = match keys.run(shown, ops, &self.sessions, changed) {
             Ok(found) => Outcome::Found(found),
             Err(refused) => Outcome::Refused(refused),
         };
@@ -232,7 +249,6 @@ impl State {
 
     fn restore(
         &mut self,
-        index: u64,
         (offset, part, is_last): (u64, Bytes, bool),
         changed: &mut Vec<Key>,
     ) -> Outcome {
@@ -247,6 +263,9 @@ impl State {
             return Outcome::Done;
         }
         let parts = std::mem::take(&mut self.restoring);
+        if parts.first().is_some_and(|part| part.first() == Some(&IMPORT)) {
+            return self.import(parts, changed);
+        }
         if Self::contents(parts.iter().cloned()).is_none() {
             return Outcome::BadSnapshot;
         }
@@ -256,11 +275,34 @@ impl State {
         if old.own != Table::default() {
             let ops = self.own.towards(&old.own, is_saved);
             // These operations have no condition that could fail.
-            let _ = self.own.run(index, ops, &self.sessions, changed);
+            let _ = self.own.run(self.index, ops, &self.sessions, changed);
         }
-        self.keys.replace(index, old.keys);
-        self.sessions.replace(index, old.sessions);
-        self.named.restored = index;
+        self.keys.replace(self.client_index(), old.keys, false);
+        self.sessions.replace(self.client_index(), old.sessions);
+        self.named.restored = self.index;
+        Outcome::Done
+    }
+
+    /// The same for the data of Consul, whose keys and sessions keep their indexes.
+    fn import(&mut self, parts: Vec<Bytes>, changed: &mut Vec<Key>) -> Outcome {
+        let Some(last) = import::read(parts.iter().cloned(), drop) else {
+            return Outcome::BadSnapshot;
+        };
+        self.index_offset = self.index_offset.max((last + 1).saturating_sub(self.index));
+        self.keys.drop_values();
+        self.sessions = Sessions::empty_since(self.client_index());
+        let (mut keys, mut own) = (Table::default(), Table::default());
+        import::read(parts.into_iter(), |record| match record {
+            Record::Key(key, entry) => keys.put(key, entry),
+            Record::Session(session) => self.sessions.import(*session),
+            Record::Own(key, value) => own.put(key, Entry { value, ..Entry::default() }),
+            Record::End(_) => {}
+        });
+        let ops = self.own.towards(&own, import::replaces(&own));
+        // These operations have no condition that could fail.
+        let _ = self.own.run(self.index, ops, &self.sessions, changed);
+        self.keys.replace(self.client_index(), keys, true);
+        self.named.restored = self.index;
         Outcome::Done
     }
 
@@ -276,7 +318,12 @@ impl State {
 
     /// What clients get in a snapshot. Both share the values.
     pub(crate) fn public(&self) -> Self {
-        Self { own: self.own.part(is_saved), restoring: Vec::new(), ..self.clone() }
+        Self {
+            own: self.own.part(is_saved),
+            restoring: Vec::new(),
+            index_offset: 0,
+            ..self.clone()
+        }
     }
 
     /// Size of all keys and values in bytes, with those of a snapshot that is being restored.
@@ -294,8 +341,13 @@ impl State {
     pub fn to_parts(&self, size: usize, take: impl FnMut(Vec<u8>, bool) -> bool) {
         let parts = |format| Parts { part: vec![format], size, take };
         let (own, expiry) = (&self.own, self.keys.expiry());
+        // The format also keeps these records away from older servers.
+        let has_new_records = || own.tree("").any(|(key, e)| has_builtin_grants(key, &e.value));
         // It fails if `take` wants no more.
-        let _ = if !expiry.is_empty() {
+        let _ = if self.index_offset > 0 || has_new_records() {
+            let all = (self, own, expiry, self.index_offset);
+            postcard::serialize_with_flavor(&all, parts(WITH_OFFSET))
+        } else if !expiry.is_empty() {
             postcard::serialize_with_flavor(&(self, own, expiry), parts(WITH_EXPIRY))
         } else if *own != Table::default() {
             postcard::serialize_with_flavor(&(self, own), parts(WITH_OWN))
@@ -351,7 +403,17 @@ impl<F: FnMut(Vec<u8>, bool) -> bool> Flavor for Parts<F> {
 impl Command {
     /// The first protocol version that knows it.
     pub fn since(&self) -> u8 {
+        let is_new = |op: &Op| match &op.verb {
+            Verb::Set(value, _) | Verb::Cas(value, ..) => has_builtin_grants(&op.key, value),
+            _ => false,
+        };
         match self {
+            Self::Restore { offset: 0, part, .. }
+                if matches!(part[..], [WITH_OFFSET | IMPORT, ..]) =>
+            {
+                IMPORTS
+            }
+            Self::Own(ops) if ops.iter().any(is_new) => IMPORTS,
             Self::Restore { offset: 0, part, .. } if part.first() == Some(&WITH_OWN) => OWN,
             Self::Restore { offset: 0, part, .. } if part.first() == Some(&WITH_EXPIRY) => NAMES,
             Self::Keys(ops) => ops.iter().map(|op| op.verb.since()).max().unwrap_or(RELEASED),

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use serde_json::Value;
+
 use crate::versions::{NAMES, OWN};
 
 /// The name of a value. Slashes have no meaning here.
@@ -27,6 +29,23 @@ const CONNECTIONS: [&str; 6] =
 pub(super) fn since(key: &str) -> u8 {
     let is_new = CONNECTIONS.iter().any(|start| key.starts_with(start)) || key.starts_with(PAIRS);
     if is_new { NAMES } else { OWN }
+}
+
+/// The ID of the policy `builtin/global-read-only`.
+pub(crate) const READ_ONLY: &str = "00000000-0000-0000-0000-000000000002";
+
+/// Whether a record grants that policy or a templated one. Version 0.4 would drop them.
+pub(super) fn has_builtin_grants(key: &str, value: &[u8]) -> bool {
+    let is_candidate = |text: &str| text.contains("template") || text.contains(READ_ONLY);
+    if !["acl/token/", "acl/role/", "acl/binding/"].iter().any(|kind| key.starts_with(kind))
+        || !std::str::from_utf8(value).is_ok_and(is_candidate)
+    {
+        return false;
+    }
+    let record: Value = serde_json::from_slice(value).unwrap_or_default();
+    record["templates"].is_array()
+        || record["kind"] == "templated-policy"
+        || record["policies"].as_array().is_some_and(|ids| ids.iter().any(|id| id == READ_ONLY))
 }
 
 /// The name of an entry, such as `acl/policy/ID`.

@@ -3,16 +3,17 @@
 
 use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
-use bytes::{Buf, Bytes};
-use postcard::{Deserializer, Error, Result, de_flavors::Flavor};
+use bytes::Bytes;
+use postcard::{Deserializer, de_flavors::Flavor};
 use serde::{Deserialize, de};
 
 use super::{
     keys::{Deleted, Entry, Table},
-    machine::{FORMAT, State, WITH_EXPIRY, WITH_OWN},
+    machine::{FORMAT, State, WITH_EXPIRY, WITH_OFFSET, WITH_OWN},
     own::{ACL_PREFIX, Key},
     servers::Servers,
     sessions::{SessionId, Sessions},
+    source::Source,
     write_ids::Named,
 };
 
@@ -35,6 +36,11 @@ impl State {
             WITH_EXPIRY => {
                 let (mut state, own, expiry): (Self, _, _) = read(source)?;
                 state.keys.expiry = expiry;
+                (state, own)
+            }
+            WITH_OFFSET => {
+                let (mut state, own, expiry, offset): (Self, _, _, _) = read(source)?;
+                (state.keys.expiry, state.index_offset) = (expiry, offset);
                 (state, own)
             }
             _ => return None,
@@ -62,6 +68,8 @@ impl State {
             WITH_OWN => read::<(Outline, Own)>(source).map(|(state, own)| (state, own.0))?,
             WITH_EXPIRY => read::<(Outline, Own, Count<(Key, u64)>)>(source)
                 .map(|(state, own, _)| (state, own.0))?,
+            WITH_OFFSET => read::<(Outline, Own, Count<(Key, u64)>, u64)>(source)
+                .map(|(state, own, ..)| (state, own.0))?,
             _ => return None,
         };
         let mut kinds = BTreeMap::new();
@@ -118,70 +126,5 @@ impl<'de, T: Deserialize<'de>> de::Visitor<'de> for Count<T> {
             self.number += 1;
         }
         Ok(self)
-    }
-}
-
-/// Bytes that come in parts.
-struct Source<I> {
-    parts: I,
-    /// What is left of the current part.
-    part: Bytes,
-    /// What was taken last.
-    taken: Bytes,
-}
-
-impl<I: Iterator<Item = Bytes>> Source<I> {
-    fn new(parts: I) -> Self {
-        Self { parts, part: Bytes::new(), taken: Bytes::new() }
-    }
-
-    /// Goes on to the next part if necessary. Returns `false` at the end.
-    fn has_more(&mut self) -> bool {
-        while self.part.is_empty() {
-            match self.parts.next() {
-                Some(next) => self.part = next,
-                None => return false,
-            }
-        }
-        true
-    }
-}
-
-impl<'de, I: Iterator<Item = Bytes> + 'de> Flavor<'de> for Source<I> {
-    /// Whether everything was read.
-    type Remainder = bool;
-    type Source = ();
-
-    fn pop(&mut self) -> Result<u8> {
-        if self.has_more() { Ok(self.part.get_u8()) } else { Err(Error::DeserializeUnexpectedEnd) }
-    }
-
-    /// Nothing in a state is borrowed.
-    fn try_take_n(&mut self, _: usize) -> Result<&'de [u8]> {
-        Err(Error::WontImplement)
-    }
-
-    fn try_take_n_temp<'a>(&'a mut self, count: usize) -> Result<&'a [u8]>
-    where
-        'de: 'a,
-    {
-        if count <= self.part.len() {
-            self.taken = self.part.split_to(count);
-            return Ok(&self.taken);
-        }
-        let mut joined = Vec::new();
-        while joined.len() < count {
-            if !self.has_more() {
-                return Err(Error::DeserializeUnexpectedEnd);
-            }
-            let next = self.part.len().min(count - joined.len());
-            joined.extend_from_slice(&self.part.split_to(next));
-        }
-        self.taken = joined.into();
-        Ok(&self.taken)
-    }
-
-    fn finalize(mut self) -> Result<bool> {
-        Ok(!self.has_more())
     }
 }

@@ -166,6 +166,16 @@ impl Sessions {
         }
     }
 
+    /// No sessions, since this index.
+    pub(super) fn empty_since(index: u64) -> Self {
+        Self { changed: index, ..Self::default() }
+    }
+
+    /// Adds a session with the index that it has.
+    pub(super) fn import(&mut self, session: Session) {
+        self.all.insert(session.id, session);
+    }
+
     /// Takes the sessions of a snapshot.
     pub(super) fn replace(&mut self, index: u64, old: Self) {
         *self = Self { changed: index, ..old };

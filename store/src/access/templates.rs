@@ -1,0 +1,123 @@
+//! Templated policies: built-in rules, some with the name of a service or node as a variable.
+
+use serde::{Deserialize, Serialize};
+
+/// Stands for the variable, as in Consul.
+const VARIABLE: &str = "{{.Name}}";
+
+#[derive(Debug)]
+pub(crate) struct Template {
+    pub(crate) name: &'static str,
+    pub(crate) description: &'static str,
+    rules: &'static [&'static str],
+}
+
+const READ_AGENTS: &str = r#"agent_prefix "" { policy = "read" }"#;
+const READ_KEYS: &str = r#"key_prefix "" { policy = "read" }"#;
+const READ_NODES: &str = r#"node_prefix "" { policy = "read" }"#;
+const READ_QUERIES: &str = r#"query_prefix "" { policy = "read" }"#;
+const READ_SERVICES: &str = r#"service_prefix "" { policy = "read" }"#;
+const WRITE_NODE: &str = r#"node "{{.Name}}" { policy = "write" }"#;
+const WRITE_SERVICE: &str = r#"service "{{.Name}}" { policy = "write" }"#;
+const WRITE_SERVICES: &str = r#"service_prefix "" { policy = "write" }"#;
+const WRITE_SIDECAR: &str = r#"service "{{.Name}}-sidecar-proxy" { policy = "write" }"#;
+
+pub(crate) static TEMPLATES: [Template; 6] = [
+    Template {
+        name: "builtin/api-gateway",
+        description: "Register a gateway, and read the catalog",
+        rules: &[WRITE_SERVICE, READ_SERVICES, READ_NODES],
+    },
+    Template {
+        name: "builtin/dns",
+        description: "Answer DNS queries",
+        rules: &[READ_SERVICES, READ_NODES, READ_QUERIES],
+    },
+    Template {
+        name: "builtin/node",
+        description: "Register a node, and read services",
+        rules: &[WRITE_NODE, READ_SERVICES],
+    },
+    Template {
+        name: "builtin/nomad-client",
+        description: "Run a Nomad client",
+        rules: &[WRITE_SERVICES, READ_AGENTS, READ_NODES, READ_KEYS],
+    },
+    Template {
+        name: "builtin/nomad-server",
+        description: "Run a Nomad server, which creates tokens",
+        rules: &[WRITE_SERVICES, READ_AGENTS, READ_NODES, r#"acl = "write""#],
+    },
+    Template {
+        name: "builtin/service",
+        description: "Register a service and its sidecar, and read the catalog",
+        rules: &[WRITE_SERVICE, WRITE_SIDECAR, READ_SERVICES, READ_NODES],
+    },
+];
+
+/// Why a templated policy has no rules.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TemplateError {
+    #[error("no templated policy has the name {0:?}; see GET /v1/acl/templated-policies")]
+    Unknown(String),
+    #[error("{0} needs the variable Name, with only lower-case letters, digits, '-' and '_'")]
+    Variable(&'static str),
+}
+
+impl Template {
+    pub(crate) fn find(name: &str) -> Result<&'static Self, TemplateError> {
+        TEMPLATES.iter().find(|t| t.name == name).ok_or_else(|| TemplateError::Unknown(name.into()))
+    }
+
+    pub(crate) fn text(&self) -> String {
+        self.rules.join("\n")
+    }
+
+    pub(crate) fn has_variable(&self) -> bool {
+        self.rules.iter().any(|rule| rule.contains(VARIABLE))
+    }
+}
+
+/// A template as a token or role has it. Its JSON is that of Consul.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct TemplatedPolicy {
+    pub(crate) template_name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) template_variables: Option<Variables>,
+    /// Where it counts. Empty: everywhere.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) datacenters: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Variables {
+    #[serde(alias = "Name")]
+    pub(crate) name: String,
+}
+
+impl TemplatedPolicy {
+    pub(crate) const fn new(template_name: String, template_variables: Option<Variables>) -> Self {
+        Self { template_name, template_variables, datacenters: Vec::new() }
+    }
+
+    pub(crate) fn rules(&self) -> Result<String, TemplateError> {
+        let template = Template::find(&self.template_name)?;
+        let name = self.template_variables.as_ref().map_or("", |variables| &variables.name);
+        if template.has_variable() && !is_identity(name) {
+            return Err(TemplateError::Variable(template.name));
+        }
+        Ok(template.text().replace(VARIABLE, name))
+    }
+}
+
+/// Whether a name can stand in the rules that follow from an identity.
+pub(crate) fn is_identity(name: &str) -> bool {
+    let is_inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
+    let is_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+    name.len() <= 256
+        && name.chars().all(is_inner)
+        && is_end(name.chars().next())
+        && is_end(name.chars().last())
+}

@@ -1,0 +1,67 @@
+//! Reads Consul's snapshots, and turns them into the parts of `Command::Restore`.
+//!
+//! KV keys and sessions pass through one by one, with their IDs and indexes. The other records
+//! refer to each other, so they stay in memory until the end.
+//!
+//! What cannot be taken over is named in the [`Report`], and never grants more than it did.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `records` reads the state, and passes each record on by its type.
+//! - `acl`, `ca`, `mesh` and `nodes` convert them.
+//! - `rules` rewrites policies that would mean something else here.
+//! - `output` collects the parts and the report.
+//! - `msgpack` decodes a record.
+
+mod acl;
+mod ca;
+mod mesh;
+mod msgpack;
+mod nodes;
+mod output;
+mod records;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::{cell::Cell, io::Read};
+
+use bytes::Bytes;
+
+use crate::archive::{self, ArchiveError, Extras};
+
+pub use output::Report;
+pub use records::convert;
+
+/// What a snapshot has besides the state.
+#[derive(Debug)]
+pub enum Origin {
+    /// It is from quorate, after version 0.4.0.
+    Quorate(Extras),
+    /// It is from Consul.
+    Consul(Report),
+}
+
+/// As [`archive::unpack_with`], for snapshots of both quorate and Consul.
+///
+/// # Errors
+/// As [`archive::unpack`]. Then `take` has not got the last part, so a restore changes nothing.
+pub fn unpack(
+    input: impl Read,
+    mut take: impl FnMut(Bytes, bool) -> bool,
+    mut take_origin: impl FnMut(Origin),
+) -> Result<u64, ArchiveError> {
+    let origin = Cell::new(None);
+    let take = |part, is_last| {
+        if is_last && let Some(origin) = origin.take() {
+            take_origin(origin);
+        }
+        take(part, is_last)
+    };
+    let take_extras = |extras| origin.set(origin.take().or(Some(Origin::Quorate(extras))));
+    archive::unpack_converting(input, take, take_extras, &mut |state, sink| {
+        let (last, report) = convert(state, sink)?;
+        origin.set(Some(Origin::Consul(report)));
+        Ok(Some(last))
+    })
+}

@@ -1,0 +1,176 @@
+//! Intentions and config entries. An intention with a condition that quorate cannot check denies.
+//! To leave it out would let a wildcard or the default allow the connection.
+
+use std::{collections::BTreeMap, io};
+
+use serde_json::{Map, Value, json};
+
+use super::{
+    msgpack::{field, strip, text},
+    output::{Output, derived_id},
+};
+use crate::{
+    intentions::{ALL, Intention},
+    manage::config,
+    names,
+    text::fields::is_empty,
+};
+
+/// Maximum size of the copies that the sources of one entry get of its name and `Meta`, in bytes.
+const MAX_COPIED_BYTES: usize = 64 << 20;
+
+#[derive(Default)]
+pub(super) struct Mesh {
+    /// Memory of the intentions.
+    pub(super) bytes: u64,
+    /// By destination and source, in lower case.
+    intentions: BTreeMap<[String; 2], Intention>,
+}
+
+/// Whether one of these fields names a namespace or partition that is not the default one.
+fn is_elsewhere(record: &Value, fields: &[&str]) -> bool {
+    let values =
+        fields.iter().flat_map(|name| [text(record, name), text(&record["EnterpriseMeta"], name)]);
+    values.into_iter().any(|value| !matches!(value, "" | "default" | ALL))
+}
+
+fn title(rule: &Intention) -> String {
+    format!("intention {:?} => {:?}", rule.source, rule.destination)
+}
+
+impl Mesh {
+    /// An intention of Consul before version 1.9.
+    pub(super) fn intention(&mut self, record: &Value, out: &mut Output<'_>) -> io::Result<()> {
+        let rule = Intention {
+            id: field(record, "ID")?,
+            source: field(record, "SourceName")?,
+            destination: field(record, "DestinationName")?,
+            allows: record["Action"] == "allow",
+            description: field(record, "Description")?,
+            meta: field(record, "Meta")?,
+            address: field(record, "DefaultAddr")?,
+            port: record["DefaultPort"].as_u64().unwrap_or(0),
+            created: field(record, "CreatedAt")?,
+            updated: field(record, "UpdatedAt")?,
+            ..Intention::default()
+        };
+        if is_elsewhere(record, &["SourceNS", "DestinationNS"]) {
+            out.note(format!("{}: left out, because it is for another namespace", title(&rule)));
+        } else {
+            self.add(rule, record["DestinationNS"] == ALL, out);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, mut rule: Intention, is_for_all_namespaces: bool, out: &mut Output<'_>) {
+        // In Consul, a deny from `*` in the default namespace precedes it. Here, it would not.
+        if is_for_all_namespaces && rule.allows && rule.source != ALL {
+            return out
+                .note(format!("{}: left out, because it is for all namespaces", title(&rule)));
+        }
+        let pair =
+            [&rule.destination, &rule.source].map(|name| names::canonical(name).into_owned());
+        if rule.id.is_empty() {
+            rule.id = derived_id(&json!(pair).to_string());
+        }
+        if let Some(other) = self.intentions.get(&pair) {
+            out.note(format!("{}: merged with one for the same names; deny wins", title(&rule)));
+            if !other.allows {
+                return;
+            }
+        }
+        self.bytes += (json!(rule).to_string().len() + size_of::<Intention>()) as u64;
+        self.intentions.insert(pair, rule);
+    }
+
+    fn service_intentions(&mut self, entry: &Value, out: &mut Output<'_>) -> io::Result<()> {
+        let needs_jwt = !is_empty(&entry["JWT"]);
+        let mut sources: Vec<Value> = field(entry, "Sources")?;
+        sources.extend(needs_jwt.then(|| json!({ "Name": ALL })));
+        let copied = entry["Meta"].to_string().len() + text(entry, "Name").len();
+        if copied.saturating_mul(sources.len()) > MAX_COPIED_BYTES {
+            return Err(io::Error::other("its Name and Meta are too long for so many sources"));
+        }
+        for (source, position) in sources.iter().zip(1..) {
+            let is_layer_7 = needs_jwt || !is_empty(&source["Permissions"]);
+            let has_meta = !is_empty(&source["LegacyMeta"]);
+            let rule = Intention {
+                id: field(source, "LegacyID")?,
+                source: field(source, "Name")?,
+                destination: field(entry, "Name")?,
+                allows: source["Action"] == "allow" && !is_layer_7,
+                description: field(source, "Description")?,
+                meta: if has_meta { field(source, "LegacyMeta")? } else { field(entry, "Meta")? },
+                created: field(source, "LegacyCreateTime")?,
+                updated: field(source, "LegacyUpdateTime")?,
+                position,
+                ..Intention::default()
+            };
+            // A sameness group can include this cluster, so its deny counts.
+            let is_foreign = !is_empty(&source["Peer"])
+                || rule.allows && !is_empty(&source["SamenessGroup"])
+                || [source, entry].iter().any(|of| is_elsewhere(of, &["Namespace", "Partition"]));
+            let title = title(&rule);
+            if is_foreign {
+                out.note(format!("{title}: left out; it is for a peer, namespace or partition"));
+                continue;
+            }
+            if is_layer_7 {
+                out.note(format!("{title}: denies now, because quorate has no L7 rules or JWTs"));
+            } else if !is_empty(&source["SamenessGroup"]) {
+                out.note(format!("{title}: denies the local service instead of a sameness group"));
+            }
+            self.add(
+                rule,
+                entry["Namespace"] == ALL || entry["EnterpriseMeta"]["Namespace"] == ALL,
+                out,
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn config_entry(
+        &mut self,
+        mut entry: Value,
+        out: &mut Output<'_>,
+    ) -> io::Result<()> {
+        if entry["Kind"] == "service-intentions" {
+            return self.service_intentions(&entry, out);
+        }
+        let id = format!("{}/{}", text(&entry, "Kind"), text(&entry, "Name"));
+        let Ok(settings) = config::settings(text(&entry, "Kind")) else {
+            out.note(format!("config entry {id:?}: left out, because quorate lacks this kind"));
+            return Ok(());
+        };
+        strip(&mut entry);
+        remove_empty(&mut entry);
+        let mut kept = Map::new();
+        let all = entry.as_object().into_iter().flatten();
+        for (name, value) in all.filter(|(name, _)| !matches!(name.as_str(), "Kind" | "Name")) {
+            match settings.read("", Map::from_iter([(name.clone(), value.clone())])) {
+                Ok(setting) => kept.extend(setting),
+                Err(why) => out.note(format!("config entry {id:?}: {name} is left out: {why}")),
+            }
+        }
+        out.own("config", &id, &kept)
+    }
+
+    pub(super) fn finish(self, out: &mut Output<'_>) -> io::Result<()> {
+        self.intentions.values().try_for_each(|rule| out.own("intention", &rule.id, rule))
+    }
+}
+
+/// A snapshot has all settings, and an empty one would hide that of `proxy-defaults`.
+fn remove_empty(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_empty),
+        Value::Object(fields) => fields.retain(|name, value| match value.as_object() {
+            Some(map) if name == "Config" || name == "Meta" => !map.is_empty(),
+            _ => {
+                remove_empty(value);
+                !is_empty(value)
+            }
+        }),
+        _ => {}
+    }
+}

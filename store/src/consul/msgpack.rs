@@ -1,0 +1,231 @@
+//! MessagePack as Consul writes it: strings can be any bytes, and times have Go's binary format.
+//! A value has a memory limit, because one byte of input can take a hundred when it is decoded.
+
+use std::io::{self, Read};
+
+use serde_json::{Map, Value};
+
+/// Maximum memory of one record, in bytes.
+const MAX_RECORD_BYTES: u64 = 128 << 20;
+/// What each value counts towards that, besides its content.
+const VALUE_BYTES: u64 = 96;
+const MAX_DEPTH: usize = 64;
+/// Seconds from the year 1 to 1970.
+const UNIX_EPOCH_SECONDS: i64 = 62_135_596_800;
+/// The fields that have a time.
+const TIMES: [&str; 8] = [
+    "CreateTime",
+    "ExpirationTime",
+    "CreatedAt",
+    "UpdatedAt",
+    "LegacyCreateTime",
+    "LegacyUpdateTime",
+    "NotBefore",
+    "RotatedOutAt",
+];
+
+#[derive(Debug)]
+pub(super) enum Packed {
+    /// Nil, a boolean or a number.
+    Scalar(Value),
+    Bytes(Vec<u8>),
+    Extension(u8, Vec<u8>),
+    List(Vec<Self>),
+    Map(Vec<(String, Self)>),
+}
+
+/// Reads a value. Also returns its memory in bytes.
+pub(super) fn read(input: &mut impl Read) -> io::Result<(Packed, u64)> {
+    let mut decoder = Decoder { input, used: 0 };
+    Ok((decoder.value(0)?, decoder.used))
+}
+
+struct Decoder<R> {
+    input: R,
+    used: u64,
+}
+
+impl<R: Read> Decoder<R> {
+    fn spend(&mut self, bytes: u64) -> io::Result<()> {
+        self.used += bytes;
+        let exceeded = || format!("it needs more than {} MiB", MAX_RECORD_BYTES >> 20);
+        if self.used > MAX_RECORD_BYTES { Err(io::Error::other(exceeded())) } else { Ok(()) }
+    }
+
+    /// A number of 2 to the power of `exponent` bytes.
+    fn number(&mut self, exponent: u8) -> io::Result<u64> {
+        let mut bytes = [0; 8];
+        self.input.read_exact(&mut bytes[8 - (1 << exponent)..])?;
+        Ok(u64::from_be_bytes(bytes))
+    }
+
+    fn bytes(&mut self, length: u64) -> io::Result<Vec<u8>> {
+        self.spend(length)?;
+        let mut bytes = Vec::with_capacity(length.min(1 << 20) as usize);
+        self.input.by_ref().take(length).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 == length {
+            Ok(bytes)
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        }
+    }
+
+    fn value(&mut self, depth: usize) -> io::Result<Packed> {
+        if depth > MAX_DEPTH {
+            return Err(io::Error::other(format!("it has more than {MAX_DEPTH} levels")));
+        }
+        self.spend(VALUE_BYTES)?;
+        let marker = self.number(0)? as u8;
+        let length = match marker {
+            0x80..=0x9f => u64::from(marker & 15),
+            0xa0..=0xbf => u64::from(marker & 31),
+            0xc4..=0xc9 => self.number((marker - 0xc4) % 3)?,
+            0xd4..=0xd8 => 1 << (marker - 0xd4),
+            0xd9..=0xdb => self.number(marker - 0xd9)?,
+            0xdc..=0xdf => self.number(1 + marker % 2)?,
+            _ => return self.scalar(marker).map(Packed::Scalar),
+        };
+        match marker {
+            0x80..=0x8f | 0xde | 0xdf => (0..length)
+                .map(|_| self.field(depth + 1))
+                .collect::<Result<_, _>>()
+                .map(Packed::Map),
+            0x90..=0x9f | 0xdc | 0xdd => (0..length)
+                .map(|_| self.value(depth + 1))
+                .collect::<Result<_, _>>()
+                .map(Packed::List),
+            0xc7..=0xc9 | 0xd4..=0xd8 => {
+                Ok(Packed::Extension(self.number(0)? as u8, self.bytes(length)?))
+            }
+            _ => self.bytes(length).map(Packed::Bytes),
+        }
+    }
+
+    /// Only records that are skipped have other keys than strings.
+    fn field(&mut self, depth: usize) -> io::Result<(String, Packed)> {
+        let name = self.value(depth)?.into_bytes().unwrap_or_default();
+        Ok((lossy(name), self.value(depth)?))
+    }
+
+    fn scalar(&mut self, marker: u8) -> io::Result<Value> {
+        Ok(match marker {
+            0xc0 => Value::Null,
+            0xc1 => return Err(io::Error::other("it is no MessagePack")),
+            0xc2 | 0xc3 => (marker == 0xc3).into(),
+            0xca => f32::from_bits(self.number(2)? as u32).into(),
+            0xcb => float(f64::from_bits(self.number(3)?)),
+            0xcc..=0xcf => self.number(marker - 0xcc)?.into(),
+            0xd0..=0xd3 => {
+                let unused_bits = 64 - (8 << (marker - 0xd0));
+                ((self.number(marker - 0xd0)? << unused_bits).cast_signed() >> unused_bits).into()
+            }
+            _ => marker.cast_signed().into(),
+        })
+    }
+}
+
+/// Go reads all numbers of JSON as floats, and shows the whole ones without a fraction.
+fn float(number: f64) -> Value {
+    let value = Value::from(number);
+    value.as_number().and_then(crate::text::fields::whole).map_or(value, Value::from)
+}
+
+fn lossy(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned())
+}
+
+impl Packed {
+    /// The content of a string. Go writes an empty one as nil, too.
+    pub(super) fn into_bytes(self) -> Option<Vec<u8>> {
+        match self {
+            Self::Bytes(bytes) => Some(bytes),
+            Self::Scalar(Value::Null) => Some(Vec::new()),
+            _ => None,
+        }
+    }
+
+    /// Removes a field of a map.
+    pub(super) fn take(&mut self, name: &str) -> Option<Self> {
+        let Self::Map(fields) = self else { return None };
+        let at = fields.iter().position(|(known, _)| known == name)?;
+        Some(fields.swap_remove(at).1)
+    }
+
+    /// Some records are a string that contains their encoding.
+    pub(super) fn unwrapped(self) -> io::Result<Self> {
+        if let Self::Bytes(bytes) = &self { Ok(read(&mut &bytes[..])?.0) } else { Ok(self) }
+    }
+
+    /// The same in JSON, without fields that are nil. Times become milliseconds since 1970.
+    pub(super) fn json(self) -> Value {
+        match self {
+            Self::Scalar(value) => value,
+            Self::Bytes(bytes) | Self::Extension(_, bytes) => lossy(bytes).into(),
+            Self::List(items) => items.into_iter().map(Self::json).collect(),
+            Self::Map(fields) => {
+                let all = fields.into_iter().map(|(name, value)| {
+                    let time = TIMES.contains(&&*name).then(|| value.time()).flatten();
+                    (name, time.unwrap_or_else(|| value.json()))
+                });
+                all.filter(|(_, value)| !value.is_null()).collect::<Map<_, _>>().into()
+            }
+        }
+    }
+
+    /// A time, or null if it is not set. `None`: this is something else.
+    fn time(&self) -> Option<Value> {
+        let number = |bytes: &[u8]| bytes.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
+        let (seconds, nanoseconds) = match self {
+            Self::Bytes(b) if matches!((b.first(), b.len()), (Some(1), 15) | (Some(2), 16)) => (
+                number(&b[1..9]).cast_signed().saturating_sub(UNIX_EPOCH_SECONDS),
+                number(&b[9..13]),
+            ),
+            Self::Extension(0xff, b) if b.len() == 12 => {
+                (number(&b[4..]).cast_signed(), number(&b[..4]))
+            }
+            Self::Extension(0xff, b) if matches!(b.len(), 4 | 8) => {
+                ((number(b) & ((1 << 34) - 1)).cast_signed(), number(b) >> 34)
+            }
+            _ => return None,
+        };
+        let milliseconds =
+            seconds.clamp(0, 1 << 40).cast_unsigned() * 1000 + nanoseconds / 1_000_000;
+        Some((seconds != -UNIX_EPOCH_SECONDS).then_some(milliseconds).into())
+    }
+}
+
+/// A field of a record that has a string, or else an empty one.
+pub(super) fn text<'a>(record: &'a Value, name: &str) -> &'a str {
+    record[name].as_str().unwrap_or_default()
+}
+
+/// A field, or its default if it is missing. Another type is an error: to ignore it could grant
+/// more.
+pub(super) fn field<T: serde::de::DeserializeOwned + Default>(
+    record: &Value,
+    name: &str,
+) -> io::Result<T> {
+    let value = record.get(name).map_or_else(|| Ok(T::default()), T::deserialize);
+    value.map_err(|_| io::Error::other(format!("the field {name} has an unknown format")))
+}
+
+/// The namespace, partition or peer of a record, unless it is the default one.
+pub(super) fn tenant(record: &Value) -> Option<String> {
+    let of = |record: &Value| {
+        let mut names = ["Partition", "Namespace", "PeerName"].into_iter();
+        let name = names.find(|name| {
+            !matches!((*name, text(record, name)), (_, "") | ("Partition" | "Namespace", "default"))
+        })?;
+        Some(format!("{name} {:?}", text(record, name)))
+    };
+    of(record).or_else(|| of(&record["EnterpriseMeta"]))
+}
+
+/// Removes what the API does not accept of a record in the default namespace.
+pub(super) fn strip(record: &mut Value) {
+    let internal =
+        ["Namespace", "Partition", "EnterpriseMeta", "Hash", "CreateIndex", "ModifyIndex"];
+    if let Some(fields) = record.as_object_mut() {
+        fields.retain(|name, _| !internal.contains(&&**name));
+    }
+}

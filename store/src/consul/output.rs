@@ -1,0 +1,99 @@
+//! What a conversion produces: the parts for the log, and the report.
+
+use std::{collections::BTreeMap, io};
+
+use bytes::{Bytes, BytesMut};
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+
+use crate::{
+    archive::{PART_BYTES, PartSink},
+    encoding::encode,
+    state::{
+        SessionId,
+        import::{IMPORT, Record},
+        own::key,
+    },
+};
+
+/// Maximum number of different notes. Further ones are only counted.
+const MAX_NOTES: usize = 10_000;
+const MAX_NOTE_CHARS: usize = 400;
+
+/// What a snapshot of Consul contains.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Number of KV keys.
+    pub keys: usize,
+    /// Number of sessions.
+    pub sessions: usize,
+    /// The number of the cluster's own records by kind, such as `token`.
+    pub kinds: BTreeMap<String, usize>,
+    /// External nodes as bodies of `PUT /v1/catalog/register`: a node, then each of its services,
+    /// then each of its checks. They are not in the parts.
+    pub external: Vec<String>,
+    /// With the number of records that each is about.
+    notes: BTreeMap<String, u64>,
+}
+
+impl Report {
+    /// Names something that is left out or changed.
+    pub fn note(&mut self, note: &str) {
+        let printable = note.chars().map(|c| if c.is_control() { ' ' } else { c });
+        let mut note: String = printable.take(MAX_NOTE_CHARS).collect();
+        if self.notes.len() >= MAX_NOTES && !self.notes.contains_key(&note) {
+            note = format!("further records: left out or changed; only {MAX_NOTES} are named");
+        }
+        *self.notes.entry(note).or_default() += 1;
+    }
+
+    /// A line for everything that is left out or changed. None has a secret.
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        self.notes.iter().map(|(note, count)| match count {
+            1 => note.clone(),
+            _ => format!("{note} ({count} times)"),
+        })
+    }
+}
+
+pub(super) struct Output<'a> {
+    pub(super) report: Report,
+    sink: &'a mut PartSink<'a>,
+    unsent: BytesMut,
+}
+
+impl<'a> Output<'a> {
+    pub(super) fn new(sink: &'a mut PartSink<'a>) -> Self {
+        Self { report: Report::default(), sink, unsent: BytesMut::from(&[IMPORT][..]) }
+    }
+
+    pub(super) fn note(&mut self, note: impl AsRef<str>) {
+        self.report.note(note.as_ref());
+    }
+
+    /// The end of a record is always held back, so only the last part completes an import.
+    pub(super) fn write(&mut self, record: &Record) -> io::Result<()> {
+        self.unsent.extend_from_slice(&encode(record));
+        while self.unsent.len() > PART_BYTES {
+            (self.sink)(self.unsent.split_to(PART_BYTES).freeze())?;
+        }
+        Ok(())
+    }
+
+    /// Writes one of the cluster's own records.
+    pub(super) fn own(&mut self, kind: &str, id: &str, value: &impl Serialize) -> io::Result<()> {
+        *self.report.kinds.entry(kind.into()).or_default() += 1;
+        self.write(&Record::Own(key(kind, id), serde_json::to_vec(value)?.into()))
+    }
+
+    /// Returns the last part.
+    pub(super) fn finish(mut self, last_index: u64) -> io::Result<(Bytes, Report)> {
+        self.write(&Record::End(last_index))?;
+        Ok((self.unsent.freeze(), self.report))
+    }
+}
+
+/// A UUID for a record that has none in Consul.
+pub(super) fn derived_id(name: &str) -> String {
+    SessionId::from_random(Sha256::digest(name)[..16].try_into().unwrap_or_default()).to_string()
+}

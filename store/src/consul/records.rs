@@ -1,0 +1,285 @@
+//! Consul's `state.bin`: a header, then records of one byte for the type and one value.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, BufRead as _, BufReader, Read},
+};
+
+use bytes::Bytes;
+use serde_json::Value;
+
+use super::{
+    acl::Acls,
+    ca::Ca,
+    mesh::Mesh,
+    msgpack::{self, Packed, field, strip, tenant, text},
+    nodes::Nodes,
+    output::{Output, Report},
+};
+use crate::{
+    manage::query,
+    state::{
+        Behavior, Entry, Session, SessionId,
+        import::{MAX_INDEX, Record},
+    },
+    text::duration::parse_duration,
+};
+
+/// Maximum memory of the records that are kept until the end, in bytes.
+const MAX_KEPT_BYTES: u64 = 1 << 30;
+/// What the ID of a session counts towards that.
+const SESSION_ID_BYTES: u64 = 64;
+
+/// The types of records.
+const NODE: u8 = 0;
+const KEY: u8 = 2;
+const SESSION: u8 = 3;
+const LEGACY_TOKEN: u8 = 4;
+const QUERY: u8 = 7;
+const AUTOPILOT: u8 = 9;
+const INTENTION: u8 = 12;
+const CA_ROOT: u8 = 13;
+const CA_KEY: u8 = 14;
+const CA_CONFIG: u8 = 15;
+const INDEX: u8 = 16;
+const TOKEN: u8 = 17;
+const POLICY: u8 = 19;
+const CONFIG_ENTRY: u8 = 22;
+const ROLE: u8 = 23;
+const BINDING_RULE: u8 = 25;
+const AUTH_METHOD: u8 = 27;
+const VIRTUAL_IP: u8 = 32;
+const PEERING: u8 = 35;
+/// Consul's bookkeeping: tombstones, coordinates, the old ACL bootstrap, unfinished writes,
+/// federation states, system metadata, free virtual IPs, and the CAs and secrets of peerings.
+const INTERNAL: [u8; 9] = [5, 6, 11, 29, 30, 31, 33, 38, 40];
+
+/// What notes call the records that are converted.
+const fn title(kind: u8) -> Option<&'static str> {
+    Some(match kind {
+        NODE => "catalog entry",
+        SESSION => "session",
+        LEGACY_TOKEN | TOKEN => "token",
+        QUERY => "prepared query",
+        INTENTION => "intention",
+        POLICY => "policy",
+        CONFIG_ENTRY => "config entry",
+        ROLE => "role",
+        BINDING_RULE => "binding rule",
+        AUTH_METHOD => "auth method",
+        AUTOPILOT | CA_ROOT | CA_KEY | CA_CONFIG | INDEX => "setting",
+        _ => return None,
+    })
+}
+
+#[derive(Default)]
+struct Conversion {
+    last_index: u64,
+    kept_bytes: u64,
+    sessions: BTreeSet<SessionId>,
+    acls: Acls,
+    ca: Ca,
+    mesh: Mesh,
+    nodes: Nodes,
+}
+
+/// Converts the file `state.bin` of a snapshot. `sink` gets all parts but the last, which is
+/// returned. Only the archive has checksums, so restore with [`unpack`](super::unpack).
+///
+/// # Errors
+/// A record cannot be read or exceeds a limit, and the errors of `state` and `sink`.
+pub fn convert(
+    state: &mut dyn Read,
+    sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
+) -> io::Result<(Bytes, Report)> {
+    let (mut state, mut out) = (BufReader::with_capacity(64 << 10, state), Output::new(sink));
+    let mut all = Conversion::default();
+    all.index(&msgpack::read(&mut state)?.0.json(), "LastIndex")?;
+    while let Some(&kind) = state.fill_buf()?.first() {
+        state.consume(1);
+        let added = msgpack::read(&mut state)
+            .and_then(|(record, bytes)| all.add(kind, record, bytes, &mut out));
+        added.map_err(|e| io::Error::other(format!("Consul's record of type {kind}: {e}")))?;
+        if all.kept_bytes + all.nodes.bytes + all.mesh.bytes > MAX_KEPT_BYTES {
+            let limit = MAX_KEPT_BYTES >> 20;
+            return Err(io::Error::other(format!(
+                "its records besides KV keys need more than {limit} MiB"
+            )));
+        }
+    }
+    all.nodes.finish_node(&mut out);
+    all.acls.finish(&mut out)?;
+    all.mesh.finish(&mut out)?;
+    all.ca.finish(&mut out)?;
+    out.finish(all.last_index)
+}
+
+fn missing(name: &str) -> io::Error {
+    io::Error::other(format!("the field {name} is missing or invalid"))
+}
+
+/// A config entry is a string of two values: its kind, and the request that has written it.
+fn config_entry(record: Packed) -> io::Result<Value> {
+    let bytes = record.into_bytes().ok_or_else(|| missing("Entry"))?;
+    let mut rest = &bytes[..];
+    let kind = msgpack::read(&mut rest)?.0.json();
+    let entry = msgpack::read(&mut rest)?.0.take("Entry").ok_or_else(|| missing("Entry"))?;
+    let mut entry = entry.unwrapped()?.json();
+    entry.as_object_mut().ok_or_else(|| missing("Entry"))?.insert("Kind".into(), kind);
+    Ok(entry)
+}
+
+impl Conversion {
+    fn add(
+        &mut self,
+        kind: u8,
+        record: Packed,
+        bytes: u64,
+        out: &mut Output<'_>,
+    ) -> io::Result<()> {
+        if kind == KEY {
+            return self.key(record, out);
+        }
+        let Some(title) = title(kind) else {
+            skip(kind, record, out);
+            return Ok(());
+        };
+        let record = match kind {
+            CONFIG_ENTRY => config_entry(record)?,
+            CA_CONFIG => record.unwrapped()?.json(),
+            _ => record.json(),
+        };
+        if !record.is_object() {
+            return Err(io::Error::other("it is no map"));
+        }
+        // Intentions for all namespaces count in the default one, too.
+        if let Some(tenant) = tenant(&record).filter(|_| record["Kind"] != "service-intentions") {
+            out.note(format!("{title} with {tenant}: left out"));
+            return Ok(());
+        }
+        if !matches!(kind, NODE | SESSION | QUERY | INDEX | INTENTION | CONFIG_ENTRY) {
+            self.kept_bytes += bytes;
+        }
+        match kind {
+            NODE => self.nodes.add(record, out),
+            SESSION => self.session(&record, out)?,
+            QUERY => prepared_query(record, out)?,
+            INTENTION => self.mesh.intention(&record, out)?,
+            CONFIG_ENTRY => self.mesh.config_entry(record, out)?,
+            CA_ROOT => self.ca.roots.push(record),
+            CA_KEY => self.ca.keys.push(record),
+            CA_CONFIG => self.ca.config = record,
+            LEGACY_TOKEN => self.acls.legacy_token(&record, out)?,
+            TOKEN => self.acls.token(&record, out)?,
+            POLICY => self.acls.policy(&record, out)?,
+            ROLE => self.acls.role(&record)?,
+            BINDING_RULE => self.acls.binding_rule(record),
+            AUTH_METHOD => self.acls.auth_method(record, out),
+            AUTOPILOT => out.note("Autopilot configuration: left out; the servers keep their own"),
+            _ => self.acls.is_bootstrapped |= record["Key"] == "acl-token-bootstrap",
+        }
+        Ok(())
+    }
+
+    /// Reads an index, above which the cluster has to continue.
+    fn index(&mut self, record: &Value, name: &str) -> io::Result<u64> {
+        let index = field(record, name)?;
+        self.last_index = self.last_index.max(index);
+        if index > MAX_INDEX { Err(missing(name)) } else { Ok(index) }
+    }
+
+    fn key(&mut self, mut record: Packed, out: &mut Output<'_>) -> io::Result<()> {
+        let mut bytes =
+            |name| record.take(name).and_then(Packed::into_bytes).ok_or_else(|| missing(name));
+        let (key, value) = (bytes("Key")?, bytes("Value")?);
+        let record = record.json();
+        if let Some(tenant) = tenant(&record) {
+            out.note(format!("KV key with {tenant}: left out"));
+            return Ok(());
+        }
+        let Ok(key) = std::str::from_utf8(&key) else {
+            out.note(format!(
+                "KV key \"{}\": left out, because it is no UTF-8",
+                key.escape_ascii()
+            ));
+            return Ok(());
+        };
+        // Sessions come before keys.
+        let holder: String = field(&record, "Session")?;
+        let session = holder.parse().ok().filter(|id| self.sessions.contains(id));
+        if session.is_none() && !holder.is_empty() {
+            out.note(format!("KV key {key:?}: unlocked, because its session is missing"));
+        }
+        let entry = Entry {
+            value: value.into(),
+            flags: field(&record, "Flags")?,
+            session,
+            lock_index: field(&record, "LockIndex")?,
+            create_index: self.index(&record, "CreateIndex")?,
+            modify_index: self.index(&record, "ModifyIndex")?,
+        };
+        out.report.keys += 1;
+        out.write(&Record::Key(key.into(), entry))
+    }
+
+    fn session(&mut self, record: &Value, out: &mut Output<'_>) -> io::Result<()> {
+        let ttl: String = field(record, "TTL")?;
+        let lifetime =
+            parse_duration(if ttl.is_empty() { "0s" } else { &ttl }).map_err(|_| missing("TTL"))?;
+        let service_checks: Vec<Value> = field(record, "ServiceChecks")?;
+        let session = Session {
+            id: text(record, "ID").parse().map_err(|_| missing("ID"))?,
+            name: field(record, "Name")?,
+            node: field(record, "Node")?,
+            // Consul stores any delay, and applies at most a minute.
+            lock_delay_ns: field::<i64>(record, "LockDelay")?
+                .clamp(0, 60_000_000_000)
+                .cast_unsigned(),
+            behavior: if record["Behavior"] == "delete" {
+                Behavior::Delete
+            } else {
+                Behavior::Release
+            },
+            ttl,
+            ttl_ms: u32::try_from(lifetime.as_millis()).map_err(|_| missing("TTL"))?.into(),
+            checks: field(record, "Checks")?,
+            node_checks: field(record, "NodeChecks")?,
+            service_checks: service_checks.iter().map(|check| text(check, "ID").into()).collect(),
+            create_index: self.index(record, "CreateIndex")?,
+        };
+        self.sessions.insert(session.id);
+        self.kept_bytes += SESSION_ID_BYTES;
+        out.report.sessions += 1;
+        out.write(&Record::Session(Box::new(session)))
+    }
+}
+
+fn skip(kind: u8, record: Packed, out: &mut Output<'_>) {
+    match kind {
+        _ if INTERNAL.contains(&kind) => {}
+        VIRTUAL_IP => out.note("virtual IP: left out; the service gets another one"),
+        PEERING => {
+            out.note(format!("cluster peering {:?}: left out", text(&record.json(), "Name")))
+        }
+        64..128 => out.note(format!("record of Consul Enterprise, type {kind}: left out")),
+        _ => out.note(format!("record of the unknown type {kind}: left out")),
+    }
+}
+
+fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
+    let other = tenant(&record["Service"]);
+    strip(&mut record);
+    strip(&mut record["Service"]);
+    let query = match other {
+        Some(tenant) => Err(format!("its service has {tenant}")),
+        None => query::imported(record.to_string().as_bytes()),
+    };
+    match query {
+        Ok(query) => return out.own("query", &query.id, &query),
+        // Its ID is a secret.
+        Err(why) => {
+            out.note(format!("prepared query {:?}: left out: {why}", text(&record, "Name")))
+        }
+    }
+    Ok(())
+}

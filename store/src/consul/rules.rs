@@ -1,0 +1,119 @@
+//! Rewrites the rules of a policy if quorate would refuse them, or grant more than Consul.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::{
+    access::Rules,
+    text::{Entry, Tree, hcl},
+};
+
+const NAMED: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
+
+#[derive(Default)]
+struct Rewriter {
+    /// Whether it is the syntax before Consul 1.4, in which each name is a prefix.
+    is_legacy: bool,
+    /// Whether `mesh` withholds what `operator` grants here.
+    limits_mesh: bool,
+    lines: Vec<String>,
+    changes: BTreeSet<String>,
+}
+
+/// The rules to store, and what has changed in them. `None`: they cannot be read.
+pub(super) fn convert(text: &str, is_legacy: bool) -> Option<(String, BTreeSet<String>)> {
+    // In Consul, a carriage return ends no comment.
+    let lines = text.split("\r\n").map(|line| line.replace('\r', " "));
+    let text = lines.collect::<Vec<_>>().join("\r\n");
+    let tree = hcl::parse(&text).ok()?;
+    let limits = |e: &&Entry| {
+        e.key.eq_ignore_ascii_case("mesh") && word(e).is_some_and(|w| w == "read" || w == "deny")
+    };
+    let limits_mesh = entries(&tree)?.iter().any(limits);
+    let mut rewriter = Rewriter { is_legacy, limits_mesh, ..Rewriter::default() };
+    rewriter.block(&tree, false)?;
+    let rewritten = rewriter.lines.join("\n");
+    let rules = Rules::parse(&rewritten).ok()?;
+    let is_same = Rules::parse(&text).is_ok_and(|original| original == rules);
+    Some((if is_same { text } else { rewritten }, rewriter.changes))
+}
+
+/// The entries of a block, which JSON can have as a list of objects.
+fn entries(tree: &Tree) -> Option<Vec<&Entry>> {
+    match tree {
+        Tree::Object(all) => Some(all.iter().collect()),
+        Tree::List(items) => Some(items.iter().map(entries).collect::<Option<Vec<_>>>()?.concat()),
+        _ => None,
+    }
+}
+
+fn word(entry: &Entry) -> Option<String> {
+    let Tree::Text(text) = entry.value.clone().single() else { return None };
+    Some(text.to_ascii_lowercase())
+}
+
+impl Rewriter {
+    /// `denies`: it is not known whether Consul applies these rules. To deny is safe in both cases.
+    fn block(&mut self, tree: &Tree, denies: bool) -> Option<()> {
+        for entry in entries(tree)? {
+            let key = entry.key.to_ascii_lowercase();
+            let kind = key.strip_suffix("_prefix").filter(|_| !self.is_legacy).unwrap_or(&key);
+            if NAMED.contains(&kind) {
+                entries(&entry.value)?.iter().try_for_each(|item| self.item(&key, item, denies))?;
+            } else if matches!(kind, "namespace" | "partition") {
+                for scope in entries(&entry.value)? {
+                    let name = scope.key.to_ascii_lowercase();
+                    let applies = name == "default" || kind != key && "default".starts_with(&name);
+                    let result = if applies { "deny now" } else { "are left out" };
+                    self.changes.insert(format!("the rules in {key} {name:?} {result}"));
+                    if applies {
+                        self.block(&scope.value, true)?;
+                    }
+                }
+            } else {
+                self.single(&key, entry, denies)?;
+            }
+        }
+        Some(())
+    }
+
+    /// A rule without a name.
+    fn single(&mut self, key: &str, entry: &Entry, denies: bool) -> Option<()> {
+        match key {
+            "acl" | "keyring" | "operator" => {
+                let mut access = if denies { "deny".into() } else { word(entry)? };
+                if key == "operator" && access == "write" && self.limits_mesh {
+                    self.changes.insert("operator only reads now, because of its mesh rule".into());
+                    access = "read".into();
+                }
+                self.lines.push(format!("{key} = {access:?}"));
+            }
+            // The default for a whole namespace.
+            "policy" if denies => return None,
+            "mesh" => drop(self.changes.insert("mesh has no effect; operator decides".into())),
+            _ => drop(self.changes.insert(format!("the rule {key:?} has no effect"))),
+        }
+        Some(())
+    }
+
+    fn item(&mut self, key: &str, item: &Entry, mut denies: bool) -> Option<()> {
+        let (head, mut body) = (format!("{key} {}", Value::from(&*item.key)), String::new());
+        for entry in entries(&item.value)? {
+            match entry.key.to_ascii_lowercase().as_str() {
+                "intentions" if word(entry)?.is_empty() => {}
+                name @ ("policy" | "intentions") => {
+                    body += &format!("{name} = {:?} ", word(entry)?)
+                }
+                "sentinel" => {
+                    self.changes.insert(format!("{head} denies now, because it needs Sentinel"));
+                    denies = true;
+                }
+                name => drop(self.changes.insert(format!("the field {name:?} has no effect"))),
+            }
+        }
+        self.lines
+            .push(format!("{head} {{ {}}}", if denies { "policy = \"deny\" " } else { &body }));
+        Some(())
+    }
+}

@@ -1,0 +1,51 @@
+//! Shows the templated policies.
+
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::request::{Manage, Managed, Planned, answer, decoding};
+use crate::{
+    access::templates::{TEMPLATES, Template, TemplatedPolicy, Variables},
+    encoding::hex,
+    text::fields::{self, from_object},
+};
+
+from_object!(Variables { "name" => name });
+from_object!(TemplatedPolicy {
+    "templatename" => template_name,
+    "templatevariables" => template_variables,
+    "datacenters" => datacenters,
+} |name, value| name == "templateid" || fields::is_empty(value));
+
+fn json(template: &Template) -> Value {
+    let schema = json!({
+        "type": "object", "required": ["name"],
+        "properties": { "name": { "type": "string", "minLength": 1 } },
+    });
+    json!({
+        "TemplateName": template.name,
+        "Schema": if template.has_variable() { schema.to_string() } else { String::new() },
+        "Template": template.text(),
+        "Description": template.description,
+    })
+}
+
+pub(super) fn list() -> Planned {
+    answer(&TEMPLATES.iter().map(|template| (template.name, json(template))).collect())
+}
+
+pub(super) fn read(name: &str) -> Planned {
+    answer(&json(Template::find(name).map_err(|e| Managed::wrong(e.to_string()))?))
+}
+
+pub(super) fn preview(request: &Manage) -> Planned {
+    let body = if request.body.is_empty() { b"null" } else { &request.body[..] };
+    let variables = fields::parse(body).map_err(decoding("Variables"))?;
+    let rules = TemplatedPolicy::new(request.item.clone(), variables).rules();
+    let rules = rules.map_err(|e| Managed::wrong(e.to_string()))?;
+    let id = hex(&Sha256::digest(&rules)[..16]);
+    answer(&json!({
+        "ID": id, "Name": format!("synthetic-policy-{id}"),
+        "Description": format!("The rules of {}", request.item), "Rules": rules,
+    }))
+}

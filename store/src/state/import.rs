@@ -1,0 +1,59 @@
+//! The data of Consul, as `Command::Restore` carries it: [`IMPORT`], and records in postcard.
+//! Unlike a snapshot, it can be written before the number of keys is known.
+
+use bytes::Bytes;
+use postcard::{Deserializer, de_flavors::Flavor as _};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    keys::{Entry, Table},
+    own::{ACL_PREFIX, Key, REPLICATED_PREFIX},
+    sessions::Session,
+    source::Source,
+};
+
+/// The first byte. No format of snapshots has this number.
+pub(crate) const IMPORT: u8 = 128;
+/// The highest index of Consul. Clients in JavaScript lose digits above twice as much.
+pub(crate) const MAX_INDEX: u64 = 1 << 52;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Record {
+    /// The last record, with an index that none of the others exceeds.
+    End(u64),
+    Key(Key, Entry),
+    Session(Box<Session>),
+    /// A token, an intention or another of the cluster's own records.
+    Own(Key, Bytes),
+}
+
+/// Passes on all records before the end, and returns its index. `None`: the import is incomplete.
+pub(super) fn read(
+    parts: impl Iterator<Item = Bytes>,
+    mut take: impl FnMut(Record),
+) -> Option<u64> {
+    let mut source = Source::new(parts);
+    source.pop().ok()?;
+    let mut source = Deserializer::from_flavor(source);
+    loop {
+        match Record::deserialize(&mut source).ok()? {
+            Record::End(last) => {
+                return (source.finalize().ok()? && last <= MAX_INDEX).then_some(last);
+            }
+            record => take(record),
+        }
+    }
+}
+
+/// Which of the cluster's own records an import replaces. The ACLs and the CA stay unless it
+/// brings others.
+pub(super) fn replaces(new: &Table) -> impl Fn(&str) -> bool {
+    let [has_acls, has_ca] =
+        ["acl/token/", "acl/authority/"].map(|kind| new.tree(kind).next().is_some());
+    move |key| match key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split('/').next()) {
+        Some("token" | "policy" | "role" | "method" | "binding" | "initial") => has_acls,
+        Some("authority" | "ca") => has_ca,
+        Some(kind) => matches!(kind, "query" | "intention" | "config"),
+        None => key.starts_with(REPLICATED_PREFIX) || new.get(key).is_some(),
+    }
+}
