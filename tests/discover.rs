@@ -119,3 +119,23 @@ fn twenty_agents_know_a_name_and_a_token() {
         assert!(agent.process.lines_with("right").is_empty(), "{} logs the token", agent.name);
     }
 }
+
+/// A script stands in for Google's CLI.
+#[test]
+fn googles_cli_finds_agents_with_a_tag() {
+    let Some(lab) = lab!() else { return };
+    let gcloud = "#!/bin/sh
+        echo \"$CLOUDSDK_AUTH_CREDENTIAL_FILE_OVERRIDE $*\" >>\"$0.called\"
+        echo 127.0.0.10";
+    let program = lab.write("gcloud", gcloud);
+    std::fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+    let one = lab.agent("one", "127.0.0.10").start();
+    let two = lab.agent("two", "127.0.0.11").with_programs(program.parent().unwrap());
+    let two = two.arg("-retry-join=provider=gce project_name=p tag_value=web credentials_file=f");
+    let two = two.arg("-retry-join=provider=gce label_key=role").start();
+    one.sees(&BOTH, SOON);
+    two.line("provider=gce needs", SOON);
+    let called = std::fs::read_to_string(lab.path("gcloud.called")).unwrap();
+    assert!(called.starts_with("f compute instances list "), "{called}");
+    assert!(called.contains(" AND tags.items~^web$ --project=p"), "{called}");
+}

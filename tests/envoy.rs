@@ -55,7 +55,8 @@ impl Envoy {
             };
             let (client, connection) = h2::client::handshake(stream).await?;
             tokio::spawn(connection);
-            let request = hyper::Request::post(format!("http://agent{SERVICE}/{method}"));
+            let service = if method.starts_with("hashicorp.") { "" } else { SERVICE };
+            let request = hyper::Request::post(format!("http://agent{service}/{method}"));
             let request = request.header("x-consul-token", token).body(())?;
             let (answer, to) = client.ready().await?.send_request(request, false)?;
             let from = timeout(SOON, answer).await??.into_body();
@@ -317,4 +318,16 @@ fn under_the_name_consul_the_command_starts_envoy() {
     let (file, arguments) = out.stdout.split_once("} ").unwrap_or_else(|| panic!("{}", out.stderr));
     assert_eq!(serde_json::from_str::<Value>(&format!("{file}}}")).unwrap()["node"]["id"], "a");
     assert_eq!((arguments, out.code), ("--disable-hot-restart -l debug\n", Some(7)));
+}
+
+#[test]
+fn consul_k8s_is_told_that_no_dataplane_feature_is_supported() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", "127.0.0.10").server().arg("-grpc-port=8502").start();
+    let method = "hashicorp.consul.dataplane.DataplaneService/GetSupportedDataplaneFeatures";
+    let mut call = Envoy::open((agent.ip, 8502).into(), None, method, "").unwrap();
+    call.to.send_data(vec![0; 5].into(), true).unwrap();
+    let reply = call.runtime.block_on(call.from.data()).unwrap().unwrap();
+    assert_eq!(reply[5..], [1, 2, 3, 4].map(|feature| [10, 2, 8, feature]).concat());
+    assert_eq!(call.runtime.block_on(call.from.trailers()).unwrap().unwrap()["grpc-status"], "0");
 }

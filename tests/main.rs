@@ -41,6 +41,7 @@ mod limits;
 mod live;
 mod locks;
 mod logs;
+mod moving;
 mod names;
 mod permissions;
 mod picture;

@@ -7,12 +7,13 @@
 //! A module uses only those below it in this list:
 //!
 //! - `server` accepts connections, and passes those with HTTP/1 to the HTTP API.
-//! - `stream` follows what one Envoy needs.
+//! - `stream` follows what one Envoy needs, and `dataplane` answers consul-k8s.
 //! - `grpc` reads and writes the messages of a stream.
 //! - `delta` knows what an Envoy has, and computes the answers.
 //! - `resources` translates what an agent tells a proxy.
 //! - `message` has the messages, in Protocol Buffers.
 
+mod dataplane;
 mod delta;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz_tests;

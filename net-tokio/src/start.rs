@@ -7,12 +7,14 @@
 //!
 //! - `sockets` binds all sockets.
 //! - `wan` is the pool of the servers of all datacenters, and `server` what else only servers have.
+//! - `adopt` reads the data directory of a Consul agent.
 //! - `config` has the settings of an agent.
 //! - `pool` is one gossip pool, and `tls` has the certificates.
 //! - `address_watch`, `join`, `clock_watch`, `peer_wait` and `history_writer` are tasks.
 //! - `error` says why it cannot start.
 
 mod address_watch;
+mod adopt;
 mod clock_watch;
 mod config;
 mod error;
@@ -132,7 +134,7 @@ impl Agent {
     }
 
     async fn start_parts(mut config: AgentConfig) -> Result<Self, StartError> {
-        let dir = config.data_dir.clone();
+        let (dir, consul) = (config.data_dir.clone(), adopt::identity(&config)?);
         let stored = StoredState::open(dir.clone(), config.node_id, config.forgets_keys).await?;
         wan::forget_keys(stored.dir.as_ref());
         config.enrollment.add_peers(&stored.durable);
@@ -172,6 +174,7 @@ impl Agent {
         let local = start_services(&handle, local, &config, &mut tasks);
         let mut ends = ShutdownHooks::default();
         ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
+        adopt::services(consul, &handle, dir.as_deref()).await?;
         let store = server::start(&handle, &config, sockets.server, store).await?;
         tasks.extend(server::schedule_snapshots(&handle, &config));
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));

@@ -146,6 +146,9 @@ impl Requests<'_> {
                 _ => "Must specify either the -id or -name parameters".into(),
             });
         };
+        if thing == Thing::Policy && name == "builtin/global-read-only" {
+            return Ok("00000000-0000-0000-0000-000000000002".to_owned());
+        }
         let all: Vec<Object> = self.get(thing.list()).await.map_err(failed)?;
         let found =
             all.iter().find(|found| found.get("Name").and_then(Value::as_str) == Some(name));
@@ -246,6 +249,7 @@ impl Requests<'_> {
                 "Policies" => "merge-policies",
                 "Roles" => "merge-roles",
                 "ServiceIdentities" => "merge-service-identities",
+                "TemplatedPolicies" => "merge-policies",
                 _ => "merge-node-identities",
             };
             let keeps = self.p.switch(flag) == Some(true) || !self.sets(list, "");
@@ -281,6 +285,9 @@ impl Requests<'_> {
             if let Some(value) = self.p.one(flag) {
                 object.insert((*name).into(), value.into());
             }
+        }
+        if self.p.given("var").is_some() && !self.sets("TemplatedPolicies", "") {
+            return Err("-var needs -templated-policy".into());
         }
         if self.p.switch("local") == Some(true) {
             object.insert("Local".into(), true.into());
@@ -330,11 +337,24 @@ impl Requests<'_> {
         self.p.many(flag).into_iter().chain(more).filter(|value| !value.is_empty())
     }
 
+    /// The variables of a templated policy in a flag.
+    fn variables(&self, flag: &str) -> Result<Option<Value>, String> {
+        let Some(text) = self.p.given(flag) else { return Ok(None) };
+        let wrong = || format!("Malformed -{flag} argument: {text:?}; use name:VALUE");
+        let (name, value) = text.split_once([':', '=']).ok_or_else(wrong)?;
+        Ok(Some(json!({ name: value })))
+    }
+
     /// The elements of a list that the flags describe.
     async fn grants(&self, list: &str) -> Result<Vec<Value>, String> {
         let (thing, ids, names) = match list {
             "Policies" => (Thing::Policy, "policy-id", "policy-name"),
             "Roles" => (Thing::Role, "role-id", "role-name"),
+            "TemplatedPolicies" => {
+                let variables = self.variables("var")?;
+                let policy = |name| json!({ "TemplateName": name, "TemplateVariables": variables });
+                return Ok(self.both("templated-policy").map(policy).collect());
+            }
             "ServiceIdentities" => {
                 let all = self.both("service-identity").map(|text| {
                     let (name, places) = text.split_once(':').unwrap_or((text, ""));
@@ -387,7 +407,8 @@ const FIELDS: &[(&str, &str)] = &[
 ];
 
 /// The flags for each list.
-const GRANTS: [(&str, &str); 6] = [
+const GRANTS: [(&str, &str); 7] = [
+    ("templated-policy", "TemplatedPolicies"),
     ("policy-id", "Policies"),
     ("policy-name", "Policies"),
     ("role-id", "Roles"),
@@ -399,4 +420,5 @@ const GRANTS: [(&str, &str); 6] = [
 const APPEND: &str = "append-";
 
 /// What tokens and roles may do.
-const LISTS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
+const LISTS: [&str; 5] =
+    ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];

@@ -21,6 +21,7 @@ pub(super) fn add_authority(settings: &mut Settings, found: Found<'_>) -> Result
                 match &*entry.key.replace('_', "").to_ascii_lowercase() {
                     "leafcertttl" => One(|s| &mut s.authority.leaf_ttl),
                     "rootcertttl" => One(|s| &mut s.authority.root_ttl),
+                    "clusterid" => One(|s| &mut s.agent.server.cluster_id),
                     "rootcert" => One(|s| &mut s.authority.certificate),
                     "privatekey" => One(|s| &mut s.authority.key),
                     _ => {

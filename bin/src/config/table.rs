@@ -67,6 +67,11 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         "dir",
         "Data directory for the agent's state. Required unless -dev is set.",
     )),
+    setting("consul_data_dir", One(|s| &mut s.agent.consul_data_dir)).flag(one(
+        "consul-data-dir",
+        "dir",
+        "Data directory of a Consul agent. Its services, checks and tokens are adopted once.",
+    )),
     setting("node_name", One(|s| &mut s.node_name)).flag(one(
         "node",
         "name",

@@ -10,6 +10,7 @@
 //! agents, and another one saves. Neither waits for the other, so a slow disk does not delay the
 //! news that a service is down.
 
+mod adopt;
 mod catalog_requests;
 pub mod endpoints;
 pub mod listening;

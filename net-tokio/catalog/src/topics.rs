@@ -41,7 +41,7 @@ pub enum Topic {
     /// The instances to which clients of a service connect with certificates, with all checks.
     Connect(String),
     /// All services with their instances and checks. It changes with each [`Topic::Service`], and
-    /// with [`Topic::Checks`].
+    /// with [`Topic::Checks`] and [`Topic::Nodes`].
     AllInstances,
     /// What agents were asked to remove or to change.
     Removals,

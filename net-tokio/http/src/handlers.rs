@@ -12,6 +12,7 @@
 //! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
 //! - `kv` is the KV store, and `connections` shows which services connect to each other.
 //! - `intentions`, `history`, `coordinate` and `bootstrap` answer from this agent's copy.
+//! - `consul` converts Consul's registrations, and `overview` sums up the catalog.
 //! - `catalog`, `prepared` and `prometheus` read the catalog, and `register` writes it.
 //! - `service` lists instances.
 //! - `health` lists health checks.
@@ -25,6 +26,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod ca;
 pub(crate) mod catalog;
 pub(crate) mod connections;
+pub(crate) mod consul;
 mod content_hash;
 pub(crate) mod coordinate;
 pub(crate) mod datacenters;
@@ -46,6 +48,7 @@ pub(crate) mod local;
 pub(crate) mod metrics;
 pub(crate) mod monitor;
 mod nodes;
+pub(crate) mod overview;
 pub(crate) mod prepared;
 pub(crate) mod problems;
 pub(crate) mod prometheus;

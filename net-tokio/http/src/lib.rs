@@ -67,6 +67,7 @@ pub use error::{ApiError, MomentError};
 #[cfg(feature = "fuzzing")]
 pub use handlers::acme::fuzz_tests::ACME;
 pub use handlers::agent::RESTART_REQUIRED;
+pub use handlers::consul::{consul_check, consul_extras, consul_service};
 pub use handlers::join::{join_failure, join_failures, resolve_failure};
 pub use handlers::local::GRPC_ADDRESSES;
 pub use handlers::session::{LONGEST_TTL, SHORTEST_TTL};

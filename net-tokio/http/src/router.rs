@@ -15,14 +15,21 @@ use crate::{
 const NOT_SUPPORTED: &[&str] = &[
     "/v1/acl",
     "/v1/agent/connect",
+    "/v1/agent/metrics/stream",
     "/v1/catalog/connect",
     "/v1/catalog/gateway-services",
     "/v1/connect",
     "/v1/discovery-chain",
+    "/v1/exported-services",
     "/v1/health/connect",
     "/v1/health/ingress",
+    "/v1/imported-services",
     "/v1/internal",
     "/v1/operator/autopilot",
+    "/v1/operator/usage",
+    "/v1/operator/utilization",
+    "/v1/peering",
+    "/v1/peerings",
 ];
 
 /// Whether the path, or a part of it, is in this list.

@@ -27,8 +27,8 @@ use crate::{
         acme, agent, autopilot, bootstrap, ca, catalog, connections, coordinate, datacenters,
         doctor, event, health, history, host, intentions, invitation, join,
         keyring::{self, Verb},
-        kv, leave, local, metrics, monitor, prepared, problems, prometheus, proxy, raft, register,
-        rotation, service, session, snapshot, txn,
+        kv, leave, local, metrics, monitor, overview, prepared, problems, prometheus, proxy, raft,
+        register, rotation, service, session, snapshot, txn,
     },
     permit::Permission,
     reply::Reply,
@@ -269,6 +269,12 @@ routes! {
     GET "/v1/health/state/{state}" Filtered => Handler::Blocking(health::state, |_| Topic::Checks),
         filter list(fields::CHECK),
         "the checks in a state: any, passing, warning, critical";
+    GET "/v1/internal/ui/nodes" Filtered =>
+        Handler::Blocking(overview::nodes, |_| Topic::AllInstances),
+        "all nodes with their services and checks";
+    GET "/v1/internal/ui/services" Filtered =>
+        Handler::Blocking(overview::services, |_| Topic::AllInstances),
+        "all services with the numbers of their instances and checks";
     GET "/v1/kv/{*key}" LeaderChecks => shared!(kv::get),
         "the value of a key; `?raw`, `?ttl`, `?recurse`, `?keys&separator=&containing=`; blocking";
     PUT "/v1/kv/{*key}" LeaderChecks => shared!(kv::put), raw body,

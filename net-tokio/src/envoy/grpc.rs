@@ -19,6 +19,8 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 const INVALID_ARGUMENT: u16 = 3;
 pub(super) const PERMISSION_DENIED: u16 = 7;
 pub(super) const UNIMPLEMENTED: u16 = 12;
+pub(super) const UNAVAILABLE: u16 = 14;
+pub(super) const UNAUTHENTICATED: u16 = 16;
 
 /// Why a stream ends.
 #[derive(Debug, PartialEq, Eq)]

@@ -24,11 +24,12 @@ use tokio::{
 };
 
 use super::{
+    dataplane,
     grpc::{GrpcCall, PERMISSION_DENIED, StreamEnd, UNIMPLEMENTED},
     stream,
 };
 
-/// The only method.
+/// The method for Envoy.
 const METHOD: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
 /// The answer for all others.
@@ -175,6 +176,7 @@ async fn answer(
     let token = request.headers().get("x-consul-token").map(|token| token.as_bytes());
     let caller = Caller::new(String::from_utf8_lossy(token.unwrap_or_default()).trim());
     let is_known = request.uri().path() == METHOD;
+    let asks_for_features = request.uri().path() == dataplane::METHOD;
     let Ok(mut call) = GrpcCall::accept(request.into_body(), respond) else { return };
     let end = match is_known {
         // The stream has the private key of a service.
@@ -182,6 +184,9 @@ async fn answer(
             Some(StreamEnd::Refused(PERMISSION_DENIED, READ_ONLY))
         }
         true => stream::serve(&server.handle, caller, &mut call).await.err(),
+        false if asks_for_features => {
+            dataplane::serve(&server.handle, &caller, &mut call).await.err()
+        }
         false => Some(StreamEnd::Refused(UNIMPLEMENTED, OTHER_METHOD)),
     };
     call.finish(&end.unwrap_or(StreamEnd::Closed));

@@ -49,6 +49,8 @@ pub struct AgentConfig {
     pub translates: bool,
     /// Directory for the agent's state (`-data-dir`). `None` stores nothing on disk.
     pub data_dir: Option<PathBuf>,
+    /// The data directory of a Consul agent, to be adopted once (`-consul-data-dir`).
+    pub consul_data_dir: Option<PathBuf>,
     /// Metadata of the node (`-node-meta`).
     pub meta: Pairs,
     /// The version of the build. Other members see it as the tag `build`.
@@ -107,6 +109,8 @@ pub struct ServerConfig {
     pub max_connections: usize,
     /// Scheduled snapshots (`snapshots`).
     pub snapshots: SnapshotConfig,
+    /// The UUID in the trust domain of a new cluster (`connect.ca_config.cluster_id`).
+    pub cluster_id: Option<String>,
 }
 
 impl AgentConfig {
@@ -142,6 +146,7 @@ impl AgentConfig {
             versions: Vec::new(),
             translates: false,
             data_dir: None,
+            consul_data_dir: None,
             meta: Pairs::default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: String::new(),
@@ -161,6 +166,7 @@ impl AgentConfig {
                 quotas: Quotas::default(),
                 max_connections: 16_384,
                 snapshots: SnapshotConfig::default(),
+                cluster_id: None,
             },
             telemetry: Telemetry::default(),
             services: LocalConfig::default(),

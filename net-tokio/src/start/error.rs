@@ -71,6 +71,14 @@ pub enum StartError {
         /// The system's error.
         source: io::Error,
     },
+    /// The data directory of Consul cannot be adopted.
+    #[error("consul_data_dir: cannot adopt {}: {source}", path.display())]
+    Adopt {
+        /// The directory, or a file in it.
+        path: std::path::PathBuf,
+        /// What is wrong.
+        source: io::Error,
+    },
     /// A Unix socket could not be bound.
     #[error("cannot listen on unix://{} for HTTP: {}", path.display(), socket_advice(source))]
     UnixSocket {

@@ -43,6 +43,7 @@ pub(super) async fn start(
         shortest_ttl_ms: u64::try_from(shortest_ttl).unwrap_or(u64::MAX),
         entries: config.server.entries.clone(),
         quotas: config.server.quotas,
+        cluster_id: config.server.cluster_id.clone(),
     };
     let mut store = servers::start(StoreParts {
         node: handle.node().clone(),

@@ -4,6 +4,7 @@ mod acme;
 mod connections;
 mod limits;
 mod pairs;
+mod templates;
 
 use serde_json::Value;
 

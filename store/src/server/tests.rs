@@ -276,3 +276,27 @@ fn writes_that_are_not_committed_have_up_to_32_mib() {
     let last = clients.max().unwrap();
     assert_eq!(cluster.replies, BTreeMap::from([(last, Response::Busy)]));
 }
+
+/// Agents learn an index from each read. After an import, it is higher than that of the log.
+#[test]
+fn an_imported_index_does_not_let_a_forgotten_write_count_twice() {
+    let mut alone = Cluster::alone();
+    // Nothing but the last index, 2^20.
+    let part = Bytes::from_static(b"\x80\0\x80\x80\x40");
+    let import = Request::Write(Command::Restore { offset: 0, part, is_last: true });
+    assert_eq!(alone.ask(import, 1, 0), Response::Written((1 << 20) + 1, Outcome::Done));
+    let term = alone.first().replica().unwrap().term();
+    let mut ask = |writer, doubts, known| {
+        let name = Name { writer, number: 1, open: 1 };
+        let request = Request::Write(Command::Keys(vec![name.to_op("")]));
+        let attempt = Some(Attempt { name, term, doubts, known });
+        alone.first().request(Call { request, caller: Caller::Anybody, attempt }, 0);
+        alone.settle();
+        alone.replies.remove(&0).unwrap()
+    };
+    // So many agents write that the server forgets the first one.
+    let last = (2..4_106).map(|writer| ask(writer, 0, (1 << 20) + 1)).reduce(|_, last| last);
+    let Some(Response::Written(last, _)) = last else { panic!("{last:?}") };
+    assert_eq!(ask(2, 1, (1 << 20) + 1), Response::Unknown);
+    assert!(matches!(ask(4_106, 1, last), Response::Written(..)));
+}

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     keys::{Entry, Table},
-    own::{ACL_PREFIX, Key, REPLICATED_PREFIX},
+    own::{ACL_PREFIX, Key},
     sessions::Session,
     source::Source,
 };
@@ -54,6 +54,6 @@ pub(super) fn replaces(new: &Table) -> impl Fn(&str) -> bool {
         Some("token" | "policy" | "role" | "method" | "binding" | "initial") => has_acls,
         Some("authority" | "ca") => has_ca,
         Some(kind) => matches!(kind, "query" | "intention" | "config"),
-        None => key.starts_with(REPLICATED_PREFIX) || new.get(key).is_some(),
+        None => new.get(key).is_some(),
     }
 }

@@ -108,6 +108,8 @@ const GRANTS: &[Flag] = &[
         "node:dc",
         "Node identity: the permissions that this node's agent needs. May be repeated.",
     ),
+    many("templated-policy", "name", "Templated policy, such as builtin/dns. May be repeated."),
+    one("var", "name:value", "The variable of the templated policies, such as name:web."),
 ];
 
 const ROLES: &[Flag] = &[
@@ -165,7 +167,12 @@ const RULE: &[Flag] = &[
     one(
         "bind-type",
         "type",
-        "What a login is bound to: service, node, role or policy. Default service.",
+        "What a login gets: service, node, role, policy or templated-policy. Default service.",
+    ),
+    one(
+        "bind-vars",
+        "name=value",
+        "The variable of a templated policy, such as name=${value.app}.",
     ),
     one(
         "bind-name",

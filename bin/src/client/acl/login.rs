@@ -169,6 +169,7 @@ impl Requests<'_> {
             }
         }
         if part == Part::Rule {
+            object.extend(self.variables("bind-vars")?.map(|all| ("BindVars".to_owned(), all)));
             object.entry("BindType").or_insert_with(|| "service".into());
             return Ok(());
         }

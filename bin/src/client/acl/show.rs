@@ -84,6 +84,7 @@ fn grants(object: &Object, indent: &str, out: &mut String) {
         ("Roles", "Roles"),
         ("ServiceIdentities", "Service Identities"),
         ("NodeIdentities", "Node Identities"),
+        ("TemplatedPolicies", "Templated Policies"),
     ];
     for (name, title) in titles {
         let all = object.get(name).and_then(Value::as_array);
@@ -103,6 +104,11 @@ fn grants(object: &Object, indent: &str, out: &mut String) {
                 "NodeIdentities" => {
                     format!("{} (Datacenter: {})", get("NodeName"), get("Datacenter"))
                 }
+                "TemplatedPolicies" => ["TemplateName", "TemplateVariables", "Datacenters"]
+                    .map(get)
+                    .join(" ")
+                    .trim_end()
+                    .into(),
                 _ => format!("{} - {}", get("ID"), get("Name")),
             };
             let _ = writeln!(out, "{indent}   {line}");
@@ -134,13 +140,15 @@ fn part_fields(
         Part::Method => {
             (15, &["Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality"])
         }
-        Part::Rule => {
-            (14, &["ID", "AuthMethod", "Description", "BindType", "BindName", "Selector"])
-        }
+        Part::Rule => (
+            14,
+            &["ID", "AuthMethod", "Description", "BindType", "BindName", "BindVars", "Selector"],
+        ),
     };
     let mut all: Vec<_> = names.iter().map(|name| (*name, text(object, name))).collect();
     all.retain(|(title, value)| {
-        !value.is_empty() || !matches!(*title, "DisplayName" | "MaxTokenTTL" | "TokenLocality")
+        !value.is_empty()
+            || !matches!(*title, "DisplayName" | "MaxTokenTTL" | "TokenLocality" | "BindVars")
     });
     if with_meta {
         all.push(("Create Index", text(object, "CreateIndex")));

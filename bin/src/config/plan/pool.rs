@@ -85,6 +85,12 @@ fn without_cloud(text: &str, host: &Host) -> Option<String> {
                                  a DNS name of other agents"
                 .into()
         }
+        Some("provider=gce") if host.has_program("gcloud") => {
+            JoinTarget::parse(text, 0).err()?.to_string()
+        }
+        Some("provider=gce") => {
+            "install Google's CLI 'gcloud' for that, or list the addresses".into()
+        }
         _ => "list the addresses or a DNS name of other agents instead".into(),
     };
     let provider = provider.unwrap_or("provider");

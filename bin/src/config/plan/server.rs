@@ -7,7 +7,10 @@ use net_tokio::{
     start::{AgentConfig, FILE_PLACEHOLDER, ServerConfig, SnapshotConfig},
 };
 use quorate_core::{MAX_VOTERS, Role};
-use store::{access::Switch, text::duration::go_duration};
+use store::{
+    access::{Switch, is_uuid},
+    text::duration::go_duration,
+};
 
 use super::values::{Context, Mode, Result, port};
 use crate::config::{error::ConfigError, settings::Settings};
@@ -66,6 +69,15 @@ pub(super) fn role(s: &Settings, cx: &mut Context<'_>) -> Result<Role> {
 
 /// What the leader uses. As in Consul, 0 stands for the default.
 pub(super) fn plan(server: &mut ServerConfig) -> Result {
+    server.cluster_id =
+        server.cluster_id.take().filter(|id| !id.is_empty()).map(|id| id.to_lowercase());
+    if let Some(value) = server.cluster_id.clone().filter(|id| !is_uuid(id)) {
+        return Err(ConfigError::Value {
+            key: "connect.ca_config.cluster_id",
+            value,
+            allowed: "a UUID",
+        });
+    }
     let usual = AgentConfig::default().server;
     let set = |value: &mut Duration, usual| *value = if value.is_zero() { usual } else { *value };
     set(&mut server.session_ttl_min, usual.session_ttl_min);

@@ -84,7 +84,8 @@ impl Changes {
     pub fn publish(&self, index: u64, touched: Touched) {
         let mut table = self.lock();
         table.latest = table.latest.max(index);
-        let is_health = |topic: &Topic| matches!(topic, Topic::Service(_) | Topic::Checks);
+        let is_health =
+            |topic: &Topic| matches!(topic, Topic::Service(_) | Topic::Checks | Topic::Nodes);
         if touched.0.iter().any(|(topic, _)| is_health(topic)) {
             table.wake(&Topic::AllInstances);
             let key = table.key(&Topic::AllInstances);

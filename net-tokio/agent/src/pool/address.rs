@@ -54,6 +54,9 @@ pub enum AddressError {
     /// A question to Amazon's cloud without a tag, or about containers.
     #[error("provider=aws needs tag_key and tag_value, and cannot find containers (service=ecs)")]
     Aws,
+    /// A query of Google's cloud without a valid tag or label.
+    #[error("provider=gce needs a valid tag_value, or label_key and label_value")]
+    Gce,
     /// There is no program after `exec:`.
     #[error("'{0}' has no program; write it like exec:/usr/local/bin/find-agents")]
     NoProgram(String),

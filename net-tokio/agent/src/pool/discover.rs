@@ -3,6 +3,7 @@
 mod aws;
 mod error;
 mod exec;
+mod gce;
 pub mod mdns;
 pub mod rendezvous;
 
@@ -65,8 +66,8 @@ pub enum Source {
 
 impl Source {
     /// Parses what [`parse_join_addr`] does, `exec:PROGRAM ARGUMENTS`, `mdns`, which Consul writes
-    /// as `provider=mdns service=NAME`, or `provider=aws`. Addresses without a port get the
-    /// `default_port`.
+    /// as `provider=mdns service=NAME`, `provider=aws` or `provider=gce`. Addresses without a port
+    /// get the `default_port`.
     ///
     /// # Errors
     /// [`AddressError`] if the text is neither.
@@ -84,6 +85,9 @@ impl Source {
         }
         if text.split_whitespace().any(|word| word == "provider=aws") {
             return aws::parse(text, default_port).ok_or(AddressError::Aws);
+        }
+        if text.split_whitespace().any(|word| word == "provider=gce") {
+            return gce::parse(text, default_port).ok_or(AddressError::Gce);
         }
         parse_join_addr(text, default_port).map(Self::Addr)
     }

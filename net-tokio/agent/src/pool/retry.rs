@@ -77,7 +77,9 @@ fn without_secrets(text: &str) -> String {
 /// Whether the agent waits for others before it answers for all services. A cloud is no reason:
 /// version 0.2 ignored it, and the program that asks it may not be allowed to.
 pub fn awaits(start: &[JoinTarget], retry: &[JoinTarget]) -> bool {
-    let is_cloud = |t: &JoinTarget| t.text.split_whitespace().any(|word| word == "provider=aws");
+    let is_cloud = |t: &JoinTarget| {
+        t.text.split_whitespace().any(|word| matches!(word, "provider=aws" | "provider=gce"))
+    };
     start.iter().chain(retry).any(|target| !is_cloud(target))
 }
 

@@ -56,6 +56,13 @@ fn settings(proxy: Option<&String>) -> Map<String, Value> {
     proxy.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
+impl ServiceDefinition {
+    /// Lets this proxy be deregistered together with its service.
+    pub fn mark_as_sidecar(&mut self) {
+        self.record.extra.push((MARK.into(), "true".into()));
+    }
+}
+
 /// Checks what a proxy needs.
 pub(super) fn check(service: &ServiceFields) -> Result<(), DefinitionError> {
     if service.kind.as_deref() != Some(PROXY) {
@@ -125,7 +132,7 @@ pub(super) fn sidecar(
         checks,
         ..given
     })?;
-    sidecar.record.extra.push((MARK.into(), "true".into()));
+    sidecar.mark_as_sidecar();
     Ok(sidecar)
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
 }
 
 /// The services on a node that the caller may see.
-fn services<'a>(view: &'a View, m: &Member, call: &Call<'_>) -> Vec<&'a Instance> {
+pub(crate) fn services<'a>(view: &'a View, m: &Member, call: &Call<'_>) -> Vec<&'a Instance> {
     let services = view.services.of_node(m.record.id);
     let all = services.into_iter().flat_map(|s| s.instances.iter()).map(|i| &**i);
     let is_seen =

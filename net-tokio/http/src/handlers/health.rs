@@ -58,7 +58,7 @@ pub(crate) struct CheckJson<'a> {
     #[serde(rename = "CheckID")]
     id: &'a str,
     name: Cow<'a, str>,
-    status: &'static str,
+    pub(crate) status: &'static str,
     notes: Cow<'a, str>,
     output: Cow<'a, str>,
     #[serde(rename = "ServiceID")]
@@ -203,11 +203,20 @@ fn all_checks<'a>(
     all
 }
 
+/// Those that the caller may see.
+pub(crate) fn visible_checks<'a>(
+    view: &'a View,
+    call: &Call<'_>,
+    m: &'a Member,
+) -> Vec<CheckJson<'a>> {
+    let mut checks = all_checks(view, call.past, m, ANY);
+    checks.retain(|c| call.sees_service(&c.service_name));
+    checks
+}
+
 /// `GET /v1/health/node/NAME`. Returns `[]` for an unknown node.
 pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let mut checks =
-        requested(view, call).map(|m| all_checks(view, call.past, m, ANY)).unwrap_or_default();
-    checks.retain(|c| call.sees_service(&c.service_name));
+    let checks = requested(view, call).map(|m| visible_checks(view, call, m)).unwrap_or_default();
     Reply::json(&checks, call.layout())
 }
 

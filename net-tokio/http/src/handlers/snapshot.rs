@@ -24,6 +24,7 @@ use quorate_host::thread::{self, spawn_blocking};
 use store::{
     access::{Caller, NOBODY},
     archive::{self, ArchiveError, Extras, Joined},
+    consul::{self, Origin},
     state::{Answer, Command, Outcome, Query, State},
 };
 use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
@@ -32,7 +33,7 @@ use crate::{
     call::Call,
     error::ApiError,
     forward::{self, TOKEN_HEADER},
-    handlers::kv::reading,
+    handlers::{consul::consul_extras, kv::reading},
     reply::{Content, ReadMeta, Reply},
     upload::{MAX_BUFFERED_SNAPSHOT_BYTES, Peer, Upload, collect},
 };
@@ -97,7 +98,7 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     Ok(Reply { meta, ..Reply::archive(parts) })
 }
 
-/// `PUT /v1/snapshot`.
+/// `PUT /v1/snapshot`. The reply has a line for what it has left out of a snapshot of Consul.
 pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (body, pause) = match call.upload.and_then(|upload| Some((upload.take()?, upload.pause))) {
         Some((body, pause)) => (Either::Left(body), pause),
@@ -105,20 +106,35 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     };
     // It goes on if the client leaves after it has sent everything.
     let restored = replace(handle.clone(), call.caller.clone(), body, pause);
-    tokio::spawn(restored).await.map_err(|e| ApiError::Internal(e.to_string()))??;
-    Ok(Reply::empty(StatusCode::OK))
+    let notes = tokio::spawn(restored).await.map_err(|e| ApiError::Internal(e.to_string()))??;
+    let mut text = String::new();
+    for note in &notes {
+        tracing::warn!(note, "snapshot of Consul: {note}");
+        // Agents that pass the reply on accept no more.
+        if text.len() < MAX_ERROR_BYTES / 2 {
+            text.extend([note, "\n"]);
+        }
+    }
+    if text.lines().count() < notes.len() {
+        text += "and more; 'quorate snapshot inspect' lists everything\n";
+    }
+    Ok(if text.is_empty() {
+        Reply::empty(StatusCode::OK)
+    } else {
+        Reply::text(Content::Text, text)
+    })
 }
 
 /// What becomes of the parts of a snapshot.
 type RestoreResult = Result<Outcome, StoreError>;
 
-/// Replaces everything by the snapshot in a body.
+/// Replaces everything by the snapshot in a body. Returns what it has left out or changed.
 async fn replace<B>(
     handle: AgentHandle,
     caller: Caller,
     body: B,
     pause: Duration,
-) -> Result<(), ApiError>
+) -> Result<Vec<String>, ApiError>
 where
     B: Body<Data = Bytes> + Unpin,
 {
@@ -129,20 +145,28 @@ where
     let unpacking = thread::spawn_consumer(received, move |received| {
         let archive = Joined::new(received);
         let take = |part, is_last| thread::send(&parts, (part, is_last));
-        archive::unpack_with(archive, take, |extras| drop(found.set(extras)))
+        let mut notes = Vec::new();
+        let read = consul::unpack(archive, take, |origin| match origin {
+            Origin::Quorate(extras) => drop(found.set(extras)),
+            Origin::Consul(mut report) => {
+                drop(found.set(consul_extras(&mut report)));
+                notes.extend(report.notes());
+            }
+        });
+        (read, notes)
     });
     let writing = write(handle.store(), &caller, unpacked, &extras);
     let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
-    let read = unpacking.await.map_err(|e| ApiError::Internal(e.to_string()))?;
+    let (read, notes) = unpacking.await.map_err(|e| ApiError::Internal(e.to_string()))?;
     judge(fed, read, written)?;
     // A snapshot of version 0.4.0 or earlier says nothing about external nodes, so they stay.
-    let Some(extras) = extras.get() else { return Ok(()) };
+    let Some(extras) = extras.get() else { return Ok(notes) };
     let failed = |why: String| {
         ApiError::Internal(format!("everything but the external nodes is restored: {why}"))
     };
     let changes = external::replacement(&handle.view(), &extras.external);
     let changes = changes.ok_or_else(|| failed("one of their records is too long".into()))?;
-    handle.set_all_shared(changes).await.map_err(|e| failed(e.to_string()))
+    handle.set_all_shared(changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
 }
 
 /// The first thing that went wrong.

@@ -15,7 +15,7 @@ const SECRETS: [(&str, &str); 3] = [
 
 /// Words such as `tag_key=role`. A part in quotation marks can contain spaces, and a backslash
 /// there stands before a character that means itself.
-fn words(text: &str) -> Vec<String> {
+pub(super) fn words(text: &str) -> Vec<String> {
     let (mut words, mut is_quoted) = (vec![String::new()], false);
     let mut chars = text.chars();
     while let Some(c) = chars.next() {

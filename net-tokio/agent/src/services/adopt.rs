@@ -1,0 +1,53 @@
+//! Takes over the services and checks of another agent.
+
+use std::sync::Arc;
+
+use super::{CheckDefinition, Local, LocalError, Outcome, ServiceDefinition, Source, reached};
+
+impl Local {
+    /// Registers those whose IDs are free, and gives checks their last results. Waits until they
+    /// are on disk. Returns a line for each one that is refused.
+    ///
+    /// A check that is refused stays critical, or else its service would count as healthy.
+    ///
+    /// # Errors
+    /// [`LocalError::NotSaved`] or [`LocalError::Stopped`].
+    pub async fn adopt(
+        self: &Arc<Self>,
+        services: Vec<ServiceDefinition>,
+        checks: Vec<CheckDefinition>,
+        results: Vec<(String, Outcome)>,
+    ) -> Result<Vec<String>, LocalError> {
+        let mut refused = Vec::new();
+        let ((), number) = self.edit(|registry| {
+            for service in services {
+                let id = service.id.clone();
+                if !registry.services().contains_key(&id)
+                    && let Err(e) = registry.put_service(service, Source::Api, false)
+                {
+                    refused.push(format!("service {id:?}: {e}"));
+                }
+            }
+            for check in checks {
+                if !registry.checks().contains_key(&check.id)
+                    && let Err(e) = registry.put_check(check.clone(), Source::Api)
+                {
+                    refused.push(format!("check {:?}: {e}", check.id));
+                    let critical = CheckDefinition::maintenance(
+                        check.id,
+                        &check.name,
+                        &check.service_id,
+                        e.to_string(),
+                    );
+                    // It fails if the service is missing, too.
+                    let _ = registry.put_check(critical, Source::Api);
+                }
+            }
+            for (id, result) in results {
+                registry.report(&id, result);
+            }
+        });
+        self.urgent.send_replace(number);
+        reached(&self.saved, number).await?.map_or(Ok(refused), |e| Err(LocalError::NotSaved(e)))
+    }
+}

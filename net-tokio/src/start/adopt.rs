@@ -1,0 +1,136 @@
+//! Adopts the data directory of a Consul agent once: its node ID, gossip keys, tokens, services and
+//! checks. What this agent has already stays. Consul's files are only read.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use quorate_agent::{
+    handle::AgentHandle,
+    services::{CheckDefinition, Outcome},
+};
+use quorate_base::{
+    input::read_file,
+    persist::{KEYRING, replace_file},
+};
+use quorate_catalog::record::CheckStatus;
+use quorate_host::{clock, fs};
+use quorate_http::{consul_check, consul_service};
+use serde_json::Value;
+
+use super::{config::AgentConfig, error::StartError};
+
+/// Says that it is done, so that a deregistered service does not come back.
+const ADOPTED: &str = "consul-adopted";
+const TOKENS: &str = "acl-tokens.json";
+/// Every agent of Consul writes it, and no agent of quorate.
+const SERF_SNAPSHOT: &str = "serf/local.snapshot";
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> StartError {
+    move |source| StartError::Adopt { path: path.into(), source }
+}
+
+/// `None`: there is no such file.
+fn optional<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, StartError> {
+    match read {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(failed(path)),
+    }
+}
+
+/// Copies the files that a start needs first. Returns Consul's directory, unless it is adopted.
+pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartError> {
+    let own = config.data_dir.as_deref();
+    let is_done = || own.is_some_and(|own| fs::exists(own.join(ADOPTED)));
+    let Some(consul) = config.consul_data_dir.as_ref().filter(|_| !is_done()) else {
+        return Ok(None);
+    };
+    let refuse = |why| Err(failed(consul)(io::Error::other(why)));
+    if optional(consul, fs::metadata(consul.join(SERF_SNAPSHOT)))?.is_none() {
+        return refuse("it has no serf/local.snapshot; name the data_dir of a Consul agent");
+    }
+    let Some(own) = own.filter(|own| !fs::exists(own.join(SERF_SNAPSHOT))) else {
+        return refuse("quorate needs a data directory of its own; set another -data-dir");
+    };
+    // An agent that has run before keeps its ID, and the keys that its cluster uses.
+    let is_new = !fs::exists(own.join("node-id"));
+    let files = [
+        (KEYRING, is_new && !config.forgets_keys),
+        (TOKENS, config.access.keeps_tokens),
+        ("node-id", is_new),
+    ];
+    for (name, _) in files.iter().filter(|(name, wanted)| *wanted && !fs::exists(own.join(name))) {
+        let path = consul.join(name);
+        let Some(bytes) = optional(&path, read_file(&path))? else { continue };
+        // Before version 1.11, the recovery token had another name.
+        let text =
+            String::from_utf8_lossy(&bytes).replace("\"agent_master\":", "\"agent_recovery\":");
+        let (dir, name) = name
+            .split_once('/')
+            .map_or((own.to_owned(), *name), |(dir, name)| (own.join(dir), name));
+        fs::create_dir_all(&dir).map_err(failed(&dir))?;
+        replace_file(&dir, name, text.as_bytes(), true)?;
+    }
+    Ok(Some(consul.clone()))
+}
+
+/// The files of a directory. Consul can leave empty and temporary ones behind after a crash.
+fn files(dir: &Path, refused: &mut Vec<String>) -> Result<Vec<Value>, StartError> {
+    let mut all = Vec::new();
+    for path in optional(dir, fs::read_dir(dir))?.unwrap_or_default() {
+        if fs::is_dir(&path) || path.extension().is_some() {
+            continue;
+        }
+        match serde_json::from_slice(&read_file(&path).map_err(failed(&path))?) {
+            Ok(file) => all.push(file),
+            Err(e) => refused.push(format!("{}: {e}", path.display())),
+        }
+    }
+    Ok(all)
+}
+
+/// The last report of a TTL check, unless it has expired.
+fn result(file: &Value) -> Option<(String, Outcome)> {
+    file["Expires"].as_u64().filter(|end| *end > clock::since_epoch().as_secs())?;
+    let (status, output) =
+        (CheckStatus::named(file["Status"].as_str()?)?, file["Output"].as_str()?.into());
+    Some((file["CheckID"].as_str()?.into(), Outcome { status, output }))
+}
+
+/// Registers the services and checks, before other members hear of this agent.
+pub(super) async fn services(
+    consul: Option<PathBuf>,
+    handle: &AgentHandle,
+    own: Option<&Path>,
+) -> Result<(), StartError> {
+    let Some((consul, own)) = consul.zip(own) else { return Ok(()) };
+    let (mut services, mut checks, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    for file in files(&consul.join("services"), &mut refused)? {
+        match consul_service(&file) {
+            Ok(service) => services.push(service),
+            Err(e) => refused.push(format!("service {}: {e}", file["Service"]["ID"])),
+        }
+    }
+    let mut results: Vec<_> =
+        files(&consul.join("checks/state"), &mut refused)?.iter().filter_map(result).collect();
+    for file in files(&consul.join("checks"), &mut refused)? {
+        checks.push(consul_check(&file).unwrap_or_else(|e| {
+            let [id, name, service] = ["CheckID", "Name", "ServiceID"]
+                .map(|name| file["Check"][name].as_str().unwrap_or_default());
+            refused.push(format!("check {id:?}: {e}"));
+            results.retain(|(of, _)| of != id);
+            CheckDefinition::maintenance(id.into(), name, service, e.to_string())
+        }));
+    }
+    refused.extend(
+        handle.local().adopt(services, checks, results).await.map_err(StartError::Services)?,
+    );
+    for error in refused {
+        tracing::warn!(error, "not adopted from Consul: {error}");
+    }
+    replace_file(own, ADOPTED, b"", false)?;
+    let path = consul.display();
+    tracing::info!(%path, "adopted the data directory of Consul: {path}");
+    Ok(())
+}

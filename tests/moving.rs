@@ -1,0 +1,153 @@
+//! What comes from Consul: a snapshot, a data directory, and the requests of newer tools.
+//! `scripts/try-import` compares whole clusters, and has saved the snapshot.
+
+use std::{fs, time::Duration};
+
+use serde_json::{Value, json};
+
+use crate::{
+    access::{MANAGEMENT, ask, token},
+    support::{Agent, Lab, Spec, eventually, lab, quorate},
+};
+
+const SOON: Duration = Duration::from_secs(60);
+const SNAPSHOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/consul/1.8.7.snap");
+const UUID: &str = "12345678-2222-3333-4444-555555555555";
+
+fn server(lab: &Lab) -> Spec {
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
+    lab.agent("one", "127.0.0.11").server().arg(acl)
+}
+
+/// Waits until the request succeeds.
+fn send(agent: &Agent, method: &str, path: &str, body: &str) -> Value {
+    let mut reply = (0, String::new());
+    eventually(path, SOON, || {
+        reply = ask(agent, MANAGEMENT, method, &format!("/v1/{path}"), body);
+        reply.0 == 200
+    });
+    serde_json::from_str(&reply.1).unwrap_or_default()
+}
+
+fn get(agent: &Agent, path: &str) -> Value {
+    send(agent, "GET", path, "")
+}
+
+#[test]
+fn a_snapshot_of_consul_is_restored_and_survives_a_restart() {
+    let Some(lab) = lab!() else { return };
+    let spec = server(&lab);
+    let mut agent = spec.start();
+    token(&agent, "replaced", "");
+    let restored = agent.run(&["snapshot", "restore", &format!("-token={MANAGEMENT}"), SNAPSHOT]);
+    for text in [restored.stderr, quorate(&["snapshot", "inspect", SNAPSHOT]).stdout] {
+        assert!(text.contains("config entry \"service-resolver/web\": left out"), "{text}");
+    }
+    let key = get(&agent, "kv/app/binary");
+    assert_eq!((&key[0]["Value"], &key[0]["Flags"]), (&json!("AP+A"), &json!(u64::MAX)));
+    eventually("the external node is there", SOON, || {
+        get(&agent, "health/service/db?passing")[0]["Node"]["Node"] == "external"
+    });
+    // The name of a policy that a restore has removed is free again.
+    token(&agent, "replaced", "");
+    agent.kill();
+    let agent = spec.start();
+    assert_eq!(get(&agent, "kv/app/binary"), key);
+    let index = key[0]["ModifyIndex"].as_u64().filter(|index| *index > 300).unwrap();
+    assert_eq!(send(&agent, "PUT", &format!("kv/app/binary?cas={index}"), "new"), true);
+    assert!(get(&agent, "kv/app/binary")[0]["ModifyIndex"].as_u64() > Some(index));
+    assert_eq!(get(&agent, "agent/connect/ca/leaf/web")["Service"], "web");
+}
+
+#[test]
+fn a_data_directory_is_adopted_once() {
+    let Some(lab) = lab!() else { return };
+    let consul = lab.path("consul");
+    let check =
+        |id, kind| json!({ "Check": { "CheckID": id, "ServiceID": "web" }, "ChkType": kind });
+    let state =
+        |id, end: u64| json!({ "CheckID": id, "Status": "passing", "Output": "", "Expires": end });
+    for (name, content) in [
+        ("serf/local.snapshot", Value::Null),
+        ("services/1", json!({ "Service": { "ID": "web", "Service": "web" } })),
+        ("services/2", json!({ "Service": { "ID": "db", "Service": "db", "Namespace": "team" } })),
+        ("checks/1", check("fresh", json!({ "TTL": "1h" }))),
+        ("checks/2", check("stale", json!({ "TTL": "1h", "Status": "passing" }))),
+        ("checks/3", check("script", json!({ "ScriptArgs": ["true"], "Interval": "1s" }))),
+        ("checks/state/1", state("fresh", u64::MAX)),
+        ("checks/state/2", state("stale", 1)),
+    ] {
+        fs::create_dir_all(consul.join(name).parent().unwrap()).unwrap();
+        fs::write(consul.join(name), content.to_string()).unwrap();
+    }
+    let spec =
+        || lab.agent("one", "127.0.0.11").arg(format!("-consul-data-dir={}", consul.display()));
+    spec()
+        .arg(format!("-data-dir={}", consul.display()))
+        .spawn()
+        .line("directory of its own", SOON);
+    assert_eq!(fs::read_dir(&consul).unwrap().count(), 3);
+    let mut agent = spec().start();
+    agent.line("not adopted from Consul: service \"db\"", SOON);
+    agent.line("not adopted from Consul: check \"script\"", SOON);
+    agent.kill();
+    let mut agent = spec().start();
+    let checks = get(&agent, "agent/checks");
+    let statuses = ["fresh", "stale", "script"].map(|id| checks[id]["Status"].clone());
+    assert_eq!(statuses, ["passing", "critical", "critical"]);
+    send(&agent, "PUT", "agent/service/deregister/web", "");
+    agent.kill();
+    assert_eq!(get(&spec().start(), "agent/services"), json!({}));
+}
+
+#[test]
+fn newer_tools_get_what_they_ask_for() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab)
+        .arg(format!("-hcl=connect {{ ca_config {{ cluster_id = \"{UUID}\" }} }}"))
+        .start();
+    assert_eq!(get(&agent, "connect/ca/roots")["TrustDomain"], format!("{UUID}.consul"));
+    let create = |flags: &str| {
+        let line = format!("acl token create -format=json -token={MANAGEMENT} {flags}");
+        let out = agent.run(&Vec::from_iter(line.split(' '))).stdout;
+        Some(serde_json::from_str::<Value>(&out).ok()?["SecretID"].as_str()?.to_owned())
+    };
+    let web = create("-templated-policy=builtin/service -var=name:web").unwrap();
+    let reader = create("-policy-name=builtin/global-read-only").unwrap();
+    for wrong in ["builtin/none", "builtin/node", "builtin/node -var=name:a\"b"] {
+        assert_eq!(create(&format!("-templated-policy={wrong}")), None);
+    }
+    let register = |token, name| {
+        ask(
+            &agent,
+            token,
+            "PUT",
+            "/v1/agent/service/register",
+            &json!({ "Name": name }).to_string(),
+        )
+        .0
+    };
+    assert_eq!(
+        [register(&web, "web"), register(&web, "db"), register(&reader, "web")],
+        [200, 403, 403]
+    );
+    assert_eq!(
+        [&web, &reader].map(|token| ask(&agent, token, "GET", "/v1/acl/tokens", "").0),
+        [403, 200]
+    );
+    let preview =
+        send(&agent, "POST", "acl/templated-policy/preview/builtin/node", r#"{"Name":"a"}"#);
+    assert!(preview["Rules"].as_str().unwrap().starts_with("node \"a\""));
+
+    let (nodes_only, _) = token(&agent, "nodes", r#"node_prefix "" { policy = "read" }"#);
+    for path in ["/v1/internal/ui/services", "/v1/internal/ui/nodes"] {
+        eventually(path, SOON, || ask(&agent, &reader, "GET", path, "").1.contains("\"web\""));
+        assert!(!ask(&agent, &nodes_only, "GET", path, "").1.contains("\"web\""));
+        assert_eq!(ask(&agent, "", "GET", path, ""), (200, "[]".into()));
+    }
+    for path in ["/v1/peerings", "/v1/operator/usage", "/v1/agent/metrics/stream"] {
+        let (status, why) = ask(&agent, MANAGEMENT, "GET", path, "");
+        assert!(status == 501 && why.contains(path), "{status} {why}");
+    }
+}
