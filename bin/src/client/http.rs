@@ -218,7 +218,7 @@ impl Client {
         path: &str,
         file: FileBody,
         pause: Duration,
-    ) -> Result<(), HttpError> {
+    ) -> Result<Bytes, HttpError> {
         let failed = |cause| self.transport_error(&Method::PUT, path, cause);
         let sent = Arc::clone(&file.sent);
         let mut answer = std::pin::pin!(async {
@@ -228,7 +228,7 @@ impl Client {
         loop {
             let before = sent.load(Ordering::Relaxed);
             match timeout(pause, answer.as_mut()).await {
-                Ok(Ok((StatusCode::OK, _))) => return Ok(()),
+                Ok(Ok((StatusCode::OK, body))) => return Ok(body),
                 Ok(Ok((status, body))) => return Err(status_error(status, &body)),
                 Ok(Err(cause)) => return Err(failed(cause)),
                 Err(_) if sent.load(Ordering::Relaxed) == before => {

@@ -8,7 +8,7 @@
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
-//! - `ca_files` reads the files of a CA.
+//! - `ca_files` reads the files of a CA, and `consul_snapshot` reports on Consul's snapshots.
 //! - `watch` waits for changes.
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share.
@@ -23,6 +23,7 @@ mod bootstrap;
 mod ca_files;
 mod catalog;
 pub(crate) mod certificate;
+mod consul_snapshot;
 mod doctor;
 mod entries;
 mod envoy;

@@ -17,11 +17,13 @@ use hyper::{Method, body::Bytes};
 use quorate_core::catalog::RecordKind;
 use store::{
     access::NOBODY,
-    archive::{self, Extras, Joined},
+    archive::{Extras, Joined},
+    consul::{self, Origin},
     state::{Contents, State},
 };
 
 use super::{
+    consul_snapshot::differences,
     http::{Client, FileBody, HttpError},
     keys::cannot_open,
     request::{READ_TIMEOUT, with_query},
@@ -56,6 +58,8 @@ struct Inventory {
     /// The number of the cluster's own records, by kind.
     kinds: BTreeMap<String, usize>,
     extras: Option<Extras>,
+    /// What a restore leaves out or changes, if it is from Consul.
+    notes: Vec<String>,
 }
 
 impl Inventory {
@@ -76,7 +80,7 @@ impl Inventory {
             Some(count) => format!("{name:<19}{count}\n"),
             None => format!("{name:<19}not saved by version 0.4.0 and earlier\n"),
         };
-        own.into_iter().chain(others).map(line).collect()
+        own.into_iter().chain(others).map(line).chain([differences(&self.notes)]).collect()
     }
 }
 
@@ -97,12 +101,12 @@ fn open(p: &Parsed) -> Result<File, String> {
 
 /// What a snapshot contains. Reads it to its end.
 fn verified(input: impl Read + Send) -> Result<Inventory, String> {
-    let mut extras = None;
-    let keep = |found| extras = Some(found);
+    let mut origin = None;
+    let keep = |found| origin = Some(found);
     let (parts, unpacked) = sync_channel(MAX_QUEUED_CHUNKS);
     let (read, found) = thread::scope(|scope| {
-        let reading = scope
-            .spawn(move || archive::unpack_with(input, |part, _| parts.send(part).is_ok(), keep));
+        let reading =
+            scope.spawn(move || consul::unpack(input, |part, _| parts.send(part).is_ok(), keep));
         let found = State::inventory(unpacked.iter());
         // Otherwise, the other thread would wait for somebody who reads the rest.
         unpacked.iter().for_each(drop);
@@ -111,8 +115,17 @@ fn verified(input: impl Read + Send) -> Result<Inventory, String> {
     let failed = |why: String| format!("Error verifying snapshot: {why}");
     let read = read.map_err(|_| failed("reading it has failed".to_owned()))?;
     let index = read.map_err(|e| failed(e.to_string()))?;
+    let (found, extras, notes) = match origin {
+        Some(Origin::Consul(mut report)) => {
+            let extras = net_tokio::http::consul_extras(&mut report);
+            let contents = Contents { keys: report.keys, sessions: report.sessions };
+            (Some((contents, report.kinds.clone())), Some(extras), report.notes().collect())
+        }
+        Some(Origin::Quorate(extras)) => (found, Some(extras), Vec::new()),
+        None => (found, None, Vec::new()),
+    };
     let (contents, kinds) = found.ok_or_else(|| failed("its content cannot be read".to_owned()))?;
-    Ok(Inventory { index, contents, kinds, extras })
+    Ok(Inventory { index, contents, kinds, extras, notes })
 }
 
 /// Counts what is read.
@@ -158,7 +171,9 @@ pub(super) async fn restore(p: &Parsed, client: &Client) -> ExitCode {
 
 async fn upload(p: &Parsed, client: &Client, file: File) -> Result<(), String> {
     let sent = client.upload(&with_query(PATH, p, &[]), FileBody::new(file), TIMEOUT).await;
-    sent.map(drop).map_err(|e| format!("Error restoring snapshot: {e}"))
+    let notes = sent.map_err(|e| format!("Error restoring snapshot: {e}"))?;
+    eprint!("{}", differences(String::from_utf8_lossy(&notes).lines()).trim_start());
+    Ok(())
 }
 
 async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
@@ -347,7 +362,7 @@ mod tests {
         let verb = Verb::Set("value".into(), 0);
         state.apply(7, Command::Keys(vec![Op { key: "key".into(), verb }]));
         let mut good = Vec::new();
-        archive::pack(7, &state, &mut good).unwrap();
+        store::archive::pack(7, &state, &mut good).unwrap();
         let found = verified(&good[..]).unwrap();
         assert_eq!((found.index, found.contents), (7, Contents { keys: 1, sessions: 0 }));
         let mut bad = good.clone();
