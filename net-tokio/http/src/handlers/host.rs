@@ -9,14 +9,19 @@ use serde::Serialize;
 use crate::{
     call::Call,
     error::ApiError,
-    handlers::agent::{go_arch, go_os},
+    handlers::{
+        agent::{go_arch, go_os},
+        host_details,
+    },
     reply::Reply,
     state::ServerState,
 };
 
 /// `GET /v1/agent/host`.
 pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    Ok(Reply::json(&HostInfo::collect(server.config().data_dir.as_deref()), call.layout()))
+    let mut info = serde_json::json!(HostInfo::collect(server.config().data_dir.as_deref()));
+    host_details::add(&mut info);
+    Ok(Reply::json(&info, call.layout()))
 }
 
 /// All sizes in bytes.
