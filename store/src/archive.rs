@@ -3,7 +3,7 @@
 //! | File | Content |
 //! |---|---|
 //! | `meta.json` | index and term, as Consul's `snapshot inspect` reads them, and [`Extras`] |
-//! | `state.bin` | `quorate1` and the state |
+//! | `state.bin` | `quorate1` or `quorate2`, and the state |
 //! | `SHA256SUMS` | the hashes of both |
 //!
 //! Consul refuses other files, and version 0.4.0 reads 1 MiB of `meta.json`. Both accept that file
@@ -25,6 +25,9 @@ use crate::{
 
 /// The beginning of the state. The last character is the version of the format.
 const MAGIC: &[u8; 8] = b"quorate1";
+/// The same for a state that version 0.4.0 cannot read. Its agents must not pass that on to the
+/// log, where only the newer servers would apply it.
+const MAGIC_2: &[u8; 8] = b"quorate2";
 /// The beginning of Consul's state: a map with `LastIndex`, in MessagePack.
 const CONSUL_MAGIC: &[u8; 8] = b"\x81\xa9LastIn";
 const STATE: &str = "state.bin";
@@ -129,8 +132,9 @@ pub fn pack_with(
         write_file(&mut out, META, meta.as_bytes())?;
     }
     out.write_all(head(STATE, size)?.as_bytes())?;
-    out.write_all(MAGIC)?;
-    let (mut hash, mut written) = (Sha256::new_with_prefix(MAGIC), Ok(()));
+    let magic = if state.has_format_of_imports() { MAGIC_2 } else { MAGIC };
+    out.write_all(magic)?;
+    let (mut hash, mut written) = (Sha256::new_with_prefix(magic), Ok(()));
     state.to_parts(PART_BYTES, |part, _| {
         hash.update(&part);
         written = out.write_all(&part);
@@ -333,7 +337,7 @@ fn read_state(
         if part.is_empty() {
             return Ok((file.1, last));
         }
-        if magic == MAGIC
+        if (magic == MAGIC || magic == MAGIC_2)
             && let Some(before) = last.replace(part.into())
         {
             pass(before)?;

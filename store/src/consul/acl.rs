@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     access::{
+        Access, Rules, Whole,
         records::{ALL_RULES, ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Role, Token},
         templates::is_identity,
         translate,
@@ -42,6 +43,8 @@ pub(super) struct Acls {
     bindings: BTreeMap<String, Vec<Value>>,
     /// The IDs and lower-case names of what cannot be taken over.
     unusable: BTreeSet<String>,
+    /// What policies and roles say about `mesh` and `operator`, by ID.
+    mesh_rules: BTreeMap<String, [Option<Access>; 2]>,
 }
 
 fn links(record: &Value, name: &str) -> io::Result<Vec<String>> {
@@ -129,6 +132,9 @@ impl Acls {
             }
             _ => convert_rules(&title, &policy.rules, false, out),
         };
+        let operator =
+            rules.as_ref().and_then(|text| Rules::parse(text).ok()?.of_whole(Whole::Operator));
+        self.mesh_rules.insert(policy.id.clone(), [rules::mesh(&policy.rules), operator]);
         policy.rules = rules.unwrap_or_else(|| {
             out.note(format!("{title}: denies everything now, because its rules cannot be read"));
             self.unusable.extend([policy.id.clone(), policy.name.to_lowercase()]);
@@ -163,6 +169,11 @@ impl Acls {
         self.bindings.entry(text(&record, "AuthMethod").into()).or_default().push(record);
     }
 
+    fn merged_mesh_rules(&self, grants: &Grants, roles: &[String]) -> [Option<Access>; 2] {
+        let all = grants.policies.iter().chain(roles).filter_map(|id| self.mesh_rules.get(id));
+        all.fold([None; 2], |sum, next| [sum[0].max(next[0]), sum[1].max(next[1])])
+    }
+
     /// Why grants cannot be taken over. `others`: further IDs on which they depend.
     fn obstacle(&self, grants: &Grants, others: &[String]) -> Option<String> {
         let services = grants.services.iter().map(|s| &s.service_name);
@@ -175,6 +186,13 @@ impl Acls {
         {
             return Some(format!("the rules of {id} cannot be taken over"));
         }
+        if let [Some(Access::Read | Access::Deny), Some(Access::Write)] =
+            self.merged_mesh_rules(grants, others)
+        {
+            return Some(
+                "operator would grant what the mesh rule of another policy withholds".into(),
+            );
+        }
         grants.templates.iter().find_map(|template| Some(template.rules().err()?.to_string()))
     }
 
@@ -186,6 +204,7 @@ impl Acls {
                 self.unusable.extend([role.id.clone(), role.name.to_lowercase()]);
                 (role.grants, is_used) = (only(deny_all.clone()), true);
             }
+            self.mesh_rules.insert(role.id.clone(), self.merged_mesh_rules(&role.grants, &[]));
             out.own("role", &role.id, &role)?;
         }
         for mut token in std::mem::take(&mut self.tokens) {

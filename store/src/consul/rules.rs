@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::{
-    access::Rules,
+    access::{Access, Rules},
     text::{Entry, Tree, hcl},
 };
 
@@ -27,16 +27,21 @@ pub(super) fn convert(text: &str, is_legacy: bool) -> Option<(String, BTreeSet<S
     let lines = text.split("\r\n").map(|line| line.replace('\r', " "));
     let text = lines.collect::<Vec<_>>().join("\r\n");
     let tree = hcl::parse(&text).ok()?;
-    let limits = |e: &&Entry| {
-        e.key.eq_ignore_ascii_case("mesh") && word(e).is_some_and(|w| w == "read" || w == "deny")
-    };
-    let limits_mesh = entries(&tree)?.iter().any(limits);
+    let limits_mesh = mesh(&text).is_some_and(|access| access != Access::Write);
     let mut rewriter = Rewriter { is_legacy, limits_mesh, ..Rewriter::default() };
     rewriter.block(&tree, false)?;
     let rewritten = rewriter.lines.join("\n");
     let rules = Rules::parse(&rewritten).ok()?;
     let is_same = Rules::parse(&text).is_ok_and(|original| original == rules);
     Some((if is_same { text } else { rewritten }, rewriter.changes))
+}
+
+/// What the rule `mesh` of a policy says.
+pub(super) fn mesh(text: &str) -> Option<Access> {
+    let tree = hcl::parse(text).ok()?;
+    let rules = entries(&tree)?.into_iter().filter(|entry| entry.key.eq_ignore_ascii_case("mesh"));
+    let last = rules.filter_map(word).next_back()?;
+    [Access::Read, Access::Write, Access::Deny].into_iter().find(|access| access.name() == last)
 }
 
 /// The entries of a block, which JSON can have as a list of objects.

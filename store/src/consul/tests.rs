@@ -77,6 +77,11 @@ fn acls(records: &[(u8, Value)]) -> (AclState, String) {
     (acls, notes)
 }
 
+fn inflated(file: &[u8]) -> Option<Vec<u8>> {
+    let mut tar = Vec::new();
+    flate2::read::GzDecoder::new(file).read_to_end(&mut tar).ok().map(|_| tar)
+}
+
 fn key(name: &str, value: &str, index: u64) -> (u8, Value) {
     (2, json!({ "Key": name, "Value": value, "CreateIndex": 2, "ModifyIndex": index }))
 }
@@ -132,7 +137,9 @@ fn damaged_and_cut_snapshots_change_nothing() {
     for at in (10..file.len()).step_by(file.len() / 20) {
         let mut damaged = file.clone();
         damaged[at] ^= 0xff;
-        files.extend([damaged, file[..at].to_vec()]);
+        // In a run of equal bytes, another distance gives the same content.
+        files.extend((inflated(&damaged) != inflated(&file)).then_some(damaged));
+        files.push(file[..at].to_vec());
     }
     for (n, file) in files.iter().enumerate() {
         assert!(restore(&mut state, file).is_err(), "{n}");
@@ -262,6 +269,25 @@ fn older_servers_get_no_templated_policies() {
         let saved =
             Command::Restore { offset: 0, part: state.public().to_bytes().into(), is_last: true };
         assert_eq!(saved.since() == IMPORTS, is_new, "{record}");
+        let mut file = Vec::new();
+        archive::pack(1, &state, &mut file).unwrap();
+        let tar = inflated(&file).unwrap();
+        assert_eq!(tar.windows(8).any(|magic| magic == b"quorate2"), is_new);
+        assert_eq!(archive::unpack(&file[..], |_, _| true), Ok(1));
         assert_eq!(state.apply(2, saved).0, Outcome::Done);
+    }
+}
+
+#[test]
+fn operator_does_not_override_the_mesh_rule_of_another_policy() {
+    for (mesh, may_write) in [("write", true), ("read", false), ("deny", false)] {
+        let (acls, notes) = acls(&[
+            (17, json!({ "SecretID": "s", "Policies": [{ "ID": "o" }], "Roles": [{ "ID": "r" }] })),
+            (19, json!({ "ID": "o", "Rules": "operator = \"write\"" })),
+            (19, json!({ "ID": "m", "Rules": format!("mesh = {mesh:?}") })),
+            (23, json!({ "ID": "r", "Policies": [{ "ID": "m" }] })),
+        ]);
+        assert_eq!(acls.who("s", 0).unwrap().may_whole(Whole::Operator, Access::Write), may_write);
+        assert_eq!(notes.contains("withholds"), !may_write, "{notes}");
     }
 }

@@ -336,15 +336,18 @@ impl State {
         self.restoring.iter().map(Bytes::len).sum()
     }
 
+    /// Whether its snapshots have [`WITH_OFFSET`], which also keeps new grants from older servers.
+    pub(crate) fn has_format_of_imports(&self) -> bool {
+        self.index_offset > 0 || self.own.tree("").any(|(key, e)| has_builtin_grants(key, &e.value))
+    }
+
     /// A snapshot in parts of `size` bytes, so that a large one is never in memory as a whole.
     /// `take` gets each part, and whether it is the last one. It returns `false` to stop.
     pub fn to_parts(&self, size: usize, take: impl FnMut(Vec<u8>, bool) -> bool) {
         let parts = |format| Parts { part: vec![format], size, take };
         let (own, expiry) = (&self.own, self.keys.expiry());
-        // The format also keeps these records away from older servers.
-        let has_new_records = || own.tree("").any(|(key, e)| has_builtin_grants(key, &e.value));
         // It fails if `take` wants no more.
-        let _ = if self.index_offset > 0 || has_new_records() {
+        let _ = if self.has_format_of_imports() {
             let all = (self, own, expiry, self.index_offset);
             postcard::serialize_with_flavor(&all, parts(WITH_OFFSET))
         } else if !expiry.is_empty() {
