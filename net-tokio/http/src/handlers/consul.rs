@@ -62,7 +62,11 @@ pub fn consul_service(file: &Value) -> Result<ServiceDefinition, ApiError> {
     if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
         return Err(ApiError::Body(why));
     }
-    if file["LocallyRegisteredAsSidecar"] == true {
+    // Consul 1.7 does not store that, but the ID shows it.
+    let parent = service.id.strip_suffix("-sidecar-proxy");
+    let has_such_id =
+        parent.is_some_and(|id| file["Service"]["Proxy"]["DestinationServiceID"] == id);
+    if file["LocallyRegisteredAsSidecar"].as_bool().unwrap_or(has_such_id) {
         service.mark_as_sidecar();
     }
     Ok(service)
