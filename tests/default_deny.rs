@@ -44,6 +44,8 @@ const EMPTY: &[(&str, &str)] = &[
     ("GET /v1/catalog/services", "200 {}"),
     ("GET /v1/catalog/service/{*service}", "200 []"),
     ("GET /v1/event/list", "200 []"),
+    ("GET /v1/internal/ui/nodes", "200 []"),
+    ("GET /v1/internal/ui/services", "200 []"),
     ("GET /v1/query", "200 []"),
     ("GET /v1/query/{id}/execute", r#"200 {"Service":"web","Nodes":[],"#),
     ("POST /v1/query/execute", r#"200 {"Service":"web","Nodes":[],"#),

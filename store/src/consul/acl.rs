@@ -171,7 +171,10 @@ impl Acls {
 
     fn merged_mesh_rules(&self, grants: &Grants, roles: &[String]) -> [Option<Access>; 2] {
         let all = grants.policies.iter().chain(roles).filter_map(|id| self.mesh_rules.get(id));
-        all.fold([None; 2], |sum, next| [sum[0].max(next[0]), sum[1].max(next[1])])
+        // In Consul, this template also has `mesh = "read"`.
+        let is_gateway = grants.templates.iter().any(|t| t.template_name == "builtin/api-gateway");
+        let own = [is_gateway.then_some(Access::Read), None];
+        all.fold(own, |sum, next| [sum[0].max(next[0]), sum[1].max(next[1])])
     }
 
     /// Why grants cannot be taken over. `others`: further IDs on which they depend.

@@ -70,6 +70,13 @@ impl Mesh {
         }
         let pair =
             [&rule.destination, &rule.source].map(|name| names::canonical(name).into_owned());
+        if pair[0] != rule.destination || pair[1] != rule.source {
+            let (verb, [to, from]) = (if rule.allows { "allows" } else { "denies" }, &pair);
+            let title = title(&rule);
+            out.note(format!(
+                "{title}: also {verb} {from:?} => {to:?} now; letter case is ignored"
+            ));
+        }
         if rule.id.is_empty() {
             rule.id = derived_id(&json!(pair).to_string());
         }

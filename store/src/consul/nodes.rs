@@ -27,7 +27,8 @@ impl Nodes {
             self.finish_node(out);
             self.name = text(&record, "Node").into();
         }
-        self.has_agent |= record["Check"]["CheckID"] == "serfHealth";
+        let check = &record["Check"];
+        self.has_agent |= check["CheckID"] == "serfHealth" && check["Name"] == "Serf Health Status";
         if let Some(tenant) = tenant(&record["Service"]).or_else(|| tenant(&record["Check"])) {
             return out.note(format!("catalog entry with {tenant}: left out"));
         }
@@ -52,7 +53,8 @@ impl Nodes {
     pub(super) fn finish_node(&mut self, out: &mut Output<'_>) {
         if std::mem::take(&mut self.has_agent) {
             self.bytes -= self.registrations.drain(..).map(|body| memory(&body)).sum::<u64>();
-            out.note("node with an agent: left out; start quorate there with -consul-data-dir");
+            out.report.agents.push(self.name.clone());
+            self.bytes += memory(&self.name);
         }
         out.report.external.append(&mut self.registrations);
     }

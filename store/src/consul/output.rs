@@ -18,6 +18,7 @@ use crate::{
 
 /// Maximum number of different notes. Further ones are only counted.
 const MAX_NOTES: usize = 10_000;
+const AGENTS_PER_NOTE: usize = 10;
 const MAX_NOTE_CHARS: usize = 400;
 
 /// What a snapshot of Consul contains.
@@ -32,6 +33,8 @@ pub struct Report {
     /// External nodes as bodies of `PUT /v1/catalog/register`: a node, then each of its services,
     /// then each of its checks. They are not in the parts.
     pub external: Vec<String>,
+    /// The nodes that have an agent. They are left out.
+    pub agents: Vec<String>,
     /// With the number of records that each is about.
     notes: BTreeMap<String, u64>,
 }
@@ -49,10 +52,14 @@ impl Report {
 
     /// A line for everything that is left out or changed. None has a secret.
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        self.notes.iter().map(|(note, count)| match count {
+        let agents = self.agents.chunks(AGENTS_PER_NOTE).map(|names| {
+            format!("nodes with an agent: left out; use -consul-data-dir on {names:?}")
+        });
+        let others = self.notes.iter().map(|(note, count)| match count {
             1 => note.clone(),
             _ => format!("{note} ({count} times)"),
-        })
+        });
+        others.chain(agents)
     }
 }
 

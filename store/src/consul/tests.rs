@@ -291,3 +291,41 @@ fn operator_does_not_override_the_mesh_rule_of_another_policy() {
         assert_eq!(notes.contains("withholds"), !may_write, "{notes}");
     }
 }
+
+#[test]
+fn the_template_of_gateways_withholds_mesh_writes() {
+    let gateway =
+        json!([{ "TemplateName": "builtin/api-gateway", "TemplateVariables": { "Name": "g" } }]);
+    let operator = json!([{ "ID": "o" }]);
+    let (acls, notes) = acls(&[
+        (17, json!({ "SecretID": "own", "Policies": operator, "TemplatedPolicies": gateway })),
+        (17, json!({ "SecretID": "role", "Policies": operator, "Roles": [{ "ID": "r" }] })),
+        (19, json!({ "ID": "o", "Rules": "operator = \"write\"" })),
+        (23, json!({ "ID": "r", "TemplatedPolicies": gateway })),
+    ]);
+    for secret in ["own", "role"] {
+        assert!(!acls.who(secret, 0).unwrap().may_whole(Whole::Operator, Access::Write));
+    }
+    assert_eq!(notes.matches("withholds").count(), 2, "{notes}");
+}
+
+#[test]
+fn an_intention_that_matches_more_names_is_named() {
+    let rule = |from, to, action| {
+        (12, json!({ "SourceName": from, "DestinationName": to, "Action": action }))
+    };
+    let (acls, notes) = acls(&[rule("*", "*", "deny"), rule("Web", "db", "allow")]);
+    assert!(acls.may_connect("web", "db"));
+    assert!(notes.starts_with(r#"intention "Web" => "db": also allows "web" => "db""#), "{notes}");
+}
+
+#[test]
+fn only_nodes_with_the_check_of_an_agent_are_left_out() {
+    let node = |node, name| {
+        (0, json!({ "Node": node, "Check": { "CheckID": "serfHealth", "Name": name } }))
+    };
+    let state = state_bin(&[node("host", "Serf Health Status"), node("printer", "ping")]);
+    let (_, report) = convert(&mut &state[..], &mut |_| Ok(())).unwrap();
+    assert!(matches!(&report.external[..], [only] if only.contains("printer")), "{report:?}");
+    assert!(report.notes().any(|note| note.ends_with("[\"host\"]")), "{report:?}");
+}

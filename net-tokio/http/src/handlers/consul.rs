@@ -6,7 +6,7 @@ use hyper::body::Bytes;
 use quorate_agent::services::{
     CheckDefinition, NODE_MAINTENANCE, SERVICE_MAINTENANCE, ServiceDefinition,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 use store::{archive::Extras, consul::Report};
 
 use crate::{
@@ -14,39 +14,64 @@ use crate::{
     handlers::{definition, register},
 };
 
+/// The external nodes of a snapshot.
+#[derive(Default)]
+struct ExternalNodes {
+    extras: Extras,
+    /// Nodes and the IDs of their services. An empty one stands for the node.
+    known: BTreeSet<(String, String)>,
+}
+
+impl ExternalNodes {
+    fn register(&mut self, body: &str) -> Result<(), ApiError> {
+        let r = definition::registration(body.as_bytes())?;
+        let node = r.node.name.clone();
+        let service = r.service.as_ref().and_then(|s| s.id.clone()).unwrap_or_default();
+        let exists = |id: &str| self.known.contains(&(node.clone(), id.to_owned()));
+        if r.skip_node && !exists("") {
+            return Err(ApiError::Body("its node is left out".into()));
+        }
+        let skip_node = r.skip_node || r.node.address.is_empty();
+        for (key, body) in register::records(definition::Registration { skip_node, ..r }, exists)? {
+            self.extras.external.push((key.kind.0, key.id().into(), Bytes::copy_from_slice(&body)));
+        }
+        self.known.insert((node, service));
+        Ok(())
+    }
+
+    /// Replaces a refused check, without which its service would count as healthy. It keeps its ID
+    /// if possible, so that the next update replaces it. Returns the ID.
+    fn register_stand_in(&mut self, refused: &Value, number: usize) -> Option<Value> {
+        let check = refused.get("Check").filter(|c| c.is_object() && c["Status"] != "passing")?;
+        [check["CheckID"].clone(), format!("not-imported-{number}").into()].into_iter().find(|id| {
+            let check = json!({
+                "CheckID": id, "Name": "Not imported from Consul", "Status": "critical",
+                "ServiceID": check["ServiceID"].as_str().unwrap_or_default(),
+            });
+            let body = json!({ "Node": refused["Node"], "SkipNodeUpdate": true, "Check": check });
+            self.register(&body.to_string()).is_ok()
+        })
+    }
+}
+
 /// Takes the external nodes out of the report of a snapshot, and notes those that are invalid.
 pub fn consul_extras(report: &mut Report) -> Extras {
-    // Nodes and the IDs of their services. An empty one stands for the node.
-    let (mut extras, mut known) = (Extras::default(), BTreeSet::new());
-    for body in std::mem::take(&mut report.external) {
-        let records = definition::registration(body.as_bytes()).and_then(|r| {
-            let node = r.node.name.clone();
-            let service = r.service.as_ref().and_then(|s| s.id.clone()).unwrap_or_default();
-            let exists = |id: &str| known.contains(&(node.clone(), id.to_owned()));
-            if r.skip_node && !exists("") {
-                return Err(ApiError::Body("its node is left out".into()));
-            }
-            let skip_node = r.skip_node || r.node.address.is_empty();
-            let records = register::records(definition::Registration { skip_node, ..r }, exists)?;
-            known.insert((node, service));
-            Ok(records)
-        });
-        match records {
-            Ok(all) => extras.external.extend(all.iter().map(|(key, body)| {
-                (key.kind.0, key.id().to_owned(), Bytes::copy_from_slice(body))
-            })),
-            Err(e) => {
-                let body: Value = serde_json::from_str(&body).unwrap_or_default();
-                let part = match (&body["Service"]["ID"], &body["Check"]["CheckID"]) {
-                    (Value::Null, Value::Null) => String::new(),
-                    (Value::Null, id) => format!(", check {id}"),
-                    (id, _) => format!(", service {id}"),
-                };
-                report.note(&format!("external node {}{part}: left out: {e}", body["Node"]));
-            }
-        }
+    let mut nodes = ExternalNodes::default();
+    for (number, body) in std::mem::take(&mut report.external).into_iter().enumerate() {
+        let Err(e) = nodes.register(&body) else { continue };
+        let body: Value = serde_json::from_str(&body).unwrap_or_default();
+        let part = match (&body["Service"]["ID"], &body["Check"]["CheckID"]) {
+            (Value::Null, Value::Null) => String::new(),
+            (Value::Null, id) => format!(", check {:.100}", id.to_string()),
+            (id, _) => format!(", service {:.100}", id.to_string()),
+        };
+        let result = match nodes.register_stand_in(&body, number) {
+            Some(id) => format!("replaced by the critical check {id}"),
+            None => "left out".into(),
+        };
+        report.note(&format!("external node {}{part}: {result}: {e}", body["Node"]));
     }
-    extras
+    nodes.extras
 }
 
 /// Reads a file in the directory `services` of a Consul agent.
@@ -89,4 +114,34 @@ pub fn consul_check(file: &Value) -> Result<CheckDefinition, ApiError> {
     // As after a restart of Consul, the status of the registration does not count again.
     fields.remove("Status");
     Ok(CheckDefinition::new(definition::check(Value::from(fields).to_string().as_bytes())?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_catalog::record::{CheckRecord, CheckStatus};
+
+    use super::*;
+
+    #[test]
+    fn a_refused_check_leaves_its_service_unhealthy() {
+        let long = "x".repeat(70_000);
+        for (field, value) in [("Output", &*long), ("CheckID", &long), ("Status", "unknown")] {
+            for service in ["db", ""] {
+                let mut check = json!({ "CheckID": "c", "Status": "warning" });
+                (check["ServiceID"], check[field]) = (service.into(), value.into());
+                let db = json!({ "ID": "db", "Service": "db" });
+                let mut report = Report::default();
+                report.external = vec![
+                    json!({ "Node": "n", "Address": "192.0.2.1" }).to_string(),
+                    json!({ "Node": "n", "SkipNodeUpdate": true, "Service": db }).to_string(),
+                    json!({ "Node": "n", "SkipNodeUpdate": true, "Check": check }).to_string(),
+                ];
+                let records = consul_extras(&mut report).external;
+                assert_eq!(records.len(), 3, "{field}");
+                let check = CheckRecord::decode(&records[2].2).unwrap();
+                assert_eq!((check.status, &*check.service_id), (CheckStatus::Critical, service));
+                assert!(report.notes().any(|note| note.contains("the critical check")), "{field}");
+            }
+        }
+    }
 }
