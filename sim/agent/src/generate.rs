@@ -24,6 +24,11 @@ const CHURN: [Kind; 9] = [
 /// Time after which all agents count their cluster as bootstrapped, in milliseconds.
 const BOOTSTRAPPED_MS: u64 = 6000;
 
+/// Lower seeds have nothing of Consul, so that they keep their scenarios.
+pub const FIRST_CONSUL_SEED: u64 = 1000;
+/// What only the other seeds reach.
+pub const CONSUL_GOALS: &[&str] = &["import"];
+
 /// The scenario of a seed. Each uses only a few kinds of steps, so that these meet each other.
 /// A dense one has more steps, more churn and shorter pauses: it finds races, but fewer timeouts.
 pub fn generate(seed: u64, is_dense: bool) -> Scenario {
@@ -39,7 +44,7 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     let is_useful = |kind: &Kind| match kind {
         Kind::Reuse | Kind::Clone => scenario.has("foreign"),
         Kind::Revoke | Kind::Expire => scenario.has("acl"),
-        _ => true,
+        _ => !CONSUL_GOALS.contains(&kind.form().0),
     };
     let mut useful: Vec<_> = Kind::ALL.iter().copied().filter(is_useful).collect();
     // These steps go through the most code.
@@ -60,6 +65,9 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         scenario.steps = stale_copy(random.bits() as usize % scenario.members());
     }
     add_steps(&mut scenario, &kinds, &mut random, is_dense);
+    if seed >= FIRST_CONSUL_SEED && seed.is_multiple_of(4) {
+        add_import(&mut scenario, &mut random);
+    }
     scenario.steps.sort_by_key(|step| step.at_ms);
     for index in 0..scenario.steps.len() {
         if invites_stranger(&scenario, index) {
@@ -67,6 +75,15 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         }
     }
     scenario
+}
+
+/// An import shortly before one of the steps. A server restarts during it, or soon after.
+fn add_import(scenario: &mut Scenario, random: &mut Random) {
+    let at_ms = random.pick(&scenario.steps).at_ms.saturating_sub(10 * random.between(0, 30));
+    scenario.steps.push(Step { at_ms, kind: Kind::Import, host: 0, number: 0 });
+    let at_ms = at_ms + 10 * random.between(1, 50);
+    let host = random.bits() as usize % scenario.servers;
+    scenario.steps.push(Step { at_ms, kind: Kind::Restart, host, number: 0 });
 }
 
 /// The lasting faults that `doctor` has to name, each with its number and what it needs.
@@ -191,7 +208,8 @@ mod tests {
 
     #[test]
     fn generated_scenarios_read_back_and_have_every_step() {
-        let all: Vec<_> = (0..200).map(|seed| generate(seed, seed % 2 == 1)).collect();
+        let all: Vec<_> =
+            (0..200).chain(1000..1020).map(|seed| generate(seed, seed % 2 == 1)).collect();
         for scenario in &all {
             assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));
         }

@@ -12,7 +12,7 @@
 //! - `operator` does what takes requests, and `converge` checks the cluster after the faults.
 //! - `workload` has the clients, and `snapshots` reads scheduled snapshots.
 //! - `checks` has the invariants that hold at all times.
-//! - `client` speaks HTTP and DNS.
+//! - `client` speaks HTTP and DNS, and `consul_snapshot` writes Consul's format.
 //! - `cluster` has the configuration files.
 //! - `scenario` is the language of scenario files.
 //! - `process` is a host as one program sees it, and `log` takes its log.
@@ -24,6 +24,7 @@
 mod checks;
 mod client;
 mod cluster;
+mod consul_snapshot;
 mod converge;
 mod disk;
 mod generate;
@@ -43,7 +44,9 @@ mod workload;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use checks::{Event, Failure, INVARIANTS, Outcome};
-pub use generate::{generate, generate_diagnosis, generate_recovery};
+pub use generate::{
+    CONSUL_GOALS, FIRST_CONSUL_SEED, generate, generate_diagnosis, generate_recovery,
+};
 pub use render::html;
 pub use run::run;
 pub use scenario::{ParseError, STEPS, Scenario};

@@ -10,11 +10,15 @@ use tokio::time::{Instant, sleep};
 use crate::{
     client::Response,
     cluster::{ACCESSOR, EXPIRING, REVOCABLE, WEB_PORT, gossip_key},
-    workload::User,
+    consul_snapshot::{CONFIG_ENTRY, KEY, SESSION, archive},
+    workload::{SESSION_TTL, User},
 };
 
 /// How long an operator repeats a request that must succeed.
 const PATIENCE: Duration = Duration::from_secs(90);
+/// The same for one that has to outlast the faults.
+const LONG_PATIENCE: Duration = Duration::from_secs(300);
+const IMPORTED_SESSION: &str = "00000000-0000-4000-8000-000000000005";
 
 /// The config entry that says whether `web` may connect to `db`.
 fn intention(is_allowed: bool) -> String {
@@ -67,6 +71,47 @@ impl User {
             self.checks().is_allowed = Some(is_allowed);
             self.see(format!("web may connect to db: {is_allowed}"));
         }
+    }
+
+    /// Restores snapshots of Consul until one is acknowledged. Each has higher indexes than the
+    /// cluster, and a session that holds the lock.
+    pub(crate) async fn import(&self) {
+        let end = Instant::now() + LONG_PATIENCE;
+        while let Err(why) = self.import_once().await {
+            self.checks().check("operator", Instant::now() < end, || why);
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    async fn import_once(&self) -> Result<(), String> {
+        self.client.ask("GET /v1/status/leader", "").await?;
+        let (index, until, is_allowed) = {
+            let mut checks = self.checks();
+            checks.begin_restore();
+            let until = checks.outcome.elapsed + SESSION_TTL;
+            (u64::from(checks.epoch) * 1_000_000, until, checks.is_allowed != Some(true))
+        };
+        let key = |name, session| {
+            (KEY, json!({"Key": name, "Value": "old", "ModifyIndex": index, "Session": session}))
+        };
+        let node = &self.machine.name;
+        let records = [
+            (SESSION, json!({"ID": IMPORTED_SESSION, "Node": node, "TTL": "10s"})),
+            key("a", ""),
+            key("b", ""),
+            key("lock", IMPORTED_SESSION),
+            (CONFIG_ENTRY, intention(is_allowed).parse().expect("JSON")),
+        ];
+        self.client.ask("PUT /v1/snapshot", archive(index, &records)).await?;
+        self.see(format!("Consul's snapshot of index {index} is restored"));
+        let mut checks = self.checks();
+        (checks.is_restoring, checks.is_allowed) = (false, Some(is_allowed));
+        ["a", "b"].into_iter().for_each(|key| checks.version(key, (index, "old"), 0));
+        if self.keeps_sessions() {
+            // No user has this number.
+            checks.acquire(self.scenario.members(), until);
+        }
+        Ok(())
     }
 
     pub(crate) async fn revoke(&self) {

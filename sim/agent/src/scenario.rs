@@ -60,6 +60,7 @@ steps! {
     RotateKey "rotate-key" false None, "rotate the gossip key";
     RotateCa "rotate-ca" false None, "replace the service CA";
     Restore "restore" false None, "save a snapshot, lose all servers' disks, and restore it";
+    Import "import" false None, "restore a snapshot of Consul, while the next steps happen";
 }
 
 /// One step.

@@ -21,7 +21,7 @@ use crate::{
     scenario::{Kind, Scenario},
 };
 
-const SESSION_TTL: Duration = Duration::from_secs(10);
+pub(crate) const SESSION_TTL: Duration = Duration::from_secs(10);
 
 /// The user of one host.
 #[derive(Clone, Debug)]
@@ -194,14 +194,16 @@ impl User {
         Some((response.json()["Results"][0]["KV"]["ModifyIndex"].as_u64()?, value.into()))
     }
 
+    /// Whether the node stays. Its sessions end with it.
+    pub(crate) fn keeps_sessions(&self) -> bool {
+        let ends = [Kind::Leave, Kind::Replace, Kind::Clone];
+        !self.scenario.steps.iter().any(|s| s.host == self.host() && ends.contains(&s.kind))
+    }
+
     /// Competes for a lock. The session has no health checks, so only its TTL ends it.
     async fn lock(&self, mut random: Random) {
         let session = json!({"TTL": "10s", "LockDelay": "0s", "Checks": [], "NodeChecks": []});
-        // The sessions of a node end with it.
-        let ends = [Kind::Leave, Kind::Replace, Kind::Clone];
-        let stays =
-            !self.scenario.steps.iter().any(|s| s.host == self.host() && ends.contains(&s.kind));
-        while stays && self.host() < self.scenario.primary() {
+        while self.keeps_sessions() && self.host() < self.scenario.primary() {
             sleep(Duration::from_millis(random.between(1000, 6000))).await;
             let (epoch, until) = {
                 let checks = self.checks();

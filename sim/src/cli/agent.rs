@@ -11,8 +11,8 @@ use std::{
 };
 
 use sim_agent::{
-    INVARIANTS, Outcome, SCENARIOS, STEPS, Scenario, generate, generate_diagnosis,
-    generate_recovery,
+    CONSUL_GOALS, FIRST_CONSUL_SEED, INVARIANTS, Outcome, SCENARIOS, STEPS, Scenario, generate,
+    generate_diagnosis, generate_recovery,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
@@ -91,6 +91,7 @@ pub(super) fn sweep(
     }
     let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
     let goals = STEPS.iter().map(|(word, _)| *word).chain(INVARIANTS);
+    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
     let missed: Vec<_> = goals.filter(|goal| !reached.contains(goal)).collect();
     let is_incomplete =
         doctor.or(only).is_none() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();

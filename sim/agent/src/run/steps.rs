@@ -103,6 +103,7 @@ impl World {
                 self.operate(|user| async move { user.rotate_ca(name).await });
             }
             Kind::Restore => self.restore()?,
+            Kind::Import => self.operate(|user| async move { user.import().await }),
             _ => self.inject(step),
         }
         Some(())
