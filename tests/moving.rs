@@ -151,3 +151,27 @@ fn newer_tools_get_what_they_ask_for() {
         assert!(status == 501 && why.contains(path), "{status} {why}");
     }
 }
+
+#[test]
+fn during_a_live_migration_nothing_is_stored_that_the_handover_would_replace() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab).start();
+    let refuses = |method, path: &str, why: &str| {
+        let (status, text) = ask(&agent, MANAGEMENT, method, &format!("/v1/{path}"), "{}");
+        assert!(status >= 400 && text.contains(why), "{path}: {status} {text}");
+    };
+    let start = "quorate/migration/start";
+    send(&agent, "PUT", "kv/a", "");
+    refuses("PUT", "quorate/migration/finish", "no migration runs");
+    refuses("PUT", start, "has KV keys");
+    send(&agent, "DELETE", "kv/a", "");
+    send(&agent, "PUT", start, "");
+    for path in ["kv/a", "session/create", "acl/token", "config"] {
+        refuses("PUT", path, "Consul has this data");
+    }
+    refuses("GET", "kv/a", "Consul has this data");
+    refuses("GET", "snapshot", "Consul has this data");
+    refuses("PUT", "agent/migration", "-consul-addr");
+    let status = agent.run(&["migrate", "status", &format!("-token={MANAGEMENT}")]);
+    assert!(status.stdout.starts_with("Phase: starting\nCatalog differences: unknown"));
+}

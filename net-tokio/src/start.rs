@@ -7,6 +7,7 @@
 //!
 //! - `sockets` binds all sockets.
 //! - `wan` is the pool of the servers of all datacenters, and `server` what else only servers have.
+//! - `migration` follows the Consul agent of this host during a live migration.
 //! - `adopt` reads the data directory of a Consul agent.
 //! - `config` has the settings of an agent.
 //! - `pool` is one gossip pool, and `tls` has the certificates.
@@ -20,6 +21,7 @@ mod config;
 mod error;
 mod history_writer;
 mod join;
+mod migration;
 mod peer_wait;
 mod pool;
 mod server;
@@ -142,8 +144,8 @@ impl Agent {
         config.keys = stored.keys(configured.clone(), is_enrolled);
         let has_https = !config.http.https_addrs.is_empty();
         let tls = Tls::new(config.tls.clone(), has_https, !config.grpc.tls_addrs.is_empty())?;
+        config.http.bridge = migration::bridge(&mut config, &tls)?;
         let sockets = Sockets::bind(&config, &tls)?;
-
         let info = sockets.info(&config, stored.durable.id);
         let own = own_node(&config, &sockets, stored.durable.clone())?;
         let keys = Keys::new(tls.for_servers(&info, is_enrolled));
@@ -176,6 +178,7 @@ impl Agent {
         ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
         adopt::services(consul, &handle, dir.as_deref()).await?;
         let store = server::start(&handle, &config, sockets.server, store).await?;
+        tasks.extend(migration::start(&handle, &config));
         tasks.extend(server::schedule_snapshots(&handle, &config));
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));
         tasks.extend(help_others(&pool, &config, sockets.rendezvous));
@@ -183,11 +186,7 @@ impl Agent {
         tasks.extend(may_move.then(|| Task::start(report_lost(Arc::clone(&handle.info)))));
         let (reason, stopped) = watch::channel(None);
         let pool = pool.start(move |stopped| set_first(&reason, stopped));
-        ends.add(Some(pool), |pool| async {
-            if !pool.finish().await {
-                tracing::error!("shutdown timed out: the agent's main task was aborted");
-            }
-        });
+        ends.add(Some(pool), |pool| async { report_abort(pool.finish().await) });
         ends.add(wan.map(|wan| wan.start(&handle)), |wan| async { _ = wan.finish().await });
         until_back(&handle, others).await;
         let dns = sockets.dns.start(&handle, config.dns)?;
@@ -256,6 +255,12 @@ impl Agent {
         ends.0.into_iter().collect::<JoinSet<()>>().join_all().await;
         save(handle.history()).await;
         handle.store().save_leaves().await;
+    }
+}
+
+fn report_abort(has_finished: bool) {
+    if !has_finished {
+        tracing::error!("shutdown timed out: the agent's main task was aborted");
     }
 }
 

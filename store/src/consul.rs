@@ -28,7 +28,10 @@ use std::{cell::Cell, io::Read};
 
 use bytes::Bytes;
 
-use crate::archive::{self, ArchiveError, Extras};
+use crate::{
+    archive::{self, ArchiveError, Extras},
+    state::migration::Fence,
+};
 
 pub use output::Report;
 pub use records::convert;
@@ -48,6 +51,19 @@ pub enum Origin {
 /// As [`archive::unpack`]. Then `take` has not got the last part, so a restore changes nothing.
 pub fn unpack(
     input: impl Read,
+    take: impl FnMut(Bytes, bool) -> bool,
+    take_origin: impl FnMut(Origin),
+) -> Result<u64, ArchiveError> {
+    unpack_fenced(input, None, take, take_origin)
+}
+
+/// The same, also during a live migration.
+///
+/// # Errors
+/// As [`unpack`].
+pub fn unpack_fenced(
+    input: impl Read,
+    fence: Option<Fence>,
     mut take: impl FnMut(Bytes, bool) -> bool,
     mut take_origin: impl FnMut(Origin),
 ) -> Result<u64, ArchiveError> {
@@ -60,7 +76,7 @@ pub fn unpack(
     };
     let take_extras = |extras| origin.set(origin.take().or(Some(Origin::Quorate(extras))));
     archive::unpack_converting(input, take, take_extras, &mut |state, sink| {
-        let (last, report) = convert(state, sink)?;
+        let (last, report) = records::convert_fenced(state, sink, fence)?;
         origin.set(Some(Origin::Consul(report)));
         Ok(Some(last))
     })

@@ -9,6 +9,7 @@
 //! - `formats` has an example of everything that is stored or sent, for tests.
 //! - [`client`] decides when an agent repeats a request, and when it gives up.
 //! - [`server`] runs a replica, and decides what becomes of the requests of clients.
+//! - [`live_acls`] reads the ACLs in Consul's HTTP responses.
 //! - [`consul`] reads Consul's snapshots.
 //! - [`manage`] has what operators change through the leader.
 //! - [`disk`] writes the log and snapshots of the state to a file.
@@ -48,6 +49,7 @@ mod encoding;
 mod formats;
 pub mod intentions;
 pub mod limits;
+pub mod live_acls;
 pub mod login;
 pub mod manage;
 pub mod mesh;

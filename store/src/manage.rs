@@ -27,6 +27,7 @@
 //! - `address` gives them virtual addresses.
 //! - `acme` has the accounts of ACME clients.
 //! - `agent_ca` restores the CAs of agents.
+//! - `migration` starts and ends a live migration from Consul.
 //! - `names` keeps names unique.
 //! - `autopilot` has how servers replace each other.
 //! - `limits` refuses records that are too large, or too many.
@@ -47,6 +48,7 @@ mod legacy_acl;
 mod limits;
 mod login;
 pub(crate) mod method;
+mod migration;
 mod names;
 mod pair;
 mod policy;

@@ -14,11 +14,13 @@
 //! - `source` joins the parts of a snapshot.
 //! - `sized` counts the bytes of keys and sessions.
 //! - `own` has the names of what the cluster keeps for itself.
+//! - [`migration`] has the records of a live migration from Consul.
 
 mod expiry;
 pub(crate) mod import;
 mod keys;
 mod machine;
+pub mod migration;
 pub(crate) mod own;
 mod parts;
 mod query;

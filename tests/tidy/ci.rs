@@ -129,10 +129,11 @@ const BENCHMARKS: [&str; 11] = [
 ];
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.
-const HELPERS: [(&str, &str); 6] = [
+const HELPERS: [(&str, &str); 7] = [
     ("compare-with-consul", "tests/consul.rs"),
     ("debian-packages", "scripts/image"),
     ("harness.py", "scripts/agent-memory"),
+    ("migration_lab.py", "scripts/try-migrate"),
     ("many-envoys", "scripts/try-envoy"),
     ("screenshot", "tests/picture.rs"),
     ("two-hosts", "tests/two_hosts.rs"),

@@ -4,6 +4,7 @@ pub(crate) mod access;
 mod client;
 mod connect;
 mod envoy;
+pub(crate) mod migrate;
 mod services;
 pub(crate) mod setup;
 
@@ -129,6 +130,8 @@ pub(crate) enum Ask {
     Maint,
     /// List the members.
     Members,
+    /// Migrate a running Consul cluster.
+    Migrate(migrate::Step),
     /// Show the agent's log.
     Monitor,
     /// Show the state of the bootstrap quorum.
@@ -378,6 +381,10 @@ pub(crate) const COMMANDS: &[Spec] = &[
         operands: Operands::None,
         flags: &[MEMBERS, CLIENT],
     },
+    migrate::FINISH,
+    migrate::HOST,
+    migrate::START,
+    migrate::STATUS,
     Spec {
         name: "monitor",
         action: Action::Ask(Ask::Monitor),

@@ -7,7 +7,7 @@
 pub(super) const SECTIONS: [(&str, &[&str]); 8] = [
     ("Common commands", &["agent", "members", "services", "catalog", "kv", "why", "demo"]),
     ("Cluster", &["init", "invite", "join", "leave", "force-leave", "operator", "snapshot"]),
-    ("Local agent", &["reload", "validate", "maint"]),
+    ("Local agent", &["reload", "validate", "maint", "migrate"]),
     ("Service mesh", &["connect", "intention", "config", "certificate", "acme"]),
     ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring"]),
     ("Automation", &["watch", "lock", "event"]),

@@ -6,7 +6,7 @@
 //! - `acl`, `import`, `raft`, `why`
 //! - `authority`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
-//!   `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
+//!   `migrate`, `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
 //! - `ca_files` reads the files of a CA, and `consul_snapshot` reports on Consul's snapshots.
 //! - `watch` waits for changes.
@@ -40,6 +40,7 @@ mod live;
 mod lock;
 mod maint;
 pub(crate) mod members;
+mod migrate;
 mod monitor;
 pub(crate) mod options;
 mod raft;
@@ -89,6 +90,7 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> ExitCode {
         Ask::Deregister => services::deregister(p, client).await,
         Ask::Maint => maint::command(p, client).await,
         Ask::Members => members::command(p, client).await,
+        Ask::Migrate(step) => migrate::command(step, p, client).await,
         Ask::Monitor => monitor::command(p, client).await,
         Ask::Register => services::register(p, client).await,
         Ask::Suggest => suggest::command(p, client).await,

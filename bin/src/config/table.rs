@@ -72,6 +72,11 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         "dir",
         "Data directory of a Consul agent. Its services, checks and tokens are adopted once.",
     )),
+    setting("consul_addr", One(|s| &mut s.agent.consul_addr)).flag(one(
+        "consul-addr",
+        "url",
+        "URL of this host's Consul agent during a live migration.",
+    )),
     setting("node_name", One(|s| &mut s.node_name)).flag(one(
         "node",
         "name",

@@ -44,6 +44,7 @@ use catalog_requests::obey;
 use registry::{log_status, log_sync};
 use store::{StoreError, Stored};
 
+pub use probe::client_tls;
 pub(crate) use probe::run_program;
 pub use quorate_catalog::services::{
     AddressFields, CheckDefinition, CheckFields, DefinitionError, Fields, LocalError, MIN_INTERVAL,

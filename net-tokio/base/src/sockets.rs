@@ -1,7 +1,13 @@
 //! Waits for ports that other programs use. The sockets themselves are in [`quorate_host::net`].
 
-use std::{io, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
+use quorate_host::process::ProcessLocal;
 use tokio::time::sleep;
 
 pub use quorate_host::net::{DatagramSocket, Received, bind_tcp};
@@ -10,8 +16,24 @@ pub use quorate_host::net::{DatagramSocket, Received, bind_tcp};
 /// connections in this time.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
+static RESERVED: ProcessLocal<Mutex<Vec<SocketAddr>>> = ProcessLocal::new();
+
+/// Leaves these addresses to another program, even while it restarts. Until the list is empty
+/// again, [`bind_when_free`] waits.
+pub fn reserve(addrs: Vec<SocketAddr>) {
+    *RESERVED.get().lock().unwrap_or_else(PoisonError::into_inner) = addrs;
+}
+
+/// What [`reserve`] has got.
+pub fn reserved() -> Vec<SocketAddr> {
+    RESERVED.get().lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
 /// Waits until no other program uses the port, and binds a socket.
 pub async fn bind_when_free<S>(bind: impl Fn() -> io::Result<S>) -> S {
+    while !reserved().is_empty() {
+        sleep(10 * BIND_RETRY_INTERVAL).await;
+    }
     loop {
         match bind() {
             Ok(socket) => return socket,

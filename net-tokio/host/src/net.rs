@@ -27,7 +27,10 @@ pub use self::{
 };
 pub use crate::{
     simulated::Received,
-    sys::{Batch, BatchSocket, interface_index, kernel, local_sockets as unix, resolver_config},
+    sys::{
+        Batch, BatchSocket, Connection, interface_index, kernel, local_sockets as unix,
+        resolver_config,
+    },
     types::ListeningSocket,
 };
 use crate::{

@@ -17,12 +17,14 @@ use quorate_base::{
 use quorate_catalog::{topics::Topic, view::View};
 use store::{
     access::Caller,
+    state::migration::Phase,
     text::{filter::Filter, pattern::Budget},
 };
 use tokio::sync::watch;
 
 use crate::{
     blocking::{self, check_member},
+    bridge::FOR_CONSUL,
     cache::{Cache, Version},
     call::Call,
     config::HttpConfig,
@@ -35,6 +37,7 @@ use crate::{
         leader, snapshot, ui,
     },
     memory::RequestMemory,
+    migration::Forwarding,
     path::{PathFlag, has},
     permit::{self, Permit},
     query,
@@ -135,6 +138,26 @@ impl Api {
         }
     }
 
+    /// Answers a request whose path has no route.
+    fn without_route(
+        &self,
+        found: &RouteMatch<'_>,
+        uri: &Uri,
+        path: &str,
+    ) -> Result<Reply, ApiError> {
+        match *found {
+            RouteMatch::Incomplete(name) => Err(ApiError::MissingParameter(name.to_owned())),
+            RouteMatch::NotSupported => Err(ApiError::NotSupported(path.to_owned())),
+            RouteMatch::Moved => {
+                let query = uri.query().map(|q| format!("?{q}")).unwrap_or_default();
+                let moved = Reply::empty(StatusCode::MOVED_PERMANENTLY);
+                Ok(moved.with_header("location", format!("{path}/{query}")))
+            }
+            RouteMatch::Unknown if path.starts_with("/ui") && !self.config().ui => Ok(ui::is_off()),
+            RouteMatch::Unknown | RouteMatch::Found(..) => Ok(Reply::empty(StatusCode::NOT_FOUND)),
+        }
+    }
+
     /// Finds the route of a request, and answers if the caller may use it.
     async fn route(
         &self,
@@ -143,6 +166,9 @@ impl Api {
         headers: &HeaderMap,
         (body, upload): (&[u8], Option<&Upload>),
     ) -> Result<Reply, ApiError> {
+        if headers.contains_key(FOR_CONSUL) {
+            return Ok(Reply::empty(StatusCode::MISDIRECTED_REQUEST));
+        }
         let path = &*plain(uri.path());
         if let Some(page) =
             Some(path).filter(|_| self.config().ui).and_then(|p| ui::find(method, p))
@@ -151,19 +177,7 @@ impl Api {
         }
         let (resource, raw) = match find(path) {
             RouteMatch::Found(resource, raw) => (resource, raw),
-            RouteMatch::Incomplete(name) => {
-                return Err(ApiError::MissingParameter(name.to_owned()));
-            }
-            RouteMatch::NotSupported => return Err(ApiError::NotSupported(path.to_owned())),
-            RouteMatch::Moved => {
-                let query = uri.query().map(|q| format!("?{q}")).unwrap_or_default();
-                let moved = Reply::empty(StatusCode::MOVED_PERMANENTLY);
-                return Ok(moved.with_header("location", format!("{path}/{query}")));
-            }
-            RouteMatch::Unknown if path.starts_with("/ui") && !self.config().ui => {
-                return Ok(ui::is_off());
-            }
-            RouteMatch::Unknown => return Ok(Reply::empty(StatusCode::NOT_FOUND)),
+            other => return self.without_route(&other, uri, path),
         };
         let allow = Some(resource.allow);
         if method == Method::OPTIONS {
@@ -184,13 +198,28 @@ impl Api {
         }
         let body = &route.decoded(body);
         let caller = &self.access().caller(&permit::caller(&query, headers));
-        let permit = &Permit::check(route.permission, self, caller, &param).await?;
-        let (param, query) = (&*param, &query);
-        let has_hidden = &AtomicBool::new(false);
-        let (past, filter) = (&**self.history(), None);
-        let call =
-            Call { param, query, body, upload, accepted, caller, permit, past, filter, has_hidden };
-        self.handle_call(route, (method, uri, path), call).await
+        let bridge = self.config().bridge.as_deref().filter(|b| b.phase() != Phase::Finished);
+        let (param, query, has_hidden) = (&*param, &query, &AtomicBool::new(false));
+        let answer = || async move {
+            let permit = &Permit::check(route.permission, self, caller, param).await?;
+            let (past, filter) = (&**self.history(), None);
+            let call = Call {
+                param,
+                query,
+                body,
+                upload,
+                accepted,
+                caller,
+                permit,
+                past,
+                filter,
+                has_hidden,
+            };
+            self.handle_call(route, (method, uri, path), call).await
+        };
+        let Some(bridge) = bridge else { return answer().await };
+        let (how, request) = (Forwarding::of(route, query)?, (method, uri, caller, &**body));
+        self.unless_stopped(bridge.answer(self, how, request, Box::pin(answer()))).await?
     }
 
     /// Runs the handler, and again if the permissions have changed while it waited.

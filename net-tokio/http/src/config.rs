@@ -15,7 +15,7 @@ use quorate_base::limit::MAX_PER_ADDRESS;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Level;
 
-use crate::socket::UnixSocket;
+use crate::{bridge::Bridge, socket::UnixSocket};
 
 /// Default maximum number of open connections: 10,000 blocking queries, and enough for all others.
 pub const MAX_CONNECTIONS: usize = 16_384;
@@ -65,6 +65,8 @@ pub struct HttpConfig {
     pub data_dir: Option<PathBuf>,
     /// For `agent/metrics`, and warnings about certificates.
     pub metrics: Sources,
+    /// The way to Consul during a live migration.
+    pub bridge: Option<Arc<Bridge>>,
     /// Examines the cluster.
     pub doctor: Option<Arc<Doctor>>,
     /// Receives the requests of `agent/reload`. `None` means that reloads are not available.
@@ -98,6 +100,7 @@ impl Default for HttpConfig {
             write_timeout: Duration::from_secs(600),
             shutdown_grace: Duration::from_millis(500),
             data_dir: None,
+            bridge: None,
             doctor: None,
             metrics: Sources::default(),
             reload: None,

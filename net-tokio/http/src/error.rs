@@ -242,6 +242,9 @@ pub enum ApiError {
     /// A parameter is missing or wrong. The text says which one.
     #[error("{0}")]
     Parameter(String),
+    /// A step of a live migration from Consul has failed.
+    #[error("{0}")]
+    Migration(String),
     /// The store cannot answer.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -302,6 +305,7 @@ impl ApiError {
             | Self::Unidentified(AccessError::NoCopy(_))
             | Self::NotPrepared(NotPrepared::NoCopy)
             | Self::Store(_)
+            | Self::Migration(_)
             | Self::NoSession(_)
             | Self::Session(_)
             | Self::NoPeer(_)

@@ -7,6 +7,7 @@
 //! - `leader` passes on what only the leader can answer, and `ui` serves the web UI.
 //! - `doctor`, `host`, `metrics`, `monitor` and `problems` are for diagnosis.
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
+//! - `migration` compares this agent with Consul, and records that its host has moved.
 //! - `join`, `leave`, `keyring`, `event` and `datacenters` are about the gossip pools.
 //! - `agent` describes this agent, and `local` has its services and health checks.
 //! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
@@ -48,6 +49,7 @@ pub(crate) mod leader;
 pub(crate) mod leave;
 pub(crate) mod local;
 pub(crate) mod metrics;
+pub(crate) mod migration;
 pub(crate) mod monitor;
 mod nodes;
 pub(crate) mod overview;

@@ -8,9 +8,11 @@
 //!
 //! - `server` accepts connections, reads requests and sends replies.
 //! - `api` dispatches a request, after `admission` has restricted read-only clients.
+//! - `migration` forwards it to Consul during a live migration.
 //! - `router` finds its route, and `tenancy` refuses namespaces and partitions.
 //! - `routes` is the table of methods, paths, ACL permissions and handlers.
 //! - `handlers` compute the replies.
+//! - `consul_api` reads Consul's records during a live migration.
 //! - `forward` passes requests to other datacenters.
 //! - `call` is a request as a handler gets it.
 //! - `permit` is the ACL check, without which no handler runs.
@@ -21,6 +23,7 @@
 //! - `timed_filter` evaluates filters, and `fields` lists what they can select.
 //! - `state` is what handlers can need of the server.
 //! - `config` has its settings.
+//! - `bridge` connects to Consul.
 //! - `socket` and `io` are its listeners and connections.
 //! - `memory` limits what open requests hold.
 //! - `error` has the errors, with their status codes.
@@ -31,10 +34,12 @@ mod admission;
 mod api;
 mod blocking;
 mod body;
+mod bridge;
 mod browser;
 mod cache;
 mod call;
 mod config;
+mod consul_api;
 mod error;
 mod fields;
 mod forward;
@@ -42,6 +47,7 @@ mod gzip;
 mod handlers;
 mod io;
 mod memory;
+mod migration;
 mod ownership;
 mod path;
 mod permit;
@@ -62,6 +68,7 @@ mod timed_filter;
 mod upload;
 
 pub use admission::READ_ONLY;
+pub use bridge::{Bridge, Redirect};
 pub use config::{HttpConfig, LogRequest, LogSource, MAX_CONNECTIONS, ReloadSender};
 pub use error::{ApiError, MomentError};
 #[cfg(feature = "fuzzing")]

@@ -27,8 +27,8 @@ use crate::{
         acme, agent, autopilot, bootstrap, ca, catalog, connections, coordinate, datacenters,
         doctor, event, health, history, host, intentions, invitation, join,
         keyring::{self, Verb},
-        kv, leave, local, metrics, monitor, overview, prepared, problems, prometheus, proxy, raft,
-        register, rotation, service, session, snapshot, txn,
+        kv, leave, local, metrics, migration, monitor, overview, prepared, problems, prometheus,
+        proxy, raft, register, rotation, service, session, snapshot, txn,
     },
     permit::Permission,
     reply::Reply,
@@ -171,6 +171,16 @@ routes! {
         "join the cluster of another agent";
     PUT "/v1/agent/leave" Agent(Write) => run!(leave::leave),
         "leave the cluster and stop the agent";
+    GET "/v1/agent/migration/differences" Agent(Read) => run!(migration::differences),
+        "how the catalog differs from Consul's";
+    GET "/v1/agent/migration/preview" Whole(Acl, Write) => run!(migration::preview),
+        "what a live migration would leave out";
+    GET "/v1/agent/migration" Agent(Write) => run!(migration::show),
+        "whether this host can move from Consul";
+    PUT "/v1/agent/migration" Agent(Write) => run!(migration::host, "PUT"),
+        "check and record that this host has moved from Consul";
+    DELETE "/v1/agent/migration" Agent(Write) => run!(migration::host, "DELETE"),
+        "record that it goes back";
     PUT "/v1/agent/reload" Agent(Write) => run!(agent::reload), "reload the configuration";
     PUT "/v1/agent/force-leave/{node}" Whole(Operator, Write) => run!(leave::force),
         "mark a failed member as left; `?prune` also removes it from the list";

@@ -8,7 +8,7 @@ use std::{
 
 use quorate_agent::{
     handle::AgentHandle,
-    services::{CheckDefinition, Outcome},
+    services::{CheckDefinition, Outcome, ServiceDefinition},
 };
 use quorate_base::{
     input::read_file,
@@ -91,11 +91,49 @@ fn files(dir: &Path, refused: &mut Vec<String>) -> Result<Vec<Value>, StartError
 }
 
 /// The last report of a TTL check, unless it has expired.
-fn result(file: &Value) -> Option<(String, Outcome)> {
-    file["Expires"].as_u64().filter(|end| *end > clock::since_epoch().as_secs())?;
+pub(super) fn result(file: &Value) -> Option<(String, Outcome)> {
+    result_at(file, clock::since_epoch().as_secs())
+}
+
+/// The same at a Unix time.
+pub(super) fn result_at(file: &Value, now: u64) -> Option<(String, Outcome)> {
+    file["Expires"].as_u64().filter(|end| *end > now)?;
     let (status, output) =
         (CheckStatus::named(file["Status"].as_str()?)?, file["Output"].as_str()?.into());
     Some((file["CheckID"].as_str()?.into(), Outcome { status, output }))
+}
+
+/// What was registered with a Consul agent over HTTP.
+#[derive(Default)]
+pub(super) struct Registrations {
+    pub(super) services: Vec<ServiceDefinition>,
+    pub(super) checks: Vec<CheckDefinition>,
+    /// The files with the last reports of TTL checks.
+    pub(super) reports: Vec<Value>,
+    pub(super) refused: Vec<String>,
+}
+
+pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
+    // A missing directory must not look like one without services.
+    fs::metadata(consul).map_err(failed(consul))?;
+    let (mut services, mut checks, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    for file in files(&consul.join("services"), &mut refused)? {
+        match consul_service(&file) {
+            Ok(service) => services.push(service),
+            Err(e) => refused.push(format!("service {}: {e}", file["Service"]["ID"])),
+        }
+    }
+    let mut reports = files(&consul.join("checks/state"), &mut refused)?;
+    for file in files(&consul.join("checks"), &mut refused)? {
+        checks.push(consul_check(&file).unwrap_or_else(|e| {
+            let [id, name, service] = ["CheckID", "Name", "ServiceID"]
+                .map(|name| file["Check"][name].as_str().unwrap_or_default());
+            refused.push(format!("check {id:?}: {e}"));
+            reports.retain(|report| report["CheckID"] != id);
+            CheckDefinition::maintenance(id.into(), name, service, e.to_string())
+        }));
+    }
+    Ok(Registrations { services, checks, reports, refused })
 }
 
 /// Registers the services and checks, before other members hear of this agent.
@@ -105,24 +143,8 @@ pub(super) async fn services(
     own: Option<&Path>,
 ) -> Result<(), StartError> {
     let Some((consul, own)) = consul.zip(own) else { return Ok(()) };
-    let (mut services, mut checks, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-    for file in files(&consul.join("services"), &mut refused)? {
-        match consul_service(&file) {
-            Ok(service) => services.push(service),
-            Err(e) => refused.push(format!("service {}: {e}", file["Service"]["ID"])),
-        }
-    }
-    let mut results: Vec<_> =
-        files(&consul.join("checks/state"), &mut refused)?.iter().filter_map(result).collect();
-    for file in files(&consul.join("checks"), &mut refused)? {
-        checks.push(consul_check(&file).unwrap_or_else(|e| {
-            let [id, name, service] = ["CheckID", "Name", "ServiceID"]
-                .map(|name| file["Check"][name].as_str().unwrap_or_default());
-            refused.push(format!("check {id:?}: {e}"));
-            results.retain(|(of, _)| of != id);
-            CheckDefinition::maintenance(id.into(), name, service, e.to_string())
-        }));
-    }
+    let Registrations { services, checks, reports, mut refused } = read(&consul)?;
+    let results = reports.iter().filter_map(result).collect();
     refused.extend(
         handle.local().adopt(services, checks, results).await.map_err(StartError::Services)?,
     );

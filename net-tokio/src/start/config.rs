@@ -51,6 +51,8 @@ pub struct AgentConfig {
     pub data_dir: Option<PathBuf>,
     /// The data directory of a Consul agent, to be adopted once (`-consul-data-dir`).
     pub consul_data_dir: Option<PathBuf>,
+    /// The URL of that agent during a live migration (`-consul-addr`).
+    pub consul_addr: Option<String>,
     /// Metadata of the node (`-node-meta`).
     pub meta: Pairs,
     /// The version of the build. Other members see it as the tag `build`.
@@ -146,6 +148,7 @@ impl AgentConfig {
             versions: Vec::new(),
             translates: false,
             data_dir: None,
+            consul_addr: None,
             consul_data_dir: None,
             meta: Pairs::default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -6,6 +6,7 @@ use quorate_agent::{
     dns::{DnsConfig, DnsError, DnsServer},
     handle::AgentHandle,
 };
+use quorate_base::sockets::reserved;
 use quorate_catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag};
 use quorate_certificates::tls::Certificates;
 use quorate_core::{BUILD_TAG, NodeId, Pairs, PairsError, Role};
@@ -60,14 +61,14 @@ pub(super) struct GrpcSockets {
 /// when they are free. It needs another address until then, so a single one is never in the list.
 fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     let is_busy = |addr: &&SocketAddr| {
-        let result = TcpListener::bind(**addr);
-        result.is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
+        reserved().contains(addr)
+            || TcpListener::bind(**addr).is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
     };
     let busy: Vec<_> = addrs.iter().filter(is_busy).copied().collect();
     if busy.len() == addrs.len() {
         return Vec::new();
     }
-    for addr in &busy {
+    for addr in busy.iter().filter(|addr| !reserved().contains(addr)) {
         tracing::warn!(
             listener = %service.name(), %addr,
             "port in use: {} {addr} (waiting until it is free)",
@@ -158,6 +159,10 @@ impl GrpcSockets {
 
     /// Returns the address with the port that was chosen.
     fn add(&mut self, addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> Option<SocketAddr> {
+        if reserved().contains(&addr) {
+            self.listeners.push(Acceptor::Busy(addr, OnceCell::new(), tls.cloned()));
+            return Some(addr);
+        }
         match TcpListener::bind(addr)
             .and_then(|listener| Ok((listener.local_addr()?.port(), listener)))
         {

@@ -80,6 +80,12 @@ impl Tls {
         self.config.for_checks.clone().map(|name| CheckTls { certificates, name })
     }
 
+    /// For Consul's HTTPS port.
+    pub(super) fn for_consul(&self) -> Option<CheckTls> {
+        let certificates = self.https.clone().or_else(|| self.servers.clone())?;
+        Some(CheckTls { certificates, name: String::new() })
+    }
+
     /// For the server port.
     pub(super) fn for_servers(&self, info: &AgentInfo, is_enrolled: bool) -> Option<ServerTls> {
         let certificates = self.servers.clone()?;

@@ -9,7 +9,7 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// All invariants. docs/simulator.md says what they mean.
-pub const INVARIANTS: [&str; 15] = [
+pub const INVARIANTS: [&str; 16] = [
     "foreign-instance",
     "empty-answer",
     "not-linearizable",
@@ -25,6 +25,7 @@ pub const INVARIANTS: [&str; 15] = [
     "intention",
     "certificate",
     "snapshot",
+    "lost-write",
 ];
 
 /// Something that has happened.
@@ -96,6 +97,10 @@ pub(crate) struct Checks {
     pub(crate) has_clone: bool,
     /// The last acknowledged intention. `None`: a later one may have taken effect.
     pub(crate) is_allowed: Option<bool>,
+    /// The hosts whose clients have moved from Consul.
+    pub(crate) moved: BTreeSet<usize>,
+    /// The new keys whose writes were acknowledged.
+    pub(crate) created: Vec<String>,
     /// Whether a token that expires was created.
     pub(crate) has_expiring_token: bool,
     /// Whether `api` must be registered on a host. `None`: the last request has got no answer.

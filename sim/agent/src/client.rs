@@ -40,9 +40,9 @@ impl Response {
     }
 }
 
-/// The clients of one host. Errors are texts for the report.
+/// The clients of one host, and their HTTP port. Errors are texts for the report.
 #[derive(Clone, Debug)]
-pub(crate) struct Client(pub(crate) Stack);
+pub(crate) struct Client(pub(crate) Stack, pub(crate) u16);
 
 impl Client {
     async fn connect(&self, port: u16) -> Result<TcpStream, String> {
@@ -64,7 +64,7 @@ impl Client {
         let request = Request::builder().method(method).uri(path).header("host", "localhost");
         let request = request.header("x-consul-token", token).body(Full::new(body));
         let exchange = async {
-            let stream = TokioIo::new(self.connect(8500).await?);
+            let stream = TokioIo::new(self.connect(self.1).await?);
             let (mut sender, connection) =
                 http1::handshake(stream).await.map_err(|e| e.to_string())?;
             tokio::spawn(connection);

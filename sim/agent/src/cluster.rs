@@ -28,6 +28,7 @@ pub(crate) const ACCESSOR: &str = "00000000-0000-4000-8000-000000000003";
 pub(crate) const EXPIRING: &str = "00000000-0000-4000-8000-000000000004";
 /// The port of `web` on the first host. Each host has its own, so that an answer names it.
 pub(crate) const WEB_PORT: u16 = 7000;
+pub(crate) const CONSUL_PORT: u16 = 18500;
 pub(crate) const DB_PORT: u16 = 5432;
 pub(crate) const UPSTREAM_PORT: u16 = 9191;
 /// Files of which the agent can get a new copy.
@@ -68,6 +69,10 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
     }
     if scenario.is_behind_nat(host) {
         config["advertise_addr"] = json!(format!("10.0.0.{}:{}", host + 1, PUBLISHED_PORT.1));
+    }
+    if scenario.has("consul") {
+        config["consul_addr"] = json!(format!("http://127.0.0.1:{CONSUL_PORT}"));
+        config["consul_data_dir"] = json!("/opt/consul");
     }
     if scenario.has("wan") {
         config["primary_datacenter"] = json!("dc1");

@@ -7,6 +7,8 @@ use sha2::{Digest as _, Sha256};
 /// The types of records.
 pub(crate) const KEY: u8 = 2;
 pub(crate) const SESSION: u8 = 3;
+pub(crate) const TOKEN: u8 = 17;
+pub(crate) const POLICY: u8 = 19;
 pub(crate) const CONFIG_ENTRY: u8 = 22;
 
 fn with_length(marker: u8, length: usize, content: &[u8]) -> Vec<u8> {

@@ -27,15 +27,19 @@ const BOOTSTRAPPED_MS: u64 = 6000;
 /// Lower seeds have nothing of Consul, so that they keep their scenarios.
 pub const FIRST_CONSUL_SEED: u64 = 1000;
 /// What only the other seeds reach.
-pub const CONSUL_GOALS: &[&str] = &["import"];
+pub const CONSUL_GOALS: &[&str] =
+    &["import", "migrate", "finish", "kill-leader", "consul-down", "consul-slow", "lost-write"];
 
 /// The scenario of a seed. Each uses only a few kinds of steps, so that these meet each other.
 /// A dense one has more steps, more churn and shorter pauses: it finds races, but fewer timeouts.
 pub fn generate(seed: u64, is_dense: bool) -> Scenario {
+    if seed >= FIRST_CONSUL_SEED && seed % 4 == 1 {
+        return generate_migration(seed);
+    }
     let mut random = Random::new(seed, "scenario");
     let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
     let features = FEATURES.into_iter().filter(|feature| match *feature {
-        "doctor" => false,
+        "doctor" | "consul" => false,
         "invite" => Random::new(seed, feature).percent(25),
         _ => random.percent(50),
     });
@@ -75,6 +79,37 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         }
     }
     scenario
+}
+
+/// Hosts move from Consul, one goes back, and the operator asks for the handover too early and in
+/// time. A fault follows each request for the handover, and some of the other steps.
+fn generate_migration(seed: u64) -> Scenario {
+    let mut random = Random::new(seed, "migration");
+    let (servers, clients) = (3, random.pick(&[1, 2]));
+    let features = ["acl", "tls", "mesh"].into_iter().filter(|_| random.percent(40));
+    let (features, hosts) = (features.chain(["consul"]).collect(), servers + clients);
+    let (back, finish) = (random.bits() as usize % hosts, (Kind::Finish, 0, 0));
+    let mut plan = Vec::from_iter((0..hosts).rev().map(|host| (Kind::Migrate, host, 1)));
+    plan.extend([(Kind::Migrate, back, 0), finish, (Kind::Migrate, back, 1)]);
+    plan.extend([(random.pick(&[Kind::Revoke, Kind::Intention]), 0, 0), finish, finish, finish]);
+    let (mut steps, mut at_ms, slow) = (Vec::new(), 0, random.pick(&[1, 20, 60]));
+    let mut add = |after_ms, (kind, host, number)| {
+        at_ms += after_ms;
+        steps.push(Step { at_ms, kind, host, number });
+    };
+    for step in plan {
+        add(0, (Kind::ConsulSlow, 0, slow));
+        add(10 * random.between(50, 200), step);
+        if step == finish || random.percent(20) {
+            let host = random.bits() as usize % hosts;
+            let leader = [(Kind::KillLeader, 0, 0), (Kind::KillLeader, 0, 1)];
+            let others =
+                [(Kind::ConsulDown, 0, 0), (Kind::Isolate, host, 0), (Kind::Restart, host, 0)];
+            add(10 * random.between(0, 150), random.pick(&[&leader[..], &others].concat()));
+            add(10 * random.between(100, 400), (Kind::Heal, 0, 0));
+        }
+    }
+    Scenario { servers, clients, seed, features, steps }
 }
 
 /// An import shortly before one of the steps. A server restarts during it, or soon after.
@@ -209,7 +244,7 @@ mod tests {
     #[test]
     fn generated_scenarios_read_back_and_have_every_step() {
         let all: Vec<_> =
-            (0..200).chain(1000..1020).map(|seed| generate(seed, seed % 2 == 1)).collect();
+            (0..200).chain(1000..1100).map(|seed| generate(seed, seed % 2 == 1)).collect();
         for scenario in &all {
             assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));
         }

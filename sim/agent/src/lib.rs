@@ -11,6 +11,7 @@
 //! - `generate` makes the scenario of a seed.
 //! - `operator` does what takes requests, and `converge` checks the cluster after the faults.
 //! - `workload` has the clients, and `snapshots` reads scheduled snapshots.
+//! - `consul` is a model of the Consul cluster in a live migration.
 //! - `checks` has the invariants that hold at all times.
 //! - `client` speaks HTTP and DNS, and `consul_snapshot` writes Consul's format.
 //! - `cluster` has the configuration files.
@@ -24,6 +25,7 @@
 mod checks;
 mod client;
 mod cluster;
+mod consul;
 mod consul_snapshot;
 mod converge;
 mod disk;

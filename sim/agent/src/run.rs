@@ -3,6 +3,7 @@
 
 mod doctor;
 mod enroll;
+mod migration;
 mod steps;
 
 use std::{
@@ -25,6 +26,7 @@ use crate::{
     checks::{Checks, Outcome},
     client::Client,
     cluster::{self, CONFIG_FILE, DB_PORT, SETUP_FILE},
+    consul::Consul,
     disk::Disk,
     generate::GENTLE,
     lock,
@@ -86,6 +88,7 @@ struct World {
     /// The agent of each host, and then the proxies.
     programs: Vec<Program>,
     users: Vec<User>,
+    consul: Arc<Mutex<Consul>>,
     /// Runs tasks on the event loop of all users.
     tasks: mpsc::UnboundedSender<Task>,
     /// The hosts on which `web` listens. Dropping a value stops it.
@@ -142,7 +145,7 @@ impl World {
         let programs = programs.map(|program| Program::new(&mut sim, program)).collect();
         let (scenario, checks) = (Arc::new(scenario.clone()), Arc::clone(checks));
         let user = |machine: &Arc<Machine>| User {
-            client: Client(machine.stack.clone()),
+            client: Client(machine.stack.clone(), 8500),
             machine: Arc::clone(machine),
             scenario: Arc::clone(&scenario),
             checks: Arc::clone(&checks),
@@ -150,6 +153,7 @@ impl World {
         Self {
             users: machines[..scenario.members()].iter().map(user).collect(),
             random: Random::new(scenario.seed, "world"),
+            consul: Arc::new(Mutex::new(Consul::new(&scenario))),
             listening: BTreeMap::new(),
             reboots: BTreeSet::new(),
             operator: Arc::default(),
@@ -181,6 +185,9 @@ impl World {
         }
         let db = self.machines[0].stack.listen(SocketAddr::from(([0; 4], DB_PORT))).ok()?;
         self.spawn(echo(TcpListener::Simulated(db)));
+        if self.scenario.has("consul") {
+            self.start_migration()?;
+        }
         // The last host may be in the second datacenter, which is just joining.
         let last = self.users.iter().rfind(|user| self.scenario.shares_intentions(user.host()))?;
         let (first, last) = (self.users[0].clone(), last.clone());
@@ -202,7 +209,11 @@ impl World {
             return self.diagnose();
         }
         self.wait(LAST_STEP)?;
-        self.recover()
+        self.recover()?;
+        if self.scenario.has("consul") {
+            self.finish_migration()?;
+        }
+        Some(())
     }
 
     fn now(&self) -> Duration {
@@ -331,6 +342,8 @@ impl World {
     }
 
     fn heal(&mut self) {
+        lock(&self.consul).has_leader = true;
+        lock(&self.consul).slow_percent = 0;
         for (link, lease) in lock(&self.network).links.iter_mut().zip(&self.leases) {
             (link.faults, link.address) = (Faults::default(), Some(*lease));
         }
@@ -398,6 +411,9 @@ impl World {
         lock(&self.checks).forget(host);
         let mut disk = Disk::default();
         disk.install(Path::new(CONFIG_FILE), cluster::config(&self.scenario, host, self.key));
+        if self.scenario.has("consul") {
+            disk.install(Path::new("/opt/consul/serf/local.snapshot"), String::new());
+        }
         *lock(&self.machines[host].disk) = disk;
     }
 }

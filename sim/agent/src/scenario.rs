@@ -61,6 +61,11 @@ steps! {
     RotateCa "rotate-ca" false None, "replace the service CA";
     Restore "restore" false None, "save a snapshot, lose all servers' disks, and restore it";
     Import "import" false None, "restore a snapshot of Consul, while the next steps happen";
+    Migrate "migrate" true Some(0..=1), "HOST N: it moves from Consul (1), or goes back (0)";
+    Finish "finish" false None, "ask for the handover from Consul";
+    KillLeader "kill-leader" false Some(0..=1), "restart (0) or isolate (1) the Raft leader";
+    ConsulDown "consul-down" false None, "Consul has no leader";
+    ConsulSlow "consul-slow" false Some(1..=100), "PERCENT: of Consul's writes take seconds";
 }
 
 /// One step.
@@ -75,8 +80,19 @@ pub(crate) struct Step {
 }
 
 /// What a cluster has. docs/simulator.md describes each.
-pub(crate) const FEATURES: [&str; 10] =
-    ["acl", "tls", "mesh", "wan", "replication", "nat", "foreign", "snapshots", "invite", "doctor"];
+pub(crate) const FEATURES: [&str; 11] = [
+    "acl",
+    "tls",
+    "mesh",
+    "wan",
+    "replication",
+    "nat",
+    "foreign",
+    "snapshots",
+    "invite",
+    "doctor",
+    "consul",
+];
 
 /// A cluster, and what happens to it.
 #[derive(Clone, Debug, PartialEq, Eq)]

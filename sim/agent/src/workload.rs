@@ -7,14 +7,15 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use hyper::body::Bytes;
 use quorate_host::net::TcpListener;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::{
     checks::Checks,
-    client::Client,
-    cluster::{MANAGEMENT, REVOCABLE, WEB_PORT},
+    client::{Client, Response},
+    cluster::{CONSUL_PORT, MANAGEMENT, REVOCABLE, WEB_PORT},
     lock,
     process::Machine,
     random::Random,
@@ -148,6 +149,27 @@ impl User {
         }
     }
 
+    /// The agent that gets requests for the KV store and sessions.
+    fn store(&self) -> Client {
+        match self.scenario.has("consul") && !self.checks().moved.contains(&self.host()) {
+            true => Client(self.client.0.clone(), CONSUL_PORT),
+            false => self.client.clone(),
+        }
+    }
+
+    /// A move kills the Consul agent, so its open requests get no answer.
+    async fn ask_store(&self, line: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+        let client = self.store();
+        let response = client.ask(line, body).await;
+        let is_calm = |kind| matches!(kind, Kind::Migrate | Kind::Finish | Kind::ConsulSlow);
+        if self.scenario.has("consul") && self.scenario.steps.iter().all(|step| is_calm(step.kind))
+        {
+            let is_drained = !response.as_ref().is_err_and(|why| why.contains("did not confirm"));
+            self.checks().check("lost-write", is_drained, || format!("not drained: {line}"));
+        }
+        if client.1 == self.store().1 { response } else { Err("the agent was killed".into()) }
+    }
+
     /// Reads and writes two keys in the first datacenter, and creates others.
     async fn write(&self, mut random: Random) {
         for number in 0.. {
@@ -163,7 +185,8 @@ impl User {
                 1 => (self.set(key, &value).await, floor + 1),
                 _ => {
                     let request = format!("PUT /v1/kv/new/{value}?cas=0&dc=dc1");
-                    if let Ok(response) = self.client.ask(&request, "").await {
+                    if let Ok(response) = self.ask_store(&request, "").await {
+                        self.checks().created.push(format!("new/{value}"));
                         let holds = !is_current() || response.json() == true;
                         self.checks().check("written-twice", holds, || format!("{request}: false"));
                     }
@@ -179,7 +202,7 @@ impl User {
 
     async fn get(&self, key: &str) -> Option<(u64, String)> {
         let request = format!("GET /v1/kv/{key}?consistent&dc=dc1");
-        let response = self.client.send(&request, MANAGEMENT, "".into()).await.ok()?;
+        let response = self.store().send(&request, MANAGEMENT, "".into()).await.ok()?;
         if response.status == 404 {
             return Some((0, String::new()));
         }
@@ -190,7 +213,7 @@ impl User {
 
     async fn set(&self, key: &str, value: &str) -> Option<(u64, String)> {
         let body = json!([{"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value)}}]);
-        let response = self.client.ask("PUT /v1/txn?dc=dc1", body.to_string()).await.ok()?;
+        let response = self.ask_store("PUT /v1/txn?dc=dc1", body.to_string()).await.ok()?;
         Some((response.json()["Results"][0]["KV"]["ModifyIndex"].as_u64()?, value.into()))
     }
 
@@ -209,12 +232,12 @@ impl User {
                 let checks = self.checks();
                 (checks.begin(), checks.outcome.elapsed + SESSION_TTL)
             };
-            let created = self.client.ask("PUT /v1/session/create", session.to_string()).await;
+            let created = self.ask_store("PUT /v1/session/create", session.to_string()).await;
             let Some(id) = created.ok().and_then(|r| r.json()["ID"].as_str().map(String::from))
             else {
                 continue;
             };
-            let acquired = self.client.ask(&format!("PUT /v1/kv/lock?acquire={id}"), "").await;
+            let acquired = self.ask_store(&format!("PUT /v1/kv/lock?acquire={id}"), "").await;
             if acquired.is_ok_and(|r| r.json() == true)
                 && epoch.is_some()
                 && self.checks().begin() == epoch
@@ -223,7 +246,7 @@ impl User {
                 self.checks().acquire(self.host(), until);
                 sleep(Duration::from_millis(random.between(500, 4000))).await;
                 let until = self.checks().outcome.elapsed + SESSION_TTL;
-                let renewed = self.client.ask(&format!("PUT /v1/session/renew/{id}"), "").await;
+                let renewed = self.ask_store(&format!("PUT /v1/session/renew/{id}"), "").await;
                 if renewed.is_ok() && self.checks().begin() == epoch {
                     self.checks().acquire(self.host(), until);
                     let longest = random.pick(&[1000, 1000, 12_000]);
@@ -232,7 +255,7 @@ impl User {
                 self.checks().release(self.host());
             }
             // If this fails, the TTL ends the session.
-            let _ = self.client.ask(&format!("PUT /v1/session/destroy/{id}"), "").await;
+            let _ = self.ask_store(&format!("PUT /v1/session/destroy/{id}"), "").await;
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::{
     state::{
         SessionId,
         import::{IMPORT, Record},
+        migration::Fence,
         own::key,
     },
 };
@@ -67,11 +68,14 @@ pub(super) struct Output<'a> {
     pub(super) report: Report,
     sink: &'a mut PartSink<'a>,
     unsent: BytesMut,
+    fence: Option<Fence>,
 }
 
 impl<'a> Output<'a> {
-    pub(super) fn new(sink: &'a mut PartSink<'a>) -> Self {
-        Self { report: Report::default(), sink, unsent: BytesMut::from(&[IMPORT][..]) }
+    pub(super) fn new(sink: &'a mut PartSink<'a>, fence: Option<Fence>) -> Self {
+        let mut unsent = BytesMut::from(&[IMPORT][..]);
+        unsent.extend(fence.iter().flat_map(|fence| encode(&Record::Fence(*fence))));
+        Self { report: Report::default(), sink, unsent, fence }
     }
 
     pub(super) fn note(&mut self, note: impl AsRef<str>) {
@@ -80,6 +84,10 @@ impl<'a> Output<'a> {
 
     /// The end of a record is always held back, so only the last part completes an import.
     pub(super) fn write(&mut self, record: &Record) -> io::Result<()> {
+        let is_copy = self.fence.is_some_and(|fence| !fence.is_handover);
+        if is_copy && matches!(record, Record::Key(..) | Record::Session(_)) {
+            return Ok(());
+        }
         self.unsent.extend_from_slice(&encode(record));
         while self.unsent.len() > PART_BYTES {
             (self.sink)(self.unsent.split_to(PART_BYTES).freeze())?;
@@ -95,6 +103,9 @@ impl<'a> Output<'a> {
 
     /// Returns the last part.
     pub(super) fn finish(mut self, last_index: u64) -> io::Result<(Bytes, Report)> {
+        if let Some(fence) = self.fence {
+            self.write(&Record::Fence(fence))?;
+        }
         self.write(&Record::End(last_index))?;
         Ok((self.unsent.freeze(), self.report))
     }

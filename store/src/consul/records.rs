@@ -21,6 +21,7 @@ use crate::{
     state::{
         Behavior, Entry, Session, SessionId,
         import::{MAX_INDEX, Record},
+        migration::Fence,
     },
     text::duration::parse_duration,
 };
@@ -92,7 +93,16 @@ pub fn convert(
     state: &mut dyn Read,
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> io::Result<(Bytes, Report)> {
-    let (mut state, mut out) = (BufReader::with_capacity(64 << 10, state), Output::new(sink));
+    convert_fenced(state, sink, None)
+}
+
+pub(super) fn convert_fenced(
+    state: &mut dyn Read,
+    sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
+    fence: Option<Fence>,
+) -> io::Result<(Bytes, Report)> {
+    let (mut state, mut out) =
+        (BufReader::with_capacity(64 << 10, state), Output::new(sink, fence));
     let mut all = Conversion::default();
     all.index(&msgpack::read(&mut state)?.0.json(), "LastIndex")?;
     while let Some(&kind) = state.fill_buf()?.first() {

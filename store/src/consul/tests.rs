@@ -329,3 +329,28 @@ fn only_nodes_with_the_check_of_an_agent_are_left_out() {
     assert!(matches!(&report.external[..], [only] if only.contains("printer")), "{report:?}");
     assert!(report.notes().any(|note| note.ends_with("[\"host\"]")), "{report:?}");
 }
+
+#[test]
+fn during_a_migration_only_the_current_fence_imports() {
+    use crate::state::migration::RECORD;
+    let mut free_lock = key("k", "v", 3);
+    free_lock.1["LockIndex"] = 1.into();
+    let (bin, mut state) = (state_bin(&[free_lock]), State::default());
+    state.apply(7, Command::Own(vec![Op { key: RECORD.into(), verb: Verb::Set("{}".into(), 0) }]));
+    for (fence, is_applied, keys) in [
+        (None, false, 0),
+        (Some((6, true)), false, 0),
+        (Some((7, false)), true, 0),
+        (Some((7, true)), true, 1),
+        // A deposed leader's copy would delete all keys.
+        (Some((7, false)), false, 1),
+    ] {
+        let fence = fence.map(|(index, is_handover)| Fence { index, is_handover });
+        let (part, _) = records::convert_fenced(&mut &bin[..], &mut |_| Ok(()), fence).unwrap();
+        let command = Command::Restore { offset: 0, part, is_last: true };
+        let (outcome, _) = state.apply(state.index() + 1, command);
+        assert_eq!((outcome == Outcome::Done, state.keys().len()), (is_applied, keys), "{fence:?}");
+        assert_eq!(state.is_migrating(), keys == 0);
+    }
+    assert!(state.sessions().is_delayed("k") && state.keys().index_of("k") == 3);
+}

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{
     acme, address, agent_ca, authority, autopilot, binding, config, host, intention, invitation,
-    legacy_acl, limits, login, method, names, pair, policy, primary, query,
+    legacy_acl, limits, login, method, migration, names, pair, policy, primary, query,
     request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done},
     role, suggest, template, token,
 };
@@ -15,7 +15,10 @@ use crate::{
         Access::{self, Read, Write},
         Denied, Whole,
     },
-    state::own::key,
+    state::{
+        migration::{IN_CONSUL, is_copied},
+        own::key,
+    },
 };
 use Right::{Acl, Operator, Public, Token};
 
@@ -80,6 +83,10 @@ impl Route {
             Operator(access) => around.who.check_whole(Whole::Operator, access),
         };
         allowed.map_err(|e: Denied| Managed::denied(e.to_string()))?;
+        let is_change = !self.about.is_empty() && !request.is_read();
+        if is_change && is_copied(self.pattern) && around.state.is_migrating() {
+            return Err(Managed::failed(IN_CONSUL));
+        }
         limits::check(around, request, names::reclaim(around, (self.plan)(around, request)?))
     }
 }
@@ -219,6 +226,17 @@ routes! {
         "revoke an invitation";
     PUT "/v1/quorate/host" Token => host::enroll, "";
     DELETE "/v1/quorate/host/{node}" Operator(Write) => |a, r| host::remove(a, &r.item), "";
+    GET "/v1/quorate/migration" Acl(Write) => |a, _| migration::status(a),
+        "the state of a live migration from Consul";
+    PUT "/v1/quorate/migration/start" Acl(Write) => |a, _| migration::start(a), "start it";
+    PUT "/v1/quorate/migration/finish" Acl(Write) => migration::finish,
+        "begin the handover; `?timeout=`";
+    PUT "/v1/quorate/migration/host/{node}" Token => migration::host, "";
+    DELETE "/v1/quorate/migration/host/{node}" Token => migration::host, "";
+    GET "/v1/quorate/migration/progress/{node}" Public => migration::progress, "";
+    PUT "/v1/quorate/migration/lost/{node}" Public => migration::lose_host, "";
+    PUT "/v1/quorate/migration/delay" Public => |a, _| migration::delay(a), "";
+    PUT "/v1/quorate/migration/copy" Public => |a, _| migration::want_copy(a), "";
     PUT "/v1/quorate/pairs" Token => pair::add, "";
     PUT "/v1/acl/seen" Token => suggest::add, "";
     POST "/v1/acl/follow" Token => primary::follow, "";

@@ -22,6 +22,7 @@ use crate::{
     replica::{Autopilot, Presence, Replica, Ticket},
     state::{
         Answer, Command, Found, Op, Outcome, Query, Refused, SessionId, State, Verb,
+        migration::IN_CONSUL,
         own::{FIRST, key},
     },
 };
@@ -120,9 +121,21 @@ impl<C> Server<C> {
         self.ledger.book.is_on() || self.is_turning_on() || says_another()
     }
 
+    /// Fails while Consul owns the KV store and the sessions.
+    fn check_owner(&self) -> Result<(), Response> {
+        match self.replica().filter(|replica| replica.state().is_migrating()) {
+            Some(replica) if replica.is_serving() => Err(Response::Denied(IN_CONSUL.into())),
+            Some(_) => Err(Response::NotLeader),
+            None => Ok(()),
+        }
+    }
+
     /// Who sends a request, if they may do that. Queries have [`Server::permit_query`].
     pub(super) fn permit(&self, call: &Call) -> Result<Who, Response> {
         let who = self.who(&call.caller)?;
+        if matches!(call.request, Request::Write(Command::Keys(_) | Command::CreateSession(_))) {
+            self.check_owner()?;
+        }
         if let Request::Write(Command::Keys(ops)) = &call.request
             && let Some(state) = self.replica().map(Replica::state)
             && let Some(excess) = excess(&who, state, ops)
@@ -157,6 +170,9 @@ impl<C> Server<C> {
     /// Who sends a query, if they may do that. The answers to some are filtered afterwards.
     pub(super) fn permit_query(&self, caller: &Caller, query: &Query) -> Result<Who, Response> {
         let who = self.who(caller)?;
+        if !matches!(query, Query::Own(_) | Query::Access(_) | Query::Servers) {
+            self.check_owner()?;
+        }
         let allowed = match query {
             Query::Key(key) | Query::Expiry(key) => who.check(Kind::Key, key, Access::Read),
             Query::Tree(start) | Query::Names(start, _) if !who.may_list(start) => {

@@ -44,7 +44,10 @@ impl<C> Server<C> {
         // lack the latest tokens.
         let needs_leader =
             matches!(call.request, Request::Write(_) | Request::Renew(_) | Request::Remove(_));
-        if needs_leader && self.is_controlled() && (permitted.is_err() || !self.is_current()) {
+        // It may also lack the end of a migration.
+        let is_migrating = self.replica().is_some_and(|replica| replica.state().is_migrating());
+        let may_refuse = self.is_controlled() || is_migrating;
+        if needs_leader && may_refuse && (permitted.is_err() || !self.is_current()) {
             let ticket = self.next_ticket();
             if let Some(replica) = self.running() {
                 replica.confirm_read(ticket, None);

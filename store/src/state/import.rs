@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     keys::{Entry, Table},
+    migration::Fence,
     own::{ACL_PREFIX, Key},
     sessions::Session,
     source::Source,
@@ -25,10 +26,11 @@ pub(crate) enum Record {
     Session(Box<Session>),
     /// A token, an intention or another of the cluster's own records.
     Own(Key, Bytes),
+    Fence(Fence),
 }
 
 /// Passes on all records before the end, and returns its index. `None`: the import is incomplete.
-pub(super) fn read(
+pub(crate) fn read(
     parts: impl Iterator<Item = Bytes>,
     mut take: impl FnMut(Record),
 ) -> Option<u64> {

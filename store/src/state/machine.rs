@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     import::{self, IMPORT, Record},
     keys::{Entry, Op, Outcome, Table, Verb},
+    migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{Key, has_builtin_grants, is_saved},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
@@ -142,6 +143,11 @@ impl State {
         &self.own
     }
 
+    /// Whether Consul owns the data, during a live migration.
+    pub fn is_migrating(&self) -> bool {
+        self.own.get(RECORD).is_some()
+    }
+
     /// Sessions and lock delays.
     pub const fn sessions(&self) -> &Sessions {
         &self.sessions
@@ -266,7 +272,7 @@ impl State {
         if parts.first().is_some_and(|part| part.first() == Some(&IMPORT)) {
             return self.import(parts, changed);
         }
-        if Self::contents(parts.iter().cloned()).is_none() {
+        if self.is_migrating() || Self::contents(parts.iter().cloned()).is_none() {
             return Outcome::BadSnapshot;
         }
         // From here on, nothing fails. So the old values need not be in memory beside the new ones.
@@ -285,8 +291,19 @@ impl State {
 
     /// The same for the data of Consul, whose keys and sessions keep their indexes.
     fn import(&mut self, parts: Vec<Bytes>, changed: &mut Vec<Key>) -> Outcome {
-        let Some(last) = import::read(parts.iter().cloned(), drop) else {
-            return Outcome::BadSnapshot;
+        let mut fences = Vec::new();
+        let last = import::read(parts.iter().cloned(), |record| {
+            if let Record::Fence(fence) = record {
+                fences.push(fence);
+            }
+        });
+        let current = self.own.get(RECORD).map(|entry| entry.modify_index);
+        let (last, is_handover) = match (last, &fences[..], current) {
+            (Some(last), [], None) => (last, false),
+            (Some(last), [a, b], Some(index)) if a == b && a.index == index => {
+                (last, a.is_handover)
+            }
+            _ => return Outcome::BadSnapshot,
         };
         self.index_offset = self.index_offset.max((last + 1).saturating_sub(self.index));
         self.keys.drop_values();
@@ -296,11 +313,23 @@ impl State {
             Record::Key(key, entry) => keys.put(key, entry),
             Record::Session(session) => self.sessions.import(*session),
             Record::Own(key, value) => own.put(key, Entry { value, ..Entry::default() }),
-            Record::End(_) => {}
+            Record::End(_) | Record::Fence(_) => {}
         });
-        let ops = self.own.towards(&own, import::replaces(&own));
+        let replaces = import::replaces(&own);
+        let is_meant = |key: &str| replaces(key) && (current.is_none() || !is_for_logins(key));
+        let mut ops = self.own.towards(&own, is_meant);
+        if is_handover {
+            ops.push(Op { key: RUNNING.into(), verb: Verb::DeleteTree });
+            ops.push(Op { key: FINISHED.into(), verb: Verb::Set("true".into(), 0) });
+            let free = keys.tree("").filter(|(_, e)| e.lock_index > 0 && e.session.is_none());
+            self.sessions.assume_delays(self.client_index(), free.map(|(key, _)| key.clone()));
+        }
         // These operations have no condition that could fail.
         let _ = self.own.run(self.index, ops, &self.sessions, changed);
+        if is_handover {
+            // Clients have only seen Consul's indexes, and go on with them.
+            self.keys = Table::default();
+        }
         self.keys.replace(self.client_index(), keys, true);
         self.named.restored = self.index;
         Outcome::Done
@@ -338,7 +367,9 @@ impl State {
 
     /// Whether its snapshots have [`WITH_OFFSET`], which also keeps new grants from older servers.
     pub(crate) fn has_format_of_imports(&self) -> bool {
-        self.index_offset > 0 || self.own.tree("").any(|(key, e)| has_builtin_grants(key, &e.value))
+        self.index_offset > 0
+            || self.is_migrating()
+            || self.own.tree("").any(|(key, e)| has_builtin_grants(key, &e.value))
     }
 
     /// A snapshot in parts of `size` bytes, so that a large one is never in memory as a whole.

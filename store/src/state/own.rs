@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::versions::{NAMES, OWN};
+use crate::versions::{IMPORTS, NAMES, OWN};
 
 /// The name of a value. Slashes have no meaning here.
 pub type Key = Arc<str>;
@@ -27,6 +27,9 @@ const CONNECTIONS: [&str; 6] =
 
 /// The first protocol version whose servers tell agents about an entry.
 pub(super) fn since(key: &str) -> u8 {
+    if key.starts_with(super::migration::PREFIX) {
+        return IMPORTS;
+    }
     let is_new = CONNECTIONS.iter().any(|start| key.starts_with(start)) || key.starts_with(PAIRS);
     if is_new { NAMES } else { OWN }
 }

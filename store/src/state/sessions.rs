@@ -12,6 +12,8 @@ use super::{
 
 /// Shorter lock delays are none. The leader could not measure them.
 const SHORTEST_DELAY_NS: u64 = 100_000_000;
+/// Consul's default lock delay.
+const DEFAULT_DELAY_NS: u64 = 15_000_000_000;
 /// What a session counts towards the quota besides its texts, and what each of its checks does.
 const SESSION_OVERHEAD_BYTES: usize = 512;
 const CHECK_OVERHEAD_BYTES: usize = 32;
@@ -158,6 +160,11 @@ impl Sessions {
             let delay = Delay { length_ns: session.lock_delay_ns, since: index };
             self.delays.extend(keys.iter().map(|key| (key.clone(), delay)));
         }
+    }
+
+    /// Begins the default lock delay of keys. Consul's snapshots do not say which keys have one.
+    pub(super) fn assume_delays(&mut self, since: u64, keys: impl Iterator<Item = Key>) {
+        self.delays.extend(keys.map(|key| (key, Delay { length_ns: DEFAULT_DELAY_NS, since })));
     }
 
     pub(super) fn end_delay(&mut self, key: &Key, since: u64) {

@@ -1,10 +1,37 @@
 //! Takes over the services and checks of another agent.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{CheckDefinition, Local, LocalError, Outcome, ServiceDefinition, Source, reached};
 
 impl Local {
+    /// Changes or removes what was registered over HTTP and differs from these definitions.
+    /// [`Local::adopt`] then adds the missing ones, and names those that are refused.
+    pub fn align(self: &Arc<Self>, services: &[ServiceDefinition], checks: &[CheckDefinition]) {
+        let services = BTreeMap::from_iter(services.iter().map(|service| (&service.id, service)));
+        let checks = BTreeMap::from_iter(checks.iter().map(|check| (&check.id, check)));
+        self.edit(|registry| {
+            let differing = registry.services().iter().filter(|(id, old)| {
+                old.source == Source::Api && services.get(id).is_none_or(|s| s.record != old.record)
+            });
+            for id in Vec::from_iter(differing.map(|(id, _)| id.clone())) {
+                let new = services.get(&id).copied().cloned();
+                if new.is_none_or(|new| registry.put_service(new, Source::Api, false).is_err()) {
+                    registry.remove_service(&id);
+                }
+            }
+            let differing = registry.checks().iter().filter(|(id, old)| {
+                old.source == Source::Api && checks.get(id) != Some(&&old.definition)
+            });
+            for id in Vec::from_iter(differing.map(|(id, _)| id.clone())) {
+                let new = checks.get(&id).copied().cloned();
+                if new.is_none_or(|new| registry.put_check(new, Source::Api).is_err()) {
+                    registry.remove_check(&id);
+                }
+            }
+        });
+    }
+
     /// Registers those whose IDs are free, and gives checks their last results. Waits until they
     /// are on disk. Returns a line for each one that is refused.
     ///

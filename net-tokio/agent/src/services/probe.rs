@@ -12,7 +12,7 @@ mod tls;
 
 use std::{collections::VecDeque, time::Duration};
 
-use quorate_base::connect::Limit;
+use quorate_base::{connect::Limit, request::Secure};
 use quorate_catalog::record::CheckStatus;
 
 use super::{CheckDefinition, CheckTls, Outcome, Probe};
@@ -29,6 +29,11 @@ struct ProbeContext<'a> {
     tls: Option<&'a CheckTls>,
     /// See [`run_confined`].
     is_confined: bool,
+}
+
+/// TLS for other requests than checks. With `own`, it has the agent's CA and certificate.
+pub fn client_tls<'a>(tls: &'a super::Tls, own: Option<&'a CheckTls>) -> impl Secure + 'a {
+    tls::Trust { tls, own, is_anonymous: false }
 }
 
 /// Runs a check once. `output_bytes`: size of the output to keep. Checks that do not run by

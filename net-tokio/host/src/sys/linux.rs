@@ -1,6 +1,7 @@
 //! What Linux does differently from macOS.
 
 mod batch;
+mod connections;
 mod delivery;
 pub mod kernel;
 mod listening;
@@ -28,6 +29,7 @@ use tokio::net::TcpSocket;
 pub(crate) use self::listening::listening_sockets;
 pub use self::{
     batch::{Batch, BatchSocket},
+    connections::Connection,
     delivery::delivery,
 };
 use crate::types::{Feature, Resources, Usage};

@@ -1,6 +1,6 @@
 //! Stands in for what only Linux has.
 
-use std::{fs::File, io, time::Duration};
+use std::{fs::File, io, net::SocketAddr, time::Duration};
 
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
@@ -59,6 +59,22 @@ impl Batch {
     }
 
     pub fn send(&mut self, _: &BatchSocket, _: impl Fn(io::Error, Received)) {}
+}
+
+#[derive(Debug)]
+pub struct Connection {
+    pub local: SocketAddr,
+    pub peer: SocketAddr,
+}
+
+impl Connection {
+    pub fn all() -> io::Result<Vec<Self>> {
+        Err(io::Error::other("a redirect needs Linux; docs/moving-from-consul.md has another way"))
+    }
+
+    pub fn close_if_silent(&self, _: Duration) -> io::Result<bool> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 pub mod kernel {

@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// Number of parts that wait for a reader.
-const MAX_QUEUED_PARTS: usize = 4;
+pub(crate) const MAX_QUEUED_PARTS: usize = 4;
 /// Size of the parts that are sent.
 const PART_BYTES: usize = 64 << 10;
 /// Maximum size of an error message.
@@ -187,7 +187,7 @@ fn judge(
 }
 
 /// Passes a body to the thread that reads the archive.
-async fn feed<B>(
+pub(crate) async fn feed<B>(
     mut body: B,
     to: mpsc::Sender<io::Result<Bytes>>,
     pause: Duration,

@@ -104,6 +104,16 @@ impl World {
             }
             Kind::Restore => self.restore()?,
             Kind::Import => self.operate(|user| async move { user.import().await }),
+            Kind::Migrate => self.operate(|_| async move { user.migrate(number == 1).await }),
+            Kind::Finish => self.operate(|user| async move { user.ask_for_handover().await }),
+            Kind::KillLeader => {
+                let kind = if number == 0 { Kind::Restart } else { Kind::Isolate };
+                if let Some(host) = self.leader()? {
+                    self.inject(Step { kind, host, ..step });
+                }
+            }
+            Kind::ConsulDown => lock(&self.consul).has_leader = false,
+            Kind::ConsulSlow => lock(&self.consul).slow_percent = number as u64,
             _ => self.inject(step),
         }
         Some(())

@@ -1,6 +1,6 @@
 //! Reads `TCP_INFO`.
 
-use std::{os::fd::AsRawFd as _, time::Duration};
+use std::{os::fd::AsRawFd, time::Duration};
 
 use nix::libc;
 use tokio::net::TcpStream;
@@ -44,12 +44,21 @@ impl TcpInfo {
 
 /// What has become of the bytes that were written. `timeout`: the silence of a dead host.
 pub fn delivery(stream: &TcpStream, timeout: Duration) -> Delivery {
+    read(stream).delivery(timeout.as_millis() as u32)
+}
+
+/// The time since data has arrived.
+pub(super) fn silence(stream: &impl AsRawFd) -> Duration {
+    Duration::from_millis(read(stream).last_data_recv.into())
+}
+
+fn read(stream: &impl AsRawFd) -> TcpInfo {
     let (mut info, mut size) = (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t);
     let (socket, to) = (stream.as_raw_fd(), (&raw mut info).cast());
     // SAFETY: the kernel writes at most `size` bytes, and all values of the fields are valid.
     // After an error they are 0, which means that nothing waits.
     unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut size) };
-    info.delivery(timeout.as_millis() as u32)
+    info
 }
 
 #[cfg(test)]

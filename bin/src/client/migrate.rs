@@ -1,0 +1,270 @@
+//! `migrate`: the steps of a live migration from Consul.
+
+mod redirect;
+
+use std::{collections::BTreeSet, fmt::Write as _, io, process::ExitCode, time::Duration};
+
+use hyper::Method;
+use net_tokio::http::Redirect;
+use serde::{Deserialize, de::DeserializeOwned};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    http::{Client, HttpError},
+    request::CHANGE_TIMEOUT,
+};
+use crate::{
+    cli::{parse::Parsed, table::migrate::Step},
+    output,
+    text::{self, query},
+};
+
+const PATH: &str = "/v1/quorate/migration";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const HOST_PATH: &str = "/v1/agent/migration";
+/// Time for a step that needs a snapshot of Consul.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(660);
+/// Time for which the first copy may fail, such as during an election in Consul.
+const START_PATIENCE: Duration = Duration::from_secs(15);
+/// A difference counts if this many comparisons show it, a second apart.
+const COMPARISONS: usize = 4;
+const MAX_DIFFERENCES_SHOWN: usize = 50;
+
+#[derive(Debug, thiserror::Error)]
+enum MigrateError {
+    #[error(transparent)]
+    Http(HttpError),
+    #[error(transparent)]
+    Host(#[from] io::Error),
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<HttpError> for MigrateError {
+    fn from(e: HttpError) -> Self {
+        match e {
+            HttpError::Status { code: 404, .. } => Self::Refused(
+                "this seems to be Consul's port; add 1000 to it, as in -http-addr=127.0.0.1:9500"
+                    .into(),
+            ),
+            e => Self::Http(e),
+        }
+    }
+}
+
+type Result<T = String> = std::result::Result<T, MigrateError>;
+
+fn refuse<T>(why: impl Into<String>) -> Result<T> {
+    Err(MigrateError::Refused(why.into()))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HostStatus {
+    redirect: Option<Redirect>,
+    obstacle: Option<String>,
+    has_copy: bool,
+    has_ports: bool,
+    is_finished: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct MigrationStatus {
+    phase: String,
+    moved: BTreeSet<String>,
+    snapshot: Option<LastSnapshot>,
+    copy_error: String,
+    handover_error: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct LastSnapshot {
+    hosts: BTreeSet<String>,
+    keys: u64,
+    sessions: u64,
+    milliseconds: u64,
+    notes: Vec<String>,
+    note_count: usize,
+}
+
+pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> ExitCode {
+    let [undoes, cleans, is_forced] =
+        ["undo", "clean", "force"].map(|name| step == Step::Host && p.switch(name) == Some(true));
+    let result = match step {
+        Step::Status => status(client).await,
+        Step::Start => change(client, step, &format!("{PATH}/start")).await,
+        Step::Finish => {
+            let time = p.one("timeout").map(|time| ("timeout", time));
+            change(client, step, &query(&format!("{PATH}/finish"), time)).await
+        }
+        Step::Host if cleans && (undoes || is_forced) => refuse("-clean takes no -undo or -force"),
+        Step::Host if cleans => clean(client).await,
+        Step::Host if undoes => undo(client, is_forced).await,
+        Step::Host => move_host(client, is_forced).await,
+    };
+    result.map_or_else(|e| output::fail(&format!("Error: {e}")), |text| output::print(&text))
+}
+
+async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {
+    let time = if path.ends_with("/preview") { SNAPSHOT_TIMEOUT } else { CHANGE_TIMEOUT };
+    let body = client.send(Method::GET, path, time).await?;
+    let read = serde_json::from_slice(&body).map(text::escape_all).and_then(serde_json::from_value);
+    read.map_err(|e| HttpError::Body(e.to_string()).into())
+}
+
+/// The number of lasting differences between the catalogs, and a line for each.
+async fn differences(client: &Client) -> Result<(usize, String)> {
+    let path = &format!("{HOST_PATH}/differences");
+    let mut lasting: BTreeSet<String> = get(client, path).await?;
+    for _ in 1..COMPARISONS {
+        if !lasting.is_empty() {
+            sleep(Duration::from_secs(1)).await;
+            lasting = &lasting & &get(client, path).await?;
+        }
+    }
+    let lines = lasting.iter().take(MAX_DIFFERENCES_SHOWN).flat_map(|line| ["\n  ", line]);
+    Ok((lasting.len(), lines.collect()))
+}
+
+async fn status(client: &Client) -> Result {
+    let mut status: MigrationStatus = get(client, PATH).await?;
+    match &*status.phase {
+        "finished" => return Ok(describe(&status)),
+        "not started" => status.snapshot = get(client, &format!("{HOST_PATH}/preview")).await?,
+        _ => {}
+    }
+    let mut out = describe(&status);
+    let _ = match differences(client).await {
+        Ok((count, lines)) => writeln!(out, "Catalog differences: {count}{lines}"),
+        Err(e) => return Ok(format!("{out}Catalog differences: unknown: {e}\n")),
+    };
+    let host: HostStatus = get(client, HOST_PATH).await?;
+    out.extend(host.obstacle.map(|why| format!("This host cannot move: {why}\n")));
+    Ok(out)
+}
+
+async fn move_host(client: &Client, is_forced: bool) -> Result {
+    let host: HostStatus = get(client, HOST_PATH).await?;
+    if host.is_finished {
+        return refuse("the migration has finished; stop Consul, and use -clean");
+    } else if !host.has_copy {
+        return refuse("quorate has no copy of Consul's records; run 'quorate migrate start'");
+    } else if let Some(why) = host.obstacle {
+        return refuse(why);
+    }
+    if !is_forced && let (1.., lines) = differences(client).await? {
+        return refuse(format!("lookups would change; see 'quorate why', or use -force:{lines}"));
+    }
+    let mut out = String::from("This host has moved.\n");
+    if host.redirect.is_some() {
+        redirect::check().await?;
+    }
+    let moved = async {
+        if let Some(ports) = &host.redirect {
+            redirect::install(ports).await?;
+        }
+        Result::Ok(client.send(Method::PUT, HOST_PATH, CHANGE_TIMEOUT).await?)
+    };
+    moved.await.or_else(|e| refuse(format!("{e} (run this command again, or with -undo)")))?;
+    if host.redirect.is_some() && !redirect::has_systemd() {
+        let _ = writeln!(out, "At each boot, run 'nft -f {}' before Consul.", redirect::RULES_FILE);
+    }
+    Ok(out)
+}
+
+/// The leader has to agree first, or the handover could leave these clients behind.
+async fn undo(client: &Client, is_forced: bool) -> Result {
+    match get::<HostStatus>(client, HOST_PATH).await {
+        Ok(HostStatus { redirect: None, .. }) => {
+            client.send(Method::DELETE, HOST_PATH, CHANGE_TIMEOUT).await?;
+            return Ok("Consul can get its ports back on this host.\n".into());
+        }
+        Ok(HostStatus { redirect: Some(ports), .. }) => {
+            redirect::check().await?;
+            client.send(Method::DELETE, HOST_PATH, CHANGE_TIMEOUT).await?;
+            redirect::remove(Some(&ports)).await?;
+            redirect::reconnect(&ports, Redirect::target).await?;
+        }
+        Err(_) if is_forced => {
+            redirect::check().await?;
+            redirect::remove(None).await?;
+        }
+        Err(e) => {
+            return refuse(format!("{e} (if nobody has run 'finish', -force goes back anyway)"));
+        }
+    }
+    Ok("This host uses Consul again.\n".into())
+}
+
+async fn clean(client: &Client) -> Result {
+    let host: HostStatus = get(client, HOST_PATH).await?;
+    if !host.is_finished {
+        return refuse("the migration has not finished; to go back, use -undo");
+    }
+    if let Some(ports) = &host.redirect {
+        // The agent needs a moment to notice the handover and Consul's stop.
+        let (end, mut has_ports) = (Instant::now() + Duration::from_secs(5), host.has_ports);
+        while !has_ports {
+            if Instant::now() > end {
+                return refuse("Consul still has its ports; stop and disable it first");
+            }
+            sleep(POLL_INTERVAL).await;
+            has_ports = get::<HostStatus>(client, HOST_PATH).await?.has_ports;
+        }
+        redirect::check().await?;
+        redirect::remove(Some(ports)).await?;
+    }
+    Ok("quorate has Consul's ports. Remove consul_addr from its configuration.\n".into())
+}
+
+/// Starts or finishes, and waits for the result.
+async fn change(client: &Client, step: Step, path: &str) -> Result {
+    if step == Step::Start {
+        // A cluster that cannot reach Consul would refuse KV requests from now on.
+        get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await?;
+    }
+    client.send(Method::PUT, path, CHANGE_TIMEOUT).await?;
+    let began = Instant::now();
+    while began.elapsed() < SNAPSHOT_TIMEOUT {
+        sleep(POLL_INTERVAL).await;
+        // The next leader goes on.
+        let Ok(status) = get::<MigrationStatus>(client, PATH).await else { continue };
+        return match (step, &*status.phase) {
+            (Step::Start, "forwarding") | (_, "finished") => Ok(describe(&status)),
+            (_, "finishing") => continue,
+            (Step::Start, _)
+                if status.copy_error.is_empty() || began.elapsed() < START_PATIENCE =>
+            {
+                continue;
+            }
+            (Step::Start, _) => refuse(status.copy_error),
+            _ => refuse(format!("aborted, and Consul keeps the data: {}", status.handover_error)),
+        };
+    }
+    refuse("no result yet; see 'quorate migrate status', and set -consul-addr on all servers")
+}
+
+fn describe(status: &MigrationStatus) -> String {
+    let mut out = format!("Phase: {}\n", status.phase);
+    for (what, why) in [("copy", &status.copy_error), ("handover", &status.handover_error)] {
+        if !why.is_empty() {
+            let _ = writeln!(out, "The last {what} has failed: {why}");
+        }
+    }
+    let Some(last) = &status.snapshot else { return out };
+    if status.phase != "finished" {
+        let left = Vec::from_iter(last.hosts.difference(&status.moved).map(String::as_str));
+        let names = if left.is_empty() { "none".into() } else { left.join(", ") };
+        let _ = writeln!(out, "Hosts left: {names}");
+    }
+    let LastSnapshot { keys, sessions, milliseconds, note_count, .. } = last;
+    let _ = writeln!(out, "Snapshot: {keys} KV keys, {sessions} sessions, {milliseconds} ms");
+    let _ = writeln!(out, "Left out or changed: {note_count}");
+    out.extend(last.notes.iter().map(|note| format!("  {note}\n")));
+    if *note_count > last.notes.len() {
+        out += "  and more; 'quorate snapshot inspect' lists everything\n";
+    }
+    out
+}

@@ -1,0 +1,170 @@
+//! Redirects Consul's ports to quorate with nftables. Consul does not restart, so its sessions and
+//! health checks stay as they are, and no port is ever closed.
+
+use std::{collections::BTreeMap, io, net::SocketAddr, process::Stdio, time::Duration};
+
+use net_tokio::http::Redirect;
+use quorate_host::{fs, net::Connection, process};
+use tokio::time::sleep;
+
+const TABLE: &str = "table inet quorate_migration";
+const UNIT: &str = "quorate-redirect.service";
+const UNIT_FILE: &str = "/etc/systemd/system/quorate-redirect.service";
+pub(super) const RULES_FILE: &str = "/etc/quorate-redirect.nft";
+/// Time in which short connections end by themselves.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// A connection is closed this long after a request, which is then answered or a blocking query.
+/// For busy connections, the time shrinks after a number of looks.
+const SILENCES_MS: [u64; 4] = [1000, 100, 10, 0];
+const LOOKS: usize = 150;
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// Only the private port is translated. Without any rule, redirected connections would break.
+    Off,
+    NewConnections,
+    /// Connections that bypass quorate are refused, such as those from a gap in a firewall reload.
+    Complete,
+}
+
+fn rules(redirect: &Redirect, stage: Stage) -> String {
+    let to = |addr: &SocketAddr, protocol| match (addr.ip(), addr.port()) {
+        (ip, port) if ip.is_unspecified() => {
+            format!("{protocol} dport {port} fib daddr type local")
+        }
+        (ip, port) if ip.is_ipv4() => format!("ip daddr {ip} {protocol} dport {port}"),
+        (ip, port) => format!("ip6 daddr {ip} {protocol} dport {port}"),
+    };
+    let nat = |addr: &SocketAddr| format!("dnat to :{}\n", Redirect::target(*addr).port());
+    let [mut moved, mut zoned, mut refused] = <[String; 3]>::default();
+    let (private, consul) = (Redirect::PRIVATE_PORT, redirect.consul_port);
+    if stage >= Stage::NewConnections {
+        // Connection tracking may begin only now, and takes open connections for new ones.
+        let (all, is_new) =
+            (redirect.api.iter().chain(&redirect.dns), "tcp flags & (syn|ack) == syn");
+        moved.extend(all.map(|addr| format!("{} {is_new} {}", to(addr, "tcp"), nat(addr))));
+        moved.extend(redirect.dns.iter().map(|addr| format!("{} {}", to(addr, "udp"), nat(addr))));
+        // A resolver that keeps its socket would keep its translation. In another zone, it is new.
+        let zone = format!("ct original zone set {private}\n");
+        zoned.extend(redirect.dns.iter().map(|addr| format!("{} {zone}", to(addr, "udp"))));
+    }
+    if stage == Stage::Complete {
+        let refuse = format!("ct original proto-dst != {private} reject with tcp reset\n");
+        refused.extend(redirect.api.iter().map(|addr| format!("{} {refuse}", to(addr, "tcp"))));
+    }
+    format!(
+        "add {TABLE}\nflush {TABLE}\n{TABLE} {{\n\
+         chain raw_prerouting {{\ntype filter hook prerouting priority -300;\n{zoned}}}\n\
+         chain raw_output {{\ntype filter hook output priority -300;\n{zoned}}}\n\
+         chain prerouting {{\ntype nat hook prerouting priority -110;\n{moved}}}\n\
+         chain output {{\ntype nat hook output priority -110;\n{moved}\
+         tcp dport {private} fib daddr type local dnat to :{consul}\n}}\n\
+         chain input {{\ntype filter hook input priority 0;\n{refused}}}\n}}\n"
+    )
+}
+
+/// The service `nftables` deletes all rules when it starts or reloads.
+fn unit() -> String {
+    format!(
+        "[Unit]\nDescription=Redirect from Consul to quorate (quorate migrate host)\n\
+         After=nftables.service\nBefore=consul.service quorate.service\n\
+         PartOf=nftables.service\nReloadPropagatedFrom=nftables.service\n\n\
+         [Service]\nType=oneshot\nRemainAfterExit=yes\n\
+         ExecStart=nft -f {RULES_FILE}\nExecReload=nft -f {RULES_FILE}\n\n\
+         [Install]\nWantedBy=multi-user.target nftables.service\n"
+    )
+}
+
+async fn run(program: &str, arguments: &[&str]) -> io::Result<()> {
+    let mut command = process::command(program, arguments);
+    let child = process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
+    let missing = |e| io::Error::other(format!("cannot run {program}: {e}; install it"));
+    let output = child.map_err(missing)?.wait_with_output().await?;
+    let why = String::from_utf8_lossy(&output.stderr);
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("{program}: {}", why.lines().next().unwrap_or("")))),
+    }
+}
+
+fn save(path: &str, text: &str) -> io::Result<()> {
+    let saved = fs::write(path, text).and_then(|()| fs::File::open(path)?.sync_all());
+    saved.map_err(|e| io::Error::other(format!("cannot write {path}: {e}")))
+}
+
+pub(super) fn has_systemd() -> bool {
+    fs::is_dir("/run/systemd/system")
+}
+
+/// Fails if this process could not change the redirect. It changes nothing.
+pub(super) async fn check() -> io::Result<()> {
+    Connection::all()?;
+    if !quorate_host::user::is_privileged() {
+        return Err(io::Error::other("the redirect needs root; run this command with 'sudo -E'"));
+    }
+    run("nft", &["list tables"]).await
+}
+
+/// Sends all clients to quorate, also after a reboot.
+pub(super) async fn install(redirect: &Redirect) -> io::Result<()> {
+    let listeners = quorate_host::net::listening_sockets(true)?;
+    let mut targets = redirect.api.iter().map(|addr| Redirect::target(*addr).port());
+    if let Some(port) = targets.find(|port| listeners.iter().all(|l| l.address.port() != *port)) {
+        let why = format!("nothing listens on port {port}; run this on the agent's own host");
+        return Err(io::Error::other(why));
+    }
+    save(RULES_FILE, &rules(redirect, Stage::Complete))?;
+    run("nft", &["--check", "-f", RULES_FILE]).await?;
+    run("nft", &[&rules(redirect, Stage::NewConnections)]).await?;
+    reconnect(redirect, |addr| addr).await?;
+    run("nft", &["-f", RULES_FILE]).await?;
+    if has_systemd() {
+        save(UNIT_FILE, &unit())?;
+        run("systemctl", &["enable", "--now", UNIT]).await?;
+    }
+    Ok(())
+}
+
+/// New connections go to the program that has the port. Without `redirect`, open ones break.
+pub(super) async fn remove(redirect: Option<&Redirect>) -> io::Result<()> {
+    if has_systemd() && fs::exists(UNIT_FILE) {
+        run("systemctl", &["disable", "--now", UNIT]).await?;
+    }
+    let files = [UNIT_FILE, RULES_FILE].into_iter();
+    files.filter(|file| fs::exists(file)).try_for_each(fs::remove_file)?;
+    let none = format!("add {TABLE}\ndelete {TABLE}");
+    run("nft", &[&redirect.map_or(none, |redirect| rules(redirect, Stage::Off))]).await
+}
+
+/// Ends the connections to Consul's ports that have arrived at the `old` place.
+pub(super) async fn reconnect(
+    redirect: &Redirect,
+    old: fn(SocketAddr) -> SocketAddr,
+) -> io::Result<()> {
+    sleep(GRACE_PERIOD).await;
+    let all = Connection::all()?;
+    let mut by_address = BTreeMap::<_, Vec<_>>::new();
+    all.iter().for_each(|end| by_address.entry(end.local).or_default().push(end));
+    let mut servers = Vec::new();
+    for addr in &redirect.api {
+        let is_here = |at: SocketAddr| addr.ip().is_unspecified() || at.ip() == addr.ip();
+        for server in all.iter().filter(|c| c.local.port() == old(*addr).port() && is_here(c.local))
+        {
+            let local = by_address.get(&server.peer);
+            // Other local clients have chosen their agent, by its private or second port.
+            if local.is_none_or(|ends| ends.iter().any(|c| c.peer.port() == addr.port())) {
+                servers.push(server);
+            }
+        }
+    }
+    for silence in SILENCES_MS.iter().flat_map(|ms| [Duration::from_millis(*ms); LOOKS]) {
+        for server in std::mem::take(&mut servers) {
+            servers.extend((!server.close_if_silent(silence)?).then_some(server));
+        }
+        if !servers.is_empty() {
+            sleep(CLOSE_POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,286 @@
+//! The connection to Consul during a live migration, and what this agent knows of its phase.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use http_body_util::Full;
+use hyper::{
+    Request, Response, StatusCode,
+    body::{Bytes, Incoming},
+    client::conn::http1::SendRequest,
+};
+use quorate_agent::{
+    handle::AgentHandle,
+    services::{CheckTls, Tls, client_tls},
+};
+use quorate_base::{
+    connect::{Limit, dial, words},
+    request::{Secure as _, begin_http1},
+    task::Task,
+    transport::Duplex,
+};
+use quorate_catalog::url::{self, Origin};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use store::{
+    access::Caller,
+    manage::Manage,
+    state::migration::{Phase, Progress},
+};
+use tokio::{
+    sync::{RwLock, watch},
+    time::{Instant, sleep},
+};
+
+use crate::error::ApiError;
+
+/// Marks requests for Consul. quorate refuses them, because a redirect may lead to it.
+pub(crate) const FOR_CONSUL: &str = "x-quorate-for-consul";
+/// Time for which requests wait while the Consul agent restarts.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time between two attempts, and between two looks at the phase while a request waits.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Time for an answer that needs no server.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Limits for the connections that wait for the next request.
+const MAX_IDLE_CONNECTIONS: usize = 32;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The addresses that Consul keeps until the handover, and that `migrate host` redirects.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Redirect {
+    /// Those of HTTP, HTTPS and gRPC.
+    pub api: Vec<SocketAddr>,
+    /// Those of DNS.
+    pub dns: Vec<SocketAddr>,
+    /// The port in `consul_addr`.
+    pub consul_port: u16,
+}
+
+impl Redirect {
+    /// Leads past the redirect to Consul. It is privileged, so no user can collect tokens there.
+    pub const PRIVATE_PORT: u16 = 850;
+
+    /// Where quorate listens in the meantime.
+    pub const fn target(addr: SocketAddr) -> SocketAddr {
+        SocketAddr::new(addr.ip(), addr.port().wrapping_add(1000))
+    }
+}
+
+/// The way to the Consul agent of this host.
+#[derive(Debug)]
+pub struct Bridge {
+    /// The URL of its HTTP API, and the same with the private port.
+    pub(crate) url: String,
+    pub(crate) private_url: String,
+    /// `None`: the operator has given Consul other ports.
+    pub(crate) redirect: Option<Redirect>,
+    uses_private_url: AtomicBool,
+    idle: Mutex<Vec<Connection>>,
+    tls: Option<CheckTls>,
+    phase: watch::Sender<Phase>,
+    /// A registration holds it for reading until both agents have it. Whoever copies Consul's
+    /// registrations holds it for writing.
+    pub registrations: RwLock<()>,
+}
+
+/// A request to Consul.
+#[derive(Clone, Copy)]
+pub(crate) struct ConsulRequest<'a> {
+    pub(crate) method: &'a str,
+    /// The path with its parameters.
+    pub(crate) target: &'a str,
+    pub(crate) token: &'a str,
+    pub(crate) body: &'a [u8],
+    pub(crate) timeout: Duration,
+}
+
+/// A response of Consul. Its body arrives while the task runs.
+pub(crate) type ConsulResponse = (Response<Incoming>, Arc<Task>);
+
+#[derive(Debug)]
+struct Connection {
+    url: String,
+    sender: SendRequest<Full<Bytes>>,
+    task: Arc<Task>,
+    last_used: Instant,
+}
+
+impl Bridge {
+    /// `tls`: the CA and the client certificate for HTTPS.
+    pub fn new(
+        at: &Origin,
+        redirect: Option<Redirect>,
+        tls: Option<CheckTls>,
+        phase: Phase,
+    ) -> Self {
+        let host = format!("{}://{}", if at.is_tls { "https" } else { "http" }, at.host);
+        Self {
+            url: format!("{host}:{}", at.port),
+            private_url: format!("{host}:{}", Redirect::PRIVATE_PORT),
+            redirect,
+            uses_private_url: AtomicBool::new(false),
+            idle: Mutex::default(),
+            tls,
+            phase: watch::Sender::new(phase),
+            registrations: RwLock::default(),
+        }
+    }
+
+    /// The last phase that this agent has heard of. Only the final one is certain to be current.
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    pub(crate) async fn until_finished(&self) {
+        // The sender is a part of `self`.
+        let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Finished).await;
+    }
+
+    /// Asks the leader. The read is linearizable.
+    pub(crate) async fn progress(&self, handle: &AgentHandle) -> Result<Progress, ApiError> {
+        let now: Progress = ask_leader(handle, &Caller::Anybody, "GET", "progress/{}").await?;
+        self.phase.send_if_modified(|known| {
+            *known != Phase::Finished && std::mem::replace(known, now.phase) != now.phase
+        });
+        Ok(now)
+    }
+
+    /// Sends a request to the agent of this host, and waits for it if it restarts.
+    pub(crate) async fn send(
+        &self,
+        request: ConsulRequest<'_>,
+    ) -> Result<ConsulResponse, ApiError> {
+        let end = Instant::now() + RESTART_TIMEOUT;
+        loop {
+            let is_private = self.uses_private_url.load(Ordering::Relaxed);
+            let url = if is_private { &self.private_url } else { &self.url };
+            let connection = match self.take_idle(url) {
+                Some(idle) => Ok(idle),
+                None => self.connect(url, Limit::new(RESTART_TIMEOUT)).await,
+            };
+            // A write is repeated only if Consul has certainly not got it.
+            let (why, is_redirected) = match connection {
+                Err(why) => (why, false),
+                Ok(mut connection) => match connection.exchange(request).await {
+                    Ok(sent) if is_from_quorate(&sent) => ("quorate has this port".into(), true),
+                    Ok(sent) => {
+                        self.keep(connection);
+                        return Ok(sent);
+                    }
+                    Err(why) if request.method == "GET" => (why, is_private),
+                    Err(why) => return Err(no_answer(url, &why)),
+                },
+            };
+            if Instant::now() >= end {
+                return Err(no_answer(url, &why));
+            }
+            self.uses_private_url.store(is_redirected, Ordering::Relaxed);
+            if is_private || !is_redirected {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Whether quorate answers at one of the two URLs. `None`: nobody does.
+    pub(crate) async fn leads_to_quorate(&self, url: &str) -> Option<bool> {
+        let (target, timeout) = ("/v1/", PROBE_TIMEOUT);
+        let request = ConsulRequest { method: "GET", target, token: "", body: &[], timeout };
+        let sent =
+            self.connect(url, Limit::new(timeout)).await.ok()?.exchange(request).await.ok()?;
+        // Both refuse a client that has too many connections.
+        (sent.0.status() != StatusCode::TOO_MANY_REQUESTS).then(|| is_from_quorate(&sent))
+    }
+
+    fn take_idle(&self, url: &str) -> Option<Connection> {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        idle.retain(|c| {
+            c.url == url && !c.sender.is_closed() && c.last_used.elapsed() < IDLE_TIMEOUT
+        });
+        // One is ready when its last response has been read.
+        let ready = idle.iter().rposition(|connection| connection.sender.is_ready())?;
+        Some(idle.remove(ready))
+    }
+
+    fn keep(&self, connection: Connection) {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        // A move closes the connections to the public port, perhaps during a write.
+        let is_lasting = self.redirect.is_none() || connection.url == self.private_url;
+        if is_lasting && idle.len() < MAX_IDLE_CONNECTIONS {
+            idle.push(Connection { last_used: Instant::now(), ..connection });
+        }
+    }
+
+    async fn connect(&self, url: &str, limit: Limit) -> Result<Connection, String> {
+        let to = url::parse(url).and_then(|url| Origin::of(&url)).map_err(|e| e.to_string())?;
+        let stream = dial(&to.address(), limit).await.map_err(|e| e.to_string())?;
+        stream.set_nodelay().map_err(|e| e.to_string())?;
+        let mut stream: Box<dyn Duplex> = Box::new(stream);
+        if to.is_tls {
+            let settings = Tls::default();
+            let tls = client_tls(&settings, self.tls.as_ref());
+            let secured = tls.start(stream, &to.host, &["http/1.1"], limit).await;
+            stream = secured.map_err(|e| e.to_string())?.stream;
+        }
+        let (sender, task) = begin_http1(stream).await.map_err(|e| e.to_string())?;
+        Ok(Connection { url: url.into(), sender, task: task.into(), last_used: Instant::now() })
+    }
+}
+
+impl Connection {
+    async fn exchange(&mut self, request: ConsulRequest<'_>) -> Result<ConsulResponse, String> {
+        let built = Request::builder()
+            .method(request.method)
+            .uri(request.target)
+            .header("host", self.url.rsplit('/').next().unwrap_or_default())
+            .header(FOR_CONSUL, "1")
+            .header("x-consul-token", request.token)
+            .body(Bytes::copy_from_slice(request.body).into());
+        let sending = self.sender.send_request(built.map_err(|e| e.to_string())?);
+        let sent = Limit::new(request.timeout).wait("no answer", sending).await;
+        let response = sent.map_err(|e| e.to_string())?;
+        Ok((response.map_err(|e| words(&e, ToString::to_string))?, Arc::clone(&self.task)))
+    }
+}
+
+fn is_from_quorate((response, _): &ConsulResponse) -> bool {
+    response.status() == StatusCode::MISDIRECTED_REQUEST
+}
+
+fn no_answer(url: &str, why: &str) -> ApiError {
+    failed(format!("no answer from Consul at {url}: {why}"))
+}
+
+pub(crate) fn failed(why: impl ToString) -> ApiError {
+    ApiError::Migration(why.to_string())
+}
+
+/// The token that Consul gets. Without one, it would use its default token, which this agent may
+/// not grant.
+pub(crate) fn token_for_consul<'a>(handle: &AgentHandle, caller: &'a Caller) -> &'a str {
+    match caller.secret() {
+        "" if handle.access().is_controlled() => "anonymous",
+        secret => secret,
+    }
+}
+
+/// Sends a request below `/v1/quorate/migration` to the leader. `{}` stands for this node.
+pub(crate) async fn ask_leader<T: DeserializeOwned>(
+    handle: &AgentHandle,
+    caller: &Caller,
+    method: &str,
+    path: &str,
+) -> Result<T, ApiError> {
+    let (path, item) = (format!("/v1/quorate/migration/{path}"), handle.info.name.to_string());
+    let request = Manage { method: method.into(), path, item, ..Manage::default() };
+    let (_, answer) = handle.store().manage(caller, request).await?;
+    let read = serde_json::from_str(&answer.body).ok().filter(|_| answer.status == 200);
+    read.ok_or(ApiError::Migration(answer.body))
+}

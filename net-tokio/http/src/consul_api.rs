@@ -1,0 +1,172 @@
+//! Reads records from Consul's HTTP API during a live migration.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use hyper::{HeaderMap, StatusCode, body::Bytes};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use store::{
+    live_acls::{self, AclKind},
+    state::{Key, migration::is_for_logins},
+};
+
+use crate::{
+    bridge::{Bridge, ConsulRequest, ConsulResponse, failed},
+    error::ApiError,
+    upload::collect,
+};
+
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const MAX_RESPONSE_BYTES: usize = 256 << 20;
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The status of a member that has left, in Serf.
+const LEFT: u64 = 3;
+
+/// Policies and auth methods by path. Their lists lack the content, but show which have changed.
+pub(crate) type RecordCache = BTreeMap<String, Value>;
+pub(crate) type Entries = BTreeMap<Key, Bytes>;
+
+pub(crate) fn consul_index(headers: &HeaderMap) -> Option<u64> {
+    headers.get("x-consul-index")?.to_str().ok()?.parse().ok()
+}
+
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Whether a note is about what [`ConsulApi::logins`] reads.
+pub(crate) fn is_about_logins(note: &str) -> bool {
+    note.starts_with("auth method") || note.starts_with("binding rule")
+}
+
+/// The Consul agent of this host, and a token. All reads are linearizable.
+#[derive(Clone, Copy)]
+pub(crate) struct ConsulApi<'a>(pub(crate) &'a Bridge, pub(crate) &'a str);
+
+impl ConsulApi<'_> {
+    async fn send(self, path: &str) -> Result<ConsulResponse, ApiError> {
+        let target = &format!("/v1/{path}{}consistent", if path.contains('?') { '&' } else { '?' });
+        let timeout = if path == "snapshot" { SNAPSHOT_TIMEOUT } else { REQUEST_TIMEOUT };
+        let request = ConsulRequest { method: "GET", target, token: self.1, body: &[], timeout };
+        Box::pin(self.0.send(request)).await
+    }
+
+    pub(crate) async fn get(self, path: &str) -> Result<ConsulResponse, ApiError> {
+        successful(path, self.send(path).await?).await
+    }
+
+    pub(crate) async fn read<T: DeserializeOwned>(self, path: &str) -> Result<T, ApiError> {
+        parse(path, self.send(path).await?).await
+    }
+
+    /// `None`: there is no such token, or ACLs are off.
+    pub(crate) async fn token(self, accessor: &str) -> Result<Option<Value>, ApiError> {
+        let path = &format!("acl/token/{accessor}");
+        match self.send(path).await? {
+            sent if matches!(sent.0.status().as_u16(), 401 | 403 | 404) => Ok(None),
+            sent => parse(path, sent).await,
+        }
+    }
+
+    /// A list below `acl/`. It is empty if ACLs are off.
+    pub(crate) async fn acl_list(self, name: &str) -> Result<Vec<Value>, ApiError> {
+        let path = &format!("acl/{name}");
+        match self.send(path).await? {
+            sent if sent.0.status() == StatusCode::UNAUTHORIZED => Ok(Vec::new()),
+            sent => parse(path, sent).await,
+        }
+    }
+
+    /// The index of the last change in any of these lists.
+    pub(crate) async fn last_index(self, paths: &[&str]) -> Result<u64, ApiError> {
+        let mut last = 0;
+        for path in paths {
+            let sent = self.send(path).await?;
+            last = last.max(consul_index(sent.0.headers()).unwrap_or(0));
+            // ACLs and the service mesh may be off.
+            if !matches!(sent.0.status().as_u16(), 401 | 404) && !path.starts_with("connect/") {
+                successful(path, sent).await?;
+            }
+        }
+        Ok(last)
+    }
+
+    /// The members that have not left, in lower case.
+    pub(crate) async fn hosts(self) -> Result<BTreeSet<String>, ApiError> {
+        let all: Vec<Value> = self.read("agent/members").await?;
+        if all.is_empty() {
+            return Err(failed("the token sees no members in Consul; use a management token"));
+        }
+        let present = all.iter().filter(|member| member["Status"] != LEFT);
+        Ok(present.map(|member| text(&member["Name"]).to_lowercase()).collect())
+    }
+
+    /// The whole record for an element of a list.
+    async fn complete(
+        self,
+        path: String,
+        stub: &Value,
+        cache: &mut RecordCache,
+    ) -> Result<Value, ApiError> {
+        if cache.get(&path).is_none_or(|known| known["ModifyIndex"] != stub["ModifyIndex"]) {
+            cache.insert(path.clone(), self.read(&path).await?);
+        }
+        Ok(cache[&path].clone())
+    }
+
+    /// Adds all roles and policies to some records. Returns their entries and notes.
+    pub(crate) async fn convert(
+        self,
+        mut records: Vec<(AclKind, Value)>,
+        cache: &mut RecordCache,
+    ) -> Result<(Entries, Vec<String>), ApiError> {
+        if records.is_empty() {
+            return Ok(Default::default());
+        }
+        records.extend(self.acl_list("roles").await?.into_iter().map(|r| (AclKind::Role, r)));
+        for stub in self.acl_list("policies").await? {
+            let path = format!("acl/policy/{}", text(&stub["ID"]));
+            records.push((AclKind::Policy, self.complete(path, &stub, cache).await?));
+        }
+        let converted = quorate_host::thread::spawn_blocking(move || live_acls::convert(&records));
+        let (entries, report) = converted.await.map_err(failed)?.map_err(failed)?;
+        Ok((entries, report.notes().collect()))
+    }
+
+    /// The entries and notes for all auth methods and binding rules.
+    pub(crate) async fn logins(
+        self,
+        cache: &mut RecordCache,
+    ) -> Result<(Entries, Vec<String>), ApiError> {
+        let rules = self.acl_list("binding-rules").await?.into_iter();
+        let mut records = Vec::from_iter(rules.map(|rule| (AclKind::BindingRule, rule)));
+        for stub in self.acl_list("auth-methods").await? {
+            let path = format!("acl/auth-method/{}", text(&stub["Name"]));
+            records.push((AclKind::AuthMethod, self.complete(path, &stub, cache).await?));
+        }
+        let (mut entries, mut notes) = self.convert(records, cache).await?;
+        entries.retain(|key, _| is_for_logins(key));
+        notes.retain(|note| is_about_logins(note));
+        Ok((entries, notes))
+    }
+}
+
+async fn successful(path: &str, sent: ConsulResponse) -> Result<ConsulResponse, ApiError> {
+    let (response, connection) = sent;
+    let status = response.status();
+    if status.is_success() {
+        return Ok((response, connection));
+    }
+    let why = collect(response.into_body(), 1024, REQUEST_TIMEOUT).await.unwrap_or_default();
+    let why = String::from_utf8_lossy(&why);
+    Err(failed(format!("Consul answers /v1/{path} with {status}: {}", why.trim())))
+}
+
+async fn parse<T: DeserializeOwned>(path: &str, sent: ConsulResponse) -> Result<T, ApiError> {
+    let (response, _connection) = successful(path, sent).await?;
+    let body = collect(response.into_body(), MAX_RESPONSE_BYTES, REQUEST_TIMEOUT).await?;
+    serde_json::from_slice(&body).map_err(|e| failed(format!("Consul's /v1/{path}: {e}")))
+}

@@ -1,0 +1,210 @@
+//! `/v1/agent/migration`: whether this host can move from Consul, and what would be lost.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use hyper::body::Bytes;
+use quorate_host::thread;
+use serde_json::{Value, json};
+use store::{
+    access::Caller,
+    archive::{Extras, Joined},
+    consul::{self, Origin},
+    state::migration::{Fence, Phase},
+};
+use tokio::{sync::mpsc, time::Instant};
+
+use super::{
+    consul::consul_extras,
+    overview,
+    snapshot::{MAX_QUEUED_PARTS, feed},
+};
+use crate::{
+    bridge::{ask_leader, failed, token_for_consul},
+    call::Call,
+    consul_api::{ConsulApi, REQUEST_TIMEOUT, RecordCache, is_about_logins, text},
+    error::ApiError,
+    reply::Reply,
+    state::ServerState,
+};
+
+const MAX_NOTES: usize = 200;
+
+fn consul<'a>(server: &'a ServerState, call: &Call<'a>) -> Result<ConsulApi<'a>, ApiError> {
+    let missing = "this agent takes no part in a migration; start it with -consul-addr";
+    let bridge = server.config().bridge.as_ref().ok_or(ApiError::Parameter(missing.into()))?;
+    Ok(ConsulApi(bridge, token_for_consul(server, call.caller)))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// `GET`: the ports of this host, and what speaks against its move.
+pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let consul @ ConsulApi(bridge, _) = consul(server, call)?;
+    let (obstacle, has_ports) = match bridge.phase() {
+        Phase::Finished => (None, bridge.leads_to_quorate(&bridge.private_url).await == Some(true)),
+        _ => (check_agent(server, consul).await.err().map(|e| e.to_string()), false),
+    };
+    let progress = bridge.progress(server).await?;
+    let shown = json!({
+        "Redirect": bridge.redirect, "Obstacle": obstacle, "HasPorts": has_ports,
+        "HasCopy": progress.copied > 0, "IsFinished": progress.phase == Phase::Finished,
+    });
+    Ok(Reply::json(&shown, call.layout()))
+}
+
+/// `PUT` says that it has moved, and `DELETE` that it is about to go back.
+pub(crate) async fn host(
+    server: &ServerState,
+    call: &Call<'_>,
+    method: &str,
+) -> Result<Reply, ApiError> {
+    if method == "PUT" {
+        let consul @ ConsulApi(bridge, _) = consul(server, call)?;
+        check_agent(server, consul).await?;
+        if bridge.redirect.is_some() && bridge.leads_to_quorate(&bridge.url).await != Some(true) {
+            let why = "is not redirected; run 'quorate migrate host' on this agent's host";
+            return Err(failed(format!("{} {why}", bridge.url)));
+        }
+    }
+    let done: bool = ask_leader(server, call.caller, method, "host/{}").await?;
+    Ok(Reply::json(&done, call.layout()))
+}
+
+/// Fails if clients would stay with the Consul agent, or get other permissions here.
+async fn check_agent(server: &ServerState, consul: ConsulApi<'_>) -> Result<(), ApiError> {
+    let (agent, bridge): (Value, _) = (consul.read("agent/self").await?, consul.0);
+    let default = ConsulApi(bridge, "").token("self").await?.unwrap_or_default();
+    let lists = ["HTTPAddrs", "HTTPSAddrs", "DNSAddrs", "GRPCAddrs", "GRPCTLSAddrs"];
+    let all = lists.iter().flat_map(|list| items(&agent["DebugConfig"][list])).map(text);
+    let redirected = bridge.redirect.iter().flat_map(|r| r.api.iter().chain(&r.dns));
+    let is_redirected = |url: &str| {
+        let addr = url.split_once("://").and_then(|(_, addr)| addr.parse::<SocketAddr>().ok());
+        addr.is_some_and(|addr| {
+            let mut at_port = redirected.clone().filter(|own| own.port() == addr.port());
+            at_port.any(|own| own.ip() == addr.ip() || own.ip().is_unspecified())
+        })
+    };
+    let others = Vec::from_iter(all.filter(|url| !is_redirected(url)));
+    let default = Some(text(&default["SecretID"])).filter(|secret| *secret != "anonymous");
+    let why = match text(&agent["Config"]["NodeName"]) {
+        other if other != server.info.name.as_str() => {
+            format!("is the node {other:?}; give quorate the same node_name")
+        }
+        _ if bridge.redirect.is_none() && others.len() > 1 => {
+            format!("listens on {others:?}; give quorate the same ports, or leave Consul only one")
+        }
+        _ if bridge.redirect.is_some() && !others.is_empty() => {
+            format!("also listens on {others:?}; give both the same client_addr and ports")
+        }
+        _ if default.is_some_and(|secret| {
+            !secret.is_empty() && secret != server.access().caller(&Caller::Anybody).secret()
+        }) =>
+        {
+            "has another default token; set it in quorate's acl.tokens.default".into()
+        }
+        _ => return Ok(()),
+    };
+    Err(failed(format!("the Consul agent at {} {why}", bridge.url)))
+}
+
+/// The nodes and instances that lookups find, with what they show of them.
+fn healthy(nodes: &Value) -> BTreeMap<String, Value> {
+    let mut all = BTreeMap::new();
+    for node in items(nodes) {
+        let critical = items(&node["Checks"]).filter(|check| check["Status"] == "critical");
+        let critical = BTreeSet::from_iter(critical.map(|check| text(&check["ServiceID"])));
+        if critical.contains("") {
+            continue;
+        }
+        all.insert(format!("node {}", node["Node"]), node["Address"].clone());
+        for service in items(&node["Services"]) {
+            let [id, name, address] = ["ID", "Service", "Address"].map(|f| text(&service[f]));
+            // Each cluster lists its own servers.
+            if id != "consul" && !critical.contains(id) {
+                let tags = BTreeSet::from_iter(items(&service["Tags"]).map(text));
+                let shown = json!([name, address, service["Port"].as_u64().unwrap_or(0), tags]);
+                all.insert(format!("service {id:?} on {}", node["Node"]), shown);
+            }
+        }
+    }
+    all
+}
+
+/// `GET differences`: compares the parts of both catalogs that the caller may see.
+pub(crate) async fn differences(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let theirs: Value = consul(server, call)?.read("internal/ui/nodes").await?;
+    if items(&theirs).next().is_none() {
+        return Err(failed(
+            "the token sees no nodes in Consul; it needs node:read and service:read",
+        ));
+    }
+    let ours = overview::nodes(&server.view(), &server.info, call).body;
+    let (theirs, ours) =
+        (healthy(&theirs), healthy(&serde_json::from_slice(&ours).map_err(failed)?));
+    let names = BTreeSet::from_iter(theirs.keys().chain(ours.keys()));
+    let lines = names.into_iter().filter_map(|name| match (theirs.get(name), ours.get(name)) {
+        (Some(a), Some(b)) => (a != b).then(|| format!("{name}: {a} in Consul, {b} in quorate")),
+        (Some(_), None) => Some(format!("{name}: missing or critical in quorate")),
+        (None, _) => Some(format!("{name}: missing or critical in Consul")),
+    });
+    Ok(Reply::json(&Vec::from_iter(lines), call.layout()))
+}
+
+/// `GET preview`: what a migration would leave out. It changes nothing.
+pub(crate) async fn preview(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let consul = consul(server, call)?;
+    let (_, notes) = consul.logins(&mut RecordCache::new()).await?;
+    let (parts, mut unpacked) = thread::channel(MAX_QUEUED_PARTS);
+    let discarding = async { while unpacked.recv().await.is_some() {} };
+    let (found, ()) = tokio::join!(read_snapshot(consul, None, parts, notes), discarding);
+    Ok(Reply::json(&found?.shown, call.layout()))
+}
+
+/// What Consul has besides the parts of its snapshot.
+pub(crate) struct Inventory {
+    pub(crate) hosts: BTreeSet<String>,
+    pub(crate) has_tokens: bool,
+    pub(crate) extras: Extras,
+    /// For `migrate status`.
+    pub(crate) shown: Value,
+}
+
+/// Takes a snapshot, and converts it to `parts`. `notes`: those about auth methods.
+pub(crate) async fn read_snapshot(
+    consul: ConsulApi<'_>,
+    fence: Option<Fence>,
+    parts: mpsc::Sender<(Bytes, bool)>,
+    mut notes: Vec<String>,
+) -> Result<Inventory, ApiError> {
+    let began = Instant::now();
+    let (response, _connection) = consul.get("snapshot").await?;
+    let (sender, received) = thread::channel(MAX_QUEUED_PARTS);
+    let unpacking = thread::spawn_consumer(received, move |received| {
+        let (take, mut origin) = (|part, is_last| thread::send(&parts, (part, is_last)), None);
+        consul::unpack_fenced(Joined::new(received), fence, take, |o| origin = Some(o))
+            .map(|_| origin)
+    });
+    // A broken download shows as an incomplete archive.
+    let _ = feed(response.into_body(), sender, REQUEST_TIMEOUT).await;
+    let Some(Origin::Consul(mut report)) = unpacking.await.map_err(failed)?.map_err(failed)? else {
+        return Err(failed(format!("{} is no agent of Consul", consul.0.url)));
+    };
+    let (extras, mut hosts) = (consul_extras(&mut report), consul.hosts().await?);
+    // An agent that has just restarted may not know all members yet.
+    hosts.extend(report.agents.drain(..).map(|name| name.to_lowercase()));
+    if consul.read::<Vec<String>>("catalog/datacenters").await?.len() > 1 {
+        notes.push("WAN federation: moved hosts do not reach Consul's other datacenters".into());
+    }
+    notes.extend(report.notes().filter(|note| !is_about_logins(note)));
+    let shown = json!({
+        "Hosts": hosts, "Keys": report.keys, "Sessions": report.sessions,
+        "Milliseconds": began.elapsed().as_millis(), "NoteCount": notes.len(),
+        "Notes": notes[..notes.len().min(MAX_NOTES)],
+    });
+    Ok(Inventory { hosts, has_tokens: report.kinds.contains_key("token"), extras, shown })
+}

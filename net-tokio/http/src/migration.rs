@@ -1,0 +1,275 @@
+//! A live migration from Consul. Until the handover, Consul owns the KV store, sessions, ACLs and
+//! mesh rules. Each agent forwards requests for them to the Consul agent of its host.
+//!
+//! Safety depends on no clock, and the leader waits for no agent:
+//!
+//! 1. The leader commits [`Phase::Sealed`] before it takes the last snapshot.
+//! 2. An agent reads the phase *after* Consul has answered. If it is not sealed, every later
+//!    snapshot has what the answer shows. Otherwise, a write lifts the seal, and a read waits.
+//! 3. One Raft entry loads the snapshot and ends the migration, unless the seal was lifted.
+//!
+//! An agent also delays the handover while Consul works on one of its writes. Only if it cannot
+//! tell the leader in time, that write fails as unconfirmed.
+//!
+//! - `leader` copies Consul's records, and carries out the handover.
+
+mod leader;
+
+use std::{sync::Arc, time::Duration};
+
+use hyper::{Method, Uri};
+use quorate_agent::{
+    handle::AgentHandle,
+    servers::{StoreError, access::AccessError},
+};
+use store::{
+    access::Caller,
+    state::migration::{Phase, is_copied},
+};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    bridge::{Bridge, ConsulRequest, RETRY_INTERVAL, ask_leader, token_for_consul},
+    consul_api::{ConsulApi, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, consul_index},
+    error::ApiError,
+    forward,
+    query::Query,
+    reply::Reply,
+    router::plain_uri,
+    routes::{Handler, ReplyFuture, Route},
+    upload::collect,
+};
+
+/// Time between two looks at the phase. Blocking queries move to quorate within it.
+const PHASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while Consul works on a write. It is well below the leader's `DRAIN_TIME`.
+const DELAY_INTERVAL: Duration = Duration::from_millis(100);
+/// A blocking query can take ten minutes, and a sixteenth more.
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(660);
+/// Time for which a change of ACLs or mesh rules waits for its copy.
+const COPY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How a request reaches Consul.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Forwarding {
+    /// A read or a session renewal, which quorate can repeat after the handover.
+    Repeatable,
+    Write,
+    /// A write of something that agents have a copy of.
+    Copied,
+    /// A write to the catalog, which quorate repeats if Consul has accepted it.
+    Catalog,
+    /// Both agents of this host get it.
+    Both,
+}
+
+impl Forwarding {
+    /// `None`: only quorate answers.
+    pub(crate) fn of(route: &Route, query: &Query) -> Result<Option<Self>, ApiError> {
+        let (path, is_read) = (route.pattern.trim_start_matches("/v1/"), route.method == "GET");
+        let is_below = |starts: &[&str]| starts.iter().any(|start| path.starts_with(start));
+        let is_record = matches!(route.handler, Handler::Manage(_)) && is_copied(route.pattern);
+        let is_local = is_below(&["agent/service/", "agent/check/", "agent/maint", "agent/token/"]);
+        let own = ["ttl", "lock-index", "containing", "hold"].into_iter().find(|p| query.has(p));
+        if let Some(name) = own.filter(|_| is_local || is_below(&["kv/"])) {
+            let why = format!("Consul lacks '{name}'; use it after 'quorate migrate finish'");
+            return Err(ApiError::Parameter(why));
+        }
+        if path == "snapshot" {
+            let why = "this agent has -consul-addr; until 'quorate migrate finish', save and \
+                       restore snapshots at Consul, which a moved host reaches at port 850";
+            return Err(ApiError::Migration(why.into()));
+        }
+        Ok(match (is_below(&["kv/", "txn", "session/"]), is_read) {
+            (true, false) if !is_below(&["session/renew/"]) => Some(Self::Write),
+            (true, _) => Some(Self::Repeatable),
+            // Consul would show the private key of its CA.
+            (_, true) => (is_record && !is_below(&["connect/"])).then_some(Self::Repeatable),
+            _ if is_record => Some(Self::Copied),
+            _ if is_below(&["catalog/"]) => Some(Self::Catalog),
+            _ => is_local.then_some(Self::Both),
+        })
+    }
+}
+
+/// The request of a client.
+type Forwarded<'a> = (&'a Method, &'a Uri, &'a Caller, &'a [u8]);
+
+const fn is_handing_over(phase: Phase) -> bool {
+    matches!(phase, Phase::Draining | Phase::Sealed(_))
+}
+
+impl Bridge {
+    /// Follows the phase, and does the work of the leader while this server leads. Returns after
+    /// the handover.
+    pub async fn run(&self, handle: &AgentHandle) {
+        let follow = async {
+            while self.phase() != Phase::Finished {
+                if self.progress(handle).await.is_ok_and(|now| now.has_moved) {
+                    self.check_redirect(handle).await;
+                }
+                let _ = timeout(PHASE_POLL_INTERVAL, self.until_finished()).await;
+            }
+        };
+        tokio::join!(follow, Box::pin(leader::run(self, handle)));
+    }
+
+    /// Without its redirect, this host must not count as moved: the handover would split locks.
+    async fn check_redirect(&self, handle: &AgentHandle) {
+        if self.redirect.is_some()
+            && self.leads_to_quorate(&self.url).await == Some(false)
+            && ask_leader(handle, &Caller::Anybody, "PUT", "lost/{}").await == Ok(true)
+        {
+            tracing::warn!("migration: clients reach Consul again; run 'quorate migrate host'");
+        }
+    }
+
+    /// Whether the leader confirms that Consul owns the data.
+    pub async fn is_needed(&self, handle: &AgentHandle) -> bool {
+        self.progress(handle).await.is_ok_and(|now| now.phase != Phase::Finished)
+    }
+
+    /// Answers a client. `own`: the ACL check and the handler of quorate.
+    pub(crate) fn answer<'a>(
+        &'a self,
+        handle: &'a AgentHandle,
+        how: Option<Forwarding>,
+        request: Forwarded<'a>,
+        own: ReplyFuture<'a>,
+    ) -> ReplyFuture<'a> {
+        Box::pin(async move {
+            if let Some(how) = how.filter(|how| *how != Forwarding::Both) {
+                let Some(reply) = self.forward(handle, how, request).await? else {
+                    return own.await;
+                };
+                if how == Forwarding::Catalog && reply.status.is_success() {
+                    // The next copy has it anyway.
+                    let _ = own.await;
+                }
+                return Ok(reply);
+            }
+            self.until_known(handle, request.2).await;
+            if how.is_none() {
+                return own.await;
+            }
+            let _unfinished = self.registrations.read().await;
+            let reply = own.await?;
+            match self.relay(handle, request).await {
+                _ if self.phase() == Phase::Finished => Ok(reply),
+                repeated => repeated,
+            }
+        })
+    }
+
+    /// Lets Consul answer, which checks the caller's token.
+    async fn relay(
+        &self,
+        handle: &AgentHandle,
+        (method, uri, caller, body): Forwarded<'_>,
+    ) -> Result<Reply, ApiError> {
+        let timeout = if method == Method::GET { BLOCKING_TIMEOUT } else { REQUEST_TIMEOUT };
+        let (method, target, token) =
+            (method.as_str(), &forward::target(&plain_uri(uri)), token_for_consul(handle, caller));
+        let request = ConsulRequest { method, target, token, body, timeout };
+        let (response, _connection) = self.send(request).await?;
+        let (head, body) = response.into_parts();
+        let body = collect(body, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT).await;
+        let body = body.map_err(|e| ApiError::Migration(format!("Consul's response: {e}")))?;
+        let headers = Some(Arc::new(forward::read(forward::written(&head.headers)).collect()));
+        Ok(Reply { body: body.into(), headers, ..Reply::empty(head.status) })
+    }
+
+    /// Waits while the phase `holds` a request. Returns whether Consul still owns the data.
+    async fn hold(
+        &self,
+        handle: &AgentHandle,
+        holds: impl Fn(Phase) -> bool,
+    ) -> Result<bool, ApiError> {
+        loop {
+            match self.progress(handle).await?.phase {
+                phase if holds(phase) => sleep(RETRY_INTERVAL).await,
+                phase => return Ok(phase != Phase::Finished),
+            }
+        }
+    }
+
+    /// Consul's answer. `None`: the migration has finished, and quorate has to answer.
+    async fn forward(
+        &self,
+        handle: &AgentHandle,
+        how: Forwarding,
+        request: Forwarded<'_>,
+    ) -> Result<Option<Reply>, ApiError> {
+        if how == Forwarding::Repeatable {
+            let reply = tokio::select! {
+                biased;
+                () = self.until_finished() => return Ok(None),
+                reply = self.relay(handle, request) => reply,
+            };
+            let index = reply.as_ref().ok().and_then(|r| consul_index(r.headers.as_ref()?));
+            let is_late = |phase| matches!(phase, Phase::Sealed(seal) if index > Some(seal));
+            return self.hold(handle, is_late).await?.then_some(reply).transpose();
+        }
+        if !self.hold(handle, is_handing_over).await? {
+            return Ok(None);
+        }
+        let delaying = async {
+            loop {
+                sleep(DELAY_INTERVAL).await;
+                let _ = self.delay_if(handle, is_handing_over).await;
+            }
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = self.relay(handle, request) => reply?,
+            never = delaying => never,
+        };
+        loop {
+            match self.delay_if(handle, |phase| matches!(phase, Phase::Sealed(_))).await {
+                Ok(Phase::Sealed(_)) => sleep(RETRY_INTERVAL).await,
+                Ok(Phase::Finished) | Err(_) => return Err(StoreError::Unknown.into()),
+                Ok(_) => break,
+            }
+        }
+        if how == Forwarding::Copied && reply.status.is_success() {
+            self.catch_up(handle).await;
+        }
+        Ok(Some(reply))
+    }
+
+    /// Makes the handover begin anew if it `is_early`. Returns the phase afterwards.
+    async fn delay_if(
+        &self,
+        handle: &AgentHandle,
+        is_early: fn(Phase) -> bool,
+    ) -> Result<Phase, ApiError> {
+        let phase = self.progress(handle).await?.phase;
+        let is_delayed = is_early(phase)
+            && ask_leader(handle, &Caller::Anybody, "PUT", "delay").await == Ok(true);
+        Ok(if is_delayed { Phase::Draining } else { phase })
+    }
+
+    /// Waits for a token that Consul has just created through another host.
+    async fn until_known(&self, handle: &AgentHandle, caller: &Caller) {
+        if !caller.secret().is_empty()
+            && matches!(handle.access().who(caller).await, Err(AccessError::Unknown))
+            && matches!(ConsulApi(self, caller.secret()).token("self").await, Ok(Some(_)))
+        {
+            self.catch_up(handle).await;
+        }
+    }
+
+    async fn catch_up(&self, handle: &AgentHandle) {
+        // A write has succeeded even if its copy is late.
+        let _ = timeout(COPY_TIMEOUT, self.until_copied(handle)).await;
+        handle.access().catch_up().await;
+    }
+
+    async fn until_copied(&self, handle: &AgentHandle) -> Result<(), ApiError> {
+        let wanted: u64 = ask_leader(handle, &Caller::Anybody, "PUT", "copy").await?;
+        while self.progress(handle).await?.copied < wanted && self.phase() != Phase::Finished {
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,379 @@
+//! The leader's part. All its state is in the log, so the next leader goes on. It writes only
+//! through its own server, and only if the record of the migration is as it has read it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use hyper::body::Bytes;
+use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
+use quorate_catalog::view::{Status, external};
+use quorate_host::thread;
+use serde_json::json;
+use store::{
+    access::Caller,
+    live_acls::AclKind,
+    server::{Call, Request, Response},
+    state::{
+        Answer, Command, Entry, Found, Key, Op, Outcome, Query, Verb,
+        migration::{
+            Fence, MOVED, Migration, PREFIX, Phase, RECORD, REPORT, WANTED, is_for_logins,
+        },
+    },
+};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::{
+    bridge::{Bridge, failed},
+    consul_api::{ConsulApi, Entries, RecordCache, text},
+    error::ApiError,
+    handlers::{
+        migration::{Inventory, read_snapshot},
+        snapshot::MAX_QUEUED_PARTS,
+    },
+};
+
+/// Time between two looks at the log, and at Consul's indexes.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CONSUL_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Changes of the catalog cause a snapshot at most this often. Large snapshots are rarer: the pause
+/// is this many times as long as the last one took.
+const CATALOG_INTERVAL: Duration = Duration::from_secs(30);
+const CATALOG_PAUSE_FACTOR: u32 = 20;
+/// Time in which agents report unfinished writes, before the seal.
+const DRAIN_TIME: Duration = Duration::from_millis(300);
+const LOG_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of changed tokens above which a snapshot is taken instead.
+const MAX_TOKEN_READS: usize = 500;
+const OPS_PER_COMMAND: usize = 32;
+/// The lists whose changes need a snapshot. All kinds of config entries share an index.
+const COPIED: [&str; 8] = [
+    "acl/policies",
+    "acl/roles",
+    "acl/auth-methods",
+    "acl/binding-rules",
+    "query",
+    "connect/intentions",
+    "connect/ca/roots",
+    "config/proxy-defaults",
+];
+/// Empty results, which have the index of all tokens and of the whole KV store.
+const TOKENS: &str = "acl/tokens?authmethod=quorate-migration-no-such-method";
+const DATA: [&str; 3] = [TOKENS, "kv/quorate-migration-no-such-key", "session/list"];
+const INTERRUPTED: &str = "the leader has changed, or an operator has interrupted it";
+
+/// What a leader remembers between attempts. The next one can do without.
+#[derive(Default)]
+struct Memory {
+    copy: Option<LastCopy>,
+    records: RecordCache,
+    handover_end: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+struct LastCopy {
+    /// Consul's indexes before it: of [`COPIED`], the tokens and the nodes.
+    index: u64,
+    tokens: u64,
+    nodes: u64,
+    /// When the catalog is looked at again.
+    catalog_due: Instant,
+}
+
+/// Returns after the handover.
+pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
+    let (mut memory, mut next_poll) = (Memory::default(), Instant::now());
+    while handle.info.role.is_server() && bridge.phase() != Phase::Finished {
+        sleep(LOG_POLL_INTERVAL).await;
+        let Some(mut attempt) = Attempt::read(bridge, handle).await else {
+            memory = Memory::default();
+            continue;
+        };
+        if let Some(ms) = attempt.migration.handover_timeout_ms {
+            attempt.hand_over_or_abort(Duration::from_millis(ms), &mut memory).await;
+            continue;
+        }
+        memory.handover_end = None;
+        if Instant::now() >= next_poll
+            || attempt.is_awaited() && attempt.migration.copy_error.is_empty()
+        {
+            if let Err(e) = attempt.copy(&mut memory).await
+                && attempt.migration.copy_error != e.to_string()
+            {
+                attempt.migration.copy_error = e.to_string();
+                if attempt.save().await.is_ok() {
+                    tracing::warn!(error = %e, "migration: copy failed: {e} (trying again)");
+                }
+            }
+            next_poll = Instant::now() + CONSUL_POLL_INTERVAL;
+        }
+    }
+}
+
+/// The cluster's own entries. It fails unless this server leads.
+async fn own_entries(handle: &AgentHandle, prefix: &str) -> Result<BTreeMap<Key, Entry>, ApiError> {
+    let reading = ReadOptions { is_stale: false, blocking: None };
+    let (request, _) = reading.request(Query::Own(prefix.into()));
+    match timeout(LOG_TIMEOUT, handle.store().ask_self(request)).await {
+        Ok(Some(Response::Answer(_, Answer::Entries(all)))) => Ok(BTreeMap::from_iter(all)),
+        _ => Err(failed(INTERRUPTED)),
+    }
+}
+
+/// One copy or handover.
+struct Attempt<'a> {
+    bridge: &'a Bridge,
+    handle: &'a AgentHandle,
+    entries: BTreeMap<Key, Entry>,
+    migration: Migration,
+    /// The last change of its record.
+    index: u64,
+}
+
+impl<'a> Attempt<'a> {
+    /// `None`: this server does not lead, or no migration runs.
+    async fn read(bridge: &'a Bridge, handle: &'a AgentHandle) -> Option<Self> {
+        let entries = own_entries(handle, PREFIX).await.ok()?;
+        let record = entries.get(RECORD)?;
+        let (migration, index) = (serde_json::from_slice(&record.value).ok()?, record.modify_index);
+        Some(Self { bridge, handle, entries, migration, index })
+    }
+
+    fn consul(&self) -> ConsulApi<'_> {
+        ConsulApi(self.bridge, &self.migration.token)
+    }
+
+    fn is_awaited(&self) -> bool {
+        let wanted = self.entries.get(WANTED).and_then(|e| serde_json::from_slice(&e.value).ok());
+        wanted.unwrap_or(1_u64) > self.migration.progress.copied
+    }
+
+    fn has_moved(&self, host: &str) -> bool {
+        self.entries.contains_key(&*format!("{MOVED}{}", host.to_lowercase()))
+    }
+
+    async fn write(&self, caller: Caller, command: Command) -> Result<Outcome, ApiError> {
+        let call = Call { caller, ..Request::Write(command).into() };
+        match self.handle.store().ask_self(call).await {
+            Some(Response::Written(_, outcome @ (Outcome::Done | Outcome::Found(_)))) => {
+                Ok(outcome)
+            }
+            Some(Response::Denied(why) | Response::Disk(why)) => Err(failed(why)),
+            _ => Err(failed(INTERRUPTED)),
+        }
+    }
+
+    async fn save(&mut self) -> Result<(), ApiError> {
+        let verb = Verb::Cas(json!(self.migration).to_string().into(), 0, self.index);
+        let command = Command::Own(vec![Op { key: RECORD.into(), verb }]);
+        if let Outcome::Found(found) = self.write(Caller::Anybody, command).await?
+            && let [Found::Changed(_, entry)] = &found[..]
+        {
+            self.index = entry.modify_index;
+        }
+        Ok(())
+    }
+
+    /// Deletes and sets some of the cluster's own entries.
+    async fn change(&self, gone: Vec<Key>, new: Entries) -> Result<(), ApiError> {
+        let gone = gone.into_iter().map(|key| Op { key, verb: Verb::Delete });
+        let new = new.into_iter().map(|(key, value)| Op { key, verb: Verb::Set(value, 0) });
+        let all = Vec::from_iter(gone.chain(new));
+        for ops in all.chunks(OPS_PER_COMMAND) {
+            let fence = Op { key: RECORD.into(), verb: Verb::CheckIndex(self.index) };
+            self.write(Caller::Anybody, Command::Own([&[fence], ops].concat())).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies all but KV keys and sessions.
+    async fn copy(&mut self, memory: &mut Memory) -> Result<(), ApiError> {
+        let is_awaited = self.is_awaited() || !self.migration.copy_error.is_empty();
+        if is_awaited {
+            // Whoever has got this number has written before the reads below.
+            self.migration.begun += 1;
+            self.save().await?;
+        }
+        let (consul, began) = (self.consul(), Instant::now());
+        let tokens = consul.last_index(&[TOKENS]).await?;
+        let index = consul.last_index(&COPIED).await?;
+        let is_first = self.migration.progress.copied == 0;
+        match &mut memory.copy {
+            Some(last)
+                if !is_first
+                    && last.index == index
+                    && !self.needs_catalog(last).await?
+                    && (last.tokens == tokens
+                        || self.copy_tokens(last.tokens, &mut memory.records).await?) =>
+            {
+                last.tokens = tokens;
+            }
+            last => {
+                let nodes = consul.last_index(&["catalog/nodes"]).await?;
+                // Each snapshot has a fence of its own.
+                self.migration.begun += 1;
+                self.save().await?;
+                let commit = self.stage(false, &mut memory.records).await?;
+                self.write(Caller::new(&self.migration.token), commit).await?;
+                let pause = CATALOG_INTERVAL.max(began.elapsed() * CATALOG_PAUSE_FACTOR);
+                *last = Some(LastCopy { index, tokens, nodes, catalog_due: began + pause });
+            }
+        }
+        if !is_awaited {
+            return Ok(());
+        }
+        self.migration.progress.copied = self.migration.begun;
+        self.migration.copy_error.clear();
+        self.save().await
+    }
+
+    /// Whether it is time for a snapshot, because external nodes or hosts may have changed.
+    async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, ApiError> {
+        Ok(Instant::now() >= last.catalog_due
+            && (!external::export(&self.handle.view()).is_empty()
+                || self.consul().last_index(&["catalog/nodes"]).await? != last.nodes))
+    }
+
+    /// Copies the tokens that have changed `since` an index. `false`: that needs a snapshot.
+    async fn copy_tokens(&self, since: u64, cache: &mut RecordCache) -> Result<bool, ApiError> {
+        let (stubs, own) =
+            (self.consul().acl_list("tokens").await?, own_entries(self.handle, "acl/").await?);
+        let listed = BTreeSet::from_iter(stubs.iter().map(|stub| text(&stub["AccessorID"])));
+        let changed =
+            Vec::from_iter(stubs.iter().filter(|s| s["ModifyIndex"].as_u64() > Some(since)));
+        // Only snapshots have all fields of legacy tokens.
+        let has_legacy = listed.contains("") || changed.iter().any(|stub| stub["Legacy"] == true);
+        if listed.is_empty() || has_legacy || changed.len() > MAX_TOKEN_READS {
+            return Ok(false);
+        }
+        let mut records = Vec::new();
+        for stub in changed {
+            let token = self.consul().token(text(&stub["AccessorID"])).await?;
+            // Without acl:write, Consul shows a placeholder, which anybody could use as a secret.
+            let Some(token) = token.filter(|token| token["SecretID"] != "<hidden>") else {
+                return Ok(false);
+            };
+            records.push((AclKind::Token, token));
+        }
+        let (mut new, _) = self.consul().convert(records, cache).await?;
+        new.retain(|key, _| key.starts_with("acl/token/") || !own.contains_key(key));
+        new.retain(|key, _| key.starts_with("acl/"));
+        let is_gone =
+            |key: &Key| key.strip_prefix("acl/token/").is_some_and(|id| !listed.contains(id));
+        self.change(own.into_keys().filter(is_gone).collect(), new).await.map(|()| true)
+    }
+
+    /// Copies auth methods and binding rules. Returns the notes about them.
+    async fn copy_logins(&self, cache: &mut RecordCache) -> Result<Vec<String>, ApiError> {
+        let (mut new, notes) = self.consul().logins(cache).await?;
+        let own = own_entries(self.handle, "acl/").await?;
+        let gone = own.keys().filter(|key| is_for_logins(key) && !new.contains_key(*key));
+        let gone = Vec::from_iter(gone.cloned());
+        new.retain(|key, value| own.get(key).is_none_or(|entry| entry.value != *value));
+        self.change(gone, new).await.map(|()| notes)
+    }
+
+    async fn hand_over_or_abort(&mut self, time: Duration, memory: &mut Memory) {
+        let end = *memory.handover_end.get_or_insert_with(|| Instant::now() + time);
+        let mut error = format!("it has taken more than {time:?}; raise -timeout");
+        if Instant::now() < end {
+            match timeout_at(end, self.hand_over(&mut memory.records)).await {
+                Ok(Ok(())) => return,
+                Ok(Err(e)) => error = e.to_string(),
+                Err(_) => {}
+            }
+        }
+        self.migration.progress.phase = Phase::Forwarding;
+        self.migration.handover_timeout_ms = None;
+        self.migration.handover_error.clone_from(&error);
+        // This fails if an agent has delayed the handover, if it was committed after all, or if
+        // another leader goes on with it.
+        if self.save().await.is_ok() {
+            memory.handover_end = None;
+            tracing::warn!(error, "migration: handover aborted: {error}");
+        }
+    }
+
+    async fn hand_over(&mut self, cache: &mut RecordCache) -> Result<(), ApiError> {
+        self.check_hosts(&self.consul().hosts().await?)?;
+        self.migration.progress.phase = Phase::Draining;
+        self.save().await?;
+        sleep(DRAIN_TIME).await;
+        let seal = self.consul().last_index(&DATA).await?;
+        self.migration.progress.phase = Phase::Sealed(seal);
+        self.save().await?;
+        let commit = self.stage(true, cache).await?;
+        if self.consul().last_index(&DATA).await? != seal {
+            return Err(failed(
+                "KV keys, sessions or tokens have changed in Consul meanwhile; try again, and look \
+                 for clients that bypass quorate",
+            ));
+        }
+        self.write(Caller::new(&self.migration.token), commit).await.map(drop)
+    }
+
+    /// Fails unless all have moved. A stopped agent cannot say that its redirect is gone, and the
+    /// sessions of its node would end.
+    fn check_hosts(&self, hosts: &BTreeSet<String>) -> Result<(), ApiError> {
+        let view = self.handle.view();
+        let is_ready = |host: &str| {
+            self.has_moved(host) && view.by_name(host).is_some_and(|m| m.status == Status::Alive)
+        };
+        // A Consul client leaves while its host reboots.
+        let own = view.members().filter(|m| m.status != Status::Left);
+        let hosts = hosts | &own.map(|m| m.record.name.as_str().to_lowercase()).collect();
+        let left = Vec::from_iter(hosts.iter().filter(|host| !is_ready(host)).take(10));
+        match left.is_empty() {
+            true => Ok(()),
+            false => Err(failed(format!(
+                "hosts have not moved or are down, such as {left:?}; run 'quorate migrate host' \
+                 there, or force-leave them in both clusters"
+            ))),
+        }
+    }
+
+    /// Writes a new snapshot to the log. Returns the command with its last byte, without which it
+    /// has no effect.
+    async fn stage(&self, is_handover: bool, cache: &mut RecordCache) -> Result<Command, ApiError> {
+        let notes = self.copy_logins(cache).await?;
+        let fence = Some(Fence { index: self.index, is_handover });
+        let (parts, unpacked) = thread::channel::<(Bytes, bool)>(MAX_QUEUED_PARTS);
+        let writing = async {
+            let (mut unpacked, mut offset, mut end) = (unpacked, 0, Bytes::new());
+            while let Some((mut part, is_last)) = unpacked.recv().await {
+                if is_last {
+                    end = part.split_off(part.len().saturating_sub(1));
+                }
+                let next = offset + part.len() as u64;
+                let command = Command::Restore { offset, part, is_last: false };
+                self.write(Caller::new(&self.migration.token), command).await?;
+                offset = next;
+            }
+            Ok::<_, ApiError>(Command::Restore { offset, part: end, is_last: true })
+        };
+        let (found, commit) =
+            tokio::join!(read_snapshot(self.consul(), fence, parts, notes), writing);
+        let (commit, found) = (commit?, found?);
+        if is_handover {
+            self.check_hosts(&found.hosts)?;
+        }
+        self.publish(found).await.map(|()| commit)
+    }
+
+    /// Stores what `migrate status` shows, and replaces the external nodes.
+    async fn publish(&self, found: Inventory) -> Result<(), ApiError> {
+        let Inventory { has_tokens, extras, shown, .. } = found;
+        if has_tokens && !self.handle.access().is_controlled() {
+            return Err(failed("Consul has ACL tokens; set acl.enabled on quorate's servers"));
+        }
+        self.change(Vec::new(), [(REPORT.into(), shown.to_string().into())].into()).await?;
+        let view = self.handle.view();
+        if BTreeSet::from_iter(&external::export(&view)) == BTreeSet::from_iter(&extras.external) {
+            return Ok(());
+        }
+        let changes = external::replacement(&view, &extras.external);
+        let changes = changes.ok_or_else(|| failed("a record of an external node is too long"))?;
+        Ok(self.handle.set_all_shared(changes).await?)
+    }
+}

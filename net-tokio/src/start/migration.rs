@@ -1,0 +1,160 @@
+//! This host during a live migration: until the handover, it has the registrations of its Consul
+//! agent. It reads them from the data directory, so it needs no token.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_agent::{
+    handle::AgentHandle,
+    services::{Local, Outcome},
+};
+use quorate_base::{
+    persist::{replace_file, write_until_saved},
+    sockets::reserve,
+    task::Task,
+};
+use quorate_catalog::{
+    record::CheckStatus,
+    url::{self, Origin},
+};
+use quorate_host::{clock, fs, thread::spawn_blocking};
+use quorate_http::{Bridge, Redirect};
+use serde_json::Value;
+use store::state::migration::Phase;
+use tokio::time::sleep;
+
+use super::{
+    adopt::{self, Registrations},
+    config::AgentConfig,
+    error::StartError,
+    tls::Tls,
+};
+
+/// Says that the migration has finished, so that the agent knows it without a leader.
+const FINISHED: &str = "consul-migrated";
+/// The address of `packaging/names`, which Consul does not have.
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The way to Consul, if this agent takes part in a migration.
+pub(super) fn bridge(
+    config: &mut AgentConfig,
+    tls: &Tls,
+) -> Result<Option<Arc<Bridge>>, StartError> {
+    let Some(address) = config.consul_addr.clone() else { return Ok(None) };
+    let refused =
+        |why| StartError::Adopt { path: (&address).into(), source: io::Error::other(why) };
+    let url = url::parse(&address).ok().filter(|url| url.path() == "/" && url.query().is_none());
+    let origin = url.and_then(|url| Origin::of(&url).ok());
+    let Some((port, origin)) = origin.and_then(|at| Some((at.port.parse().ok()?, at))) else {
+        return Err(refused("-consul-addr must be a URL such as http://127.0.0.1:8500"));
+    };
+    let (Some(dir), Some(_)) = (&config.data_dir, &config.consul_data_dir) else {
+        return Err(refused("-consul-addr needs -consul-data-dir and -data-dir"));
+    };
+    let phase = if fs::exists(dir.join(FINISHED)) { Phase::Finished } else { Phase::NotStarted };
+    let mut own = config.http.addrs.iter().chain(&config.http.https_addrs);
+    let redirect = own.any(|own| own.port() == port).then(|| add_ports(config, port));
+    if let Some(redirect) = redirect.as_ref().filter(|_| phase != Phase::Finished) {
+        if !config.http.sockets.is_empty() || !config.grpc.sockets.is_empty() {
+            return Err(refused(
+                "Unix sockets cannot be redirected; give Consul only TCP addresses",
+            ));
+        }
+        reserve([&redirect.api[..], &redirect.dns].concat());
+    }
+    Ok(Some(Arc::new(Bridge::new(&origin, redirect, tls.for_consul(), phase))))
+}
+
+/// Adds a second port to each address that Consul has.
+fn add_ports(config: &mut AgentConfig, consul_port: u16) -> Redirect {
+    let add = |addrs: &mut Vec<SocketAddr>| {
+        let shared = Vec::from_iter(addrs.iter().copied().filter(|addr| addr.ip() != RESOLVER));
+        addrs.extend(shared.iter().copied().map(Redirect::target));
+        shared
+    };
+    let (http, grpc) = (&mut config.http, &mut config.grpc);
+    let api = [&mut http.addrs, &mut http.https_addrs, &mut grpc.addrs, &mut grpc.tls_addrs];
+    Redirect { api: api.map(add).concat(), dns: add(&mut config.dns.addrs), consul_port }
+}
+
+pub(super) fn start(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
+    let bridge = config.http.bridge.clone().filter(|bridge| bridge.phase() != Phase::Finished)?;
+    let (consul, own) = config.consul_data_dir.clone().zip(config.data_dir.clone())?;
+    let handle = handle.clone();
+    Some(Task::start(async move {
+        tokio::join!(bridge.run(&handle), follow(&bridge, &handle, &consul));
+        reserve(Vec::new());
+        tracing::info!("migration: finished; Consul can be stopped on this host");
+        let report = |e| tracing::warn!(error = %e, "migration: end not saved: {e} (trying again)");
+        write_until_saved(move || replace_file(&own, FINISHED, b"", false), report).await;
+    }))
+}
+
+async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
+    // Consul's files are stale if the migration has finished while this agent was down.
+    while !bridge.is_needed(handle).await && bridge.phase() != Phase::Finished {
+        sleep(SYNC_INTERVAL).await;
+    }
+    let (local, mut unexpired) = (handle.local(), BTreeSet::new());
+    let (mut last, mut last_count, mut warned) = (Registrations::default(), None, BTreeSet::new());
+    let count = || {
+        let registry = local.registry();
+        Some((registry.services().len(), registry.checks().len()))
+    };
+    loop {
+        sleep(SYNC_INTERVAL).await;
+        let (_alone, path) = (bridge.registrations.write().await, consul.to_owned());
+        let Ok(read) = spawn_blocking(move || adopt::read(&path)).await else { continue };
+        let mut errors = Vec::new();
+        match (bridge.phase(), read) {
+            (Phase::Finished, _) => return,
+            (_, Err(e)) => errors.push(e.to_string()),
+            (_, Ok(mut now)) => {
+                errors.append(&mut now.refused);
+                if (&now.services, &now.checks, count())
+                    != (&last.services, &last.checks, last_count)
+                {
+                    local.align(&now.services, &now.checks);
+                    let results = now.reports.iter().filter_map(adopt::result).collect();
+                    let added = local.adopt(now.services.clone(), now.checks.clone(), results);
+                    errors.extend(added.await.unwrap_or_else(|e| vec![e.to_string()]));
+                }
+                repeat_reports(local, &now.reports, &mut unexpired).await;
+                (last, last_count) = (now, count());
+            }
+        }
+        for error in errors.iter().filter(|error| !warned.contains(*error)) {
+            tracing::warn!(error, "not adopted from Consul: {error}");
+        }
+        warned = BTreeSet::from_iter(errors);
+    }
+}
+
+/// Lets TTL checks expire when Consul's do. Their own timers would fire early: reports arrive here
+/// with a varying delay, and Vault sends them just in time.
+async fn repeat_reports(local: &Arc<Local>, files: &[Value], unexpired: &mut BTreeSet<String>) {
+    let before = std::mem::take(unexpired);
+    // `Expires` is rounded down, and the files were read a moment ago.
+    let now = clock::since_epoch().as_secs().saturating_sub(2);
+    for file in files {
+        let (id, result) = match (adopt::result_at(file, now), file["CheckID"].as_str()) {
+            (Some((id, result)), _) => {
+                unexpired.insert(id.clone());
+                (id, result)
+            }
+            (None, Some(id)) if before.contains(id) => {
+                (id.into(), Outcome { status: CheckStatus::Critical, output: "TTL expired".into() })
+            }
+            _ => continue,
+        };
+        // Consul can keep the file of a check that is gone.
+        let _ = local.report_ttl(&id, result).await;
+    }
+}

@@ -1,0 +1,80 @@
+//! A live migration from the model of Consul.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use quorate_host::net::TcpListener;
+use tokio::time::sleep;
+
+use super::{CONVERGENCE, LAST_STEP, World};
+use crate::{cluster::CONSUL_PORT, consul::serve, lock, workload::User};
+
+/// Number of times that an operator asks for the handover of a healthy cluster.
+const MAX_HANDOVERS: usize = 20;
+
+impl World {
+    pub(super) fn start_migration(&mut self) -> Option<()> {
+        for (host, machine) in self.machines.iter().enumerate() {
+            let listener = machine.stack.listen(SocketAddr::from(([0; 4], CONSUL_PORT)));
+            let listener = TcpListener::Simulated(listener.expect("the port is free"));
+            self.spawn(serve(Arc::clone(&self.consul), host, listener));
+        }
+        let start = "PUT /v1/quorate/migration/start";
+        let user = self.users[0].clone();
+        self.wait_for(async move { user.insist(start, "").await.map(drop) })?
+    }
+
+    /// Does what the steps have left. Then quorate has to have everything, without Consul.
+    pub(super) fn finish_migration(&mut self) -> Option<()> {
+        let (users, user) = (self.users.clone(), self.users[0].clone());
+        self.wait_for(async move {
+            for attempt in 0.. {
+                let status = users[0].insist("GET /v1/quorate/migration", "").await?;
+                if status.json()["Phase"] == "finished" {
+                    break;
+                }
+                users[0].checks().check("operator", attempt < MAX_HANDOVERS, || status.text());
+                for user in &users {
+                    user.migrate(true).await;
+                }
+                users[0].ask_for_handover().await;
+                sleep(Duration::from_secs(3)).await;
+            }
+            Some(())
+        })??;
+        lock(&self.consul).has_leader = false;
+        self.wait(LAST_STEP)?;
+        self.converge(CONVERGENCE)?;
+        self.wait_for(async move {
+            let created = user.checks().created.clone();
+            let listed = user.insist("GET /v1/kv/?keys&consistent", "").await?.text();
+            let lost = created.iter().find(|key| !listed.contains(&format!("{key:?}")));
+            user.checks().check("lost-write", lost.is_none(), || format!("{lost:?} is missing"));
+            Some(())
+        })?
+    }
+
+    /// The host that leads, as the last one sees it.
+    pub(super) fn leader(&mut self) -> Option<Option<usize>> {
+        let client = self.users[self.scenario.primary() - 1].client.clone();
+        let named = self.wait_for(async move { client.ask("GET /v1/status/leader", "").await })?;
+        let named = named.map(|response| response.json()).unwrap_or_default();
+        Some(self.leases.iter().position(|ip| named == format!("{ip}:8300")))
+    }
+}
+
+impl User {
+    /// Clients leave Consul before that is recorded, and return only after the record is gone.
+    pub(super) async fn migrate(&self, moves: bool) {
+        self.checks().moved.extend(moves.then_some(self.host()));
+        let request = format!("{} /v1/agent/migration", if moves { "PUT" } else { "DELETE" });
+        if self.client.ask(&request, "").await.is_ok() {
+            self.checks().moved.retain(|host| moves || *host != self.host());
+            self.see(format!("{request} succeeds"));
+        }
+    }
+
+    pub(super) async fn ask_for_handover(&self) {
+        let asked = self.client.ask("PUT /v1/quorate/migration/finish", "").await;
+        self.see(asked.map_or_else(|why| why, |_| "the handover begins".into()));
+    }
+}

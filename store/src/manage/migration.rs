@@ -1,0 +1,148 @@
+//! The requests of operators and agents during a live migration from Consul.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::request::{
+    Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, delete, done, put,
+};
+use crate::{
+    access::{Access, Kind},
+    state::{
+        Entry, Key, Op, Verb,
+        migration::{FINISHED, MOVED, Migration, Phase, Progress, RECORD, REPORT, WANTED},
+    },
+    text::duration::parse_duration,
+};
+
+const MAX_HANDOVER_TIMEOUT: Duration = Duration::from_secs(600);
+const IS_FINISHED: &str = "the migration has finished, and cannot be undone or repeated";
+
+fn current(around: &PlanContext<'_>) -> Progress {
+    let own = around.state.own();
+    let phase = if own.get(FINISHED).is_some() { Phase::Finished } else { Phase::NotStarted };
+    own.get(RECORD)
+        .map_or(Progress { phase, ..Progress::default() }, |e| content::<Migration>(e).progress)
+}
+
+fn running<'a>(around: &PlanContext<'a>) -> Result<(Migration, &'a Entry), Managed> {
+    match around.state.own().get(RECORD) {
+        Some(entry) => Ok((content(entry), entry)),
+        None if current(around).phase == Phase::Finished => Err(Managed::wrong(IS_FINISHED)),
+        None => Err(Managed::wrong("no migration runs; run 'quorate migrate start'")),
+    }
+}
+
+fn unchanged(record: &Entry) -> Op {
+    Op { key: RECORD.into(), verb: Verb::CheckIndex(record.modify_index) }
+}
+
+fn host_key(request: &Manage) -> Key {
+    format!("{MOVED}{}", request.item.to_lowercase()).into()
+}
+
+pub(super) fn progress(around: &PlanContext<'_>, request: &Manage) -> Planned {
+    let has_moved = around.state.own().get(&host_key(request)).is_some();
+    answer(&json!(Progress { has_moved, ..current(around) }))
+}
+
+pub(super) fn status(around: &PlanContext<'_>) -> Planned {
+    let own = around.state.own();
+    let migration: Migration = own.get(RECORD).map(content).unwrap_or_default();
+    let phase = match current(around).phase {
+        Phase::NotStarted => "not started",
+        Phase::Finished => "finished",
+        _ if migration.handover_timeout_ms.is_some() => "finishing",
+        _ if migration.progress.copied == 0 => "starting",
+        _ => "forwarding",
+    };
+    answer(&json!({
+        "Phase": phase,
+        "Moved": Vec::from_iter(own.tree(MOVED).map(|(key, _)| &key[MOVED.len()..])),
+        "Snapshot": own.get(REPORT).map(content::<Value>),
+        "CopyError": migration.copy_error,
+        "HandoverError": migration.handover_error,
+    }))
+}
+
+/// A second start replaces the token, and aborts a handover.
+pub(super) fn start(around: &PlanContext<'_>) -> Planned {
+    let (state, known) = (around.state, around.state.own().get(RECORD));
+    if current(around).phase == Phase::Finished {
+        return Err(Managed::wrong(IS_FINISHED));
+    }
+    if around.primary.is_some() {
+        return Err(Managed::wrong("a secondary datacenter cannot migrate live; use a snapshot"));
+    }
+    if !state.keys().is_empty() || state.sessions().iter().next().is_some() {
+        return Err(Managed::wrong(
+            "quorate has KV keys or sessions, which Consul's would replace; use a new cluster",
+        ));
+    }
+    let migration = Migration {
+        progress: Progress { phase: Phase::Forwarding, ..Progress::default() },
+        token: around.secret.into(),
+        begun: known.map_or(0, |entry| content::<Migration>(entry).begun),
+        ..Migration::default()
+    };
+    let is_open = Op { key: FINISHED.into(), verb: Verb::CheckNotExists };
+    done(vec![is_open, put(RECORD.into(), &migration, known)])
+}
+
+pub(super) fn finish(around: &PlanContext<'_>, request: &Manage) -> Planned {
+    let timeout = parse_duration(request.parameter("timeout").unwrap_or("20s")).ok();
+    let timeout = timeout.filter(|t| (Duration::from_secs(1)..=MAX_HANDOVER_TIMEOUT).contains(t));
+    let timeout = timeout.ok_or_else(|| Managed::wrong("the timeout must be from 1s to 10m"))?;
+    if current(around).phase == Phase::Finished {
+        return answer(&true.into());
+    }
+    let (mut migration, entry) = running(around)?;
+    if migration.handover_timeout_ms.is_some() {
+        return answer(&true.into());
+    }
+    migration.handover_timeout_ms = u64::try_from(timeout.as_millis()).ok();
+    migration.handover_error.clear();
+    done(vec![put(RECORD.into(), &migration, Some(entry))])
+}
+
+/// A host has moved, or is about to go back.
+pub(super) fn host(around: &PlanContext<'_>, request: &Manage) -> Planned {
+    let allowed = around.who.check(Kind::Agent, &request.item, Access::Write);
+    allowed.map_err(|e| Managed::denied(e.to_string()))?;
+    let (migration, entry) = running(around)?;
+    let key = host_key(request);
+    let change = match (&*request.method, migration.handover_timeout_ms) {
+        ("PUT", _) => Op { key, verb: Verb::Set("true".into(), 0) },
+        (_, None) => delete(key),
+        _ => return Err(Managed::wrong("the handover has begun; see 'quorate migrate status'")),
+    };
+    done(vec![unchanged(entry), change])
+}
+
+/// An agent has found that clients reach Consul again. A handover begins anew, and notices it.
+pub(super) fn lose_host(around: &PlanContext<'_>, request: &Manage) -> Planned {
+    let (mut migration, entry) = running(around)?;
+    migration.begun += 1;
+    done(vec![put(RECORD.into(), &migration, Some(entry)), delete(host_key(request))])
+}
+
+/// An agent has a write that the last snapshot may lack. That snapshot no longer counts.
+pub(super) fn delay(around: &PlanContext<'_>) -> Planned {
+    let (mut migration, entry) = running(around)?;
+    if migration.progress.phase == Phase::Forwarding {
+        return answer(&true.into());
+    }
+    migration.progress.phase = Phase::Draining;
+    // Only another value gets another index.
+    migration.begun += 1;
+    done(vec![put(RECORD.into(), &migration, Some(entry))])
+}
+
+/// Answers with the number of a copy that has not begun yet.
+pub(super) fn want_copy(around: &PlanContext<'_>) -> Planned {
+    let (migration, entry) = running(around)?;
+    let number = json!(migration.begun + 1);
+    let want = Op { key: WANTED.into(), verb: Verb::Set(number.to_string().into(), 0) };
+    Ok(Plan::Write(vec![unchanged(entry), want], Then::Answer(Managed::json(&number))))
+}

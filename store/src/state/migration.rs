@@ -1,0 +1,91 @@
+//! What the log knows of a live migration from Consul. `net-tokio/http/src/migration.rs` has the
+//! protocol.
+
+use serde::{Deserialize, Serialize};
+
+/// The names of all these entries begin like this.
+pub const PREFIX: &str = "migration";
+/// Those that the handover deletes.
+pub(super) const RUNNING: &str = "migration/";
+/// The [`Migration`].
+pub const RECORD: &str = "migration/record";
+/// The number of the copy for which agents wait.
+pub const WANTED: &str = "migration/wanted";
+/// The lower-case name of a host that has moved follows this.
+pub const MOVED: &str = "migration/host/";
+/// What the leader has found in the last snapshot, as the HTTP API shows it.
+pub const REPORT: &str = "migration-report";
+/// Exists after the handover.
+pub(crate) const FINISHED: &str = "migration-finished";
+
+/// Why the leader refuses a request for data that Consul owns.
+pub(crate) const IN_CONSUL: &str = "Consul has this data until 'quorate migrate finish'; ask \
+    Consul, or an agent with -consul-addr";
+
+/// Who owns the data, and what agents may forward.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// Consul owns it, and quorate has no copy of anything.
+    #[default]
+    NotStarted,
+    /// Consul owns it.
+    Forwarding,
+    /// New writes wait, and those on their way finish.
+    Draining,
+    /// The last snapshot may be taken. It has all writes up to this index of Consul.
+    Sealed(u64),
+    /// quorate owns it.
+    Finished,
+}
+
+/// A migration that runs. Agents get only its [`Progress`].
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Migration {
+    /// How far it is.
+    pub progress: Progress,
+    /// A management token of both clusters.
+    pub token: String,
+    /// The number of the last copy that a leader has begun.
+    pub begun: u64,
+    /// For how long writes may wait, in milliseconds, once an operator wants the handover.
+    pub handover_timeout_ms: Option<u64>,
+    /// Why the last copy has failed, or empty.
+    pub copy_error: String,
+    /// The same for the last handover.
+    pub handover_error: String,
+}
+
+// Without the token.
+crate::debug::shows!(Migration { progress });
+
+/// What agents need to know of a migration.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The phase.
+    pub phase: Phase,
+    /// The number of the last complete copy.
+    pub copied: u64,
+    /// Whether the host that asks counts as moved.
+    pub has_moved: bool,
+}
+
+/// The fencing token of an import during a migration. It is at the beginning and at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// The import counts only if this is still the last change of [`RECORD`].
+    pub index: u64,
+    /// Whether it has KV keys and sessions, too, and ends the migration.
+    pub is_handover: bool,
+}
+
+/// Whether a route of the leader is about records that a migration copies from Consul.
+pub fn is_copied(path: &str) -> bool {
+    ["/v1/acl/", "/v1/config", "/v1/connect/", "/v1/query"].iter().any(|p| path.starts_with(p))
+}
+
+/// Whether an entry is an auth method or a binding rule. A migration reads these over HTTP, because
+/// snapshots of Consul 1.8.7 have only one method.
+pub fn is_for_logins(key: &str) -> bool {
+    key.starts_with("acl/method/") || key.starts_with("acl/binding/")
+}
