@@ -255,5 +255,5 @@ def run_job(name: str, port: int) -> None:
     }  # fmt: skip
     ask(6, "jobs", {"Job": {"ID": name, "TaskGroups": [group]}}, NOMAD)
     ask(6, f"health/connect/{name}?passing")
-    ask(6, f"client/fs/stat/{ask(6, f'job/{name}/allocations', port=NOMAD)[0]['ID']}"
-        f"?path={name}/local/out", port=NOMAD)  # fmt: skip
+    allocations = functools.partial(ask, 6, f"job/{name}/allocations", port=NOMAD)
+    until("both tasks", lambda: json.dumps(allocations()).count('"State": "running"') == 2)
