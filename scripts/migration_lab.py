@@ -91,7 +91,8 @@ def start(name: str, n: int, *command: str) -> None:
 
 
 def find_programs() -> None:
-    dirs = [CACHE / "consul/usr/bin", CACHE / "conda/bin", *Path("/usr/lib").glob("postgresql/*/bin")]
+    dirs = [CACHE / "consul/usr/bin", CACHE / "conda/bin"]
+    dirs += Path("/usr/lib").glob("postgresql/*/bin")
     dirs += [*UNPACKED.glob("lib/postgresql/*/bin"), UNPACKED / "bin", UNPACKED / "sbin"]
     os.environ["PATH"] = ":".join([f"{HOME}/bin", *map(str, dirs), os.environ["PATH"], "/usr/sbin"])
     libraries = f"{UNPACKED}/lib/{os.uname().machine}-linux-gnu"
@@ -106,7 +107,8 @@ def create_hosts() -> None:
         mount -t overlay none /etc -o lowerdir=/etc,upperdir=etc,workdir=work
         mount -t tmpfs none /run; mount -t tmpfs none /var/lib
         for name in iptables ip6tables; do ln -s "$(command -v $name-legacy)" bin/$name; done
-        ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch
+        ip link add switch up type bridge
+        for n in 100 101; do ip address add 10.0.0.$n/24 dev switch; done
         for n in {" ".join(map(str, HOSTS))}; do
             ip netns add n$n; ip link add n$n up master switch type veth peer name eth0 netns n$n
             ip -n n$n address add 10.0.0.$n/24 dev eth0
@@ -131,7 +133,7 @@ def start_consul(n: int) -> None:
         ca_file = "{CA}" cert_file = "{name}.pem" key_file = "{name}-key.pem"
         verify_incoming = true verify_outgoing = true verify_server_hostname = true
         connect {{ enabled = true }} disable_update_check = true primary_datacenter = "dc1"
-        performance {{ raft_multiplier = 1 }}
+        performance {{ raft_multiplier = 1 }} enable_script_checks = true
         acl {{ enabled = true default_policy = "deny" tokens {{
             {f'master = "{TOKEN}"' if n in SERVERS else ""} default = "{AGENT_TOKEN}" }} }}""")
     start("consul", n, "consul", "agent", f"-config-file={n}.hcl")
@@ -192,8 +194,8 @@ def start_patroni() -> None:
         ask(n, role, port=PATRONI)
 
 
-def start_nomad() -> None:
-    """It runs on n6. Its tasks log in, with an auth method that Consul 1.8.7 does not save."""
+def start_nomad(other_method: str) -> None:
+    """It runs on n6. Its tasks log in with the auth method `nomad-workloads`."""
     identity = {"aud": ["consul.io"], "ttl": "1h"}
     clouds = {"fingerprint.denylist": "env_aws,env_gce,env_azure,env_digitalocean"}
     config = {
@@ -214,7 +216,7 @@ def start_nomad() -> None:
     ask(6, "nodes", port=NOMAD)
     jwt = {"JWKSURL": f"http://10.0.0.6:{NOMAD}/.well-known/jwks.json"}
     claims = {"BoundAudiences": ["consul.io"], "ClaimMappings": {"nomad_service": "service"}}
-    for name in ("first", "nomad-workloads"):
+    for name in (other_method, "nomad-workloads"):
         ask(6, "acl/auth-method", {"Name": name, "Type": "jwt", "Config": {**jwt, **claims}})
     ask(6, "acl/role", {"Name": "task", "Policies": [{"Name": "host"}]})
     for kind, name, test in (("service", "${value.service}", "in"), ("role", "task", "not in")):
@@ -257,3 +259,4 @@ def run_job(name: str, port: int) -> None:
     ask(6, f"health/connect/{name}?passing")
     allocations = functools.partial(ask, 6, f"job/{name}/allocations", port=NOMAD)
     until("both tasks", lambda: json.dumps(allocations()).count('"State": "running"') == 2)
+    assert len(allocations()) == 1, f"the first start of {name} has failed"

@@ -440,7 +440,7 @@ fn status_error(status: StatusCode, body: &[u8]) -> HttpError {
 }
 
 /// Follows the system's error if nobody listens.
-const REFUSED: &str = "; is an agent running there? -http-addr names another one";
+pub(super) const REFUSED: &str = "; is an agent running there? -http-addr names another one";
 
 /// Connects to an agent. The errors are in Go's words.
 async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {

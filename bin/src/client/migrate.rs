@@ -10,7 +10,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    http::{Client, HttpError},
+    http::{Client, HttpError, REFUSED},
     request::CHANGE_TIMEOUT,
 };
 use crate::{
@@ -58,9 +58,10 @@ fn refuse<T>(why: impl Into<String>) -> Result<T> {
     Err(MigrateError::Refused(why.into()))
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
 struct HostStatus {
+    risks: Vec<String>,
     redirect: Option<Redirect>,
     obstacle: Option<String>,
     has_copy: bool,
@@ -102,7 +103,7 @@ pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> ExitCode
         Step::Host if cleans && (undoes || is_forced) => refuse("-clean takes no -undo or -force"),
         Step::Host if cleans => clean(client).await,
         Step::Host if undoes => undo(client, is_forced).await,
-        Step::Host => move_host(client, is_forced).await,
+        Step::Host => move_host(client, p, is_forced).await,
     };
     result.map_or_else(|e| output::fail(&format!("Error: {e}")), |text| output::print(&text))
 }
@@ -142,30 +143,51 @@ async fn status(client: &Client) -> Result {
     };
     let host: HostStatus = get(client, HOST_PATH).await?;
     out.extend(host.obstacle.map(|why| format!("This host cannot move: {why}\n")));
+    out.extend(host.risks.iter().map(|why| format!("This host needs -force: {why}\n")));
     Ok(out)
 }
 
-async fn move_host(client: &Client, is_forced: bool) -> Result {
-    let host: HostStatus = get(client, HOST_PATH).await?;
-    if host.is_finished {
-        return refuse("the migration has finished; stop Consul, and use -clean");
-    } else if !host.has_copy {
+async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> Result<()> {
+    if !host.has_copy {
         return refuse("quorate has no copy of Consul's records; run 'quorate migrate start'");
-    } else if let Some(why) = host.obstacle {
+    } else if let Some(why) = &host.obstacle {
         return refuse(why);
+    } else if is_forced {
+        return Ok(());
     }
-    if !is_forced && let (1.., lines) = differences(client).await? {
-        return refuse(format!("lookups would change; see 'quorate why', or use -force:{lines}"));
+    let (_, mut lines) = differences(client).await?;
+    lines.extend(host.risks.iter().flat_map(|risk| ["\n  ", risk]));
+    match lines.is_empty() {
+        true => Ok(()),
+        false => refuse(format!("clients may notice this; fix it, or use -force:{lines}")),
+    }
+}
+
+/// After the handover, it only restores the redirect.
+async fn move_host(client: &Client, p: &Parsed, is_forced: bool) -> Result {
+    let sources = redirect::source_rules(p.many("allow-from").iter().map(|cidr| &**cidr))?;
+    let mut host: HostStatus = get(client, HOST_PATH).await?;
+    if !host.is_finished {
+        check_move(client, &host, is_forced).await?;
+    } else if host.has_ports {
+        return refuse("the migration has finished; use -clean");
     }
     let mut out = String::from("This host has moved.\n");
-    if host.redirect.is_some() {
+    if let Some(ports) = &mut host.redirect {
         redirect::check().await?;
+        redirect::check_owners(ports)?;
+        if sources.is_empty() {
+            redirect::check_firewall(ports).await?;
+        }
     }
     let moved = async {
         if let Some(ports) = &host.redirect {
-            redirect::install(ports).await?;
+            redirect::install(ports, &sources).await?;
         }
-        Result::Ok(client.send(Method::PUT, HOST_PATH, CHANGE_TIMEOUT).await?)
+        if !host.is_finished {
+            client.send(Method::PUT, HOST_PATH, CHANGE_TIMEOUT).await?;
+        }
+        Result::Ok(())
     };
     moved.await.or_else(|e| refuse(format!("{e} (run this command again, or with -undo)")))?;
     if host.redirect.is_some() && !redirect::has_systemd() {
@@ -187,12 +209,14 @@ async fn undo(client: &Client, is_forced: bool) -> Result {
             redirect::remove(Some(&ports)).await?;
             redirect::reconnect(&ports, Redirect::target).await?;
         }
-        Err(_) if is_forced => {
+        Err(MigrateError::Http(HttpError::Transport { cause, .. }))
+            if is_forced && cause.contains(REFUSED) =>
+        {
             redirect::check().await?;
             redirect::remove(None).await?;
         }
         Err(e) => {
-            return refuse(format!("{e} (if nobody has run 'finish', -force goes back anyway)"));
+            return refuse(format!("{e} (before 'finish', you can stop quorate and add -force)"));
         }
     }
     Ok("This host uses Consul again.\n".into())
@@ -232,7 +256,8 @@ async fn change(client: &Client, step: Step, path: &str) -> Result {
         // The next leader goes on.
         let Ok(status) = get::<MigrationStatus>(client, PATH).await else { continue };
         return match (step, &*status.phase) {
-            (Step::Start, "forwarding") | (_, "finished") => Ok(describe(&status)),
+            (Step::Start, "forwarding") => Ok(describe(&status)),
+            (_, "finished") => Ok(describe(&status) + "Stop Consul's servers now.\n"),
             (_, "finishing") => continue,
             (Step::Start, _)
                 if status.copy_error.is_empty() || began.elapsed() < START_PATIENCE =>

@@ -33,7 +33,7 @@ use store::{
     state::migration::{Phase, Progress},
 };
 use tokio::{
-    sync::{RwLock, watch},
+    sync::{RwLock, Semaphore, watch},
     time::{Instant, sleep},
 };
 
@@ -48,6 +48,10 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for an answer that needs no server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// By default, Consul accepts 200 connections from one address. These limits leave some for session
+/// renewals and TTL checks.
+const MAX_BLOCKING_QUERIES: usize = 96;
+const MAX_REQUESTS: usize = 48;
 /// Limits for the connections that wait for the next request.
 const MAX_IDLE_CONNECTIONS: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,9 +72,12 @@ impl Redirect {
     /// Leads past the redirect to Consul. It is privileged, so no user can collect tokens there.
     pub const PRIVATE_PORT: u16 = 850;
 
-    /// Where quorate listens in the meantime.
+    /// Where quorate listens in the meantime. For 53, 80 and 443, that port is privileged, too.
     pub const fn target(addr: SocketAddr) -> SocketAddr {
-        SocketAddr::new(addr.ip(), addr.port().wrapping_add(1000))
+        SocketAddr::new(
+            addr.ip(),
+            addr.port().wrapping_add(if addr.port() < 500 { 500 } else { 1000 }),
+        )
     }
 }
 
@@ -84,6 +91,8 @@ pub struct Bridge {
     pub(crate) redirect: Option<Redirect>,
     uses_private_url: AtomicBool,
     idle: Mutex<Vec<Connection>>,
+    pub(crate) blocking_slots: Semaphore,
+    pub(crate) request_slots: Semaphore,
     tls: Option<CheckTls>,
     phase: watch::Sender<Phase>,
     /// A registration holds it for reading until both agents have it. Whoever copies Consul's
@@ -128,6 +137,8 @@ impl Bridge {
             redirect,
             uses_private_url: AtomicBool::new(false),
             idle: Mutex::default(),
+            blocking_slots: Semaphore::new(MAX_BLOCKING_QUERIES),
+            request_slots: Semaphore::new(MAX_REQUESTS),
             tls,
             phase: watch::Sender::new(phase),
             registrations: RwLock::default(),
@@ -162,7 +173,9 @@ impl Bridge {
         loop {
             let is_private = self.uses_private_url.load(Ordering::Relaxed);
             let url = if is_private { &self.private_url } else { &self.url };
-            let connection = match self.take_idle(url) {
+            // A move closes the connections to the public port, which must not hit a write.
+            let may_reuse = is_private || self.redirect.is_none() || request.method == "GET";
+            let connection = match may_reuse.then(|| self.take_idle(url)).flatten() {
                 Some(idle) => Ok(idle),
                 None => self.connect(url, Limit::new(RESTART_TIMEOUT)).await,
             };
@@ -211,9 +224,7 @@ impl Bridge {
 
     fn keep(&self, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        // A move closes the connections to the public port, perhaps during a write.
-        let is_lasting = self.redirect.is_none() || connection.url == self.private_url;
-        if is_lasting && idle.len() < MAX_IDLE_CONNECTIONS {
+        if idle.len() < MAX_IDLE_CONNECTIONS {
             idle.push(Connection { last_used: Instant::now(), ..connection });
         }
     }

@@ -71,6 +71,14 @@ impl ConsulApi<'_> {
         }
     }
 
+    /// Tries a write that has no effect.
+    pub(crate) async fn refuses_writes(self) -> Result<bool, ApiError> {
+        let (target, timeout) =
+            ("/v1/session/renew/00000000-0000-0000-0000-000000000000", REQUEST_TIMEOUT);
+        let request = ConsulRequest { method: "PUT", target, token: self.1, body: &[], timeout };
+        Ok(Box::pin(self.0.send(request)).await?.0.status() == StatusCode::FORBIDDEN)
+    }
+
     /// A list below `acl/`. It is empty if ACLs are off.
     pub(crate) async fn acl_list(self, name: &str) -> Result<Vec<Value>, ApiError> {
         let path = &format!("acl/{name}");

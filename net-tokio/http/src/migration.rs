@@ -44,6 +44,8 @@ use crate::{
 const PHASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while Consul works on a write. It is well below the leader's `DRAIN_TIME`.
 const DELAY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time after which a blocking query without a connection of its own is answered.
+const OVERFLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A blocking query can take ten minutes, and a sixteenth more.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(660);
 /// Time for which a change of ACLs or mesh rules waits for its copy.
@@ -124,6 +126,22 @@ impl Bridge {
         }
     }
 
+    /// After the handover: warns while clients reach Consul. Returns when quorate has the port.
+    pub async fn watch_redirect(&self) {
+        let mut was_lost = false;
+        while self.redirect.is_some() {
+            let public = self.leads_to_quorate(&self.url).await;
+            if public == Some(true) && self.leads_to_quorate(&self.private_url).await != Some(false)
+            {
+                return;
+            }
+            if !std::mem::replace(&mut was_lost, public == Some(false)) && was_lost {
+                tracing::error!("migration: clients reach Consul after the handover; stop Consul");
+            }
+            sleep(PHASE_POLL_INTERVAL).await;
+        }
+    }
+
     /// Whether the leader confirms that Consul owns the data.
     pub async fn is_needed(&self, handle: &AgentHandle) -> bool {
         self.progress(handle).await.is_ok_and(|now| now.phase != Phase::Finished)
@@ -168,13 +186,25 @@ impl Bridge {
         (method, uri, caller, body): Forwarded<'_>,
     ) -> Result<Reply, ApiError> {
         let timeout = if method == Method::GET { BLOCKING_TIMEOUT } else { REQUEST_TIMEOUT };
-        let (method, target, token) =
-            (method.as_str(), &forward::target(&plain_uri(uri)), token_for_consul(handle, caller));
+        let mut target = forward::target(&plain_uri(uri));
+        let blocks = method == Method::GET && Query::parse(uri.query().unwrap_or(""))?.has("index");
+        let is_urgent = ["/v1/session/renew/", "/v1/agent/"].iter().any(|p| target.starts_with(p));
+        let mut slot = blocks.then(|| self.blocking_slots.try_acquire().ok()).flatten();
+        if blocks && slot.is_none() {
+            // A blocking query may return without a change. Consul takes the first `wait`.
+            sleep(OVERFLOW_POLL_INTERVAL).await;
+            target = target.replacen('?', "?wait=1ms&", 1);
+        }
+        if slot.is_none() && !is_urgent {
+            slot = self.request_slots.acquire().await.ok();
+        }
+        let (method, target, token) = (method.as_str(), &target, token_for_consul(handle, caller));
         let request = ConsulRequest { method, target, token, body, timeout };
         let (response, _connection) = self.send(request).await?;
         let (head, body) = response.into_parts();
         let body = collect(body, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT).await;
         let body = body.map_err(|e| ApiError::Migration(format!("Consul's response: {e}")))?;
+        drop(slot);
         let headers = Some(Arc::new(forward::read(forward::written(&head.headers)).collect()));
         Ok(Reply { body: body.into(), headers, ..Reply::empty(head.status) })
     }

@@ -85,15 +85,19 @@ fn add_ports(config: &mut AgentConfig, consul_port: u16) -> Redirect {
 }
 
 pub(super) fn start(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
-    let bridge = config.http.bridge.clone().filter(|bridge| bridge.phase() != Phase::Finished)?;
+    let bridge = config.http.bridge.clone()?;
     let (consul, own) = config.consul_data_dir.clone().zip(config.data_dir.clone())?;
     let handle = handle.clone();
     Some(Task::start(async move {
+        if bridge.phase() == Phase::Finished {
+            return bridge.watch_redirect().await;
+        }
         tokio::join!(bridge.run(&handle), follow(&bridge, &handle, &consul));
         reserve(Vec::new());
         tracing::info!("migration: finished; Consul can be stopped on this host");
         let report = |e| tracing::warn!(error = %e, "migration: end not saved: {e} (trying again)");
         write_until_saved(move || replace_file(&own, FINISHED, b"", false), report).await;
+        bridge.watch_redirect().await;
     }))
 }
 

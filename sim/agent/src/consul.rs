@@ -158,6 +158,11 @@ impl Consul {
                     .map(|(_, r)| r.clone())
                     .collect()
             }
+            ["session", "list"] => self
+                .session_ends
+                .keys()
+                .map(|id| self.records[&(SESSION, id.clone())].clone())
+                .collect(),
             ["acl", "token", id] => self.records.get(&(TOKEN, id.into()))?.clone(),
             ["acl", "policy", id] => self.records.get(&(POLICY, id.into()))?.clone(),
             ["agent", "members"] => {

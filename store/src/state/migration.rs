@@ -68,6 +68,8 @@ pub struct Progress {
     pub copied: u64,
     /// Whether the host that asks counts as moved.
     pub has_moved: bool,
+    /// Whether the copy leaves out or changes something that clients can notice.
+    pub has_losses: bool,
 }
 
 /// The fencing token of an import during a migration. It is at the beginning and at the end.

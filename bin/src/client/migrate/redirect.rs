@@ -1,10 +1,20 @@
 //! Redirects Consul's ports to quorate with nftables. Consul does not restart, so its sessions and
 //! health checks stay as they are, and no port is ever closed.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, process::Stdio, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    process::Stdio,
+    time::Duration,
+};
 
 use net_tokio::http::Redirect;
-use quorate_host::{fs, net::Connection, process};
+use quorate_host::{
+    fs,
+    net::{Connection, listening_sockets},
+    process,
+};
 use tokio::time::sleep;
 
 const TABLE: &str = "table inet quorate_migration";
@@ -28,7 +38,28 @@ enum Stage {
     Complete,
 }
 
-fn rules(redirect: &Redirect, stage: Stage) -> String {
+/// The rules for `-allow-from`.
+pub(super) fn source_rules<'a>(networks: impl Iterator<Item = &'a str>) -> io::Result<String> {
+    let rule = |cidr: &str| {
+        let (ip, bits) = cidr.split_once('/')?;
+        let (ip, bits): (IpAddr, u8) = (ip.parse().ok()?, bits.parse().ok()?);
+        let (family, most) = if ip.is_ipv4() { ("ip", 32) } else { ("ip6", 128) };
+        (bits <= most).then(|| format!("{family} saddr {ip}/{bits} jump moved\n"))
+    };
+    let wrong = |cidr| io::Error::other(format!("{cidr:?} is no network such as 10.0.0.0/8"));
+    networks.map(|cidr| rule(cidr).ok_or_else(|| wrong(cidr))).collect()
+}
+
+/// If connection tracking began with an answer of Consul, its client would never be redirected.
+fn untracked_answers(redirect: &Redirect) -> String {
+    let count = fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
+    let is_tracking = count.is_ok_and(|count| count.trim() != "0");
+    let ports = redirect.dns.iter().filter(|_| !is_tracking).map(SocketAddr::port);
+    let rules = Vec::from_iter(ports.map(|port| format!("udp sport {port} notrack\n"))).concat();
+    format!("{TABLE} {{\nchain early {{\ntype filter hook output priority -300;\n{rules}}}\n}}\n")
+}
+
+fn rules(redirect: &Redirect, sources: &str, stage: Stage) -> String {
     let to = |addr: &SocketAddr, protocol| match (addr.ip(), addr.port()) {
         (ip, port) if ip.is_unspecified() => {
             format!("{protocol} dport {port} fib daddr type local")
@@ -53,12 +84,14 @@ fn rules(redirect: &Redirect, stage: Stage) -> String {
         let refuse = format!("ct original proto-dst != {private} reject with tcp reset\n");
         refused.extend(redirect.api.iter().map(|addr| format!("{} {refuse}", to(addr, "tcp"))));
     }
+    let sources = if sources.is_empty() { "jump moved\n" } else { sources };
     format!(
         "add {TABLE}\nflush {TABLE}\n{TABLE} {{\n\
+         chain moved {{\n{moved}}}\n\
          chain raw_prerouting {{\ntype filter hook prerouting priority -300;\n{zoned}}}\n\
          chain raw_output {{\ntype filter hook output priority -300;\n{zoned}}}\n\
-         chain prerouting {{\ntype nat hook prerouting priority -110;\n{moved}}}\n\
-         chain output {{\ntype nat hook output priority -110;\n{moved}\
+         chain prerouting {{\ntype nat hook prerouting priority -110;\n{sources}}}\n\
+         chain output {{\ntype nat hook output priority -110;\njump moved\n\
          tcp dport {private} fib daddr type local dnat to :{consul}\n}}\n\
          chain input {{\ntype filter hook input priority 0;\n{refused}}}\n}}\n"
     )
@@ -76,14 +109,14 @@ fn unit() -> String {
     )
 }
 
-async fn run(program: &str, arguments: &[&str]) -> io::Result<()> {
+async fn run(program: &str, arguments: &[&str]) -> io::Result<String> {
     let mut command = process::command(program, arguments);
-    let child = process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
+    let child = process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()));
     let missing = |e| io::Error::other(format!("cannot run {program}: {e}; install it"));
     let output = child.map_err(missing)?.wait_with_output().await?;
     let why = String::from_utf8_lossy(&output.stderr);
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(String::from_utf8_lossy(&output.stdout).into()),
         false => Err(io::Error::other(format!("{program}: {}", why.lines().next().unwrap_or("")))),
     }
 }
@@ -103,20 +136,60 @@ pub(super) async fn check() -> io::Result<()> {
     if !quorate_host::user::is_privileged() {
         return Err(io::Error::other("the redirect needs root; run this command with 'sudo -E'"));
     }
-    run("nft", &["list tables"]).await
+    run("nft", &["list tables"]).await.map(drop)
 }
 
-/// Sends all clients to quorate, also after a reboot.
-pub(super) async fn install(redirect: &Redirect) -> io::Result<()> {
-    let listeners = quorate_host::net::listening_sockets(true)?;
-    let mut targets = redirect.api.iter().map(|addr| Redirect::target(*addr).port());
-    if let Some(port) = targets.find(|port| listeners.iter().all(|l| l.address.port() != *port)) {
-        let why = format!("nothing listens on port {port}; run this on the agent's own host");
-        return Err(io::Error::other(why));
+/// Fails if a port would lead to another user. Drops the addresses at which nobody listens.
+pub(super) fn check_owners(redirect: &mut Redirect) -> io::Result<()> {
+    let (tcp, udp) = (listening_sockets(true)?, listening_sockets(false)?);
+    let users = |addr: SocketAddr| {
+        let at_port = tcp.iter().chain(&udp).filter(|l| l.address.port() == addr.port());
+        let overlaps =
+            |ip: IpAddr| ip == addr.ip() || ip.is_unspecified() || addr.ip().is_unspecified();
+        Vec::from_iter(at_port.filter(|l| overlaps(l.address.ip())).map(|l| l.user))
+    };
+    for addrs in [&mut redirect.api, &mut redirect.dns] {
+        addrs.retain(|addr| !users(*addr).is_empty());
+        for (addr, target) in addrs.iter().map(|addr| (*addr, Redirect::target(*addr))) {
+            let (old, new) = (users(addr), users(target));
+            if new.is_empty() || new.iter().any(|user| *user != 0 && old.iter().any(|o| o != user))
+            {
+                return Err(io::Error::other(format!(
+                    "{addr} belongs to the user IDs {old:?}, and {target} to {new:?}; free that \
+                     port for quorate, and run it as Consul's user"
+                )));
+            }
+        }
     }
-    save(RULES_FILE, &rules(redirect, Stage::Complete))?;
+    match redirect.api.iter().any(|addr| addr.port() == redirect.consul_port) {
+        true => Ok(()),
+        false => Err(io::Error::other("Consul does not listen here; run this on the agent's host")),
+    }
+}
+
+/// Fails if the redirect could let in hosts that the firewall keeps away from Consul.
+pub(super) async fn check_firewall(redirect: &Redirect) -> io::Result<()> {
+    if redirect.api.iter().chain(&redirect.dns).all(|addr| addr.ip().is_loopback()) {
+        return Ok(());
+    }
+    let older = run("iptables-save", &[]).await.unwrap_or_default();
+    let all = run("nft", &["--terse", "list ruleset"]).await? + &older.to_lowercase();
+    if all.lines().any(|rule| rule.contains("dnat") && rule.contains("accept")) {
+        return Err(io::Error::other(
+            "the firewall accepts all redirected connections; name the networks that may reach \
+             Consul with -allow-from=CIDR, or none with -allow-from=127.0.0.0/8",
+        ));
+    }
+    Ok(())
+}
+
+/// Sends all clients to quorate, also after a reboot. `sources`: from [`source_rules`].
+pub(super) async fn install(redirect: &Redirect, sources: &str) -> io::Result<()> {
+    save(RULES_FILE, &rules(redirect, sources, Stage::Complete))?;
+    let untracked = untracked_answers(redirect);
+    run("nft", &[&untracked]).await?;
     run("nft", &["--check", "-f", RULES_FILE]).await?;
-    run("nft", &[&rules(redirect, Stage::NewConnections)]).await?;
+    run("nft", &[&(rules(redirect, sources, Stage::NewConnections) + &untracked)]).await?;
     reconnect(redirect, |addr| addr).await?;
     run("nft", &["-f", RULES_FILE]).await?;
     if has_systemd() {
@@ -134,7 +207,9 @@ pub(super) async fn remove(redirect: Option<&Redirect>) -> io::Result<()> {
     let files = [UNIT_FILE, RULES_FILE].into_iter();
     files.filter(|file| fs::exists(file)).try_for_each(fs::remove_file)?;
     let none = format!("add {TABLE}\ndelete {TABLE}");
-    run("nft", &[&redirect.map_or(none, |redirect| rules(redirect, Stage::Off))]).await
+    run("nft", &[&redirect.map_or(none, |redirect| rules(redirect, "", Stage::Off))])
+        .await
+        .map(drop)
 }
 
 /// Ends the connections to Consul's ports that have arrived at the `old` place.

@@ -45,15 +45,22 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 /// `GET`: the ports of this host, and what speaks against its move.
 pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let consul @ ConsulApi(bridge, _) = consul(server, call)?;
-    let (obstacle, has_ports) = match bridge.phase() {
-        Phase::Finished => (None, bridge.leads_to_quorate(&bridge.private_url).await == Some(true)),
-        _ => (check_agent(server, consul).await.err().map(|e| e.to_string()), false),
-    };
-    let progress = bridge.progress(server).await?;
-    let shown = json!({
-        "Redirect": bridge.redirect, "Obstacle": obstacle, "HasPorts": has_ports,
-        "HasCopy": progress.copied > 0, "IsFinished": progress.phase == Phase::Finished,
-    });
+    let mut shown = json!({"Redirect": bridge.redirect});
+    // That is final, so it needs no leader.
+    if bridge.phase() != Phase::Finished {
+        let (checked, progress) =
+            (check_agent(server, consul).await, bridge.progress(server).await?);
+        shown["Obstacle"] = json!(checked.as_ref().err().map(ToString::to_string));
+        let losses = "records are left out or changed; 'quorate migrate status' lists them";
+        let risks = [checked.unwrap_or(None), progress.has_losses.then_some(losses)];
+        shown["Risks"] = risks.into_iter().flatten().collect();
+        shown["HasCopy"] = (progress.copied > 0).into();
+    }
+    if bridge.phase() == Phase::Finished {
+        let behind = bridge.leads_to_quorate(&bridge.private_url).await;
+        shown["HasPorts"] = (behind == Some(true)).into();
+        shown["IsFinished"] = true.into();
+    }
     Ok(Reply::json(&shown, call.layout()))
 }
 
@@ -75,12 +82,24 @@ pub(crate) async fn host(
     Ok(Reply::json(&done, call.layout()))
 }
 
-/// Fails if clients would stay with the Consul agent, or get other permissions here.
-async fn check_agent(server: &ServerState, consul: ConsulApi<'_>) -> Result<(), ApiError> {
+/// Fails if clients would stay with the Consul agent, or get other permissions here. Returns what
+/// only the operator can judge.
+async fn check_agent(
+    server: &ServerState,
+    consul: ConsulApi<'_>,
+) -> Result<Option<&'static str>, ApiError> {
     let (agent, bridge): (Value, _) = (consul.read("agent/self").await?, consul.0);
     let default = ConsulApi(bridge, "").token("self").await?.unwrap_or_default();
+    let (config, grpc) = (&agent["DebugConfig"], &server.info.grpc);
+    let is_restricted = config["AllowWriteHTTPFrom"].get(0).is_some();
+    let refuses_writes = is_restricted && consul.refuses_writes().await?;
+    // From version 1.14 on, `ports.grpc` has no TLS, and servers have 8503 for peering by default.
+    let has_other_protocol = config.get("GRPCTLSAddrs").is_some()
+        && grpc.tls_addrs.iter().any(|addr| config["GRPCPort"] == addr.port());
+    let is_for_peering = |url: &str| agent["Config"]["Server"] == true && url.ends_with(":8503");
+    let has_tls = !server.info.https_addrs.is_empty() || !grpc.tls_addrs.is_empty();
     let lists = ["HTTPAddrs", "HTTPSAddrs", "DNSAddrs", "GRPCAddrs", "GRPCTLSAddrs"];
-    let all = lists.iter().flat_map(|list| items(&agent["DebugConfig"][list])).map(text);
+    let all = lists.iter().flat_map(|list| items(&config[list])).map(text);
     let redirected = bridge.redirect.iter().flat_map(|r| r.api.iter().chain(&r.dns));
     let is_redirected = |url: &str| {
         let addr = url.split_once("://").and_then(|(_, addr)| addr.parse::<SocketAddr>().ok());
@@ -89,7 +108,7 @@ async fn check_agent(server: &ServerState, consul: ConsulApi<'_>) -> Result<(), 
             at_port.any(|own| own.ip() == addr.ip() || own.ip().is_unspecified())
         })
     };
-    let others = Vec::from_iter(all.filter(|url| !is_redirected(url)));
+    let others = Vec::from_iter(all.filter(|url| !is_redirected(url) && !is_for_peering(url)));
     let default = Some(text(&default["SecretID"])).filter(|secret| *secret != "anonymous");
     let why = match text(&agent["Config"]["NodeName"]) {
         other if other != server.info.name.as_str() => {
@@ -107,7 +126,14 @@ async fn check_agent(server: &ServerState, consul: ConsulApi<'_>) -> Result<(), 
         {
             "has another default token; set it in quorate's acl.tokens.default".into()
         }
-        _ => return Ok(()),
+        _ if refuses_writes => "refuses writes from this host; see allow_write_http_from".into(),
+        _ if has_other_protocol => "has gRPC without TLS; give quorate ports.grpc_tls = -1".into(),
+        _ if has_tls && config["AutoEncryptTLS"] == true => {
+            return Ok(Some(
+                "with auto_encrypt, clients of TLS ports must trust quorate's agent CA",
+            ));
+        }
+        _ => return Ok(None),
     };
     Err(failed(format!("the Consul agent at {} {why}", bridge.url)))
 }
@@ -169,6 +195,7 @@ pub(crate) async fn preview(server: &ServerState, call: &Call<'_>) -> Result<Rep
 pub(crate) struct Inventory {
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) has_tokens: bool,
+    pub(crate) has_losses: bool,
     pub(crate) extras: Extras,
     /// For `migrate status`.
     pub(crate) shown: Value,
@@ -206,5 +233,12 @@ pub(crate) async fn read_snapshot(
         "Milliseconds": began.elapsed().as_millis(), "NoteCount": notes.len(),
         "Notes": notes[..notes.len().min(MAX_NOTES)],
     });
-    Ok(Inventory { hosts, has_tokens: report.kinds.contains_key("token"), extras, shown })
+    let has_losses = notes.iter().any(|note| !note.starts_with("Autopilot"));
+    Ok(Inventory {
+        hosts,
+        has_losses,
+        has_tokens: report.kinds.contains_key("token"),
+        extras,
+        shown,
+    })
 }

@@ -7,10 +7,16 @@ use std::{
 };
 
 use hyper::body::Bytes;
-use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
-use quorate_catalog::view::{Status, external};
+use quorate_agent::{
+    handle::AgentHandle,
+    servers::{NODE_CHECK, ReadOptions},
+};
+use quorate_catalog::{
+    record::CheckStatus,
+    view::{Status, external},
+};
 use quorate_host::thread;
-use serde_json::json;
+use serde_json::{Value, json};
 use store::{
     access::Caller,
     live_acls::AclKind,
@@ -189,8 +195,8 @@ impl<'a> Attempt<'a> {
 
     /// Copies all but KV keys and sessions.
     async fn copy(&mut self, memory: &mut Memory) -> Result<(), ApiError> {
-        let is_awaited = self.is_awaited() || !self.migration.copy_error.is_empty();
-        if is_awaited {
+        let mut must_save = self.is_awaited() || !self.migration.copy_error.is_empty();
+        if must_save {
             // Whoever has got this number has written before the reads below.
             self.migration.begun += 1;
             self.save().await?;
@@ -216,11 +222,12 @@ impl<'a> Attempt<'a> {
                 self.save().await?;
                 let commit = self.stage(false, &mut memory.records).await?;
                 self.write(Caller::new(&self.migration.token), commit).await?;
+                must_save = true;
                 let pause = CATALOG_INTERVAL.max(began.elapsed() * CATALOG_PAUSE_FACTOR);
                 *last = Some(LastCopy { index, tokens, nodes, catalog_due: began + pause });
             }
         }
-        if !is_awaited {
+        if !must_save {
             return Ok(());
         }
         self.migration.progress.copied = self.migration.begun;
@@ -333,9 +340,39 @@ impl<'a> Attempt<'a> {
         }
     }
 
+    /// Fails if quorate would end a session, which its holder takes for valid.
+    fn check_sessions(&self, sessions: &[Value]) -> Result<(), ApiError> {
+        let view = self.handle.view();
+        for session in sessions {
+            let node = view.by_name(text(&session["Node"]));
+            let known = node.and_then(|node| view.services.of_node(node.record.id));
+            let lists = ["Checks", "NodeChecks", "ServiceChecks"].map(|l| session[l].as_array());
+            let ids = lists.into_iter().flatten().flatten().map(|c| text(c.get("ID").unwrap_or(c)));
+            let failing = ids.filter(|id| *id != NODE_CHECK).find(|id| {
+                known
+                    .and_then(|n| n.checks.get(*id))
+                    .is_none_or(|c| c.status == CheckStatus::Critical)
+            });
+            let what = match (node, failing) {
+                (None, _) => "its node is missing".into(),
+                (_, Some(id)) => format!("its check {id:?} is missing or critical"),
+                _ => continue,
+            };
+            let (name, node) = (&session["Name"], &session["Node"]);
+            return Err(failed(format!(
+                "the session {name} on {node} would end: {what} in quorate"
+            )));
+        }
+        Ok(())
+    }
+
     /// Writes a new snapshot to the log. Returns the command with its last byte, without which it
     /// has no effect.
-    async fn stage(&self, is_handover: bool, cache: &mut RecordCache) -> Result<Command, ApiError> {
+    async fn stage(
+        &mut self,
+        is_handover: bool,
+        cache: &mut RecordCache,
+    ) -> Result<Command, ApiError> {
         let notes = self.copy_logins(cache).await?;
         let fence = Some(Fence { index: self.index, is_handover });
         let (parts, unpacked) = thread::channel::<(Bytes, bool)>(MAX_QUEUED_PARTS);
@@ -357,7 +394,9 @@ impl<'a> Attempt<'a> {
         let (commit, found) = (commit?, found?);
         if is_handover {
             self.check_hosts(&found.hosts)?;
+            self.check_sessions(&self.consul().read::<Vec<_>>("session/list").await?)?;
         }
+        self.migration.progress.has_losses = found.has_losses;
         self.publish(found).await.map(|()| commit)
     }
 
