@@ -273,9 +273,11 @@ async fn change(client: &Client, step: Step, path: &str) -> Result {
 
 fn describe(status: &MigrationStatus) -> String {
     let mut out = format!("Phase: {}\n", status.phase);
-    for (what, why) in [("copy", &status.copy_error), ("handover", &status.handover_error)] {
+    for (what, why) in
+        [("The last copy", &status.copy_error), ("An earlier handover", &status.handover_error)]
+    {
         if !why.is_empty() {
-            let _ = writeln!(out, "The last {what} has failed: {why}");
+            let _ = writeln!(out, "{what} has failed: {why}");
         }
     }
     let Some(last) = &status.snapshot else { return out };

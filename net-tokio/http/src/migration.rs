@@ -61,7 +61,7 @@ pub(crate) enum Forwarding {
     Copied,
     /// A write to the catalog, which quorate repeats if Consul has accepted it.
     Catalog,
-    /// Both agents of this host get it.
+    /// Both agents of this host get it, unless Consul refuses it.
     Both,
 }
 
@@ -89,7 +89,7 @@ impl Forwarding {
             (_, true) => (is_record && !is_below(&["connect/"])).then_some(Self::Repeatable),
             _ if is_record => Some(Self::Copied),
             _ if is_below(&["catalog/"]) => Some(Self::Catalog),
-            _ => is_local.then_some(Self::Both),
+            _ => (is_local || path == "agent/reload").then_some(Self::Both),
         })
     }
 }
@@ -171,11 +171,9 @@ impl Bridge {
                 return own.await;
             }
             let _unfinished = self.registrations.read().await;
-            let reply = own.await?;
-            match self.relay(handle, request).await {
-                _ if self.phase() == Phase::Finished => Ok(reply),
-                repeated => repeated,
-            }
+            let relayed = self.relay(handle, request).await;
+            let is_accepted = relayed.as_ref().is_ok_and(|reply| reply.status.is_success());
+            if is_accepted || self.phase() == Phase::Finished { own.await } else { relayed }
         })
     }
 

@@ -9,7 +9,7 @@ use hyper::body::Bytes;
 use quorate_host::thread;
 use serde_json::{Value, json};
 use store::{
-    access::Caller,
+    access::{Access, Caller, Kind},
     archive::{Extras, Joined},
     consul::{self, Origin},
     state::migration::{Fence, Phase},
@@ -22,7 +22,7 @@ use super::{
     snapshot::{MAX_QUEUED_PARTS, feed},
 };
 use crate::{
-    bridge::{ask_leader, failed, token_for_consul},
+    bridge::{Bridge, ask_leader, failed, token_for_consul},
     call::Call,
     consul_api::{ConsulApi, REQUEST_TIMEOUT, RecordCache, is_about_logins, text},
     error::ApiError,
@@ -82,6 +82,15 @@ pub(crate) async fn host(
     Ok(Reply::json(&done, call.layout()))
 }
 
+async fn has_other_default_token(server: &ServerState, bridge: &Bridge) -> Result<bool, ApiError> {
+    let ours = server.access().caller(&Caller::Anybody);
+    let theirs = ConsulApi(bridge, "").token("self").await?.unwrap_or_default();
+    // Consul resolves both, so one that it does not know counts as none.
+    let ours = ConsulApi(bridge, token_for_consul(server, &ours)).token("self").await?;
+    let secret = |token: Value| token["SecretID"].as_str().unwrap_or("anonymous").to_owned();
+    Ok(secret(theirs) != secret(ours.unwrap_or_default()))
+}
+
 /// Fails if clients would stay with the Consul agent, or get other permissions here. Returns what
 /// only the operator can judge.
 async fn check_agent(
@@ -89,7 +98,7 @@ async fn check_agent(
     consul: ConsulApi<'_>,
 ) -> Result<Option<&'static str>, ApiError> {
     let (agent, bridge): (Value, _) = (consul.read("agent/self").await?, consul.0);
-    let default = ConsulApi(bridge, "").token("self").await?.unwrap_or_default();
+    let has_other_default = has_other_default_token(server, bridge).await?;
     let (config, grpc) = (&agent["DebugConfig"], &server.info.grpc);
     let is_restricted = config["AllowWriteHTTPFrom"].get(0).is_some();
     let refuses_writes = is_restricted && consul.refuses_writes().await?;
@@ -109,7 +118,6 @@ async fn check_agent(
         })
     };
     let others = Vec::from_iter(all.filter(|url| !is_redirected(url) && !is_for_peering(url)));
-    let default = Some(text(&default["SecretID"])).filter(|secret| *secret != "anonymous");
     let why = match text(&agent["Config"]["NodeName"]) {
         other if other != server.info.name.as_str() => {
             format!("is the node {other:?}; give quorate the same node_name")
@@ -120,12 +128,7 @@ async fn check_agent(
         _ if bridge.redirect.is_some() && !others.is_empty() => {
             format!("also listens on {others:?}; give both the same client_addr and ports")
         }
-        _ if default.is_some_and(|secret| {
-            !secret.is_empty() && secret != server.access().caller(&Caller::Anybody).secret()
-        }) =>
-        {
-            "has another default token; set it in quorate's acl.tokens.default".into()
-        }
+        _ if has_other_default => "has another acl.tokens.default; give both the same".into(),
         _ if refuses_writes => "refuses writes from this host; see allow_write_http_from".into(),
         _ if has_other_protocol => "has gRPC without TLS; give quorate ports.grpc_tls = -1".into(),
         _ if has_tls && config["AutoEncryptTLS"] == true => {
@@ -163,6 +166,12 @@ fn healthy(nodes: &Value) -> BTreeMap<String, Value> {
 
 /// `GET differences`: compares the parts of both catalogs that the caller may see.
 pub(crate) async fn differences(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    // With a narrow token, differences would go unnoticed.
+    for kind in [Kind::Node, Kind::Service] {
+        let allowed = call.permit.who().check(kind, "", Access::Read);
+        allowed
+            .map_err(|_| failed(r#"the token must read node_prefix "" and service_prefix """#))?;
+    }
     let theirs: Value = consul(server, call)?.read("internal/ui/nodes").await?;
     if items(&theirs).next().is_none() {
         return Err(failed(

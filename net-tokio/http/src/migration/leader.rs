@@ -350,7 +350,7 @@ impl<'a> Attempt<'a> {
             let ids = lists.into_iter().flatten().flatten().map(|c| text(c.get("ID").unwrap_or(c)));
             let failing = ids.filter(|id| *id != NODE_CHECK).find(|id| {
                 known
-                    .and_then(|n| n.checks.get(*id))
+                    .and_then(|n| n.checks.get(id))
                     .is_none_or(|c| c.status == CheckStatus::Critical)
             });
             let what = match (node, failing) {
