@@ -149,7 +149,7 @@ async fn status(client: &Client) -> Result {
 
 async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> Result<()> {
     if !host.has_copy {
-        return refuse("quorate has no copy of Consul's records; run 'quorate migrate start'");
+        return refuse("quorate does not copy Consul's records; run 'quorate migrate start'");
     } else if let Some(why) = &host.obstacle {
         return refuse(why);
     } else if is_forced {
@@ -176,6 +176,10 @@ async fn move_host(client: &Client, p: &Parsed, is_forced: bool) -> Result {
     if let Some(ports) = &mut host.redirect {
         redirect::check().await?;
         redirect::check_owners(ports)?;
+        for addr in ports.api.iter().chain(&ports.dns).filter(|addr| !addr.ip().is_loopback()) {
+            let port = Redirect::target(*addr).port();
+            let _ = writeln!(out, "The firewall must let the clients of {addr} reach port {port}.");
+        }
         if sources.is_empty() {
             redirect::check_firewall(ports).await?;
         }

@@ -104,13 +104,8 @@ pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
         if Instant::now() >= next_poll
             || attempt.is_awaited() && attempt.migration.copy_error.is_empty()
         {
-            if let Err(e) = attempt.copy(&mut memory).await
-                && attempt.migration.copy_error != e.to_string()
-            {
-                attempt.migration.copy_error = e.to_string();
-                if attempt.save().await.is_ok() {
-                    tracing::warn!(error = %e, "migration: copy failed: {e} (trying again)");
-                }
+            if let Err(e) = attempt.copy(&mut memory).await {
+                attempt.report(e.to_string()).await;
             }
             next_poll = Instant::now() + CONSUL_POLL_INTERVAL;
         }
@@ -179,6 +174,20 @@ impl<'a> Attempt<'a> {
             self.index = entry.modify_index;
         }
         Ok(())
+    }
+
+    /// Records why a copy has failed.
+    async fn report(&mut self, mut error: String) {
+        if error.contains("403 Forbidden") {
+            // Revocations no longer arrive, so no further host may move.
+            self.migration.progress.copied = 0;
+            error += "; run 'quorate migrate start' with another management token";
+        }
+        if std::mem::replace(&mut self.migration.copy_error, error.clone()) != error
+            && self.save().await.is_ok()
+        {
+            tracing::warn!(error, "migration: copy failed: {error} (trying again)");
+        }
     }
 
     /// Deletes and sets some of the cluster's own entries.
