@@ -113,7 +113,7 @@ fn all_injected_bugs_apply() {
 }
 
 /// Scripts that only measure.
-const BENCHMARKS: [&str; 11] = [
+const BENCHMARKS: [&str; 12] = [
     "access-cost",
     "agent-memory",
     "compare-dns",
