@@ -364,7 +364,7 @@ impl Replica {
     }
 
     /// The servers that do not know what the log may contain from this protocol version on.
-    fn outdated(&self, since: u8) -> Vec<NodeId> {
+    pub(crate) fn outdated(&self, since: u8) -> Vec<NodeId> {
         if since <= RELEASED {
             return Vec::new();
         }

@@ -44,7 +44,8 @@ impl From<HttpError> for MigrateError {
     fn from(e: HttpError) -> Self {
         match e {
             HttpError::Status { code: 404, .. } => Self::Refused(
-                "this seems to be Consul's port; add 1000 to it, as in -http-addr=127.0.0.1:9500"
+                "this is Consul, or quorate 0.4 or older; add 1000 to Consul's port, as in \
+                 -http-addr=127.0.0.1:9500"
                     .into(),
             ),
             e => Self::Http(e),
@@ -98,7 +99,9 @@ pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> ExitCode
         Step::Start => change(client, step, &format!("{PATH}/start")).await,
         Step::Finish => {
             let time = p.one("timeout").map(|time| ("timeout", time));
-            change(client, step, &query(&format!("{PATH}/finish"), time)).await
+            let force = (p.switch("force") == Some(true)).then_some(("force", "true"));
+            change(client, step, &query(&format!("{PATH}/finish"), time.into_iter().chain(force)))
+                .await
         }
         Step::Host if cleans && (undoes || is_forced) => refuse("-clean takes no -undo or -force"),
         Step::Host if cleans => clean(client).await,
@@ -149,7 +152,7 @@ async fn status(client: &Client) -> Result {
 
 async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> Result<()> {
     if !host.has_copy {
-        return refuse("quorate does not copy Consul's records; run 'quorate migrate start'");
+        return refuse("quorate does not copy Consul's records; see 'quorate migrate status'");
     } else if let Some(why) = &host.obstacle {
         return refuse(why);
     } else if is_forced {

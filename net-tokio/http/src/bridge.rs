@@ -95,6 +95,8 @@ pub struct Bridge {
     pub(crate) request_slots: Semaphore,
     tls: Option<CheckTls>,
     phase: watch::Sender<Phase>,
+    /// The last [`Progress::is_stalled`].
+    pub(crate) is_stalled: AtomicBool,
     /// A registration holds it for reading until both agents have it. Whoever copies Consul's
     /// registrations holds it for writing.
     pub registrations: RwLock<()>,
@@ -141,6 +143,7 @@ impl Bridge {
             request_slots: Semaphore::new(MAX_REQUESTS),
             tls,
             phase: watch::Sender::new(phase),
+            is_stalled: AtomicBool::new(false),
             registrations: RwLock::default(),
         }
     }
@@ -161,6 +164,7 @@ impl Bridge {
         self.phase.send_if_modified(|known| {
             *known != Phase::Finished && std::mem::replace(known, now.phase) != now.phase
         });
+        self.is_stalled.store(now.is_stalled, Ordering::Relaxed);
         Ok(now)
     }
 

@@ -71,6 +71,12 @@ impl ConsulApi<'_> {
         }
     }
 
+    /// Whether the token has `acl:write`, without which Consul hides secrets. `own`: its record.
+    pub(crate) async fn is_management(self, own: &Value) -> Result<bool, ApiError> {
+        let shown = self.token(text(&own["AccessorID"])).await?;
+        Ok(shown.is_some_and(|token| token["SecretID"] == self.1))
+    }
+
     /// Tries a write that has no effect.
     pub(crate) async fn refuses_writes(self) -> Result<bool, ApiError> {
         let (target, timeout) =

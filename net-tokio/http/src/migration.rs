@@ -15,7 +15,10 @@
 
 mod leader;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use hyper::{Method, Uri};
 use quorate_agent::{
@@ -24,6 +27,7 @@ use quorate_agent::{
 };
 use store::{
     access::Caller,
+    manage::Manage,
     state::migration::{Phase, is_copied},
 };
 use tokio::time::{sleep, timeout};
@@ -50,6 +54,8 @@ const OVERFLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(660);
 /// Time for which a change of ACLs or mesh rules waits for its copy.
 const COPY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for which a lookup waits for Consul's word on its token. Then the copy decides.
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a request reaches Consul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,7 +172,7 @@ impl Bridge {
                 }
                 return Ok(reply);
             }
-            self.until_known(handle, request.2).await;
+            self.check_token(handle, request).await?;
             if how.is_none() {
                 return own.await;
             }
@@ -277,14 +283,36 @@ impl Bridge {
         Ok(if is_delayed { Phase::Draining } else { phase })
     }
 
-    /// Waits for a token that Consul has just created through another host.
-    async fn until_known(&self, handle: &AgentHandle, caller: &Caller) {
-        if !caller.secret().is_empty()
-            && matches!(handle.access().who(caller).await, Err(AccessError::Unknown))
-            && matches!(ConsulApi(self, caller.secret()).token("self").await, Ok(Some(_)))
-        {
-            self.catch_up(handle).await;
+    /// Waits for a token that Consul has just created through another host. While copies have
+    /// stalled, it refuses one that Consul has deleted.
+    async fn check_token(
+        &self,
+        handle: &AgentHandle,
+        (method, uri, caller, _): Forwarded<'_>,
+    ) -> Result<(), ApiError> {
+        let consul = ConsulApi(self, caller.secret());
+        if caller.secret().is_empty() {
+            return Ok(());
         }
+        if !matches!(handle.access().who(caller).await, Err(AccessError::Unknown)) {
+            let is_deleted = self.is_stalled.load(Ordering::Relaxed)
+                && handle.access().is_controlled()
+                && matches!(timeout(TOKEN_TIMEOUT, consul.token("self")).await, Ok(Ok(None)));
+            return if is_deleted { Err(AccessError::Unknown.into()) } else { Ok(()) };
+        }
+        let Ok(Some(token)) = consul.token("self").await else { return Ok(()) };
+        let is_start = method == Method::PUT && uri.path() == "/v1/quorate/migration/start";
+        if is_start && consul.is_management(&token).await? {
+            let request = Manage {
+                method: "PUT".into(),
+                path: "/v1/quorate/migration/token".into(),
+                body: caller.secret().to_owned().into(),
+                ..Manage::default()
+            };
+            handle.store().manage(&Caller::Anybody, request).await?;
+        }
+        self.catch_up(handle).await;
+        Ok(())
     }
 
     async fn catch_up(&self, handle: &AgentHandle) {

@@ -84,6 +84,20 @@ impl Consul {
         record
     }
 
+    /// Replaces the management token of the migration, behind quorate's back.
+    pub(crate) fn replace_token(&mut self, old: &str, new: &str) {
+        self.set(TOKEN, &format!("of-{old}"), Value::Null);
+        let token = json!({"SecretID": new, "Policies": [{"ID": GLOBAL_MANAGEMENT}]});
+        self.set(TOKEN, &format!("of-{new}"), token);
+    }
+
+    /// The token of a request. The default one is the management token, as in quorate.
+    fn caller(&self, request: &Request<Bytes>) -> Option<&Value> {
+        let sent = request.headers().get("x-consul-token")?.to_str().ok()?;
+        let secret = if sent.is_empty() { MANAGEMENT } else { sent };
+        self.records.values().find(|record| record["SecretID"] == secret)
+    }
+
     fn key(&self, name: &str) -> Option<&Value> {
         self.records.get(&(KEY, name.into()))
     }
@@ -182,6 +196,13 @@ impl Consul {
             self.end_session(&id);
         }
         let path = Vec::from_iter(request.uri().path().split('/').skip(2));
+        if path[0] == "acl" && self.indexes.contains_key(&TOKEN) {
+            match self.caller(request) {
+                None => return (403, 0, "ACL not found".into()),
+                Some(own) if path.ends_with(&["self"]) => return (200, 0, own.to_string().into()),
+                Some(_) => {}
+            }
+        }
         let kind = match path[0] {
             "snapshot" => {
                 // Sessions come before keys.

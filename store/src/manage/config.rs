@@ -244,6 +244,7 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
         reset: None,
         primary: None,
         cluster_id: None,
+        has_old_server: false,
         copying: &ReplicationStatus::default(),
     };
     write(&around, &first(body, [0; 32])).map(drop).map_err(|refused| refused.body)

@@ -11,7 +11,9 @@ use crate::{
     access::{Access, Kind},
     state::{
         Entry, Key, Op, Verb,
-        migration::{FINISHED, MOVED, Migration, Phase, Progress, RECORD, REPORT, WANTED},
+        migration::{
+            FINISHED, MOVED, Migration, OLD_SERVER, Phase, Progress, RECORD, REPORT, WANTED,
+        },
     },
     text::duration::parse_duration,
 };
@@ -44,7 +46,8 @@ fn host_key(request: &Manage) -> Key {
 
 pub(super) fn progress(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let has_moved = around.state.own().get(&host_key(request)).is_some();
-    answer(&json!(Progress { has_moved, ..current(around) }))
+    let is_stalled = current(around).is_stalled || around.has_old_server;
+    answer(&json!(Progress { has_moved, is_stalled, ..current(around) }))
 }
 
 pub(super) fn status(around: &PlanContext<'_>) -> Planned {
@@ -61,7 +64,7 @@ pub(super) fn status(around: &PlanContext<'_>) -> Planned {
         "Phase": phase,
         "Moved": Vec::from_iter(own.tree(MOVED).map(|(key, _)| &key[MOVED.len()..])),
         "Snapshot": own.get(REPORT).map(content::<Value>),
-        "CopyError": migration.copy_error,
+        "CopyError": if around.has_old_server { OLD_SERVER } else { &migration.copy_error },
         "HandoverError": migration.handover_error,
     }))
 }
@@ -80,14 +83,24 @@ pub(super) fn start(around: &PlanContext<'_>) -> Planned {
             "quorate has KV keys or sessions, which Consul's would replace; use a new cluster",
         ));
     }
+    let is_stalled = current(around).is_stalled;
     let migration = Migration {
-        progress: Progress { phase: Phase::Forwarding, ..Progress::default() },
+        progress: Progress { phase: Phase::Forwarding, is_stalled, ..Progress::default() },
         token: around.secret.into(),
         begun: known.map_or(0, |entry| content::<Migration>(entry).begun),
         ..Migration::default()
     };
     let is_open = Op { key: FINISHED.into(), verb: Verb::CheckNotExists };
     done(vec![is_open, put(RECORD.into(), &migration, known)])
+}
+
+/// An agent has got a start with a management token of Consul that no copy has brought. The old
+/// token may be deleted, so the leader copies with the new one.
+pub(super) fn replace_token(around: &PlanContext<'_>, request: &Manage) -> Planned {
+    let (mut migration, entry) = running(around)?;
+    migration.token = String::from_utf8_lossy(&request.body).into();
+    migration.progress.is_stalled = true;
+    done(vec![put(RECORD.into(), &migration, Some(entry))])
 }
 
 pub(super) fn finish(around: &PlanContext<'_>, request: &Manage) -> Planned {
@@ -102,6 +115,7 @@ pub(super) fn finish(around: &PlanContext<'_>, request: &Manage) -> Planned {
         return answer(&true.into());
     }
     migration.handover_timeout_ms = u64::try_from(timeout.as_millis()).ok();
+    migration.accepts_losses = request.parameter("force") == Some("true");
     migration.handover_error.clear();
     done(vec![put(RECORD.into(), &migration, Some(entry))])
 }

@@ -97,6 +97,8 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) copying: &'a ReplicationStatus,
     /// The ID of the first CA of services, which names the trust domain.
     pub(crate) cluster_id: Option<&'a str>,
+    /// Whether a server of version 0.4 or older has joined during a migration.
+    pub(crate) has_old_server: bool,
 }
 
 /// What follows from a request.

@@ -230,7 +230,8 @@ routes! {
         "the state of a live migration from Consul";
     PUT "/v1/quorate/migration/start" Acl(Write) => |a, _| migration::start(a), "start it";
     PUT "/v1/quorate/migration/finish" Acl(Write) => migration::finish,
-        "begin the handover; `?timeout=`";
+        "begin the handover; `?timeout=`, `?force=true`";
+    PUT "/v1/quorate/migration/token" Public => migration::replace_token, "";
     PUT "/v1/quorate/migration/host/{node}" Token => migration::host, "";
     DELETE "/v1/quorate/migration/host/{node}" Token => migration::host, "";
     GET "/v1/quorate/migration/progress/{node}" Public => migration::progress, "";

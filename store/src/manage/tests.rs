@@ -132,6 +132,7 @@ impl Cluster {
             primary,
             copying,
             cluster_id: None,
+            has_old_server: false,
         }
     }
 

@@ -349,6 +349,8 @@ impl<C> Server<C> {
             primary: self.control.primary.as_deref(),
             copying: &self.copying,
             cluster_id: self.control.cluster_id.as_deref(),
+            has_old_server: state.is_migrating()
+                && self.replica().is_some_and(|r| !r.outdated(crate::versions::IMPORTS).is_empty()),
         }
     }
 }

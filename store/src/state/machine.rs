@@ -316,7 +316,9 @@ impl State {
             Record::End(_) | Record::Fence(_) => {}
         });
         let replaces = import::replaces(&own);
-        let is_meant = |key: &str| replaces(key) && (current.is_none() || !is_for_logins(key));
+        // Or each copy would bring back a deleted `initial_management` token.
+        let outlasts_copies = |key: &str| is_for_logins(key) || key.starts_with("acl/initial");
+        let is_meant = |key: &str| replaces(key) && (current.is_none() || !outlasts_copies(key));
         let mut ops = self.own.towards(&own, is_meant);
         if is_handover {
             ops.push(Op { key: RUNNING.into(), verb: Verb::DeleteTree });

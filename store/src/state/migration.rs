@@ -22,6 +22,10 @@ pub(crate) const FINISHED: &str = "migration-finished";
 pub(crate) const IN_CONSUL: &str = "Consul has this data until 'quorate migrate finish'; ask \
     Consul, or an agent with -consul-addr";
 
+/// Why nothing is copied while a server cannot read the log entries of a migration.
+pub const OLD_SERVER: &str = "a server has version 0.4 or older; upgrade it, or remove it with \
+    'quorate force-leave -prune'";
+
 /// Who owns the data, and what agents may forward.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
@@ -50,6 +54,8 @@ pub struct Migration {
     pub begun: u64,
     /// For how long writes may wait, in milliseconds, once an operator wants the handover.
     pub handover_timeout_ms: Option<u64>,
+    /// Whether that operator accepts that records are left out or changed.
+    pub accepts_losses: bool,
     /// Why the last copy has failed, or empty.
     pub copy_error: String,
     /// The same for the last handover.
@@ -70,6 +76,8 @@ pub struct Progress {
     pub has_moved: bool,
     /// Whether the copy leaves out or changes something that clients can notice.
     pub has_losses: bool,
+    /// Whether copies have stopped until an operator acts. Deleted tokens may be in the last one.
+    pub is_stalled: bool,
 }
 
 /// The fencing token of an import during a migration. It is at the beginning and at the end.

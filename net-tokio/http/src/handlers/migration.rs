@@ -54,7 +54,7 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
         let losses = "records are left out or changed; 'quorate migrate status' lists them";
         let risks = [checked.unwrap_or(None), progress.has_losses.then_some(losses)];
         shown["Risks"] = risks.into_iter().flatten().collect();
-        shown["HasCopy"] = (progress.copied > 0).into();
+        shown["HasCopy"] = (progress.copied > 0 && !progress.is_stalled).into();
     }
     if bridge.phase() == Phase::Finished {
         let behind = bridge.leads_to_quorate(&bridge.private_url).await;

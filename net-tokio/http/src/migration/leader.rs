@@ -24,7 +24,8 @@ use store::{
     state::{
         Answer, Command, Entry, Found, Key, Op, Outcome, Query, Verb,
         migration::{
-            Fence, MOVED, Migration, PREFIX, Phase, RECORD, REPORT, WANTED, is_for_logins,
+            Fence, MOVED, Migration, OLD_SERVER, PREFIX, Phase, RECORD, REPORT, WANTED,
+            is_for_logins,
         },
     },
 };
@@ -75,6 +76,7 @@ struct Memory {
     copy: Option<LastCopy>,
     records: RecordCache,
     handover_end: Option<Instant>,
+    logged_error: String,
 }
 
 #[derive(Clone, Copy)]
@@ -104,8 +106,9 @@ pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
         if Instant::now() >= next_poll
             || attempt.is_awaited() && attempt.migration.copy_error.is_empty()
         {
-            if let Err(e) = attempt.copy(&mut memory).await {
-                attempt.report(e.to_string()).await;
+            match attempt.copy(&mut memory).await {
+                Ok(()) => memory.logged_error.clear(),
+                Err(e) => attempt.report(e.to_string(), &mut memory.logged_error).await,
             }
             next_poll = Instant::now() + CONSUL_POLL_INTERVAL;
         }
@@ -161,6 +164,7 @@ impl<'a> Attempt<'a> {
                 Ok(outcome)
             }
             Some(Response::Denied(why) | Response::Disk(why)) => Err(failed(why)),
+            Some(Response::Upgrade(_)) => Err(failed(OLD_SERVER)),
             _ => Err(failed(INTERRUPTED)),
         }
     }
@@ -177,15 +181,18 @@ impl<'a> Attempt<'a> {
     }
 
     /// Records why a copy has failed.
-    async fn report(&mut self, mut error: String) {
+    async fn report(&mut self, mut error: String, logged: &mut String) {
         if error.contains("403 Forbidden") {
             // Revocations no longer arrive, so no further host may move.
             self.migration.progress.copied = 0;
+            self.migration.progress.is_stalled = true;
             error += "; run 'quorate migrate start' with another management token";
         }
-        if std::mem::replace(&mut self.migration.copy_error, error.clone()) != error
-            && self.save().await.is_ok()
-        {
+        if std::mem::replace(&mut self.migration.copy_error, error.clone()) != error {
+            // The next attempt repeats it.
+            let _ = self.save().await;
+        }
+        if error != INTERRUPTED && std::mem::replace(logged, error.clone()) != error {
             tracing::warn!(error, "migration: copy failed: {error} (trying again)");
         }
     }
@@ -204,7 +211,9 @@ impl<'a> Attempt<'a> {
 
     /// Copies all but KV keys and sessions.
     async fn copy(&mut self, memory: &mut Memory) -> Result<(), ApiError> {
-        let mut must_save = self.is_awaited() || !self.migration.copy_error.is_empty();
+        let is_stalled = self.migration.progress.is_stalled;
+        let mut must_save =
+            is_stalled || self.is_awaited() || !self.migration.copy_error.is_empty();
         if must_save {
             // Whoever has got this number has written before the reads below.
             self.migration.begun += 1;
@@ -213,7 +222,14 @@ impl<'a> Attempt<'a> {
         let (consul, began) = (self.consul(), Instant::now());
         let tokens = consul.last_index(&[TOKENS]).await?;
         let index = consul.last_index(&COPIED).await?;
-        let is_first = self.migration.progress.copied == 0;
+        if is_stalled && let Some(own) = consul.token("self").await? {
+            // The servers accept a snapshot only with a token that they know.
+            let (mut new, _) =
+                consul.convert(vec![(AclKind::Token, own)], &mut memory.records).await?;
+            new.retain(|key, _| key.starts_with("acl/"));
+            self.change(Vec::new(), new).await?;
+        }
+        let is_first = is_stalled || self.migration.progress.copied == 0;
         match &mut memory.copy {
             Some(last)
                 if !is_first
@@ -240,6 +256,7 @@ impl<'a> Attempt<'a> {
             return Ok(());
         }
         self.migration.progress.copied = self.migration.begun;
+        self.migration.progress.is_stalled = false;
         self.migration.copy_error.clear();
         self.save().await
     }
@@ -320,6 +337,12 @@ impl<'a> Attempt<'a> {
         self.migration.progress.phase = Phase::Sealed(seal);
         self.save().await?;
         let commit = self.stage(true, cache).await?;
+        if self.migration.progress.has_losses && !self.migration.accepts_losses {
+            return Err(failed(
+                "records would be left out or changed; 'quorate migrate status' lists them, and \
+                 -force accepts that",
+            ));
+        }
         if self.consul().last_index(&DATA).await? != seal {
             return Err(failed(
                 "KV keys, sessions or tokens have changed in Consul meanwhile; try again, and look \

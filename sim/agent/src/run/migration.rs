@@ -10,6 +10,7 @@ use crate::{cluster::CONSUL_PORT, consul::serve, lock, workload::User};
 
 /// Number of times that an operator asks for the handover of a healthy cluster.
 const MAX_HANDOVERS: usize = 20;
+const START: &str = "PUT /v1/quorate/migration/start";
 
 impl World {
     pub(super) fn start_migration(&mut self) -> Option<()> {
@@ -18,9 +19,21 @@ impl World {
             let listener = TcpListener::Simulated(listener.expect("the port is free"));
             self.spawn(serve(Arc::clone(&self.consul), host, listener));
         }
-        let start = "PUT /v1/quorate/migration/start";
         let user = self.users[0].clone();
-        self.wait_for(async move { user.insist(start, "").await.map(drop) })?
+        self.wait_for(async move { user.insist(START, "").await.map(drop) })??;
+        if self.scenario.has("acl") { self.rotate_token() } else { Some(()) }
+    }
+
+    /// The token of the migration is deleted in Consul before its successor has been copied.
+    fn rotate_token(&mut self) -> Option<()> {
+        let (user, consul) = (self.users.last()?.clone(), Arc::clone(&self.consul));
+        self.wait_for(async move {
+            lock(&consul).replace_token("", "old");
+            user.expect_status(START, "old", 200).await;
+            lock(&consul).replace_token("old", "new");
+            user.expect_status("GET /v1/agent/self", "old", 403).await;
+            user.expect_status(START, "new", 200).await;
+        })
     }
 
     /// Does what the steps have left. Then quorate has to have everything, without Consul.
@@ -63,6 +76,18 @@ impl World {
 }
 
 impl User {
+    async fn expect_status(&self, line: &str, token: &str, status: u16) {
+        for left in (0..20).rev() {
+            let answer = self.client.send(line, token, "".into()).await;
+            if answer.as_ref().is_ok_and(|answer| answer.status == status) {
+                return;
+            }
+            self.checks()
+                .check("operator", left > 0, || format!("{line} with {token}: {answer:?}"));
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
     /// Clients leave Consul before that is recorded, and return only after the record is gone.
     pub(super) async fn migrate(&self, moves: bool) {
         self.checks().moved.extend(moves.then_some(self.host()));
