@@ -22,11 +22,8 @@ pub fn instances<'a>(
     wanted: &Wanted,
 ) -> Vec<(&'a Member, Arc<Instance>)> {
     let sees = |name: &str| who.may(Kind::Service, name, Access::Read);
-    let service = match wanted.connect {
-        true => view.services.secure(&wanted.service),
-        false => view.services.get(&wanted.service),
-    };
-    let Some(service) = service.filter(|s| sees(s.name())) else { return Vec::new() };
+    let service = view.services.get_if(&wanted.service, wanted.connect, sees);
+    let Some(service) = service else { return Vec::new() };
     let all = service.instances().iter().filter_map(|i| Some((view.by_id(i.node)?, Arc::clone(i))));
     let all = all.filter(|(_, i)| !wanted.connect || sees(&i.record().name));
     let mut found: Vec<_> = all.filter(|(m, i)| fits(view, who, (m, i), wanted)).collect();

@@ -109,7 +109,7 @@ impl Ownership<'_> {
         text(&proxy["DestinationServiceID"]).map_or(Ok(()), |id| self.change_instance(id))?;
         // In DNS, `TAG.NAME` hides a service that has this whole name.
         let tagged = record.tags.iter().map(|tag| format!("{tag}.{}", record.name));
-        let mut hidden = tagged.filter(|name| self.view.services.get(name).is_some());
+        let mut hidden = tagged.filter(|name| self.view.services.listing(name).is_some());
         hidden.try_for_each(|name| self.who.check(Kind::Service, &name, Access::Write))
     }
 

@@ -102,6 +102,9 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
             config["enrollment"] = json!({"invitation_file": INVITATION_FILE});
         }
     }
+    if scenario.has("packed") {
+        config["limits"] = json!({"catalog_max_size": 65_536});
+    }
     config.to_string()
 }
 

@@ -40,6 +40,7 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
     let features = FEATURES.into_iter().filter(|feature| match *feature {
         "doctor" | "consul" => false,
+        "packed" => Random::new(seed, feature).percent(40),
         "invite" => Random::new(seed, feature).percent(25),
         _ => random.percent(50),
     });

@@ -80,7 +80,7 @@ pub(crate) struct Step {
 }
 
 /// What a cluster has. docs/simulator.md describes each.
-pub(crate) const FEATURES: [&str; 11] = [
+pub(crate) const FEATURES: [&str; 12] = [
     "acl",
     "tls",
     "mesh",
@@ -92,6 +92,7 @@ pub(crate) const FEATURES: [&str; 11] = [
     "invite",
     "doctor",
     "consul",
+    "packed",
 ];
 
 /// A cluster, and what happens to it.

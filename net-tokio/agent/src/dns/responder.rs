@@ -271,7 +271,7 @@ impl Responder {
     /// The virtual address of a service. It stays when the service has no instance any more.
     async fn virtual_address(&self, q: Question<'_>, service: &str, unknown: Answer) -> Answer {
         let view = self.handle.view();
-        let exists = view.services.get(service).or(view.services.secure(service)).is_some();
+        let exists = view.services.is_offered(service);
         let found = timeout(LEADER_TIME, self.handle.access().address(service, exists)).await;
         match found.map(|found| found.map(|ip| ip.map(IpAddr::from))) {
             Ok(Ok(Some(ip))) if wants(q.kind, ip) => {

@@ -6,6 +6,7 @@
 
 use std::{
     io,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -142,8 +143,12 @@ impl Shared {
         for (packet, query, out) in batch.requests().filter(|(_, got, _)| got.from.port() != 0) {
             let state = state.get_or_insert_with(|| self.responder.state());
             let relay = self.relay.as_ref();
-            if let Some(reply) = reply_to(state, relay, packet, (query.from, Protocol::Udp), out) {
-                let _ = self.pending.try_send((reply, query));
+            let answer = || reply_to(state, relay, packet, (query.from, Protocol::Udp), out);
+            match catch_unwind(AssertUnwindSafe(answer)) {
+                Ok(Some(reply)) => drop(self.pending.try_send((reply, query))),
+                Ok(None) => {}
+                // A bug costs this query, and not all further ones.
+                Err(_) => out.clear(),
             }
         }
     }

@@ -224,7 +224,7 @@ fn shared(
     let reach = Arc::new(Endpoints {
         rules: Some(handle.access().with_book(|book| rules(book, name))),
         is_unseen: before.is_none_or(|before| before.reach.is_unseen)
-            && view.services.get(name).or(view.services.secure(name)).is_none(),
+            && !view.services.is_offered(name),
         ..reach
     });
     let found = Arc::new(CachedEndpoints { index, reach, nodes });

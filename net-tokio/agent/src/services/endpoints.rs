@@ -122,7 +122,7 @@ impl Local {
         let foreign = Endpoint::registered(&registry).filter(|(_, at)| !is_allowed(&at.service));
         let foreign: Vec<_> = foreign.map(|(id, at)| (at, services[id].source)).collect();
         let exists = |name: &str| {
-            view.services.get(name).is_some()
+            view.services.listing(name).is_some()
                 || services.values().any(|one| names::same(&one.record.name, name))
         };
         let mut lines = Vec::new();

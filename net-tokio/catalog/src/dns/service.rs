@@ -208,7 +208,7 @@ impl<'a> Lookup<'a> {
         readings(text).find_map(|(name, tag)| self.instances(name, tag)).or_else(|| {
             readings(text).find_map(|(name, tags)| {
                 let tags = tags.filter(|tags| tags.contains('.'))?;
-                let (unknown, tags) = split_tags(self.view.services.get(name)?, tags);
+                let (unknown, tags) = split_tags(self.readable(name, false)?, tags);
                 unknown.is_empty().then(|| self.instances(name, tags))?
             })
         })
@@ -220,19 +220,19 @@ impl<'a> Lookup<'a> {
         name: &str,
         tags: impl IntoIterator<Item = &'t str>,
     ) -> Option<Selected<'_>> {
-        let service = self.view.services.get(name)?;
-        if !self.who.may(Kind::Service, service.name(), Access::Read) {
-            return None;
-        }
+        let service = self.readable(name, false)?;
         let all = service.with_tags(tags);
         (!all.is_empty()).then_some((service, all))
     }
 
     /// Those to which clients of a service connect with certificates.
     fn secure_instances(&self, name: &str) -> Option<Selected<'_>> {
-        let service = self.view.services.secure(name)?;
-        let sees = self.who.may(Kind::Service, service.name(), Access::Read);
-        sees.then(|| (service, Cow::Borrowed(service.instances())))
+        self.readable(name, true).map(|service| (service, Cow::Borrowed(service.instances())))
+    }
+
+    fn readable(&self, name: &str, is_secure: bool) -> Option<&Service> {
+        let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
+        self.view.services.get_if(name, is_secure, sees)
     }
 
     /// Whether names of services end with these labels. Like a tag, `above` can contain dots.
@@ -244,7 +244,7 @@ impl<'a> Lookup<'a> {
         let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
         // `TAG.NAME`, of which the tag has further labels in front.
         let mut tagged = readings(above).filter_map(|(name, tag)| {
-            let service = self.view.services.get(name).filter(|s| sees(s.name()))?;
+            let service = self.readable(name, false)?;
             Some((service, tag?))
         });
         let is_end = |(service, tag): (&Service, &str)| {

@@ -18,12 +18,16 @@ pub type Row = (String, Vec<(u64, Counts)>);
 
 fn count(view: &View, service: &str) -> Counts {
     let mut counts = Counts::default();
-    for instance in view.services.get(service).into_iter().flat_map(|s| s.instances().iter()) {
-        counts[match view.health(instance) {
-            CheckStatus::Passing => 0,
-            CheckStatus::Warning => 1,
-            CheckStatus::Critical => 2,
-        }] += 1;
+    let Some(service) = view.services.listing(service) else { return counts };
+    let column = |status| match status {
+        CheckStatus::Passing => 0,
+        CheckStatus::Warning => 1,
+        CheckStatus::Critical => 2,
+    };
+    service.nodes().for_each(|node| counts[column(view.node_health(node))] += 1);
+    for instance in view.services.failing(service) {
+        counts[column(view.node_health(instance.node))] -= 1;
+        counts[column(view.health(instance))] += 1;
     }
     counts
 }
@@ -82,7 +86,7 @@ impl Log {
 
 /// All services in a span. `now`: the current view. `changes`: see [`Log::state_changes`].
 pub fn rows(now: &View, (from, to): Span, changes: &[(Key, Change)]) -> Vec<Row> {
-    let names = now.services.iter().map(|s| s.name().to_ascii_lowercase());
+    let names = now.services.listings().map(|s| s.name().to_ascii_lowercase());
     let counts = names.map(|name| (name.clone(), count(now, &name))).collect();
     let mut walk = Walk { view: now.clone(), rows: BTreeMap::new(), counts };
     for second in changes.chunk_by(|(a, _), (b, _)| a.at == b.at) {

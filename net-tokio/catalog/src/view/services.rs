@@ -160,12 +160,28 @@ impl Services {
 
     /// The service with this name. Its case does not matter.
     pub fn get(&self, name: &str) -> Option<&Service> {
-        Some(self.complete(find(&self.services, name)?, false))
+        self.get_if(name, false, |_| true)
+    }
+
+    /// As [`Services::get`] or [`Services::secure`]. It unpacks only what the caller `sees`.
+    pub fn get_if(
+        &self,
+        name: &str,
+        is_secure: bool,
+        sees: impl FnOnce(&str) -> bool,
+    ) -> Option<&Service> {
+        let service = find(if is_secure { &self.secure } else { &self.services }, name)?;
+        sees(service.name()).then(|| self.complete(service, is_secure))
+    }
+
+    /// Whether there is an instance of this service, or a proxy for it.
+    pub fn is_offered(&self, name: &str) -> bool {
+        find(&self.services, name).or(find(&self.secure, name)).is_some()
     }
 
     /// The instances to which clients of the service with this name connect with certificates.
     pub fn secure(&self, name: &str) -> Option<&Service> {
-        Some(self.complete(find(&self.secure, name)?, true))
+        self.get_if(name, true, |_| true)
     }
 
     /// What a node has registered. `None`: nothing.

@@ -102,8 +102,8 @@ impl<'a> Names<'a> {
 
     /// The names of the nodes that offer a service, or did so.
     fn nodes_of(&self, service: &str) -> BTreeSet<String> {
-        let now = self.view.services.get(service).into_iter();
-        let now = now.flat_map(|s| s.instances().iter().map(|i| i.node));
+        let now = self.view.services.listing(service).into_iter();
+        let now = now.flat_map(quorate_catalog::view::ServiceListing::nodes);
         let earlier = self.services.iter().filter(|(_, name)| name.eq_ignore_ascii_case(service));
         now.chain(earlier.map(|((node, _), _)| *node)).map(|node| self.node(node)).collect()
     }
@@ -344,7 +344,7 @@ pub(crate) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let computed = spawn_blocking(compute).await;
     let (since, rows) = computed.map_err(|e| ApiError::Internal(e.to_string()))?;
     let rows = rows.into_iter().filter_map(|(key, steps)| {
-        let name = view.services.get(&key).map_or(key, |s| s.name().to_owned());
+        let name = view.services.listing(&key).map_or(key, |s| s.name().to_owned());
         call.sees_service(&name).then_some(RowJson { name, steps })
     });
     let log = handle.history().log();

@@ -6,7 +6,6 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
 };
 
 use quorate_agent::catalog::history::{Expiring, History, now};
@@ -251,7 +250,7 @@ fn event(view: &View, call: &Call<'_>, since: u64, service: &str) -> Option<Even
     let is_of_others = |text: &str| {
         let mut words = text.split(|c: char| !c.is_alphanumeric() && !"-_.".contains(c));
         !text.to_lowercase().contains(&service.to_lowercase())
-            && words.any(|word| view.services.get(word).is_some())
+            && words.any(|word| view.services.listing(word).is_some())
     };
     let fits = |name: &str, payload: &str| {
         call.who().may(access::Kind::Event, name, Access::Read) && !is_of_others(payload)
@@ -276,24 +275,29 @@ impl<'a> VisibleCatalog<'a> {
     fn services(&self) -> Vec<Problem<'a>> {
         let Self { view, info, call } = *self;
         let mut all = Vec::new();
-        for service in view.services.matching(|name| call.sees_service(name)) {
-            let seen = service.instances().iter().filter_map(|i| Some((view.by_id(i.node)?, i)));
-            let seen: Vec<_> = seen.filter(|(m, _)| self.has(m)).collect();
-            let is_critical = |i: &Arc<Instance>| view.health(i) == CheckStatus::Critical;
+        let sees = |node: &NodeId| view.by_id(*node).is_some_and(|m| self.has(m));
+        let is_up = |node: &NodeId| view.node_health(*node) != CheckStatus::Critical;
+        for service in view.services.listings().filter(|s| call.sees_service(s.name())) {
+            let mut failing = view.services.failing(service);
+            failing.retain(|i| sees(&i.node));
+            let critical =
+                failing.iter().filter(|i| i.status == CheckStatus::Critical && is_up(&i.node));
+            // In a large catalog, only a service that is down is unpacked.
+            let has_healthy =
+                service.nodes().filter(sees).filter(is_up).nth(critical.count()).is_some();
             let name = format!("{}.service.{}", service.name(), info.domain);
-            if !seen.is_empty() && seen.iter().all(|(_, i)| is_critical(i)) {
-                let causes: Vec<_> =
-                    seen.iter().map(|(_, i)| Cause::of_instance(view, call.past, i)).collect();
+            if !has_healthy && service.nodes().any(|node| sees(&node)) {
+                let whole = view.services.get(service.name()).into_iter();
+                let seen = whole.flat_map(|s| s.instances().iter()).filter(|i| sees(&i.node));
+                let causes = Vec::from_iter(seen.map(|i| Cause::of_instance(view, call.past, i)));
                 let problem = problem(Kind::Service, name, &causes);
                 let event = event(view, call, problem.since, service.name());
                 all.push(Problem { service: service.name(), event, ..problem });
                 continue;
             }
             // The problems of its node are shown once, and not for each instance.
-            let is_bad = |(m, i): &(&Member, &Arc<Instance>)| {
-                m.is_passing() && i.status != CheckStatus::Passing
-            };
-            for (m, i) in seen.into_iter().filter(is_bad) {
+            for i in failing {
+                let Some(m) = view.by_id(i.node).filter(|m| m.is_passing()) else { continue };
                 let problem = problem(Kind::Instance, name.clone(), &[Cause::of_own(call.past, i)]);
                 let (service, service_id) = (service.name(), i.id());
                 let node = m.record.name.as_str();
@@ -306,7 +310,7 @@ impl<'a> VisibleCatalog<'a> {
     /// Services whose last host has left lately.
     fn gone(&self, left: &'a BTreeMap<String, (u64, NodeId)>) -> Vec<Problem<'a>> {
         let Self { view, info, call } = *self;
-        let is_gone = |name: &str| view.services.get(name).is_none() && call.sees_service(name);
+        let is_gone = |name: &str| view.services.listing(name).is_none() && call.sees_service(name);
         let all = left.iter().filter(|(name, _)| is_gone(name)).filter_map(|(name, (at, node))| {
             let text = format!("its host {} left", view.by_id(*node)?.record.name);
             let dns = format!("{name}.service.{}", info.domain);

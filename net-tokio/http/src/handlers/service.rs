@@ -218,14 +218,14 @@ impl<'a> ServiceEntry<'a> {
 
 /// The instances of the requested service that have all requested tags, with their nodes.
 pub(crate) fn instances<'a>(view: &'a View, call: &Call<'_>) -> Found<'a> {
-    let service = view.services.get(call.param).filter(|s| call.sees_service(s.name()));
+    let service = view.services.get_if(call.param, false, |name| call.sees_service(name));
     let Some(service) = service else { return Vec::new() };
     on_nodes(view, call, service.with_tags(call.query.all("tag")).iter())
 }
 
 /// Those to which its clients connect with certificates. As in Consul, tags do not matter.
 fn secure<'a>(view: &'a View, call: &Call<'_>) -> Found<'a> {
-    let service = view.services.secure(call.param).filter(|s| call.sees_service(s.name()));
+    let service = view.services.get_if(call.param, true, |name| call.sees_service(name));
     let Some(service) = service else { return Vec::new() };
     let mut found = on_nodes(view, call, service.instances().iter());
     found.retain(|(_, i)| call.sees_service(&i.record().name));
@@ -268,7 +268,7 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
             if !call.sees_service(&name) {
                 continue;
             }
-            let name = view.services.get(&name).map_or(name.as_str(), |s| s.name()).to_owned();
+            let name = view.services.listing(&name).map_or(name.as_str(), |s| s.name()).to_owned();
             all.entry(name).or_default().extend(tags);
         }
     }

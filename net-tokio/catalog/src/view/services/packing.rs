@@ -14,7 +14,7 @@ use quorate_core::{
 use store::names::{canonical, same};
 
 use super::{
-    Check, OfNode, Service, Services,
+    Check, Instance, OfNode, Service, Services, find,
     packed_node::{PackedNode, Row},
 };
 use crate::{
@@ -41,9 +41,10 @@ impl<'a> ServiceListing<'a> {
         all
     }
 
-    /// The nodes with an instance. They can repeat.
+    /// The node of each instance.
     pub fn nodes(self) -> impl Iterator<Item = NodeId> {
-        let packed = self.0.packed.iter().flat_map(|p| p.nodes.iter()).map(|(node, _)| *node);
+        let packed = self.0.packed.iter().flat_map(|p| p.nodes.iter());
+        let packed = packed.flat_map(|(node, count)| std::iter::repeat_n(*node, *count as usize));
         self.0.instances().iter().map(|i| i.node).chain(packed)
     }
 }
@@ -52,6 +53,23 @@ impl Services {
     /// All services, sorted by name. Unlike [`Services::iter`], it unpacks nothing.
     pub fn listings(&self) -> impl Iterator<Item = ServiceListing<'_>> {
         self.services.iter().map(|(_, service)| ServiceListing(service))
+    }
+
+    /// The same for [`Services::get`].
+    pub fn listing(&self, name: &str) -> Option<ServiceListing<'_>> {
+        find(&self.services, name).map(ServiceListing)
+    }
+
+    /// The instances with a check that does not pass, sorted by node and ID. Others stay packed.
+    pub fn failing<'a>(&'a self, service: ServiceListing<'a>) -> Vec<&'a Arc<Instance>> {
+        let nodes = service.0.packed.iter().flat_map(|p| p.nodes.iter());
+        let packed =
+            nodes.filter_map(|(id, _)| self.notable_of(*id)).flat_map(|n| n.instances.iter());
+        let packed = packed.filter(|i| same(i.name_and_tags().0, service.name()));
+        let all = service.0.instances().iter().chain(packed);
+        let mut all = Vec::from_iter(all.filter(|i| i.status != CheckStatus::Passing));
+        all.sort_by_key(|i| i.node);
+        all
     }
 
     /// The services whose names may end with a dot and these labels.

@@ -65,6 +65,10 @@ fn read(all: &Services, kind: u8) -> String {
             format!("{:?}", Vec::from_iter(checks.filter(|c| c.status != CheckStatus::Passing)))
         }
         6 => format!("{:?}", Vec::from_iter(all.listings().map(|s| (s.name(), s.tags())))),
+        7 => format!(
+            "{:?}",
+            Vec::from_iter(all.listings().map(|s| (all.failing(s), s.nodes().count())))
+        ),
         _ => format!("{:?}", nodes.map(|n| (all.node_status(n), all.has_node(n), all.names_on(n)))),
     }
 }
@@ -107,7 +111,7 @@ proptest! {
             }
             prop_assert_eq!(read(&packed, reader), read(&plain, reader));
         }
-        for reader in 0..8 {
+        for reader in 0..9 {
             prop_assert_eq!(read(&packed, reader), read(&plain, reader));
         }
         packed.release_idle();
@@ -128,7 +132,12 @@ fn a_service_that_changes_while_it_is_unpacked_is_unpacked_afterwards() {
         Arc::clone(all.services.get("web").unwrap())
     };
     let mut all = Services::default();
-    add(&mut all, 0).packed.as_ref().unwrap().complete.get_or(|| {
+    let web = add(&mut all, 0);
+    // These leave it packed.
+    assert!(all.get_if("web", false, |_| false).is_none() && all.is_offered("web"));
+    assert!(all.failing(all.listing("WEB").unwrap()).is_empty());
+    assert!(web.packed.as_ref().unwrap().complete.value.get().is_none());
+    web.packed.as_ref().unwrap().complete.get_or(|| {
         let next = add(&mut all, 1).packed.clone().unwrap();
         assert_eq!(next.complete.value.get().map(|web| web.instances().len()), Some(2));
         Service::default()
