@@ -281,6 +281,8 @@ impl Api {
                 if !self.is_complete(&view) {
                     return Err(ApiError::no_cluster(self));
                 }
+                // It would keep everything in memory that changes during the wait.
+                drop(view);
                 let index = blocking::wait_for_change(self, call.query, &topic(call.param)).await?;
                 let permit = match call.query.has("index") {
                     true => &call.check_again(self).await?,

@@ -116,6 +116,25 @@ async fn a_single_agent_leaves_at_once() {
     a.shutdown().await;
 }
 
+#[tokio::test]
+async fn no_waiting_task_keeps_an_old_view() {
+    let mut c = config("n1");
+    c.http.addrs = vec![(Ipv4Addr::LOCALHOST, 0).into()];
+    let (a, b) = (Agent::start(c).await.unwrap(), start("n2").await);
+    let first = std::sync::Arc::downgrade(&a.handle().view());
+    a.handle().join(gossip(&b)).await.unwrap();
+    found("the catalog", || a.handle().view().is_synced.then_some(())).await;
+    let mut waiting = TcpStream::connect(a.handle().info.http_addrs[0]).await.unwrap();
+    let index = a.handle().view().index;
+    let request = format!("GET /v1/health/service/db?index={index} HTTP/1.0\r\n\r\n");
+    waiting.write_all(request.as_bytes()).await.unwrap();
+    let second = std::sync::Arc::downgrade(&a.handle().view());
+    sleep(Duration::from_millis(100)).await;
+    b.handle().leave().await.unwrap();
+    found("their end", || (first.strong_count() + second.strong_count() == 0).then_some(())).await;
+    assert!(waiting.try_read(&mut [0]).is_err(), "the query has ended");
+}
+
 fn on_disk(name: &str, dir: &Path, port: u16) -> AgentConfig {
     let mut c = config(name);
     c.data_dir = Some(dir.to_owned());

@@ -92,6 +92,7 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
             replace_node(&node, &view).await;
         }
         let index = view.index;
+        drop(view);
         node.changes().wait(&Topic::Removals, index, pause).await;
         cleans = pause == CLEANUP_INTERVAL && node.changes().index(&Topic::Removals) <= index;
     }
