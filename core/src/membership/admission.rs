@@ -327,7 +327,11 @@ impl Admission {
         id: StreamId,
     ) -> Option<Message> {
         let theirs = cx.streams.get_mut(&id)?.cluster.take()?;
-        if !self.identity.has_any(&theirs.ids) {
+        // With a new ID, its quorum would be a second cluster, which the first one refuses.
+        let brings_quorum = members.me().role.is_server()
+            && self.identity.is_bootstrapped
+            && !theirs.is_bootstrapped;
+        if !self.identity.has_any(&theirs.ids) && !brings_quorum {
             self.forget_if_departed(cx, members);
         }
         let is_first = self.identity.id().is_none() && theirs.ids.is_empty();
