@@ -215,6 +215,7 @@ fn listening_addresses() {
         (r#", "client_addr": "10.0.0.9 127.0.0.1""#, "10.0.0.9:8600 127.0.0.1:8600 127.0.0.1:53"),
         (r#", "ports": {"dns": 53}"#, "127.0.0.1:53"),
         (r#", "client_addr": "0.0.0.0", "ports": {"dns": 53}"#, "0.0.0.0:53"),
+        (r#", "client_addr": "::", "ports": {"dns": 53}"#, "[::]:53"),
     ] {
         let p = plan(&format!(r#"{{"addresses": {{"dns": "client_addr 127.0.0.1:53"}}{own}}}"#));
         let shown: Vec<String> = p.agent.dns.addrs.iter().map(ToString::to_string).collect();

@@ -104,7 +104,8 @@ pub(super) fn listen(
     };
     let mut all: Vec<_> = ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     for own in complete.into_iter().flatten() {
-        if !all.iter().any(|a| covers(a, &own)) {
+        let dual_stack = SocketAddr::from(([0_u16; 8], own.port()));
+        if !all.iter().any(|a| covers(a, &own) || *a == dual_stack) {
             all.push(own);
         }
     }
