@@ -254,7 +254,12 @@ async fn clean(client: &Client) -> Result {
 async fn change(client: &Client, step: Step, path: &str) -> Result {
     if step == Step::Start {
         // A cluster that cannot reach Consul would refuse KV requests from now on.
-        get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await?;
+        match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
+            // While copies stall, only a start makes a new token known.
+            Err(MigrateError::Http(HttpError::Status { code: 403, body }))
+                if body.contains("ACL not found") => {}
+            other => drop(other?),
+        }
     }
     client.send(Method::PUT, path, CHANGE_TIMEOUT).await?;
     let began = Instant::now();

@@ -1,6 +1,7 @@
 //! The connection to Consul during a live migration, and what this agent knows of its phase.
 
 use std::{
+    collections::BTreeSet,
     net::SocketAddr,
     sync::{
         Arc, Mutex, PoisonError,
@@ -97,6 +98,10 @@ pub struct Bridge {
     phase: watch::Sender<Phase>,
     /// The last [`Progress::is_stalled`].
     pub(crate) is_stalled: AtomicBool,
+    /// The last [`Progress::is_behind`], or `true` while no leader says it.
+    pub(crate) is_behind: AtomicBool,
+    /// The tokens that Consul has refused while the copy had them.
+    pub(crate) deleted_tokens: Mutex<BTreeSet<String>>,
     /// A registration holds it for reading until both agents have it. Whoever copies Consul's
     /// registrations holds it for writing.
     pub registrations: RwLock<()>,
@@ -144,6 +149,8 @@ impl Bridge {
             tls,
             phase: watch::Sender::new(phase),
             is_stalled: AtomicBool::new(false),
+            is_behind: AtomicBool::new(true),
+            deleted_tokens: Mutex::default(),
             registrations: RwLock::default(),
         }
     }
@@ -160,7 +167,9 @@ impl Bridge {
 
     /// Asks the leader. The read is linearizable.
     pub(crate) async fn progress(&self, handle: &AgentHandle) -> Result<Progress, ApiError> {
-        let now: Progress = ask_leader(handle, &Caller::Anybody, "GET", "progress/{}").await?;
+        let now = ask_leader::<Progress>(handle, &Caller::Anybody, "GET", "progress/{}").await;
+        self.is_behind.store(now.as_ref().map_or(true, |now| now.is_behind), Ordering::Relaxed);
+        let now = now?;
         self.phase.send_if_modified(|known| {
             *known != Phase::Finished && std::mem::replace(known, now.phase) != now.phase
         });

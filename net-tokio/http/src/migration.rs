@@ -16,7 +16,7 @@
 mod leader;
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
@@ -56,6 +56,7 @@ const BLOCKING_TIMEOUT: Duration = Duration::from_secs(660);
 const COPY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a lookup waits for Consul's word on its token. Then the copy decides.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_DELETED_TOKENS: usize = 1024;
 
 /// How a request reaches Consul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -283,21 +284,22 @@ impl Bridge {
         Ok(if is_delayed { Phase::Draining } else { phase })
     }
 
-    /// Waits for a token that Consul has just created through another host. While copies have
-    /// stalled, it refuses one that Consul has deleted.
+    /// Waits for a token that Consul has just created through another host, and refuses one that
+    /// it has deleted.
     async fn check_token(
         &self,
         handle: &AgentHandle,
         (method, uri, caller, _): Forwarded<'_>,
     ) -> Result<(), ApiError> {
         let consul = ConsulApi(self, caller.secret());
-        if caller.secret().is_empty() {
+        if caller.secret().is_empty() || handle.access().is_recovery(caller.secret()) {
             return Ok(());
         }
-        if !matches!(handle.access().who(caller).await, Err(AccessError::Unknown)) {
-            let is_deleted = self.is_stalled.load(Ordering::Relaxed)
+        let who = handle.access().who(caller).await;
+        if !matches!(who, Err(AccessError::Unknown)) {
+            let is_deleted = who.is_ok()
                 && handle.access().is_controlled()
-                && matches!(timeout(TOKEN_TIMEOUT, consul.token("self")).await, Ok(Ok(None)));
+                && self.is_deleted(caller.secret()).await;
             return if is_deleted { Err(AccessError::Unknown.into()) } else { Ok(()) };
         }
         let Ok(Some(token)) = consul.token("self").await else { return Ok(()) };
@@ -310,9 +312,35 @@ impl Bridge {
                 ..Manage::default()
             };
             handle.store().manage(&Caller::Anybody, request).await?;
+        } else if self.is_stalled.load(Ordering::Relaxed) {
+            return Ok(());
         }
         self.catch_up(handle).await;
         Ok(())
+    }
+
+    /// Asks Consul about a token of the copy, if that may be outdated.
+    async fn is_deleted(&self, secret: &str) -> bool {
+        let deleted = || self.deleted_tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.is_behind.load(Ordering::Relaxed) && !deleted().contains(secret) {
+            return false;
+        }
+        let asking = async {
+            let _slot = self.request_slots.acquire().await;
+            ConsulApi(self, secret).token("self").await
+        };
+        let (answer, mut deleted) = (timeout(TOKEN_TIMEOUT, asking).await, deleted());
+        match answer {
+            Ok(Ok(Some(_))) => _ = deleted.remove(secret),
+            Ok(Ok(None)) => {
+                if deleted.len() >= MAX_DELETED_TOKENS {
+                    deleted.pop_first();
+                }
+                deleted.insert(secret.into());
+            }
+            _ => {}
+        }
+        deleted.contains(secret)
     }
 
     async fn catch_up(&self, handle: &AgentHandle) {

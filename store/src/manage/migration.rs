@@ -47,7 +47,9 @@ fn host_key(request: &Manage) -> Key {
 pub(super) fn progress(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let has_moved = around.state.own().get(&host_key(request)).is_some();
     let is_stalled = current(around).is_stalled || around.has_old_server;
-    answer(&json!(Progress { has_moved, is_stalled, ..current(around) }))
+    let is_late = |m: Migration| m.begun > m.progress.copied || !m.copy_error.is_empty();
+    let is_behind = is_stalled || around.state.own().get(RECORD).map(content).is_some_and(is_late);
+    answer(&json!(Progress { has_moved, is_stalled, is_behind, ..current(around) }))
 }
 
 pub(super) fn status(around: &PlanContext<'_>) -> Planned {

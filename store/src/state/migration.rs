@@ -76,8 +76,10 @@ pub struct Progress {
     pub has_moved: bool,
     /// Whether the copy leaves out or changes something that clients can notice.
     pub has_losses: bool,
-    /// Whether copies have stopped until an operator acts. Deleted tokens may be in the last one.
+    /// Whether copies have stopped until an operator acts.
     pub is_stalled: bool,
+    /// Whether a copy is unfinished or has failed. The last one may have deleted tokens.
+    pub is_behind: bool,
 }
 
 /// The fencing token of an import during a migration. It is at the beginning and at the end.

@@ -105,6 +105,12 @@ impl fmt::Debug for AclResolver {
 }
 
 impl AclResolver {
+    /// Whether this is `acl.tokens.agent_recovery`, which no server knows.
+    pub fn is_recovery(&self, secret: &str) -> bool {
+        let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
+        !secret.is_empty() && tokens.recovery.as_deref() == Some(secret)
+    }
+
     /// Begins with the saved copy of the ACLs, if there is one.
     pub(crate) fn new(
         config: AccessConfig,
@@ -174,9 +180,7 @@ impl AclResolver {
         if !self.is_on(&copy) {
             return Ok(Who::default());
         }
-        let is_recovery =
-            |tokens: &AgentTokens| !secret.is_empty() && tokens.recovery.as_deref() == Some(secret);
-        if is_recovery(&self.tokens.read().unwrap_or_else(PoisonError::into_inner)) {
+        if self.is_recovery(secret) {
             let rules = format!(
                 r#"agent {:?} {{ policy = "write" }} node_prefix "" {{ policy = "read" }}"#,
                 self.node
