@@ -354,6 +354,22 @@ fn dns_has_a_token_of_its_own_and_why_says_how_much_one_sees() {
 }
 
 #[test]
+fn a_failed_node_does_not_name_a_hidden_observer() {
+    let Some(lab) = lab!() else { return };
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
+    let agent = lab.agent("n11", "127.0.0.11").server().arg(acl).start();
+    let (reader, _) = token(&agent, "reader", r#"node "n12" { policy = "read" }"#);
+    let checks = |token: &str| ask(&agent, token, "GET", "/v1/health/node/n12", "").1;
+    let mut other = client(&lab, 12).start();
+    eventually("it has joined", SOON, || checks(&reader).contains("passing"));
+    other.kill();
+    eventually("it has failed", SOON, || checks(MANAGEMENT).contains("noticed by n11"));
+    let seen = checks(&reader);
+    assert!(seen.contains("critical") && !seen.contains("n11"), "{seen}");
+}
+
+#[test]
 fn lists_of_keys_and_sessions_say_that_something_is_missing() {
     let Some(lab) = lab!() else { return };
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");

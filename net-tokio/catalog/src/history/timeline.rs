@@ -16,7 +16,10 @@ pub type Counts = [usize; 3];
 /// A service: its states, the oldest first, each with the second since 1970 at which it began.
 pub type Row = (String, Vec<(u64, Counts)>);
 
-fn count(view: &View, service: &str) -> Counts {
+/// Whether the caller may see the node with this name.
+pub type SeesNode<'a> = &'a dyn Fn(&str) -> bool;
+
+fn count(view: &View, service: &str, sees: SeesNode<'_>) -> Counts {
     let mut counts = Counts::default();
     let Some(service) = view.services.listing(service) else { return counts };
     let column = |status| match status {
@@ -24,8 +27,9 @@ fn count(view: &View, service: &str) -> Counts {
         CheckStatus::Warning => 1,
         CheckStatus::Critical => 2,
     };
-    service.nodes().for_each(|node| counts[column(view.node_health(node))] += 1);
-    for instance in view.services.failing(service) {
+    let sees = |node: &NodeId| sees(view.by_id(*node).map_or("", |m| m.record.name.as_str()));
+    service.nodes().filter(sees).for_each(|node| counts[column(view.node_health(node))] += 1);
+    for instance in view.services.failing(service).into_iter().filter(|i| sees(&i.node)) {
         counts[column(view.node_health(instance.node))] -= 1;
         counts[column(view.health(instance))] += 1;
     }
@@ -48,7 +52,7 @@ impl Walk {
     }
 
     /// Takes back the changes of a second.
-    fn back(&mut self, at: u64, changes: Vec<(Key, Change)>) {
+    fn back(&mut self, at: u64, changes: Vec<(Key, Change)>, sees: SeesNode<'_>) {
         let nodes: BTreeSet<NodeId> = changes.iter().map(|(key, _)| key.node).collect();
         let mut names = self.services_on(&nodes);
         let states = changes
@@ -57,7 +61,7 @@ impl Walk {
         self.view = restore(&self.view, states.collect());
         names.extend(self.services_on(&nodes));
         for name in names {
-            let before = count(&self.view, &name);
+            let before = count(&self.view, &name, sees);
             let after = self.counts.insert(name.clone(), before).unwrap_or_default();
             if before != after {
                 self.rows.entry(name).or_default().push((at, after));
@@ -85,13 +89,18 @@ impl Log {
 }
 
 /// All services in a span. `now`: the current view. `changes`: see [`Log::state_changes`].
-pub fn rows(now: &View, (from, to): Span, changes: &[(Key, Change)]) -> Vec<Row> {
+pub fn rows(
+    now: &View,
+    (from, to): Span,
+    changes: &[(Key, Change)],
+    sees: SeesNode<'_>,
+) -> Vec<Row> {
     let names = now.services.listings().map(|s| s.name().to_ascii_lowercase());
-    let counts = names.map(|name| (name.clone(), count(now, &name))).collect();
+    let counts = names.map(|name| (name.clone(), count(now, &name, sees))).collect();
     let mut walk = Walk { view: now.clone(), rows: BTreeMap::new(), counts };
     for second in changes.chunk_by(|(a, _), (b, _)| a.at == b.at) {
         let at = second[0].0.at;
-        walk.back(at, second.to_vec());
+        walk.back(at, second.to_vec(), sees);
         if at >= to {
             walk.rows.clear();
         }

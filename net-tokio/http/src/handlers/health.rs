@@ -3,10 +3,7 @@
 
 use std::borrow::Cow;
 
-use quorate_agent::{
-    catalog::history::History,
-    services::{Check as OwnCheck, Registry},
-};
+use quorate_agent::services::{Check as OwnCheck, Registry};
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord},
     view::{AgentInfo, Check, Instance, Member, View},
@@ -14,6 +11,7 @@ use quorate_catalog::{
 use quorate_core::catalog::Body;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
+use store::access::{Access, Kind};
 use store::text::duration::go_duration;
 
 use crate::{
@@ -142,8 +140,10 @@ impl<'a> CheckJson<'a> {
     }
 
     /// Whether the member is alive. If not, the notes say who has noticed that.
-    fn serf_health(view: &View, past: &History, m: &'a Member) -> Self {
-        let reporter = view.failed_by(m).filter(|_| !m.is_passing());
+    fn serf_health(view: &View, call: &Call<'_>, m: &'a Member) -> Self {
+        let reporter = view.failed_by(m).filter(|by| {
+            !m.is_passing() && call.who().may(Kind::Node, by.record.name.as_str(), Access::Read)
+        });
         let (status, output) = if m.is_passing() {
             (CheckStatus::Passing, "Agent alive and reachable")
         } else {
@@ -159,7 +159,7 @@ impl<'a> CheckJson<'a> {
             output: output.into(),
             service_tags: Some(Tags::List(&[])),
             create_index: m.create_index,
-            modify_index: past.health_index(m),
+            modify_index: call.past.health_index(m),
             written: m.check_index.max(m.modify_index),
             ..Self::default()
         }
@@ -169,13 +169,13 @@ impl<'a> CheckJson<'a> {
 /// The checks that count for an instance: first those of its node, then its own.
 pub(crate) fn checks_of<'a>(
     view: &'a View,
-    past: &History,
+    call: &Call<'_>,
     m: &'a Member,
     instance: &'a Instance,
 ) -> Vec<CheckJson<'a>> {
     let node = view.services.own_checks(m.record.id);
     let mut all: Vec<_> = node.map(|c| CheckJson::new(m, c, None)).collect();
-    all.extend(m.external.is_none().then(|| CheckJson::serf_health(view, past, m)));
+    all.extend(m.external.is_none().then(|| CheckJson::serf_health(view, call, m)));
     all.sort_by_key(|c| c.id);
     all.extend(instance.checks().iter().map(|c| CheckJson::new(m, c, Some(instance))));
     all
@@ -184,13 +184,13 @@ pub(crate) fn checks_of<'a>(
 /// The checks of a member, sorted by ID: at least those in this state.
 fn all_checks<'a>(
     view: &'a View,
-    past: &History,
+    call: &Call<'_>,
     m: &'a Member,
     state: &str,
 ) -> Vec<CheckJson<'a>> {
     let is_agent = m.external.is_none();
     let mut all: Vec<_> =
-        is_agent.then(|| CheckJson::serf_health(view, past, m)).into_iter().collect();
+        is_agent.then(|| CheckJson::serf_health(view, call, m)).into_iter().collect();
     let node = match state {
         ANY | "passing" => view.services.of_node(m.record.id),
         _ => view.services.notable_of(m.record.id),
@@ -209,7 +209,7 @@ pub(crate) fn visible_checks<'a>(
     call: &Call<'_>,
     m: &'a Member,
 ) -> Vec<CheckJson<'a>> {
-    let mut checks = all_checks(view, call.past, m, ANY);
+    let mut checks = all_checks(view, call, m, ANY);
     checks.retain(|c| call.sees_service(&c.service_name));
     checks
 }
@@ -228,7 +228,7 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         return ApiError::HealthState { given: wanted.to_owned(), known }.into();
     }
     let members = NodeSelector::new(call).list(view);
-    let checks = members.into_iter().flat_map(|m| all_checks(view, call.past, m, wanted));
+    let checks = members.into_iter().flat_map(|m| all_checks(view, call, m, wanted));
     let checks = checks.filter(|c| wanted == ANY || c.status == wanted);
     let checks: Vec<_> = checks.filter(|c| call.sees_service(&c.service_name)).collect();
     changed(view, call, checks, |check| check.written)

@@ -339,8 +339,9 @@ pub(crate) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         .moment("since")?
         .unwrap_or_else(|| until.saturating_sub(DEFAULT_TIMELINE_SECONDS));
     let (history, view) = (Arc::clone(handle.history()), handle.view());
-    let same = Arc::clone(&view);
-    let compute = move || history.timeline(&same, (since, until + 1));
+    let (same, who) = (Arc::clone(&view), call.who().clone());
+    let sees = move |node: &str| who.may(Kind::Node, node, Access::Read);
+    let compute = move || history.timeline(&same, (since, until + 1), &sees);
     let computed = spawn_blocking(compute).await;
     let (since, rows) = computed.map_err(|e| ApiError::Internal(e.to_string()))?;
     let rows = rows.into_iter().filter_map(|(key, steps)| {

@@ -82,7 +82,7 @@ pub(crate) fn services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
             for (_, source) in record.meta.into_iter().filter(|(key, _)| key == "external-source") {
                 sum.external_sources.get_or_insert_default().insert(source);
             }
-            for check in checks_of(view, call.past, m, instance) {
+            for check in checks_of(view, call, m, instance) {
                 match check.status {
                     "passing" => sum.checks_passing += 1,
                     "warning" => sum.checks_warning += 1,

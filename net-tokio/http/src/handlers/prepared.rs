@@ -71,7 +71,7 @@ pub(crate) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
         found.sort_by_cached_key(|_| Reverse(random::u64().unwrap_or_default()));
     }
     found.truncate(limit);
-    let nodes = LazyList(found.iter().map(|(m, i)| ServiceEntry::new(&view, call.past, m, i)));
+    let nodes = LazyList(found.iter().map(|(m, i)| ServiceEntry::new(&view, call, m, i)));
     let nodes: Value = serde_json::from_slice(&to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?)
         .map_err(|e| ApiError::Internal(e.to_string()))?;
     let known_leader = view.leader().is_some();

@@ -82,7 +82,7 @@ pub(crate) fn targets(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     for param in names {
         let mut found = service::instances(view, &Call { param, ..*call });
         found.retain(|(m, i)| {
-            call.filter.is_none_or(|f| f.accepts(&ServiceEntry::new(view, call.past, m, i)))
+            call.filter.is_none_or(|f| f.accepts(&ServiceEntry::new(view, call, m, i)))
         });
         all.extend(found.iter().map(|(m, i)| ScrapeTarget::new(view, m, i)));
     }

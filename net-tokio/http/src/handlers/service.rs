@@ -2,7 +2,6 @@
 
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use quorate_agent::catalog::history::History;
 use quorate_catalog::{
     record::{CheckStatus, NamedPort, ServiceRecord},
     view::{AgentInfo, Instance, Member, View},
@@ -210,9 +209,9 @@ pub(crate) struct ServiceEntry<'a> {
 }
 
 impl<'a> ServiceEntry<'a> {
-    pub(crate) fn new(view: &'a View, past: &History, m: &'a Member, i: &'a Instance) -> Self {
+    pub(crate) fn new(view: &'a View, call: &Call<'_>, m: &'a Member, i: &'a Instance) -> Self {
         let (node, service) = (NodeJson::new(view, m), ServiceJson::new(i));
-        Self { node, service, checks: checks_of(view, past, m, i) }
+        Self { node, service, checks: checks_of(view, call, m, i) }
     }
 }
 
@@ -312,7 +311,7 @@ fn health_reply(view: &View, call: &Call<'_>, mut found: Found<'_>) -> Reply {
         Some((other, None)) => return ApiError::Passing(other.to_owned()).into(),
     };
     found.retain(|(_, i)| !passing || view.health(i) == CheckStatus::Passing);
-    let entries = found.iter().map(|(m, i)| ServiceEntry::new(view, call.past, m, i));
+    let entries = found.iter().map(|(m, i)| ServiceEntry::new(view, call, m, i));
     Reply::json(&LazyList(entries), call.layout())
 }
 

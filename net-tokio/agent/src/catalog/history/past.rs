@@ -4,7 +4,7 @@ use quorate_catalog::{
     history::{
         Span,
         past::restore,
-        timeline::{Row, rows},
+        timeline::{Row, SeesNode, rows},
     },
     view::View,
 };
@@ -23,9 +23,9 @@ impl History {
 
     /// All services in a span. `now`: the current view. Returns when the span really begins, if the
     /// agent does not know all of it.
-    pub fn timeline(&self, now: &View, (from, to): Span) -> (u64, Vec<Row>) {
+    pub fn timeline(&self, now: &View, (from, to): Span, sees: SeesNode<'_>) -> (u64, Vec<Row>) {
         let (from, changes) = self.log().state_changes(from);
-        (from, rows(now, (from, to), &changes))
+        (from, rows(now, (from, to), &changes, sees))
     }
 }
 
@@ -73,7 +73,7 @@ mod tests {
             view.services.apply(vec![change], at, |_| None, &mut Touched::default());
         }
         let shown = |from, to| {
-            let (from, rows) = history.timeline(&view, (from, to));
+            let (from, rows) = history.timeline(&view, (from, to), &|_| true);
             (from, rows.into_iter().map(|(name, steps)| format!("{name} {steps:?}")).collect())
         };
         let web = |steps: &str| vec![format!("web [{steps}]")];
@@ -88,7 +88,9 @@ mod tests {
         changes.node(id, Some(&member), Some(&failed));
         drop(changes);
         view.set_member(id, Some(failed));
-        let (_, rows) = history.timeline(&view, (102, 108));
+        let (_, hidden) = history.timeline(&view, (102, 108), &|_| false);
+        assert!(!hidden.is_empty() && hidden.iter().all(|(_, states)| states == &[(102, [0; 3])]));
+        let (_, rows) = history.timeline(&view, (102, 108), &|_| true);
         assert_eq!(rows, [("web".to_owned(), vec![(102, [1, 0, 0]), (105, [0, 0, 1])])]);
     }
 }
