@@ -271,6 +271,8 @@ pub struct Limits {
     pub datagram_bytes: usize,
     /// Number of members in the list, in any state.
     pub members: usize,
+    /// Further places for live servers. Without them, a full list could cost Raft its quorum.
+    pub server_reserve: usize,
     /// Number of removed members whose version is remembered.
     pub tombstones: usize,
     /// Number of open streams in both directions.
@@ -302,6 +304,7 @@ impl Default for Limits {
         Self {
             datagram_bytes: 1400,
             members: 131_072,
+            server_reserve: 32,
             tombstones: 16_384,
             streams: 256,
             watched: 64,

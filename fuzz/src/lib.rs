@@ -57,6 +57,7 @@ pub fn ring() -> Keyring {
 pub fn limits() -> Limits {
     Limits {
         members: 6,
+        server_reserve: 0,
         tombstones: 24,
         streams: 12,
         watched: 4,

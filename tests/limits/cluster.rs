@@ -36,6 +36,41 @@ fn an_agent_with_lower_limits_names_the_settings() {
     let _third = client(&lab, 2, "", &server);
     small.line("raise limits.max_members)", SOON);
     assert_eq!(small.members().len(), 2);
+    let server = lab.agent("two", "127.0.0.13").arg(format!("-retry-join={}", server.gossip()));
+    let _second = server.arg("-server").start();
+    eventually("a server gets a place", SOON, || small.members().len() == 3);
+    let findings = small.get("/v1/quorate/doctor").json().to_string();
+    assert!(findings.contains("limits.max_members is reached"), "{findings}");
+}
+
+#[test]
+fn one_node_that_exceeds_the_catalog_limit_is_reported() {
+    let Some(lab) = lab!() else { return };
+    let server = lab.agent("one", "127.0.0.10").server().start();
+    for id in 0..4 {
+        accepted(&server, "service", &service("big", id, &text(40_000)));
+    }
+    client(&lab, 1, SMALL_CATALOG, &server).line("raise limits.catalog_max_size)", SOON);
+}
+
+#[test]
+fn a_full_leader_keeps_the_sessions_of_nodes_that_it_lacks() {
+    let Some(lab) = lab!() else { return };
+    let spec = || lab.agent("one", "127.0.0.10").server();
+    let mut server = spec().start();
+    let clients = [1, 2].map(|n| client(&lab, n, "", &server));
+    for client in &clients {
+        eventually("a session", SOON, || client.put("/v1/session/create").status == 200);
+    }
+    server.kill();
+    let server = spec().arg("-hcl=limits { max_members = 2 }").start();
+    server.line("raise limits.max_members)", SOON);
+    eventually("it leads", SOON, || server.get("/v1/session/list").status == 200);
+    // This one outlasts the leader's patience with missing nodes.
+    accepted(&server, "session", &put("session/create", &json!({"Name": "timer", "TTL": "12s"})));
+    let sessions = || server.get("/v1/session/list").json();
+    eventually("its end", 3 * SOON, || !sessions().to_string().contains("timer"));
+    assert_eq!(sessions().as_array().unwrap().len(), 2);
 }
 
 /// Each agent has its own indexes.

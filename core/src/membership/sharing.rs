@@ -480,16 +480,20 @@ impl Sharing {
     fn on_records(&mut self, cx: &mut Context, members: &Members, id: StreamId, r: Records) {
         let Some(s) = self.sessions.get_mut(&id) else { return };
         let Some(mut parts) = s.asked.remove(&r.owner) else { return };
+        let is_comparison = s.compared.is_some() || id.is_accepted();
         if r.more {
             parts.extend(r.entries.into_inner());
             let bytes: usize = parts.iter().filter_map(|(k, b)| Some(size(k, b.as_ref()?))).sum();
             if bytes <= cx.config.limits.catalog_bytes {
                 s.asked.insert(r.owner, parts);
+            } else {
+                cx.count(Counter::DropFull);
+                self.drops += 1;
+                self.back_off(cx, is_comparison);
             }
             return;
         }
         let (owner, top, whole) = (r.owner, r.top, r.whole);
-        let is_comparison = s.compared.is_some() || id.is_accepted();
         let was_synced = self.catalog.is_synced();
         match self.learn(cx, members, r, parts) {
             // Others may lack it, too. They know the rest of what this node has just learned.
@@ -497,15 +501,19 @@ impl Sharing {
                 let entries = BoundedVec::default();
                 announce(cx, Records { owner, top, whole: false, more: false, entries });
             }
-            Learned::Full if is_comparison && cx.now >= self.full_until => {
-                self.full_until = cx.now + FULL_BACKOFF;
-            }
+            Learned::Full => self.back_off(cx, is_comparison),
             Learned::Incomplete if !whole => {
                 if let Some(s) = self.sessions.get_mut(&id) {
                     s.wanted.insert(owner, true);
                 }
             }
             _ => {}
+        }
+    }
+
+    fn back_off(&mut self, cx: &Context, is_comparison: bool) {
+        if is_comparison && cx.now >= self.full_until {
+            self.full_until = cx.now + FULL_BACKOFF;
         }
     }
 

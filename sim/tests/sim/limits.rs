@@ -14,6 +14,7 @@ use sim::{
 fn limits(encrypted: bool) -> Limits {
     Limits {
         members: if encrypted { Limits::default().members } else { 6 },
+        server_reserve: 0,
         tombstones: 1,
         streams: 6,
         watched: 2,

@@ -195,6 +195,7 @@ fn outputs(steps: Vec<Step>) -> String {
     let mut c = config(0);
     let limits = Arc::make_mut(&mut c.limits);
     (limits.members, limits.tombstones, limits.streams, limits.joins) = (6, 4, 8, 4);
+    limits.server_reserve = 0;
     (limits.transmits, limits.events, limits.queued_claims, limits.relays) = (16, 16, 4, 4);
     let (mut now, mut buf, mut out) = (Instant::from_nanos(1), Vec::new(), String::new());
     let limits = Arc::clone(&c.limits);

@@ -197,7 +197,10 @@ impl Members {
             cx.count(Counter::ImplausibleClaim);
             return Verdict::Ignored;
         }
-        if self.all.len() + 1 >= cx.config.limits.members && !self.make_room(cx) {
+        let is_server = claim.is_live() && claim.record.role.is_server();
+        let reserve = if is_server { cx.config.limits.server_reserve } else { 0 };
+        let limit = cx.config.limits.members.saturating_add(reserve);
+        if self.all.len() + 1 >= limit && !self.make_room(cx) {
             cx.count(Counter::DropFull);
             return Verdict::Ignored;
         }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_catalog::doctor::report::Notice;
+use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use tokio::time::Instant;
 
 /// How long an event counts. The node repeats some only once a minute.
@@ -51,6 +51,10 @@ impl Notices {
 
     pub(crate) fn remove(&self, notice: &Notice) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).events.remove(notice);
+    }
+
+    pub(crate) fn has_event(&self, kind: NoticeKind) -> bool {
+        self.current().events.keys().any(|notice| notice.kind == kind)
     }
 
     pub(crate) fn all(&self) -> BTreeSet<Notice> {

@@ -195,7 +195,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 writer.save_catalog(now, self.node.catalog(), has_shared);
             }
             self.log_local_state();
-            self.limit_warnings.log(&self.node, now);
+            self.limit_warnings.log(&self.node, now, &self.publisher.published().history.notices);
             if let Some((at, stopped)) = &self.ending
                 && *at <= now
             {

@@ -403,6 +403,7 @@ mod tests {
         let _open = [connect().await.unwrap(), connect().await.unwrap()];
         assert!(connect().await.is_err());
         let why = handle.store().keys().failures.with(to.ip());
-        assert_eq!(why.as_deref(), Some("too many connections are open"));
+        let why = why.unwrap();
+        assert!(why.starts_with("too many connections are open") && why.ends_with("rpc_max_conns"));
     }
 }

@@ -15,6 +15,7 @@ use quorate_base::{
     task::{self, Task},
 };
 use quorate_catalog::{
+    doctor::report::NoticeKind,
     lead,
     record::CheckStatus,
     topics::changed_at,
@@ -288,7 +289,8 @@ impl Driver {
         self.ticks += 1;
         let view = self.look();
         self.store.stats.look(self.server.replica());
-        self.server.tick(&|session| health(&view, session));
+        let is_full = self.store.history.notices.has_event(NoticeKind::LimitReached);
+        self.server.tick(&|session| health(&view, session, is_full));
         self.store.stats.set_progress(self.server.replica());
         self.answer_copy_request(&view);
         let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);
@@ -491,10 +493,12 @@ fn take_reset(path: &Path) -> Option<u64> {
     index
 }
 
-/// Whether a session may go on.
-fn health(view: &View, session: &Session) -> Health {
+/// Whether a session may go on. `is_full`: what is missing may only have had no room here.
+fn health(view: &View, session: &Session, is_full: bool) -> Health {
     // It may be new, and not known here yet.
-    let Some(node) = view.by_name(&session.node) else { return Health::NodeFailed };
+    let Some(node) = view.by_name(&session.node) else {
+        return if is_full { Health::Good } else { Health::NodeFailed };
+    };
     if node.status == Status::Left {
         return Health::Bad;
     }
@@ -515,6 +519,7 @@ fn health(view: &View, session: &Session) -> Health {
                 return Health::Bad;
             }
             Some(_) => {}
+            None if node.status == Status::Alive && is_full => {}
             None if node.status == Status::Alive => health = Health::CheckMissing,
             None => health = Health::NodeFailed,
         }

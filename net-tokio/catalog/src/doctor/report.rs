@@ -91,6 +91,8 @@ pub enum NoticeKind {
     SnapshotFails,
     /// A datacenter does not answer.
     SilentDatacenter,
+    /// Members or records of others have no room. The subject is the setting.
+    LimitReached,
     /// Only newer versions know it.
     #[serde(other)]
     Unknown,

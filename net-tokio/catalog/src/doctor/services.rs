@@ -41,6 +41,13 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
                         false => "restart the proxy with a token from 'quorate acl token create'",
                     },
                 ),
+                NoticeKind::LimitReached => Finding::fault(
+                    "limit-reached",
+                    format!(
+                        "{subject} is reached, so answers and snapshots can lack nodes and services"
+                    ),
+                    format!("raise {subject} on all agents, and restart them"),
+                ),
                 _ => continue,
             };
             found.add(finding.on(m));

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use quorate_core::{Counter, Instant, Node};
+
+use crate::catalog::notices::Notices;
 
 /// Time between two warnings about the same limit.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -13,11 +16,13 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct LimitWarnings([(u64, Instant); 2]);
 
 impl LimitWarnings {
-    pub(super) fn log(&mut self, node: &Node, now: Instant) {
+    pub(super) fn log(&mut self, node: &Node, now: Instant, notices: &Notices) {
         let mut is_due = |kind: usize, drops: u64| {
             let is_due = drops > self.0[kind].0 && now >= self.0[kind].1;
             if is_due {
                 self.0[kind] = (drops, now + WARNING_INTERVAL);
+                let setting = ["limits.max_members", "limits.catalog_max_size"][kind];
+                notices.add(Notice::new(NoticeKind::LimitReached, setting, ""));
             }
             is_due
         };
