@@ -28,6 +28,8 @@ const REGRESSIONS: &[(u64, &str)] = &[
     (122_730_008_990, "a server left before the last one had that on its disk"),
     (122_740_022_316, "two servers that left at once interrupted the snapshot for the third"),
     (122_750_078_657, "each snapshot was outdated when it had arrived"),
+    (913_000_003_607, "a snapshot hid a clock step from the next leader, and a TTL grew"),
+    (913_000_004_143, "the same, and the key expired at once"),
     (122_750_091_763, "the same, eleven times in a row"),
     (122_760_085_088, "an operator gave up, because the last server was still starting"),
 ];

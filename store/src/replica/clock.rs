@@ -8,6 +8,7 @@
 //!   new wall clock. That entry is an ordinary write, which version 0.4.0 applies as well.
 //! - Followers take the leader's time from the timestamps of writes with a TTL. So a new leader
 //!   continues with the time of the previous one, whatever its own wall clock says.
+//! - A snapshot may hide a rebase from its receiver, so its parts carry the leader's time.
 
 use super::{Replica, Ticket};
 use crate::state::{Command, Op, Verb};
@@ -91,11 +92,27 @@ impl ExpiryClock {
         self.timestamp = Some((last, is_recent));
     }
 
+    /// The time of the deadlines up to the entry `applied`, minus the monotonic time.
+    pub(super) fn offset_at(&self, applied: u64) -> Option<u64> {
+        self.rebase.filter(|(index, _)| *index > applied).map_or(self.offset, |(_, before)| before)
+    }
+
+    /// The current time by such an offset.
+    pub(super) const fn now_by(&self, offset: u64) -> u64 {
+        self.monotonic.wrapping_add(offset)
+    }
+
+    /// Takes the time that has come with a snapshot.
+    pub(super) fn install(&mut self, now: u64) {
+        self.timestamp = None;
+        if self.now().abs_diff(now) >= MIN_STEP_MS {
+            self.set(now);
+        }
+    }
+
     /// The term or the role has changed. A rebase that is not applied yet may never be.
     pub(super) fn forget_rebase(&mut self, applied: u64) {
-        if let Some((_, offset)) = self.rebase.take().filter(|(index, _)| *index > applied) {
-            self.offset = offset;
-        }
+        (self.offset, self.rebase) = (self.offset_at(applied), None);
     }
 }
 
@@ -128,7 +145,7 @@ impl Replica {
         if is_leader && !(is_serving && self.state.index() == last) {
             return;
         }
-        if self.state.keys().expiry().is_empty() {
+        if self.state.keys().expiry().is_empty() && self.received.is_none() {
             clock.set(clock.wall);
         }
         if is_leader && clock.now().abs_diff(clock.wall) >= MIN_STEP_MS {

@@ -69,7 +69,7 @@ pub struct RaftMessage {
     request_snapshot: u64,
     reject: bool,
     reject_hint: u64,
-    context: Bytes,
+    pub(super) context: Bytes,
 }
 
 impl LogEntry {

@@ -30,6 +30,8 @@ pub(super) struct Transfer {
     message: RaftMessage,
     at: Position,
     data: Bytes,
+    /// The time of its deadlines, minus the monotonic time.
+    clock_offset: Option<u64>,
     /// Number of bytes that the follower has.
     received: usize,
     /// When the follower last answered.
@@ -63,7 +65,9 @@ impl Replica {
         let data = same.unwrap_or_else(|| self.state.to_bytes().into());
         self.catching_up.insert(m.to, (index, data.len()));
         let (answered, sent) = (self.now, self.now);
-        self.transfers.insert(m.to, Transfer { message, at, data, received: 0, answered, sent });
+        let clock_offset = self.clock.offset_at(index);
+        let transfer = Transfer { message, at, data, clock_offset, received: 0, answered, sent };
+        self.transfers.insert(m.to, transfer);
         self.send_part(m.to);
     }
 
@@ -87,6 +91,10 @@ impl Replica {
         let (now, node, size) = (self.now, self.node_of(to), self.settings.part_bytes);
         let (Some(t), Some(node)) = (self.transfers.get_mut(&to), node) else { return };
         t.sent = now;
+        if let Some(offset) = t.clock_offset {
+            // The library has no use for this field in a snapshot, so version 0.4 ignores it.
+            t.message.context = Bytes::copy_from_slice(&self.clock.now_by(offset).to_le_bytes());
+        }
         let end = (t.received + size).min(t.data.len());
         let body = Body::Part {
             message: Box::new(t.message.clone()),
@@ -186,6 +194,9 @@ impl Replica {
         let accepted = raft.snap().map(raft::eraftpb::Snapshot::get_metadata);
         if accepted.is_some_and(|meta| (meta.index, meta.term) == (at.index, at.term)) {
             self.received = Some(state);
+            if let Some(now) = message.context.first_chunk() {
+                self.clock.install(u64::from_le_bytes(*now));
+            }
         }
         self.settle();
     }
