@@ -367,7 +367,10 @@ impl World {
     fn checks_catalogs(&self, look: &Look, calm: u64) -> Result<(), Late> {
         // Members of the first protocol version do not pass on digests of the catalog.
         let is_old = |v: &Viewer| self.hosts[v.node as usize].speaks.1 < 2;
-        let limit = if look.viewers.iter().any(is_old) { 3 * CATALOG_NS } else { CATALOG_NS };
+        // With heavy loss, TCP's backoff can stall a comparison, which is repeated after 3 s.
+        let is_lossy = self.liveness.loss > JOIN_LOSS_PPM / 2;
+        let limit =
+            if is_lossy || look.viewers.iter().any(is_old) { 3 * CATALOG_NS } else { CATALOG_NS };
         let since = self.liveness.changed_at.max(self.liveness.open_at) + limit;
         if calm < limit || self.now < since || self.liveness.loss > JOIN_LOSS_PPM {
             return Ok(());
