@@ -33,6 +33,9 @@ impl World {
         let program = &mut self.programs[host];
         if let Some(process) = &*program.process.borrow() {
             process.signal(signal).notify_one();
+            // A second SIGTERM ends it before it can say that it will be back.
+            let is_second = signal == Signal::Terminate && program.returns_at.is_some();
+            lock(&self.checks).is_gentle &= !(is_second && host + 1 == self.scenario.primary());
             program.returns_at = program.returns_at.or((signal == Signal::Terminate).then_some(at));
         }
     }
