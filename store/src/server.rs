@@ -34,7 +34,9 @@ use siphasher::sip::SipHasher13;
 
 pub use crate::state::Attempt;
 pub use access::Control;
-pub use members::{Lead, Leads, Member, Members, Obstacle, is_counted, leader, voters};
+pub use members::{
+    Lead, Leads, Member, Members, Obstacle, current_voters, is_counted, leader, voters,
+};
 pub use quota::Quotas;
 pub use request::{Call, Elsewhere, Request, Response};
 

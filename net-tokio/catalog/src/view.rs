@@ -24,7 +24,7 @@ use std::{
 use quorate_core::{BootstrapStatus, ClusterId, Label, Name, NodeId, QuorumVoter, Role};
 use store::{
     replica::Presence,
-    server::{Lead, Leads, is_counted, leader, voters},
+    server::{Lead, Leads, current_voters, is_counted, leader},
 };
 
 use crate::{record::CheckStatus, topics::Touched};
@@ -277,8 +277,11 @@ impl View {
 
     /// The server that leads the store, with what it says about that.
     pub fn lead(&self) -> Option<(NodeId, &Lead)> {
-        let is_alive = |id| self.by_id(id).is_some_and(|m| m.status == Status::Alive);
-        leader(&self.members.leads, self.cluster(), is_alive)
+        leader(&self.members.leads, self.cluster(), |id| self.is_alive(id))
+    }
+
+    fn is_alive(&self, id: NodeId) -> bool {
+        self.by_id(id).is_some_and(|m| m.status == Status::Alive)
     }
 
     /// The leader's address. A single voter will lead in a moment, so it counts at once.
@@ -304,7 +307,7 @@ impl View {
     pub fn voters(&self) -> Vec<NodeId> {
         let quorum = self.members.bootstrap.quorum.iter();
         let first = quorum.flat_map(|q| &q.voters).map(|v| v.id);
-        voters(&self.members.leads, self.cluster(), first)
+        current_voters(&self.members.leads, self.cluster(), first, |id| self.is_alive(id))
     }
 
     /// Whether this server has to stay for the others, which count its vote.

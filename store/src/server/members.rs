@@ -62,13 +62,25 @@ pub fn leader(
     living.max_by_key(|(_, lead)| lead.term)
 }
 
-/// The servers that vote: as the servers say, or `first`, who have agreed to begin.
+/// [`current_voters`] for a caller that does not know which servers are alive.
 pub fn voters(
     leads: &Leads,
     own: Option<ClusterId>,
     first: impl Iterator<Item = NodeId>,
 ) -> Vec<NodeId> {
-    let newest = of_cluster(leads, own).max_by_key(|(_, lead)| (lead.term, lead.is_serving));
+    current_voters(leads, own, first, |_| true)
+}
+
+/// The servers that vote: as the servers say, or `first`, who have agreed to begin. Among followers
+/// of one term, a live one counts: a failed one may have missed the last configuration change.
+pub fn current_voters(
+    leads: &Leads,
+    own: Option<ClusterId>,
+    first: impl Iterator<Item = NodeId>,
+    is_alive: impl Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
+    let newest =
+        of_cluster(leads, own).max_by_key(|(id, lead)| (lead.term, lead.is_serving, is_alive(*id)));
     newest.map_or_else(|| first.collect(), |(_, lead)| lead.voters.clone())
 }
 
@@ -183,8 +195,11 @@ impl Members {
 
     /// Whether a server leads.
     pub fn has_leader(&self) -> bool {
-        let is_alive = |id| self.all.get(&id).is_some_and(|m| m.is_alive());
-        leader(&self.leads, self.cluster(), is_alive).is_some()
+        leader(&self.leads, self.cluster(), |id| self.is_alive(id)).is_some()
+    }
+
+    fn is_alive(&self, id: NodeId) -> bool {
+        self.all.get(&id).is_some_and(|m| m.is_alive())
     }
 
     fn cluster(&self) -> Option<ClusterId> {
@@ -193,7 +208,7 @@ impl Members {
 
     fn voters(&self) -> Vec<NodeId> {
         let first = self.first.iter().flat_map(|(_, voters)| voters.iter().copied());
-        voters(&self.leads, self.cluster(), first)
+        current_voters(&self.leads, self.cluster(), first, |id| self.is_alive(id))
     }
 
     /// The servers that are alive.
@@ -261,6 +276,24 @@ mod tests {
         assert!(counts(Presence::Failed, Presence::Left));
         assert!(!counts(Presence::Failed, Presence::Alive));
         assert!(!counts(Presence::Left, Presence::Left));
+    }
+
+    #[test]
+    fn quorum_is_lost_if_the_second_voter_fails_before_it_announces_its_promotion() {
+        for ids in [[1, 2], [2, 1]] {
+            let [own, failed] = ids.map(|n| NodeId::from_bytes([n; 16]));
+            let says = |voters| Lead { term: 1, voters, ..Lead::default() };
+            let is =
+                |presence| Member { presence, is_leaving: false, is_server: true, protocol: 0 };
+            let members = Members {
+                all: [(own, is(Presence::Alive)), (failed, is(Presence::Failed))].into(),
+                leads: [(own, says(vec![own, failed])), (failed, says(vec![own]))].into(),
+                ..Members::new(own)
+            };
+            let (whole, down) = (vec![own], vec![failed]);
+            let expected = Obstacle::Majority { voters: 2, whole, empty: Vec::new(), down };
+            assert_eq!(members.obstacle(), Some(expected));
+        }
     }
 
     #[test]
