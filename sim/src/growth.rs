@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_core::PROTOCOL_VERSIONS;
+
 use crate::{
     Program, Scenario, runner,
     world::{Options, Span},
@@ -23,23 +25,26 @@ const ROWS: [&str; 7] = [
 /// The steps for a cluster of `size` hosts, which send up to 1 Gbit/s each. All times are
 /// multiplied by `patience`.
 ///
-/// The rack has 40 hosts. The upgrade restarts 100 hosts of the last release, ten per second. In
-/// small clusters, both concern a fifth of the hosts.
+/// The rack has 40 hosts. The upgrade restarts 100 hosts of the previous protocol version, ten per
+/// second. In small clusters, both concern a fifth of the hosts.
 pub fn scenario(size: u32, patience: u64) -> String {
     let (rack, old) = ((size / 5).min(40), (size / 5).min(100));
     let (killed, lost, first_old) = (size, size - 1, size / 2);
     let rack = format!("n4..n{}", 3 + rack);
     let [upgrade, rest, killing, losing, rack_loss] = [10, 25, 35, 38, 43].map(|s| s * patience);
     let (short, long) = (5 * patience, 10 * patience);
+    let (oldest, newest) = PROTOCOL_VERSIONS;
     let mut text = format!(
         "cluster {size} servers 3 expect 3 seed 1\nnet bandwidth 125000000\n\
-         protocol n{first_old}..n{} 1..3\nat 0s join all via n1\nwithin {long}s converged\n",
+         protocol n{first_old}..n{} {oldest}..{}\n\
+         at 0s join all via n1\nwithin {long}s converged\n",
         first_old + old - 1,
+        newest - 1,
     );
     for nth in 0..old {
         let (at, node) = (upgrade * 1000 + u64::from(nth) * 100, first_old + nth);
         // Writing to a string does not fail.
-        let _ = writeln!(text, "at {at}ms restart n{node} protocol 1..4");
+        let _ = writeln!(text, "at {at}ms restart n{node} protocol {oldest}..{newest}");
         if nth == 0 {
             let _ = writeln!(text, "for {}ms n2 not failed", old * 100);
         }
