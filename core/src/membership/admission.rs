@@ -12,7 +12,7 @@
 //!
 //! Agents before protocol version 5 name no cluster, and are always admitted.
 
-use alloc::{boxed::Box, sync::Arc};
+use alloc::{boxed::Box, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
 use super::{
@@ -60,6 +60,9 @@ pub(crate) struct Admission {
     /// Whether this node had members but no cluster ID at the last tick.
     lacked_id: bool,
     reported: Option<Instant>,
+    /// The servers before this node left, until it lists one again. Its saved peers lose them as
+    /// soon as it meets a client, but a successor is recognized by their names.
+    former_servers: Vec<Arc<Record>>,
 }
 
 impl Admission {
@@ -74,6 +77,10 @@ impl Admission {
     /// This node takes part from now on. A quorum of an earlier run counts at once.
     pub(crate) fn start(&mut self, cx: &mut Context, memory: &Memory) {
         self.started = cx.now;
+        if cx.durable.left {
+            let servers = cx.durable.peers.iter().filter(|p| p.role.is_server());
+            self.former_servers = servers.cloned().collect();
+        }
         if is_enabled(cx) && matches!(memory.stage, Stage::Final { .. }) {
             self.merge(cx, &[], true);
         }
@@ -89,6 +96,10 @@ impl Admission {
         }
         if is_enabled(cx) && has_quorum {
             self.merge(cx, &[], true);
+        }
+        let is_server = |m: &Member| m.claim.record.role.is_server();
+        if !self.former_servers.is_empty() && members.iter().any(is_server) {
+            self.former_servers = Vec::new();
         }
     }
 
@@ -106,6 +117,7 @@ impl Admission {
     fn forget_if_departed(&mut self, cx: &mut Context, members: &Members) {
         if has_departed(cx, members) && self.identity.id().is_some() {
             self.identity = ClusterIdentity::default();
+            self.former_servers = Vec::new();
             cx.durable.peers = Arc::default();
             cx.persist();
         }
@@ -193,7 +205,8 @@ impl Admission {
         }
         // Clients leave at each shutdown. One that restarts looks for its own cluster first.
         let is_returning = has_departed(cx, members) && self.identity.id().is_some();
-        let addressee = intent.and_then(|_| known_at(cx, members, to));
+        let former = || self.former_servers.iter().find(|r| r.addr == to).map(|r| &**r);
+        let addressee = intent.and_then(|_| known_at(cx, members, to).or_else(former));
         // A server with the name and the address of a lost client replaces no server.
         let seeks_server =
             intent == Some(Intent::Fallback) || addressee.is_some_and(|r| r.role.is_server());
