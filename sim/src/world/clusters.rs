@@ -8,6 +8,9 @@ use crate::{
     scenario::StartOptions,
 };
 
+/// The first protocol version with cluster IDs.
+const CLUSTER_IDS: u8 = 5;
+
 impl World {
     /// Host `h` starts with an empty disk, in the cluster that the step names.
     pub(super) fn starts_anew(&mut self, h: usize, options: &StartOptions) {
@@ -39,17 +42,33 @@ impl World {
         }
     }
 
-    /// The join of host `n` by `h`, as `retry_join` does it. If the servers of one cluster were set
-    /// up to form two quorums, and a join was refused, an operator merges them.
+    /// The join of host `n` by `h`, as `retry_join` does it. If it was refused, and the agents
+    /// cannot know that they belong together, an operator merges them.
     pub(super) fn join_command(&self, h: usize, n: u32) -> Command {
         let (host, other) = (&self.hosts[h], &self.hosts[n as usize]);
         let (joining, addr) = (&host.joining, other.addr);
         let was_refused = joining.foreign.contains(&n);
-        if was_refused && host.is_foreign == other.is_foreign && self.may_have_two_quorums(h) {
+        let needs_operator = || self.may_have_two_quorums(h) || self.has_lost_old_member(h);
+        if was_refused && host.is_foreign == other.is_foreign && needs_operator() {
             return Command::Join { addr };
         }
         let is_fallback = was_refused && joining.foreign.len() * 2 > joining.targets.len();
         Command::AutoJoin { addr, is_fallback }
+    }
+
+    /// Whether `a` and `b` may have a quorum each, and the operator has not merged them yet. One
+    /// can still list the other, if that has founded its cluster during its join.
+    pub(super) fn await_merge(&self, a: usize, b: usize) -> bool {
+        let ids = self.hosts[a].cluster.id().zip(self.hosts[b].cluster.id());
+        ids.is_some_and(|(a, b)| a != b) && self.may_have_two_quorums(a)
+    }
+
+    /// Whether the cluster of `h` had members without cluster IDs, and all of them are down. They
+    /// may have been the only link between agents that never met.
+    fn has_lost_old_member(&self, h: usize) -> bool {
+        let own = self.hosts[1..].iter().filter(|o| o.is_foreign == self.hosts[h].is_foreign);
+        let mut old = own.filter(|o| (1..CLUSTER_IDS).contains(&o.speaks.1)).peekable();
+        old.peek().is_some() && old.all(|o| !o.is_up())
     }
 
     /// Whether the cluster of `h` has more servers than one of them expects.

@@ -389,6 +389,9 @@ impl World {
     /// Are both in one cluster, with a common protocol version, and can they decrypt each other?
     fn can_communicate(&self, a: &Viewer, b: &Viewer) -> bool {
         let (a, b) = (a.node as usize, b.node as usize);
+        if self.await_merge(a, b) {
+            return false;
+        }
         let ((old, new), (from, to)) = (self.hosts[a].speaks, self.hosts[b].speaks);
         let ring = |h: usize| self.hosts[h].node.as_ref().and_then(|n| n.keyring());
         let opens = match (ring(a), ring(b)) {
