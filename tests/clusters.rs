@@ -72,3 +72,20 @@ fn clients_follow_a_new_server_at_their_join_address() {
         eventually("one cluster", SOON, || alive() == 3);
     }
 }
+
+#[test]
+fn clients_follow_a_new_server_after_the_old_one_was_pruned() {
+    let Some(lab) = lab!() else { return };
+    let mut old = lab.agent("old", "127.0.0.10").server().start();
+    // The server fails and is pruned between two rounds.
+    let client = |name, ip| {
+        lab.agent(name, ip).arg("-retry-interval=8s").arg("-retry-join=127.0.0.10").start()
+    };
+    let (a, _b) = (client("a", "127.0.0.11"), client("b", "127.0.0.12"));
+    a.sees(&[("a", "alive"), ("b", "alive"), ("old", "alive")], SOON);
+    old.kill();
+    a.sees(&[("a", "alive"), ("b", "alive"), ("old", "failed")], SOON);
+    assert_eq!(a.run(&["force-leave", "-prune", "old"]).code, Some(0));
+    let new = lab.agent("new", "127.0.0.10").server().start();
+    new.sees(&[("a", "alive"), ("b", "alive"), ("new", "alive")], SOON);
+}

@@ -58,6 +58,10 @@ impl Join for Joiner {
         servers().map(|m| m.record.addr).collect()
     }
 
+    fn lists_server(&self) -> bool {
+        self.node.view().servers().next().is_some()
+    }
+
     fn own(&self) -> Own {
         let info = &self.node.info;
         let addr = self.node.view().local().map_or(info.advertise, |m| m.record.addr);

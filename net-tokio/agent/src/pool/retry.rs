@@ -3,7 +3,7 @@
 //! have not answered yet: behind one of them may be a part of the cluster that nobody else knows.
 //! Beside other members, the pauses between the rounds grow. When no other member is alive, all
 //! addresses are tried again, and so is the address of a member that has failed. A client that has
-//! lost all its servers looks for their replacements in every interval.
+//! lost all its servers looks for their replacements in every interval, even after they are pruned.
 //!
 //! An address that belongs to another cluster counts as failed. If most of them do, the servers may
 //! have been replaced, or this host moved: the node decides whether to follow them.
@@ -116,6 +116,9 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// The addresses of the servers, if none of them is alive.
     fn lost_servers(&self) -> BTreeSet<SocketAddr>;
 
+    /// Whether a member in any state is a server.
+    fn lists_server(&self) -> bool;
+
     /// What the agent tells of itself.
     fn own(&self) -> Own;
 
@@ -161,10 +164,14 @@ struct JoinProgress {
 impl JoinProgress {
     /// Forgets what has become stale. Programs run again in the rounds 1, 2, 4, 8, 16, 24 and so on
     /// without a server, because all clients of the cluster run them at that time.
-    fn expire(&mut self, agent: &impl Join) {
-        let servers = agent.lost_servers();
-        self.answered = &(&self.answered - &agent.lost()) - &servers;
-        let rounds = if servers.is_empty() { 0 } else { self.serverless_rounds.saturating_add(1) };
+    fn expire(&mut self, agent: &impl Join, is_serverless: bool) {
+        self.answered = &(&self.answered - &agent.lost()) - &agent.lost_servers();
+        if is_serverless {
+            // An address of no member may be that of a pruned server, or of a load balancer.
+            let (others, own) = (agent.others(), agent.own().addr);
+            self.answered.retain(|addr| others.contains(addr) || *addr == own);
+        }
+        let rounds = if is_serverless { self.serverless_rounds.saturating_add(1) } else { 0 };
         if rounds.is_power_of_two() || (rounds > 0 && rounds.is_multiple_of(LONGEST_PAUSE)) {
             self.printed.clear();
         }
@@ -232,7 +239,7 @@ async fn retry_rounds(
     policy: RetryPolicy,
 ) -> Option<Stopped> {
     let (mut attempts, mut has_joined, mut pause) = (0_u32, false, 1);
-    let mut known = JoinProgress::default();
+    let (mut known, mut had_server) = (JoinProgress::default(), false);
     loop {
         let is_alone = agent.is_alone();
         if is_alone {
@@ -274,15 +281,19 @@ async fn retry_rounds(
                 policy.interval
             );
         }
+        had_server |= agent.lists_server();
+        let mut is_serverless = || {
+            had_server |= agent.lists_server();
+            (had_server && !agent.lists_server()) || !agent.lost_servers().is_empty()
+        };
         sleep(policy.interval).await;
         let mut waited = 1_u32;
         let is_done = || r.failures.is_empty() && agent.lost().is_disjoint(&known.answered);
-        while !agent.is_alone() && agent.lost_servers().is_empty() && (waited < pause || is_done())
-        {
+        while !agent.is_alone() && !is_serverless() && (waited < pause || is_done()) {
             sleep(policy.interval).await;
             waited = waited.saturating_add(1);
         }
-        known.expire(agent);
+        known.expire(agent, is_serverless());
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }

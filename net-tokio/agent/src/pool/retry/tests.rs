@@ -6,8 +6,9 @@ use quorate_core::StreamError;
 
 use super::*;
 
-/// Port 1 is the agent itself. Port 2 answers from the third call on. Ports from 4000 on belong to
-/// another cluster. All others refuse. At the call number `last`, the agent has stopped.
+/// Port 1 is the agent itself. Port 2 answers from the third call on, and port 3 always. Ports from
+/// 4000 on belong to another cluster. All others refuse. At the call number `last`, the agent has
+/// stopped.
 #[derive(Clone)]
 struct Fake {
     calls: Arc<Mutex<Vec<u16>>>,
@@ -17,11 +18,20 @@ struct Fake {
     has_lost: bool,
     /// The ports of the servers, if all of them are gone.
     lost_servers: &'static [u16],
+    /// A live server is listed until then.
+    pruned_at: Option<Instant>,
 }
 
 impl Fake {
     fn until(last: usize) -> Self {
-        Self { calls: Arc::default(), last, has_others: false, has_lost: false, lost_servers: &[] }
+        Self {
+            calls: Arc::default(),
+            last,
+            has_others: false,
+            has_lost: false,
+            lost_servers: &[],
+            pruned_at: None,
+        }
     }
 
     fn calls(&self) -> Vec<u16> {
@@ -37,6 +47,7 @@ impl Join for Fake {
             _ if calls.len() >= self.last => Err(RequestError::Stopped),
             1 => Err(JoinError::Myself.into()),
             2 if calls.len() > 2 => Ok(3),
+            3 => Ok(3),
             4000.. => Err(JoinError::OtherCluster.into()),
             _ => Err(JoinError::Stream(StreamError::Refused).into()),
         }
@@ -52,6 +63,10 @@ impl Join for Fake {
 
     fn lost_servers(&self) -> BTreeSet<SocketAddr> {
         self.lost_servers.iter().map(|port| SocketAddr::from(([127, 0, 0, 1], *port))).collect()
+    }
+
+    fn lists_server(&self) -> bool {
+        !self.lost_servers.is_empty() || self.pruned_at.is_some_and(|at| Instant::now() < at)
     }
 
     fn own(&self) -> Own {
@@ -221,13 +236,32 @@ async fn pauses_do_not_grow_without_servers() {
     assert_eq!(began.elapsed().as_secs(), 6);
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_address_of_no_member_is_tried_again_only_after_the_servers_are_gone() {
+    let policy = RetryPolicy { interval: Duration::from_secs(10), max: 0 };
+    let cases: [(Option<u64>, &'static [u16], usize); 5] = [
+        (None, &[], 1),
+        (Some(99), &[], 1),
+        (Some(5), &[], 6),
+        (Some(35), &[], 3),
+        (None, &[9], 6),
+    ];
+    for (pruned_after, lost_servers, calls) in cases {
+        let pruned_at = pruned_after.map(|secs| Instant::now() + Duration::from_secs(secs));
+        let fake = Fake { has_others: true, pruned_at, lost_servers, ..Fake::until(99) };
+        let rounds = run(fake.clone(), vec![], targets(&[3]), policy);
+        tokio::time::timeout(Duration::from_secs(55), rounds).await.unwrap_err();
+        assert_eq!(fake.calls().len(), calls, "{pruned_after:?} {lost_servers:?}");
+    }
+}
+
 #[test]
 fn programs_run_again_at_growing_intervals_without_servers() {
     let fake = Fake { has_others: true, lost_servers: &[9], ..Fake::until(99) };
     let (mut known, mut runs) = (JoinProgress::default(), Vec::new());
     for number in 1..=30 {
         known.printed.insert("exec:find".to_owned(), Vec::new());
-        known.expire(&fake);
+        known.expire(&fake, true);
         if known.printed.is_empty() {
             runs.push(number);
         }
