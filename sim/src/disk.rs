@@ -133,6 +133,8 @@ impl<T> Disk<T> {
             match at_crash {
                 AtCrash::Kept => self.store(p.state, true),
                 AtCrash::Lost => {}
+                // Only an existing file is ever overwritten in place. A new one is renamed.
+                AtCrash::Torn if self.sequence == 0 => {}
                 AtCrash::Torn => self.store(p.state, false),
             }
         }
@@ -257,6 +259,14 @@ mod tests {
         d.submit(3, state(3));
         d.crash(AtCrash::Kept);
         assert_eq!(d.load(), Found::State(state(2)));
+    }
+
+    #[test]
+    fn a_torn_first_write_leaves_the_disk_empty() {
+        let mut d = Disk::default();
+        d.submit(1, state(1));
+        d.crash(AtCrash::Torn);
+        assert_eq!(d.load(), Found::Empty);
     }
 
     #[test]
