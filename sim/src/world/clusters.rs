@@ -2,7 +2,7 @@
 
 use quorate_core::{Command, JoinError, Name, PersistToken, Record, Role};
 
-use super::{World, name};
+use super::{World, host::Host, name};
 use crate::{
     invariants::{Invariant, Violation},
     scenario::StartOptions,
@@ -48,33 +48,50 @@ impl World {
         let (host, other) = (&self.hosts[h], &self.hosts[n as usize]);
         let (joining, addr) = (&host.joining, other.addr);
         let was_refused = joining.foreign.contains(&n);
-        let needs_operator = || self.may_have_two_quorums(h) || self.has_lost_old_member(h);
-        if was_refused && host.is_foreign == other.is_foreign && needs_operator() {
+        if was_refused && host.is_foreign == other.is_foreign && self.needs_operator(h) {
             return Command::Join { addr };
         }
         let is_fallback = was_refused && joining.foreign.len() * 2 > joining.targets.len();
         Command::AutoJoin { addr, is_fallback }
     }
 
-    /// Whether `a` and `b` may have a quorum each, and the operator has not merged them yet. One
-    /// can still list the other, if that has founded its cluster during its join.
+    /// Whether `a` and `b` are in parts that the operator has not merged yet. One can still list
+    /// the other, for example if that has founded its cluster during its join.
     pub(super) fn await_merge(&self, a: usize, b: usize) -> bool {
         let ids = self.hosts[a].cluster.id().zip(self.hosts[b].cluster.id());
-        ids.is_some_and(|(a, b)| a != b) && self.may_have_two_quorums(a)
+        ids.is_some_and(|(a, b)| a != b) && self.needs_operator(a)
+    }
+
+    /// Whether the cluster of `h` may be in parts that cannot know that they belong together.
+    fn needs_operator(&self, h: usize) -> bool {
+        self.may_have_two_quorums(h) || self.has_lost_old_member(h) || self.has_lost_server_name(h)
+    }
+
+    /// The hosts of the cluster of `h`.
+    fn own_hosts(&self, h: usize) -> impl Iterator<Item = &Host> {
+        self.hosts[1..].iter().filter(move |o| o.is_foreign == self.hosts[h].is_foreign)
+    }
+
+    /// Whether another host has the name of the only server. Its record replaces that of the failed
+    /// server, by which clients would recognize a successor.
+    fn has_lost_server_name(&self, h: usize) -> bool {
+        let mut servers = self.own_hosts(h).filter(|o| self.role(o.number).is_server());
+        let (Some(server), None) = (servers.next(), servers.next()) else { return false };
+        self.own_hosts(h).any(|o| o.name == server.name && o.number != server.number)
     }
 
     /// Whether the cluster of `h` had members without cluster IDs, and all of them are down. They
     /// may have been the only link between agents that never met.
     fn has_lost_old_member(&self, h: usize) -> bool {
-        let own = self.hosts[1..].iter().filter(|o| o.is_foreign == self.hosts[h].is_foreign);
-        let mut old = own.filter(|o| (1..CLUSTER_IDS).contains(&o.speaks.1)).peekable();
+        let mut old =
+            self.own_hosts(h).filter(|o| (1..CLUSTER_IDS).contains(&o.speaks.1)).peekable();
         old.peek().is_some() && old.all(|o| !o.is_up())
     }
 
     /// Whether the cluster of `h` has more servers than one of them expects.
     fn may_have_two_quorums(&self, h: usize) -> bool {
-        let own = self.hosts[1..].iter().filter(|o| o.is_foreign == self.hosts[h].is_foreign);
-        let expects: Vec<usize> = own
+        let expects: Vec<usize> = self
+            .own_hosts(h)
             .filter_map(|o| match self.role(o.number) {
                 Role::Server { bootstrap: true, .. } => Some(1),
                 Role::Server { expect, .. } => Some(usize::from(expect)),
