@@ -219,6 +219,29 @@ fn clients_follow_a_server_that_has_lost_its_disk() {
 }
 
 #[test]
+fn a_client_forgets_its_former_server_once_it_has_returned_or_moved() {
+    for has_moved in [false, true] {
+        let mut w = two_clusters(true);
+        let prune = |w: &mut World, server| {
+            w.kill(server);
+            w.run(secs(12));
+            w.command(server + 1, Command::ForceLeave { name: name(server), prune: true }).unwrap();
+            w.run(secs(12));
+        };
+        prune(&mut w, 3);
+        w.command(2, Command::Leave).unwrap();
+        w.run(secs(2));
+        reboot(&mut w, 2, config(2));
+        if has_moved { w.join(2, 4) } else { auto_join(&mut w, 2, 1, false) }.unwrap();
+        w.run(secs(12));
+        prune(&mut w, 0);
+        w.restart(0, newcomer(0, Config { name: name(0), ..server(9) }));
+        w.run(secs(12));
+        assert_eq!(auto_join(&mut w, 2, 0, false), Err(JoinError::OtherCluster), "{has_moved}");
+    }
+}
+
+#[test]
 fn a_member_that_was_down_during_a_merge_is_recognized_by_the_old_id() {
     let mut w = two_clusters(true);
     w.kill(2);
