@@ -108,7 +108,11 @@ impl World {
             return;
         };
         if *result == Err(JoinError::OtherCluster) {
-            joining.foreign.insert(n);
+            // The operator does not wait for the next round.
+            if joining.foreign.insert(n) && matches!(self.join_command(h, n), Command::Join { .. })
+            {
+                self.hosts[h].joining.next -= 1;
+            }
         } else {
             joining.foreign.remove(&n);
         }
