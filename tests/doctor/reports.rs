@@ -61,6 +61,8 @@ fn a_replaced_server_still_counts() {
     all[2].kill();
     let _new = server(&lab, 4, 3).arg(JOIN).arg(old).start();
     has_voters(&all[0], 4);
+    // The leader may be the only one that knows the new voter. A write needs all three servers.
+    prints(&all[0], &["kv", "put", "a", "b"], "Success");
     all[1].kill();
     names(&all[0], "quorum-lost on s2, s3: 2 of 4");
 }
