@@ -61,10 +61,13 @@ fn a_replaced_server_still_counts() {
     all[2].kill();
     let _new = server(&lab, 4, 3).arg(JOIN).arg(old).start();
     has_voters(&all[0], 4);
-    // The leader may be the only one that knows the new voter. A write needs all three servers.
-    prints(&all[0], &["kv", "put", "a", "b"], "Success");
-    all[1].kill();
-    names(&all[0], "quorum-lost on s2, s3: 2 of 4");
+    // A write commits the new voter. The leader stays, because it may not have gossiped that yet.
+    let put = ["kv", "put", "-http-addr=127.0.0.11:8500", "a", "b"];
+    eventually("a write", SOON, || quorate(&put).code == Some(0));
+    let peers = prints(&all[0], &["operator", "raft", "list-peers"], "leader");
+    let kept = usize::from(peers.lines().any(|l| l.starts_with("s2 ") && l.contains("leader")));
+    all[1 - kept].kill();
+    names(&all[kept], &format!("quorum-lost on s{}, s3: 2 of 4", 2 - kept));
 }
 
 /// 1509.
