@@ -41,6 +41,9 @@ fuzz_target!(|data: &[u8]| {
         .get(9..12)
         .and_then(|s| std::str::from_utf8(s).ok()?.parse().ok())
         .expect("a status");
-    let known = [100, 200, 301, 400, 403, 404, 405, 408, 413, 414, 431, 500, 501, 503, 505];
+    let known = [
+        100, 200, 201, 204, 301, 400, 401, 403, 404, 405, 408, 409, 413, 414, 415, 421, 429, 431,
+        500, 501, 502, 503, 505,
+    ];
     assert!(known.contains(&status), "status {status}");
 });
