@@ -8,6 +8,11 @@ use std::{
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::{
+    conditions::Conditions,
+    known::{KnownFailure, known_failures},
+};
+
 /// All invariants. docs/simulator.md says what they mean.
 pub const INVARIANTS: [&str; 16] = [
     "foreign-instance",
@@ -63,10 +68,19 @@ pub struct Outcome {
     pub hash: u64,
     /// The first failure, which ends the run.
     pub failure: Option<Failure>,
+    /// The first occurrence of each known failure. The run goes on after it, if it can.
+    pub known: BTreeMap<KnownFailure, Failure>,
     /// The steps that were applied, and the invariants that were checked.
     pub reached: BTreeSet<&'static str>,
     /// All events, if they were asked for.
     pub events: Vec<Event>,
+}
+
+impl Outcome {
+    /// The failure, and then the known ones.
+    pub fn all_failures(&self) -> impl Iterator<Item = &Failure> {
+        self.failure.iter().chain(self.known.values())
+    }
 }
 
 /// The versions of a KV key that clients have seen.
@@ -81,6 +95,9 @@ struct Register {
 pub(crate) struct Checks {
     pub(crate) outcome: Outcome,
     pub(crate) keeps_events: bool,
+    pub(crate) conditions: Conditions,
+    /// The time that has passed in jumps, on the monotonic clocks of all hosts.
+    pub(crate) skipped: Duration,
     /// Counts restores. A restore takes back what was written after its snapshot.
     pub(crate) epoch: u32,
     pub(crate) is_restoring: bool,
@@ -127,6 +144,17 @@ impl Checks {
         self.log(source, text);
     }
 
+    /// Virtual time since the start, without outages and jumps.
+    pub(crate) const fn now(&self) -> Duration {
+        self.outcome.elapsed
+    }
+
+    /// The time by which TTLs run out.
+    pub(crate) fn monotonic(&self) -> Duration {
+        self.outcome.elapsed + self.skipped
+    }
+
+    /// A failure ends the run, unless it is a known one.
     pub(crate) fn check(
         &mut self,
         invariant: &'static str,
@@ -134,10 +162,16 @@ impl Checks {
         why: impl FnOnce() -> String,
     ) {
         self.outcome.reached.insert(invariant);
-        if !holds && self.outcome.failure.is_none() {
-            let message = why();
-            self.log("world", format!("FAIL {invariant}: {message}"));
-            self.outcome.failure = Some(Failure { invariant, message });
+        if holds || self.outcome.failure.is_some() {
+            return;
+        }
+        let failure = Failure { invariant, message: why() };
+        let known = known_failures().find(|known| known.matches(invariant, &failure.message));
+        let verdict = if known.is_some() { "KNOWN" } else { "FAIL" };
+        self.log("world", format!("{verdict} {invariant}: {}", failure.message));
+        match known {
+            Some(known) => _ = self.outcome.known.entry(known).or_insert(failure),
+            None => self.outcome.failure = Some(failure),
         }
     }
 
@@ -178,7 +212,7 @@ impl Checks {
 
     /// A client has got or kept the lock, with a session that lasts at least `until` then.
     pub(crate) fn acquire(&mut self, host: usize, until: Duration) {
-        let now = self.outcome.elapsed;
+        let now = self.monotonic();
         if until > now {
             let other = self.holder.replace((host, until));
             let other = other.filter(|(holder, until)| *holder != host && *until > now);

@@ -96,7 +96,7 @@ fn generate_migration(seed: u64) -> Scenario {
     let (mut steps, mut at_ms, slow) = (Vec::new(), 0, random.pick(&[1, 20, 60]));
     let mut add = |after_ms, (kind, host, number)| {
         at_ms += after_ms;
-        steps.push(Step { at_ms, kind, host, number });
+        steps.push(Step::new(at_ms, kind, host, number));
     };
     for step in plan {
         add(0, (Kind::ConsulSlow, 0, slow));
@@ -116,10 +116,10 @@ fn generate_migration(seed: u64) -> Scenario {
 /// An import shortly before one of the steps. A server restarts during it, or soon after.
 fn add_import(scenario: &mut Scenario, random: &mut Random) {
     let at_ms = random.pick(&scenario.steps).at_ms.saturating_sub(10 * random.between(0, 30));
-    scenario.steps.push(Step { at_ms, kind: Kind::Import, host: 0, number: 0 });
+    scenario.steps.push(Step::new(at_ms, Kind::Import, 0, 0));
     let at_ms = at_ms + 10 * random.between(1, 50);
     let host = random.bits() as usize % scenario.servers;
-    scenario.steps.push(Step { at_ms, kind: Kind::Restart, host, number: 0 });
+    scenario.steps.push(Step::new(at_ms, Kind::Restart, host, 0));
 }
 
 /// The lasting faults that `doctor` has to name, each with its number and what it needs.
@@ -158,9 +158,9 @@ pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
     let optional = optional.filter(|word| *word != "invite" || need.is_none());
     let optional = optional.filter(|w| random.percent(30) && fits(*w) || need == Some(*w));
     let features = optional.chain(["acl", "tls", "snapshots", "doctor"]).collect();
-    let loss = |host| Step { at_ms: 0, kind: Kind::Lose, host, number: 5 };
+    let loss = |host| Step::new(0, Kind::Lose, host, 5);
     let steps = match has_fault {
-        true => vec![Step { at_ms: BOOTSTRAPPED_MS, kind, host, number }],
+        true => vec![Step::new(BOOTSTRAPPED_MS, kind, host, number)],
         false => (0..servers + clients).filter(|_| seed % 2 == 1).map(loss).collect(),
     };
     Scenario { servers, clients, seed, features, steps }
@@ -172,7 +172,7 @@ pub fn generate_recovery(seed: u64) -> Scenario {
     // These leave health checks critical.
     scenario.steps.retain(|step| ![Kind::Toggle, Kind::Register].contains(&step.kind));
     let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 5000;
-    scenario.steps.push(Step { at_ms, kind: Kind::Heal, host: 0, number: 0 });
+    scenario.steps.push(Step::new(at_ms, Kind::Heal, 0, 0));
     scenario.features.push("doctor");
     scenario
 }
@@ -184,10 +184,12 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
         let longest = random.pick(&pauses);
         at_ms += 10 * random.between(0, longest);
         let kind = random.pick(kinds);
-        let (_, has_host, range) = kind.form();
-        let host = if has_host { random.bits() as usize % scenario.members() } else { 0 };
+        let (_, hosts, range) = kind.form();
+        let host = if hosts > 0 { random.bits() as usize % scenario.members() } else { 0 };
         let number = match kind {
             Kind::Outage => random.pick(&[1, 30, 50, 73, 100, 2000]),
+            Kind::Age => random.pick(&[8, 40, 80]),
+            Kind::Cut => random.pick(&[0, 0, 8300, 8301]),
             Kind::Block => random.pick(&[8300, 8300, 8301, 8302]),
             Kind::Lose => random.pick(&[5, 20, 50]),
             Kind::Clock => random.pick(&[-3600, -90, -5, 5, 90, 3600]),
@@ -195,18 +197,22 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
                 range.start() + random.between(0, range.end().abs_diff(*range.start())) as i64
             }),
         };
-        let step = Step { at_ms, kind, host, number };
+        let mut step = Step::new(at_ms, kind, host, number);
+        if hosts > 1 {
+            let others = scenario.members() as u64 - 1;
+            step.peer = (host + random.between(1, others) as usize) % scenario.members();
+        }
         scenario.steps.push(step);
         let sequel = match kind {
             Kind::Crash | Kind::Poweroff | Kind::Tear | Kind::Damage | Kind::Fill => Kind::Restart,
             Kind::Isolate | Kind::Block | Kind::Lose | Kind::Unplug => Kind::Heal,
+            Kind::Cut | Kind::Sever => Kind::Heal,
             _ => continue,
         };
         if random.percent(70) {
             let longest = if is_dense { random.pick(&[100, 600]) } else { 1200 };
-            let (at_ms, host) =
-                (at_ms + 10 * random.between(1, longest), host * usize::from(sequel.form().1));
-            scenario.steps.push(Step { at_ms, kind: sequel, host, number: 0 });
+            let (at_ms, host) = (at_ms + 10 * random.between(1, longest), host * sequel.form().1);
+            scenario.steps.push(Step::new(at_ms, sequel, host, 0));
         }
     }
 }
@@ -235,7 +241,7 @@ fn stale_copy(host: usize) -> Vec<Step> {
         (13, Kind::Isolate, host),
         (14, Kind::Restart, host),
     ];
-    steps.map(|(seconds, kind, host)| Step { at_ms: seconds * 1000, kind, host, number: 0 }).into()
+    steps.map(|(seconds, kind, host)| Step::new(seconds * 1000, kind, host, 0)).into()
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@
 //! - `workload` has the clients, and `snapshots` reads scheduled snapshots.
 //! - `consul` is a model of the Consul cluster in a live migration.
 //! - `checks` has the invariants that hold at all times.
+//! - `conditions` says when a time bound is in force, and `known` lists the known failures.
 //! - `client` speaks HTTP and DNS, and `consul_snapshot` writes Consul's format.
 //! - `cluster` has the configuration files.
 //! - `scenario` is the language of scenario files.
@@ -25,11 +26,13 @@
 mod checks;
 mod client;
 mod cluster;
+mod conditions;
 mod consul;
 mod consul_snapshot;
 mod converge;
 mod disk;
 mod generate;
+mod known;
 mod log;
 mod network;
 mod operator;
@@ -49,6 +52,7 @@ pub use checks::{Event, Failure, INVARIANTS, Outcome};
 pub use generate::{
     CONSUL_GOALS, FIRST_CONSUL_SEED, generate, generate_diagnosis, generate_recovery,
 };
+pub use known::{KnownFailure, known_failures};
 pub use render::html;
 pub use run::run;
 pub use scenario::{ParseError, STEPS, Scenario};

@@ -64,12 +64,14 @@ impl Link {
 }
 
 /// What is wrong with a [`Link`].
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Faults {
     /// Hosts reach only those on their side of a partition.
     pub(crate) side: bool,
     /// A firewall drops what other hosts send to this port.
     pub(crate) blocked_port: Option<u16>,
+    /// What this host sends to these hosts is lost: everything, or only what goes to one port.
+    pub(crate) cuts: Vec<(usize, Option<u16>)>,
     pub(crate) has_small_mtu: bool,
     pub(crate) loss_percent: u64,
 }
@@ -229,8 +231,19 @@ impl Network {
         let (own, other) = (&own.faults, &self.links[host].faults);
         let loss = own.loss_percent.max(other.loss_percent);
         let is_lost = loss > 0 && self.random.of(id << 32 | self.now) % 100 < loss;
-        (own.side == other.side && other.blocked_port != Some(to.port()) && !is_lost)
-            .then_some(host)
+        let is_blocked = other.blocked_port == Some(to.port()) || self.is_cut(sender, host, to);
+        (own.side == other.side && !is_blocked && !is_lost).then_some(host)
+    }
+
+    fn is_cut(&self, sender: usize, host: usize, to: SocketAddr) -> bool {
+        let cuts = &self.links[sender].faults.cuts;
+        cuts.iter().any(|(peer, port)| *peer == host && port.is_none_or(|port| port == to.port()))
+    }
+
+    /// Whether the answers to what one end sends to a host are lost on a cut link.
+    fn lacks_acks(&self, id: u64, side: usize, host: usize) -> bool {
+        let own = &self.connections[&id].ends[side];
+        own.host.is_some_and(|sender| self.is_cut(host, sender, own.address))
     }
 
     /// Begins to open a connection, and returns its ID.
@@ -322,7 +335,11 @@ impl Network {
         if now < end.next_attempt || since == now {
             return;
         }
-        let Some((host, is_known)) = self.reach(id, side) else {
+        // Without acknowledgements, no handshake ends. Data arrives until the window is full.
+        let is_open = end.is_established && now - end.last_heard < RETRANSMISSION;
+        let reach = self.reach(id, side);
+        let is_one_way = reach.is_some_and(|(host, _)| self.lacks_acks(id, side, host));
+        let Some((host, is_known)) = reach.filter(|_| !is_one_way || is_open) else {
             let end = self.end(id, side);
             end.next_attempt = now + RETRANSMISSION.max((now - since) / 2);
             if now - since >= ticks(end.send_timeout) || end.is_closed && end.resets {
@@ -331,7 +348,9 @@ impl Network {
             end.next_attempt = end.next_attempt.min(since + ticks(end.send_timeout));
             return;
         };
-        self.end(id, side).last_heard = now;
+        if !is_one_way {
+            self.end(id, side).last_heard = now;
+        }
         while let Some((_, segment)) = self.end(id, side).sent.pop_front() {
             let other = self.end(id, 1 - side);
             match segment {
@@ -373,7 +392,7 @@ impl Network {
         let now = self.now;
         let all: Vec<_> = self.connections.keys().flat_map(|id| [(*id, 0), (*id, 1)]).collect();
         for (id, side) in all {
-            let reach = self.reach(id, side);
+            let reach = self.reach(id, side).filter(|(host, _)| !self.lacks_acks(id, side, *host));
             let end = self.end(id, side);
             let silence = now - end.last_heard;
             let limit = end.keepalive.map(ticks).filter(|limit| silence >= limit / 2);

@@ -88,7 +88,7 @@ impl User {
         let (index, until, is_allowed) = {
             let mut checks = self.checks();
             checks.begin_restore();
-            let until = checks.outcome.elapsed + SESSION_TTL;
+            let until = checks.monotonic() + SESSION_TTL;
             (u64::from(checks.epoch) * 1_000_000, until, checks.is_allowed != Some(true))
         };
         let key = |name, session| {

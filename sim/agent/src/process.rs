@@ -53,6 +53,8 @@ pub(crate) struct Process {
     random: Mutex<Random>,
     signals: Mutex<BTreeMap<Signal, Arc<Notify>>>,
     locals: Locals,
+    /// How far its monotonic clock has to jump, and who is told.
+    jump: (Mutex<Duration>, Notify),
     /// A killed process writes nothing, although its destructors run.
     pub(crate) is_killed: Arc<AtomicBool>,
     /// The first line of the last thing that it has printed.
@@ -103,6 +105,7 @@ impl Process {
             name,
             signals: Mutex::default(),
             locals: Locals::default(),
+            jump: Default::default(),
             is_killed: Arc::default(),
             printed: Mutex::default(),
             has_exited: AtomicBool::new(false),
@@ -115,6 +118,20 @@ impl Process {
             all.retain(|(_, process)| !process.is_killed.load(Relaxed));
             all.push((Handle::current().id(), Arc::clone(self)));
         });
+        let process = Arc::clone(self);
+        tokio::spawn(async move {
+            loop {
+                process.jump.1.notified().await;
+                let time = std::mem::take(&mut *lock(&process.jump.0));
+                tokio::time::advance(time).await;
+            }
+        });
+    }
+
+    /// Advances its monotonic clock in the next tick.
+    pub(crate) fn jump(&self, time: Duration) {
+        *lock(&self.jump.0) += time;
+        self.jump.1.notify_one();
     }
 
     fn disk(&self) -> io::Result<MutexGuard<'_, Disk>> {

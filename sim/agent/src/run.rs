@@ -26,6 +26,7 @@ use crate::{
     checks::{Checks, Outcome},
     client::Client,
     cluster::{self, CONFIG_FILE, DB_PORT, SETUP_FILE},
+    conditions::{Conditions, HostState},
     consul::Consul,
     disk::Disk,
     generate::GENTLE,
@@ -48,6 +49,8 @@ const CONVERGENCE: Duration = Duration::from_secs(120);
 const LAST_STEP: Duration = Duration::from_secs(5);
 /// A restarted agent waits a little longer than this for others that were restarted, too.
 const SHORT_RESTART: Duration = Duration::from_millis(1500);
+/// A new certificate is valid at hosts whose clocks are less behind than this.
+const MAX_SKEW_MS: i64 = 60_000;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -55,6 +58,7 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     let checks = Arc::new(Mutex::new(Checks::default()));
     lock(&checks).keeps_events = keeps_events;
+    lock(&checks).conditions = Conditions::new(scenario.servers, scenario.primary());
     let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
     lock(&checks).check("panic", cfg!(tokio_unstable), why);
     let log = Arc::clone(&checks);
@@ -223,6 +227,7 @@ impl World {
     fn tick(&mut self) -> Option<()> {
         lock(&self.network).advance();
         lock(&self.checks).outcome.elapsed += TICK;
+        self.update_conditions();
         self.sim.step().expect("no process returns");
         for host in 0..self.machines.len() {
             if lock(&self.machines[host].disk).operations_left == Some(0) {
@@ -261,6 +266,25 @@ impl World {
             lock(&self.checks).is_gentle = false;
         }
         lock(&self.checks).outcome.failure.is_none().then_some(())
+    }
+
+    fn update_conditions(&self) {
+        let state = |host: usize| {
+            let (program, machine) = (&self.programs[host], &self.machines[host]);
+            let is_running = program.process.borrow().is_some() && program.returns_at.is_none();
+            let Link { address, faults, .. } = lock(&self.network).links[host].clone();
+            let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
+            HostState {
+                started_at: is_running.then_some(program.started_at),
+                address,
+                faults,
+                is_full: lock(&machine.disk).is_full,
+                has_wrong_clock: skew_ms.abs() > MAX_SKEW_MS && self.scenario.has("tls"),
+            }
+        };
+        let mut checks = lock(&self.checks);
+        let (now, is_suspended) = (checks.now(), checks.is_restoring || checks.has_clone);
+        checks.conditions.update(now, is_suspended, (0..self.scenario.primary()).map(state));
     }
 
     /// Whether the agent of `solo` is away for long, and no other agent stays up to remember it.
@@ -319,11 +343,12 @@ impl World {
             })?;
             let Err((invariant, why)) = all else {
                 lock(&self.checks).see("world", "converged".into());
+                lock(&self.checks).conditions.settle();
                 return Some(());
             };
             let has_time = self.now() < end;
             lock(&self.checks).check(invariant, has_time, || why);
-            self.wait(Duration::from_secs(1))?;
+            self.wait(Duration::from_secs(1)).filter(|()| has_time)?;
         }
     }
 

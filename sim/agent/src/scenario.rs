@@ -10,7 +10,7 @@ const MAX_HOSTS: usize = 18;
 const MAX_SECONDS: u64 = 3600;
 
 macro_rules! steps {
-    ($($kind:ident $word:literal $has_host:literal $range:expr, $about:literal;)+) => {
+    ($($kind:ident $word:literal $hosts:literal $range:expr, $about:literal;)+) => {
         /// What a step does.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Kind { $($kind,)+ }
@@ -18,9 +18,9 @@ macro_rules! steps {
         impl Kind {
             pub(crate) const ALL: &[Self] = &[$(Self::$kind,)+];
 
-            /// Its word, whether a host follows it, and the range of the number after that.
-            pub(crate) const fn form(self) -> (&'static str, bool, Option<RangeInclusive<i64>>) {
-                match self { $(Self::$kind => ($word, $has_host, $range),)+ }
+            /// Its word, how many hosts follow it, and the range of the number after that.
+            pub(crate) const fn form(self) -> (&'static str, usize, Option<RangeInclusive<i64>>) {
+                match self { $(Self::$kind => ($word, $hosts, $range),)+ }
             }
         }
 
@@ -30,42 +30,45 @@ macro_rules! steps {
 }
 
 steps! {
-    Crash "crash" true None, "HOST: kill the agent";
-    Restart "restart" true None, "HOST: switch the host on, and start or kill and start the agent";
-    Upgrade "upgrade" true Some(0..=5), "HOST SECONDS: SIGTERM, and a start this much later";
-    Reload "reload" true None, "HOST: send SIGHUP";
-    Poweroff "poweroff" true None, "HOST: cut the power, which loses unsynced writes";
-    Tear "tear" true Some(0..=40), "HOST N: the power fails after N more disk operations";
-    Outage "outage" false Some(1..=2400), "HOURS: all hosts are without power for this long";
-    Isolate "isolate" true None, "HOST: move the host to the other side of a partition";
-    Block "block" true Some(1..=65535), "HOST PORT: a firewall drops packets to the port";
-    Lose "lose" true Some(1..=100), "HOST PERCENT: its link loses packets";
-    Narrow "narrow" true None, "HOST: its link drops large datagrams";
-    Forget "forget" true None, "HOST: a firewall forgets its open connections";
-    Unplug "unplug" true None, "HOST: its address disappears";
-    Move "move" true None, "HOST: it gets another address";
-    Reuse "reuse" true None, "HOST: it loses power, and its address goes to the foreign host";
-    Clone "clone" true None, "HOST: the foreign host boots from a copy of this client's disk";
-    Fill "fill" true None, "HOST: its disk is full";
-    Damage "damage" true Some(0..=9), "HOST N: kill the agent, and damage the Nth of its copies";
-    Clock "clock" true Some(-3600..=3600), "HOST SECONDS: its wall clock steps";
-    Heal "heal" false None, "end all faults of links, disks and clocks";
-    Toggle "toggle" true None, "HOST: its instance of web stops or starts listening";
-    Register "register" true Some(0..=2), "HOST N: 0 removes api, 1 adds it, 2 abandons it";
-    Leave "leave" true Some(0..=20), "HOST SECONDS: the agent leaves, and starts this much later";
-    Replace "replace" true None, "HOST: once the cluster is healthy, it gets an empty disk";
-    Expire "expire" false None, "create a token that expires after a minute";
-    Revoke "revoke" false None, "delete the token that clients use";
-    Intention "intention" false Some(0..=1), "0 or 1: deny or allow connections from web to db";
-    RotateKey "rotate-key" false None, "rotate the gossip key";
-    RotateCa "rotate-ca" false None, "replace the service CA";
-    Restore "restore" false None, "save a snapshot, lose all servers' disks, and restore it";
-    Import "import" false None, "restore a snapshot of Consul, while the next steps happen";
-    Migrate "migrate" true Some(0..=1), "HOST N: it moves from Consul (1), or goes back (0)";
-    Finish "finish" false None, "ask for the handover from Consul";
-    KillLeader "kill-leader" false Some(0..=1), "restart (0) or isolate (1) the Raft leader";
-    ConsulDown "consul-down" false None, "Consul has no leader";
-    ConsulSlow "consul-slow" false Some(1..=100), "PERCENT: of Consul's writes take seconds";
+    Crash "crash" 1 None, "HOST: kill the agent";
+    Restart "restart" 1 None, "HOST: switch the host on, and start or kill and start the agent";
+    Upgrade "upgrade" 1 Some(0..=5), "HOST SECONDS: SIGTERM, and a start this much later";
+    Reload "reload" 1 None, "HOST: send SIGHUP";
+    Poweroff "poweroff" 1 None, "HOST: cut the power, which loses unsynced writes";
+    Tear "tear" 1 Some(0..=40), "HOST N: the power fails after N more disk operations";
+    Outage "outage" 0 Some(1..=2400), "HOURS: all hosts are without power for this long";
+    Age "age" 0 Some(1..=240), "HOURS: they pass for the running cluster, in jumps";
+    Isolate "isolate" 1 None, "HOST: move the host to the other side of a partition";
+    Block "block" 1 Some(1..=65535), "HOST PORT: a firewall drops packets to the port";
+    Cut "cut" 2 Some(0..=65535), "HOST HOST PORT: the first cannot send to that port (0: to any)";
+    Sever "sever" 2 None, "HOST HOST: their link fails in both directions";
+    Lose "lose" 1 Some(1..=100), "HOST PERCENT: its link loses packets";
+    Narrow "narrow" 1 None, "HOST: its link drops large datagrams";
+    Forget "forget" 1 None, "HOST: a firewall forgets its open connections";
+    Unplug "unplug" 1 None, "HOST: its address disappears";
+    Move "move" 1 None, "HOST: it gets another address";
+    Reuse "reuse" 1 None, "HOST: it loses power, and its address goes to the foreign host";
+    Clone "clone" 1 None, "HOST: the foreign host boots from a copy of this client's disk";
+    Fill "fill" 1 None, "HOST: its disk is full";
+    Damage "damage" 1 Some(0..=9), "HOST N: kill the agent, and damage the Nth of its copies";
+    Clock "clock" 1 Some(-3600..=3600), "HOST SECONDS: its wall clock steps";
+    Heal "heal" 0 None, "end all faults of links, disks and clocks";
+    Toggle "toggle" 1 None, "HOST: its instance of web stops or starts listening";
+    Register "register" 1 Some(0..=2), "HOST N: 0 removes api, 1 adds it, 2 abandons it";
+    Leave "leave" 1 Some(0..=20), "HOST SECONDS: the agent leaves, and starts this much later";
+    Replace "replace" 1 None, "HOST: once the cluster is healthy, it gets an empty disk";
+    Expire "expire" 0 None, "create a token that expires after a minute";
+    Revoke "revoke" 0 None, "delete the token that clients use";
+    Intention "intention" 0 Some(0..=1), "0 or 1: deny or allow connections from web to db";
+    RotateKey "rotate-key" 0 None, "rotate the gossip key";
+    RotateCa "rotate-ca" 0 None, "replace the service CA";
+    Restore "restore" 0 None, "save a snapshot, lose all servers' disks, and restore it";
+    Import "import" 0 None, "restore a snapshot of Consul, while the next steps happen";
+    Migrate "migrate" 1 Some(0..=1), "HOST N: it moves from Consul (1), or goes back (0)";
+    Finish "finish" 0 None, "ask for the handover from Consul";
+    KillLeader "kill-leader" 0 Some(0..=1), "restart (0) or isolate (1) the Raft leader";
+    ConsulDown "consul-down" 0 None, "Consul has no leader";
+    ConsulSlow "consul-slow" 0 Some(1..=100), "PERCENT: of Consul's writes take seconds";
 }
 
 /// One step.
@@ -76,7 +79,15 @@ pub(crate) struct Step {
     pub(crate) kind: Kind,
     /// Counted from 0.
     pub(crate) host: usize,
+    /// The second host of a link.
+    pub(crate) peer: usize,
     pub(crate) number: i64,
+}
+
+impl Step {
+    pub(crate) const fn new(at_ms: u64, kind: Kind, host: usize, number: i64) -> Self {
+        Self { at_ms, kind, host, peer: 0, number }
+    }
 }
 
 /// What a cluster has. docs/simulator.md describes each.
@@ -160,12 +171,12 @@ impl Scenario {
         let known = STEPS.iter().position(|(word, _)| words.get(2).is_some_and(|w| w == word));
         let known = known.ok_or("one of the steps that `sim agent --words` lists")?;
         let (kind, mut rest) = (Kind::ALL[known], words[3..].iter());
-        let (word, has_host, range) = kind.form();
-        let mut step = Step { at_ms, kind, host: 0, number: 0 };
-        if has_host {
+        let (word, hosts, range) = kind.form();
+        let mut step = Step::new(at_ms, kind, 0, 0);
+        for host in [&mut step.host, &mut step.peer].into_iter().take(hosts) {
             let number = rest.next().and_then(|word| word.strip_prefix('n')?.parse().ok());
             let number: Option<usize> = number.filter(|n| (1..=self.members()).contains(n));
-            step.host = number.ok_or(format!("a host from n1 to n{}", self.members()))? - 1;
+            *host = number.ok_or(format!("a host from n1 to n{}", self.members()))? - 1;
         }
         if let Some(range) = range {
             let number = rest.next().and_then(|word| word.parse().ok());
@@ -216,10 +227,10 @@ impl Scenario {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (word, has_host, range) = self.kind.form();
+        let (word, hosts, range) = self.kind.form();
         write!(f, "at {}s {word}", self.at_ms as f64 / 1000.0)?;
-        if has_host {
-            write!(f, " n{}", self.host + 1)?;
+        for host in [self.host, self.peer].into_iter().take(hosts) {
+            write!(f, " n{}", host + 1)?;
         }
         range.map_or(Ok(()), |_| write!(f, " {}", self.number))
     }

@@ -11,7 +11,7 @@ pub fn shrink(mut scenario: Scenario, invariant: &str, budget: usize) -> Scenari
     let mut fails = |candidate: &Scenario| {
         tried.len() <= budget
             && tried.insert(candidate.to_string())
-            && run(candidate, false).failure.is_some_and(|f| f.invariant == invariant)
+            && run(candidate, false).all_failures().any(|f| f.invariant == invariant)
     };
     // A run that does not converge costs many that pass, so the smallest guesses come first.
     if let Some(smallest) = guesses(&scenario).into_iter().find(&mut fails) {
@@ -54,5 +54,5 @@ fn without(scenario: &Scenario, index: usize) -> Option<Scenario> {
 }
 
 fn has_its_hosts(scenario: &Scenario) -> bool {
-    scenario.steps.iter().all(|step| step.host < scenario.members())
+    scenario.steps.iter().all(|step| step.host.max(step.peer) < scenario.members())
 }

@@ -230,7 +230,7 @@ impl User {
             sleep(Duration::from_millis(random.between(1000, 6000))).await;
             let (epoch, until) = {
                 let checks = self.checks();
-                (checks.begin(), checks.outcome.elapsed + SESSION_TTL)
+                (checks.begin(), checks.monotonic() + SESSION_TTL)
             };
             let created = self.ask_store("PUT /v1/session/create", session.to_string()).await;
             let Some(id) = created.ok().and_then(|r| r.json()["ID"].as_str().map(String::from))
@@ -245,7 +245,7 @@ impl User {
                 self.see("has the lock".into());
                 self.checks().acquire(self.host(), until);
                 sleep(Duration::from_millis(random.between(500, 4000))).await;
-                let until = self.checks().outcome.elapsed + SESSION_TTL;
+                let until = self.checks().monotonic() + SESSION_TTL;
                 let renewed = self.ask_store(&format!("PUT /v1/session/renew/{id}"), "").await;
                 if renewed.is_ok() && self.checks().begin() == epoch {
                     self.checks().acquire(self.host(), until);

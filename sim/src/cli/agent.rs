@@ -12,7 +12,7 @@ use std::{
 
 use sim_agent::{
     CONSUL_GOALS, FIRST_CONSUL_SEED, INVARIANTS, Outcome, SCENARIOS, STEPS, Scenario, generate,
-    generate_diagnosis, generate_recovery,
+    generate_diagnosis, generate_recovery, known_failures,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
@@ -45,6 +45,7 @@ pub(super) fn sweep(
     is_dense: bool,
     doctor: Option<&str>,
     only: Option<&str>,
+    is_strict: bool,
 ) -> Result<bool, Error> {
     let generate = |seed| match doctor {
         Some("recovered") => generate_recovery(seed),
@@ -63,7 +64,11 @@ pub(super) fn sweep(
             if only.is_some_and(|feature| !scenario.has(feature)) {
                 continue;
             }
-            let outcome = sim_agent::run(&scenario, false);
+            let mut outcome = sim_agent::run(&scenario, false);
+            if is_strict {
+                let first = outcome.all_failures().next().cloned();
+                outcome.failure = first;
+            }
             failures.fetch_add(usize::from(outcome.failure.is_some()), Relaxed);
             let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
             all.push((first.wrapping_add(seed), outcome));
@@ -89,6 +94,7 @@ pub(super) fn sweep(
         println!("seed {seed}: {}: {}", failure.invariant, failure.message);
         println!("  shrink: sim shrink {0}\n  events: sim render {0}", shown(&path));
     }
+    print_known(&all);
     let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
     let goals = STEPS.iter().map(|(word, _)| *word).chain(INVARIANTS);
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
@@ -101,12 +107,24 @@ pub(super) fn sweep(
     Ok(failures.into_inner() == 0 && !is_incomplete)
 }
 
+/// Prints which seeds have met each known failure.
+fn print_known(all: &[(u64, Outcome)]) {
+    for known in known_failures() {
+        let seeds = all.iter().filter(|(_, outcome)| outcome.known.contains_key(&known));
+        if let Some((first, _)) = seeds.clone().next() {
+            let (invariant, count) = (known.invariant, seeds.count());
+            println!("known, in {count} seeds from {first}: {invariant}: {}", known.fault);
+        }
+    }
+}
+
 /// Prints the result of a run. Returns true if it has passed.
 fn summary(path: &Path, outcome: &Outcome) -> bool {
     let verdict = if outcome.failure.is_none() { "pass" } else { "FAIL" };
     let seconds = outcome.elapsed.as_secs_f64();
     println!("{verdict} {}  {seconds:.2}s virtual, hash {:016x}", shown(path), outcome.hash);
     outcome.failure.iter().for_each(|f| println!("  {} at the end: {}", f.invariant, f.message));
+    outcome.known.values().for_each(|f| println!("  known: {}: {}", f.invariant, f.message));
     outcome.failure.is_none()
 }
 
@@ -131,7 +149,7 @@ pub(super) fn run(files: &[PathBuf], events: bool) -> Result<bool, Error> {
 pub(super) fn shrink(path: &Path, keep: Option<PathBuf>, budget: usize) -> Result<bool, Error> {
     find::silence_panics();
     let scenario = read(path)?;
-    let failure = sim_agent::run(&scenario, false).failure;
+    let failure = sim_agent::run(&scenario, false).all_failures().next().cloned();
     let failure = failure.ok_or_else(|| format!("{}: it passes", path.display()))?;
     let small = sim_agent::shrink(scenario, failure.invariant, budget);
     let hash = xxhash_rust::xxh3::xxh3_64(small.to_string().as_bytes()) as u32;

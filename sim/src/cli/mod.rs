@@ -102,6 +102,9 @@ enum Command {
         /// Skip the seeds whose cluster lacks this feature, such as invite.
         #[arg(long, value_name = "FEATURE")]
         only: Option<String>,
+        /// Count the failures in tests/known-failures.txt, too.
+        #[arg(long)]
+        strict: bool,
         /// List the steps of scenario files, and run nothing.
         #[arg(long)]
         words: bool,
@@ -255,8 +258,8 @@ fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
     };
     Some(match command {
         Command::Agent { words: true, .. } => agent::words(),
-        Command::Agent { range, keep, dense, doctor, only, .. } => {
-            agent::sweep(range, keep, *dense, doctor.as_deref(), only.as_deref())
+        Command::Agent { range, keep, dense, doctor, only, strict, .. } => {
+            agent::sweep(range, keep, *dense, doctor.as_deref(), only.as_deref(), *strict)
         }
         Command::Run { files, trace, events, layer, run_flags }
             if matches!(layer, Layer::Turmoil) || files.iter().any(|f| agent::is_scenario(f)) =>

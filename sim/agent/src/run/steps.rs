@@ -26,6 +26,10 @@ use crate::{
     workload::echo,
 };
 
+/// Shorter than the time in which a certificate must be renewed.
+const MAX_JUMP: Duration = Duration::from_secs(8 * 3600);
+const TIME_BETWEEN_JUMPS: Duration = Duration::from_secs(3);
+
 impl World {
     /// Sends a signal to an agent that runs. After SIGTERM, it starts again this much later.
     fn signal(&mut self, host: usize, signal: Signal, seconds: u64) {
@@ -83,6 +87,7 @@ impl World {
             Kind::Toggle => self.toggle(host),
             Kind::Register => self.operate(|_| async move { user.register(number).await }),
             Kind::Leave => self.leave(host, Duration::from_secs(number as u64)),
+            Kind::Age => self.age(Duration::from_secs(number as u64 * 3600))?,
             Kind::Replace => self.replace(host)?,
             Kind::Expire if has_acls => {
                 self.operate(|user| async move { user.create_expiring_token().await });
@@ -123,7 +128,7 @@ impl World {
     }
 
     /// Applies a step that is a fault of a process, a host or the network.
-    fn inject(&mut self, Step { kind, host, number, .. }: Step) {
+    fn inject(&mut self, Step { kind, host, peer, number, .. }: Step) {
         let (network, machine) = (Arc::clone(&self.network), Arc::clone(&self.machines[host]));
         // The configuration file of a host behind NAT has its address.
         let may_move = !self.scenario.is_behind_nat(host);
@@ -141,9 +146,20 @@ impl World {
             Kind::Outage => self.outage(number * 3_600_000),
             Kind::Isolate => lock(&network).links[host].faults.side ^= true,
             Kind::Block => lock(&network).links[host].faults.blocked_port = Some(number as u16),
+            Kind::Cut => {
+                let port = Some(number as u16).filter(|port| *port != 0);
+                lock(&network).links[host].faults.cuts.push((peer, port));
+            }
+            Kind::Sever => {
+                lock(&network).links[host].faults.cuts.push((peer, None));
+                lock(&network).links[peer].faults.cuts.push((host, None));
+            }
             Kind::Lose => lock(&network).links[host].faults.loss_percent = number as u64,
             Kind::Narrow => lock(&network).links[host].faults.has_small_mtu = true,
-            Kind::Forget => lock(&network).forget_connections(host),
+            Kind::Forget => {
+                lock(&network).forget_connections(host);
+                lock(&self.checks).conditions.disturb(host);
+            }
             Kind::Unplug => lock(&network).links[host].address = None,
             Kind::Move if may_move => self.lease(host, None),
             Kind::Reuse if may_move && self.scenario.has("foreign") => {
@@ -184,6 +200,29 @@ impl World {
             self.machines[host].clock_offset_ms.fetch_add(ms, Relaxed);
         }
         (0..self.machines.len()).for_each(|host| self.start(host));
+    }
+
+    /// Lets hours pass, and gives the agents a moment after each jump to renew what is due.
+    pub(super) fn age(&mut self, mut time: Duration) -> Option<()> {
+        while !time.is_zero() {
+            let jump = time.min(MAX_JUMP);
+            time -= jump;
+            self.jump(jump);
+            self.wait(TIME_BETWEEN_JUMPS)?;
+        }
+        Some(())
+    }
+
+    /// Advances the wall clocks and the monotonic clocks of all hosts, as if all were suspended.
+    pub(super) fn jump(&mut self, time: Duration) {
+        let ms = time.as_millis() as i64;
+        self.skipped_ms += ms;
+        self.machines.iter().for_each(|m| _ = m.clock_offset_ms.fetch_add(ms, Relaxed));
+        let running = self.programs.iter().filter_map(|p| p.process.borrow().clone());
+        running.for_each(|process| process.jump(time));
+        let mut checks = lock(&self.checks);
+        checks.skipped += time;
+        checks.conditions.disturb_all();
     }
 
     /// Waits until the cluster is healthy, and accepts new hosts.
