@@ -121,10 +121,10 @@ const BENCHMARKS: [&str; 12] = [
     "compare-speed",
     "compare-writes",
     "large-cluster",
+    "mutation-score",
     "new-agent",
     "register-many",
     "request-cost",
-    "sim-coverage",
     "tls-cost",
 ];
 
