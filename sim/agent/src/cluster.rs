@@ -1,14 +1,15 @@
 //! The configuration files and command lines of a cluster.
 //!
 //! Each host of the first datacenter has an instance of `web` with a TCP check. Its last host has
-//! the only instance of `solo`. In the mesh, that host's `web` connects to `db` on the first host.
+//! the only instance of `solo`. In the mesh, that host's `web` connects to `db` on the first host,
+//! and to `cache`, which has up to two instances.
 
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::{network::PUBLISHED_PORT, scenario::Scenario};
+use crate::{network::PUBLISHED_PORT, random::Random, scenario::Scenario};
 
 pub(crate) const CONFIG_FILE: &str = "/etc/quorate.d/quorate.json";
 /// The command that a host repeats at boot until it is set up, and the files that it reads.
@@ -31,9 +32,62 @@ pub(crate) const WEB_PORT: u16 = 7000;
 pub(crate) const CONSUL_PORT: u16 = 18500;
 pub(crate) const DB_PORT: u16 = 5432;
 pub(crate) const UPSTREAM_PORT: u16 = 9191;
+/// A service on each host, its instance ID and its check, which other tokens try to take.
+pub(crate) const GUARDED_SERVICE: &str = "acl-b";
+pub(crate) const GUARDED_ID: &str = "acl-guarded";
+pub(crate) const GUARDED_CHECK: &str = "acl-guarded-check";
+pub(crate) const CACHE_PORT: u16 = 6379;
+pub(crate) const CACHE_UPSTREAM_PORT: u16 = 9192;
+/// The weight of the instance of `cache` on each of the first hosts.
+pub(crate) const CACHE_WEIGHTS: [u64; 2] = [1, 3];
+/// The token of their proxies.
+pub(crate) const PROXY_TOKEN: &str = "00000000-0000-4000-8000-000000000006";
 /// Files of which the agent can get a new copy.
 pub(crate) const COPIES: [&str; 5] =
     ["access.json", "catalog", "history", "certificates.pem", "service-certificates"];
+
+/// Whether the servers take changes, and nobody expects `doctor` to be quiet about them.
+fn has_administrators(scenario: &Scenario) -> bool {
+    !scenario.has("doctor") && !scenario.has("consul")
+}
+
+/// Whether generated tokens are in use.
+pub(crate) fn has_acl_clients(scenario: &Scenario) -> bool {
+    scenario.has("acl") && has_administrators(scenario)
+}
+
+/// Whether agents have the registration of a host proxy, which makes ports belong to services.
+pub(crate) fn has_host_proxy(scenario: &Scenario) -> bool {
+    has_acl_clients(scenario) && !scenario.has("mesh")
+}
+
+/// Number of instances of `cache`.
+pub(crate) fn caches(scenario: &Scenario) -> usize {
+    let has_any = scenario.has("mesh") && has_administrators(scenario);
+    if has_any { scenario.primary().min(CACHE_WEIGHTS.len()) } else { 0 }
+}
+
+/// The settings of the ACL system that the seed chooses.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AclSettings {
+    pub(crate) allows_by_default: bool,
+    /// `acl.enable_key_list_policy`
+    pub(crate) lists_need_rule: bool,
+}
+
+impl AclSettings {
+    pub(crate) fn of(scenario: &Scenario) -> Self {
+        let mut random = Random::new(scenario.seed, "ACL settings");
+        let is_free = has_acl_clients(scenario) && !scenario.has("invite");
+        let [allows_by_default, lists_need_rule] = [20, 30].map(|p| random.percent(p) && is_free);
+        Self { allows_by_default, lists_need_rule }
+    }
+}
+
+/// Whether a connection is allowed if no intention matches.
+pub(crate) fn connects_by_default(scenario: &Scenario) -> bool {
+    !scenario.has("acl") || AclSettings::of(scenario).allows_by_default
+}
 
 pub(crate) fn gossip_key(number: u8) -> String {
     STANDARD.encode([number; 32])
@@ -84,7 +138,7 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
         } else if is_server && scenario.has("replication") {
             tokens["replication"] = json!(MANAGEMENT);
         }
-        config["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
+        config["acl"] = acl(AclSettings::of(scenario), &tokens);
     }
     if scenario.has("snapshots") && host < scenario.servers {
         let interval = format!("{SNAPSHOT_INTERVAL:?}");
@@ -108,6 +162,15 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
     config.to_string()
 }
 
+fn acl(settings: AclSettings, tokens: &Value) -> Value {
+    json!({
+        "enabled": true,
+        "default_policy": if settings.allows_by_default { "allow" } else { "deny" },
+        "enable_key_list_policy": settings.lists_need_rule,
+        "tokens": tokens,
+    })
+}
+
 fn services(scenario: &Scenario, host: usize) -> Vec<Value> {
     let port = WEB_PORT + host as u16;
     let check = json!({"tcp": format!("127.0.0.1:{port}"), "interval": "2s"});
@@ -117,11 +180,27 @@ fn services(scenario: &Scenario, host: usize) -> Vec<Value> {
         all.push(json!({"name": "solo", "port": 1}));
     }
     if is_last && scenario.has("mesh") {
-        let upstream = json!({"destination_name": "db", "local_bind_port": UPSTREAM_PORT});
-        all[0]["connect"] = json!({"sidecar_service": {"proxy": {"upstreams": [upstream]}}});
+        let upstreams = [("db", UPSTREAM_PORT), ("cache", CACHE_UPSTREAM_PORT)]
+            .map(|(name, port)| json!({"destination_name": name, "local_bind_port": port}));
+        all[0]["connect"] = json!({"sidecar_service": {"proxy": {"upstreams": upstreams}}});
     }
     if host == 0 && scenario.has("mesh") {
         all.push(json!({"name": "db", "port": DB_PORT, "connect": {"sidecar_service": {}}}));
+    }
+    if host < caches(scenario) {
+        let weights = json!({"passing": CACHE_WEIGHTS[host], "warning": 1});
+        let connect = json!({"sidecar_service": {}});
+        all.push(
+            json!({"name": "cache", "port": CACHE_PORT, "weights": weights, "connect": connect}),
+        );
+    }
+    if has_acl_clients(scenario) {
+        let check = json!({"id": GUARDED_CHECK, "ttl": "87600h", "status": "passing"});
+        all.push(json!({"name": GUARDED_SERVICE, "id": GUARDED_ID, "check": check}));
+        all.push(json!({"name": "x.acl-a"}));
+    }
+    if has_host_proxy(scenario) {
+        all.push(json!({"name": "quorate-proxy", "port": 20_999}));
     }
     all
 }
@@ -135,5 +214,10 @@ pub(crate) fn programs(scenario: &Scenario) -> Vec<(usize, String, String)> {
         (host, name, format!("connect proxy -sidecar-for={service}"))
     };
     let proxies = [(0, "db"), (scenario.primary() - 1, "web")].map(proxy);
-    (0..hosts).map(agent).chain(proxies.into_iter().filter(|_| scenario.has("mesh"))).collect()
+    let proxies = proxies.into_iter().filter(|_| scenario.has("mesh"));
+    let cache = |host| {
+        let arguments = format!("connect proxy -proxy-id=cache-sidecar-proxy -token={PROXY_TOKEN}");
+        (host, format!("n{}-proxy-cache", host + 1), arguments)
+    };
+    (0..hosts).map(agent).chain(proxies).chain((0..caches(scenario)).map(cache)).collect()
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     client::Response,
-    cluster::{ACCESSOR, EXPIRING, REVOCABLE, WEB_PORT, gossip_key},
+    cluster::{ACCESSOR, EXPIRING, REVOCABLE, WEB_PORT, connects_by_default, gossip_key},
     consul_snapshot::{CONFIG_ENTRY, KEY, SESSION, archive},
     workload::{SESSION_TTL, User},
 };
@@ -59,7 +59,7 @@ impl User {
     /// Writes the first intention as soon as this agent takes it. It is the opposite of the
     /// default, so that its loss shows.
     pub(crate) async fn set_first_intention(&self) {
-        let is_allowed = self.scenario.has("acl");
+        let is_allowed = !connects_by_default(&self.scenario);
         if self.insist("PUT /v1/config", intention(is_allowed)).await.is_some() {
             self.checks().is_allowed = Some(is_allowed);
         }

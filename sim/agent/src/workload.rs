@@ -1,5 +1,11 @@
 //! The programs that use the cluster. They run on each host, all the time.
 
+mod access;
+mod leaves;
+mod mesh;
+mod pipeline;
+mod versions;
+
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard},
@@ -70,6 +76,9 @@ impl User {
             self.heartbeat(),
             self.write(random("write")),
             self.lock(random("lock")),
+            self.use_acls(),
+            self.use_mesh(),
+            self.use_certificates(),
         );
     }
 

@@ -1,0 +1,459 @@
+//! Clients of the ACL system. An administrator changes it all the time, and requests with its
+//! tokens must get the verdict of a reference model, for a version that the agent may have.
+//!
+//! - `changes` is the administrator, and `login` has its auth method.
+//! - `probes` generates the requests.
+//! - `model` says what a token may do.
+
+mod changes;
+mod login;
+mod model;
+mod probes;
+
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use tokio::time::sleep;
+
+use super::{
+    User,
+    pipeline::{Request, Silence},
+    versions::Versions,
+};
+use crate::{
+    client::Response,
+    cluster::{self, AclSettings},
+    random::Random,
+    scenario::Kind,
+};
+use model::{Acls, Rights};
+use probes::{Decider, Fixtures, Generator, Probe, Verdict};
+
+/// What "at once" means: the time in which a change reaches an agent.
+const AT_ONCE: Duration = Duration::from_secs(1);
+/// The same for the second datacenter, with a replication token and without one.
+const REPLICATION: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
+/// An agent without a replica says so after two seconds.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Time in which an agent that was started answers.
+const STARTUP: Duration = Duration::from_secs(3);
+/// Time in which the leader knows what an agent has allowed by default.
+const SUGGESTION_DELAY: Duration = Duration::from_secs(4);
+const TOKEN_TTL: Duration = Duration::from_secs(60);
+/// The number of the anonymous token.
+const ANONYMOUS: usize = 0;
+
+fn uuid(random: &mut Random) -> String {
+    format!("{:08x}-0000-4000-8000-{:012x}", random.bits() >> 32, random.bits() >> 16)
+}
+
+/// What stays the same in all versions of a record.
+#[derive(Clone, Debug, Default)]
+struct Object {
+    /// `policy`, `role` or `token`.
+    kind: &'static str,
+    /// Empty until the servers have chosen it.
+    id: String,
+    secret: String,
+    /// The earliest and the latest time at which a token expires, since 1970.
+    expiry: Option<(Duration, Duration)>,
+    /// The token of a login exists only in its datacenter.
+    is_login: bool,
+    /// Whether it must not be changed any more.
+    is_pinned: bool,
+}
+
+/// A change that an agent has acknowledged while it had full service.
+struct OwnChange {
+    host: usize,
+    version: usize,
+    what: &'static str,
+    at: Duration,
+}
+
+struct State {
+    versions: Versions<Acls>,
+    objects: Vec<Object>,
+    fixtures: Fixtures,
+
+    own_changes: Vec<OwnChange>,
+    /// The hosts, and the deleted tokens that they have refused.
+    refused: BTreeSet<(usize, usize)>,
+    /// For recent changes, a token and the seed of a request whose verdict they have changed.
+    witnesses: Vec<(usize, Random)>,
+}
+
+/// What was known when a request began.
+struct Beginning {
+    at: Duration,
+    /// The earliest wall clock of any host.
+    clock: Duration,
+    /// For each host, the oldest version that it may have.
+    floors: Vec<usize>,
+    /// The version that has had time to reach it.
+    due: Vec<usize>,
+    refused: BTreeSet<(usize, usize)>,
+}
+
+/// The time from one restore to the next. Each has records of its own.
+struct Round<'a> {
+    user: &'a User,
+    epoch: u32,
+    settings: AclSettings,
+    state: RefCell<State>,
+}
+
+impl User {
+    /// Runs the administrator and the clients with its tokens, for the whole cluster.
+    pub(super) async fn use_acls(&self) {
+        while self.host() == 0 && cluster::has_acl_clients(&self.scenario) {
+            let epoch = self.next_epoch().await;
+            let random = |name| Random::new(self.scenario.seed, &format!("{name} {epoch}"));
+            let has_host_proxy = cluster::has_host_proxy(&self.scenario);
+            let state = RefCell::new(State {
+                versions: Versions::new(Acls::new(), self.scenario.primary()),
+                objects: Vec::new(),
+                fixtures: Fixtures { has_host_proxy, ..Fixtures::default() },
+                own_changes: Vec::new(),
+                refused: BTreeSet::new(),
+                witnesses: Vec::new(),
+            });
+            let round =
+                Round { user: self, epoch, settings: AclSettings::of(&self.scenario), state };
+            tokio::select! {
+                biased;
+                () = self.end_of_epoch(epoch) => {}
+                () = round.administer(random("administer")) => {}
+                () = round.use_tokens(random("tokens")) => {}
+            }
+        }
+    }
+}
+
+impl Round<'_> {
+    fn check(&self, invariant: &'static str, holds: bool, why: impl FnOnce() -> String) {
+        self.user.check_in(self.epoch, invariant, holds, why);
+    }
+
+    fn unix_time(&self) -> u64 {
+        self.user.machine.now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    }
+
+    /// The earliest and the latest time that a wall clock may show.
+    fn wall_clock(&self) -> (Duration, Duration) {
+        let skew = if self.user.scenario.has_step(Kind::Clock) { 7201 } else { 1 };
+        let now = self.unix_time();
+        (Duration::from_secs(now - skew), Duration::from_secs(now + skew))
+    }
+
+    fn begin(&self) -> Beginning {
+        let (mut state, remote) = (self.state.borrow_mut(), self.replication_bound());
+        let (checks, hosts) = (self.user.checks(), 0..self.user.scenario.primary());
+        state.versions.observe(&checks);
+        let versions = &state.versions;
+        let copied =
+            remote.map_or(0, |bound| versions.acknowledged(checks.now().saturating_sub(bound)));
+        let due = hosts.clone().map(|host| versions.due(&checks, host, AT_ONCE)).chain([copied]);
+        Beginning {
+            at: checks.now(),
+            clock: self.wall_clock().0,
+            floors: hosts.map(|host| versions.floor(host)).chain([0]).collect(),
+            due: due.collect(),
+
+            refused: state.refused.clone(),
+        }
+    }
+
+    /// The time in which a change reaches the second datacenter, if that is promised now.
+    fn replication_bound(&self) -> Option<Duration> {
+        let scenario = &self.user.scenario;
+        let bound = REPLICATION[usize::from(!scenario.has("replication"))];
+        let is_sound = self.user.has_had_only(&[scenario.primary()], &[Kind::RotateCa])
+            && !self.user.has_had(Kind::Block);
+        let checks = self.user.checks();
+        let calm = checks.conditions.calm_since().filter(|since| *since + bound <= checks.now());
+        calm.filter(|_| is_sound).map(|_| bound)
+    }
+
+    fn request(&self, token: usize, probe: &Probe) -> Request {
+        let token = self.state.borrow().objects[token].secret.clone();
+        Request { line: probe.line.clone(), token, body: probe.body.clone() }
+    }
+
+    fn rights(&self, acls: &Acls, token: usize, host: usize) -> Option<Rights> {
+        let dc = if host < self.user.scenario.primary() { "dc1" } else { "dc2" };
+        Rights::of(acls, token, dc, self.settings)
+    }
+
+    fn expected(&self, acls: &Acls, (token, probe): (usize, &Probe), host: usize) -> Verdict {
+        match self.rights(acls, token, host) {
+            None => Verdict::UnknownToken,
+            Some(rights) if probe.needs.iter().all(|need| rights.allow(need)) => Verdict::Allowed,
+            Some(_) => Verdict::Denied,
+        }
+    }
+
+    /// The tokens of these versions whose secrets are known.
+    fn tokens(&self, back: usize) -> Vec<usize> {
+        let state = self.state.borrow();
+        let versions = state.versions.since(state.versions.latest().saturating_sub(back));
+        let all: BTreeSet<usize> = versions.iter().flat_map(Acls::keys).copied().collect();
+        all.into_iter().filter(|number| !state.objects[*number].secret.is_empty()).collect()
+    }
+
+    /// A request whose verdict at an agent the latest version changes.
+    fn find_witness(&self, host: usize, random: &mut Random) -> Option<(usize, Probe)> {
+        let tokens = Some(self.tokens(1)).filter(|tokens| !tokens.is_empty())?;
+        let mut state = self.state.borrow_mut();
+        let [old, new] = state.versions.since(state.versions.latest() - 1) else { return None };
+        let (token, seed, probe) = (0..40).find_map(|_| {
+            let (token, seed) = (random.pick(&tokens), Random::new(random.bits(), "witness"));
+            let fixtures = &state.fixtures;
+            let probe = Generator { random: &mut seed.clone(), fixtures, host }.local();
+            let [before, after] = [old, new].map(|acls| self.expected(acls, (token, &probe), host));
+            (before != after).then_some((token, seed, probe))
+        })?;
+        state.witnesses.push((token, seed));
+        Some((token, probe))
+    }
+
+    /// A few requests for one agent, with those first that need no server.
+    fn next_probes(&self, host: usize, random: &mut Random) -> Vec<(usize, Probe)> {
+        let is_primary = host < self.user.scenario.primary();
+        let is_served = is_primary && self.user.checks().conditions.served_since(host).is_some();
+        let remote_percent = if is_served { 45 } else { 25 * u64::from(is_primary) };
+        let (tokens, state) = (self.tokens(random.pick(&[0, 0, 0, 20])), self.state.borrow());
+        let (fixtures, mut all) = (&state.fixtures, Vec::new());
+        let recent = &state.witnesses[state.witnesses.len().saturating_sub(6)..];
+        if !recent.is_empty() {
+            let (token, mut seed) = random.pick(recent);
+            all.push((token, Generator { random: &mut seed, fixtures, host }.local()));
+        }
+        for _ in (0..4).filter(|_| !tokens.is_empty()) {
+            let (token, is_remote) = (random.pick(&tokens), random.percent(remote_percent));
+            let mut generator = Generator { random, fixtures, host };
+            all.push((token, if is_remote { generator.remote() } else { generator.local() }));
+        }
+        all.sort_by_key(|(token, p)| (p.decider, !state.versions.last().contains_key(token)));
+        all
+    }
+
+    /// Sends requests to all agents. One that hangs does not hold up the others.
+    async fn use_tokens(&self, mut random: Random) {
+        let client = async |mut random: Random| {
+            loop {
+                sleep(Duration::from_millis(random.between(20, 500))).await;
+                let host = random.bits() as usize % self.user.scenario.members();
+                self.send_probes(host, &self.next_probes(host, &mut random)).await;
+            }
+        };
+        let mut next = || Random::new(random.bits(), "client");
+        tokio::join!(biased; client(next()), client(next()), self.expect_suggestions(next()));
+    }
+
+    /// With default allow, `acl suggest` has a rule for what a token without rules has done.
+    async fn expect_suggestions(&self, mut random: Random) {
+        for number in (0..3).filter(|_| self.settings.allows_by_default) {
+            sleep(SUGGESTION_DELAY).await;
+            let (host, began) = (self.user.pick_agent(&mut random), self.user.checks().now());
+            let (name, token) = (
+                format!("{number}-{}-suggested", self.epoch),
+                self.state.borrow().fixtures.token.1.clone(),
+            );
+            let line = format!("GET /v1/agent/health/service/name/{name}");
+            let used = self
+                .user
+                .exchange(host, Request { line, token: token.clone(), body: String::new() })
+                .await;
+            sleep(SUGGESTION_DELAY).await;
+            let listed =
+                self.user.exchange(host, Request::new("GET /v1/acl/suggestions", &"")).await;
+            let is_used = !token.is_empty() && used.is_some_and(|response| response.status == 404);
+            if let Some(listed) =
+                listed.filter(|_| is_used && self.user.is_fully_served(host, began))
+            {
+                self.check("acl-suggest", listed.text().contains(&name), || {
+                    format!("no rule for the service {name}, which was read at n{}", host + 1)
+                });
+            }
+        }
+    }
+
+    async fn send_probes(&self, host: usize, probes: &[(usize, Probe)]) -> Option<()> {
+        let requests: Vec<_> = probes.iter().map(|(token, p)| self.request(*token, p)).collect();
+        let began = (!requests.is_empty()).then(|| self.begin())?;
+        let mut pipeline = self.user.pipeline(host, &requests).await?;
+        for (token, probe) in probes {
+            let response = pipeline.receive(ANSWER_TIMEOUT).await;
+            self.expect_answer(host, &began, (*token, probe), response.as_ref());
+            self.judge(host, &began, (*token, probe), &response.ok()?);
+        }
+        Some(())
+    }
+
+    /// Whether one process of the agent has run since then.
+    fn has_run_since(&self, host: usize, time: Duration) -> bool {
+        let is_remote = host >= self.user.scenario.primary();
+        let has_run =
+            |host| self.user.checks().conditions.started_at(host).is_some_and(|at| at < time);
+        // Only an outage of all hosts restarts it without a step that names it.
+        let others = [Kind::Outage, Kind::Age, Kind::RotateCa, Kind::Isolate, Kind::Lose];
+        has_run(host) || is_remote && has_run(0) && self.user.has_had_only(&[host], &others)
+    }
+
+    /// An agent that has a token needs no server for it, also after a restart.
+    fn expect_answer(
+        &self,
+        host: usize,
+        began: &Beginning,
+        (token, probe): (usize, &Probe),
+        response: Result<&Response, &Silence>,
+    ) {
+        let state = self.state.borrow();
+        let is_known =
+            state.versions.since(began.floors[host]).iter().all(|a| a.contains_key(&token));
+        let is_fresh = state.objects[token].expiry.is_none_or(|(at, _)| self.wall_clock().1 < at);
+        let is_due = probe.decider == Decider::Agent
+            && is_known
+            && is_fresh
+            && self.has_run_since(host, began.at.saturating_sub(STARTUP))
+            && self.user.keeps_files(host);
+        let problem = match response {
+            Ok(response) => Some(response.text()).filter(|text| text.contains("has not received")),
+            Err(silence) => (*silence == Silence::TimedOut).then(|| "no answer".into()),
+        };
+        if is_due {
+            self.check("acl-offline", problem.is_none(), || {
+                format!("n{}: {}: {}", host + 1, probe.line, problem.clone().unwrap_or_default())
+            });
+        }
+    }
+
+    /// Compares a response with the model.
+    fn judge(&self, host: usize, began: &Beginning, asked: (usize, &Probe), response: &Response) {
+        let ((token, probe), object) = (asked, self.state.borrow().objects[asked.0].clone());
+        let Some(got) = probe.verdict(response).filter(|_| self.has_run_since(host, began.at))
+        else {
+            return;
+        };
+        let said = || probe.text(host, got);
+        if self.user.checks().keeps_events {
+            let line = format!("{} ({}), for token {token}", said(), response.status);
+            self.user.checks().log("acl", line);
+        }
+        if got == Verdict::Denied && response.status == 403 {
+            let is_named = response.text().contains("this rule gives it");
+            self.check("acl-decision", is_named, || format!("{} without naming a rule", said()));
+        }
+        let (is_unknown, is_remote) = (got == Verdict::UnknownToken, host + 1 == began.due.len());
+        if let Some((earliest, latest)) = object.expiry {
+            if latest < began.clock {
+                return self
+                    .check("acl-expiry", is_unknown, || format!("{} after its TTL", said()));
+            } else if is_unknown && earliest <= self.wall_clock().1 {
+                return;
+            }
+        }
+        if is_remote && object.is_login {
+            return self
+                .check("acl-decision", is_unknown, || format!("{} for a local token", said()));
+        }
+        let Some(newest) = self.newest_match(host, asked, got) else {
+            return self.check("acl-decision", false, || {
+                let rights = self.rights(self.state.borrow().versions.last(), token, host);
+                let rules = rights.map(|rights| rights.text(&probe.needs)).unwrap_or_default();
+                format!("{} for the rules [{rules}]: {:.200}", said(), response.text())
+            });
+        };
+        self.check("acl-decision", true, String::new);
+        self.expect_age(host, began, asked, (got, newest));
+    }
+
+    /// The version that has decided must not be too old. `newest`: it is at most this one.
+    fn expect_age(
+        &self,
+        host: usize,
+        began: &Beginning,
+        asked: (usize, &Probe),
+        (got, newest): (Verdict, usize),
+    ) {
+        let ((token, probe), remark) = (asked, self.user.checks().conditions.remark());
+        let (is_unknown, is_remote) = (got == Verdict::UnknownToken, host + 1 == began.due.len());
+        let said = || probe.text(host, got);
+        let expect = |invariant, version: usize, why: &str| {
+            self.check(invariant, newest >= version, || {
+                format!("{}, as in version {newest} of token {token}, but {why} {version}", said())
+            });
+        };
+        if is_remote {
+            let how = if self.user.scenario.has("replication") { "with" } else { "without" };
+            let due = began.due[host] * usize::from(self.replication_bound().is_some());
+            return expect(
+                "acl-replication",
+                due,
+                &format!("{how} a replication token it must have"),
+            );
+        }
+        let is_served = self.user.checks().conditions.served_since(host).is_some();
+        // A server that has lost its leadership may refuse by old rules.
+        if probe.decider == Decider::Leader && !is_unknown {
+            let is_current = got == Verdict::Allowed || self.user.is_fully_served(host, began.at);
+            let version = self.state.borrow().versions.acknowledged(began.at);
+            return expect("acl-leader", version * usize::from(is_current), "the leader has");
+        } else if probe.decider != Decider::Agent && !is_served {
+            return;
+        }
+        expect("acl-monotonic", began.floors[host], "it has had");
+        let due = began.due[host] * usize::from(is_served);
+        expect("acl-current", due, &format!("it reaches a server{remark}, which has"));
+        for OwnChange { host: own, version, what, at } in &self.state.borrow().own_changes {
+            if *own == host && *at <= began.at && self.has_run_since(host, *at) {
+                expect(
+                    "acl-own-change",
+                    *version,
+                    &format!("it has acknowledged {what}, which is"),
+                );
+                if *version > newest {
+                    break;
+                }
+            }
+        }
+        self.learn(host, began, asked, got);
+    }
+
+    /// The latest version that gives this verdict.
+    fn newest_match(&self, host: usize, asked: (usize, &Probe), got: Verdict) -> Option<usize> {
+        let scenario = &self.user.scenario;
+        // Without a replication token, a token and its policies are copied one by one.
+        let is_mixed = host >= scenario.primary() && !scenario.has("replication");
+        self.state.borrow().versions.since(0).iter().rposition(|acls| {
+            let want = self.expected(acls, asked, host);
+            let is_unset = asked.0 == ANONYMOUS && want == Verdict::UnknownToken;
+            want == got || is_unset || is_mixed && ![want, got].contains(&Verdict::UnknownToken)
+        })
+    }
+
+    /// A verdict shows how new a replica is at least. A deleted token never works again.
+    fn learn(&self, host: usize, began: &Beginning, asked: (usize, &Probe), got: Verdict) {
+        let is_revived = began.refused.contains(&(host, asked.0)) && got != Verdict::UnknownToken;
+        self.check("deleted-token", !is_revived, || format!("it works again at n{}", host + 1));
+        let (mut state, now) = (self.state.borrow_mut(), self.user.checks().now());
+        let floor = began.floors[host];
+        let window = state.versions.since(floor);
+        if asked.1.decider != Decider::Agent || asked.0 == ANONYMOUS {
+            return;
+        } else if got == Verdict::UnknownToken {
+            // It is not just newer than the replica.
+            if state.versions.since(0)[..=floor].iter().any(|acls| acls.contains_key(&asked.0)) {
+                state.refused.insert((host, asked.0));
+            }
+            return;
+        }
+        let oldest = window.iter().position(|acls| self.expected(acls, asked, host) == got);
+        state.versions.observe(&self.user.checks());
+        state.versions.raise(host, floor + oldest.unwrap_or(0), now);
+    }
+}

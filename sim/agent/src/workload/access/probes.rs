@@ -1,0 +1,487 @@
+//! Generated requests, each with the permissions that it needs.
+//!
+//! Permissions are checked before anything else. So a request that would change what others rely on
+//! has a mistake: with the permission it gets status 400, and without it 403.
+
+use serde_json::{Value, json};
+
+use super::model::{
+    EVENTS, EXTERNAL_NODE, KEYS,
+    Level::{self, Read, Write},
+    Need, SERVICES,
+};
+use crate::{
+    client::Response,
+    cluster::{GUARDED_CHECK, GUARDED_ID, GUARDED_SERVICE, WEB_PORT},
+    random::Random,
+};
+
+/// The keys that exist. Requests delete only others.
+pub(super) const STORED_KEYS: &[&str] = KEYS.split_at(3).0;
+pub(super) const QUERY: &str = "acl-q";
+
+/// What an agent has decided.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Allowed,
+    Denied,
+    UnknownToken,
+}
+
+/// Whose copy of the ACLs decides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Decider {
+    Agent,
+    Both,
+    Leader,
+}
+
+/// How a response that is no error shows the permission.
+#[derive(Clone, Debug)]
+enum Sign {
+    Status,
+    /// The body has this text.
+    Shows(String),
+    /// The same for something that may not exist.
+    MayShow(String),
+    /// The request fails with this text.
+    Fails(&'static str),
+    /// Status 404 says nothing.
+    IfFound,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Probe {
+    pub(super) line: String,
+    pub(super) body: String,
+    pub(super) needs: Vec<Need>,
+    pub(super) decider: Decider,
+    sign: Sign,
+}
+
+/// What requests refer to.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Fixtures {
+    /// A session on the first node.
+    pub(super) session: String,
+    pub(super) query: String,
+    /// The accessor and the secret of a token that no request uses.
+    pub(super) token: (String, String),
+    pub(super) has_host_proxy: bool,
+}
+
+fn need(resource: &'static str, name: &str, level: Level) -> Need {
+    Need::Item(resource, name.into(), level)
+}
+
+fn probe(line: impl Into<String>, needs: impl Into<Vec<Need>>) -> Probe {
+    let (line, needs) = (line.into(), needs.into());
+    Probe { line, body: String::new(), needs, decider: Decider::Agent, sign: Sign::Status }
+}
+
+impl Probe {
+    fn body(self, body: &Value) -> Self {
+        Self { body: body.to_string(), ..self }
+    }
+
+    fn by(self, decider: Decider) -> Self {
+        Self { decider, ..self }
+    }
+
+    fn sign(self, sign: Sign) -> Self {
+        Self { sign, ..self }
+    }
+
+    fn shows(self, text: &str) -> Self {
+        self.sign(Sign::Shows(format!("{text:?}")))
+    }
+
+    /// What has happened, for a message.
+    pub(super) fn text(&self, host: usize, got: Verdict) -> String {
+        format!("n{} says {got:?} to {} {}", host + 1, self.line, self.body).trim().into()
+    }
+
+    /// `None`: the response says nothing about permissions.
+    pub(super) fn verdict(&self, response: &Response) -> Option<Verdict> {
+        let body = String::from_utf8_lossy(&response.body);
+        Some(match (response.status, &self.sign) {
+            (403, _) if body.contains("ACL not found") => Verdict::UnknownToken,
+            (403, _) => Verdict::Denied,
+            (409, _) if body.contains("Permission denied") => Verdict::Denied,
+            (500, Sign::Fails(text)) if body.contains(text) => Verdict::Allowed,
+            (500.., _) | (404, Sign::IfFound) => return None,
+            (_, Sign::Shows(text)) if !body.contains(text) => Verdict::Denied,
+            (_, Sign::MayShow(text)) if !body.contains(text) => return None,
+            _ => Verdict::Allowed,
+        })
+    }
+}
+
+/// Makes requests for the agent of one host.
+pub(super) struct Generator<'a> {
+    pub(super) random: &'a mut Random,
+    pub(super) fixtures: &'a Fixtures,
+    pub(super) host: usize,
+}
+
+impl Generator<'_> {
+    /// A request that needs no server.
+    pub(super) fn local(&mut self) -> Probe {
+        match self.random.between(0, 9) {
+            0..=1 => self.lookup(),
+            2..=3 => self.registration(),
+            4..=5 => self.catalog_change(),
+            6..=7 => self.instance(),
+            _ => self.agent(),
+        }
+    }
+
+    pub(super) fn remote(&mut self) -> Probe {
+        match self.random.between(0, 9) {
+            0..=3 => self.key().by(Decider::Leader),
+            4..=5 => self.session_or_query(),
+            6..=7 => self.connections(),
+            _ => self.management(),
+        }
+    }
+
+    fn node(&self) -> String {
+        format!("n{}", self.host + 1)
+    }
+
+    fn key(&mut self) -> Probe {
+        let (key, stored) = (self.random.pick(&KEYS), self.random.pick(STORED_KEYS));
+        let (spare, tree) = (self.random.pick(&KEYS[3..]), self.random.pick(&["acl/b", "acl/b/"]));
+        let txn = |verb, key: &str, need| {
+            let ops = json!([{"KV": {"Verb": verb, "Key": key, "Index": 1}}]);
+            probe("PUT /v1/txn", [need]).body(&ops)
+        };
+        let listing = [Need::Listing("acl/"), need("key", stored, Read)];
+        match self.random.between(0, 11) {
+            0 => probe(format!("GET /v1/kv/{key}"), [need("key", key, Read)]),
+            1 => probe(format!("GET /v1/kv/{key}?ttl"), [need("key", key, Read)]),
+            2 => probe(format!("PUT /v1/kv/{key}"), [need("key", key, Write)]),
+            3 => probe(format!("DELETE /v1/kv/{spare}"), [need("key", spare, Write)]),
+            4 => probe(format!("DELETE /v1/kv/{tree}?recurse"), [Need::Tree("key", tree)]),
+            5 => probe("GET /v1/kv/acl/?recurse", listing).shows(stored),
+            6 => probe("GET /v1/kv/acl/?keys", listing).shows(stored),
+            7 => txn("get-tree", "acl/", need("key", stored, Read)).shows(stored),
+            8 => txn("check-index", key, need("key", key, Read)),
+            9 => txn("delete-tree", tree, Need::Tree("key", tree)),
+            10 => {
+                let ops = [("set", key), ("get", stored)];
+                let ops = ops.map(|(verb, key)| json!({"KV": {"Verb": verb, "Key": key}}));
+                let needs = [need("key", key, Write), need("key", stored, Read)];
+                let (key, sign) = (stored == key, Sign::Shows(format!("{stored:?}")));
+                // The result of a write names its key.
+                let needs = &needs[..if key { 1 } else { 2 }];
+                probe("PUT /v1/txn", needs).body(&json!(ops)).sign(sign)
+            }
+            _ => txn("cas", key, need("key", key, Write)),
+        }
+    }
+
+    /// Lists are filtered. An instance needs its service and its node.
+    fn lookup(&mut self) -> Probe {
+        let (node, name) = (self.node(), self.random.pick(&[GUARDED_SERVICE, "ACL-B"]));
+        let (service, host) = (need("service", name, Read), need("node", &node, Read));
+        let both = [service.clone(), host.clone()];
+        let get = |path: &str, needs: &[Need]| probe(format!("GET /v1/{path}"), needs);
+        match self.random.between(0, 13) {
+            0 => get(&format!("health/service/{name}"), &both).shows(&node),
+            1 => get(&format!("catalog/service/{name}"), &both).shows(&node),
+            2 => get(&format!("health/checks/{name}"), &both).shows(&node),
+            3 => get(&format!("health/node/{node}"), &both).shows(GUARDED_CHECK),
+            4 => get(&format!("catalog/node/{node}"), &both).shows(GUARDED_ID),
+            5 => get(&format!("catalog/node-services/{node}"), &both).shows(GUARDED_ID),
+            6 => get("catalog/services", &[service]).shows(GUARDED_SERVICE),
+            7 => get("catalog/nodes", &[host]).shows(&node),
+            8 => get("agent/members", &[host]).shows(&node),
+            9 => get("agent/services", &[service]).shows(GUARDED_ID),
+            10 => get("agent/checks", &[service]).shows(GUARDED_CHECK),
+            11 => get("health/state/any", &[host]).shows(&node),
+            12 => get(&format!("prometheus/sd?service={name}"), &both).shows(&node),
+            _ => get(&format!("coordinate/node/{node}"), &[host]),
+        }
+    }
+
+    /// Adds to a service something that belongs to another one, or to the node.
+    fn claim(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
+        let (guarded, node) = (need("service", GUARDED_SERVICE, Write), self.node());
+        let (field, value, needs) = match self.random.between(0, 6) {
+            0 => ("ID", json!(GUARDED_ID), vec![guarded]),
+            1 => ("ID", json!("consul"), vec![need("service", "consul", Write)]),
+            2 if !self.fixtures.has_host_proxy => {
+                ("ID", json!("quorate-proxy"), vec![need("node", &node, Write)])
+            }
+            3 if name == "acl-a" => ("Tags", json!(["x"]), vec![need("service", "x.acl-a", Write)]),
+            4 => {
+                service["Kind"] = json!("connect-proxy");
+                let proxy = json!({"DestinationServiceName": "acl-ab", "Mode": "transparent"});
+                ("Proxy", proxy, vec![need("service", "acl-ab", Write)])
+            }
+            5 => {
+                service["Kind"] = json!("connect-proxy");
+                let mut proxy = json!({"DestinationServiceName": name, "Mode": "transparent"});
+                proxy["DestinationServiceID"] = json!(GUARDED_ID);
+                ("Proxy", proxy, vec![guarded])
+            }
+            _ => return Vec::new(),
+        };
+        service[field] = value;
+        needs
+    }
+
+    /// A check ID, and what taking it needs.
+    fn check_id(&mut self) -> (String, Need) {
+        let (guarded, node) = (need("service", GUARDED_SERVICE, Write), self.node());
+        match self.random.between(0, 3) {
+            0 => (GUARDED_CHECK.into(), guarded),
+            1 => (format!("_service_maintenance:{GUARDED_ID}"), guarded),
+            2 => ("_node_maintenance".into(), need("node", &node, Write)),
+            _ => ("serfHealth".into(), need("node", &node, Write)),
+        }
+    }
+
+    /// The table "Permissions for service registration", at the agent. No gateway is supported, and
+    /// no transparent proxy.
+    fn registration(&mut self) -> Probe {
+        let (name, node) = (self.random.pick(&SERVICES[..2]), self.node());
+        let mut service = json!({"Name": name, "ID": "acl-new", "Port": 9, "Kind": "mesh-gateway"});
+        let mut needs = vec![need("service", name, Write)];
+        match self.random.between(0, 7) {
+            0..=2 => needs.extend(self.claim(&mut service, name)),
+            3 => {
+                let (id, need) = self.check_id();
+                service["Check"] = json!({"CheckID": id, "TTL": "1h"});
+                needs.push(need);
+            }
+            4 => {
+                let (read, host) =
+                    (need("service", GUARDED_SERVICE, Read), need("node", &node, Read));
+                let later = [need("service", "acl-ab", Read), need("node", "acl-none", Read)];
+                let (check, more) = self.random.pick(&[
+                    (json!({"AliasService": GUARDED_ID}), vec![read]),
+                    (json!({"AliasNode": node}), vec![host]),
+                    (json!({"AliasService": "acl-ab", "AliasNode": "acl-none"}), later.into()),
+                ]);
+                service["Check"] = check;
+                needs.extend(more);
+            }
+            5 => {
+                service["Name"] = json!(format!("{node}.node"));
+                needs = vec![need("service", &format!("{node}.node"), Write)];
+                needs.push(need("node", &node, Write));
+            }
+            _ => needs.extend(self.claim_port(&mut service, name)),
+        }
+        probe("PUT /v1/agent/service/register", needs).body(&service)
+    }
+
+    /// Adds a sidecar. Ports and virtual IPs count only beside a host proxy.
+    fn claim_port(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
+        let (port, web) = (WEB_PORT + self.host as u16, need("service", "web", Write));
+        let mut proxy = json!({"Mode": "transparent"});
+        let needed = match self.random.between(0, 3) {
+            0 => (service["Port"] = json!(port), Some(web)),
+            1 => (proxy["LocalServicePort"] = json!(port), Some(web)),
+            2 => (service["Address"] = json!("240.0.0.9"), Some(need("node", &self.node(), Write))),
+            _ => ((), None),
+        };
+        service["Kind"] = json!("");
+        service["Connect"] = json!({"SidecarService": {"Port": 10, "Proxy": proxy}});
+        let sidecar = need("service", &format!("{name}-sidecar-proxy"), Write);
+        needed.1.filter(|_| self.fixtures.has_host_proxy).into_iter().chain([sidecar]).collect()
+    }
+
+    /// The same table in the catalog, and in a transaction that has an unknown verb.
+    fn catalog_change(&mut self) -> Probe {
+        let (name, node) = (self.random.pick(&SERVICES[..2]), self.node());
+        let (guarded, own) = (need("service", GUARDED_SERVICE, Write), need("node", &node, Write));
+        let (named, external) = (need("service", name, Write), need("node", EXTERNAL_NODE, Write));
+        let (op, needs) = match self.random.between(0, 9) {
+            0..=2 => {
+                let mut service = json!({"Service": name, "ID": "acl-new"});
+                let needs = [self.claim(&mut service, name), vec![named]].concat();
+                (json!({"Service": {"Verb": "set", "Node": node, "Service": service}}), needs)
+            }
+            3 => {
+                let (id, need) = self.check_id();
+                let owner = self.random.pick(&[GUARDED_ID, ""]);
+                let check = json!({"Node": node, "CheckID": id, "Name": "c", "ServiceID": owner});
+                let needs = vec![need, if owner.is_empty() { own } else { guarded }];
+                (json!({"Check": {"Verb": "set", "Check": check}}), needs)
+            }
+            4 => {
+                let service = json!({"ID": GUARDED_ID});
+                (
+                    json!({"Service": {"Verb": "delete", "Node": node, "Service": service}}),
+                    vec![guarded],
+                )
+            }
+            5 => {
+                let check = json!({"Node": node, "CheckID": GUARDED_CHECK});
+                (json!({"Check": {"Verb": "delete", "Check": check}}), vec![guarded])
+            }
+            6 => (json!({"Node": {"Verb": "delete", "Node": {"Node": node}}}), vec![own]),
+            7 => {
+                let moved = json!({"Node": node, "Address": "192.0.2.1"});
+                (json!({"Node": {"Verb": "set", "Node": moved}}), vec![own])
+            }
+            8 => {
+                let body =
+                    json!({"Node": EXTERNAL_NODE, "Address": "", "Service": {"Service": name}});
+                return probe("PUT /v1/catalog/register", [external, named]).body(&body);
+            }
+            _ => {
+                let body = json!({"Node": EXTERNAL_NODE});
+                return probe("PUT /v1/catalog/deregister", [external]).body(&body);
+            }
+        };
+        probe("PUT /v1/txn", needs).body(&json!([op, {"KV": {"Verb": "none", "Key": "acl/b"}}]))
+    }
+
+    /// Requests about an instance or a check of the agent.
+    fn instance(&mut self) -> Probe {
+        let (read, write) = ([Read, Write].map(|l| need("service", GUARDED_SERVICE, l))).into();
+        let (name, node) = (self.random.pick(&SERVICES), self.node());
+        let put = |path: &str, need| probe(format!("PUT /v1/agent/{path}"), [need]);
+        let get = |path: &str, need| probe(format!("GET /v1/agent/{path}"), [need]);
+        match self.random.between(0, 9) {
+            0 => get(&format!("service/{GUARDED_ID}"), read),
+            1 => get(&format!("health/service/id/{GUARDED_ID}"), read),
+            2 => get(&format!("health/service/name/{name}"), need("service", name, Read)),
+            3 => put(&format!("service/maintenance/{GUARDED_ID}"), write),
+            4 => put(&format!("check/pass/{GUARDED_CHECK}"), write),
+            5 => put(&format!("check/update/{GUARDED_CHECK}"), write),
+            6 => put("maintenance", need("node", &node, Write)),
+            7 => {
+                let check =
+                    json!({"ID": GUARDED_CHECK, "Name": "c", "TTL": "1h", "ServiceID": "acl-x"});
+                probe("PUT /v1/agent/check/register", [write, need("node", &node, Write)])
+                    .body(&check)
+                    .sign(Sign::Fails("acl-x"))
+            }
+            8 => put("service/register", need("service", "acl-c", Write))
+                .body(&json!({"Name": "acl-c"})),
+            _ => {
+                put("service/deregister/acl-c", need("service", "acl-c", Write)).sign(Sign::IfFound)
+            }
+        }
+    }
+
+    fn agent(&mut self) -> Probe {
+        let (node, event) = (self.node(), self.random.pick(&EVENTS));
+        let name = self.random.pick(&SERVICES);
+        match self.random.between(0, 10) {
+            0 => probe("GET /v1/agent/version", [need("agent", &node, Read)]),
+            1 => probe("PUT /v1/agent/token/none", [need("agent", &node, Write)]),
+            2 => probe("GET /v1/operator/bootstrap", [need("operator", "", Read)]),
+            3 => probe("DELETE /v1/operator/raft/peer", [need("operator", "", Write)]),
+            4 => probe("POST /v1/operator/keyring", [need("keyring", "", Write)]),
+            5 => probe(format!("PUT /v1/event/fire/{event}"), [need("event", event, Write)]),
+            6 => probe("GET /v1/event/list", [need("event", event, Read)])
+                .sign(Sign::MayShow(format!("{event:?}"))),
+            7 => {
+                let line = format!("GET /v1/connect/intentions/match?stale&by=source&name={name}");
+                probe(line, [need("intention", name, Read)])
+            }
+            8 => {
+                let line =
+                    format!("GET /v1/connect/intentions/check?stale&source=a&destination={name}");
+                probe(line, [need("service", name, Read)])
+            }
+            9 => {
+                let body =
+                    json!({"Target": name, "ClientCertURI": "spiffe://a/ns/default/dc/dc1/svc/a"});
+                probe("POST /v1/agent/connect/authorize", [need("service", name, Write)])
+                    .body(&body)
+            }
+            _ => probe("PUT /v1/coordinate/update", [need("node", EXTERNAL_NODE, Write)])
+                .body(&json!({"Node": EXTERNAL_NODE, "Coord": {"Vec": [0, 0, 0, 0, 0, 0, 0, 0]}})),
+        }
+    }
+
+    fn session_or_query(&mut self) -> Probe {
+        let (Fixtures { session, query, token, .. }, node) = (self.fixtures, self.node());
+        let [read, write] = [Read, Write].map(|level| need("query", QUERY, level));
+        let shown = Sign::MayShow(session.clone());
+        let made = match self.random.between(0, 9) {
+            0 => {
+                let body = json!({"TTL": "10s", "Checks": [], "NodeChecks": []});
+                let create = probe("PUT /v1/session/create", [need("session", &node, Write)]);
+                return create.body(&body).by(Decider::Both);
+            }
+            1 => probe(format!("PUT /v1/session/renew/{session}"), [need("session", "n1", Write)])
+                .sign(Sign::IfFound),
+            2 => probe("GET /v1/session/list", [need("session", "n1", Read)]).sign(shown),
+            3 => probe("GET /v1/query", [read]).shows(QUERY),
+            4 => probe(format!("GET /v1/query/{query}"), [read, need("acl", "", Write)])
+                .shows(&token.1),
+            5 => probe(format!("GET /v1/query/{QUERY}/explain"), [read]),
+            6 => probe("POST /v1/query", [write]).body(&json!({"Name": QUERY})),
+            7 => probe(format!("PUT /v1/query/{query}"), [write, need("query", "acl-qr", Write)])
+                .body(&json!({"Name": "acl-qr"})),
+            _ => {
+                let needs = [need("service", GUARDED_SERVICE, Read), need("node", &node, Read)];
+                let query = json!({"Service": {"Service": GUARDED_SERVICE}});
+                let execute = probe("POST /v1/query/execute", needs).body(&query);
+                return execute.sign(Sign::MayShow(format!("{node:?}"))).by(Decider::Both);
+            }
+        };
+        made.by(Decider::Leader)
+    }
+
+    /// Intentions, config entries and leaf certificates.
+    fn connections(&mut self) -> Probe {
+        let (name, node) = (self.random.pick(&SERVICES), self.node());
+        let exact = |name| format!("/v1/connect/intentions/exact?source=acl-x&destination={name}");
+        let config = |kind: &str| format!("/v1/config/{kind}/{name}");
+        let leaf = |name: &str, need| {
+            probe(format!("GET /v1/agent/connect/ca/leaf/{name}"), [need]).by(Decider::Both)
+        };
+        let intention = [need("intention", name, Write)];
+        let made = match self.random.between(0, 8) {
+            0 => probe(format!("PUT {}", exact(name)), intention).body(&json!({})),
+            1 => probe(format!("DELETE {}", exact(name)), intention),
+            2 => {
+                probe(format!("PUT {}", exact("*")), [Need::Tree("intention", "")]).body(&json!({}))
+            }
+            3 => probe(format!("DELETE {}", config("service-intentions")), intention),
+            4 => {
+                probe(format!("GET {}", config("service-defaults")), [need("service", name, Read)])
+            }
+            5 => probe(
+                format!("DELETE {}", config("service-defaults")),
+                [need("service", name, Write)],
+            ),
+            6 => probe("DELETE /v1/config/proxy-defaults/global", [need("operator", "", Write)]),
+            7 => return leaf("acl-a", need("service", "acl-a", Write)),
+            _ => return leaf(&format!("{node}.node"), need("node", &node, Write)),
+        };
+        made.by(Decider::Leader)
+    }
+
+    /// The ACL system and the servers.
+    fn management(&mut self) -> Probe {
+        let (accessor, secret) = &self.fixtures.token;
+        let [read, write] = [Read, Write].map(|level| [need("acl", "", level)]);
+        let lists = ["tokens", "policies", "roles", "auth-methods", "binding-rules", "suggestions"];
+        let kind = self.random.pick(&["token", "policy", "role", "auth-method", "binding-rule"]);
+        let configuration = self.random.pick(&["operator/autopilot", "connect/ca"]);
+        let configuration = format!("/v1/{configuration}/configuration");
+        let made = match self.random.between(0, 8) {
+            0 => probe(format!("GET /v1/acl/{}", self.random.pick(&lists)), read),
+            1 => probe(format!("PUT /v1/acl/{kind}"), write).body(&json!([])),
+            2 => probe(format!("DELETE /v1/acl/{kind}/{}", super::uuid(self.random)), write),
+            3 => probe(format!("GET /v1/acl/token/{accessor}"), write).shows(secret),
+            4 => probe(format!("GET /v1/acl/token/{accessor}"), read),
+            5 => probe("GET /v1/acl/token/self", []),
+            6 => probe(format!("GET {configuration}"), [need("operator", "", Read)]),
+            7 => probe(format!("PUT {configuration}"), [need("operator", "", Write)])
+                .body(&json!([])),
+            _ => return probe("GET /v1/snapshot", write).by(Decider::Both),
+        };
+        made.by(Decider::Leader)
+    }
+}

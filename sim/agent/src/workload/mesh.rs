@@ -1,0 +1,533 @@
+//! Clients of the service mesh. `web` keeps connections to `cache` open, and opens new ones all the
+//! time. Meanwhile an administrator changes the intentions, deletes the token of the proxies of
+//! `cache`, and stops its instances.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    rc::Rc,
+    time::Duration,
+};
+
+use quorate_host::net::{TcpListener, TcpStream};
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{
+    User,
+    pipeline::{CHANGE_TIMEOUT, Request, Silence},
+    versions::Versions,
+};
+use crate::{
+    cluster::{self, CACHE_PORT, CACHE_UPSTREAM_PORT, CACHE_WEIGHTS, PROXY_TOKEN},
+    random::Random,
+    scenario::Kind,
+};
+
+/// What "at once" means: the time in which a change reaches a proxy.
+const AT_ONCE: Duration = Duration::from_secs(2);
+/// A proxy waits five seconds for each instance.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(12);
+const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a proxy prefers an instance again that has failed.
+const PENALTY: Duration = Duration::from_secs(6);
+/// Number of consecutive connections whose shares are compared with the weights.
+const SAMPLE: usize = 8;
+/// Time without a packet after which a connection ends.
+const DEAD_HOST: Duration = Duration::from_secs(20);
+const MAX_OPEN: usize = 3;
+const PROXY_ACCESSOR: &str = "00000000-0000-4000-8000-000000000007";
+/// The source and the destination of each intention that matters, in the order of precedence.
+const PAIRS: [(&str, &str); 4] = [("web", "cache"), ("*", "cache"), ("web", "*"), ("*", "*")];
+/// The steps that end no connection.
+const GENTLE: [Kind; 5] = [Kind::Crash, Kind::Restart, Kind::Upgrade, Kind::RotateCa, Kind::Age];
+
+/// What the servers have.
+#[derive(Clone, Copy, Debug, Default)]
+struct Permissions {
+    /// Whether each of [`PAIRS`] allows, if it exists.
+    intentions: [Option<bool>; 4],
+    /// Whether the token of the proxies exists, and may write `cache`.
+    has_token: bool,
+    /// False until all has been written once.
+    is_known: bool,
+}
+
+#[derive(Debug, Default)]
+struct Instance {
+    /// Its tasks, while it listens.
+    server: Option<JoinSet<()>>,
+    is_in_maintenance: bool,
+    /// When one of these has changed.
+    changed_at: Duration,
+    /// Whether a connection has reached it.
+    was_reached: bool,
+    stopped_at: Option<Duration>,
+}
+
+impl Instance {
+    fn stopped_since(&self, time: Duration) -> bool {
+        self.stopped_at.is_some_and(|at| at >= time)
+    }
+}
+
+/// The numbers of the connections that an instance has open.
+type Accepted = Rc<RefCell<BTreeSet<u32>>>;
+
+/// A connection that has worked.
+struct Connection {
+    stream: TcpStream,
+    number: u32,
+    instance: usize,
+    opened_at: Duration,
+    /// The oldest version that a proxy may have had since.
+    floor: usize,
+}
+
+/// The time from one restore to the next.
+struct Round<'a> {
+    user: &'a User,
+    epoch: u32,
+    /// The host of `web`.
+    source: usize,
+    versions: RefCell<Versions<Permissions>>,
+    instances: RefCell<Vec<Instance>>,
+    accepted: Accepted,
+    open: RefCell<Vec<Connection>>,
+    /// One that has not answered in time.
+    silent: RefCell<Option<Connection>>,
+}
+
+/// An instance of `cache`. It answers the number of a connection with its own.
+async fn serve(listener: TcpListener, instance: u32, accepted: Accepted) {
+    let mut connections = JoinSet::new();
+    while let Ok((mut stream, _)) = listener.accept().await {
+        let accepted = Rc::clone(&accepted);
+        while connections.try_join_next().is_some() {}
+        connections.spawn_local(async move {
+            let mut known = None;
+            while let Ok(number) = stream.read_u32().await {
+                accepted.borrow_mut().insert(*known.insert(number));
+                // The next read fails, too.
+                let _ = stream.write_u32(instance).await;
+            }
+            known.map(|number| accepted.borrow_mut().remove(&number))
+        });
+    }
+}
+
+/// The instance at the other end.
+async fn echo(stream: &mut TcpStream, number: u32, patience: Duration) -> Result<usize, Silence> {
+    let exchange = async { stream.write_u32(number).await.and(stream.read_u32().await) };
+    let answer = timeout(patience, exchange).await.map_err(|_| Silence::TimedOut)?;
+    answer.map(|instance| instance as usize).map_err(|_| Silence::Closed)
+}
+
+impl User {
+    /// Runs the clients of the mesh, for the whole cluster.
+    pub(super) async fn use_mesh(&self) {
+        let count = cluster::caches(&self.scenario);
+        while self.host() == 0 && count > 0 {
+            let epoch = self.next_epoch().await;
+            let random = |name| Random::new(self.scenario.seed, &format!("{name} {epoch}"));
+            let hosts = self.scenario.primary();
+            let round = Round {
+                user: self,
+                epoch,
+                source: hosts - 1,
+                versions: RefCell::new(Versions::new(Permissions::default(), hosts)),
+                instances: RefCell::new((0..count).map(|_| Instance::default()).collect()),
+                accepted: Accepted::default(),
+                open: RefCell::default(),
+                silent: RefCell::default(),
+            };
+            tokio::select! {
+                biased;
+                () = self.end_of_epoch(epoch) => {}
+                () = round.administer(random("intentions")) => {}
+                () = round.connect(random("connect")) => {}
+                () = round.hold() => {}
+                () = round.expect_ends() => {}
+            }
+            drop(round);
+            // The ports of the instances are free after that.
+            sleep(ECHO_TIMEOUT).await;
+        }
+    }
+}
+
+impl Round<'_> {
+    fn now(&self) -> Duration {
+        self.user.checks().now()
+    }
+
+    fn check(&self, invariant: &'static str, holds: bool, why: impl FnOnce() -> String) {
+        self.user.check_in(self.epoch, invariant, holds, why);
+    }
+
+    /// Starts or stops an instance.
+    fn toggle(&self, host: usize) {
+        let instance = &mut self.instances.borrow_mut()[host];
+        instance.changed_at = self.now();
+        if instance.server.take().is_some() {
+            instance.stopped_at = Some(self.now());
+        } else {
+            let address = SocketAddr::from(([0; 4], CACHE_PORT));
+            let listener = self.user.stack_of(host).listen(address).expect("the port is free");
+            let server =
+                serve(TcpListener::Simulated(listener), host as u32, self.accepted.clone());
+            instance.server.insert(JoinSet::new()).spawn_local(server);
+        }
+        self.user.see(format!("cache on n{} listens: {}", host + 1, instance.server.is_some()));
+    }
+
+    /// Repeats a request until it is acknowledged. Returns false if an attempt has failed.
+    async fn insist(&self, request: Request, random: &mut Random) -> bool {
+        let mut is_certain = true;
+        loop {
+            let host = self.user.pick_agent(random);
+            if let Some(mut pipeline) =
+                self.user.pipeline(host, std::slice::from_ref(&request)).await
+            {
+                let response = pipeline.receive(CHANGE_TIMEOUT).await;
+                if response.is_ok_and(|r| r.status == 200 || r.text().contains("already in use")) {
+                    return is_certain;
+                }
+                is_certain = false;
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    /// Makes one change. Returns the same as [`Self::insist`].
+    async fn change(&self, next: Permissions, request: Request, random: &mut Random) -> bool {
+        self.versions.borrow_mut().propose(next);
+        self.user.see(format!("the mesh gets {next:?}"));
+        let is_certain = self.insist(request, random).await;
+        self.versions.borrow_mut().acknowledge(self.now());
+        is_certain
+    }
+
+    async fn set_intention(&self, pair: usize, action: Option<bool>, random: &mut Random) -> bool {
+        let (mut next, (source, destination)) = (*self.versions.borrow().last(), PAIRS[pair]);
+        next.intentions[pair] = action;
+        let source = if random.percent(30) { source.to_uppercase() } else { source.into() };
+        let path =
+            format!("/v1/connect/intentions/exact?source={source}&destination={destination}");
+        let body = json!({"Action": if action == Some(true) { "allow" } else { "deny" }});
+        let method = if action.is_some() { "PUT" } else { "DELETE" };
+        self.change(next, Request::new(format!("{method} {path}"), &body), random).await
+    }
+
+    /// Replaces both intentions for `cache` by a config entry.
+    async fn set_entry(&self, actions: [Option<bool>; 2], random: &mut Random) -> bool {
+        let mut next = *self.versions.borrow().last();
+        next.intentions[..2].copy_from_slice(&actions);
+        let source = |(action, (name, _)): (&Option<bool>, (&str, &str))| {
+            Some(json!({"Name": name, "Action": if (*action)? { "allow" } else { "deny" }}))
+        };
+        let sources: Vec<_> = actions.iter().zip(PAIRS).filter_map(source).collect();
+        let entry = json!({"Kind": "service-intentions", "Name": "cache", "Sources": sources});
+        let delete = "DELETE /v1/config/service-intentions/cache";
+        let line = if sources.is_empty() { delete } else { "PUT /v1/config" };
+        self.change(next, Request::new(line, &entry), random).await
+    }
+
+    /// Gives the token of the proxies the identity of this service. `None`: deletes it.
+    async fn set_token(&self, is_new: bool, service: Option<&str>, random: &mut Random) -> bool {
+        let next =
+            Permissions { has_token: service == Some("cache"), ..*self.versions.borrow().last() };
+        let mut token = json!({"AccessorID": PROXY_ACCESSOR, "SecretID": PROXY_TOKEN});
+        token["ServiceIdentities"] = json!([{"ServiceName": service}]);
+        let line = match service {
+            Some(_) if is_new => "PUT /v1/acl/token".into(),
+            Some(_) => format!("PUT /v1/acl/token/{PROXY_ACCESSOR}"),
+            None => format!("DELETE /v1/acl/token/{PROXY_ACCESSOR}"),
+        };
+        self.change(next, Request::new(line, &token), random).await
+    }
+
+    /// Changes something for a while. What has had a failed attempt stays as it is, because that
+    /// attempt may still take effect.
+    async fn administer(&self, mut random: Random) {
+        let (random, count) = (&mut random, self.instances.borrow().len());
+        (0..count).for_each(|host| self.toggle(host));
+        let mut is_token_free = self.user.scenario.has("acl");
+        if is_token_free {
+            is_token_free = self.set_token(true, Some("cache"), random).await;
+            is_token_free &= self.set_token(false, Some("cache"), random).await;
+        }
+        let mut are_intentions_free = self.set_entry([Some(true), None], random).await;
+        for pair in 2..PAIRS.len() {
+            are_intentions_free &= self.set_intention(pair, None, random).await;
+        }
+        let first =
+            Permissions { has_token: true, is_known: true, ..*self.versions.borrow().last() };
+        self.versions.borrow_mut().propose(first);
+        self.versions.borrow_mut().acknowledge(self.now());
+        loop {
+            let is_open = self.allows(self.versions.borrow().last());
+            let longest = if is_open { random.pick(&[2000, 8000]) } else { 4000 };
+            sleep(Duration::from_millis(random.between(longest / 4, longest))).await;
+            let pause = Duration::from_millis(random.between(2500, 4000));
+            let mut action = || random.pick(&[None, Some(true), Some(!is_open)]);
+            let (actions, host) = ([action(), action()], random.bits() as usize % count);
+            match random.between(u64::from(!is_open) * 4, 9) {
+                0 => {
+                    self.toggle(host);
+                    sleep(pause).await;
+                    self.toggle(host);
+                }
+                1 if count > 1 => self.maintain(host, pause).await,
+                2..=3 if is_token_free => {
+                    let is_deleted =
+                        random.percent(50) || cluster::connects_by_default(&self.user.scenario);
+                    let other = (!is_deleted).then_some("other");
+                    is_token_free = self.set_token(false, other, random).await;
+                    sleep(pause).await;
+                    is_token_free =
+                        is_token_free && self.set_token(is_deleted, Some("cache"), random).await;
+                }
+                4..=5 if are_intentions_free => {
+                    are_intentions_free = self.set_entry(actions, random).await
+                }
+                6.. if are_intentions_free => {
+                    // The intention that decides now, or one that takes precedence over it.
+                    let last = *self.versions.borrow().last();
+                    let deciding = last.intentions.iter().position(Option::is_some).unwrap_or(3);
+                    let pair = random.between(0, deciding as u64 + 1).min(3) as usize;
+                    let action = random.pick(&[None, Some(!is_open), Some(!is_open)]);
+                    are_intentions_free = self.set_intention(pair, action, random).await;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Takes an instance out of DNS for a while.
+    async fn maintain(&self, host: usize, pause: Duration) {
+        for is_on in [true, false] {
+            let line = format!("PUT /v1/agent/service/maintenance/cache?enable={is_on}");
+            let request = Request::new(line, &"");
+            self.instances.borrow_mut()[host].changed_at = Duration::MAX / 2;
+            while self.user.exchange(host, request.clone()).await.is_none_or(|r| r.status != 200) {
+                sleep(ECHO_TIMEOUT).await;
+            }
+            self.user.see(format!("cache on n{} is in maintenance: {is_on}", host + 1));
+            self.instances.borrow_mut()[host].is_in_maintenance = is_on;
+            self.instances.borrow_mut()[host].changed_at = self.now();
+            sleep(pause * u32::from(is_on)).await;
+        }
+    }
+
+    fn allows(&self, permissions: &Permissions) -> bool {
+        let deciding = permissions.intentions.into_iter().flatten().next();
+        deciding.unwrap_or_else(|| cluster::connects_by_default(&self.user.scenario))
+    }
+
+    /// The oldest version that the proxies on each host may have now.
+    fn floors(&self) -> Vec<usize> {
+        let (mut versions, checks) = (self.versions.borrow_mut(), self.user.checks());
+        versions.observe(&checks);
+        let floor = |host| {
+            let due = versions.due(&checks, host, AT_ONCE);
+            if checks.conditions.remark().is_empty() {
+                versions.raise(host, due, checks.now());
+            }
+            versions.floor(host)
+        };
+        (0..=self.source).map(floor).collect()
+    }
+
+    /// Whether all versions from this one on let `web` connect.
+    fn is_open_since(&self, version: usize) -> bool {
+        self.versions
+            .borrow()
+            .since(version)
+            .iter()
+            .all(|p| p.is_known && p.has_token && self.allows(p))
+    }
+
+    /// Data has passed, so both proxies must have a version that allows it.
+    fn expect_permission(
+        &self,
+        floors: &[usize],
+        instance: usize,
+        (what, patience): (&str, Duration),
+    ) {
+        let (versions, remark) = (self.versions.borrow(), self.user.checks().conditions.remark());
+        for (host, needs_token) in [(self.source, false), (instance, true)] {
+            // The floors do not rise during a partial fault, so that its failures name it.
+            let due = versions.due(&self.user.checks(), host, AT_ONCE + patience);
+            let window = versions.since(floors[host].max(due));
+            let allows =
+                |p: &Permissions| !p.is_known || self.allows(p) && (p.has_token || !needs_token);
+            self.check("mesh-denied", window.iter().any(allows), || {
+                format!("the proxy on n{} carries {what} connection{remark}: {window:?}", host + 1)
+            });
+        }
+    }
+
+    /// Whether nothing has happened that may end connections to an instance.
+    fn is_undisturbed(&self, instance: usize) -> bool {
+        self.user.has_had_only(&[self.source, instance], &GENTLE)
+    }
+
+    /// Whether a connection that has begun then must have reached an instance.
+    fn must_connect(&self, floors: &[usize], began: Duration) -> bool {
+        let instances = self.instances.borrow();
+        let is_ready = |one: &Instance| {
+            let has_settled = one.changed_at + AT_ONCE <= began;
+            one.server.is_some() && !one.is_in_maintenance && one.was_reached && has_settled
+        };
+        let calm = self.user.checks().conditions.calm_since();
+        let is_calm = calm.is_some_and(|since| since <= began);
+        // An agent that is down renews no certificate, and its instance is the last choice.
+        let has_aged = self.user.has_had(Kind::Age);
+        let all_hosts: Vec<_> = (0..=self.source).collect();
+        let is_gentle = match has_aged {
+            true => self.user.has_had_only(&all_hosts, &[Kind::Age, Kind::RotateCa]),
+            false => (0..instances.len()).all(|host| self.is_undisturbed(host)),
+        };
+        let has_restarts = GENTLE[..3].iter().any(|kind| self.user.has_had(*kind));
+        let ready = instances.iter().filter(|one| is_ready(one)).count();
+        let needed = if has_restarts && !is_calm { instances.len() } else { 1 };
+        let floor =
+            floors[..instances.len()].iter().min().map_or(0, |f| floors[self.source].min(*f));
+        let has_clocks = is_calm || !self.user.has_had(Kind::Clock);
+        let has_stopped = instances.iter().any(|one| one.stopped_since(began));
+        (is_calm || is_gentle)
+            && !has_stopped
+            && has_clocks
+            && ready >= needed
+            && self.is_open_since(floor)
+    }
+
+    /// Opens new connections, and keeps some.
+    async fn connect(&self, mut random: Random) {
+        let mut sample = Vec::new();
+        for number in self.epoch << 16.. {
+            sleep(Duration::from_millis(random.between(100, 600))).await;
+            let (floors, began) = (self.floors(), self.now());
+            let (stream, mut answer) =
+                (self.user.connect_on(self.source, CACHE_UPSTREAM_PORT), None);
+            let mut stream = stream.await;
+            if let Some(stream) = &mut stream {
+                answer = Some(echo(stream, number, CONNECT_TIMEOUT).await);
+            }
+            let is_due = self.must_connect(&floors, began);
+            if is_due {
+                self.check("mesh-connects", matches!(answer, Some(Ok(_))), || {
+                    format!("web on n{} reaches no cache: {answer:?}", self.source + 1)
+                });
+            }
+            let Some((stream, Ok(instance))) = stream.zip(answer) else {
+                sample.clear();
+                continue;
+            };
+            self.expect_permission(&floors, instance, ("a new", self.now() - began));
+            self.instances.borrow_mut()[instance].was_reached = true;
+            self.expect_choice(&mut sample, instance, is_due.then_some(began));
+            if self.open.borrow().len() < MAX_OPEN {
+                let floor = floors[self.source].min(floors[instance]);
+                self.open.borrow_mut().push(Connection {
+                    stream,
+                    number,
+                    instance,
+                    opened_at: began,
+                    floor,
+                });
+            }
+        }
+    }
+
+    /// In a calm cluster, only healthy instances get connections, in proportion to their weights.
+    fn expect_choice(&self, sample: &mut Vec<usize>, instance: usize, began: Option<Duration>) {
+        let (instances, calm) =
+            (self.instances.borrow(), self.user.checks().conditions.calm_since());
+        let Some((began, calm)) = began.zip(calm).filter(|(began, calm)| calm <= began) else {
+            return sample.clear();
+        };
+        let chosen = &instances[instance];
+        let is_hidden = chosen.is_in_maintenance && chosen.changed_at + AT_ONCE <= began;
+        self.check("mesh-choice", !is_hidden, || format!("n{} is in maintenance", instance + 1));
+        let is_steady = |one: &Instance| {
+            let is_up = one.server.is_some() && !one.is_in_maintenance && one.was_reached;
+            is_up && one.changed_at.max(calm) + PENALTY <= began
+        };
+        let versions = self.versions.borrow();
+        let is_open =
+            self.is_open_since(versions.acknowledged(began.saturating_sub(PENALTY + AT_ONCE)));
+        if !is_open || !instances.iter().all(is_steady) {
+            return sample.clear();
+        }
+        sample.push(instance);
+        if sample.len() == SAMPLE {
+            let mut counts = BTreeMap::new();
+            sample.drain(..).for_each(|host| *counts.entry(host).or_insert(0_u64) += 1);
+            let total: u64 = CACHE_WEIGHTS[..instances.len()].iter().sum();
+            let is_fair = |(host, count): (&usize, &u64)| {
+                count.abs_diff(SAMPLE as u64 * CACHE_WEIGHTS[*host] / total) <= 1
+            };
+            self.check("mesh-choice", counts.iter().all(is_fair), || {
+                format!("the weights {CACHE_WEIGHTS:?} give the connections {counts:?}")
+            });
+        }
+    }
+
+    /// A connection to a host that is gone ends, unless the host comes back.
+    async fn expect_ends(&self) {
+        loop {
+            sleep(ECHO_TIMEOUT).await;
+            let Some(Connection { mut stream, instance, .. }) = self.silent.take() else {
+                continue;
+            };
+            let has_ended = timeout(DEAD_HOST, stream.read_u32()).await.is_ok();
+            // Some packets pass a link that loses others.
+            self.check("mesh-ends", has_ended || self.user.has_had(Kind::Lose), || {
+                format!("a connection to n{} neither works nor ends", instance + 1)
+            });
+        }
+    }
+
+    /// Uses the open connections in turn.
+    async fn hold(&self) {
+        loop {
+            sleep(Duration::from_millis(200)).await;
+            let next = self.open.borrow_mut().pop();
+            let Some(mut connection) = next else { continue };
+            let (floors, Connection { number, instance, opened_at, .. }) =
+                (self.floors(), &connection);
+            let (number, instance, opened_at) = (*number, *instance, *opened_at);
+            let answer = echo(&mut connection.stream, number, ECHO_TIMEOUT).await;
+            let now = self.floors();
+            connection.floor = connection.floor.min(now[self.source]).min(now[instance]);
+            let has_stopped = self.instances.borrow()[instance].stopped_since(opened_at);
+            if self.is_undisturbed(instance) {
+                let may_end = has_stopped || !self.is_open_since(connection.floor);
+                let holds = answer.is_ok() || may_end && answer == Err(Silence::Closed);
+                self.check("mesh-stays", holds, || {
+                    format!("a connection to n{} is {answer:?}", instance + 1)
+                });
+            }
+            if answer.is_ok() {
+                self.expect_permission(&floors, instance, ("an open", ECHO_TIMEOUT));
+                self.open.borrow_mut().insert(0, connection);
+            } else if answer == Err(Silence::TimedOut) {
+                self.silent.replace(Some(connection));
+            } else if !has_stopped {
+                sleep(ECHO_TIMEOUT / 2).await;
+                let is_left = self.accepted.borrow().contains(&number)
+                    && !self.instances.borrow()[instance].stopped_since(opened_at);
+                self.check("mesh-denied", !is_left || !self.is_undisturbed(instance), || {
+                    format!("a connection has ended only for its client, not on n{}", instance + 1)
+                });
+            }
+        }
+    }
+}
