@@ -10,19 +10,19 @@ use crate::support::{Agent, Lab, Output, Process, binary, eventually, lab, quora
 const SOON: Duration = Duration::from_secs(60);
 
 /// The host 127.0.0.N, with its own directories.
-struct Host<'a> {
+pub(crate) struct Host<'a> {
     lab: &'a Lab,
     name: &'a str,
     ip: String,
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 impl<'a> Host<'a> {
-    fn new(lab: &'a Lab, name: &'a str, n: u8) -> Self {
+    pub(crate) fn new(lab: &'a Lab, name: &'a str, n: u8) -> Self {
         Self { lab, name, ip: format!("127.0.0.{n}"), dir: lab.path(&format!("host-{n}")) }
     }
 
-    fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.dir.join("etc").join(name)
     }
 
@@ -34,12 +34,12 @@ impl<'a> Host<'a> {
         Process::start(Path::new("env"), &Vec::from_iter(line.split_whitespace()))
     }
 
-    fn run(&self, line: &str) -> Output {
+    pub(crate) fn run(&self, line: &str) -> Output {
         self.spawn("", line).finish(2 * SOON)
     }
 
     /// Repeats a command until it succeeds, and returns its output.
-    fn ok(&self, line: &str) -> String {
+    pub(crate) fn ok(&self, line: &str) -> String {
         let mut stdout = String::new();
         until(line, SOON, || {
             let output = self.run(line);
@@ -49,19 +49,19 @@ impl<'a> Host<'a> {
         stdout.trim().to_owned()
     }
 
-    fn flags(&self) -> String {
+    pub(crate) fn flags(&self) -> String {
         let data = self.dir.join("data");
         format!("-node={} -bind={} -data-dir={}", self.name, self.ip, data.display())
     }
 
-    fn start(&self) -> Agent {
+    pub(crate) fn start(&self) -> Agent {
         let (dir, client) = (self.dir.join("etc"), format!("-client={}", self.ip));
         let words = ["agent", "-config-dir", dir.to_str().unwrap(), &client, "-until-stdin-ends"];
         self.lab.agent(self.name, &self.ip).spawn_words(&words)
     }
 
     /// Runs `init` or `join`, and starts the agent.
-    fn set_up(&self, command: &str) -> Agent {
+    pub(crate) fn set_up(&self, command: &str) -> Agent {
         let output = self.run(&format!("{command} {}", self.flags()));
         assert_eq!(output.code, Some(0), "{output:?}");
         let agent = self.start();
@@ -74,17 +74,17 @@ impl<'a> Host<'a> {
         format!("join {}", self.ok(&format!("invite -format=token {flags}")))
     }
 
-    fn fails(&self, line: &str, why: &str) {
+    pub(crate) fn fails(&self, line: &str, why: &str) {
         let output = self.run(line);
         assert!(output.code == Some(1) && output.stderr.contains(why), "{why}: {output:?}");
     }
 
-    fn is_refused(&self, join: &str, why: &str) {
+    pub(crate) fn is_refused(&self, join: &str, why: &str) {
         self.fails(&format!("{join} {}", self.flags()), why);
         assert!(!self.dir.exists(), "{why}: files are left");
     }
 
-    fn sees(&self, node: &str, status: &str) {
+    pub(crate) fn sees(&self, node: &str, status: &str) {
         eventually(status, SOON, || {
             self.run("members").stdout.lines().any(|l| l.starts_with(node) && l.contains(status))
         });

@@ -1,5 +1,7 @@
 //! Data directories of released versions. `tests/releases/make` has written them.
 
+mod clusters;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -8,7 +10,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::support::{Agent, eventually, lab};
+use crate::support::{Agent, eventually, lab, until};
 
 const SOON: Duration = Duration::from_secs(30);
 /// The management token of the servers in the examples.
@@ -23,12 +25,17 @@ fn releases() -> Vec<PathBuf> {
     all
 }
 
+/// Copies an example, and unpacks its Raft database.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
     for entry in fs::read_dir(from).expect("the example") {
         let (name, path) = entry.map(|e| (e.file_name(), e.path())).expect("an entry");
         if path.is_dir() {
             copy(&path, &to.join(name));
+        } else if name == "store.redb.gz" {
+            let packed = fs::File::open(&path).expect("the store");
+            let mut store = fs::File::create(to.join("store.redb")).expect("a file");
+            std::io::copy(&mut flate2::read::GzDecoder::new(packed), &mut store).expect("a store");
         } else {
             fs::copy(&path, to.join(name)).expect("a copy");
         }
@@ -56,14 +63,18 @@ fn changes(place: &str, older: &Value, newer: &Value) -> Vec<String> {
 }
 
 /// Waits until the agent gives all answers that the file contains.
-fn answers_as(agent: &Agent, file: &Path) {
+fn answers_as(agent: &Agent, token: &str, file: &Path) {
     let answers = fs::read_to_string(file).expect("the answers");
     let answers: Value = serde_json::from_str(&answers).expect("JSON");
     for (path, older) in answers.as_object().into_iter().flatten() {
         let mark = if path.contains('?') { '&' } else { '?' };
-        let path = format!("/v1/{path}{mark}token={TOKEN}");
-        let changed = || changes(&path, older, &agent.get(&path).json());
-        eventually("the answers are the same", SOON, || changed().is_empty());
+        let path = format!("/v1/{path}{mark}token={token}");
+        until("the answers are the same", SOON, || {
+            let body = agent.get(&path).body;
+            let newer = serde_json::from_str(&body).map_err(|_| format!("{path}: {body}"))?;
+            let changed = changes(&path, older, &newer);
+            if changed.is_empty() { Ok(()) } else { Err(changed.join("\n")) }
+        });
     }
 }
 
@@ -77,7 +88,7 @@ fn the_data_of_every_release_is_read() {
         let _ = fs::remove_dir_all(spec.data());
         copy(&release.join("data"), spec.data());
         let agent = spec.start();
-        answers_as(&agent, &release.join("answers.json"));
+        answers_as(&agent, TOKEN, &release.join("answers.json"));
         // It knows the other member and the key of the cluster.
         let id = fs::read_to_string(release.join("data/node-id")).expect("an ID");
         assert_eq!(agent.get("/v1/agent/self").json()["Config"]["NodeID"], id.trim());
@@ -105,10 +116,7 @@ fn the_data_of_every_released_server_is_read() {
         ));
         let _ = fs::remove_dir_all(spec.data());
         copy(&release.join("server"), spec.data());
-        let packed = fs::File::open(spec.data().join("store.redb.gz")).expect("the store");
-        let mut store = fs::File::create(spec.data().join("store.redb")).expect("a file");
-        std::io::copy(&mut flate2::read::GzDecoder::new(packed), &mut store).expect("a store");
-        answers_as(&spec.start(), &release.join("server.json"));
+        answers_as(&spec.start(), TOKEN, &release.join("server.json"));
     }
 }
 

@@ -1,0 +1,273 @@
+"""The part of `make` that writes an enrolled cluster, and a live migration from Consul.
+
+    make_clusters.py PROGRAM DIRECTORY
+
+It needs root, libfaketime, and `consul` in PATH. Each example has a JSON file with the responses of
+the agents that wrote it. tests/upgrade/clusters.rs compares them with those of later versions.
+"""
+
+import gzip
+import http.client
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from harness import isolate
+
+CONFIG_DIR, DATA_DIR = "/etc/quorate.d", "/var/lib/quorate"
+# Secrets of ACL tokens, which the tests know, too.
+MANAGEMENT, TEMPLATED, READER, DELETED = (f"{n * 8}-2222-3333-4444-555555555555" for n in "1456")
+GLOBAL_MANAGEMENT = [{"ID": "00000000-0000-0000-0000-000000000001"}]
+PRINTER = {
+    "ID": "77777777-2222-3333-4444-555555555555",
+    "Node": "Printer",
+    "Address": "10.9.9.9",
+    "TaggedAddresses": {"wan": "192.0.2.9"},
+    "NodeMeta": {"floor": "2"},
+    "Service": {
+        "ID": "lpd-1",
+        "Service": "lpd",
+        "Tags": ["color"],
+        "Address": "10.9.9.10",
+        "Port": 515,
+        "Meta": {"paper": "a4"},
+        "Weights": {"Passing": 5, "Warning": 2},
+    },
+    "Checks": [
+        {"CheckID": "paper", "Name": "Paper", "Status": "warning", "ServiceID": "lpd-1", "Notes": "n"},
+        {"CheckID": "up", "Name": "Up", "Status": "passing", "Definition": {"TCP": "10.9.9.9:515", "Interval": "9s"}},
+    ],
+}
+PROXY = {
+    "Kind": "connect-proxy",
+    "Service": "lpd-proxy",
+    "Port": 21000,
+    "Proxy": {"DestinationServiceName": "lpd", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 5432}]},
+}
+
+
+def until(what: str, is_done: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 90
+    while not is_done():
+        if time.monotonic() > deadline:
+            sys.exit(f"FAILED: waiting for {what}; the logs are in {Path.cwd()}")
+        time.sleep(0.1)
+
+
+class Host:
+    """The host 127.0.0.N. Its processes see its directories at the paths of the package."""
+
+    def __init__(self, program: str, name: str, number: int) -> None:
+        self.program, self.name, self.address = program, name, f"127.0.0.{number}"
+        self.etc, self.data = Path(name, "etc"), Path(name, "data")
+        self.etc.mkdir(parents=True)
+        self.data.mkdir()
+        self.token, self.port = "", 8500
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def command(self, *words: str) -> list[str]:
+        mounts = f'mount --bind {self.etc} {CONFIG_DIR}; mount --bind {self.data} {DATA_DIR}; exec env "$@"'
+        return ["unshare", "--mount", "sh", "-ec", mounts, "sh", f"CONSUL_HTTP_ADDR={self.address}", *words]
+
+    def run(self, *words: str) -> str:
+        return subprocess.check_output(self.command(self.program, *words), text=True).strip()
+
+    def start(self, *variables: str) -> None:
+        words = [self.program, "agent", f"-config-dir={CONFIG_DIR}", f"-client={self.address}"]
+        with Path(f"{self.name}.log").open("ab") as log:
+            self.process = subprocess.Popen(self.command(*variables, *words), stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        assert self.process
+        self.process.kill()
+        self.process.wait()
+
+    def request(self, method: str, path: str, body: object = None) -> tuple[int, str]:
+        connection = http.client.HTTPConnection(self.address, self.port, timeout=30)
+        try:
+            text = None if body is None else json.dumps(body)
+            connection.request(method, f"/v1/{path}", text, {"X-Consul-Token": self.token})
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+        except OSError as error:
+            return 0, str(error)
+        finally:
+            connection.close()
+
+    def ask(self, method: str, path: str, body: object = None) -> Any:
+        status, text = self.request(method, path, body)
+        if status != 200:
+            sys.exit(f"FAILED: {method} {path} at {self.name}: {status} {text}; the logs are in {Path.cwd()}")
+        return json.loads(text or "null")
+
+    def wait_for_token(self) -> None:
+        until(f"the token of {self.name}", lambda: self.request("GET", "acl/token/self")[0] == 200)
+
+    def set_up(self, *words: str, variables: tuple[str, ...] = ()) -> None:
+        """Runs `init` or `join`, and starts the agent."""
+        self.run(*words, f"-node={self.name}", f"-bind={self.address}", "-start=false")
+        files = [self.etc / "cluster" / name for name in ("management-token", "host-token")]
+        self.token = next(file for file in files if file.exists()).read_text().strip()
+        self.start(*variables)
+        self.wait_for_token()
+
+    def invite(self, *flags: str) -> str:
+        return self.run("invite", "-format=token", *flags)
+
+    def record(self, file: Path, *paths: str) -> None:
+        file.write_text(json.dumps({path: self.ask("GET", path) for path in paths}, indent=1) + "\n")
+
+    def keep(self, place: Path) -> None:
+        """Copies the files of a stopped host. The Raft database is mostly zeros."""
+        shutil.copytree(self.name, place, ignore=shutil.ignore_patterns("lock"))
+        for store in place.glob("data/store.redb"):
+            store.with_suffix(".redb.gz").write_bytes(gzip.compress(store.read_bytes(), mtime=0))
+            store.unlink()
+
+
+def found_cluster(s1: Host) -> str:
+    """Returns an invitation that stays open. Its TTL is at most a year, so the clock steps for it."""
+    clock = Path("clock").resolve()
+    clock.write_text("+0")
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
+    faked = (f"LD_PRELOAD={library}", f"FAKETIME_TIMESTAMP_FILE={clock}", "FAKETIME_NO_CACHE=1")
+    s1.set_up("init", "-datacenter=east", variables=(*faked, "FAKETIME_DONT_FAKE_MONOTONIC=1"))
+    until("a scheduled snapshot", lambda: "snapshot saved" in Path("s1.log").read_text())
+    clock.write_text("+25y")
+    invitation = s1.invite("-uses=2", "-service=web")
+    s1.kill()
+    s1.start()
+    s1.wait_for_token()
+    return invitation
+
+
+def fill(s1: Host, c1: Host) -> None:
+    """Writes a service, external nodes, and tokens with builtin policies."""
+    c1.run("services", "register", "-name=db", "-port=5432", "-user=root")
+    s1.ask("PUT", "kv/color", "red")
+    s1.run("intention", "create", "web", "db")
+    s1.ask("PUT", "catalog/register", PRINTER)
+    s1.ask("PUT", "catalog/register", {"Node": "Printer", "SkipNodeUpdate": True, "Service": PROXY})
+    coordinate = {"Vec": [0.001] * 8, "Error": 0.5, "Adjustment": 0, "Height": 0.0001}
+    s1.ask("PUT", "coordinate/update", {"Node": "Printer", "Coord": coordinate})
+    s1.ask("PUT", "catalog/register", {"Node": "gone", "Address": "10.9.9.8", "Service": {"Service": "lpd"}})
+    until("both external nodes", lambda: len(c1.ask("GET", "catalog/service/lpd")) == 2)
+    s1.ask("PUT", "catalog/deregister", {"Node": "gone"})
+    templates = [{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "web"}}]
+    s1.ask("PUT", "acl/token", {"SecretID": TEMPLATED, "TemplatedPolicies": templates})
+    s1.ask("PUT", "acl/token", {"SecretID": READER, "Policies": [{"Name": "builtin/global-read-only"}]})
+
+
+def crashes_after_deletion(s1: Host, c1: Host) -> bool:
+    """Tries to kill the client when it has saved the deletion of a token, and not yet its ACL replica."""
+    accessor = s1.ask("PUT", "acl/token", {"SecretID": DELETED, "Policies": GLOBAL_MANAGEMENT})["AccessorID"]
+    until("the saved replica", lambda: accessor in (c1.data / "access.json").read_text())
+    s1.ask("DELETE", f"acl/token/{accessor}")
+    deletions, deadline = c1.data / "deleted-tokens.json", time.monotonic() + 3
+    while not deletions.exists() and time.monotonic() < deadline:
+        time.sleep(0.0005)
+    c1.kill()
+    if deletions.exists() and accessor in (c1.data / "access.json").read_text():
+        return True
+    c1.start()
+    c1.wait_for_token()
+    return False
+
+
+def enrolled(program: str, place: Path) -> None:
+    """Two servers, a client from `join`, and one that has enrolled by itself, as in a container."""
+    hosts = [Host(program, name, number) for number, name in enumerate(["s1", "s2", "c1", "c2"], 11)]
+    s1, s2, c1, c2 = hosts
+    place.mkdir()
+    (place / "invitation").write_text(found_cluster(s1) + "\n")
+    s2.set_up("join", s1.invite("-server"))
+    c1.set_up("join", s1.invite("-service=db"))
+    (c2.etc / "host.json").write_text(json.dumps({"node_name": "c2", "bind_addr": c2.address, "data_dir": DATA_DIR}))
+    c2.start(f"QUORATE_INVITATION={s1.invite('-uses=unlimited')}")
+    until("four hosts", lambda: len(s1.ask("GET", "catalog/nodes")) == len(hosts))
+    until("two voters", lambda: s1.run("operator", "raft", "list-peers").count("true") == 2)
+    s1.run("invite", f"-revoke={s1.ask('GET', 'quorate/invitations')[-1]['ID']}")
+    s1.run("keyring", "-rotate")
+    fill(s1, c1)
+    # Agents save their catalog after a delay.
+    until("the saved catalog", lambda: all(b"lpd-proxy" in (host.data / "catalog").read_bytes() for host in hosts))
+    until("a crash after a deletion", lambda: crashes_after_deletion(s1, c1))
+    s1.record(place / "external.json", "catalog/node/Printer", "health/node/Printer", "health/service/lpd")
+    (place / "cluster-id").write_text(Path("s1.log").read_text().split("cluster ID: ")[1].split()[0] + "\n")
+    s1.record(place / "saved.json", "acl/tokens", "acl/policies", "connect/intentions", "kv/color")
+    s1.record(place / "answers.json", "quorate/invitations", "catalog/service/db", "coordinate/node/Printer")
+    s1.run("snapshot", "save", str(place / "cluster.snap"))
+    for host in c2, s2, s1:
+        host.kill()
+    for host in hosts:
+        host.keep(place / host.name)
+
+
+def migration(program: str, place: Path) -> None:
+    """One server during a live migration, and after the handover."""
+    consul, host = Host("consul", "consul", 21), Host(program, "one", 21)
+    consul.token = host.token = MANAGEMENT
+    consul.port = 9500
+    acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": MANAGEMENT, "agent": MANAGEMENT}}
+    common = {"node_name": "one", "bind_addr": host.address, "server": True, "bootstrap_expect": 1, "acl": acl}
+    ports = {"http": consul.port, "dns": -1, "serf_lan": 9301, "serf_wan": 9302, "server": 9300}
+    (consul.etc / "host.json").write_text(json.dumps({**common, "data_dir": DATA_DIR, "ports": ports}))
+    consul.start()
+    consul.wait_for_token()
+    consul.ask("PUT", "agent/service/register", {"Name": "web", "Port": 80})
+    consul.ask("PUT", "catalog/register", PRINTER)
+    consul.ask("PUT", "acl/token", {"SecretID": READER, "Policies": GLOBAL_MANAGEMENT})
+    # Consul's indexes have to exceed those of the new log.
+    for number in range(200):
+        consul.ask("PUT", "kv/count?flags=7", number)
+    session = consul.ask("PUT", "session/create", {"Name": "lock", "Checks": []})["ID"]
+    consul.ask("PUT", f"kv/lock?acquire={session}", "holder")
+    Path("/var/lib/consul").symlink_to(consul.data.resolve())
+    own = {"data_dir": DATA_DIR, "consul_data_dir": "/var/lib/consul", "consul_addr": f"http://{host.address}:9500"}
+    (host.etc / "host.json").write_text(json.dumps({**common, **own}))
+    host.start()
+    until("a leader", lambda: ":" in host.request("GET", "status/leader")[1])
+    for step in "start", "host":
+        host.run("migrate", step, f"-token={MANAGEMENT}")
+    until("the saved catalog", lambda: b"Printer" in (host.data / "catalog").read_bytes())
+    host.record(place / "migrating.json", "quorate/migration", "agent/services", "catalog/node/Printer")
+    host.kill()
+    host.keep(place / "migrating")
+    host.start()
+    host.wait_for_token()
+    host.run("migrate", "finish", f"-token={MANAGEMENT}")
+    until("the end of the migration", (host.data / "consul-migrated").exists)
+    consul.kill()
+    initial = host.ask("GET", "acl/token/self")["AccessorID"]
+    host.token = READER
+    host.ask("DELETE", f"acl/token/{initial}")
+    paths = "kv/?recurse", "session/list", "acl/tokens", "agent/services", "catalog/node/Printer", "quorate/migration"
+    host.record(place / "migrated.json", *paths)
+    host.kill()
+    host.keep(place / "migrated")
+
+
+def main() -> None:
+    isolate()
+    program, place = sys.argv[1], Path(sys.argv[2])
+    work = tempfile.mkdtemp(prefix="quorate-")
+    os.chdir(work)
+    # Mount points, which only this namespace has.
+    Path("etc/quorate.d").mkdir(parents=True)
+    subprocess.run(["mount", "-t", "overlay", "none", "/etc", "-o", f"lowerdir={work}/etc:/etc"], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "none", "/var/lib"], check=True)
+    Path(DATA_DIR).mkdir()
+    enrolled(program, place / "enrolled")
+    migration(program, place)
+    shutil.rmtree(work)
+
+
+if __name__ == "__main__":
+    main()
