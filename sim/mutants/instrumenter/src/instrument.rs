@@ -33,6 +33,7 @@ pub(crate) struct Mutant {
 }
 
 /// Returns the code with all mutants, and their list. The functions in `skipped` get none.
+/// With ` drop` after their name, they only keep all their statements.
 pub(crate) fn instrument(
     file: &str,
     code: &str,
@@ -179,6 +180,9 @@ impl Walk<'_> {
 
     /// Drops the statement at `span`, which consists of `expr`.
     fn omit(&mut self, span: Span, expr: &Expr) {
+        if self.skipped.contains(&&*format!("{} drop", self.function.name)) {
+            return self.visit_expr(expr);
+        }
         let on = self.add("drop", span, &self.text(expr.span()));
         self.insert(span.byte_range().start, format!("if !{on} {{ "));
         self.visit_expr(expr);

@@ -95,6 +95,7 @@ fn ids_are_distinct_and_survive_changes_elsewhere() {
     assert_eq!(BTreeSet::from_iter(ids(&longer, &[])).len(), 4);
     assert_eq!(ids(&longer, &[])[1..], ids(code, &[]));
     assert_eq!(ids(&longer, &["c"]), ids(code, &[]));
+    assert_eq!(ids(code, &["a drop"]), ids(code, &[])[..1]);
 }
 
 #[test]
