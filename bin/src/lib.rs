@@ -24,7 +24,7 @@ mod agent;
 mod certificates;
 #[expect(clippy::disallowed_methods, reason = "commands do not run in the simulator")]
 mod cli;
-#[expect(clippy::disallowed_methods, reason = "commands do not run in the simulator")]
+#[expect(clippy::disallowed_methods, reason = "only some commands run in the simulator")]
 mod client;
 #[cfg(test)]
 #[path = "../../tests/support/compatibility.rs"]

@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use quorate_host::process;
+use quorate_host::{process, simulated::require_os};
 
 use crate::text::printable;
 
@@ -36,16 +36,21 @@ fn printed(result: io::Result<()>) -> ExitCode {
 
 /// Prints stored data as it is, except that a terminal gets no control characters.
 pub(crate) fn print_data(data: &[u8]) -> ExitCode {
-    if io::stdout().is_terminal() {
+    // A simulated process prints only text.
+    if io::stdout().is_terminal() || require_os().is_err() {
         return print(&String::from_utf8_lossy(data));
     }
     printed(io::stdout().write_all(data).and_then(|()| io::stdout().flush()))
 }
 
+/// Prints to standard error as it is. There is nobody to tell if that fails.
+pub(crate) fn note(text: &str) {
+    let _ = process::write_stderr(text);
+}
+
 /// Prints to standard error and returns exit code 1.
 pub(crate) fn fail(text: &str) -> ExitCode {
-    let line = format!("{}\n", printable(text.trim_end(), &LAYOUT));
-    // In one piece, because the log may go to the same place. There is nobody to tell if it fails.
-    let _ = process::write_stderr(&line);
+    // In one piece, because the log may go to the same place.
+    note(&format!("{}\n", printable(text.trim_end(), &LAYOUT)));
     ExitCode::FAILURE
 }

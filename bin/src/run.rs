@@ -61,8 +61,8 @@ pub fn run(words: &[String]) -> ExitCode {
     }
 }
 
-/// Runs `agent`, `connect proxy`, `init` or `join TOKEN` as [`run`] does, but on the caller's event
-/// loop and with the caller's log.
+/// Runs `agent`, `connect proxy`, `init`, or a command that asks an agent, as [`run`] does, but on
+/// the caller's event loop and with the caller's log.
 pub fn serve(words: &[String]) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     let parsed = table::select(words).and_then(|(spec, rest)| parse(spec, rest).ok());
     let given = words.join(" ");
@@ -71,6 +71,7 @@ pub fn serve(words: &[String]) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             Some(p) if p.spec.action == Action::Agent => agent::serve(&p, agent::inherit_log).await,
             Some(p) if p.spec.action == Action::Proxy => proxy::serve(&p).await,
             Some(p) if setup::is_meant(&p) => setup::serve(&p).await,
+            Some(p) if let Action::Ask(ask) = p.spec.action => client::serve(ask, &p).await,
             _ => fail(&format!("'{given}' starts neither an agent nor a proxy")),
         }
     })

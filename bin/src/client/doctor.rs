@@ -2,12 +2,12 @@
 
 use std::{
     io::ErrorKind::PermissionDenied,
-    path::Path,
     process::{ExitCode, Stdio},
     time::Duration,
 };
 
 use net_tokio::catalog::doctor::{Diagnosis, Finding, Severity, listed};
+use quorate_host::{fs, simulated::require_os};
 use tokio::{process::Command, time::timeout};
 
 use super::{
@@ -24,7 +24,7 @@ use crate::{
 /// Exit code if there is advice, and no fault.
 const EXIT_ADVICE: u8 = 2;
 /// Where the packages have the configuration.
-const CONFIG_DIR: &str = quorate_host::fs::CONFIG_DIR;
+const CONFIG_DIR: &str = fs::CONFIG_DIR;
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the agent for the findings.
@@ -101,7 +101,7 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     let down = |cause: String, fix: String| Finding::fault("agent-down", cause, fix);
     let correct = format!("correct that, and {start}");
     // Another user may not read the files.
-    let is_packaged = dir.is_none() && is_local && Path::new(CONFIG_DIR).read_dir().is_ok();
+    let is_packaged = dir.is_none() && is_local && fs::read_dir(CONFIG_DIR).is_ok();
     if is_packaged && let Some(why) = last_exit().await {
         return down(format!("the agent has exited: {why}"), correct);
     }
@@ -121,6 +121,7 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
 
 /// The error with which the last run of the service has ended.
 async fn last_exit() -> Option<String> {
+    require_os().ok()?;
     let mut command = Command::new("journalctl");
     command.args(["-u", "quorate", "-n", "30", "-o", "cat"]).stdin(Stdio::null());
     let output = timeout(JOURNAL_TIMEOUT, command.kill_on_drop(true).output()).await.ok()?.ok()?;

@@ -4,7 +4,6 @@
 
 use std::{
     error::Error as _,
-    fs::{File, Metadata},
     io::{self, Read as _},
     ops::ControlFlow,
     pin::Pin,
@@ -39,7 +38,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::addr::Endpoint;
+use super::{addr::Endpoint, user_file::UserFile};
 use crate::text::printable;
 
 /// Largest accepted answer. Snapshots are not limited.
@@ -376,7 +375,7 @@ fn whole(body: Bytes) -> Content {
 /// A file as the body of a request.
 #[derive(Debug)]
 pub(crate) struct FileBody {
-    file: File,
+    file: UserFile,
     /// Its size in bytes. `None`: it is a pipe.
     size: Option<u64>,
     /// Number of bytes that were read.
@@ -385,8 +384,8 @@ pub(crate) struct FileBody {
 
 impl FileBody {
     /// Begins at the current place.
-    pub(crate) fn new(file: File) -> Self {
-        let size = file.metadata().ok().filter(Metadata::is_file).map(|m| m.len());
+    pub(crate) fn new(file: UserFile) -> Self {
+        let size = file.size();
         Self { file, size, sent: Arc::default() }
     }
 }

@@ -1,6 +1,6 @@
 //! `kv delete`, `kv export`, `kv get` and `kv put`: the key/value store.
 
-use std::{fmt::Write as _, fs::File, io, process::ExitCode};
+use std::{fmt::Write as _, io, process::ExitCode};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited};
@@ -10,6 +10,7 @@ use super::{
     http::Client,
     keys::{Entry, Keys, ON, cannot_open},
     request::CHANGE_TIMEOUT,
+    user_file::UserFile,
 };
 use crate::{cli::parse::Parsed, output};
 
@@ -60,7 +61,7 @@ pub(super) fn data_up_to(argument: &str, limit: u64) -> Result<Vec<u8>, String> 
         return read.map_err(|e| format!("Error! Failed to read stdin: {e}"));
     }
     let Some(path) = argument.strip_prefix('@') else { return Ok(argument.into()) };
-    let read = File::open(path).and_then(|file| read_limited(file, limit));
+    let read = UserFile::open(path).and_then(|file| read_limited(file, limit));
     read.map_err(|e| format!("Error! Failed to read file: {}", cannot_open(path, &e)))
 }
 

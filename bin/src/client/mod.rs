@@ -13,7 +13,7 @@
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share.
 //! - `http` sends them.
-//! - `addr` parses addresses of agents.
+//! - `addr` parses addresses of agents, and `user_file` opens the files that a user names.
 
 mod acl;
 pub(crate) mod addr;
@@ -49,6 +49,7 @@ mod rtt;
 mod services;
 pub(crate) mod snapshot;
 mod suggest;
+pub(crate) mod user_file;
 pub(crate) mod watch;
 mod why;
 
@@ -71,14 +72,18 @@ use request::{AgentSelf, CHANGE_TIMEOUT, READ_TIMEOUT, get};
 
 /// Runs one of the commands.
 pub(crate) fn command(ask: Ask, p: &Parsed) -> ExitCode {
-    let client = match options::client(p, |name| std::env::var(name).ok()) {
-        Ok(client) => client,
-        Err(e) => return output::fail(&format!("Error connecting to the agent: {e}")),
-    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime {
-        Ok(runtime) => runtime.block_on(dispatch(ask, p, &client)),
+        Ok(runtime) => runtime.block_on(serve(ask, p)),
         Err(e) => output::fail(&format!("Error: cannot start the event loop: {e}")),
+    }
+}
+
+/// The same on the current event loop.
+pub(crate) async fn serve(ask: Ask, p: &Parsed) -> ExitCode {
+    match options::client(p, quorate_host::process::variable) {
+        Ok(client) => dispatch(ask, p, &client).await,
+        Err(e) => output::fail(&format!("Error connecting to the agent: {e}")),
     }
 }
 
@@ -174,7 +179,7 @@ async fn reload(client: &Client) -> ExitCode {
     match client.exchange(Method::PUT, "/v1/agent/reload", Bytes::new(), READ_TIMEOUT).await {
         Ok((headers, _)) => {
             if let Some(Ok(names)) = headers.get(RESTART_REQUIRED).map(|names| names.to_str()) {
-                eprintln!("Warning: restart required: {names}");
+                output::note(&format!("Warning: restart required: {names}\n"));
             }
             output::print("Configuration reload triggered\n")
         }
@@ -194,7 +199,7 @@ async fn force_leave(p: &Parsed, client: &Client) -> ExitCode {
         // Another member is alive. Scripts remove a name before they use it again, so this is
         // no error.
         Ok(said) if said.starts_with(b"Warning: ") => {
-            eprintln!("{}", String::from_utf8_lossy(&said));
+            output::note(&format!("{}\n", String::from_utf8_lossy(&said)));
             ExitCode::SUCCESS
         }
         // Only an agent that was told to remove itself has something else to say.
@@ -202,7 +207,7 @@ async fn force_leave(p: &Parsed, client: &Client) -> ExitCode {
             output::fail(&format!("Error force leaving: {}", String::from_utf8_lossy(&said)))
         }
         Ok(_) => {
-            still_votes.inspect(|warning| eprintln!("{warning}"));
+            still_votes.inspect(|warning| output::note(&format!("{warning}\n")));
             ExitCode::SUCCESS
         }
         Err(e) => output::fail(&format!("Error force leaving: {e}")),

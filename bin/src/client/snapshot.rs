@@ -3,8 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
-    io::{self, BufReader, Read, Seek as _, Write as _},
+    io::{self, BufReader, Read},
     ops::ControlFlow,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -15,6 +14,7 @@ use std::{
 
 use hyper::{Method, body::Bytes};
 use quorate_core::catalog::RecordKind;
+use quorate_host::fs;
 use store::{
     access::NOBODY,
     archive::{Extras, Joined},
@@ -27,6 +27,7 @@ use super::{
     http::{Client, FileBody, HttpError},
     keys::cannot_open,
     request::{READ_TIMEOUT, with_query},
+    user_file::UserFile,
 };
 use crate::{cli::parse::Parsed, output};
 
@@ -94,9 +95,10 @@ fn file(p: &Parsed) -> Result<&str, String> {
 }
 
 /// Opens the file in the only argument.
-fn open(p: &Parsed) -> Result<File, String> {
+fn open(p: &Parsed) -> Result<UserFile, String> {
     let path = file(p)?;
-    File::open(path).map_err(|e| format!("Error opening snapshot file: {}", cannot_open(path, &e)))
+    UserFile::open(path)
+        .map_err(|e| format!("Error opening snapshot file: {}", cannot_open(path, &e)))
 }
 
 /// What a snapshot contains. Reads it to its end.
@@ -169,10 +171,10 @@ pub(super) async fn restore(p: &Parsed, client: &Client) -> ExitCode {
     restored.map_or_else(|what| output::fail(&what), |()| output::print("Restored snapshot\n"))
 }
 
-async fn upload(p: &Parsed, client: &Client, file: File) -> Result<(), String> {
+async fn upload(p: &Parsed, client: &Client, file: UserFile) -> Result<(), String> {
     let sent = client.upload(&with_query(PATH, p, &[]), FileBody::new(file), TIMEOUT).await;
     let notes = sent.map_err(|e| format!("Error restoring snapshot: {e}"))?;
-    eprint!("{}", differences(String::from_utf8_lossy(&notes).lines()).trim_start());
+    output::note(differences(String::from_utf8_lossy(&notes).lines()).trim_start());
     Ok(())
 }
 
@@ -181,7 +183,7 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
     matches!(own, Err(HttpError::Status { code: 403, .. }))
 }
 
-async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> Result<(), String> {
+async fn restore_with_token(p: &Parsed, client: &Client, file: UserFile) -> Result<(), String> {
     upload(p, client, file).await?;
     // The leader creates an initial management token again.
     let stays_gone = async {
@@ -189,10 +191,10 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> Result<(
         is_token_gone(p, client).await
     };
     if is_token_gone(p, client).await && stays_gone.await {
-        eprintln!(
+        output::note(
             "Warning: your token does not exist any more, because the snapshot has replaced all \
              tokens. Use one from the time of the snapshot. If they are lost, run 'quorate acl \
-             bootstrap', which says what to do."
+             bootstrap', which says what to do.\n",
         );
     }
     Ok(())
@@ -200,10 +202,10 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> Result<(
 
 /// Restores with the first token of new servers. It can be created only once, so it is shown
 /// unless the tokens of the snapshot have replaced it.
-async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> Result<(), String> {
+async fn restore_new(p: &Parsed, client: &Client, mut file: UserFile) -> Result<(), String> {
     // A pipe can be read only once.
-    if file.metadata().is_ok_and(|m| m.is_file()) {
-        verified(BufReader::new(&file))?;
+    if file.size().is_some() {
+        verified(BufReader::new(&mut file))?;
         file.rewind().map_err(|e| format!("Error reading snapshot file: {e}"))?;
     }
     let first = bootstrap(p, client).await.map_err(|e| match e {
@@ -268,7 +270,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
 
 /// A file that only its owner can read. The old one stays as it is until [`SnapshotFile::finish`].
 struct SnapshotFile {
-    file: File,
+    file: UserFile,
     /// The name until it is complete, and the one after that. `None`: it is a pipe or a device,
     /// such as /dev/stdout.
     names: Option<(PathBuf, PathBuf)>,
@@ -276,12 +278,12 @@ struct SnapshotFile {
 
 impl SnapshotFile {
     fn create(path: &Path) -> io::Result<Self> {
-        if fs::metadata(path).is_ok_and(|m| !m.is_file() && !m.is_dir()) {
-            return Ok(Self { file: OpenOptions::new().write(true).open(path)?, names: None });
+        if fs::metadata(path).is_ok_and(|m| !m.is_file && !m.is_dir) {
+            return Ok(Self { file: UserFile::open_device(path)?, names: None });
         }
         let mut new = path.as_os_str().to_owned();
         new.push(format!(".{}.tmp", std::process::id()));
-        let file = quorate_host::fs::create_new(&new, 0o600)?;
+        let file = UserFile::create_private(new.as_ref())?;
         Ok(Self { file, names: Some((new.into(), path.to_owned())) })
     }
 
@@ -290,7 +292,7 @@ impl SnapshotFile {
         self.file.sync_all()?;
         fs::rename(new, path)?;
         let directory = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        quorate_host::fs::File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+        fs::File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
         self.names = None;
         Ok(())
     }
@@ -316,6 +318,8 @@ fn write(target: &mut Option<SnapshotFile>, path: &Path, part: &[u8]) -> io::Res
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use store::state::{Command, Op, Verb};
 
