@@ -174,6 +174,17 @@ impl Disk {
         self.synced_names.insert(path.into(), self.inodes.len() - 1);
     }
 
+    /// Removes a file, or a directory with all that is in it, for good.
+    pub(crate) fn uninstall(&mut self, path: &Path) {
+        self.names.retain(|name, _| !name.starts_with(path));
+        self.synced_names.retain(|name, _| !name.starts_with(path));
+        self.directories.retain(|name| !name.starts_with(path));
+    }
+
+    pub(crate) fn content(&self, path: &Path) -> Option<Vec<u8>> {
+        self.names.get(path).map(|inode| self.inodes[*inode].current.clone())
+    }
+
     /// Flips a bit in the middle of a file, or cuts it there.
     pub(crate) fn damage(&mut self, path: &Path, cuts: bool) {
         let Some(inode) = self.names.get(path).copied() else { return };

@@ -1,5 +1,7 @@
 //! Makes the scenario of a seed.
 
+mod procedures;
+
 use crate::{
     random::Random,
     scenario::{FEATURES, Kind, Scenario, Step},
@@ -35,11 +37,13 @@ pub const CONSUL_GOALS: &[&str] =
 pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     if seed >= FIRST_CONSUL_SEED && seed % 4 == 1 {
         return generate_migration(seed);
+    } else if seed >= FIRST_CONSUL_SEED && seed % 4 == 2 {
+        return procedures::generate(seed, if is_dense { 40 } else { 12 });
     }
     let mut random = Random::new(seed, "scenario");
     let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
     let features = FEATURES.into_iter().filter(|feature| match *feature {
-        "doctor" | "consul" => false,
+        "doctor" | "consul" | "operator" => false,
         "packed" => Random::new(seed, feature).percent(40),
         "invite" => Random::new(seed, feature).percent(25),
         _ => random.percent(50),
@@ -49,7 +53,7 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     let is_useful = |kind: &Kind| match kind {
         Kind::Reuse | Kind::Clone => scenario.has("foreign"),
         Kind::Revoke | Kind::Expire => scenario.has("acl"),
-        _ => !CONSUL_GOALS.contains(&kind.form().0),
+        _ => !CONSUL_GOALS.contains(&kind.form().0) && !kind.is_procedure(),
     };
     let mut useful: Vec<_> = Kind::ALL.iter().copied().filter(is_useful).collect();
     // These steps go through the most code.
@@ -169,6 +173,10 @@ pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
 /// An ordinary scenario, after which `doctor` must find no fault.
 pub fn generate_recovery(seed: u64) -> Scenario {
     let mut scenario = generate(seed, false);
+    // An operator asks `doctor` at the end anyway.
+    if scenario.has("operator") {
+        return scenario;
+    }
     // These leave health checks critical.
     scenario.steps.retain(|step| ![Kind::Toggle, Kind::Register].contains(&step.kind));
     let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 5000;

@@ -54,8 +54,8 @@ pub use generate::{
 };
 pub use known::{KnownFailure, known_failures};
 pub use render::html;
-pub use run::run;
-pub use scenario::{ParseError, STEPS, Scenario};
+pub use run::{OPERATOR_INVARIANTS, run};
+pub use scenario::{ParseError, STEPS, Scenario, is_procedure};
 pub use shrink::shrink;
 
 /// The directory with the scenarios of this layer.

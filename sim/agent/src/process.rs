@@ -27,6 +27,9 @@ use crate::{disk::Disk, lock, network::TICK, random::Random, socket::Stack};
 /// When each run begins: 2027-01-15, in milliseconds since 1970.
 const START_MS: i64 = 1_800_000_000_000;
 
+/// A host with this file has a second private address, which leads to no other host.
+pub(crate) const VPN_FILE: &str = "/etc/wireguard/wg0.conf";
+
 /// The hardware of a host.
 #[derive(Debug)]
 pub(crate) struct Machine {
@@ -59,7 +62,11 @@ pub(crate) struct Process {
     pub(crate) is_killed: Arc<AtomicBool>,
     /// The first line of the last thing that it has printed.
     pub(crate) printed: Mutex<String>,
+    /// All that it has printed.
+    pub(crate) output: Mutex<String>,
     pub(crate) has_exited: AtomicBool,
+    /// Whether its exit code is 0.
+    pub(crate) has_succeeded: AtomicBool,
 }
 
 thread_local! {
@@ -108,7 +115,9 @@ impl Process {
             jump: Default::default(),
             is_killed: Arc::default(),
             printed: Mutex::default(),
+            output: Mutex::default(),
             has_exited: AtomicBool::new(false),
+            has_succeeded: AtomicBool::new(false),
         })
     }
 
@@ -175,6 +184,7 @@ impl Host for Process {
     }
 
     fn print(&self, text: &str) {
+        lock(&self.output).push_str(text);
         text.trim().lines().next().unwrap_or_default().clone_into(&mut lock(&self.printed));
     }
 
@@ -186,8 +196,10 @@ impl Host for Process {
 impl simulated::Network for Process {
     fn addresses(&self) -> Vec<IpAddr> {
         let Stack { network, host } = &self.machine.stack;
+        let has_vpn = lock(&self.machine.disk).content(Path::new(VPN_FILE)).is_some();
         let link = &lock(network).links[*host];
-        Vec::from_iter(link.address.map(|ip| link.inside(SocketAddr::new(ip, 0)).ip()))
+        let own = link.address.map(|ip| link.inside(SocketAddr::new(ip, 0)).ip());
+        own.into_iter().chain(has_vpn.then(|| [10, 77, 0, *host as u8 + 1].into())).collect()
     }
 
     fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {

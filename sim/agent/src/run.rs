@@ -4,6 +4,7 @@
 mod doctor;
 mod enroll;
 mod migration;
+mod procedures;
 mod steps;
 
 use std::{
@@ -40,6 +41,7 @@ use crate::{
     socket::Stack,
     workload::{User, echo},
 };
+pub use procedures::OPERATOR_INVARIANTS;
 
 /// Time for a new cluster to converge.
 const STARTUP: Duration = Duration::from_secs(40);
@@ -145,7 +147,8 @@ impl World {
             }
             Ok(())
         });
-        let programs = cluster::programs(scenario).into_iter();
+        let programs =
+            cluster::programs(scenario).into_iter().filter(|_| !scenario.has("operator"));
         let programs = programs.map(|program| Program::new(&mut sim, program)).collect();
         let (scenario, checks) = (Arc::new(scenario.clone()), Arc::clone(checks));
         let user = |machine: &Arc<Machine>| User {
@@ -179,6 +182,9 @@ impl World {
 
     /// Like all methods that let time pass, it returns `None` after a failure.
     fn run(mut self) -> Option<()> {
+        if self.scenario.has("operator") {
+            return procedures::run(self);
+        }
         for host in 0..self.machines.len() {
             self.replace_disk(host);
             match host {
@@ -236,6 +242,9 @@ impl World {
                     self.start(host);
                 }
             }
+        }
+        if self.scenario.has("operator") {
+            return self.supervise();
         }
         for index in 0..self.programs.len() {
             let Program { host, name, process, returns_at, .. } = &self.programs[index];

@@ -6,6 +6,8 @@ use std::{fmt, ops::RangeInclusive};
 
 /// Most hosts of the first datacenter.
 const MAX_HOSTS: usize = 18;
+/// The empty machines that an operator can set up.
+const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
 
@@ -63,12 +65,48 @@ steps! {
     RotateKey "rotate-key" 0 None, "rotate the gossip key";
     RotateCa "rotate-ca" 0 None, "replace the service CA";
     Restore "restore" 0 None, "save a snapshot, lose all servers' disks, and restore it";
+    Add "add" 1 Some(0..=3), "HOST N: a client (0), server (1), limited (2) or ephemeral host (3)";
+    Join "join" 1 None, "HOST: it repeats `join` with a new invitation";
+    Misjoin "misjoin" 1 Some(0..=6), "HOST N: `join` with the Nth wrong invitation or name";
+    Remove "remove" 1 Some(0..=3), "HOST N: it leaves (0), is distrusted (1), dead (2), alive (3)";
+    TakeOver "take-over" 2 None, "HOST HOST: the first loses power, and the second takes its name";
+    Reinstall "reinstall" 1 Some(0..=2), "HOST N: as before (0), with another name (1) or role (2)";
+    Erase "erase" 1 Some(0..=1), "HOST N: it loses its data directory (0) or its Raft log (1)";
+    Copy "copy" 2 None, "HOST HOST: the second boots from a copy of the first one's disk";
+    BootOld "boot-old" 2 None, "HOST HOST: the second boots from the first one's previous disk";
+    Vpn "vpn" 1 None, "HOST: it gets a second private address";
+    MoveOut "move-out" 1 None, "HOST: this client moves to another cluster";
+    Delete "delete" 1 Some(0..=2), "HOST N: its token (0), management token (1) or policy (2)";
+    Limit "limit" 1 Some(0..=1), "HOST N: its policy allows all services (0), or two (1)";
+    NewManagement "new-secret" 0 None, "replace the initial management token";
+    Serve "serve" 1 Some(0..=2), "HOST N: add (0) or remove (1) a service, or add a file (2)";
+    Overreach "overreach" 1 None, "HOST: requests that need more than its token";
+    RotateAgentCa "agent-ca" 0 None, "replace the agent CA";
+    Save "save" 0 None, "save a snapshot";
+    Load "load" 0 Some(0..=4), "N: restore the newest (0), oldest (1), a cut (2), a foreign one";
+    Rebuild "rebuild" 1 Some(0..=1), "HOST N: `init -restore`; other servers go (0) or stay (1)";
+    Recover "recover" 1 None, "HOST: the other servers are lost, and it runs `raft recover`";
+    Interrupt "interrupt" 0 Some(1..=100), "N: the power fails at this point of the next command";
+    Paste "paste" 0 Some(1..=4), "N: the next invitation is in a file, with the Nth text around it";
+    Doctor "doctor" 1 Some(0..=1), "HOST N: repair as it says; what is down is gone (1)";
     Import "import" 0 None, "restore a snapshot of Consul, while the next steps happen";
     Migrate "migrate" 1 Some(0..=1), "HOST N: it moves from Consul (1), or goes back (0)";
     Finish "finish" 0 None, "ask for the handover from Consul";
     KillLeader "kill-leader" 0 Some(0..=1), "restart (0) or isolate (1) the Raft leader";
     ConsulDown "consul-down" 0 None, "Consul has no leader";
     ConsulSlow "consul-slow" 0 Some(1..=100), "PERCENT: of Consul's writes take seconds";
+}
+
+impl Kind {
+    /// Whether it needs the feature `operator`.
+    pub(crate) const fn is_procedure(self) -> bool {
+        self as usize >= Self::Add as usize && self as usize <= Self::Doctor as usize
+    }
+}
+
+/// Whether only scenarios with the feature `operator` have the step with this word.
+pub fn is_procedure(word: &str) -> bool {
+    Kind::ALL.iter().any(|kind| kind.is_procedure() && kind.form().0 == word)
 }
 
 /// One step.
@@ -91,7 +129,7 @@ impl Step {
 }
 
 /// What a cluster has. docs/simulator.md describes each.
-pub(crate) const FEATURES: [&str; 12] = [
+pub(crate) const FEATURES: [&str; 13] = [
     "acl",
     "tls",
     "mesh",
@@ -104,6 +142,7 @@ pub(crate) const FEATURES: [&str; 12] = [
     "doctor",
     "consul",
     "packed",
+    "operator",
 ];
 
 /// A cluster, and what happens to it.
@@ -172,6 +211,9 @@ impl Scenario {
         let known = known.ok_or("one of the steps that `sim agent --words` lists")?;
         let (kind, mut rest) = (Kind::ALL[known], words[3..].iter());
         let (word, hosts, range) = kind.form();
+        if kind.is_procedure() && !self.has("operator") {
+            return Err(format!("the feature `operator` for `{word}`"));
+        }
         let mut step = Step::new(at_ms, kind, 0, 0);
         for host in [&mut step.host, &mut step.peer].into_iter().take(hosts) {
             let number = rest.next().and_then(|word| word.strip_prefix('n')?.parse().ok());
@@ -191,6 +233,8 @@ impl Scenario {
         match feature {
             "acl" | "tls" if self.has("invite") => true,
             "wan" if self.has("invite") => false,
+            "foreign" if self.has("operator") => true,
+            "wan" | "nat" if self.has("operator") => false,
             _ => self.features.contains(&feature),
         }
     }
@@ -219,9 +263,11 @@ impl Scenario {
         self.servers + self.clients
     }
 
-    /// The same with the server of the second one. The foreign host follows.
+    /// The same with the server of the second one, or spare machines. The foreign host follows.
     pub(crate) fn members(&self) -> usize {
-        self.primary() + usize::from(self.has("wan"))
+        self.primary()
+            + usize::from(self.has("wan"))
+            + SPARE_HOSTS * usize::from(self.has("operator"))
     }
 }
 

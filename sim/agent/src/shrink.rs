@@ -2,16 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use crate::{run::run, scenario::Scenario};
+use crate::{
+    checks::Outcome,
+    run::run,
+    scenario::{Scenario, Step},
+};
 
 /// Removes the steps, features and clients without which the invariant is still broken, in at most
 /// `budget` runs.
 pub fn shrink(mut scenario: Scenario, invariant: &str, budget: usize) -> Scenario {
     let mut tried = BTreeSet::from([scenario.to_string()]);
+    // A known failure of the same invariant is another fault.
+    let first = run(&scenario, false);
+    let is_new = first.failure.is_some_and(|failure| failure.invariant == invariant);
+    let known = first.known.into_keys().find(|known| known.invariant == invariant && !is_new);
+    let is_same = |outcome: Outcome| match known {
+        Some(known) => outcome.known.contains_key(&known),
+        None => outcome.failure.is_some_and(|failure| failure.invariant == invariant),
+    };
     let mut fails = |candidate: &Scenario| {
         tried.len() <= budget
             && tried.insert(candidate.to_string())
-            && run(candidate, false).all_failures().any(|f| f.invariant == invariant)
+            && is_same(run(candidate, false))
     };
     // A run that does not converge costs many that pass, so the smallest guesses come first.
     if let Some(smallest) = guesses(&scenario).into_iter().find(&mut fails) {
@@ -39,7 +51,7 @@ fn guesses(scenario: &Scenario) -> Vec<Scenario> {
         let with = move |feature: &_| Scenario { features: vec![*feature], clients, ..one.clone() };
         scenario.features.iter().map(with)
     });
-    small.filter(has_its_hosts).chain(alone).collect()
+    small.filter(is_valid).chain(alone).collect()
 }
 
 /// The scenario without one of its parts: a client, then its features, then its steps.
@@ -50,9 +62,11 @@ fn without(scenario: &Scenario, index: usize) -> Option<Scenario> {
         Some(n) if n < smaller.features.len() => _ = smaller.features.remove(n),
         Some(n) => _ = smaller.steps.remove(n - smaller.features.len()),
     }
-    Some(smaller).filter(has_its_hosts)
+    Some(smaller).filter(is_valid)
 }
 
-fn has_its_hosts(scenario: &Scenario) -> bool {
-    scenario.steps.iter().all(|step| step.host.max(step.peer) < scenario.members())
+fn is_valid(scenario: &Scenario) -> bool {
+    let has_hosts = |step: &Step| step.host.max(step.peer) < scenario.members();
+    let has_feature = |step: &Step| !step.kind.is_procedure() || scenario.has("operator");
+    scenario.steps.iter().all(|step| has_hosts(step) && has_feature(step))
 }

@@ -98,6 +98,7 @@ pub(super) fn sweep(
     let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
     let goals = STEPS.iter().map(|(word, _)| *word).chain(INVARIANTS);
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
+    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
     let missed: Vec<_> = goals.filter(|goal| !reached.contains(goal)).collect();
     let is_incomplete =
         doctor.or(only).is_none() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();

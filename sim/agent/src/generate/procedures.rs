@@ -1,0 +1,168 @@
+//! Makes the scenario of an operator.
+//!
+//! Steps are drawn by weight. A step makes some others more likely as the next one, and the hosts
+//! that it has named. A rough idea of what each machine has keeps most steps from doing nothing.
+
+use crate::{
+    random::Random,
+    scenario::{Kind, Kind::*, Scenario, Step},
+};
+
+/// What a step needs on a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Need {
+    Free,
+    Client,
+    Server,
+    Host,
+    Any,
+}
+
+/// Each step with its weight, what it needs on its first host, and what plausibly follows it.
+const STEPS: [(Kind, u64, Need, &[Kind]); 34] = [
+    (Add, 12, Need::Free, &[Serve, Poweroff, Overreach, Add]),
+    (Join, 4, Need::Host, &[]),
+    (Misjoin, 7, Need::Free, &[Add, Misjoin]),
+    (Remove, 8, Need::Host, &[Heal, Restart, Add, RotateKey, Load]),
+    (TakeOver, 5, Need::Host, &[Restart, Load]),
+    (Reinstall, 5, Need::Host, &[BootOld, Load]),
+    (Erase, 5, Need::Host, &[Age, Poweroff]),
+    (Copy, 3, Need::Client, &[Doctor, Join]),
+    (BootOld, 1, Need::Any, &[Poweroff, Join, Doctor]),
+    (Vpn, 1, Need::Host, &[Restart, Join]),
+    (MoveOut, 1, Need::Client, &[BootOld]),
+    (Delete, 7, Need::Host, &[Doctor, Join, Restart]),
+    (Limit, 3, Need::Host, &[Serve, Join]),
+    (NewManagement, 2, Need::Any, &[Doctor]),
+    (Serve, 4, Need::Host, &[Restart, Serve]),
+    (Overreach, 3, Need::Host, &[]),
+    (RotateAgentCa, 2, Need::Any, &[Age]),
+    (Save, 4, Need::Any, &[Add, Remove, Delete]),
+    (Load, 7, Need::Any, &[Doctor, Join]),
+    (Rebuild, 4, Need::Server, &[Add, Restart, Doctor]),
+    (Recover, 3, Need::Server, &[Add, Doctor]),
+    (Doctor, 4, Need::Host, &[]),
+    (Interrupt, 0, Need::Any, &[]),
+    (Paste, 0, Need::Any, &[]),
+    (Crash, 3, Need::Host, &[Restart, Doctor, RotateKey]),
+    (Poweroff, 7, Need::Host, &[Restart, Doctor, Age, Add, RotateKey]),
+    (Restart, 3, Need::Host, &[Join, Poweroff]),
+    (Isolate, 3, Need::Host, &[Heal, Doctor, RotateKey, Age]),
+    (Heal, 1, Need::Any, &[]),
+    (Age, 4, Need::Any, &[Doctor, Join, Restart]),
+    (Outage, 2, Need::Any, &[]),
+    (RotateKey, 4, Need::Any, &[Restart, Heal, Add]),
+    (RotateCa, 1, Need::Any, &[]),
+    (Intention, 2, Need::Any, &[]),
+];
+
+struct Generator {
+    random: Random,
+    /// What each machine probably has: nothing, a client or a server.
+    machines: Vec<Need>,
+    /// The machines that steps have named, the latest one last.
+    named: Vec<usize>,
+}
+
+/// The scenario of a seed, with about this many steps.
+pub(super) fn generate(seed: u64, length: u64) -> Scenario {
+    let mut random = Random::new(seed, "operator");
+    let (servers, clients) = random.pick(&[(1, 2), (1, 2), (3, 1), (3, 1), (3, 2)]);
+    let features = random.percent(60).then_some("mesh").into_iter().chain(["operator"]).collect();
+    let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
+    let mut machines = [vec![Need::Server; servers], vec![Need::Client; clients]].concat();
+    machines.resize(scenario.members(), Need::Free);
+    let mut generator = Generator { random, machines, named: Vec::new() };
+    let (mut at_ms, mut sequels) = (0, &[][..]);
+    for _ in 0..length {
+        let (kind, _, need, next) = generator.choose(sequels);
+        let random = &mut generator.random;
+        // A machine that is off stays so for longer than it takes to type a command.
+        at_ms += 100 * random.between(1, if kind == Restart { 150 } else { 10 });
+        let joins = [Add, Join, TakeOver, Reinstall].contains(&kind);
+        if joins && random.percent(20) {
+            scenario.steps.push(Step::new(at_ms, Paste, 0, random.between(1, 4) as i64));
+        } else if (joins || kind.is_procedure() || kind == RotateKey) && random.percent(20) {
+            scenario.steps.push(Step::new(at_ms, Interrupt, 0, random.between(1, 100) as i64));
+        }
+        scenario.steps.push(generator.step(at_ms, kind, need));
+        sequels = next;
+    }
+    scenario
+}
+
+impl Generator {
+    fn choose(&mut self, sequels: &[Kind]) -> (Kind, u64, Need, &'static [Kind]) {
+        let is_sequel = !sequels.is_empty() && self.random.percent(65);
+        let has_room = self.machines.contains(&Need::Free);
+        let weight = |(kind, weight, ..): &(Kind, u64, Need, &[Kind])| match kind {
+            Add | Misjoin | TakeOver | Copy if !has_room => {
+                u64::from(is_sequel && sequels[0] == *kind)
+            }
+            _ if is_sequel => sequels.contains(kind).into(),
+            _ => *weight,
+        };
+        let all = STEPS.iter().flat_map(|step| std::iter::repeat_n(*step, weight(step) as usize));
+        self.random.pick(&all.collect::<Vec<_>>())
+    }
+
+    /// A machine that fits, and probably one that was named lately.
+    fn machine(&mut self, need: Need, takes_strays: bool) -> usize {
+        let fits = |machine: &usize| match (need, self.machines[*machine]) {
+            (Need::Any, _) => true,
+            (Need::Host, has) => has != Need::Free,
+            (need, has) => need == has,
+        };
+        let recent = self.named.iter().rev().take(2).copied();
+        let recent: Vec<_> = recent.filter(|machine| takes_strays || fits(machine)).collect();
+        let all: Vec<_> = (0..self.machines.len()).filter(fits).collect();
+        match (recent.is_empty(), all.is_empty()) {
+            (false, _) if self.random.percent(70) => self.random.pick(&recent),
+            (_, false) => self.random.pick(&all),
+            _ => 0,
+        }
+    }
+
+    fn step(&mut self, at_ms: u64, kind: Kind, need: Need) -> Step {
+        let (_, hosts, range) = kind.form();
+        let number = match kind {
+            Age => self.random.pick(&[1, 30, 80, 100]),
+            Outage => self.random.pick(&[1, 50, 100]),
+            Add => self.random.pick(&[0, 1, 1, 1, 2, 2, 3]),
+            Remove => self.random.pick(&[0, 0, 1, 1, 1, 2, 3]),
+            _ => range.map_or(0, |range| self.random.between(0, *range.end() as u64) as i64),
+        };
+        let mut step = Step::new(at_ms, kind, 0, number);
+        if hosts > 0 {
+            step.host = self.machine(need, [Restart, Join].contains(&kind));
+        }
+        if hosts > 1 {
+            step.peer = self.machine(Need::Free, false);
+        }
+        self.named.extend([step.host, step.peer].into_iter().take(hosts));
+        self.note(step);
+        step
+    }
+
+    fn note(&mut self, Step { kind, host, peer, number, .. }: Step) {
+        let servers: Vec<_> =
+            (0..self.machines.len()).filter(|m| self.machines[*m] == Need::Server).collect();
+        let (has, is_needed) = (self.machines[host], servers == [host]);
+        match (kind, number) {
+            (Add, 1) if has == Need::Free => self.machines[host] = Need::Server,
+            (Add, _) if has == Need::Free => self.machines[host] = Need::Client,
+            (Remove, 0..=2) | (MoveOut, _) if !is_needed => self.machines[host] = Need::Free,
+            (TakeOver, _) if !is_needed => self.machines.swap(host, peer),
+            (Reinstall, 2) if !is_needed && has != Need::Free => {
+                self.machines[host] = if has == Need::Server { Need::Client } else { Need::Server };
+            }
+            (Rebuild | Recover, _) if has == Need::Server => {
+                for other in servers.into_iter().filter(|server| *server != host) {
+                    self.machines[other] = Need::Free;
+                    self.named.push(other);
+                }
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,319 @@
+//! The feature `operator`: an operator follows the manual with the commands that ship, between
+//! faults of machines. After each step, the cluster is compared with a reference model.
+//!
+//! A step that the manual does not allow at that moment does nothing. After a known failure, the
+//! model follows the cluster. If it cannot, the run ends without a failure.
+//!
+//! A module uses only those below it in this list:
+//!
+//! - `diagnosis` compares `doctor` with the model, and runs the repairs that it prints.
+//! - `recovery` has snapshots and the loss of servers, and `access` has tokens, keys and CAs.
+//! - `hosts` removes, replaces and copies hosts.
+//! - `enrollment` has `init`, `invite` and `join`.
+//! - `audit` compares the cluster with the model.
+//! - `machines` runs commands and services.
+//! - `model` is the reference model.
+
+mod access;
+mod audit;
+mod diagnosis;
+mod enrollment;
+mod hosts;
+mod machines;
+mod model;
+mod recovery;
+
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+
+use quorate_host::net::TcpListener;
+
+use super::World;
+use crate::{
+    cluster::{DB_PORT, MANAGEMENT},
+    disk::Disk,
+    known::known_failures,
+    lock,
+    scenario::{Kind, Step},
+    workload::echo,
+};
+use audit::Subject;
+use machines::CommandLine;
+use model::{Host, Model, REAP_HOURS, State, Status, Terms};
+
+/// The invariants that only this feature checks. docs/simulator.md says what they mean.
+pub const OPERATOR_INVARIANTS: [&str; 12] = [
+    "procedure",
+    "refusal",
+    "join",
+    "host-works",
+    "removed-host",
+    "revoked-secret",
+    "host-permissions",
+    "invitations",
+    "acl-bootstrap",
+    "fencing-token",
+    "snapshot-series",
+    "repair",
+];
+
+/// Time in which a command must succeed, and the cluster must agree with the model.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// After this time, what looks like a known failure counts as one.
+const SHORT_PATIENCE: Duration = Duration::from_secs(8);
+/// The operator writes this many keys in turn.
+const KEYS: u64 = 5;
+
+struct Operator {
+    world: World,
+    model: Model,
+    has_mesh: bool,
+    /// One for each of the world's programs.
+    command_lines: Vec<CommandLine>,
+    /// The previous disk of each machine.
+    old_disks: BTreeMap<usize, (Disk, Host)>,
+    /// Snapshots, the latest one last.
+    backups: Vec<(Vec<u8>, State)>,
+    /// The scheduled snapshots of a former cluster, by machine.
+    kept_snapshots: BTreeMap<usize, Vec<PathBuf>>,
+    /// When the next command loses its power.
+    interruption: Option<u32>,
+    /// How the next invitation is passed to `join`.
+    paste: i64,
+    /// Whether only hosts were added since the newest invitation.
+    may_reuse_invitation: bool,
+    /// Counts installations, and writes.
+    installations: u16,
+    writes: u64,
+}
+
+/// Runs a scenario with the feature `operator`.
+pub(super) fn run(mut world: World) -> Option<()> {
+    let (scenario, command_lines) = (world.scenario.clone(), world.add_programs());
+    let mut operator = Operator {
+        world,
+        model: Model::default(),
+        has_mesh: scenario.has("mesh"),
+        command_lines,
+        old_disks: BTreeMap::new(),
+        backups: Vec::new(),
+        kept_snapshots: BTreeMap::new(),
+        interruption: None,
+        paste: 0,
+        may_reuse_invitation: false,
+        installations: 0,
+        writes: 0,
+    };
+    let result = operator.work();
+    if result.is_none() {
+        let mut checks = lock(&operator.world.checks);
+        checks.log("world", "the run ends here".into());
+    }
+    result
+}
+
+fn is_known(invariant: &str, message: &str) -> bool {
+    known_failures().any(|known| known.matches(invariant, message))
+}
+
+impl Operator {
+    /// Returns whether an invariant holds, or `None` after a failure that is not known.
+    fn check(
+        &self,
+        invariant: &'static str,
+        holds: bool,
+        why: impl FnOnce() -> String,
+    ) -> Option<bool> {
+        let mut checks = lock(&self.world.checks);
+        checks.check(invariant, holds, why);
+        checks.outcome.failure.is_none().then_some(holds)
+    }
+
+    fn work(&mut self) -> Option<()> {
+        self.set_up()?;
+        let mut last_ms = 0;
+        for step in &self.world.scenario.steps.clone() {
+            self.world.wait(Duration::from_millis(step.at_ms - last_ms))?;
+            last_ms = step.at_ms;
+            lock(&self.world.checks).see("world", step.to_string());
+            lock(&self.world.checks).outcome.reached.insert(step.kind.form().0);
+            self.step(*step)?;
+        }
+        lock(&self.world.checks).see("world", "the operator repairs all that is left".into());
+        self.step(Step::new(last_ms, Kind::Doctor, 0, 0))
+    }
+
+    /// Sets the cluster up as docs/secure-cluster.md says. The operator keeps a management token of
+    /// their own, and a first snapshot.
+    fn set_up(&mut self) -> Option<()> {
+        for machine in 0..self.world.machines.len() {
+            self.wipe(machine);
+            let db = self.world.machines[machine].stack.listen(SocketAddr::from(([0; 4], DB_PORT)));
+            self.world.spawn(echo(TcpListener::Simulated(db.ok()?)));
+        }
+        let interruption = self.world.random.between(1, 200) as u32;
+        self.interruption = Some(interruption);
+        self.init(0, "")?;
+        self.insist(
+            0,
+            &format!("acl token create -policy-name=global-management -secret={MANAGEMENT}"),
+        )?;
+        self.set_intention(true)?;
+        self.register_services(0)?;
+        for machine in 1..self.world.scenario.primary() {
+            let is_server = machine < self.world.scenario.servers;
+            self.add(machine, None, Terms { is_server, ..Terms::default() })?;
+        }
+        self.settle()?;
+        self.save()
+    }
+
+    fn step(&mut self, step: Step) -> Option<()> {
+        match step.kind {
+            Kind::Interrupt => self.interruption = Some(step.number as u32),
+            Kind::Paste => self.paste = step.number,
+            _ => {
+                let interruption = self.interruption.take();
+                self.may_reuse_invitation &= matches!(step.kind, Kind::Add | Kind::Misjoin);
+                self.observe_voters()?;
+                self.put_strays_away(step)?;
+                self.interruption = interruption;
+                if !self.inject(step)? && self.model.has_quorum() {
+                    self.follow_manual(step)?;
+                }
+                (self.interruption, self.paste) = (None, 0);
+                self.settle()?;
+            }
+        }
+        Some(())
+    }
+
+    /// Applies a step that needs no quorum. Returns false for another one.
+    fn inject(&mut self, Step { kind, host, number, .. }: Step) -> Option<bool> {
+        let all = self.model.machines(|_| true);
+        match kind {
+            Kind::Crash => self.kill(host),
+            Kind::Poweroff => self.power_off(host),
+            Kind::Restart if all.contains(&host) => {
+                self.kill(host);
+                self.start(host);
+            }
+            Kind::Isolate if all.contains(&host) => self.connect(host, false),
+            Kind::Heal => all.into_iter().for_each(|machine| self.connect(machine, true)),
+            Kind::Age => self.age(number)?,
+            Kind::Outage => self.outage(number)?,
+            Kind::Vpn => self.add_vpn(host),
+            Kind::Recover => self.recover(host)?,
+            Kind::Rebuild => self.rebuild(host, number == 0)?,
+            Kind::Doctor => self.consult_doctor(host, number == 1)?,
+            _ => return Some(false),
+        }
+        Some(true)
+    }
+
+    fn follow_manual(&mut self, Step { kind, host, peer, number, .. }: Step) -> Option<()> {
+        let (is_server, is_limited, is_ephemeral) = (number == 1, number == 2, number == 3);
+        match kind {
+            Kind::Add => self.add(host, None, Terms { is_server, is_limited, is_ephemeral }),
+            Kind::Join => self.rejoin(host),
+            Kind::Misjoin => self.misjoin(host, number),
+            Kind::Remove => self.remove(host, number),
+            Kind::TakeOver => self.take_over(host, peer),
+            Kind::Reinstall => self.reinstall(host, number),
+            Kind::Erase if number == 0 => self.lose_data(host),
+            Kind::Erase => self.lose_raft_log(host),
+            Kind::Copy => self.copy(host, peer),
+            Kind::BootOld => self.boot_old(host, peer),
+            Kind::MoveOut => self.move_out(host),
+            Kind::Delete => self.delete(host, number),
+            Kind::Limit => self.limit(host, number == 1),
+            Kind::NewManagement => self.replace_initial_management(),
+            Kind::Serve => self.serve(host, number),
+            Kind::Overreach => self.overreach(host),
+            Kind::Intention => self.set_intention(number == 1),
+            Kind::RotateKey => self.rotate_key(),
+            Kind::RotateCa => self.rotate_service_ca(),
+            Kind::RotateAgentCa => self.rotate_agent_ca(),
+            Kind::Save => self.save(),
+            Kind::Load => self.load(number),
+            _ => Some(()),
+        }
+    }
+
+    /// Waits until the cluster agrees with the model, and lets the applications work.
+    fn settle(&mut self) -> Option<()> {
+        while let Some(subject) = self.audit()? {
+            match subject {
+                Subject::Secret(secret) => self.model.reinstate(&secret),
+                Subject::Host(machine) => self.discard(machine)?,
+                Subject::Cluster => return None,
+            }
+        }
+        if !self.model.has_quorum() {
+            return Some(());
+        }
+        self.writes += 1;
+        let (key, value) = (format!("data/{}", self.writes % KEYS), self.writes.to_string());
+        self.administer(&format!("kv put {key} {value}"))?;
+        let read = self.administer(&format!("kv get {key}"))?;
+        self.check("host-works", read == value, || format!("{key} is {read} after {value}"))?;
+        self.model.state.keys.insert(key, value);
+        self.take_lock()
+    }
+
+    /// Lets hours pass for a running cluster.
+    fn age(&mut self, hours: i64) -> Option<()> {
+        self.world.age(Duration::from_secs(hours as u64 * 3600))?;
+        self.note_hours(hours)?;
+        self.check_schedule()
+    }
+
+    /// All machines are without power. Those that were on come back.
+    fn outage(&mut self, hours: i64) -> Option<()> {
+        let running = self.model.machines(|host| host.is_running);
+        (0..self.world.machines.len()).for_each(|machine| self.power_off(machine));
+        self.world.jump(Duration::from_secs(hours as u64 * 3600));
+        running.into_iter().for_each(|machine| self.start(machine));
+        self.note_hours(0)
+    }
+
+    /// A host from an unlimited invitation loses its token three days after it has failed.
+    fn note_hours(&mut self, hours: i64) -> Option<()> {
+        let has_quorum = self.model.has_quorum();
+        for host in self.model.hosts.values_mut() {
+            host.is_confirmed &= has_quorum;
+            host.hours_down += if host.is_up() { 0 } else { hours };
+        }
+        let is_reaped = |host: &Host| host.is_enrolled() && host.hours_down >= REAP_HOURS;
+        for machine in self.model.machines(is_reaped).into_iter().filter(|_| has_quorum) {
+            let Host { name, token, .. } = self.host(machine).clone();
+            let grant = self.model.state.grants.get(&token);
+            // The leader looks after the jumps of the clock, so it may need a day more.
+            if grant.is_some_and(|grant| grant.terms.is_ephemeral)
+                && (hours >= REAP_HOURS + 24 || !self.is_valid(&token)?)
+            {
+                self.model.remove(&name, "its host has been failed for three days");
+            }
+        }
+        Some(())
+    }
+
+    /// The operator notices old VMs and copies before the next procedure, and switches them off.
+    /// A stray server may vote, so it does not outlast a fault either.
+    fn put_strays_away(&mut self, step: Step) -> Option<()> {
+        use Kind::{Crash, Doctor, Heal, Isolate, Join, Poweroff, Restart};
+        let stays = |machine: usize, host: &Host| match step.kind {
+            Restart | Heal => true,
+            Join => machine == step.host,
+            Doctor => matches!(host.status, Status::Clone | Status::Copy),
+            Crash | Poweroff | Isolate => !host.terms.is_server,
+            _ => false,
+        };
+        let is_stray = |host: &Host| !host.is_enrolled() && host.is_up();
+        for machine in self.model.machines(is_stray) {
+            if !stays(machine, &self.model.hosts[&machine]) {
+                self.put_away(machine)?;
+            }
+        }
+        Some(())
+    }
+}

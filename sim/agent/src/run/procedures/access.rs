@@ -1,0 +1,243 @@
+//! Tokens, policies, services, intentions and CAs.
+
+use std::{path::Path, time::Duration};
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
+use serde_json::{Value, json};
+
+use super::{
+    Operator,
+    machines::{MANAGEMENT_TOKEN, RETRY_INTERVAL},
+    model::{ALLOWED_SERVICES, Host},
+};
+use crate::cluster::MANAGEMENT;
+
+/// Time in which an agent has done what it does by itself after a change.
+pub(super) const REACTION_TIME: Duration = Duration::from_secs(3);
+const SERVICE_FILE: &str = "/etc/quorate.d/cache.hcl";
+const DELETED: &str = "it was deleted";
+
+/// Requests that need more than a host's token. `NODE` is another host.
+const FORBIDDEN: [(&str, &str); 11] = [
+    ("PUT /v1/kv/data/0", "x"),
+    ("GET /v1/snapshot", ""),
+    ("GET /v1/acl/tokens", ""),
+    ("PUT /v1/acl/bootstrap", ""),
+    ("GET /v1/operator/keyring", ""),
+    ("PUT /v1/quorate/invitation", ""),
+    ("GET /v1/quorate/invitations", ""),
+    ("PUT /v1/agent/force-leave/NODE?prune", ""),
+    ("PUT /v1/session/create", r#"{"Node": "NODE"}"#),
+    ("PUT /v1/catalog/deregister", r#"{"Node": "NODE"}"#),
+    (
+        "PUT /v1/config",
+        r#"{"Kind": "service-intentions", "Name": "db",
+            "Sources": [{"Name": "x", "Action": "allow"}]}"#,
+    ),
+];
+
+/// The certificate and the private key of a new CA, in PEM.
+fn new_ca(name: &str) -> (String, String) {
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
+    let mut ca = CertificateParams::default();
+    ca.distinguished_name.push(DnType::CommonName, name);
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    (ca.self_signed(&key).expect("a certificate").pem(), key.serialize_pem())
+}
+
+/// Replaces the text between `key = <<END_OF_PEM` and its end.
+fn with_pem(settings: &str, key: &str, pem: &str) -> String {
+    let begin = format!("{key} = <<END_OF_PEM\n");
+    let (before, rest) = settings.split_once(&begin).expect("a server has the agent CA");
+    let (_, after) = rest.split_once("END_OF_PEM").expect("it ends");
+    format!("{before}{begin}{pem}END_OF_PEM{after}")
+}
+
+impl Operator {
+    /// Runs a command that prints JSON with the operator's own token.
+    fn query(&mut self, line: &str) -> Option<Value> {
+        let (server, _) = self.console("")?;
+        let interruption = self.interruption.take();
+        let printed = self.insist(server, &format!("{line} -format=json"))?;
+        self.interruption = interruption;
+        Some(serde_json::from_str(&printed).unwrap_or_default())
+    }
+
+    fn read_token(&mut self, secret: &str) -> Option<Value> {
+        self.query(&format!("acl token read -self -token={secret}"))
+    }
+
+    /// Deletes a token that the cluster knows.
+    pub(super) fn delete_token(&mut self, secret: &str, history: &str) -> Option<()> {
+        let accessor = self.read_token(secret)?["AccessorID"].as_str()?.to_owned();
+        let (server, _) = self.console("")?;
+        let line = format!("acl token delete -id={accessor} -token={MANAGEMENT}");
+        self.insist_or(server, &line, &["Cannot find token"])?;
+        self.model.revoke(|known, _| known == secret, history);
+        Some(())
+    }
+
+    /// Deletes the token of a host (0), its management token (1), or its policy (2).
+    pub(super) fn delete(&mut self, machine: usize, what: i64) -> Option<()> {
+        let host = self.model.hosts.get(&machine).filter(|host| host.is_enrolled());
+        let Some(host) = host.filter(|host| self.model.knows(host)).cloned() else {
+            return Some(());
+        };
+        match (what, &host.management) {
+            (1, Some(secret)) => self.delete_token(secret, DELETED)?,
+            (2, _) if self.model.state.grants[&host.token].has_policy => {
+                let id = self.read_token(&host.token)?["Policies"][0]["ID"].as_str()?.to_owned();
+                self.administer(&format!("acl policy delete -id={id}"))?;
+                self.model.state.grants.get_mut(&host.token)?.has_policy = false;
+            }
+            _ if host.is_founder => {
+                self.delete_token(&host.token, "it was deleted at the founder")?
+            }
+            _ => self.delete_token(&host.token, DELETED)?,
+        }
+        self.world.wait(REACTION_TIME)
+    }
+
+    /// Edits the policy of a host, so that it may register all services or only the allowed ones.
+    pub(super) fn limit(&mut self, machine: usize, is_limited: bool) -> Option<()> {
+        let Some(host) = self.working_host(machine) else { return Some(()) };
+        let id = self.read_token(&host.token)?["Policies"][0]["ID"].as_str()?.to_owned();
+        let policy = self.query(&format!("acl policy read -id={id} -token={MANAGEMENT}"))?;
+        let others = policy["Rules"].as_str()?.lines().filter(|line| !line.starts_with("service"));
+        let mut rules: String = others.flat_map(|line| [line, "\n"]).collect();
+        let all = if is_limited { "read" } else { "write" };
+        rules += &format!("service_prefix \"\" {{ policy = \"{all}\" }}\n");
+        let own = ALLOWED_SERVICES
+            .map(|name| format!("service_prefix {name:?} {{ policy = \"write\" }}\n"));
+        let (server, line) =
+            self.console(&format!("acl policy update -id={id} -rules=@/etc/rules"))?;
+        self.write(server, "/etc/rules", rules + &own.concat());
+        self.insist(server, &line)?;
+        self.model.state.grants.get_mut(&host.token)?.terms.is_limited = is_limited;
+        self.world.wait(REACTION_TIME)
+    }
+
+    /// The initial management token has leaked. The operator deletes it, and sets another one.
+    pub(super) fn replace_initial_management(&mut self) -> Option<()> {
+        let founder = self.model.machines(|host| host.is_founder && self.model.works(host)).pop();
+        let Some(machine) = founder else { return Some(()) };
+        let old = self.host(machine).management.clone()?;
+        let mut grant = self.model.state.grants[&old].clone();
+        self.delete_token(&old, DELETED)?;
+        let new = format!("00000000-0000-4000-8000-{:012x}", self.world.random.bits() >> 16);
+        self.edit_settings(machine, |text| text.replace(&old, &new));
+        self.write(machine, MANAGEMENT_TOKEN, new.clone());
+        self.restart(machine)?;
+        grant.kind = "newly configured management";
+        self.model.state.grants.insert(new.clone(), grant);
+        let host = self.host(machine);
+        host.management = Some(new);
+        host.repair = Some("with a new initial_management".into());
+        Some(())
+    }
+
+    /// Registers `api` on a host (0), deregisters it (1), or defines a service in a file (2).
+    pub(super) fn serve(&mut self, machine: usize, how: i64) -> Option<()> {
+        let Some(host) = self.working_host(machine) else { return Some(()) };
+        let token = format!("-token={}", host.token);
+        let line = format!("services register -name=api -port={} {token}", host.port);
+        match (how, self.model.allows(&host, "api")) {
+            (0, true) => {
+                self.insist(machine, &line)?;
+                self.host(machine).services.insert("api");
+            }
+            (1, true) if host.services.contains("api") => {
+                self.insist_or(machine, &format!("services deregister -id=api {token}"), &["404"])?;
+                self.host(machine).services.remove("api");
+            }
+            (0 | 1, false) => self.expect_refusal(machine, &line, "Permission denied")?,
+            _ => self.define_service(machine, &host)?,
+        }
+        Some(())
+    }
+
+    /// A service in a configuration file is in DNS exactly if the host may register it.
+    fn define_service(&mut self, machine: usize, host: &Host) -> Option<()> {
+        self.write(machine, SERVICE_FILE, "service { name = \"cache\", port = 1 }\n");
+        let is_allowed = self.model.allows(host, "cache");
+        if is_allowed {
+            self.insist(machine, "reload")?;
+        } else {
+            self.run(machine, "reload")?;
+        }
+        self.world.wait(REACTION_TIME)?;
+        let client = self.client(machine);
+        let found =
+            self.world.wait_for(async move { client.lookup("cache.service.consul.").await })?;
+        let is_listed = found.is_ok_and(|ports| !ports.is_empty());
+        self.check("host-permissions", is_listed == is_allowed, || match is_allowed {
+            true => format!("{}: a service from a file is not in DNS", host.name),
+            false => format!("{}: a service from a file is in DNS against its policy", host.name),
+        })?;
+        self.disk(machine).uninstall(Path::new(SERVICE_FILE));
+        self.insist(machine, "reload").map(drop)
+    }
+
+    /// The token of a host changes only its own node, and a request without one changes nothing.
+    pub(super) fn overreach(&mut self, machine: usize) -> Option<()> {
+        let others = self.model.machines(|host| self.model.works(host));
+        let other = others.into_iter().rfind(|other| *other != machine);
+        let Some((host, other)) = self.working_host(machine).zip(other) else { return Some(()) };
+        let Host { name, port, .. } = self.host(other).clone();
+        let service = json!({"ID": "extra", "Service": "web", "Port": port});
+        let registration = json!({"Node": name, "SkipNodeUpdate": true, "Service": service});
+        let removal = json!({"Node": name, "ServiceID": "extra"}).to_string();
+        let changes = [
+            ("PUT /v1/catalog/register", registration.to_string()),
+            ("PUT /v1/catalog/deregister", removal),
+        ];
+        let fixed = FORBIDDEN.map(|(line, body)| (line, body.replace("NODE", &name)));
+        for (who, token) in [("a host's token", host.token.as_str()), ("no token", "")] {
+            for (line, body) in fixed.iter().chain(&changes) {
+                let response =
+                    self.request((machine, token), &line.replace("NODE", &name), body)?;
+                let status = response.map(|response| response.status);
+                let about =
+                    if body.contains("extra") { " for a service of another host" } else { "" };
+                let why = || format!("{who} may {line}{about}: {status:?} at n{}", machine + 1);
+                self.check("host-permissions", status == Ok(403), why)?;
+            }
+        }
+        self.request((other, MANAGEMENT), "PUT /v1/agent/service/deregister/extra", "").map(drop)
+    }
+
+    pub(super) fn set_intention(&mut self, is_allowed: bool) -> Option<()> {
+        let action = if is_allowed { "allow" } else { "deny" };
+        self.administer(&format!("intention create -replace -{action} web db"))?;
+        self.model.state.is_allowed = is_allowed;
+        Some(())
+    }
+
+    pub(super) fn rotate_service_ca(&mut self) -> Option<()> {
+        let (certificate, key) = new_ca(&format!("CA {}", self.world.random.bits()));
+        let line = "connect ca set-config -root-cert=/etc/ca.pem -private-key=/etc/ca-key.pem";
+        let (server, line) = self.console(line)?;
+        self.write(server, "/etc/ca.pem", certificate);
+        self.write(server, "/etc/ca-key.pem", key);
+        self.insist(server, &line).map(drop)
+    }
+
+    /// Puts another agent CA into the settings of all servers, and restarts one after the other.
+    pub(super) fn rotate_agent_ca(&mut self) -> Option<()> {
+        let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
+        if servers != self.model.live_voters() {
+            return Some(());
+        }
+        self.model.agent_ca += 1;
+        let (certificate, key) = new_ca(&format!("Agent CA {}", self.model.agent_ca));
+        for server in servers {
+            self.edit_settings(server, |text| {
+                with_pem(&with_pem(&text, "root_cert", &certificate), "private_key", &key)
+            });
+            self.restart(server)?;
+            self.world.wait(RETRY_INTERVAL)?;
+            self.insist(server, &format!("kv put -token={MANAGEMENT} ready 1"))?;
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,475 @@
+//! Compares what users see at each agent with the model.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    rc::Rc,
+    time::{Duration, SystemTime},
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use hyper::body::Bytes;
+use serde_json::Value;
+use tokio::{task::spawn_local, time::timeout};
+
+use super::{
+    Operator, PATIENCE, SHORT_PATIENCE, is_known,
+    machines::RETRY_INTERVAL,
+    model::{Grant, Host, Model, REAP_HOURS, Status},
+};
+use crate::{
+    client::{Client, Response},
+    cluster::{DATA_DIR, MANAGEMENT, UPSTREAM_PORT},
+    lock,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time in which the leader removes a server that has left.
+const REMOVAL_TIME: Duration = Duration::from_secs(3);
+/// An expired invitation is listed for this long.
+const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The model knows the expiry of an invitation only this exactly.
+pub(super) const EXPIRY_MARGIN: Duration = Duration::from_secs(5);
+/// Each audit tries this many of the latest revoked secrets, and as many older ones.
+const REVOKED_SAMPLE: usize = 4;
+/// Autopilot removes a dead server only if this many voters are left.
+const MIN_QUORUM: usize = 3;
+const RAFT_CONFIGURATION: &str = "GET /v1/operator/raft/configuration";
+
+/// What has to change in the model after a known failure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Subject {
+    Secret(String),
+    Host(usize),
+    Cluster,
+}
+
+/// A difference between the cluster and the model.
+struct Mismatch {
+    invariant: &'static str,
+    subject: Subject,
+    message: String,
+}
+
+type Verdict<T = ()> = Result<T, Mismatch>;
+
+/// All that the requests of one audit need.
+struct Audit {
+    model: Model,
+    clients: Vec<Client>,
+    addresses: Vec<IpAddr>,
+    node_ids: Vec<String>,
+    has_mesh: bool,
+    now: SystemTime,
+    /// Chooses the older revoked secrets.
+    draw: usize,
+}
+
+async fn send(client: &Client, line: &str, token: &str) -> Result<Response, String> {
+    let response = timeout(REQUEST_TIMEOUT, client.send(line, token, Bytes::new())).await;
+    response.unwrap_or_else(|_| Err("no answer".into())).map_err(|why| format!("{line}: {why}"))
+}
+
+async fn get(client: &Client, line: &str, token: &str) -> Result<Value, String> {
+    match send(client, line, token).await? {
+        response if response.status == 200 => Ok(response.json()),
+        response if response.status == 404 && response.body.is_empty() => Ok(Value::Null),
+        response => Err(format!("{line}: {} {}", response.status, response.text())),
+    }
+}
+
+/// Whether the leader knows a secret.
+async fn is_valid(client: &Client, secret: &str) -> Result<bool, String> {
+    match send(client, "GET /v1/acl/token/self?consistent", secret).await? {
+        response if response.status == 200 => Ok(true),
+        response if response.text().contains("ACL not found") => Ok(false),
+        response => Err(format!("reading a token: {} {}", response.status, response.text())),
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().into()
+}
+
+/// The names of the enrolled hosts that vote. Gossip may have forgotten them, but not their IDs.
+fn voters(configuration: &Value, model: &Model, node_ids: &[String]) -> BTreeSet<String> {
+    let votes = |machine: &usize| {
+        let mut peers = items(&configuration["Servers"]);
+        peers.any(|peer| peer["Voter"] == true && peer["ID"] == *node_ids[*machine])
+    };
+    let enrolled = model.machines(Host::is_enrolled).into_iter();
+    enrolled.filter(votes).map(|machine| model.hosts[&machine].name.clone()).collect()
+}
+
+fn of_cluster(invariant: &'static str) -> impl Fn(String) -> Mismatch {
+    move |message| Mismatch { invariant, subject: Subject::Cluster, message }
+}
+
+impl Audit {
+    fn of_host(&self, invariant: &'static str, machine: usize, why: &str) -> Mismatch {
+        let host = &self.model.hosts[&machine];
+        let message = format!("{}: {why}", self.model.describe(host));
+        Mismatch { invariant, subject: Subject::Host(machine), message }
+    }
+
+    /// Returns the voters. The first mismatch is the one that is closest to a cause.
+    async fn run(self: Rc<Self>) -> Verdict<BTreeSet<String>> {
+        let model = &self.model;
+        if !model.has_quorum() {
+            for machine in model.machines(|host| model.works(host) && host.is_confirmed) {
+                self.check_dns(machine).await?;
+            }
+            return Ok(model.voters.clone());
+        }
+        let working = model.machines(|host| model.works(host));
+        let (mut own, mut views) = (Vec::new(), Vec::new());
+        for machine in working {
+            let (first, second) = (Rc::clone(&self), Rc::clone(&self));
+            own.push(spawn_local(async move { first.check_host(machine).await }));
+            views.push(spawn_local(async move { second.check_view(machine).await }));
+        }
+        let server = &self.clients[model.live_voters()[0]];
+        let (secrets, voters, invitations, strays) = tokio::join!(
+            biased;
+            self.check_secrets(server),
+            self.check_voters(server),
+            self.check_invitations(server),
+            self.check_strays(),
+        );
+        let mut all = vec![secrets];
+        for task in own.into_iter().chain(views) {
+            all.push(task.await.expect("no check panics"));
+        }
+        all.into_iter().chain([invitations, strays]).collect::<Verdict>().and(voters)
+    }
+
+    /// No revoked secret works, all others do, and nobody can bootstrap the ACLs.
+    async fn check_secrets(&self, server: &Client) -> Verdict {
+        let all = &self.model.revoked;
+        let older = all.iter().cycle().skip(self.draw % all.len().max(1));
+        let older = older.take(REVOKED_SAMPLE.min(all.len().saturating_sub(REVOKED_SAMPLE)));
+        for revoked in all.iter().rev().take(REVOKED_SAMPLE).chain(older) {
+            if is_valid(server, &revoked.secret).await.map_err(of_cluster("host-works"))? {
+                let (Grant { node, kind, .. }, history) = (&revoked.grant, &revoked.history);
+                let message = format!("{node}: its {kind} token works, although {history}");
+                let subject = Subject::Secret(revoked.secret.clone());
+                return Err(Mismatch { invariant: "revoked-secret", subject, message });
+            }
+        }
+        for host in self.model.hosts.values().filter(|h| h.is_enrolled() && !h.is_up()) {
+            let is_known = self.model.state.grants.contains_key(&host.token);
+            if is_known && !is_valid(server, &host.token).await.map_err(of_cluster("host-works"))? {
+                let message = format!("{} has lost its token while it is down", host.name);
+                return Err(of_cluster("host-works")(message));
+            }
+        }
+        Ok(())
+    }
+
+    /// The tokens of a host work, and it has the keys of this cluster.
+    async fn check_host(&self, machine: usize) -> Verdict {
+        let (host, client) = (&self.model.hosts[&machine], &self.clients[machine]);
+        let wrong = |why: String| self.of_host("host-works", machine, &why);
+        for secret in host.secrets() {
+            let kind = if *secret == host.token { "host" } else { "management" };
+            if !is_valid(client, secret).await.map_err(wrong)? {
+                return Err(wrong(format!("its {kind} token is unknown")));
+            }
+            let own = get(client, "GET /v1/agent/self", secret).await;
+            own.map_err(|why| wrong(format!("its {kind} token is refused: {why}")))?;
+        }
+        let token = host.management.as_deref().unwrap_or(MANAGEMENT);
+        let stored = get(client, "GET /v1/kv/data/?recurse&stale", token).await.map_err(wrong)?;
+        let value = |entry: &Value| STANDARD.decode(text(&entry["Value"])).unwrap_or_default();
+        let keys: BTreeMap<_, _> = items(&stored)
+            .map(|entry| (text(&entry["Key"]), String::from_utf8_lossy(&value(entry)).into_owned()))
+            .collect();
+        let wanted = &self.model.state.keys;
+        if keys != *wanted {
+            return Err(wrong(format!("it has other keys: {keys:?} instead of {wanted:?}")));
+        }
+        let Some(revoked) = self.model.revoked.last() else { return Ok(()) };
+        let response = send(client, "GET /v1/catalog/nodes?stale", &revoked.secret).await;
+        match response.map_err(wrong)?.status {
+            403 => Ok(()),
+            _ => Err(self.of_host("removed-host", machine, "it accepts a revoked token")),
+        }
+    }
+
+    /// An agent lists the right members and services, and its proxy follows the intention.
+    async fn check_view(&self, machine: usize) -> Verdict {
+        let (model, client) = (&self.model, &self.clients[machine]);
+        let members = get(client, "GET /v1/agent/members", MANAGEMENT).await;
+        let members = members.map_err(|why| self.of_host("host-works", machine, &why))?;
+        let alive = items(&members).filter(|member| member["Status"] == 1);
+        let alive: BTreeSet<_> = alive.map(|m| (text(&m["Name"]), text(&m["Addr"]))).collect();
+        let key = |machine: usize| {
+            (model.hosts[&machine].name.clone(), self.addresses[machine].to_string())
+        };
+        let is_wanted = |host: &Host| model.works(host);
+        if let Some(lacking) = model.machines(is_wanted).iter().find(|m| !alive.contains(&key(**m)))
+        {
+            let why = format!("it is no live member at n{}", machine + 1);
+            return Err(self.of_host("host-works", *lacking, &why));
+        }
+        let allowed: Vec<_> = model.machines(may_be_member).into_iter().map(key).collect();
+        if let Some((name, address)) = alive.iter().find(|member| !allowed.contains(member)) {
+            let message = format!("{name} at {address} is a live member at n{}", machine + 1);
+            return Err(of_cluster("removed-host")(message));
+        }
+        self.check_dns(machine).await?;
+        let is_db = |host: &Host| host.is_up() && host.services.contains("db");
+        let is_sure = matches!(&model.machines(is_db)[..], [db] if model.works(&model.hosts[db]));
+        if self.has_mesh && is_sure && model.hosts[&machine].sidecar() == "web" {
+            let (connects, is_allowed) =
+                (client.echoes(UPSTREAM_PORT).await, model.state.is_allowed);
+            if connects != is_allowed {
+                let why = format!("web connects to db: {connects}; intention: {is_allowed}");
+                return Err(self.of_host("host-works", machine, &why));
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_dns(&self, machine: usize) -> Verdict {
+        let model = &self.model;
+        for service in ["web", "api"] {
+            let found = self.clients[machine].lookup(&format!("{service}.service.consul.")).await;
+            let mut found = found.map_err(|why| self.of_host("host-works", machine, &why))?;
+            for (owner, host) in model.hosts.iter().filter(|(_, h)| h.services.contains(service)) {
+                let is_listed = may_be_member(host) && found.remove(&host.port);
+                let is_due = model.works(host) && (host.is_confirmed || model.has_quorum());
+                if !is_listed && is_due && model.allows(host, service) {
+                    let why = format!("its {service} is not in DNS at n{}", machine + 1);
+                    return Err(self.of_host("host-works", *owner, &why));
+                }
+            }
+            if let Some(port) = found.first() {
+                let message = format!("DNS at n{} has {service} with the port {port}", machine + 1);
+                return Err(of_cluster("removed-host")(message));
+            }
+        }
+        Ok(())
+    }
+
+    /// A host that is locked out gets no connection through the mesh.
+    async fn check_strays(&self) -> Verdict {
+        let is_out = |host: &Host| host.status == Status::LockedOut && host.is_up();
+        for machine in self.model.machines(is_out).into_iter().filter(|_| self.has_mesh) {
+            if self.clients[machine].echoes(UPSTREAM_PORT).await {
+                let name = &self.model.hosts[&machine].name;
+                let message = format!("{name} is locked out, and connects through the mesh");
+                let subject = Subject::Host(machine);
+                return Err(Mismatch { invariant: "removed-host", subject, message });
+            }
+        }
+        Ok(())
+    }
+
+    /// Each server that is up votes, and no removed one. A dead one goes only if it is replaced.
+    async fn check_voters(&self, server: &Client) -> Verdict<BTreeSet<String>> {
+        let listed = get(server, RAFT_CONFIGURATION, MANAGEMENT).await;
+        let (model, listed) = (&self.model, listed.map_err(of_cluster("voters"))?);
+        let mut others: Vec<_> = items(&listed["Servers"]).collect();
+        let voters = voters(&listed, model, &self.node_ids);
+        let is_server = |host: &Host| host.terms.is_server && (host.is_enrolled() || host.is_up());
+        for machine in model.machines(is_server) {
+            let host = &model.hosts[&machine];
+            let own = others.iter().position(|peer| peer["ID"] == *self.node_ids[machine]);
+            let votes = own.is_some_and(|at| others.remove(at)["Voter"] == true);
+            let may_go = voters.len() >= MIN_QUORUM
+                || host.hours_down >= REAP_HOURS
+                || !model.voters.contains(&host.name);
+            if host.is_enrolled() && !host.is_adrift && !votes && (host.is_up() || !may_go) {
+                return Err(self.of_host("voters", machine, "it is no voter"));
+            }
+        }
+        match others.first() {
+            Some(peer) => {
+                let message = format!("{} is no server any more, and is a Raft peer", peer["Node"]);
+                Err(of_cluster("voters")(message))
+            }
+            None => Ok(voters),
+        }
+    }
+
+    async fn check_invitations(&self, server: &Client) -> Verdict {
+        let wrong = of_cluster("invitations");
+        let listed =
+            get(server, "GET /v1/quorate/invitations", MANAGEMENT).await.map_err(&wrong)?;
+        for invitation in &self.model.invitations {
+            let found = items(&listed).find(|found| found["ID"] == *invitation.id);
+            let is_right = match found {
+                None => invitation.expires + INVITATION_RETENTION <= self.now + EXPIRY_MARGIN,
+                Some(found) => {
+                    let times = [self.now - EXPIRY_MARGIN, self.now + EXPIRY_MARGIN];
+                    times.iter().any(|now| found["Status"] == invitation.status(*now))
+                        && found["UsesLeft"].as_u64() == invitation.uses_left
+                        && found["Server"] == invitation.terms.is_server
+                }
+            };
+            if !is_right {
+                let (status, uses) = (invitation.status(self.now), invitation.uses_left);
+                return Err(wrong(format!("one is {status} with {uses:?} uses left: {found:?}")));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Gossip does not ask for a token, so the manual keeps a host out only by a new gossip key.
+fn may_be_member(host: &Host) -> bool {
+    host.is_up() && !matches!(host.status, Status::LockedOut | Status::Elsewhere)
+}
+
+impl Operator {
+    pub(super) fn client(&self, machine: usize) -> Client {
+        Client(self.world.machines[machine].stack.clone(), 8500)
+    }
+
+    /// Sends one request to the agent of a machine.
+    pub(super) fn request(
+        &mut self,
+        (machine, token): (usize, &str),
+        line: &str,
+        body: &str,
+    ) -> Option<Result<Response, String>> {
+        let (client, body) = (self.client(machine), Bytes::from(body.to_owned()));
+        let (line, token) = (line.to_owned(), token.to_owned());
+        self.world.wait_for(async move { client.send(&line, &token, body).await })
+    }
+
+    /// Whether the leader knows a secret.
+    pub(super) fn is_valid(&mut self, secret: &str) -> Option<bool> {
+        let end = self.world.now() + PATIENCE;
+        loop {
+            let (client, secret) =
+                (self.client(*self.model.live_voters().first()?), secret.to_owned());
+            match self.world.wait_for(async move { is_valid(&client, &secret).await })? {
+                Ok(is_valid) => return Some(is_valid),
+                Err(why) => {
+                    self.check("host-works", self.world.now() < end, || why)?.then_some(())?
+                }
+            }
+            self.world.wait(RETRY_INTERVAL)?;
+        }
+    }
+
+    fn node_ids(&self) -> Vec<String> {
+        let node_id = |machine| self.read(machine, &format!("{DATA_DIR}/node-id"));
+        (0..self.world.machines.len()).map(|m| node_id(m).unwrap_or_default()).collect()
+    }
+
+    /// The Raft configuration, if a server has a leader.
+    fn raft_configuration(&mut self) -> Option<Option<Value>> {
+        let server = *self.model.live_voters().first()?;
+        let listed = self.request((server, MANAGEMENT), RAFT_CONFIGURATION, "")?;
+        Some(listed.ok().filter(|response| response.status == 200).map(|listed| listed.json()))
+    }
+
+    /// Notes which dead servers autopilot has removed.
+    pub(super) fn observe_voters(&mut self) -> Option<()> {
+        let is_reaped = |host: &Host| host.terms.is_server && host.hours_down >= REAP_HOURS;
+        let model = &self.model;
+        let may_shrink = model.voters.len() > MIN_QUORUM || model.hosts.values().any(is_reaped);
+        if may_shrink
+            && model.has_quorum()
+            && let Some(listed) = self.raft_configuration()?
+        {
+            let listed = voters(&listed, &self.model, &self.node_ids());
+            self.model.voters.retain(|name| listed.contains(name));
+        }
+        Some(())
+    }
+
+    /// A server that was removed votes no more. After a known failure, the operator helps.
+    pub(super) fn expect_no_vote(&mut self, name: &str) -> Option<()> {
+        let (end, ids) = (self.world.now() + REMOVAL_TIME, self.node_ids());
+        let enrolled = self.model.machines(Host::is_enrolled);
+        let is_removed = |peer: &&Value| {
+            peer["Node"] == "(unknown)" && enrolled.iter().all(|m| peer["ID"] != *ids[*m])
+        };
+        while let Some(listed) = self.raft_configuration()?
+            && let Some(peer) = items(&listed["Servers"]).find(is_removed)
+        {
+            if self.world.now() >= end {
+                self.check("voters", false, || {
+                    format!("{name} still votes after force-leave -prune")
+                })?;
+                let (server, line) =
+                    self.console(&format!("operator raft remove-peer -id={}", text(&peer["ID"])))?;
+                return self.insist_or(server, &line, &["was not found"]).map(drop);
+            }
+            self.world.wait(POLL_INTERVAL)?;
+        }
+        Some(())
+    }
+
+    fn compare(&mut self) -> Option<Verdict<BTreeSet<String>>> {
+        let audit = Rc::new(Audit {
+            model: self.model.clone(),
+            clients: (0..self.world.machines.len()).map(|machine| self.client(machine)).collect(),
+            addresses: self.world.leases.clone(),
+            node_ids: self.node_ids(),
+            has_mesh: self.has_mesh,
+            now: self.world.machines[0].now(),
+            draw: self.world.random.bits() as usize,
+        });
+        let verdict = self.world.wait_for(Rc::clone(&audit).run())?;
+        for machine in self.model.machines(|host| self.model.works(host)) {
+            if let Some(why) = self.exit_message(machine) {
+                return Some(Err(audit.of_host(
+                    "host-works",
+                    machine,
+                    &format!("it exits: {why}"),
+                )));
+            }
+        }
+        Some(verdict)
+    }
+
+    /// Waits until the cluster agrees with the model. Returns the subject of a known failure.
+    pub(super) fn audit(&mut self) -> Option<Option<Subject>> {
+        let began = self.world.now();
+        loop {
+            let Mismatch { invariant, subject, message } = match self.compare()? {
+                Ok(voters) => {
+                    self.confirm(voters);
+                    return Some(None);
+                }
+                Err(mismatch) => mismatch,
+            };
+            let patience = match subject {
+                Subject::Secret(_) => Duration::ZERO,
+                _ if is_known(invariant, &message) => SHORT_PATIENCE,
+                _ => PATIENCE,
+            };
+            if self.world.now() >= began + patience {
+                return self.check(invariant, false, || message).map(|_| Some(subject));
+            }
+            lock(&self.world.checks).log("world", format!("not yet: {message}"));
+            self.world.wait(POLL_INTERVAL)?;
+        }
+    }
+
+    fn confirm(&mut self, voters: BTreeSet<String>) {
+        let mut checks = lock(&self.world.checks);
+        checks.see("world", "the cluster agrees with the model".into());
+        let checked = ["host-works", "removed-host", "revoked-secret", "voters", "invitations"];
+        checks.outcome.reached.extend(checked);
+        let model = &mut self.model;
+        model.voters = voters;
+        let servers: BTreeSet<_> = model.live_voters().into_iter().collect();
+        let working = model.machines(|host| model.has_quorum() && model.works(host));
+        for (_, host) in model.hosts.iter_mut().filter(|(machine, _)| working.contains(machine)) {
+            (host.is_confirmed, host.hours_down, host.repair) = (true, 0, None);
+            host.is_unseen = false;
+            host.known_servers.clone_from(&servers);
+        }
+    }
+}

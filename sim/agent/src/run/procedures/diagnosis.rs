@@ -1,0 +1,274 @@
+//! `doctor` names what the model knows to be broken, and nothing if nothing is. The operator runs
+//! the repair that it prints, which must work.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::{
+    Operator, PATIENCE, SHORT_PATIENCE,
+    hosts::BOOT_TIME,
+    is_known,
+    model::{Defect, Host, REAP_HOURS, Status},
+};
+use crate::cluster::MANAGEMENT;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
+/// A refused join or a failed mesh connection counts for this long.
+const NOTICE_TIME: Duration = Duration::from_secs(100);
+/// A clone needs the most repairs: of its node ID, its name and its token.
+const MAX_REPAIRS_OF_A_HOST: usize = 4;
+
+#[derive(Clone, Debug)]
+struct Finding {
+    id: String,
+    is_fault: bool,
+    nodes: Vec<String>,
+    cause: String,
+    fix: String,
+}
+
+impl Finding {
+    fn of(found: &Value) -> Self {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        Self {
+            id: text(&found["ID"]),
+            is_fault: found["Severity"] == "fault",
+            nodes: found["Nodes"].as_array().into_iter().flatten().map(text).collect(),
+            cause: text(&found["Cause"]),
+            fix: text(&found["Fix"]),
+        }
+    }
+
+    /// Whether it is a fault that is about a host with this defect.
+    fn explains(&self, name: &str, defect: Defect) -> bool {
+        let is_named = self.nodes.iter().any(|node| node == name);
+        let is_about_others = self.id == "isolated" && defect == Defect::Down;
+        let is_symptom = ["check-failing", "mesh-failing"].contains(&self.id.as_str());
+        self.is_fault && (is_named && !is_symptom || is_about_others)
+    }
+
+    /// The command of its repair that begins with a word.
+    fn command(&self, word: &str) -> Option<&str> {
+        let quoted = self.fix.split("'quorate ").skip(1).filter_map(|rest| rest.split('\'').next());
+        quoted.into_iter().find(|command| command.starts_with(word))
+    }
+}
+
+fn summary(findings: &[Finding]) -> String {
+    let each = findings.iter().map(|f| format!("{} on {:?}: {}", f.id, f.nodes, f.cause));
+    format!("[{}]", each.collect::<Vec<_>>().join("; "))
+}
+
+impl Operator {
+    fn findings(&mut self, machine: usize, flags: &str) -> Option<Vec<Finding>> {
+        let output = self.run(machine, &format!("doctor -format=json {flags}"))?;
+        let found: Value = serde_json::from_str(&output.text).unwrap_or_default();
+        let all: Vec<_> =
+            found["Findings"].as_array().into_iter().flatten().map(Finding::of).collect();
+        let why = || format!("its exit code does not fit its output: {}", output.text);
+        self.check("doctor-answer", output.is_success == all.is_empty(), why).map(|_| all)
+    }
+
+    /// Asks until a finding matches. `what`: the fault, for the message. Returns none after a known
+    /// failure.
+    fn await_finding(
+        &mut self,
+        (server, flags): (usize, &str),
+        what: &str,
+        matches: impl Fn(&Finding) -> bool,
+    ) -> Option<Option<Finding>> {
+        let began = self.world.now();
+        loop {
+            let all = self.findings(server, flags)?;
+            if let Some(found) = all.iter().find(|finding| matches(finding)) {
+                return self.check("missed-cause", true, String::new).map(|_| Some(found.clone()));
+            }
+            let message = format!("doctor does not name {what}: {}", summary(&all));
+            let patience =
+                if is_known("missed-cause", &message) { SHORT_PATIENCE } else { PATIENCE };
+            if self.world.now() >= began + patience {
+                return self.check("missed-cause", false, || message).map(|_| None);
+            }
+            self.world.wait(POLL_INTERVAL)?;
+        }
+    }
+
+    /// Runs `doctor`, and repairs until nothing is broken. `are_gone`: hosts that are down cannot
+    /// be started again.
+    pub(super) fn consult_doctor(&mut self, machine: usize, are_gone: bool) -> Option<()> {
+        self.interruption = None;
+        if !self.model.has_quorum() {
+            self.repair_quorum(are_gone)?;
+            self.settle()?;
+        }
+        let mut all = self.model.machines(|_| true);
+        // Whoever is logged in at a host begins with that one.
+        all.sort_by_key(|other| *other != machine);
+        for patient in all {
+            for _ in 0..MAX_REPAIRS_OF_A_HOST {
+                let host = self.model.hosts.get(&patient).cloned();
+                let defect = host.as_ref().and_then(|host| self.model.defect(host));
+                let Some((host, defect)) = host.zip(defect) else { break };
+                self.treat(patient, &host, defect, are_gone)?;
+                self.settle()?;
+            }
+        }
+        self.expect_silence()
+    }
+
+    fn bring_back(&mut self, machine: usize) {
+        self.connect(machine, true);
+        self.start(machine);
+    }
+
+    fn repair_quorum(&mut self, are_gone: bool) -> Option<()> {
+        if let Some(server) = self.model.live_voters().pop() {
+            let is_cause = |finding: &Finding| ["quorum-lost", "isolated"].contains(&&*finding.id);
+            let flags = format!("-token={MANAGEMENT}");
+            self.await_finding((server, &flags), "the loss of the quorum", is_cause)?;
+            if are_gone {
+                return self.recover(server);
+            }
+        }
+        let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
+        servers.into_iter().for_each(|server| self.bring_back(server));
+        self.model.has_quorum().then_some(())
+    }
+
+    /// The fault that `doctor` has to name. `None`: the manual does not say that it can see it.
+    fn visible_fault(&self, host: &Host, defect: Defect) -> Option<String> {
+        let is_reaped = host.hours_down >= REAP_HOURS;
+        Some(match defect {
+            Defect::Down if host.terms.is_server && is_reaped => {
+                "a server that has been down for three days".into()
+            }
+            Defect::Down if host.terms.is_server && !self.model.voters.contains(&host.name) => {
+                "a dead server that autopilot has replaced, and whose tokens work".into()
+            }
+            Defect::Down if is_reaped || host.is_adrift || host.is_unseen => return None,
+            Defect::Adrift => return None,
+            // The proxy reports these, and the package runs one on each host.
+            Defect::NoToken | Defect::NoPolicy | Defect::ForeignToken if !self.has_mesh => {
+                return None;
+            }
+            Defect::Cloned if host.is_enrolled() => return None,
+            _ => defect.to_string(),
+        })
+    }
+
+    /// Lets `doctor` name one defect, and repairs it.
+    fn treat(&mut self, machine: usize, host: &Host, defect: Defect, is_gone: bool) -> Option<()> {
+        let finding = match (self.visible_fault(host, defect), defect) {
+            (None, _) => None,
+            // Only root on that server notices it.
+            (Some(what), Defect::NoManagementToken) => {
+                self.await_finding((machine, ""), &what, |f| {
+                    f.id == "permission-denied" || f.explains(&host.name, defect)
+                })?
+            }
+            (Some(what), _) => {
+                let (server, flags) = self.console("")?;
+                self.await_finding((server, &flags), &what, |f| f.explains(&host.name, defect))?
+            }
+        };
+        if let Some(finding) = finding {
+            let is_followed = self.follow(machine, &finding, is_gone)?;
+            let why =
+                || format!("for {defect}, doctor prints no repair that helps: {}", finding.fix);
+            if self.check("repair", is_followed, why)? {
+                return Some(());
+            }
+        }
+        match defect {
+            Defect::Down if is_gone => self.remove(machine, 2),
+            Defect::Down => {
+                self.bring_back(machine);
+                Some(())
+            }
+            Defect::Cloned if host.is_enrolled() => Some(()),
+            _ => self.rejoin(machine),
+        }
+    }
+
+    /// Does what a finding says. Returns false if it says nothing that applies to this host.
+    fn follow(&mut self, machine: usize, finding: &Finding, is_gone: bool) -> Option<bool> {
+        let (host, fix) = (self.host(machine).clone(), &finding.fix);
+        let is_down = self.model.defect(&host) == Some(Defect::Down);
+        let says_start = ["start", "check the network"].iter().any(|text| fix.contains(text));
+        if let Some(command) = finding.command("force-leave").filter(|_| is_down && is_gone) {
+            self.administer(&command.replace("NODE", &host.name))?;
+            let history = format!("its host was removed with doctor's '{command}'");
+            self.model.remove(&host.name, &history);
+            self.power_off(machine);
+        } else if is_down {
+            // A host whose network is down is found by the doctor that runs there.
+            self.bring_back(machine);
+            return Some(says_start || finding.command("doctor").is_some());
+        } else if finding.command("join").is_some() && fix.contains("invitation") {
+            self.rejoin(machine)?;
+        } else if fix.contains("rename its data_dir") && host.status == Status::Clone {
+            self.stop(machine)?;
+            self.erase_data(machine);
+            self.rename_copy(machine, host.name)?;
+        } else if fix.contains("another -node") && host.status == Status::Copy {
+            self.stop(machine)?;
+            let name = format!("copy{}", self.writes);
+            self.edit_settings(machine, |text| {
+                text.replace(&format!("{:?}", host.name), &format!("{name:?}"))
+            });
+            self.rename_copy(machine, name)?;
+        } else {
+            return Some(false);
+        }
+        Some(true)
+    }
+
+    /// Starts a clone that has a node ID of its own now.
+    fn rename_copy(&mut self, machine: usize, name: String) -> Option<()> {
+        let host = self.host(machine);
+        (host.name, host.status) = (name, Status::Copy);
+        self.start(machine);
+        self.world.wait(BOOT_TIME)
+    }
+
+    /// Nothing is broken, so `doctor` finds no fault. It advises three servers exactly if there are
+    /// fewer.
+    fn expect_silence(&mut self) -> Option<()> {
+        for machine in self.model.machines(|host| !host.is_enrolled() && host.is_up()) {
+            self.put_away(machine)?;
+        }
+        let lost = self.model.machines(|host| host.status == Status::Lost);
+        for machine in lost {
+            let name = self.host(machine).name.clone();
+            self.wipe(machine);
+            if self.model.holder(&name).is_none() {
+                self.prune(&name)?;
+            }
+        }
+        if self.model.hosts.values().any(|host| self.model.defect(host).is_some()) {
+            return Some(());
+        }
+        let (began, mut has_waited) = (self.world.now(), false);
+        loop {
+            let (server, flags) = self.console("")?;
+            let all = self.findings(server, &flags)?;
+            let ids: Vec<_> = all.iter().map(|finding| finding.id.as_str()).collect();
+            let wanted = (self.model.voters.len() < 3).then_some("no-failure-tolerance");
+            let message = format!("nothing is broken, and doctor finds {}", summary(&all));
+            let patience = if is_known("false-alarm", &message) {
+                SHORT_PATIENCE
+            } else {
+                NOTICE_TIME + PATIENCE / 2
+            };
+            let is_right = ids == wanted.as_slice();
+            if is_right || self.world.now() >= began + patience {
+                return self.check("false-alarm", is_right, || message).map(drop);
+            }
+            if !std::mem::replace(&mut has_waited, true) {
+                self.world.jump(NOTICE_TIME);
+            }
+            self.world.wait(POLL_INTERVAL)?;
+        }
+    }
+}

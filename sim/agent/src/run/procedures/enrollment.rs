@@ -1,0 +1,361 @@
+//! `init`, `invite` and `join`. When `join` fails, the operator does what its error says.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    Operator, PATIENCE, SHORT_PATIENCE,
+    audit::EXPIRY_MARGIN,
+    is_known,
+    machines::{HOST_TOKEN, MANAGEMENT_TOKEN, RETRY_INTERVAL, SETTINGS},
+    model::{ALLOWED_SERVICES, Defect, Host, Invitation, Status, Terms},
+};
+use crate::{
+    cluster::{DB_PORT, INVITATION_FILE, MANAGEMENT, UPSTREAM_PORT, WEB_PORT},
+    process::VPN_FILE,
+};
+
+/// Each server keeps this many scheduled snapshots.
+pub(super) const RETAINED: usize = 3;
+/// The model follows this many of the latest invitations.
+const MAX_INVITATIONS: usize = 10;
+const HOUR: Duration = Duration::from_secs(3600);
+const TOKEN_PREFIX: &str = "qrt1_";
+/// The history of a token whose host was removed as the manual says.
+const PRUNED: &str = "force-leave -prune has removed its host";
+
+/// The text of an error without the name of this host and the addresses of servers.
+fn generalize(text: &str, name: &str) -> String {
+    let words = text.split_whitespace().map(|word| match word {
+        _ if word.starts_with("10.0.") => "ADDRESS",
+        _ if word == name => "NODE",
+        _ => word,
+    });
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// The token of a client's invitation, changed to ask for the role of a server.
+fn as_server(token: &str) -> String {
+    let mut bytes = URL_SAFE_NO_PAD.decode(&token[TOKEN_PREFIX.len()..]).expect("an invitation");
+    bytes.truncate(bytes.len() - 4);
+    bytes[0] = 1;
+    let checksum = Sha256::digest(&bytes);
+    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode([&bytes, &checksum[..4]].concat()))
+}
+
+impl Operator {
+    /// A server for a command, and the command with the operator's own token if root has none.
+    pub(super) fn console(&mut self, line: &str) -> Option<(usize, String)> {
+        let servers = Some(self.model.live_voters()).filter(|servers| !servers.is_empty())?;
+        let server = self.world.random.pick(&servers);
+        let management = self.model.hosts[&server].management.as_ref();
+        if management.is_some_and(|secret| self.model.state.grants.contains_key(secret)) {
+            return Some((server, line.into()));
+        }
+        // Flags come before operands, and the only ones that follow no flag are paths.
+        let mut words: Vec<_> = line.split(' ').map(String::from).collect();
+        let at = words.iter().position(|word| word.starts_with('-') || word.contains('/'));
+        words.insert(at.unwrap_or(words.len()), format!("-token={MANAGEMENT}"));
+        Some((server, words.join(" ")))
+    }
+
+    /// Runs a command of the manual on a server. Returns its output.
+    pub(super) fn administer(&mut self, line: &str) -> Option<String> {
+        let (server, line) = self.console(line)?;
+        self.insist(server, &line)
+    }
+
+    /// Removes the host with a name, which does not run.
+    pub(super) fn prune(&mut self, name: &str) -> Option<()> {
+        let (server, line) = self.console(&format!("force-leave -prune {name}"))?;
+        self.insist_or(server, &line, &["No node found"])?;
+        self.model.remove(name, PRUNED);
+        self.expect_no_vote(name)
+    }
+
+    /// A host that is not set up yet.
+    fn new_host(&mut self, name: String, terms: Terms) -> Host {
+        self.installations += 1;
+        let (port, agent_ca) = (WEB_PORT + self.installations, self.model.agent_ca);
+        Host { name, terms, port, agent_ca, is_connected: true, ..Host::default() }
+    }
+
+    /// The host name of a machine, unless another host has that node name.
+    pub(super) fn free_name(&self, machine: usize) -> String {
+        let name = self.world.machines[machine].name.clone();
+        match self.model.hosts.values().any(|host| host.name == name) {
+            true => format!("h{}", self.installations),
+            false => name,
+        }
+    }
+
+    /// Takes a host into the model that `init` or `join` has set up, and starts it.
+    fn admit(&mut self, machine: usize, mut host: Host) {
+        host.token = self.read(machine, HOST_TOKEN).unwrap_or_default();
+        host.management = self.read(machine, MANAGEMENT_TOKEN);
+        (host.status, host.is_adrift) = (Status::Enrolled, false);
+        host.known_servers.clear();
+        self.edit_settings(machine, |text| {
+            text.replace("retain = 24", &format!("retain = {RETAINED}"))
+        });
+        self.model.hosts.remove(&machine);
+        self.model.enroll(&host);
+        self.model.hosts.insert(machine, host);
+        self.start(machine);
+    }
+
+    /// Creates the cluster on an empty machine.
+    pub(super) fn init(&mut self, machine: usize, flags: &str) -> Option<()> {
+        let name = self.free_name(machine);
+        let line = format!("init -node={name} {flags}");
+        self.insist(machine, &line)?;
+        // The manual lets the operator repeat it.
+        self.insist(machine, &line)?;
+        self.model.voters = [name.clone()].into();
+        let host = self.new_host(name, Terms { is_server: true, ..Terms::default() });
+        self.admit(machine, Host { is_founder: true, ..host });
+        Some(())
+    }
+
+    /// Creates an invitation.
+    pub(super) fn invite(&mut self, terms: Terms, uses: u64, ttl: Duration) -> Option<Invitation> {
+        let uses_left = (!terms.is_ephemeral).then_some(uses);
+        let mut line = format!("invite -server={} -ttl={ttl:?}", terms.is_server);
+        line += &uses_left.map_or(" -uses=unlimited".into(), |uses| format!(" -uses={uses}"));
+        if terms.is_limited {
+            line.extend(ALLOWED_SERVICES.map(|service| format!(" -service={service}")));
+        }
+        let printed = self.administer(&line)?;
+        let words: Vec<_> = printed.split_whitespace().map(String::from).collect();
+        let token = words.iter().find(|word| word.starts_with(TOKEN_PREFIX)).cloned();
+        self.check("procedure", token.is_some(), || format!("invite prints no token: {printed}"))?;
+        let (id, expires) = (words.get(1)?.clone(), self.world.machines[0].now() + ttl);
+        let new =
+            Invitation { id, token: token?, printed, terms, uses_left, expires, is_revoked: false };
+        let all = &mut self.model.invitations;
+        all.drain(..all.len().saturating_sub(MAX_INVITATIONS - 1));
+        all.push(new.clone());
+        Some(new)
+    }
+
+    pub(super) fn revoke_invitation(&mut self, id: &str) -> Option<()> {
+        self.administer(&format!("invite -revoke={id}"))?;
+        let all = self.model.invitations.iter_mut();
+        all.filter(|invitation| invitation.id == id).for_each(|found| found.is_revoked = true);
+        Some(())
+    }
+
+    /// The newest invitation if it still fits, or else a new one. An older one may have neither the
+    /// address of a live server nor today's CA.
+    fn invitation_for(&mut self, terms: Terms) -> Option<Invitation> {
+        let soon = self.world.machines[0].now() + 4 * PATIENCE;
+        let newest = self.model.invitations.last().filter(|_| self.may_reuse_invitation);
+        let open = newest.filter(|found| found.terms == terms && found.status(soon) == "open");
+        if let Some(open) = open {
+            return Some(open.clone());
+        }
+        let (uses, hours) = (self.world.random.between(1, 2), self.world.random.pick(&[1, 1, 100]));
+        self.may_reuse_invitation = true;
+        self.invite(terms, uses, HOUR * hours)
+    }
+
+    /// The argument of `join`, in the form that the step `paste` has chosen.
+    fn pass(&mut self, machine: usize, invitation: &Invitation) -> String {
+        let token = &invitation.token;
+        let text = match self.paste {
+            0 => return token.clone(),
+            1 => format!("\"{}\n  {}\"\r\n", &token[..40], &token[40..]),
+            2 => invitation.printed.clone(),
+            3 => format!("sudo quorate join {token}\n"),
+            _ => format!("> `{token}`\n"),
+        };
+        self.write(machine, INVITATION_FILE, text);
+        format!("@{INVITATION_FILE}")
+    }
+
+    /// Runs `join` for a host until it succeeds. Returns false after a known failure.
+    pub(super) fn join(&mut self, machine: usize, mut host: Host) -> Option<bool> {
+        let invitation = self.invitation_for(host.terms)?;
+        let began = self.world.now();
+        let output = loop {
+            let line = format!("join -node={} {}", host.name, self.pass(machine, &invitation));
+            let output = self.run(machine, &line)?;
+            if output.is_success {
+                break output.text;
+            }
+            let error = generalize(&output.text, &host.name);
+            let message = format!("{}: {error}", self.model.describe(&host));
+            let patience = if is_known("join", &message) { SHORT_PATIENCE } else { PATIENCE };
+            if self.world.now() >= began + patience {
+                return self.check("join", false, || message);
+            } else if !self.follow_error(machine, &mut host, &error)? {
+                return Some(false);
+            }
+        };
+        let token = self.read(machine, HOST_TOKEN).unwrap_or_default();
+        let is_copy = matches!(host.status, Status::Clone | Status::Copy) && token == host.token;
+        let why = || format!("{}: join succeeds on a copy of another host", host.name);
+        if !self.check("join", !is_copy, why)? {
+            return Some(false);
+        }
+        if !self.model.knows(&host) || token != host.token {
+            let used = self.model.invitations.iter_mut().filter(|i| i.id == invitation.id);
+            used.for_each(|used| used.uses_left = used.uses_left.map(|uses| uses - 1));
+        }
+        if output.contains("Restart") {
+            self.stop(machine)?;
+        }
+        self.admit(machine, host);
+        self.register_services(machine).map(|()| true)
+    }
+
+    /// Does what an error of `join` says, or waits. Returns false if the operator cannot.
+    fn follow_error(&mut self, machine: usize, host: &mut Host, error: &str) -> Option<bool> {
+        let name = host.name.clone();
+        if error.contains("mistyped") && self.paste > 0 {
+            let how =
+                if self.paste == 1 { "in quotes and two lines" } else { "with text around it" };
+            self.check("join", false, || format!("an invitation {how} is refused: {error}"))?;
+            self.paste = 0;
+        } else if error.contains("To begin anew") && !host.is_enrolled() {
+            self.wipe(machine);
+            let name =
+                if self.model.holder(&name).is_some() { self.free_name(machine) } else { name };
+            *host = self.new_host(name, host.terms);
+        } else if error.contains("force-leave -prune") {
+            self.prune(&name)?;
+        } else if error.contains("stop the agents with that name") {
+            let is_taken = (self.model.state.grants.iter())
+                .any(|(secret, grant)| grant.node == name && host.secrets().all(|s| s != secret));
+            self.check("join", is_taken, || format!("{name} has no namesake, but: {error}"))?;
+            if !self.model.can_spare(machine) {
+                return Some(false);
+            }
+            self.stop(machine)?;
+            // Gossip counts an agent that restarts as alive for a moment.
+            self.world.wait(2 * RETRY_INTERVAL)?;
+        } else {
+            self.world.wait(RETRY_INTERVAL)?;
+        }
+        Some(true)
+    }
+
+    /// Registers `web`, and in the mesh also `db` if no other host has it.
+    pub(super) fn register_services(&mut self, machine: usize) -> Option<()> {
+        if !self.host(machine).services.is_empty() {
+            return Some(());
+        }
+        let has_db = |host: &Host| host.is_enrolled() && host.services.contains("db");
+        let is_db = self.has_mesh && self.model.machines(has_db).is_empty();
+        let mut all = vec![json!({"name": "web", "port": self.host(machine).port})];
+        if is_db {
+            all.push(json!({"name": "db", "port": DB_PORT, "connect": {"sidecar_service": {}}}));
+        } else if self.has_mesh {
+            let upstream = json!({"destination_name": "db", "local_bind_port": UPSTREAM_PORT});
+            all[0]["connect"] = json!({"sidecar_service": {"proxy": {"upstreams": [upstream]}}});
+        }
+        self.write(machine, "/etc/services.json", json!({"services": all}).to_string());
+        let registration = (machine, "services register /etc/services.json");
+        let end = self.world.now() + PATIENCE;
+        // If it fails for good, the audit says why.
+        while !self.run(registration.0, registration.1)?.is_success
+            && self.world.now() < end
+            && self.exit_message(machine).is_none()
+        {
+            self.world.wait(RETRY_INTERVAL / 4)?;
+        }
+        self.host(machine).services.extend(["web"].into_iter().chain(is_db.then_some("db")));
+        self.start(machine);
+        Some(())
+    }
+
+    /// Clears a machine that has no enrolled host. Returns false for another one.
+    pub(super) fn vacate(&mut self, machine: usize) -> bool {
+        let is_free = self.model.hosts.get(&machine).is_none_or(|host| !host.is_enrolled());
+        if is_free && self.model.hosts.contains_key(&machine) {
+            self.wipe(machine);
+        }
+        is_free
+    }
+
+    /// Sets a new host up, unless the machine has one.
+    pub(super) fn add(&mut self, machine: usize, name: Option<String>, terms: Terms) -> Option<()> {
+        if self.vacate(machine) {
+            let host = self.new_host(name.unwrap_or_else(|| self.free_name(machine)), terms);
+            if !self.join(machine, host)? {
+                self.wipe(machine);
+            }
+        }
+        Some(())
+    }
+
+    /// The manual's repair: `join` with a new invitation. Returns false after a known failure.
+    pub(super) fn repeat_join(&mut self, machine: usize) -> Option<bool> {
+        let mut host = self.host(machine).clone();
+        let condition = match (host.status, self.model.defect(&host)) {
+            (Status::Lost, _) => Some("a server from before the loss of all servers".into()),
+            (_, Some(defect @ (Defect::NoPolicy | Defect::Adrift))) => Some(defect.to_string()),
+            _ => None,
+        };
+        host.repair = condition.map(|condition| format!("after join on {condition}"));
+        self.join(machine, host)
+    }
+
+    /// Something is wrong with an invitation or a name. `join` names it, and leaves nothing behind.
+    pub(super) fn misjoin(&mut self, machine: usize, mistake: i64) -> Option<()> {
+        if !self.vacate(machine) {
+            return Some(());
+        }
+        let (client, now) = (Terms::default(), self.world.machines[0].now());
+        let is_fresh = |found: &&Invitation| found.status(now) == "used";
+        let used =
+            self.model.invitations.last().filter(is_fresh).filter(|_| self.may_reuse_invitation);
+        let (used, mut name) = (used.cloned(), self.free_name(machine));
+        let ttl = if mistake == 1 { Duration::from_secs(1) } else { HOUR };
+        let Invitation { id, mut token, .. } = self.invite(client, 1, ttl)?;
+        let named = |is_up: bool| {
+            let fits = |h: &Host| if is_up { self.model.works(h) } else { h.terms.is_server };
+            let all = self.model.machines(|h| fits(h) && h.is_up() == is_up && self.model.knows(h));
+            all.last().map(|machine| self.model.hosts[machine].name.clone())
+        };
+        let reason = match (mistake, used, named(mistake == 4)) {
+            (0, Some(used), _) => {
+                token = used.token;
+                "is used up"
+            }
+            (1, ..) => self.world.wait(ttl + EXPIRY_MARGIN / 2).map(|()| "expired at")?,
+            (2, ..) => self.revoke_invitation(&id).map(|()| "was revoked")?,
+            (3, ..) => {
+                token = as_server(&token);
+                "only for clients"
+            }
+            (4 | 5, _, Some(taken)) => {
+                name = taken;
+                if mistake == 4 {
+                    "belongs to a live member"
+                } else {
+                    "choose another one with -node"
+                }
+            }
+            _ => {
+                token.pop();
+                "mistyped or incomplete"
+            }
+        };
+        self.interruption = None;
+        self.expect_refusal(machine, &format!("join -node={name} {token}"), reason)?;
+        let files = [SETTINGS, HOST_TOKEN, MANAGEMENT_TOKEN];
+        let left = files.into_iter().find(|file| self.read(machine, file).is_some());
+        self.check("refusal", left.is_none(), || format!("a refused join leaves {left:?}"))?;
+        let (server, line) = self.console("invite -server -uses=unlimited")?;
+        self.expect_refusal(server, &line, "needs a number of uses")
+    }
+
+    /// A machine gets a second private address, from a VPN.
+    pub(super) fn add_vpn(&mut self, machine: usize) {
+        self.write(machine, VPN_FILE, "");
+    }
+}

@@ -1,0 +1,243 @@
+//! Removing, replacing, reinstalling and copying hosts.
+
+use std::time::Duration;
+
+use super::{
+    Operator,
+    machines::RETRY_INTERVAL,
+    model::{Defect, Host, Status, Terms},
+};
+use crate::cluster::MANAGEMENT;
+
+/// Time in which an agent that starts has found its cluster, if it can.
+pub(super) const BOOT_TIME: Duration = Duration::from_secs(8);
+
+impl Operator {
+    /// The enrolled host on a machine, if the quorum outlasts it.
+    pub(super) fn spare_host(&self, machine: usize) -> Option<Host> {
+        let host = self.model.hosts.get(&machine).filter(|host| host.is_enrolled());
+        host.filter(|_| self.model.can_spare(machine)).cloned()
+    }
+
+    /// The host on a machine, if it works.
+    pub(super) fn working_host(&self, machine: usize) -> Option<Host> {
+        self.model.hosts.get(&machine).filter(|host| self.model.works(host)).cloned()
+    }
+
+    /// Switches a stray off, and removes the member that it may have become.
+    pub(super) fn put_away(&mut self, machine: usize) -> Option<()> {
+        let Host { name, terms, status, .. } = self.host(machine).clone();
+        let may_vote = terms.is_server && status == Status::Removed;
+        if may_vote && self.model.has_quorum() {
+            self.run(machine, &format!("leave -token={MANAGEMENT}"))?;
+        }
+        self.power_off(machine);
+        if !self.model.has_quorum() {
+            // It would stay a member or a voter that the model does not know.
+            return matches!(status, Status::LockedOut | Status::Elsewhere | Status::Lost)
+                .then_some(());
+        }
+        if self.model.holder(&name).is_none() { self.prune(&name) } else { Some(()) }
+    }
+
+    /// Gets rid of a host after a known failure. Ends the run if the quorum needs it.
+    pub(super) fn discard(&mut self, machine: usize) -> Option<()> {
+        let Some(host) = self.model.hosts.get(&machine).cloned() else { return Some(()) };
+        if !host.is_enrolled() {
+            return self.put_away(machine);
+        }
+        self.model.can_spare(machine).then_some(())?;
+        let namesakes = self.model.machines(|other| other.name == host.name);
+        namesakes.into_iter().for_each(|namesake| self.wipe(namesake));
+        self.prune(&host.name)
+    }
+
+    /// `join` with a new invitation, on a host that has been set up.
+    pub(super) fn rejoin(&mut self, machine: usize) -> Option<()> {
+        let Some(host) = self.model.hosts.get(&machine).filter(|h| h.is_connected).cloned() else {
+            return Some(());
+        };
+        let is_copy = matches!(host.status, Status::Clone | Status::Copy);
+        let is_replaced = self.model.holder(&host.name).is_some_and(|holder| holder != machine);
+        // It would take the name back, which is the step `take-over`.
+        if is_replaced && !is_copy {
+            return Some(());
+        }
+        if self.repeat_join(machine)? {
+            return Some(());
+        }
+        match self.model.hosts.get(&machine).filter(|host| host.is_enrolled()) {
+            Some(host) if self.model.works(host) => Some(()),
+            Some(_) => self.discard(machine),
+            None => self.discard(machine).map(|()| self.wipe(machine)),
+        }
+    }
+
+    /// Removes a host: it leaves (0), it is no longer trusted (1), or it is dead (2). With 3, the
+    /// operator forgets to stop it.
+    pub(super) fn remove(&mut self, machine: usize, how: i64) -> Option<()> {
+        let working = self.working_host(machine);
+        let can_leave = self.model.live_voters().len() == self.model.voters.len()
+            && self.model.live_voters() != [machine];
+        match (how, working, self.spare_host(machine)) {
+            (0, Some(host), spare) if can_leave || spare.is_some() => {
+                self.insist_or(machine, "leave", &[])?;
+                self.power_off(machine);
+                self.model.voters.remove(&host.name);
+                self.prune(&host.name)
+            }
+            (3, Some(host), _) => {
+                let (server, line) = self.console(&format!("force-leave -prune {}", host.name))?;
+                self.interruption = None;
+                let said = self.run(server, &line)?.text;
+                let is_told = said.contains("is alive") || server == machine && !said.is_empty();
+                let why = || format!("force-leave of a live host does not say so: {said}");
+                self.check("refusal", is_told, why).map(drop)
+            }
+            (1, _, Some(host)) => {
+                self.connect(machine, false);
+                self.prune(&host.name)?;
+                self.lock_out()
+            }
+            (_, _, Some(host)) => {
+                self.power_off(machine);
+                self.prune(&host.name)
+            }
+            _ => Some(()),
+        }
+    }
+
+    /// Revokes the open invitations, and rotates the gossip key.
+    fn lock_out(&mut self) -> Option<()> {
+        let now = self.world.machines[0].now();
+        for invitation in self.model.invitations.clone() {
+            if invitation.status(now) == "open" {
+                self.revoke_invitation(&invitation.id)?;
+            }
+        }
+        self.rotate_key()
+    }
+
+    /// Replaces the gossip key. All servers must be alive.
+    pub(super) fn rotate_key(&mut self) -> Option<()> {
+        let (server, line) = self.console("keyring -rotate")?;
+        let is_down = |host: &Host| host.is_enrolled() && host.terms.is_server && !host.is_up();
+        let down = self.model.machines(is_down);
+        if down.iter().any(|machine| self.model.voters.contains(&self.model.hosts[machine].name)) {
+            return self.expect_refusal(server, &line, "Error");
+        }
+        let may_fail =
+            self.model.machines(|host| host.status == Status::Lost).len() + down.len() > 0;
+        self.insist_or(server, &line, if may_fail { &["would lock out"] } else { &[] })
+            .map(
+                |said| {
+                    if said.contains("Error") { Vec::new() } else { self.model.machines(|_| true) }
+                },
+            )?
+            .into_iter()
+            .for_each(|machine| {
+                let host = self.host(machine);
+                if host.status == Status::Removed {
+                    host.status = Status::LockedOut;
+                }
+            });
+        Some(())
+    }
+
+    /// A host loses its power, and a new one on another machine takes its name and role.
+    pub(super) fn take_over(&mut self, old: usize, new: usize) -> Option<()> {
+        let Some(host) = self.spare_host(old).filter(|_| self.vacate(new)) else { return Some(()) };
+        self.power_off(old);
+        self.add(new, Some(host.name), host.terms)
+    }
+
+    /// A host gets an empty disk, and joins as before (0), with another name (1) or role (2).
+    pub(super) fn reinstall(&mut self, machine: usize, how: i64) -> Option<()> {
+        let Some(Host { name, mut terms, .. }) = self.spare_host(machine) else { return Some(()) };
+        self.stop(machine)?;
+        self.wipe(machine);
+        if how == 1 {
+            self.add(machine, Some(format!("h{}", self.installations)), terms)?;
+            return self.prune(&name);
+        } else if how == 2 {
+            terms = Terms { is_server: !terms.is_server, ..Terms::default() };
+        }
+        self.add(machine, Some(name), terms)
+    }
+
+    /// A host loses its data directory. The manual says to run `join`.
+    pub(super) fn lose_data(&mut self, machine: usize) -> Option<()> {
+        if self.spare_host(machine).and(self.working_host(machine)).is_none() {
+            return Some(());
+        }
+        self.power_off(machine);
+        self.erase_data(machine);
+        let host = self.host(machine);
+        host.services.clear();
+        host.is_founder = false;
+        self.start(machine);
+        self.world.wait(RETRY_INTERVAL)?;
+        self.rejoin(machine)
+    }
+
+    /// A free machine boots from a copy of a client's disk.
+    pub(super) fn copy(&mut self, original: usize, machine: usize) -> Option<()> {
+        let host = self.working_host(original).filter(|host| !host.terms.is_server);
+        let Some(host) = host.filter(|_| self.vacate(machine)) else { return Some(()) };
+        let mut disk = self.disk(original).clone();
+        disk.lose_power(&mut self.world.random);
+        self.swap_disk(machine, disk);
+        self.model.hosts.insert(machine, Host { status: Status::Clone, ..host });
+        self.start(machine);
+        self.world.wait(RETRY_INTERVAL)
+    }
+
+    /// A free machine boots from the disk that a client had before it was wiped.
+    pub(super) fn boot_old(&mut self, former: usize, machine: usize) -> Option<()> {
+        let is_void = |host: &Host| !self.model.state.grants.contains_key(&host.token);
+        let fits = |(_, host): &&(_, Host)| !host.terms.is_server && is_void(host);
+        let old = self.old_disks.get(&former).filter(fits).cloned();
+        let Some((disk, mut host)) = old.filter(|_| self.vacate(machine)) else { return Some(()) };
+        self.old_disks.remove(&former);
+        self.swap_disk(machine, disk);
+        host.status = match host.status {
+            status @ (Status::LockedOut | Status::Elsewhere) => status,
+            _ => Status::Removed,
+        };
+        self.model.hosts.insert(machine, Host { is_connected: true, ..host });
+        self.start(machine);
+        self.world.wait(BOOT_TIME)
+    }
+
+    /// A client moves to another cluster. The operator first tries `join` alone.
+    pub(super) fn move_out(&mut self, machine: usize) -> Option<()> {
+        let host = self.spare_host(machine).filter(|host| !host.terms.is_server);
+        let is_reachable = |host: &Host| self.model.defect(host) != Some(Defect::Down);
+        let Some(host) = host.filter(is_reachable) else { return Some(()) };
+        let foreign = self.world.scenario.members();
+        self.wipe(foreign);
+        self.insist(foreign, "init")?;
+        self.start(foreign);
+        let line = format!("join {}", self.insist(foreign, "invite -format=token")?);
+        self.expect_refusal(machine, &line, "belongs to another cluster")?;
+        self.stop(machine)?;
+        self.wipe(machine);
+        self.insist(machine, &line)?;
+        let (name, services) = (self.world.machines[machine].name.clone(), [].into());
+        let moved = Host { name, services, status: Status::Elsewhere, ..host.clone() };
+        self.model.hosts.insert(machine, moved);
+        self.start(machine);
+        self.insist(machine, "services register -name=web -port=1")?;
+        // The old cluster still contacts its failed member.
+        self.world.wait(BOOT_TIME)?;
+        let members = self.insist(foreign, "members")?;
+        let why = || format!("the other cluster lists hosts of this one: {members}");
+        self.check("removed-host", members.lines().count() == 3, why)?.then_some(())?;
+        self.audit()?.is_none().then_some(())?;
+        self.wipe(foreign);
+        let old = self.old_disks.remove(&machine);
+        self.wipe(machine);
+        self.old_disks.extend(old.map(|old| (machine, old)));
+        self.prune(&host.name)
+    }
+}

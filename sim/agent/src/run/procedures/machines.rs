@@ -1,0 +1,322 @@
+//! What the operator does at a machine: commands, files, services and the power switch.
+//!
+//! The supervisor does what the package's systemd units do.
+
+use std::{
+    cell::RefCell,
+    path::Path,
+    process::ExitCode,
+    rc::Rc,
+    sync::{Arc, MutexGuard, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use quorate_host::simulated::{Host as _, Signal};
+
+use super::{Operator, PATIENCE, model::Host};
+use crate::{
+    cluster::DATA_DIR,
+    disk::Disk,
+    lock,
+    process::Process,
+    run::{Program, World},
+};
+
+pub(super) const SETTINGS: &str = "/etc/quorate.d/cluster.hcl";
+pub(super) const HOST_TOKEN: &str = "/etc/quorate.d/cluster/host-token";
+pub(super) const MANAGEMENT_TOKEN: &str = "/etc/quorate.d/cluster/management-token";
+const PACKAGE: (&str, &str) =
+    ("/etc/quorate.d/quorate.hcl", "data_dir = \"/var/lib/quorate\"\nleave_on_terminate = false\n");
+const RESTART_DELAY: Duration = Duration::from_secs(2);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Most commands take fewer ticks than this.
+const COMMAND_TICKS: u32 = 16;
+
+/// The arguments with which a program starts next.
+pub(super) type CommandLine = Rc<RefCell<String>>;
+
+/// The result of a command.
+pub(super) struct Output {
+    pub(super) is_success: bool,
+    /// Standard output and standard error.
+    pub(super) text: String,
+}
+
+impl World {
+    /// Adds the agent of each machine, then the proxy of each, and then the operator's shell.
+    pub(super) fn add_programs(&mut self) -> Vec<CommandLine> {
+        let all = 0..self.machines.len();
+        let agents = all.clone().map(|host| (host, format!("n{}", host + 1)));
+        let proxies = all.map(|host| (host, format!("n{}-proxy", host + 1)));
+        let add = |(host, name): (usize, String)| {
+            let (process, line) = <(Rc<RefCell<Option<Arc<Process>>>>, CommandLine)>::default();
+            let (slot, given) = (Rc::clone(&process), Rc::clone(&line));
+            self.sim.host(name.as_str(), move || {
+                let words: Vec<_> = given.borrow().split_whitespace().map(Into::into).collect();
+                let process = slot.borrow().clone();
+                async move {
+                    if let Some(process) = process {
+                        process.enter();
+                        let code = quorate::serve(&words).await;
+                        process.has_succeeded.store(code == ExitCode::SUCCESS, Relaxed);
+                        process.has_exited.store(true, Relaxed);
+                    }
+                    std::future::pending().await
+                }
+            });
+            self.sim.crash(name.as_str());
+            let started_at = Duration::ZERO;
+            self.programs.push(Program { host, name, process, returns_at: None, started_at });
+            line
+        };
+        agents.chain(proxies).chain([(0, "shell".into())]).map(add).collect()
+    }
+
+    /// Starts agents and proxies again that have failed. Until then, their output stays readable.
+    pub(in crate::run) fn supervise(&mut self) -> Option<()> {
+        let now = self.now();
+        for index in 0..2 * self.machines.len() {
+            let program = &mut self.programs[index];
+            let exited = program.process.borrow().clone().filter(|p| p.has_exited.load(Relaxed));
+            let Some(process) = exited else { continue };
+            if !process.is_killed.swap(true, Relaxed) {
+                self.sim.crash(program.name.as_str());
+                let has_left = process.has_succeeded.load(Relaxed) && index < self.machines.len();
+                program.returns_at = (!has_left).then_some(now + RESTART_DELAY);
+                let text = format!("{} has exited: {}", program.name, lock(&process.printed));
+                lock(&self.checks).log("world", text);
+            } else if program.returns_at.is_some_and(|at| at <= now) {
+                self.kill(index);
+                self.launch(index);
+            }
+        }
+        lock(&self.checks).outcome.failure.is_none().then_some(())
+    }
+}
+
+impl Operator {
+    pub(super) fn disk(&self, machine: usize) -> MutexGuard<'_, Disk> {
+        lock(&self.world.machines[machine].disk)
+    }
+
+    pub(super) fn read(&self, machine: usize, path: &str) -> Option<String> {
+        let bytes = self.disk(machine).content(Path::new(path))?;
+        Some(String::from_utf8_lossy(&bytes).trim().into())
+    }
+
+    pub(super) fn write(&self, machine: usize, path: &str, content: impl Into<Vec<u8>>) {
+        self.disk(machine).install(Path::new(path), content);
+    }
+
+    /// Changes the file that `init` or `join` has written.
+    pub(super) fn edit_settings(&self, machine: usize, edit: impl FnOnce(String) -> String) {
+        let text = self.read(machine, SETTINGS).unwrap_or_default();
+        self.write(machine, SETTINGS, edit(text) + "\n");
+    }
+
+    pub(super) fn host(&mut self, machine: usize) -> &mut Host {
+        self.model.hosts.get_mut(&machine).expect("the machine is set up")
+    }
+
+    fn is_alive(&self, program: usize) -> bool {
+        let process = self.world.programs[program].process.borrow();
+        process.as_ref().is_some_and(|process| !process.has_exited.load(Relaxed))
+    }
+
+    /// The last words of an agent that has ended by itself.
+    pub(super) fn exit_message(&self, machine: usize) -> Option<String> {
+        let process = self.world.programs[machine].process.borrow().clone()?;
+        process.has_exited.load(Relaxed).then(|| lock(&process.printed).clone())
+    }
+
+    fn launch(&mut self, program: usize, line: &str) {
+        if !self.is_alive(program) {
+            self.world.kill(program);
+            self.command_lines[program].replace(line.into());
+            lock(&self.world.network).links[self.world.programs[program].host].is_off = false;
+            self.world.launch(program);
+        }
+    }
+
+    /// Switches a machine on, and starts what does not run.
+    pub(super) fn start(&mut self, machine: usize) {
+        self.launch(machine, "agent -config-dir=/etc/quorate.d");
+        let Some(host) = self.model.hosts.get_mut(&machine) else { return };
+        host.is_running = true;
+        if self.has_mesh && !host.services.is_empty() {
+            let line = format!("connect proxy -sidecar-for={}", host.sidecar());
+            self.launch(self.world.machines.len() + machine, &line);
+        }
+        self.note_return(machine);
+    }
+
+    /// A host that comes back finds the cluster only at the servers that it knows.
+    fn note_return(&mut self, machine: usize) {
+        let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
+        let Some(host) = self.model.hosts.get_mut(&machine).filter(|h| h.is_up()) else { return };
+        let known = &host.known_servers;
+        host.is_adrift |= !known.is_empty() && !servers.iter().any(|s| known.contains(s));
+    }
+
+    fn note_stop(&mut self, machine: usize) {
+        if let Some(host) = self.model.hosts.get_mut(&machine) {
+            (host.is_running, host.is_confirmed) = (false, false);
+        }
+    }
+
+    /// Kills the agent.
+    pub(super) fn kill(&mut self, machine: usize) {
+        self.world.kill(machine);
+        self.note_stop(machine);
+    }
+
+    /// `systemctl stop quorate quorate-proxy`.
+    pub(super) fn stop(&mut self, machine: usize) -> Option<()> {
+        self.world.kill(self.world.machines.len() + machine);
+        if let Some(process) = &*self.world.programs[machine].process.borrow() {
+            process.signal(Signal::Terminate).notify_one();
+        }
+        let end = self.world.now() + PATIENCE;
+        while self.is_alive(machine) && self.world.now() < end {
+            self.world.tick()?;
+        }
+        self.check("procedure", !self.is_alive(machine), || "an agent ignores SIGTERM".into())?;
+        self.kill(machine);
+        Some(())
+    }
+
+    pub(super) fn restart(&mut self, machine: usize) -> Option<()> {
+        self.stop(machine).map(|()| self.start(machine))
+    }
+
+    pub(super) fn power_off(&mut self, machine: usize) {
+        self.world.power_off(machine);
+        self.note_stop(machine);
+    }
+
+    /// Takes a machine off the network, or puts it back.
+    pub(super) fn connect(&mut self, machine: usize, is_connected: bool) {
+        let loss_percent = if is_connected { 0 } else { 100 };
+        lock(&self.world.network).links[machine].faults.loss_percent = loss_percent;
+        let host = self.model.hosts.get_mut(&machine);
+        if let Some(host) = host.filter(|host| host.is_connected != is_connected) {
+            (host.is_connected, host.is_confirmed) = (is_connected, false);
+            self.note_return(machine);
+        }
+    }
+
+    /// Gives a machine another disk, and keeps the old one.
+    pub(super) fn swap_disk(&mut self, machine: usize, disk: Disk) {
+        self.power_off(machine);
+        let old = std::mem::replace(&mut *self.disk(machine), disk);
+        self.old_disks.extend(self.model.hosts.remove(&machine).map(|host| (machine, (old, host))));
+        self.kept_snapshots.remove(&machine);
+        self.connect(machine, true);
+        lock(&self.world.network).links[machine].is_off = false;
+    }
+
+    /// Leaves a machine with nothing but the package.
+    pub(super) fn wipe(&mut self, machine: usize) {
+        self.swap_disk(machine, Disk::default());
+        self.write(machine, PACKAGE.0, PACKAGE.1);
+    }
+
+    /// Removes the data directory of an agent that does not run.
+    pub(super) fn erase_data(&mut self, machine: usize) {
+        self.disk(machine).uninstall(Path::new(DATA_DIR));
+        self.kept_snapshots.remove(&machine);
+    }
+
+    /// Runs a command as root. After a power failure in its middle, the operator repeats it.
+    pub(super) fn run(&mut self, machine: usize, line: &str) -> Option<Output> {
+        let (shell, word) = (self.world.programs.len() - 1, line.split(' ').next()?);
+        let mut ticks_left = self.interruption.take_if(|_| word != "invite");
+        // These write their files within one tick.
+        if matches!(word, "init" | "join") {
+            self.disk(machine).operations_left = ticks_left.take();
+        }
+        self.world.programs[shell].host = machine;
+        self.launch(shell, line);
+        let process = self.world.programs[shell].process.borrow().clone()?;
+        let cut_at = ticks_left.map(|ticks| ticks % COMMAND_TICKS);
+        for tick in 0.. {
+            if cut_at == Some(tick) {
+                self.world.power_off(machine);
+            }
+            if !self.is_alive(shell) {
+                break;
+            }
+            self.world.tick()?;
+        }
+        self.disk(machine).operations_left = None;
+        let is_cut = process.is_killed.load(Relaxed);
+        self.world.kill(shell);
+        let is_success = process.has_succeeded.load(Relaxed);
+        let text = lock(&process.output).trim().to_owned();
+        let verdict =
+            if is_cut { "power failure" } else { ["fails", "ok"][usize::from(is_success)] };
+        let mut checks = lock(&self.world.checks);
+        // Invitations have the fingerprint of a random key.
+        checks.see("shell", format!("n{}$ quorate {word}: {verdict}", machine + 1));
+        checks.log("shell", format!("{line:.80}: {:.600}", text.replace('\n', " | ")));
+        drop(checks);
+        if !is_cut {
+            return Some(Output { is_success, text });
+        }
+        if self.model.hosts.get(&machine).is_some_and(|host| host.is_running) {
+            self.start(machine);
+            self.world.wait(RETRY_INTERVAL)?;
+        }
+        self.run(machine, line)
+    }
+
+    /// Repeats a command until its result is good, or the operator's patience ends.
+    pub(super) fn repeat(
+        &mut self,
+        (machine, line): (usize, &str),
+        is_good: impl Fn(&Output) -> bool,
+    ) -> Option<Output> {
+        let end = self.world.now() + PATIENCE;
+        loop {
+            let output = self.run(machine, line)?;
+            if is_good(&output) || self.world.now() >= end {
+                return Some(output);
+            }
+            self.world.wait(RETRY_INTERVAL)?;
+        }
+    }
+
+    /// Repeats a command of the manual until it succeeds. Returns its output.
+    pub(super) fn insist(&mut self, machine: usize, line: &str) -> Option<String> {
+        self.insist_or(machine, line, &[])
+    }
+
+    /// The same, but these errors say that an earlier attempt has done the work.
+    pub(super) fn insist_or(
+        &mut self,
+        machine: usize,
+        line: &str,
+        done: &[&str],
+    ) -> Option<String> {
+        let is_done = |output: &Output| {
+            output.is_success && !output.text.contains("is alive, so it stays")
+                || done.iter().any(|text| output.text.contains(text))
+        };
+        let output = self.repeat((machine, line), is_done)?;
+        let why = || format!("at n{}, '{line:.60}' fails: {}", machine + 1, output.text);
+        self.check("procedure", is_done(&output), why)?.then_some(output.text)
+    }
+
+    /// A command must fail, and name this reason.
+    pub(super) fn expect_refusal(
+        &mut self,
+        machine: usize,
+        line: &str,
+        reason: &str,
+    ) -> Option<()> {
+        let is_over = |output: &Output| output.is_success || output.text.contains(reason);
+        let Output { is_success, text } = self.repeat((machine, line), is_over)?;
+        let why = || format!("at n{}, '{line:.40}' does not say '{reason}': {text}", machine + 1);
+        self.check("refusal", !is_success && text.contains(reason), why)?.then_some(())
+    }
+}

@@ -1,0 +1,337 @@
+//! The reference model: what the manual says that a cluster from `init` contains, and what is wrong
+//! with it. It never looks at an agent.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::SystemTime,
+};
+
+/// Gossip forgets a member that has been failed for this many hours.
+pub(super) const REAP_HOURS: i64 = 72;
+/// The services that a limited host may register.
+pub(super) const ALLOWED_SERVICES: [&str; 2] = ["web", "db"];
+
+/// What an invitation allows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Terms {
+    pub(super) is_server: bool,
+    /// Whether its hosts may register only [`ALLOWED_SERVICES`].
+    pub(super) is_limited: bool,
+    /// Whether it has unlimited uses, so that its hosts are forgotten after they have failed.
+    pub(super) is_ephemeral: bool,
+}
+
+/// An ACL token of a host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Grant {
+    pub(super) node: String,
+    pub(super) kind: &'static str,
+    pub(super) terms: Terms,
+    pub(super) has_policy: bool,
+}
+
+/// What a snapshot contains.
+#[derive(Clone, Debug, Default)]
+pub(super) struct State {
+    /// By their secrets.
+    pub(super) grants: BTreeMap<String, Grant>,
+    pub(super) keys: BTreeMap<String, String>,
+    /// Whether `web` may connect to `db`.
+    pub(super) is_allowed: bool,
+}
+
+/// A secret that must never work again.
+#[derive(Clone, Debug)]
+pub(super) struct Revoked {
+    pub(super) secret: String,
+    pub(super) grant: Grant,
+    /// How that came about, for messages.
+    pub(super) history: String,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Invitation {
+    pub(super) id: String,
+    pub(super) token: String,
+    /// All that `invite` has printed.
+    pub(super) printed: String,
+    pub(super) terms: Terms,
+    /// `None`: unlimited.
+    pub(super) uses_left: Option<u64>,
+    pub(super) expires: SystemTime,
+    pub(super) is_revoked: bool,
+}
+
+impl Invitation {
+    /// As `invite -list` has it.
+    pub(super) fn status(&self, now: SystemTime) -> &'static str {
+        match self.uses_left {
+            _ if self.is_revoked => "revoked",
+            Some(0) => "used",
+            _ if self.expires <= now => "expired",
+            _ => "open",
+        }
+    }
+}
+
+/// What the installation on a machine is to the cluster. All but the first are strays.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Status {
+    #[default]
+    Enrolled,
+    /// It has the disk of another host, and with it the node ID.
+    Clone,
+    /// It has the token of another host, and a node ID of its own.
+    Copy,
+    /// It was removed or replaced, and still has the gossip key.
+    Removed,
+    /// The gossip key was rotated since then.
+    LockedOut,
+    /// It was a server before the loss of all servers.
+    Lost,
+    /// It has joined another cluster.
+    Elsewhere,
+}
+
+/// The installation on a machine.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) terms: Terms,
+    pub(super) status: Status,
+    pub(super) token: String,
+    pub(super) management: Option<String>,
+    /// Whether `init` has set it up.
+    pub(super) is_founder: bool,
+    /// That of all its services. No other installation has it, so an answer names the host.
+    pub(super) port: u16,
+    pub(super) services: BTreeSet<&'static str>,
+    /// Whether its agent was started, and whether its network works.
+    pub(super) is_running: bool,
+    pub(super) is_connected: bool,
+    pub(super) hours_down: i64,
+    /// The machines that were servers when it was last seen to work.
+    pub(super) known_servers: BTreeSet<usize>,
+    /// Whether it has come back when none of these was left.
+    pub(super) is_adrift: bool,
+    /// Whether it was down when the gossip pool began anew.
+    pub(super) is_unseen: bool,
+    /// Whether it has worked since it last needed the servers.
+    pub(super) is_confirmed: bool,
+    /// The number of the agent CA with which it was set up.
+    pub(super) agent_ca: u32,
+    /// The repair that it has just had, for messages.
+    pub(super) repair: Option<String>,
+}
+
+impl Host {
+    pub(super) const fn is_up(&self) -> bool {
+        self.is_running && self.is_connected
+    }
+
+    pub(super) fn is_enrolled(&self) -> bool {
+        self.status == Status::Enrolled
+    }
+
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.token).chain(&self.management)
+    }
+
+    /// The service whose sidecar proxy it runs in the mesh.
+    pub(super) fn sidecar(&self) -> &'static str {
+        if self.services.contains("db") { "db" } else { "web" }
+    }
+}
+
+/// Why a host that belongs to the cluster does not work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Defect {
+    Down,
+    Adrift,
+    Cloned,
+    ForeignToken,
+    NoToken,
+    NoManagementToken,
+    NoPolicy,
+}
+
+impl fmt::Display for Defect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Down => "a host that is down",
+            Self::Adrift => "a host that knows none of today's servers",
+            Self::Cloned => "a clone",
+            Self::ForeignToken => "a copy with the token of its original",
+            Self::NoToken => "a host without its token",
+            Self::NoManagementToken => "a server without its management token",
+            Self::NoPolicy => "a host without its policy",
+        })
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Model {
+    /// By machine. An empty one has none.
+    pub(super) hosts: BTreeMap<usize, Host>,
+    pub(super) state: State,
+    /// The latest one last.
+    pub(super) revoked: Vec<Revoked>,
+    pub(super) invitations: Vec<Invitation>,
+    /// The names of the voters. Autopilot decides when a dead one goes, so they are taken from the
+    /// cluster after they were checked.
+    pub(super) voters: BTreeSet<String>,
+    /// Counts the rotations of the agent CA.
+    pub(super) agent_ca: u32,
+    /// The highest fencing token, and whether all servers were lost since.
+    pub(super) lock_index: u64,
+    pub(super) was_rebuilt: bool,
+}
+
+impl Model {
+    /// The machines whose hosts have a property.
+    pub(super) fn machines(&self, has: impl Fn(&Host) -> bool) -> Vec<usize> {
+        self.hosts.iter().filter(|(_, host)| has(host)).map(|(machine, _)| *machine).collect()
+    }
+
+    /// The machine of the enrolled host with a name.
+    pub(super) fn holder(&self, name: &str) -> Option<usize> {
+        self.machines(|host| host.is_enrolled() && host.name == name).pop()
+    }
+
+    /// Whether the cluster knows the tokens of a host.
+    pub(super) fn knows(&self, host: &Host) -> bool {
+        host.secrets().all(|secret| self.state.grants.contains_key(secret))
+    }
+
+    /// `None`: it works, or does not belong to the cluster.
+    pub(super) fn defect(&self, host: &Host) -> Option<Defect> {
+        let is_clone = |other: &Host| {
+            other.status == Status::Clone && other.is_running && other.token == host.token
+        };
+        let grant = self.state.grants.get(&host.token);
+        match host.status {
+            Status::Enrolled if !host.is_up() => Some(Defect::Down),
+            Status::Enrolled if host.is_adrift => Some(Defect::Adrift),
+            Status::Enrolled if self.hosts.values().any(is_clone) => Some(Defect::Cloned),
+            Status::Enrolled if grant.is_none() => Some(Defect::NoToken),
+            Status::Enrolled if !self.knows(host) => Some(Defect::NoManagementToken),
+            Status::Enrolled => grant.filter(|g| !g.has_policy).map(|_| Defect::NoPolicy),
+            Status::Clone if host.is_up() => Some(Defect::Cloned),
+            Status::Copy if host.is_up() => Some(Defect::ForeignToken),
+            _ => None,
+        }
+    }
+
+    pub(super) fn works(&self, host: &Host) -> bool {
+        host.is_enrolled() && self.defect(host).is_none()
+    }
+
+    /// Whether the policy of a host lets it register a service.
+    pub(super) fn allows(&self, host: &Host, service: &str) -> bool {
+        let grant = self.state.grants.get(&host.token).filter(|grant| grant.has_policy);
+        grant.is_some_and(|grant| !grant.terms.is_limited || ALLOWED_SERVICES.contains(&service))
+    }
+
+    fn votes(&self, host: &Host) -> bool {
+        host.is_enrolled() && host.terms.is_server && self.voters.contains(&host.name)
+    }
+
+    /// The voters that are up.
+    pub(super) fn live_voters(&self) -> Vec<usize> {
+        self.machines(|host| self.votes(host) && host.is_up() && !host.is_adrift)
+    }
+
+    pub(super) fn has_quorum(&self) -> bool {
+        2 * self.live_voters().len() > self.voters.len()
+    }
+
+    /// Whether the quorum outlasts the host on a machine.
+    pub(super) fn can_spare(&self, machine: usize) -> bool {
+        2 * self.live_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
+    }
+
+    /// Adds the tokens of a host. Other ones with its name end.
+    pub(super) fn enroll(&mut self, host: &Host) {
+        let is_own = |secret: &String| host.secrets().any(|own| own == secret);
+        self.revoke(|s, g| g.node == host.name && !is_own(s), "another host has taken its name");
+        let known = self.state.grants.get(&host.token).filter(|_| self.knows(host));
+        let terms = known.map_or(host.terms, |grant| grant.terms);
+        for secret in host.secrets() {
+            let kind = if *secret == host.token { "host" } else { "management" };
+            let grant = Grant { node: host.name.clone(), kind, terms, has_policy: true };
+            self.state.grants.insert(secret.clone(), grant);
+        }
+        for revoked in self.revoked.iter_mut().filter(|revoked| is_own(&revoked.secret)) {
+            revoked.history = format!("its host has repeated join, and before {}", revoked.history);
+        }
+        let namesakes = self.hosts.values_mut().filter(|h| h.name == host.name && h.is_enrolled());
+        namesakes.for_each(|namesake| namesake.status = Status::Removed);
+    }
+
+    /// Revokes the tokens that match.
+    pub(super) fn revoke(&mut self, matches: impl Fn(&String, &Grant) -> bool, history: &str) {
+        for (secret, grant) in self.state.grants.extract_if(.., |s, grant| matches(s, grant)) {
+            self.revoked.retain(|revoked| revoked.secret != secret);
+            self.revoked.push(Revoked { secret, grant, history: history.into() });
+        }
+    }
+
+    /// Removes the host with a name, with its tokens and its vote.
+    pub(super) fn remove(&mut self, name: &str, history: &str) {
+        self.revoke(|_, grant| grant.node == name, history);
+        self.voters.remove(name);
+        let hosts = self.hosts.values_mut().filter(|host| host.name == name);
+        hosts.filter(|h| h.is_enrolled()).for_each(|host| host.status = Status::Removed);
+    }
+
+    /// Takes a secret as valid that has turned out to be.
+    pub(super) fn reinstate(&mut self, secret: &str) {
+        for revoked in self.revoked.extract_if(.., |revoked| revoked.secret == secret) {
+            self.state.grants.entry(revoked.secret).or_insert(revoked.grant);
+        }
+    }
+
+    /// Restores a snapshot, which brings back deleted tokens. Returns these.
+    pub(super) fn restore(&mut self, state: State) -> Vec<Revoked> {
+        self.state = state;
+        self.revoked.extract_if(.., |r| self.state.grants.contains_key(&r.secret)).collect()
+    }
+
+    /// Who a message is about, with what sets this host apart. Known failures are matched by it.
+    pub(super) fn describe(&self, host: &Host) -> String {
+        let is_namesake = |h: &Host| h.name == host.name && h.port != host.port && h.is_running;
+        let remark = match &host.repair {
+            Some(repair) => format!(", {repair}"),
+            None if self.hosts.values().any(is_namesake) => ", whose old VM runs again".into(),
+            None if host.agent_ca < self.agent_ca => ", which is older than the agent CA".into(),
+            None => String::new(),
+        };
+        format!("{}{remark}", host.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn add(model: &mut Model, machine: usize, name: &str) {
+        let (name, token) = (name.to_owned(), format!("secret {machine}"));
+        let host = Host { name, token, is_running: true, is_connected: true, ..Host::default() };
+        model.enroll(&host);
+        model.hosts.insert(machine, host);
+    }
+
+    #[test]
+    fn a_name_has_one_holder_and_a_restore_brings_back_the_old_token() {
+        let mut model = Model::default();
+        add(&mut model, 0, "a");
+        let saved = model.state.clone();
+        add(&mut model, 1, "a");
+        assert_eq!((model.holder("a"), model.hosts[&0].status), (Some(1), Status::Removed));
+        assert_eq!(model.revoked[0].secret, "secret 0");
+        assert_eq!(model.restore(saved).len(), 1);
+        assert!(model.revoked.is_empty());
+        assert_eq!(model.defect(&model.hosts[&1]), Some(Defect::NoToken));
+    }
+}

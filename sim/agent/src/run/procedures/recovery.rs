@@ -1,0 +1,328 @@
+//! The procedures of docs/recovery.md.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use super::{
+    Operator, PATIENCE,
+    access::REACTION_TIME,
+    enrollment::RETAINED,
+    machines::RETRY_INTERVAL,
+    model::{Defect, Host, State, Status},
+};
+use crate::cluster::{DATA_DIR, MANAGEMENT, SNAPSHOT_DIR, SNAPSHOT_FILE};
+
+/// The operator keeps this many snapshots.
+const MAX_BACKUPS: usize = 3;
+/// The default interval of scheduled snapshots.
+const INTERVAL: Duration = Duration::from_secs(3600);
+/// A session that ends leaves its lock free at once.
+const SESSION: &str = r#"{"LockDelay": "0s", "TTL": "10s", "NodeChecks": []}"#;
+
+/// The part `DATACENTER-NODE-CLUSTER` of the name of a scheduled snapshot.
+fn series(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.split('-').take(3).collect::<Vec<_>>().join("-")
+}
+
+impl Operator {
+    fn save_at(&mut self, machine: usize, line: &str) -> Option<Vec<u8>> {
+        self.insist(machine, line)?;
+        let saved = self.disk(machine).content(Path::new(SNAPSHOT_FILE));
+        self.check("procedure", saved.is_some(), || "snapshot save leaves no file".into())?;
+        self.disk(machine).uninstall(Path::new(SNAPSHOT_FILE));
+        saved
+    }
+
+    pub(super) fn save(&mut self) -> Option<()> {
+        let (server, line) = self.console(&format!("snapshot save {SNAPSHOT_FILE}"))?;
+        let saved = self.save_at(server, &line)?;
+        self.backups.drain(..self.backups.len().saturating_sub(MAX_BACKUPS - 1));
+        self.backups.push((saved, self.model.state.clone()));
+        Some(())
+    }
+
+    /// Puts a snapshot on a server. Returns that, and the command that restores it.
+    fn stage(&mut self, snapshot: &[u8], token: &str) -> Option<(usize, String)> {
+        let (server, _) = self.console("")?;
+        self.write(server, SNAPSHOT_FILE, snapshot);
+        Some((server, format!("snapshot restore -token={token} {SNAPSHOT_FILE}")))
+    }
+
+    /// Restores the newest snapshot (0), the oldest one (1), a truncated one (2), or one of a
+    /// cluster without ACLs that has only keys (3) or also an intention (4).
+    pub(super) fn load(&mut self, which: i64) -> Option<()> {
+        let backup = if which == 1 { self.backups.first() } else { self.backups.last() };
+        let (snapshot, state) = backup?.clone();
+        match which {
+            0 | 1 => self.restore(&snapshot, state, MANAGEMENT),
+            2 => {
+                let (server, line) = self.stage(&snapshot[..snapshot.len() * 2 / 3], MANAGEMENT)?;
+                self.expect_refusal(server, &line, "Error restoring snapshot: Unexpected response")
+            }
+            _ => self.restore_foreign(which == 4),
+        }
+    }
+
+    /// Restores a snapshot of this cluster, and removes again what it has brought back.
+    fn restore(&mut self, snapshot: &[u8], state: State, token: &str) -> Option<()> {
+        let (server, line) = self.stage(snapshot, token)?;
+        self.interruption.take_if(|_| token != MANAGEMENT);
+        self.insist(server, &line)?;
+        let before = self.model.state.clone();
+        let returned = self.model.restore(state);
+        // The founder creates its own tokens again, if it leads.
+        for machine in self.model.machines(|host| host.is_founder && host.is_enrolled()) {
+            self.world.wait(REACTION_TIME)?;
+            let host = self.host(machine).clone();
+            for secret in host.secrets() {
+                let is_new = !self.model.state.grants.contains_key(secret);
+                if let Some(grant) = before.grants.get(secret).filter(|_| is_new)
+                    && self.is_valid(secret)?
+                {
+                    let is_replaced = |old: &String| host.secrets().all(|own| own != old);
+                    self.model
+                        .state
+                        .grants
+                        .retain(|old, g| g.node != host.name || !is_replaced(old));
+                    self.model.state.grants.insert(secret.clone(), grant.clone());
+                }
+            }
+        }
+        let is_awaited = |name: &str| {
+            let lost = self.model.machines(|host| host.status == Status::Lost && host.name == name);
+            self.model.holder(name).is_some() || !lost.is_empty()
+        };
+        let names = self.model.state.grants.values().map(|grant| grant.node.clone());
+        for name in names.filter(|name| !is_awaited(name)).collect::<BTreeSet<_>>() {
+            self.prune(&name)?;
+        }
+        for revoked in returned {
+            if self.model.state.grants.contains_key(&revoked.secret) {
+                self.delete_token(&revoked.secret, &revoked.history)?;
+            }
+        }
+        self.world.wait(REACTION_TIME)
+    }
+
+    /// The operator moves the data of a cluster without ACLs into this one.
+    fn restore_foreign(&mut self, has_intention: bool) -> Option<()> {
+        self.interruption = None;
+        self.save()?;
+        let foreign = self.world.scenario.members();
+        self.wipe(foreign);
+        self.write(foreign, "/etc/quorate.d/server.hcl", "server = true\nbootstrap_expect = 1\n");
+        self.start(foreign);
+        self.insist(foreign, "kv put data/foreign 1")?;
+        if has_intention {
+            self.insist(foreign, "intention create web db")?;
+        }
+        let snapshot = self.save_at(foreign, &format!("snapshot save {SNAPSHOT_FILE}"))?;
+        self.wipe(foreign);
+        let (server, line) = self.stage(&snapshot, MANAGEMENT)?;
+        self.insist(server, &line)?;
+        self.world.wait(REACTION_TIME)?;
+        self.model.state.keys = [("data/foreign".into(), "1".into())].into();
+        self.model.state.is_allowed |= has_intention;
+        let opened = self.check_bootstrap("the restore of a snapshot without tokens")?;
+        if !has_intention || self.is_valid(MANAGEMENT)? {
+            return Some(());
+        }
+        // The snapshot has replaced the ACLs. The operator goes back with any token that is left.
+        let founder = self.model.hosts.values().find(|host| host.is_founder && host.is_enrolled());
+        let token = opened.or(founder.and_then(|host| host.management.clone()))?;
+        self.is_valid(&token)?.then_some(())?;
+        let (snapshot, state) = self.backups.last()?.clone();
+        self.restore(&snapshot, state, &token)
+    }
+
+    /// Nobody gets a management token from `acl bootstrap`. Returns it after a known failure.
+    fn check_bootstrap(&mut self, after: &str) -> Option<Option<String>> {
+        let (server, _) = self.console("")?;
+        let response = self.request((server, ""), "PUT /v1/acl/bootstrap", "")?;
+        let secret = response.ok().and_then(|r| r.json()["SecretID"].as_str().map(String::from));
+        let why = || format!("any user gets a management token after {after}");
+        self.check("acl-bootstrap", secret.is_none(), why).map(|_| secret)
+    }
+
+    /// All other servers are lost for good, and this one continues with its data.
+    pub(super) fn recover(&mut self, machine: usize) -> Option<()> {
+        if !self.model.live_voters().contains(&machine) {
+            return Some(());
+        }
+        let line = format!("operator raft recover -yes -token={MANAGEMENT}");
+        let interruption = self.interruption.take();
+        if self.model.has_quorum() {
+            self.expect_refusal(machine, &line, "nothing to recover")?;
+        }
+        let mut lost = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
+        // Without a quorum, those that still run are survivors, too.
+        let survivors =
+            if self.model.has_quorum() { vec![machine] } else { self.model.live_voters() };
+        lost.retain(|server| !survivors.contains(server));
+        if self.model.voters.len() == 1 {
+            return Some(());
+        }
+        let names: Vec<_> = lost.iter().map(|server| self.host(*server).name.clone()).collect();
+        lost.into_iter().for_each(|server| self.wipe(server));
+        self.world.wait(REACTION_TIME)?;
+        self.interruption = interruption;
+        let end = self.world.now() + PATIENCE;
+        for survivor in survivors.iter().cycle() {
+            let output = self.run(*survivor, &line)?;
+            let has_leader = self.run(*survivor, &format!("kv put -token={MANAGEMENT} ready 1"))?;
+            if has_leader.is_success {
+                break;
+            }
+            let why = || format!("raft recover brings no leader: {}", output.text);
+            self.check("procedure", self.world.now() < end, why)?.then_some(())?;
+            self.world.wait(RETRY_INTERVAL)?;
+        }
+        self.model.voters.retain(|name| !names.contains(name));
+        names.iter().try_for_each(|name| self.prune(name))
+    }
+
+    /// All servers are lost, and `init -restore` on the machine of one continues the cluster. The
+    /// operator removes the others, unless they are to be replaced later.
+    pub(super) fn rebuild(&mut self, machine: usize, removes_others: bool) -> Option<()> {
+        let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
+        if !servers.contains(&machine) {
+            return Some(());
+        }
+        for server in &servers {
+            self.power_off(*server);
+            self.host(*server).status = Status::Lost;
+        }
+        // The new gossip key keeps them out, but the snapshot may have their tokens.
+        let removed = self.model.machines(|host| host.status == Status::Removed && host.is_running);
+        removed.into_iter().for_each(|stray| self.power_off(stray));
+        self.wipe(machine);
+        let (snapshot, state) = self.backups.last()?.clone();
+        self.write(machine, SNAPSHOT_FILE, snapshot.clone());
+        self.model.state.grants.clear();
+        self.model.invitations.clear();
+        self.model.was_rebuilt = true;
+        self.init(machine, &format!("-restore={SNAPSHOT_FILE}"))?;
+        let founder = self.host(machine).clone();
+        self.restore(&snapshot, state, founder.management.as_ref()?)?;
+        let why = || "init -restore leaves its own host without tokens".into();
+        self.check("procedure", self.model.knows(&founder), why)?.then_some(())?;
+        self.check_bootstrap("init -restore")?;
+        self.register_services(machine)?;
+        for server in servers.into_iter().filter(|server| *server != machine && removes_others) {
+            let name = self.host(server).name.clone();
+            self.wipe(server);
+            self.prune(&name)?;
+        }
+        self.reach_clients(machine)
+    }
+
+    /// A client that has joined after the snapshot, or does not know the address, needs `join`.
+    fn reach_clients(&mut self, server: usize) -> Option<()> {
+        for machine in self.model.machines(|host| host.is_enrolled() && !host.terms.is_server) {
+            let host = self.host(machine).clone();
+            let is_adrift = !host.known_servers.contains(&server) || !self.model.knows(&host);
+            self.host(machine).is_adrift |= is_adrift;
+            self.host(machine).is_unseen = !host.is_up();
+            if self.model.defect(&self.model.hosts[&machine]) == Some(Defect::Adrift) {
+                self.rejoin(machine)?;
+            }
+        }
+        Some(())
+    }
+
+    /// The Raft log of a server is damaged, and the operator removes it. The only server then
+    /// begins anew, and gets a snapshot.
+    pub(super) fn lose_raft_log(&mut self, machine: usize) -> Option<()> {
+        let host = self.working_host(machine).filter(|host| host.terms.is_server);
+        let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
+        let is_alone = |host: &Host| host.is_founder && servers == [machine];
+        let Some(host) = host.filter(|host| is_alone(host) || self.model.can_spare(machine)) else {
+            return Some(());
+        };
+        let old = self.scheduled(machine);
+        self.kill(machine);
+        self.disk(machine).uninstall(&Path::new(DATA_DIR).join("store.redb"));
+        self.start(machine);
+        if !is_alone(&host) {
+            // Until it has the data again, it is no part of a quorum.
+            return self.insist(machine, "kv put ready 1").map(drop);
+        }
+        self.model.invitations.clear();
+        self.model.was_rebuilt = true;
+        let (snapshot, state) = self.backups.last()?.clone();
+        self.restore(&snapshot, state, host.management.as_ref()?)?;
+        self.world.age(INTERVAL)?;
+        let last = old.iter().map(|path| series(path)).collect::<BTreeSet<_>>();
+        let new = self.scheduled(machine).into_iter().find(|path| !old.contains(path));
+        let why = || "CLUSTER stays the same after the only server has bootstrapped again".into();
+        if self.check(
+            "snapshot-series",
+            new.is_none_or(|new| !last.contains(&series(&new))),
+            why,
+        )? {
+            self.kept_snapshots.insert(machine, old);
+        }
+        Some(())
+    }
+
+    fn scheduled(&self, machine: usize) -> Vec<PathBuf> {
+        let mut all = self.disk(machine).read_dir(Path::new(SNAPSHOT_DIR)).unwrap_or_default();
+        all.retain(|path| path.extension().is_some_and(|extension| extension == "snap"));
+        all
+    }
+
+    /// Each server with a leader has a recent snapshot, and no more than it retains. Those of a
+    /// former cluster stay.
+    pub(super) fn check_schedule(&mut self) -> Option<()> {
+        let end = self.world.now() + PATIENCE;
+        for machine in self.model.live_voters() {
+            while let Some(why) = self.fault_of_schedule(machine) {
+                let why = || format!("n{}: {why}", machine + 1);
+                self.check("snapshot-series", self.world.now() < end, why)?.then_some(())?;
+                self.world.wait(RETRY_INTERVAL)?;
+            }
+        }
+        self.check("snapshot-series", true, String::new).map(drop)
+    }
+
+    fn fault_of_schedule(&self, machine: usize) -> Option<String> {
+        let (all, now) = (self.scheduled(machine), self.world.machines[machine].now());
+        let kept = self.kept_snapshots.get(&machine).into_iter().flatten();
+        if let Some(gone) = kept.into_iter().find(|path| !all.contains(path)) {
+            return Some(format!("{} of the former cluster is gone", gone.display()));
+        }
+        let modified = |path: &PathBuf| {
+            let mut disk = self.disk(machine);
+            disk.open(path, None).ok().and_then(|inode| disk.stat(inode).modified)
+        };
+        let newest = all.iter().max_by_key(|path| modified(path));
+        let is_recent = newest.and_then(modified).is_some_and(|at| at + INTERVAL + PATIENCE >= now);
+        let count = all.iter().filter(|path| newest.is_some_and(|n| series(n) == series(path)));
+        let is_right = is_recent && count.count() <= RETAINED;
+        (!is_right && self.model.has_quorum()).then(|| format!("its snapshots are {all:?}"))
+    }
+
+    /// An application takes a lock. Its fencing token never repeats.
+    pub(super) fn take_lock(&mut self) -> Option<()> {
+        let (server, _) = self.console("")?;
+        let client = self.client(server);
+        let taken = self.world.wait_for(async move {
+            let session = client.ask("PUT /v1/session/create", SESSION).await.ok()?.json();
+            let id = session["ID"].as_str()?;
+            let answer = client.ask(&format!("PUT /v1/kv/lock?acquire={id}"), "").await.ok()?;
+            let entry = client.ask("GET /v1/kv/lock?consistent", "").await.ok()?.json();
+            client.ask(&format!("PUT /v1/session/destroy/{id}"), "").await.ok()?;
+            entry[0]["LockIndex"].as_u64().filter(|_| answer.json() == true)
+        })?;
+        let Some(index) = taken else { return Some(()) };
+        let last = std::mem::replace(&mut self.model.lock_index, index);
+        let was_rebuilt = std::mem::take(&mut self.model.was_rebuilt);
+        let when = if was_rebuilt { " after the loss of all servers" } else { "" };
+        let why = || format!("LockIndex repeats{when}: {index} follows {last}");
+        self.check("fencing-token", index > last, why).map(drop)
+    }
+}
