@@ -1,0 +1,1 @@
+"""The modules of try-differential and try-nemesis. See docs/testers.md."""

@@ -1,0 +1,1 @@
+"""A differential test: quorate and Consul get the same random requests."""

@@ -1,0 +1,155 @@
+"""A difference between the two sides, and the differences that are no faults."""
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from .steps import Step
+
+# Each reason has a regular expression for "REQUEST | PLACE | quorate VALUE | consul VALUE".
+# "documented" refers to docs/compatibility.md. If the states differ for one of these reasons, the
+# sequence ends.
+ALLOWED = {
+    "documented: status and wording of errors": (
+        r"\| status \| quorate [45]\d\d .* \| consul [45]\d\d "
+    ),
+    "documented: a registration that changes nothing needs a token": (
+        r"/catalog/register .* as anonymous \| status \| quorate 403"
+    ),
+    "documented: ACL rules and session nodes ignore letter case": (
+        r"^\S+ \S*(WEB|DB|EXT|SELF|EDGE|GEO|/Q).* as \w+ \|"
+    ),
+    "documented: taking the ID of another's check needs its rights": (
+        '/(register|txn).*"Check.* quorate (403|409) .*lacks .*:write.* consul 200'
+    ),
+    "documented: agents need no token for their own requests": (
+        "then /v1/(catalog|health|session).*its sync was blocked by ACLs"
+    ),
+    "documented: who may not read a node does not learn whether it exists": (
+        r'"get".* as \w+ \| status \| quorate 200 .* consul 409 .*t exist'
+    ),
+    "Consul 1.8.7 panics, as in go-immutable-radix after a recursive delete": (
+        "consul does not answer.*quorate was running.*consul had exited"
+    ),
+    "two checks with one ID in a request: either may win": (
+        r'/service/register.*"Checks": .*("CheckID": "[^"]+").*\1.* \| then '
+    ),
+    "Consul keeps outdated names in checks (its issue 5631)": (
+        r"/(register|txn).* \| then /v1/(agent/checks|health/state/any) \S*/ServiceName "
+    ),
+    "Consul 1.8 matches the service filter of an event against IDs, not names": (
+        r"/event/fire/\S*service=web.* \| then .* quorate \[{"
+    ),
+    "Consul swallows the error of a cas on a missing node or service": (
+        '/v1/txn .*"cas".* quorate 409 .*Missing (node|service).* consul 200'
+    ),
+    "Consul 1.8 refuses get-tree without a prefix": (
+        '"get-tree", "Key": "".* consul 409 .*Must provide key'
+    ),
+    "newer Consul: `matches` is false for a missing key of a map": (
+        r"filter=.*Meta\.env (not )?matches"
+    ),
+    "Consul filters checks by their outdated tags (its issue 5631)": (
+        "/(agent|health)/(checks|node|state).*filter=.*ServiceTags"
+    ),
+}
+# The same for differences in how equal states are shown. The sequence goes on.
+COSMETIC = {
+    "a token may see the secret that it has just sent": (
+        r'as (\w+) \| \S*/SecretID \| quorate "<\1-secret>"'
+    ),
+    "Consul keeps outdated tags in checks (its issue 5631)": (
+        r"(/agent/(checks|health)|/health/|/query/|/txn).* \S*/ServiceTags \| "
+    ),
+    "which operations of a refused transaction are named": (
+        r"/v1/txn .* \| /Errors\S* \| quorate (?!null \| consul \[)"
+    ),
+    "documented, reverse lookups of unknown addresses": (
+        r'PTR \| /Code \| quorate "REFUSED" \| consul "SERVFAIL"'
+    ),
+    "any of the services with an address may answer for it": (
+        r"PTR \| /Answer \| quorate .*service.* consul .*service"
+    ),
+    "any of the nodes with an address may answer for it": (
+        r"PTR \| /Answer \| quorate .* ext\d\.node.* consul .* ext\d\.node"
+    ),
+    "documented, checks have Interval and Timeout": (
+        r"/(Interval|Timeout) \| quorate .* \| consul null"
+    ),
+    "documented, new output without a new status comes later": (
+        r"/v1/(health|query)/.* \S*/Output \| "
+    ),
+    "tagged addresses that Consul adds only at the agent": (
+        r'TaggedAddresses\S* \| quorate {"(lan_ipv|Address).* \| consul null'
+    ),
+    "Consul drops Checks of a session if NodeChecks has the same": (
+        r'/session/.* /\*/Checks \| quorate \["serfHealth"\] \| consul null'
+    ),
+}
+
+
+def compare(ours: Any, theirs: Any, place: str = "") -> Iterator[tuple[str, str, str]]:
+    """Yields each place in which two JSON values differ, with both values there."""
+    if isinstance(ours, dict) and isinstance(theirs, dict):
+        for key in sorted(ours.keys() | theirs.keys()):
+            yield from compare(ours.get(key), theirs.get(key), f"{place}/{key}")
+    elif (
+        isinstance(ours, list)
+        and isinstance(theirs, list)
+        and len(ours) == len(theirs)
+        and all(isinstance(item, dict) for item in ours)
+    ):
+        for left, right in zip(ours, theirs):
+            yield from compare(left, right, place + "/*")
+    elif ours != theirs:
+        yield (
+            place or "/",
+            json.dumps(ours, ensure_ascii=False),
+            json.dumps(theirs, ensure_ascii=False),
+        )
+
+
+def route(text: str) -> str:
+    """A path without its names and parameters."""
+    names = r"<.*?>|web|db|x1|ext\d|self|edge|c\d|service:|geo-|q\b"
+    return re.sub(rf"(?i)(?<=/kv/)\S*|\?\S*|(?<=/)({names})[^/ ]*", "_", text).rstrip("_")
+
+
+@dataclass(frozen=True)
+class Difference:
+    # What was compared: status, response, state, blocking, race or running.
+    invariant: str
+    step: Step
+    place: str
+    ours: str
+    theirs: str
+
+    def __str__(self) -> str:
+        values = f"quorate {self.ours} | consul {self.theirs}"
+        return f"{self.step} | {self.place} | {values} | sent to the {self.step.agent}"
+
+    def reason(self) -> str | None:
+        """Why this is no fault."""
+        text, patterns = str(self), (ALLOWED | COSMETIC).items()
+        return next((reason for reason, pattern in patterns if re.search(pattern, text)), None)
+
+    def is_cosmetic(self) -> bool:
+        return self.reason() in COSMETIC
+
+    def is_two_refusals(self) -> bool:
+        return self.invariant == "status" and "2" not in (self.ours[0], self.theirs[0])
+
+    def kind(self) -> str:
+        """What stays the same while a sequence shrinks."""
+        if self.step.method in ("DNS", "RACE"):
+            return f"{self.step.method} {self.step.path.split()[-1]} {self.place}"
+        if self.invariant == "status":
+            error = self.theirs if self.ours.startswith("2") else self.ours
+            words = re.sub(r"""["'].*?["']|[^a-z ]""", "", error)[:30]
+            detail = f"{self.ours[:3]} {self.theirs[:3]} {words}"
+        else:
+            detail = "more" if len(self.ours) > len(self.theirs) else "less"
+        method, path = self.step.method.replace("WATCH", "GET"), self.step.path.split("?")[0]
+        return f"{method} {route(path)} {route(self.place)} {detail}"

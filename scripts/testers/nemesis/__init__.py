@@ -1,0 +1,1 @@
+"""A Jepsen-style test: a workload, faults, and rules for the history."""
