@@ -1,8 +1,9 @@
 //! Everything that is stored or sent, as each release has written it.
 //!
 //! `0.2.0.txt` has a line for each kind of value that version 0.2.0 knows: its type, its name, and
-//! its encoding in hexadecimal digits. `0.3.0.txt` and `0.4.0.txt` have what those have added.
-//! `0.2.0.redb.gz` is a file of version 0.2.0. None of them ever changes: they are what is on
+//! its encoding in hexadecimal digits. The files of later releases have what those have added.
+//! `0.2.0.redb.gz` is a file of version 0.2.0. `0.5.0-json.txt` has values in JSON, which
+//! `net-tokio/agent/src/rpc/message/tests.rs` reads. None of them ever changes: they are what is on
 //! disks. `next.txt` has the kinds that were added since.
 
 mod values;
@@ -17,16 +18,17 @@ use crate::{
     disk::Disk,
     encoding::{decode, decode_start, encode, hex},
     server::{Lead, Request, Response},
-    state::{Answer, Command, Contents, Op, Query, State, Verb},
+    state::{Answer, Command, Contents, Op, Query, State, Verb, import::Record},
     versions::RELEASED,
 };
 
 /// The kinds of values, and since which protocol version members know them.
-const KINDS: [(&str, u8); 4] = [
+const KINDS: [(&str, u8); 5] = [
     (include_str!("formats/0.2.0.txt"), RELEASED),
     (include_str!("formats/0.3.0.txt"), 3),
     (include_str!("formats/0.4.0.txt"), 4),
-    (include_str!("formats/next.txt"), PROTOCOL_VERSIONS.1),
+    (include_str!("formats/0.5.0.txt"), 5),
+    (include_str!("formats/next.txt"), 6),
 ];
 /// Lines that are not about the store.
 /// `net-tokio/agent/src/rpc/message/tests.rs` compares them.
@@ -126,6 +128,8 @@ fn check_since<T: Serialize + Debug>(kind: &str, values: &[T], since: impl Fn(&T
 
 #[test]
 fn a_new_kind_says_since_when_members_know_it() {
+    let is_spoken = |(lines, since): &(&str, u8)| lines.is_empty() || *since <= PROTOCOL_VERSIONS.1;
+    assert!(KINDS.iter().all(is_spoken), "a new kind needs a new protocol version");
     check_since("Command", &values::commands(), Command::since);
     check_since("Query", &values::queries(), Query::since);
     check_since("Request", &values::requests(), Request::since);
@@ -171,6 +175,33 @@ fn commands_and_snapshots_begin_with_the_version_of_their_format() {
             assert_eq!(contents, Contents { keys, sessions });
         }
         assert_eq!(State::from_bytes(&bytes[7..]), None);
+    }
+}
+
+/// The kept encodings of a type.
+fn kept_bytes(kind: &str) -> impl Iterator<Item = Vec<u8>> {
+    kept().filter(move |(line, _)| line.split(' ').next() == Some(kind)).map(|(line, _)| {
+        let digits = line.rsplit(' ').next().unwrap();
+        let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+        (0..digits.len()).step_by(2).map(byte).collect()
+    })
+}
+
+#[test]
+fn an_import_and_a_snapshot_of_version_0_5_0_are_read() {
+    // Fences are valid only during a live migration.
+    let records = kept_bytes("Record").filter(|r| !matches!(decode(r), Some(Record::Fence(_))));
+    let part = [128].into_iter().chain(records.flatten()).collect();
+    let mut imported = State::default();
+    imported.apply(2, Command::Restore { offset: 0, part, is_last: true });
+    let values::Snapshot(bytes) = decode(&kept_bytes("Snapshot").next().unwrap()).unwrap();
+    assert_eq!(bytes[0], 4);
+    for state in [imported, State::from_bytes(&bytes).unwrap()] {
+        let key = state.keys().get("a/b").unwrap();
+        assert_eq!((&key.value[..], key.flags, key.modify_index), (&b"v"[..], 42, 300));
+        assert_eq!(state.sessions().iter().len(), 1);
+        assert_eq!(state.own().get("acl/query/a").unwrap().value, "{}");
+        assert!(state.client_index() > 900 && state.index_offset() > 0);
     }
 }
 

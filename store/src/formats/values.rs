@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_core::{ClusterId, NodeId};
+use serde::{Deserialize, Serialize};
 
 use super::{Check, Lead, Request, Response};
 use crate::{
+    archive::Extras,
+    encoding::encode,
     manage::{Manage, Managed},
     replica::{
         Ack, Body, HardState, Identity, Image, LogEntry, LogId, Packet, Position, RaftMessage,
@@ -14,6 +18,8 @@ use crate::{
     state::{
         Answer, Behavior, Command, Entry, Found, Op, Outcome, Query, Refused, Server, ServerChange,
         Servers, Session, SessionId, State, Verb,
+        import::{IMPORT, Record},
+        migration::Fence,
     },
 };
 
@@ -255,6 +261,37 @@ pub(super) fn state() -> State {
     state
 }
 
+/// The records of an import from Consul.
+fn records() -> Vec<Record> {
+    vec![
+        Record::Key("a/b".into(), entry()),
+        Record::Session(Box::new(session(1, Behavior::Release))),
+        Record::Own("acl/query/a".into(), "{}".into()),
+        Record::End(900),
+    ]
+}
+
+/// A state as [`State::to_bytes`] writes it, with the version of its format.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Snapshot(pub(super) Bytes);
+
+/// The state after an import, with a key that expires.
+fn imported() -> Snapshot {
+    let mut state = State::new(Servers::new(&[node(1)]));
+    let part = [IMPORT].into_iter().chain(records().iter().flat_map(encode)).collect();
+    state.apply(2, Command::Restore { offset: 0, part, is_last: true });
+    let verbs = [Verb::Set("x".into(), 0), Verb::Expire { after_ms: 30_000, now_ms: 300 }];
+    state.apply(3, Command::Keys(verbs.map(|verb| Op { key: "ttl".into(), verb }).into()));
+    Snapshot(state.to_bytes().into())
+}
+
+fn extras() -> Extras {
+    Extras {
+        agent_cas: vec![("authority/300".into(), "pem".into())],
+        external: vec![(3, "printer".into(), "body".into())],
+    }
+}
+
 /// What a write to the journal can contain.
 pub(super) fn writes() -> Vec<Write> {
     let full = Write {
@@ -299,4 +336,8 @@ pub(super) fn all(check: &mut Check) {
     check.see("LogEntry", vec![log_entry()]);
     let voters = vec![node(1), node(2)];
     check.see("Lead", vec![Lead { term: 3, is_serving: true, voters, ..Lead::default() }]);
+    let fence = Record::Fence(Fence { index: 300, is_handover: true });
+    check.see("Record", records().into_iter().chain([fence]).collect());
+    check.see("Snapshot", vec![imported()]);
+    check.see("Extras", vec![extras()]);
 }

@@ -18,7 +18,7 @@ pub(crate) const IMPORT: u8 = 128;
 /// The highest index of Consul. Clients in JavaScript lose digits above twice as much.
 pub(crate) const MAX_INDEX: u64 = 1 << 52;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Record {
     /// The last record, with an index that none of the others exceeds.
     End(u64),

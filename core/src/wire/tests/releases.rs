@@ -3,11 +3,12 @@
 use super::*;
 
 /// Each line is the tag of a message and its body in hexadecimal digits. Version 0.3.0 sends the
-/// same as 0.2.0, and 0.4.0 adds to them.
-const RELEASES: [(&str, &str); 3] = [
+/// same as 0.2.0, and 0.4.0 and 0.5.0 add to them.
+const RELEASES: [(&str, &str); 4] = [
     ("0.1.0", include_str!("0.1.0.txt")),
     ("0.2.0", include_str!("0.2.0.txt")),
     ("0.4.0", include_str!("0.4.0.txt")),
+    ("0.5.0", include_str!("0.5.0.txt")),
 ];
 
 /// Messages with the variants that [`samples`] lacks.
@@ -67,6 +68,22 @@ fn variants() -> Vec<Message> {
     ]
 }
 
+/// The variants about cluster IDs that [`samples`] lacks.
+fn cluster_variants() -> impl Iterator<Item = Message> {
+    let node = Intent::Node(NodeId::from_bytes([2; 16]));
+    let hello = |intent| {
+        Message::ClusterHello(ClusterHello {
+            ids: BoundedVec::default(),
+            is_bootstrapped: false,
+            is_orphan: true,
+            intent,
+            addressee: None,
+        })
+    };
+    let hellos = [Intent::Member, Intent::AutoJoin, Intent::Join, node].map(hello);
+    hellos.into_iter().chain([Message::Reject(Reject::Cluster)])
+}
+
 /// If this fails, do not change the files: members of these versions cannot read the message any
 /// more. Leave it as it was, and add another one.
 #[test]
@@ -77,7 +94,8 @@ fn messages_of_every_release_are_the_same() {
         let digits: String = body.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{} {digits}", m.tag())
     };
-    let known: Vec<String> = samples().into_iter().chain(variants()).map(line).collect();
+    let all = samples().into_iter().chain(variants()).chain(cluster_variants());
+    let known: Vec<String> = all.map(line).collect();
     for (release, text) in RELEASES {
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             assert!(known.iter().any(|l| l == line), "{release}: {line}");

@@ -230,3 +230,15 @@ fn connect_error(e: &io::Error) -> Reach {
         _ => Reach::Unknown,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rpc::message::tests::kept_json;
+
+    #[test]
+    fn the_messages_of_version_0_5_0_are_read() {
+        assert_eq!(kept_json::<Question>("Question")[0].nonce, Some(7));
+        assert_eq!(kept_json::<Greeting>("Greeting")[0].clock_ms, Some(300));
+    }
+}

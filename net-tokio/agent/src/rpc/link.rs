@@ -394,6 +394,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_head_names_its_node_as_in_version_0_5_0() {
+        let (label, node) = (Label::new("dc1").unwrap(), Some(NodeId::from_bytes([2; 16])));
+        let kept = [&b"Qs\x01\x08\x03dc1"[..], &[2; 16]].concat();
+        assert_eq!(head(&label, None, Purpose::Everything, node), kept);
+        let pools = [PoolCredentials { label: &label, keys: None }];
+        let read = read_head(&mut &kept[..], &pools, Purpose::Everything).await.unwrap();
+        assert_eq!(read.node, node);
+    }
+
+    #[tokio::test]
     async fn the_limit_of_a_message_holds_for_all_its_frames() {
         let limit = 2 * FRAME_BYTES;
         let mut writer = Writer { io: BufWriter::new(Vec::new()), cipher: None };

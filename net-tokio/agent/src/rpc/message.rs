@@ -7,7 +7,7 @@
 //! 0.3.0, the store and the agents shared one list of them.
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use bytes::Bytes;
 use quorate_certificates::issuer::Application;

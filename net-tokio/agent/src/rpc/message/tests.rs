@@ -1,20 +1,30 @@
 //! Messages are encoded as in earlier versions, which the kept examples of the store show, too.
 
-use quorate_core::PROTOCOL_VERSIONS;
+use quorate_catalog::doctor::report::Report;
+use quorate_proxy::{
+    handover::HandoverState,
+    plan::{Endpoints, Setup},
+};
+use serde_json::Value;
 use store::{
+    authority::Account,
     server::Response as Answered,
-    state::{Answer, Attempt, Name},
+    state::{Answer, Attempt, Name, migration::Migration},
 };
 
 use super::*;
+use crate::rpc::enroll::{EnrollRequest, EnrollResponse};
 
 /// What each release has written, and the protocol version of its members.
-const KEPT: [(&str, u8); 4] = [
+const KEPT: [(&str, u8); 5] = [
     (include_str!("../../../../../store/src/formats/0.2.0.txt"), store::versions::RELEASED),
     (include_str!("../../../../../store/src/formats/0.3.0.txt"), 3),
     (include_str!("../../../../../store/src/formats/0.4.0.txt"), 4),
-    (include_str!("../../../../../store/src/formats/next.txt"), PROTOCOL_VERSIONS.1),
+    (include_str!("../../../../../store/src/formats/0.5.0.txt"), 5),
+    (include_str!("../../../../../store/src/formats/next.txt"), 6),
 ];
+/// Each line has a type, and a value in JSON.
+const KEPT_JSON: &str = include_str!("../../../../../store/src/formats/0.5.0-json.txt");
 
 /// The type, name and encoding of each example, and its protocol version.
 fn kept() -> impl Iterator<Item = (&'static str, &'static str, Vec<u8>, u8)> {
@@ -101,6 +111,47 @@ fn every_message_is_encoded_as_in_earlier_versions() {
     }
     assert_eq!((own_requests, own_responses), (requests(), responses()));
     assert_eq!((all_asked, all_replied), (asked(), replied()));
+}
+
+/// Whether the newer value has all fields of the older one, with the same values.
+fn has_grown(older: &Value, newer: &Value) -> bool {
+    match (older, newer) {
+        (Value::Object(older), Value::Object(newer)) => {
+            older.iter().all(|(key, old)| newer.get(key).is_some_and(|new| has_grown(old, new)))
+        }
+        (Value::Array(older), Value::Array(newer)) => {
+            older.len() == newer.len() && older.iter().zip(newer).all(|(o, n)| has_grown(o, n))
+        }
+        _ => older == newer,
+    }
+}
+
+/// Reads the examples of a type, and checks that each is written again with all its fields.
+pub(crate) fn kept_json<T: Serialize + DeserializeOwned>(kind: &str) -> Vec<T> {
+    let lines = KEPT_JSON.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
+    let read = |text: &str| {
+        let value: T = serde_json::from_str(text).unwrap_or_else(|e| panic!("{text}: {e}"));
+        let written = serde_json::to_value(&value).unwrap();
+        assert!(has_grown(&serde_json::from_str(text).unwrap(), &written), "{text} is {written}");
+        value
+    };
+    let all: Vec<T> = lines.map(read).collect();
+    assert!(!all.is_empty(), "no example of {kind}");
+    all
+}
+
+#[test]
+fn the_json_of_version_0_5_0_keeps_its_fields() {
+    kept_json::<EnrollRequest>("EnrollRequest");
+    kept_json::<EnrollResponse>("EnrollResponse");
+    kept_json::<Report>("Report");
+    kept_json::<Migration>("Migration");
+    kept_json::<Setup>("Setup");
+    kept_json::<Endpoints>("Endpoints");
+    kept_json::<HandoverState>("HandoverState");
+    let [deactivated, revocation] = &kept_json::<Account>("Account")[..] else { panic!() };
+    assert!(deactivated.is_deactivated());
+    assert_eq!(*revocation, Account::revocation("accessor".into(), 300));
 }
 
 fn leave() -> Request {
