@@ -67,7 +67,7 @@ steps! {
     Restore "restore" 0 None, "save a snapshot, lose all servers' disks, and restore it";
     Add "add" 1 Some(0..=3), "HOST N: a client (0), server (1), limited (2) or ephemeral host (3)";
     Join "join" 1 None, "HOST: it repeats `join` with a new invitation";
-    Misjoin "misjoin" 1 Some(0..=6), "HOST N: `join` with the Nth wrong invitation or name";
+    Misjoin "misjoin" 1 Some(0..=7), "HOST N: `join` with the Nth wrong invitation or name";
     Remove "remove" 1 Some(0..=3), "HOST N: it leaves (0), is distrusted (1), dead (2), alive (3)";
     TakeOver "take-over" 2 None, "HOST HOST: the first loses power, and the second takes its name";
     Reinstall "reinstall" 1 Some(0..=2), "HOST N: as before (0), with another name (1) or role (2)";
@@ -75,7 +75,7 @@ steps! {
     Copy "copy" 2 None, "HOST HOST: the second boots from a copy of the first one's disk";
     BootOld "boot-old" 2 None, "HOST HOST: the second boots from the first one's previous disk";
     Vpn "vpn" 1 None, "HOST: it gets a second private address";
-    MoveOut "move-out" 1 None, "HOST: this client moves to another cluster";
+    MoveOut "move-out" 1 Some(0..=1), "HOST N: to another cluster, by `join` (0) or `retry_join` (1)";
     Delete "delete" 1 Some(0..=2), "HOST N: its token (0), management token (1) or policy (2)";
     Limit "limit" 1 Some(0..=1), "HOST N: its policy allows all services (0), or two (1)";
     NewManagement "new-secret" 0 None, "replace the initial management token";

@@ -23,14 +23,14 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 34] = [
     (Add, 12, Need::Free, &[Serve, Poweroff, Overreach, Add]),
     (Join, 4, Need::Host, &[]),
     (Misjoin, 7, Need::Free, &[Add, Misjoin]),
-    (Remove, 8, Need::Host, &[Heal, Restart, Add, RotateKey, Load]),
-    (TakeOver, 5, Need::Host, &[Restart, Load]),
+    (Remove, 8, Need::Host, &[Heal, Heal, Restart, Add, RotateKey, Load]),
+    (TakeOver, 5, Need::Host, &[Restart, Restart, Restart, Load]),
     (Reinstall, 5, Need::Host, &[BootOld, Load]),
     (Erase, 5, Need::Host, &[Age, Poweroff]),
     (Copy, 3, Need::Client, &[Doctor, Join]),
     (BootOld, 1, Need::Any, &[Poweroff, Join, Doctor]),
-    (Vpn, 1, Need::Host, &[Restart, Join]),
-    (MoveOut, 1, Need::Client, &[BootOld]),
+    (Vpn, 2, Need::Host, &[Restart, Join]),
+    (MoveOut, 2, Need::Client, &[BootOld]),
     (Delete, 7, Need::Host, &[Doctor, Join, Restart]),
     (Limit, 3, Need::Host, &[Serve, Join]),
     (NewManagement, 2, Need::Any, &[Doctor]),
@@ -39,14 +39,14 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 34] = [
     (RotateAgentCa, 2, Need::Any, &[Age]),
     (Save, 4, Need::Any, &[Add, Remove, Delete]),
     (Load, 7, Need::Any, &[Doctor, Join]),
-    (Rebuild, 4, Need::Server, &[Add, Restart, Doctor]),
+    (Rebuild, 4, Need::Server, &[Add, Restart, Restart, Join, Doctor]),
     (Recover, 3, Need::Server, &[Add, Doctor]),
     (Doctor, 4, Need::Host, &[]),
     (Interrupt, 0, Need::Any, &[]),
     (Paste, 0, Need::Any, &[]),
     (Crash, 3, Need::Host, &[Restart, Doctor, RotateKey]),
     (Poweroff, 7, Need::Host, &[Restart, Doctor, Age, Add, RotateKey]),
-    (Restart, 3, Need::Host, &[Join, Poweroff]),
+    (Restart, 3, Need::Host, &[Join, Poweroff, Crash]),
     (Isolate, 3, Need::Host, &[Heal, Doctor, RotateKey, Age]),
     (Heal, 1, Need::Any, &[]),
     (Age, 4, Need::Any, &[Doctor, Join, Restart]),
@@ -74,8 +74,14 @@ pub(super) fn generate(seed: u64, length: u64) -> Scenario {
     machines.resize(scenario.members(), Need::Free);
     let mut generator = Generator { random, machines, named: Vec::new() };
     let (mut at_ms, mut sequels) = (0, &[][..]);
-    for _ in 0..length {
-        let (kind, _, need, next) = generator.choose(sequels);
+    // Consecutive seeds go through the procedures, so that a short sweep has all of them.
+    let procedures = STEPS.iter().filter(|(kind, weight, ..)| kind.is_procedure() && *weight > 0);
+    let procedures: Vec<_> = procedures.copied().collect();
+    let focus = procedures[(seed / 4 % procedures.len() as u64) as usize];
+    let focus_at = generator.random.between(0, length / 2);
+    for index in 0..length {
+        let (kind, _, need, next) =
+            if index == focus_at { focus } else { generator.choose(sequels) };
         let random = &mut generator.random;
         // A machine that is off stays so for longer than it takes to type a command.
         at_ms += 100 * random.between(1, if kind == Restart { 150 } else { 10 });
@@ -99,7 +105,7 @@ impl Generator {
             Add | Misjoin | TakeOver | Copy if !has_room => {
                 u64::from(is_sequel && sequels[0] == *kind)
             }
-            _ if is_sequel => sequels.contains(kind).into(),
+            _ if is_sequel => sequels.iter().filter(|sequel| *sequel == kind).count() as u64,
             _ => *weight,
         };
         let all = STEPS.iter().flat_map(|step| std::iter::repeat_n(*step, weight(step) as usize));

@@ -123,6 +123,7 @@ impl Audit {
         if !model.has_quorum() {
             for machine in model.machines(|host| model.works(host) && host.is_confirmed) {
                 self.check_dns(machine).await?;
+                self.check_mesh(machine).await?;
             }
             return Ok(model.voters.clone());
         }
@@ -223,8 +224,14 @@ impl Audit {
             return Err(of_cluster("removed-host")(message));
         }
         self.check_dns(machine).await?;
+        self.check_mesh(machine).await
+    }
+
+    async fn check_mesh(&self, machine: usize) -> Verdict {
+        let (model, client) = (&self.model, &self.clients[machine]);
         let is_db = |host: &Host| host.is_up() && host.services.contains("db");
-        let is_sure = matches!(&model.machines(is_db)[..], [db] if model.works(&model.hosts[db]));
+        let is_due = |host: &Host| model.works(host) && (host.is_confirmed || model.has_quorum());
+        let is_sure = matches!(&model.machines(is_db)[..], [db] if is_due(&model.hosts[db]));
         if self.has_mesh && is_sure && model.hosts[&machine].sidecar() == "web" {
             let (connects, is_allowed) =
                 (client.echoes(UPSTREAM_PORT).await, model.state.is_allowed);

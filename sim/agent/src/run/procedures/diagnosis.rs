@@ -45,7 +45,9 @@ impl Finding {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
         let is_symptom = ["check-failing", "mesh-failing"].contains(&self.id.as_str());
-        self.is_fault && (is_named && !is_symptom || is_about_others)
+        // The conflict of node IDs is reported for a while after it has ended.
+        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned;
+        self.is_fault && (is_named && !is_symptom && !is_past || is_about_others)
     }
 
     /// The command of its repair that begins with a word.

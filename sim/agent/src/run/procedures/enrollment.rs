@@ -24,6 +24,15 @@ pub(super) const RETAINED: usize = 3;
 const MAX_INVITATIONS: usize = 10;
 const HOUR: Duration = Duration::from_secs(3600);
 const TOKEN_PREFIX: &str = "qrt1_";
+/// Flags that `invite` refuses, and why.
+const WRONG_TERMS: [(&str, &str); 6] = [
+    ("-server -uses=unlimited", "needs a number of uses"),
+    ("-uses=0", "at least one use"),
+    ("-ttl=999ms", "from 1s to 8760h"),
+    ("-ttl=8761h", "from 1s to 8760h"),
+    ("-service=a*", "letters, digits"),
+    ("-revoke=000000000000", "no invitation has this ID"),
+];
 /// The history of a token whose host was removed as the manual says.
 const PRUNED: &str = "force-leave -prune has removed its host";
 
@@ -340,6 +349,10 @@ impl Operator {
                     "choose another one with -node"
                 }
             }
+            (6, ..) => {
+                name = format!("h{}", self.installations);
+                self.enroll_phantom(&name).map(|()| "a host that has just enrolled")?
+            }
             _ => {
                 token.pop();
                 "mistyped or incomplete"
@@ -350,8 +363,24 @@ impl Operator {
         let files = [SETTINGS, HOST_TOKEN, MANAGEMENT_TOKEN];
         let left = files.into_iter().find(|file| self.read(machine, file).is_some());
         self.check("refusal", left.is_none(), || format!("a refused join leaves {left:?}"))?;
-        let (server, line) = self.console("invite -server -uses=unlimited")?;
-        self.expect_refusal(server, &line, "needs a number of uses")
+        if mistake == 6 {
+            self.prune(&name)?;
+        }
+        let (flags, reason) = self.world.random.pick(&WRONG_TERMS);
+        let (server, line) = self.console(&format!("invite {flags}"))?;
+        self.expect_refusal(server, &line, reason)
+    }
+
+    /// Enrolls a host whose agent never starts.
+    fn enroll_phantom(&mut self, name: &str) -> Option<()> {
+        let (foreign, terms) = (self.world.scenario.members(), Terms::default());
+        let token = self.invite(terms, 1, HOUR)?.token;
+        self.insist(foreign, &format!("join -node={name} {token}"))?;
+        self.model.invitations.last_mut()?.uses_left = Some(0);
+        let host = self.new_host(name.into(), terms);
+        self.model.enroll(&Host { token: self.read(foreign, HOST_TOKEN)?, ..host });
+        self.wipe(foreign);
+        Some(())
     }
 
     /// A machine gets a second private address, from a VPN.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     Operator,
-    machines::RETRY_INTERVAL,
+    machines::{RETRY_INTERVAL, SERVERS},
     model::{Defect, Host, Status, Terms},
 };
 use crate::cluster::MANAGEMENT;
@@ -81,7 +81,7 @@ impl Operator {
             && self.model.live_voters() != [machine];
         match (how, working, self.spare_host(machine)) {
             (0, Some(host), spare) if can_leave || spare.is_some() => {
-                self.insist_or(machine, "leave", &[])?;
+                self.insist(machine, "leave")?;
                 self.power_off(machine);
                 self.model.voters.remove(&host.name);
                 self.prune(&host.name)
@@ -126,21 +126,13 @@ impl Operator {
         if down.iter().any(|machine| self.model.voters.contains(&self.model.hosts[machine].name)) {
             return self.expect_refusal(server, &line, "Error");
         }
-        let may_fail =
-            self.model.machines(|host| host.status == Status::Lost).len() + down.len() > 0;
-        self.insist_or(server, &line, if may_fail { &["would lock out"] } else { &[] })
-            .map(
-                |said| {
-                    if said.contains("Error") { Vec::new() } else { self.model.machines(|_| true) }
-                },
-            )?
-            .into_iter()
-            .for_each(|machine| {
-                let host = self.host(machine);
-                if host.status == Status::Removed {
-                    host.status = Status::LockedOut;
-                }
-            });
+        // A server that votes no more may still be a failed member.
+        let has_lost = self.model.hosts.values().any(|host| host.status == Status::Lost);
+        let excuses: &[&str] = if has_lost || !down.is_empty() { &["would lock out"] } else { &[] };
+        if !self.insist_or(server, &line, excuses)?.contains("Error") {
+            let removed = self.model.hosts.values_mut().filter(|h| h.status == Status::Removed);
+            removed.for_each(|host| host.status = Status::LockedOut);
+        }
         Some(())
     }
 
@@ -239,5 +231,37 @@ impl Operator {
         self.wipe(machine);
         self.old_disks.extend(old.map(|old| (machine, old)));
         self.prune(&host.name)
+    }
+
+    /// A client gets the `retry_join` of a test cluster that has the same gossip key. Both clusters
+    /// have bootstrapped servers, so they stay apart.
+    pub(super) fn redirect(&mut self, machine: usize) -> Option<()> {
+        let host = self.working_host(machine).filter(|host| !host.terms.is_server);
+        let Some(host) = host else { return Some(()) };
+        let keys = self.administer("keyring -list-primary")?;
+        let key = keys.split_whitespace().rev().nth(1)?;
+        let foreign = self.start_plain_cluster(&format!("encrypt = {key:?}\n"))?;
+        let (name, address) =
+            (self.world.machines[foreign].name.clone(), self.world.leases[foreign]);
+        self.write(machine, SERVERS, format!("retry_join = [\"{address}\"]\n"));
+        self.restart(machine)?;
+        self.world.wait(BOOT_TIME)?;
+        let is_apart = !self.administer("members")?.lines().any(|line| line.starts_with(&name));
+        let why = || "a client with a new retry_join has merged two clusters".into();
+        self.check("removed-host", is_apart, why)?.then_some(())?;
+        self.wipe(foreign);
+        self.wipe(machine);
+        self.prune(&host.name)
+    }
+
+    /// Starts a server without ACLs on the foreign machine, and returns that.
+    pub(super) fn start_plain_cluster(&mut self, settings: &str) -> Option<usize> {
+        let foreign = self.world.scenario.members();
+        self.wipe(foreign);
+        let settings = format!("server = true\nbootstrap_expect = 1\n{settings}");
+        self.write(foreign, "/etc/quorate.d/server.hcl", settings);
+        self.start(foreign);
+        self.interruption = None;
+        self.insist(foreign, "kv put data/foreign 1").map(|_| foreign)
     }
 }

@@ -23,6 +23,7 @@ use crate::{
 };
 
 pub(super) const SETTINGS: &str = "/etc/quorate.d/cluster.hcl";
+pub(super) const SERVERS: &str = "/etc/quorate.d/cluster-servers.hcl";
 pub(super) const HOST_TOKEN: &str = "/etc/quorate.d/cluster/host-token";
 pub(super) const MANAGEMENT_TOKEN: &str = "/etc/quorate.d/cluster/management-token";
 const PACKAGE: (&str, &str) =

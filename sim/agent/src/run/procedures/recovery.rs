@@ -112,11 +112,7 @@ impl Operator {
     fn restore_foreign(&mut self, has_intention: bool) -> Option<()> {
         self.interruption = None;
         self.save()?;
-        let foreign = self.world.scenario.members();
-        self.wipe(foreign);
-        self.write(foreign, "/etc/quorate.d/server.hcl", "server = true\nbootstrap_expect = 1\n");
-        self.start(foreign);
-        self.insist(foreign, "kv put data/foreign 1")?;
+        let foreign = self.start_plain_cluster("")?;
         if has_intention {
             self.insist(foreign, "intention create web db")?;
         }
