@@ -8,11 +8,22 @@ from pathlib import Path
 
 from ..known_failures import KnownFailures
 from .falsify import unproven_rules
-from .history import HOSTS, SETTLE, History
+from .history import GRACE, HOSTS, MARGIN, SETTLE, History, Op
 from .rules import CHECKERS, LIVENESS, SAFETY, Anomaly
 
 # An agent that is killed so many seconds after a request has crashed "right after" it.
 RIGHT_AFTER = 5.0
+
+
+def is_soon_replaced(h: History, made: Op) -> bool:
+    """Whether a new host took the name of an operation's host within the grace period."""
+    name = made.node.partition("@")[0]
+    later = (op for op in h.ops if op.host == made.host and op.start > made.end)
+    heir = min((op for op in later if op.node != made.node), key=lambda op: op.end, default=None)
+    if not heir or heir.node.partition("@")[0] != name:
+        return False
+    losses = h.spells(lambda p: p.down.get(made.host) == "gone")
+    return any(start < heir.end < start + GRACE + MARGIN for start, _ in losses)
 
 
 def circumstances(h: History, anomaly: Anomaly) -> Iterator[str]:
@@ -26,6 +37,8 @@ def circumstances(h: History, anomaly: Anomaly) -> Iterator[str]:
         if write["was_listed"] is False:
             yield "the agent had not heard of the node"
         return
+    if anomaly.rule == "ended-late" and is_soon_replaced(h, anomaly.ops[0]):
+        yield "a new host soon took the name of its host"
     # A session has ended at some time after it was last seen.
     since = anomaly.ops[-2].start if anomaly.rule == "ended-early" else last.start
     for phase in h.during(since - SETTLE, last.end):
