@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     conditions::Conditions,
+    instances::Instances,
     known::{KnownFailure, known_failures},
 };
 
@@ -98,6 +99,15 @@ pub(crate) struct Checks {
     pub(crate) conditions: Conditions,
     /// The time that has passed in jumps, on the monotonic clocks of all hosts.
     pub(crate) skipped: Duration,
+    /// The time that has passed in outages.
+    pub(crate) outages: Duration,
+    /// Whether any agent has been started since the cluster was ready.
+    pub(crate) has_restarted: bool,
+    pub(crate) instances: Instances,
+    /// The last `LockIndex` of the lock, and its epoch.
+    pub(crate) fencing_token: (u64, u32),
+    /// The hosts that have got an empty disk, once for each time.
+    emptied: Vec<usize>,
     /// Counts restores. A restore takes back what was written after its snapshot.
     pub(crate) epoch: u32,
     pub(crate) is_restoring: bool,
@@ -116,7 +126,7 @@ pub(crate) struct Checks {
     pub(crate) is_allowed: Option<bool>,
     /// The hosts whose clients have moved from Consul.
     pub(crate) moved: BTreeSet<usize>,
-    /// The new keys whose writes were acknowledged.
+    /// The new keys whose writes were acknowledged since the last restore.
     pub(crate) created: Vec<String>,
     /// Whether a token that expires was created.
     pub(crate) has_expiring_token: bool,
@@ -154,6 +164,11 @@ impl Checks {
         self.outcome.elapsed + self.skipped
     }
 
+    /// The time on a correct wall clock.
+    pub(crate) fn true_time(&self) -> Duration {
+        self.monotonic() + self.outages
+    }
+
     /// A failure ends the run, unless it is a known one.
     pub(crate) fn check(
         &mut self,
@@ -183,12 +198,20 @@ impl Checks {
     pub(crate) fn begin_restore(&mut self) {
         (self.epoch, self.is_restoring, self.holder) = (self.epoch + 1, true, None);
         self.registers.clear();
+        self.created.clear();
+        self.instances.restore();
     }
 
     /// A host gets an empty disk, so its agent is a new one.
     pub(crate) fn forget(&mut self, host: usize) {
         self.refusing.remove(&host);
         self.registered.remove(&host);
+        self.instances.disk_is_lost(host);
+        self.emptied.push(host);
+    }
+
+    pub(crate) fn lost_disks(&self, host: usize) -> usize {
+        self.emptied.iter().filter(|emptied| **emptied == host).count()
     }
 
     /// The highest index of a key that a finished request has seen.

@@ -7,7 +7,11 @@ use hickory_proto::{
     rr::{Name, RData, RecordType},
 };
 use http_body_util::{BodyExt as _, Full};
-use hyper::{Request, body::Bytes, client::conn::http1};
+use hyper::{
+    Request,
+    body::{Bytes, Incoming},
+    client::conn::http1,
+};
 use hyper_util::rt::TokioIo;
 use quorate_host::net::TcpStream;
 use serde_json::Value;
@@ -53,6 +57,34 @@ impl Client {
         stream.map(TcpStream::Simulated).map_err(|e| e.to_string())
     }
 
+    /// Returns as soon as the head of the response has arrived.
+    async fn begin(
+        &self,
+        line: &str,
+        token: &str,
+        body: Bytes,
+    ) -> Result<hyper::Response<Incoming>, String> {
+        let (method, path) = line.split_once(' ').expect("a method and a path");
+        let request = Request::builder().method(method).uri(path).header("host", "localhost");
+        let request = request.header("x-consul-token", token).body(Full::new(body));
+        let stream = TokioIo::new(self.connect(self.1).await?);
+        let (mut sender, connection) = http1::handshake(stream).await.map_err(|e| e.to_string())?;
+        tokio::spawn(connection);
+        sender.send_request(request.expect("a valid request")).await.map_err(|e| e.to_string())
+    }
+
+    /// Sends a request whose response does not end. Dropping the result closes the connection.
+    pub(crate) async fn hold(&self, line: &str, body: String) -> Option<Incoming> {
+        let response = timeout(HTTP_TIMEOUT, self.begin(line, MANAGEMENT, body.into())).await;
+        let response = response.ok()?.ok().filter(|response| response.status() == 200)?;
+        Some(response.into_body())
+    }
+
+    /// Sends a request with the management token, and returns only the status.
+    pub(crate) async fn status(&self, line: &str, body: String) -> Option<u16> {
+        self.send(line, MANAGEMENT, body.into()).await.ok().map(|response| response.status)
+    }
+
     /// Sends a request such as `GET /v1/kv/a`.
     pub(crate) async fn send(
         &self,
@@ -60,19 +92,14 @@ impl Client {
         token: &str,
         body: Bytes,
     ) -> Result<Response, String> {
-        let (method, path) = line.split_once(' ').expect("a method and a path");
-        let request = Request::builder().method(method).uri(path).header("host", "localhost");
-        let request = request.header("x-consul-token", token).body(Full::new(body));
         let exchange = async {
-            let stream = TokioIo::new(self.connect(self.1).await?);
-            let (mut sender, connection) =
-                http1::handshake(stream).await.map_err(|e| e.to_string())?;
-            tokio::spawn(connection);
-            let response = sender.send_request(request.expect("a valid request")).await;
-            let (head, body) = response.map_err(|e| e.to_string())?.into_parts();
+            let (head, body) = self.begin(line, token, body).await?.into_parts();
             let index =
                 head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok());
             let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
+            if head.status == 200 {
+                lock(&self.0.network).acknowledged(line);
+            }
             Ok(Response { status: head.status.as_u16(), index: index.unwrap_or(0), body })
         };
         timeout(HTTP_TIMEOUT, exchange).await.unwrap_or_else(|_| Err("no answer".into()))

@@ -3,12 +3,17 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use crate::network::Faults;
+use crate::{
+    instances::PROPAGATION,
+    network::{Faults, TICK},
+};
 
-/// Time in which the others notice that an agent is gone, and elect another leader.
+/// Time in which the others notice that an agent is gone or has started, and elect a leader.
 pub(crate) const DETECTION: Duration = Duration::from_secs(6);
-/// Time in which an agent that starts, or is reachable again, has caught up.
+/// Time in which an agent that is reachable again has caught up.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
+/// An agent that is down for less than this is back before its sessions end.
+const SHORT_ABSENCE: Duration = Duration::from_secs(4);
 const WAN_PORT: u16 = 8302;
 
 /// The true state of a host.
@@ -16,6 +21,8 @@ const WAN_PORT: u16 = 8302;
 pub(crate) struct HostState {
     /// When its agent was started. `None`: it does not run, or was told to exit.
     pub(crate) started_at: Option<Duration>,
+    /// Whether it was told to exit. The others then wait for its return.
+    pub(crate) is_stopping: bool,
     pub(crate) address: Option<IpAddr>,
     pub(crate) faults: Faults,
     pub(crate) is_full: bool,
@@ -33,6 +40,14 @@ impl HostState {
         self.faults.loss_percent > 0 || self.faults.has_small_mtu || self.has_wrong_clock
     }
 
+    /// The time that the cluster may need for a change from this state to another one.
+    fn time_to_settle(&self, next: &Self) -> Duration {
+        let rest =
+            |state: &Self| Self { started_at: None, faults: Faults::default(), ..state.clone() };
+        let is_repaired = self.faults != next.faults && self.faults != Faults::default();
+        if rest(self) == rest(next) && !is_repaired { DETECTION } else { RECOVERY }
+    }
+
     fn blocks_a_port(&self) -> bool {
         self.faults.blocked_port.is_some_and(|port| port != WAN_PORT)
     }
@@ -46,6 +61,12 @@ pub(crate) struct Conditions {
     hosts: Vec<HostState>,
     /// When the cluster must have coped with the last change of each host.
     settles_at: Vec<Duration>,
+    /// From when on no leader has a reason to end the sessions of each host.
+    healthy_from: Vec<Duration>,
+    /// How long each agent has been down since it has last settled.
+    down_for: Vec<Duration>,
+    /// When a single link or port was last blocked.
+    blocked_at: Option<Duration>,
     now: Duration,
     /// Whether an operator is replacing the servers or their data, or a host has a clone.
     is_suspended: bool,
@@ -53,8 +74,14 @@ pub(crate) struct Conditions {
 
 impl Conditions {
     pub(crate) fn new(servers: usize, hosts: usize) -> Self {
-        let (settles_at, hosts) = (vec![RECOVERY; hosts], vec![HostState::default(); hosts]);
-        Self { servers, hosts, settles_at, now: Duration::ZERO, is_suspended: false }
+        Self {
+            servers,
+            hosts: vec![HostState::default(); hosts],
+            settles_at: vec![RECOVERY; hosts],
+            healthy_from: vec![RECOVERY; hosts],
+            down_for: vec![Duration::ZERO; hosts],
+            ..Self::default()
+        }
     }
 
     /// Takes the state of all hosts, once in each tick.
@@ -69,13 +96,38 @@ impl Conditions {
             self.disturb_all();
         }
         for (host, state) in states.enumerate() {
-            if state != self.hosts[host] {
-                let has_died = state == HostState { started_at: None, ..self.hosts[host].clone() };
-                let end = now + if has_died { DETECTION } else { RECOVERY };
-                self.settles_at[host] = self.settles_at[host].max(end);
+            let old = &self.hosts[host];
+            if state != *old {
+                self.settles_at[host] = self.settles_at[host].max(now + old.time_to_settle(&state));
+                if state.address != old.address {
+                    self.healthy_from[host] = now + RECOVERY;
+                }
                 self.hosts[host] = state;
             }
         }
+        if self.partial_faults() > 0 {
+            self.blocked_at = Some(now);
+        }
+        for host in 0..self.hosts.len() {
+            self.down_for[host] = match self.hosts[host].started_at {
+                None => self.down_for[host] + TICK,
+                Some(_) if self.settles_at[host] <= now => Duration::ZERO,
+                Some(_) => self.down_for[host],
+            };
+            if self.down_for[host] > SHORT_ABSENCE || !self.is_heard(host) {
+                self.healthy_from[host] = now + RECOVERY;
+            }
+        }
+    }
+
+    /// Whether the packets of a host would reach most servers.
+    fn is_heard(&self, host: usize) -> bool {
+        let (servers, state) = (0..self.servers, &self.hosts[host]);
+        let reached = servers.clone().filter(|server| self.passes(host, *server)).count();
+        2 * reached > self.servers
+            && !(state.is_full || state.blocks_a_port() || state.address.is_none())
+            && !servers.chain([host]).any(|one| self.hosts[one].is_degraded())
+            && self.partial_faults() <= 1
     }
 
     /// Something has happened to a host that its state does not show.
@@ -85,11 +137,14 @@ impl Conditions {
 
     pub(crate) fn disturb_all(&mut self) {
         self.settles_at.fill(self.now + RECOVERY);
+        self.healthy_from.fill(self.now + RECOVERY);
     }
 
-    /// All agents have been seen to work together, so nothing needs more time.
+    /// All agents have been seen to work together, so only the last changes need more time.
     pub(crate) fn settle(&mut self) {
-        self.settles_at.iter_mut().for_each(|at| *at = self.now.min(*at));
+        self.settles_at.iter_mut().for_each(|at| *at = (self.now + PROPAGATION).min(*at));
+        self.healthy_from.iter_mut().for_each(|at| *at = self.now.min(*at));
+        self.down_for.fill(Duration::ZERO);
     }
 
     fn since(&self, hosts: impl IntoIterator<Item = usize>) -> Option<Duration> {
@@ -101,16 +156,20 @@ impl Conditions {
         self.hosts[from].faults.cuts.iter().any(|(peer, _)| *peer == to)
     }
 
-    /// Whether both agents run, and all their packets pass.
-    fn are_linked(&self, a: usize, b: usize) -> bool {
+    /// Whether all packets between two hosts pass.
+    fn passes(&self, a: usize, b: usize) -> bool {
         let (first, second) = (&self.hosts[a], &self.hosts[b]);
         let is_open = |host: &HostState| !host.is_degraded() && !host.blocks_a_port();
-        let passes = first.faults.side == second.faults.side
-            && is_open(first)
-            && is_open(second)
-            && !self.is_cut(a, b)
-            && !self.is_cut(b, a);
-        first.is_up() && second.is_up() && (a == b || passes)
+        a == b
+            || first.faults.side == second.faults.side
+                && is_open(first)
+                && is_open(second)
+                && !self.is_cut(a, b)
+                && !self.is_cut(b, a)
+    }
+
+    fn are_linked(&self, a: usize, b: usize) -> bool {
+        self.hosts[a].is_up() && self.hosts[b].is_up() && self.passes(a, b)
     }
 
     /// Number of blocked ports, and of pairs of hosts with a cut link.
@@ -123,7 +182,18 @@ impl Conditions {
 
     /// What a message should say about the network. Known failures are matched by it.
     pub(crate) fn remark(&self) -> &'static str {
-        if self.partial_faults() > 0 { ", while one link or port is blocked" } else { "" }
+        self.remark_since(self.now)
+    }
+
+    /// The same for all the time since then.
+    pub(crate) fn remark_since(&self, since: Duration) -> &'static str {
+        let is_blocked = self.blocked_at.is_some_and(|at| at >= since);
+        if is_blocked { ", while one link or port is blocked" } else { "" }
+    }
+
+    /// Since when the node of a host has been healthy, so that its sessions stay.
+    pub(crate) fn healthy_since(&self, host: usize) -> Option<Duration> {
+        self.healthy_from.get(host).copied().filter(|at| *at <= self.now && !self.is_suspended)
     }
 
     /// When the agent that runs now was started.
@@ -142,6 +212,10 @@ impl Conditions {
         let is_sound = self.hosts.iter().all(|state| !state.is_degraded());
         let is_gone = self.hosts.get(gone)?.started_at.is_none() && self.partial_faults() == 0;
         self.linked_since(host, host).filter(|_| is_sound && is_gone)?;
+        // An agent that hears nobody takes itself for cut off, and keeps all instances in DNS.
+        (0..self.hosts.len())
+            .filter(|other| *other != host)
+            .find_map(|o| self.linked_since(host, o))?;
         self.since([host, gone])
     }
 
@@ -161,6 +235,21 @@ impl Conditions {
             && !servers.clone().any(|server| self.hosts[server].is_degraded())
             && reached.any(|server| has_quorum(&server));
         is_served.then(|| self.since(servers.chain([host])))?
+    }
+
+    /// Since when an agent has reached a server with data, whether that has a quorum or not.
+    pub(crate) fn reaches_server_since(&self, host: usize) -> Option<Duration> {
+        self.linked_since(host, host)?;
+        let running = (0..self.servers).filter(|server| self.hosts[*server].started_at.is_some());
+        let is_reached = |server| self.linked_since(host, server).is_some();
+        let reaches_all = running.clone().next().is_some() && running.clone().all(is_reached);
+        reaches_all.then(|| self.since((0..self.servers).chain([host])))?
+    }
+
+    /// Since when an agent must know that half of the servers or more are dead.
+    pub(crate) fn lacks_quorum_since(&self, host: usize) -> Option<Duration> {
+        let dead = (0..self.servers).filter_map(|server| self.missed_since(host, server));
+        (2 * dead.clone().count() >= self.servers).then(|| dead.max())?
     }
 
     /// Since when nothing at all has been wrong.

@@ -53,11 +53,13 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     let is_useful = |kind: &Kind| match kind {
         Kind::Reuse | Kind::Clone => scenario.has("foreign"),
         Kind::Revoke | Kind::Expire => scenario.has("acl"),
+        Kind::Up => false,
         _ => !CONSUL_GOALS.contains(&kind.form().0) && !kind.is_procedure(),
     };
     let mut useful: Vec<_> = Kind::ALL.iter().copied().filter(is_useful).collect();
     // These steps go through the most code.
-    useful.extend([Kind::Outage, Kind::Restore, Kind::Tear]);
+    useful.extend([Kind::Outage, Kind::Restore, Kind::Tear, Kind::Blackout, Kind::Age]);
+    useful.extend([Kind::Cut, Kind::Sever, Kind::Block, Kind::Crash]);
     if is_dense {
         useful.extend(CHURN.repeat(2).into_iter().filter(is_useful));
     }
@@ -188,7 +190,9 @@ pub fn generate_recovery(seed: u64) -> Scenario {
 fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_dense: bool) {
     let (factor, pauses) = if is_dense { (2, [20, 30, 250]) } else { (1, [30, 300, 800]) };
     let mut at_ms = scenario.steps.last().map_or(0, |step| step.at_ms);
-    for _ in 0..factor * random.between(3, 9) {
+    // One fault at a time, each for so long that the time bounds come into force.
+    let is_lasting = !is_dense && random.percent(40);
+    for _ in 0..factor * random.between(3, if is_lasting { 5 } else { 9 }) {
         let longest = random.pick(&pauses);
         at_ms += 10 * random.between(0, longest);
         let kind = random.pick(kinds);
@@ -215,9 +219,14 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
             Kind::Crash | Kind::Poweroff | Kind::Tear | Kind::Damage | Kind::Fill => Kind::Restart,
             Kind::Isolate | Kind::Block | Kind::Lose | Kind::Unplug => Kind::Heal,
             Kind::Cut | Kind::Sever => Kind::Heal,
+            Kind::Down => Kind::Up,
             _ => continue,
         };
-        if random.percent(70) {
+        if is_lasting {
+            at_ms += 10 * random.between(800, 2500);
+            scenario.steps.push(Step::new(at_ms, sequel, host * sequel.form().1, 0));
+            at_ms += 10 * random.between(0, 1600);
+        } else if random.percent(70) {
             let longest = if is_dense { random.pick(&[100, 600]) } else { 1200 };
             let (at_ms, host) = (at_ms + 10 * random.between(1, longest), host * sequel.form().1);
             scenario.steps.push(Step::new(at_ms, sequel, host, 0));

@@ -14,6 +14,7 @@
 //! - `consul` is a model of the Consul cluster in a live migration.
 //! - `checks` has the invariants that hold at all times.
 //! - `conditions` says when a time bound is in force, and `known` lists the known failures.
+//! - `instances` has the service instances that clients expect.
 //! - `client` speaks HTTP and DNS, and `consul_snapshot` writes Consul's format.
 //! - `cluster` has the configuration files.
 //! - `scenario` is the language of scenario files.
@@ -32,6 +33,7 @@ mod consul_snapshot;
 mod converge;
 mod disk;
 mod generate;
+mod instances;
 mod known;
 mod log;
 mod network;
@@ -46,7 +48,10 @@ mod snapshots;
 mod socket;
 mod workload;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{
+    panic::Location,
+    sync::{Mutex, MutexGuard, TryLockError},
+};
 
 pub use checks::{Event, Failure, INVARIANTS, Outcome};
 pub use generate::{
@@ -62,6 +67,11 @@ pub use shrink::shrink;
 pub const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 
 /// A run has one thread. The locks exist because the agent's tasks must be `Send`.
+#[track_caller]
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    match mutex.try_lock() {
+        Ok(guard) => guard,
+        Err(TryLockError::Poisoned(error)) => error.into_inner(),
+        Err(TryLockError::WouldBlock) => panic!("locked twice at {}", Location::caller()),
+    }
 }

@@ -192,15 +192,37 @@ pub(crate) struct Network {
     busy: BTreeSet<u64>,
     /// With their senders.
     pub(crate) datagrams: Vec<(usize, Datagram)>,
+    pub(crate) blackout: Blackout,
     next_id: u64,
     random: Random,
+}
+
+/// A power failure of all hosts that follows an acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blackout {
+    None,
+    /// It waits for a write whose path begins like this.
+    After(&'static str),
+    Due,
 }
 
 impl Network {
     pub(crate) fn new(seed: u64, links: Vec<Link>) -> Self {
         let (udp, listeners, connections) = Default::default();
         let (busy, datagrams, random) = (BTreeSet::new(), Vec::new(), Random::new(seed, "network"));
-        Self { now: 0, links, udp, listeners, connections, busy, datagrams, next_id: 0, random }
+        let (now, next_id, blackout) = (0, 0, Blackout::None);
+        Self { now, links, udp, listeners, connections, busy, datagrams, blackout, next_id, random }
+    }
+
+    /// A client has got the status 200 for a request such as `PUT /v1/kv/a`.
+    pub(crate) fn acknowledged(&mut self, line: &str) {
+        if let (Blackout::After(prefix), Some((method, path))) =
+            (self.blackout, line.split_once(' '))
+            && method != "GET"
+            && path.starts_with(prefix)
+        {
+            self.blackout = Blackout::Due;
+        }
     }
 
     pub(crate) fn has_address(&self, host: usize, ip: IpAddr) -> bool {

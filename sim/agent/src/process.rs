@@ -22,7 +22,13 @@ use tokio::{
     sync::Notify,
 };
 
-use crate::{disk::Disk, lock, network::TICK, random::Random, socket::Stack};
+use crate::{
+    disk::Disk,
+    lock,
+    network::{Blackout, TICK},
+    random::Random,
+    socket::Stack,
+};
 
 /// When each run begins: 2027-01-15, in milliseconds since 1970.
 const START_MS: i64 = 1_800_000_000_000;
@@ -171,7 +177,9 @@ impl Host for Process {
 
     fn blocking_time(&self) -> Duration {
         let mut random = lock(&self.random);
-        let most = if random.percent(2) { 200 } else { 5 };
+        // With slow disks, a write that was acknowledged too early is not done by then.
+        let is_slow = lock(&self.machine.stack.network).blackout != Blackout::None;
+        let most = if is_slow || random.percent(2) { 200 } else { 5 };
         Duration::from_millis(random.between(1, most))
     }
 

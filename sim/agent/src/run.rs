@@ -33,7 +33,7 @@ use crate::{
     generate::GENTLE,
     lock,
     log::Log,
-    network::{Faults, Link, Network, TICK},
+    network::{Blackout, Faults, Link, Network, TICK},
     process::{self, Installed, Machine, Process},
     random::Random,
     scenario::Scenario,
@@ -49,6 +49,8 @@ const STARTUP: Duration = Duration::from_secs(40);
 const CONVERGENCE: Duration = Duration::from_secs(120);
 /// Time for which the last step's fault lasts.
 const LAST_STEP: Duration = Duration::from_secs(5);
+/// Time for which clients go on after that, so that they compare all that they have written.
+const AFTERMATH: Duration = Duration::from_secs(6);
 /// A restarted agent waits a little longer than this for others that were restarted, too.
 const SHORT_RESTART: Duration = Duration::from_millis(1500);
 /// A new certificate is valid at hosts whose clocks are less behind than this.
@@ -207,6 +209,7 @@ impl World {
         self.users.iter().for_each(|user| self.spawn(user.clone().work()));
         self.converge(STARTUP)?;
         lock(&self.checks).is_gentle = self.scenario.steps.iter().all(|s| GENTLE.contains(&s.kind));
+        lock(&self.checks).has_restarted = false;
         let mut last_ms = 0;
         for step in self.scenario.steps.clone() {
             self.wait(Duration::from_millis(step.at_ms - last_ms))?;
@@ -223,7 +226,9 @@ impl World {
         if self.scenario.has("consul") {
             self.finish_migration()?;
         }
-        Some(())
+        let user = self.users[0].clone();
+        self.wait_for(async move { user.expect_created_keys().await })?;
+        self.wait(AFTERMATH)
     }
 
     fn now(&self) -> Duration {
@@ -235,6 +240,11 @@ impl World {
         lock(&self.checks).outcome.elapsed += TICK;
         self.update_conditions();
         self.sim.step().expect("no process returns");
+        if lock(&self.network).blackout == Blackout::Due {
+            lock(&self.network).blackout = Blackout::None;
+            lock(&self.checks).see("world", "all hosts lose power".into());
+            self.outage(0);
+        }
         for host in 0..self.machines.len() {
             if lock(&self.machines[host].disk).operations_left == Some(0) {
                 self.power_off(host);
@@ -285,6 +295,7 @@ impl World {
             let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
             HostState {
                 started_at: is_running.then_some(program.started_at),
+                is_stopping: program.returns_at.is_some(),
                 address,
                 faults,
                 is_full: lock(&machine.disk).is_full,
@@ -376,6 +387,7 @@ impl World {
     }
 
     fn heal(&mut self) {
+        lock(&self.network).blackout = Blackout::None;
         lock(&self.consul).has_leader = true;
         lock(&self.consul).slow_percent = 0;
         for (link, lease) in lock(&self.network).links.iter_mut().zip(&self.leases) {
@@ -419,6 +431,11 @@ impl World {
     }
 
     fn kill(&mut self, index: usize) {
+        if index < self.machines.len() {
+            let (now, mut checks) = (self.now(), lock(&self.checks));
+            checks.instances.agent_ends(index, now);
+            checks.has_restarted = true;
+        }
         let program = &mut self.programs[index];
         program.returns_at = None;
         if let Some(process) = program.process.take() {

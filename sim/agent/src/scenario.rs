@@ -38,6 +38,9 @@ steps! {
     Reload "reload" 1 None, "HOST: send SIGHUP";
     Poweroff "poweroff" 1 None, "HOST: cut the power, which loses unsynced writes";
     Tear "tear" 1 Some(0..=40), "HOST N: the power fails after N more disk operations";
+    Blackout "blackout" 0 Some(0..=5), "N: all lose power after the next write of the Nth kind";
+    Down "down" 0 None, "all servers lose power, and then the clients restart";
+    Up "up" 0 None, "switch all hosts on, and start the agents that do not run";
     Outage "outage" 0 Some(1..=2400), "HOURS: all hosts are without power for this long";
     Age "age" 0 Some(1..=240), "HOURS: they pass for the running cluster, in jumps";
     Isolate "isolate" 1 None, "HOST: move the host to the other side of a partition";
@@ -241,6 +244,15 @@ impl Scenario {
 
     pub(crate) fn has_step(&self, kind: Kind) -> bool {
         self.steps.iter().any(|step| step.kind == kind)
+    }
+
+    /// Whether no step gives a host an empty disk.
+    pub(crate) fn keeps_disk(&self, host: usize) -> bool {
+        let empties = |step: &Step| match step.kind {
+            Kind::Restore => host < self.servers,
+            kind => kind == Kind::Replace && step.host == host,
+        };
+        !self.steps.iter().any(empties)
     }
 
     /// Whether a host has the intentions of the first datacenter.

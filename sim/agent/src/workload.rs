@@ -1,9 +1,15 @@
 //! The programs that use the cluster. They run on each host, all the time.
 
 mod access;
+mod deployments;
+mod external;
+mod keys;
 mod leaves;
+mod locks;
+mod lookups;
 mod mesh;
 mod pipeline;
+mod sessions;
 mod versions;
 
 use std::{
@@ -12,23 +18,25 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::body::Bytes;
 use quorate_host::net::TcpListener;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
     checks::Checks,
     client::{Client, Response},
-    cluster::{CONSUL_PORT, MANAGEMENT, REVOCABLE, WEB_PORT},
+    cluster::{CONSUL_PORT, REVOCABLE},
     lock,
     process::Machine,
     random::Random,
     scenario::{Kind, Scenario},
+    socket::Stack,
 };
 
 pub(crate) const SESSION_TTL: Duration = Duration::from_secs(10);
+/// The TTL of a health check that outlasts each run, with its outages.
+const FOREVER: &str = "87600h";
 
 /// The user of one host.
 #[derive(Clone, Debug)]
@@ -58,6 +66,7 @@ impl User {
         self.client.0.host
     }
 
+    #[track_caller]
     pub(crate) fn checks(&self) -> MutexGuard<'_, Checks> {
         lock(&self.checks)
     }
@@ -66,32 +75,71 @@ impl User {
         self.checks().see(&format!("n{}", self.host() + 1), text);
     }
 
-    /// Runs all programs of this host. Never returns.
-    pub(crate) async fn work(self) {
-        let random = |name| Random::new(self.scenario.seed, &format!("{name} {}", self.host()));
-        tokio::join!(
-            biased;
-            self.look(random("look")),
-            self.watch(),
-            self.heartbeat(),
-            self.write(random("write")),
-            self.lock(random("lock")),
-            self.use_acls(),
-            self.use_mesh(),
-            self.use_certificates(),
-        );
+    #[track_caller]
+    fn now(&self) -> Duration {
+        self.checks().now()
     }
 
-    /// Checks that no instance is from another cluster or datacenter.
-    fn check_instances(&self, ports: &BTreeSet<u16>) {
-        let primary = self.scenario.primary();
-        let is_own = |port: &u16| match usize::from(port - WEB_PORT) {
-            host if self.host() < primary => host < primary,
-            host => host == primary,
-        };
-        self.checks().check("foreign-instance", ports.iter().all(is_own), || {
-            format!("n{} lists the instances on the ports {ports:?}", self.host() + 1)
-        });
+    /// Whether no restore has begun since [`Checks::begin`] has returned this.
+    fn is_in(&self, epoch: u32) -> bool {
+        self.checks().begin() == Some(epoch)
+    }
+
+    /// When the agent of a client was started, if it runs.
+    fn agent_life(&self, client: &Client) -> Option<Duration> {
+        self.checks().conditions.started_at(client.0.host)
+    }
+
+    fn agent_started_at(&self) -> Option<Duration> {
+        self.agent_life(&self.client)
+    }
+
+    async fn wait_for_agent(&self, random: &mut Random) {
+        sleep(Duration::from_millis(random.between(10, 300))).await;
+        while self.agent_started_at().is_none() {
+            sleep(Duration::from_millis(random.between(100, 1000))).await;
+        }
+    }
+
+    /// A client on any host of the first datacenter.
+    fn some_agent(&self, random: &mut Random) -> Client {
+        let host = random.bits() as usize % self.scenario.primary();
+        Client(Stack { host, ..self.client.0.clone() }, self.client.1)
+    }
+
+    /// Runs a program in a task of its own, with its own random numbers.
+    fn start(&self, name: &str, program: impl AsyncFnOnce(&Self, Random) + 'static) {
+        let random = Random::new(self.scenario.seed, &format!("{name} {}", self.host()));
+        let user = self.clone();
+        tokio::task::spawn_local(async move { program(&user, random).await });
+    }
+
+    /// Starts all programs of this host.
+    pub(crate) async fn work(self) {
+        let (host, scenario) = (self.host(), &self.scenario);
+        self.start("look", async |user, random| user.look(random).await);
+        self.start("watch", async |user, _| user.watch().await);
+        self.start("heartbeat", async |user, _| user.heartbeat().await);
+        self.start("write", async |user, random| user.write(random).await);
+        self.start("lock", async |user, random| user.lock(random).await);
+        self.start("acls", async |user, _| user.use_acls().await);
+        self.start("mesh", async |user, _| user.use_mesh().await);
+        self.start("certificates", async |user, _| user.use_certificates().await);
+        // The model of Consul has no catalog, and `doctor` would name the failing health checks.
+        if host >= scenario.primary() || scenario.has("consul") || scenario.has("doctor") {
+            return;
+        }
+        self.start("discover", async |user, random| user.discover(random).await);
+        self.start("deploy", async |user, random| user.deploy(0, random).await);
+        self.start("deploy more", async |user, random| user.deploy(1, random).await);
+        self.start("jobs", async |user, random| user.run_jobs(random).await);
+        self.start("keys", async |user, random| user.probe_keys(random).await);
+        if host < 2 {
+            self.start("external", async |user, random| user.manage_external_nodes(random).await);
+        }
+        if host == 0 {
+            self.start("catalog", async |user, random| user.probe_catalog(random).await);
+        }
     }
 
     /// Looks services up, and uses the revocable token.
@@ -107,7 +155,7 @@ impl User {
                 let holds = !checks.is_gentle || !found.is_ok_and(|ports| ports.is_empty());
                 checks.check("empty-answer", holds, || format!("{name} knows no instance of solo"));
             } else if let Ok(ports) = self.client.lookup("web.service.consul.").await {
-                self.check_instances(&ports);
+                self.check_origins(&ports);
                 if last.replace(ports.clone()).as_ref() != Some(&ports) {
                     self.see(format!("DNS has {ports:?}"));
                 }
@@ -149,7 +197,7 @@ impl User {
             match self.client.ask(&request, "").await {
                 Ok(response) => {
                     let ports = ports(&response.json());
-                    self.check_instances(&ports);
+                    self.check_origins(&ports);
                     self.checks().watched.insert(self.host(), ports);
                     index = response.index;
                 }
@@ -177,94 +225,5 @@ impl User {
             self.checks().check("lost-write", is_drained, || format!("not drained: {line}"));
         }
         if client.1 == self.store().1 { response } else { Err("the agent was killed".into()) }
-    }
-
-    /// Reads and writes two keys in the first datacenter, and creates others.
-    async fn write(&self, mut random: Random) {
-        for number in 0.. {
-            sleep(Duration::from_millis(random.between(10, 1500))).await;
-            let (key, value) = (random.pick(&["a", "b"]), format!("{}-{number}", self.host() + 1));
-            let (epoch, floor) = {
-                let checks = self.checks();
-                (checks.begin(), checks.floor(key))
-            };
-            let is_current = || epoch.is_some() && self.checks().begin() == epoch;
-            let (version, floor) = match random.between(0, 2) {
-                0 => (self.get(key).await, floor),
-                1 => (self.set(key, &value).await, floor + 1),
-                _ => {
-                    let request = format!("PUT /v1/kv/new/{value}?cas=0&dc=dc1");
-                    if let Ok(response) = self.ask_store(&request, "").await {
-                        self.checks().created.push(format!("new/{value}"));
-                        let holds = !is_current() || response.json() == true;
-                        self.checks().check("written-twice", holds, || format!("{request}: false"));
-                    }
-                    continue;
-                }
-            };
-            if let Some((index, value)) = version.filter(|_| is_current()) {
-                self.see(format!("{key} is {value:?} at {index}"));
-                self.checks().version(key, (index, &value), floor);
-            }
-        }
-    }
-
-    async fn get(&self, key: &str) -> Option<(u64, String)> {
-        let request = format!("GET /v1/kv/{key}?consistent&dc=dc1");
-        let response = self.store().send(&request, MANAGEMENT, "".into()).await.ok()?;
-        if response.status == 404 {
-            return Some((0, String::new()));
-        }
-        let entry = &response.json()[0];
-        let value = String::from_utf8(STANDARD.decode(entry["Value"].as_str()?).ok()?).ok()?;
-        Some((entry["ModifyIndex"].as_u64()?, value))
-    }
-
-    async fn set(&self, key: &str, value: &str) -> Option<(u64, String)> {
-        let body = json!([{"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value)}}]);
-        let response = self.ask_store("PUT /v1/txn?dc=dc1", body.to_string()).await.ok()?;
-        Some((response.json()["Results"][0]["KV"]["ModifyIndex"].as_u64()?, value.into()))
-    }
-
-    /// Whether the node stays. Its sessions end with it.
-    pub(crate) fn keeps_sessions(&self) -> bool {
-        let ends = [Kind::Leave, Kind::Replace, Kind::Clone];
-        !self.scenario.steps.iter().any(|s| s.host == self.host() && ends.contains(&s.kind))
-    }
-
-    /// Competes for a lock. The session has no health checks, so only its TTL ends it.
-    async fn lock(&self, mut random: Random) {
-        let session = json!({"TTL": "10s", "LockDelay": "0s", "Checks": [], "NodeChecks": []});
-        while self.keeps_sessions() && self.host() < self.scenario.primary() {
-            sleep(Duration::from_millis(random.between(1000, 6000))).await;
-            let (epoch, until) = {
-                let checks = self.checks();
-                (checks.begin(), checks.monotonic() + SESSION_TTL)
-            };
-            let created = self.ask_store("PUT /v1/session/create", session.to_string()).await;
-            let Some(id) = created.ok().and_then(|r| r.json()["ID"].as_str().map(String::from))
-            else {
-                continue;
-            };
-            let acquired = self.ask_store(&format!("PUT /v1/kv/lock?acquire={id}"), "").await;
-            if acquired.is_ok_and(|r| r.json() == true)
-                && epoch.is_some()
-                && self.checks().begin() == epoch
-            {
-                self.see("has the lock".into());
-                self.checks().acquire(self.host(), until);
-                sleep(Duration::from_millis(random.between(500, 4000))).await;
-                let until = self.checks().monotonic() + SESSION_TTL;
-                let renewed = self.ask_store(&format!("PUT /v1/session/renew/{id}"), "").await;
-                if renewed.is_ok() && self.checks().begin() == epoch {
-                    self.checks().acquire(self.host(), until);
-                    let longest = random.pick(&[1000, 1000, 12_000]);
-                    sleep(Duration::from_millis(random.between(0, longest))).await;
-                }
-                self.checks().release(self.host());
-            }
-            // If this fails, the TTL ends the session.
-            let _ = self.ask_store(&format!("PUT /v1/session/destroy/{id}"), "").await;
-        }
     }
 }

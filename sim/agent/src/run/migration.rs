@@ -38,7 +38,7 @@ impl World {
 
     /// Does what the steps have left. Then quorate has to have everything, without Consul.
     pub(super) fn finish_migration(&mut self) -> Option<()> {
-        let (users, user) = (self.users.clone(), self.users[0].clone());
+        let users = self.users.clone();
         self.wait_for(async move {
             for attempt in 0.. {
                 let status = users[0].insist("GET /v1/quorate/migration", "").await?;
@@ -56,14 +56,7 @@ impl World {
         })??;
         lock(&self.consul).has_leader = false;
         self.wait(LAST_STEP)?;
-        self.converge(CONVERGENCE)?;
-        self.wait_for(async move {
-            let created = user.checks().created.clone();
-            let listed = user.insist("GET /v1/kv/?keys&consistent", "").await?.text();
-            let lost = created.iter().find(|key| !listed.contains(&format!("{key:?}")));
-            user.checks().check("lost-write", lost.is_none(), || format!("{lost:?} is missing"));
-            Some(())
-        })?
+        self.converge(CONVERGENCE)
     }
 
     /// The host that leads, as the last one sees it.

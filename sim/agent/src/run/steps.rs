@@ -19,8 +19,9 @@ use tokio::{sync::oneshot, time::timeout};
 use super::World;
 use crate::{
     cluster::{COPIES, DATA_DIR, SNAPSHOT_INTERVAL, WEB_PORT},
+    instances::{Health, Instance, Listing},
     lock,
-    network::TICK,
+    network::{Blackout, TICK},
     scenario::{Kind, Scenario, Step},
     snapshots,
     workload::echo,
@@ -29,6 +30,12 @@ use crate::{
 /// Shorter than the time in which a certificate must be renewed.
 const MAX_JUMP: Duration = Duration::from_secs(8 * 3600);
 const TIME_BETWEEN_JUMPS: Duration = Duration::from_secs(3);
+
+/// The paths of the kinds of writes that the step `blackout` waits for.
+const WRITES: [&str; 6] =
+    ["/v1/kv/new", "/v1/agent/service", "/v1/catalog", "/v1/session", "/v1/acl", "/v1/config"];
+/// Time in which the health check of `web` notices a change.
+const WEB_CHECK_TIME: Duration = Duration::from_millis(2500);
 
 impl World {
     /// Sends a signal to an agent that runs. After SIGTERM, it starts again this much later.
@@ -72,6 +79,13 @@ impl World {
                 }
             });
         }
+        let health =
+            if self.listening.contains_key(&host) { Health::Passing } else { Health::Critical };
+        let listing =
+            Listing { node: self.machines[host].name.clone(), tag: String::new(), health };
+        let instance = Instance::new("web", Some(listing), (host, self.now() + WEB_CHECK_TIME));
+        let instance = Instance { is_immediate: false, ..instance };
+        lock(&self.checks).instances.0.insert(address.port(), instance);
     }
 
     fn lease(&mut self, host: usize, address: Option<IpAddr>) {
@@ -144,6 +158,12 @@ impl World {
             Kind::Poweroff => self.power_off(host),
             Kind::Tear => lock(&machine.disk).operations_left = Some(number as u32 + 1),
             Kind::Outage => self.outage(number * 3_600_000),
+            Kind::Blackout => lock(&network).blackout = Blackout::After(WRITES[number as usize]),
+            Kind::Down => {
+                (0..self.scenario.primary()).for_each(|host| self.power_off(host));
+                (self.scenario.servers..self.scenario.primary()).for_each(|host| self.start(host));
+            }
+            Kind::Up => (0..self.machines.len()).for_each(|host| self.start(host)),
             Kind::Isolate => lock(&network).links[host].faults.side ^= true,
             Kind::Block => lock(&network).links[host].faults.blocked_port = Some(number as u16),
             Kind::Cut => {
@@ -193,7 +213,11 @@ impl World {
     }
 
     /// No process runs meanwhile, so only the wall clocks advance.
-    fn outage(&mut self, ms: i64) {
+    pub(super) fn outage(&mut self, ms: i64) {
+        lock(&self.checks).outages += Duration::from_millis(ms.unsigned_abs());
+        if ms > 0 {
+            lock(&self.checks).conditions.disturb_all();
+        }
         self.skipped_ms += ms;
         for host in 0..self.machines.len() {
             self.power_off(host);

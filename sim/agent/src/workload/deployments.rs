@@ -1,0 +1,259 @@
+//! Instances of the service `app` that come, change and go, in all ways of docs/services.md.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::{FOREVER, User, lookups::listings};
+use crate::{
+    client::Client,
+    instances::{Durability, Health, Instance, Listing, PROPAGATION, STATUS_SAVE_TIME},
+    random::Random,
+    scenario::Kind,
+};
+
+const FIRST_PORT: u16 = 10_000;
+const PORTS_PER_HOST: u16 = 1000;
+const SHORT_TTL: Duration = Duration::from_secs(2);
+
+/// One instance, from its registration to its end. A method returns `None` if nobody knows what
+/// has become of it, because a request has got no answer.
+struct Deployment<'a> {
+    user: &'a User,
+    random: &'a mut Random,
+    port: u16,
+    listing: Listing,
+    /// The status of its TTL check, which maintenance mode overrides.
+    status: Health,
+    /// The port and host of an instance whose alias check follows this one.
+    alias: Option<(u16, usize)>,
+}
+
+impl User {
+    /// Deploys one instance after the other on this host. `lane` tells such programs apart.
+    pub(super) async fn deploy(&self, lane: u16, mut random: Random) {
+        let first = FIRST_PORT + self.host() as u16 * PORTS_PER_HOST;
+        for port in (first + 2 * lane..first + PORTS_PER_HOST).step_by(4) {
+            self.wait_for_agent(&mut random).await;
+            let (node, health) = (self.machine.name.clone(), Health::Passing);
+            let listing = Listing { node, tag: String::new(), health };
+            let (user, random) = (self, &mut random);
+            Deployment { user, random, port, listing, status: health, alias: None }.run().await;
+        }
+    }
+}
+
+impl Deployment<'_> {
+    async fn run(&mut self) -> Option<()> {
+        match self.random.between(0, 9) {
+            0 => return self.hold().await,
+            1 => self.let_lapse().await?,
+            2..=4 => self.register(FOREVER).await.and(self.add_alias().await)?,
+            _ => self.register(FOREVER).await?,
+        }
+        for _ in 0..self.random.between(0, 4) {
+            self.pause().await?;
+            match self.random.between(0, 5) {
+                0 => self.register(FOREVER).await?,
+                1 => self.maintain().await?,
+                2 => self.override_tag().await?,
+                _ => self.report().await?,
+            }
+        }
+        self.pause().await?;
+        self.deregister().await
+    }
+
+    /// Most changes last until all agents must have them.
+    async fn pause(&mut self) -> Option<()> {
+        let longest = self.random.pick(&[300, 6000, 9000]);
+        sleep(Duration::from_millis(self.random.between(longest / 2, longest))).await;
+        self.user.wait_for_agent(self.random).await;
+        self.user.checks().instances.0.contains_key(&self.port).then_some(())
+    }
+
+    /// Sends a request that changes the instance.
+    async fn change(&self, client: &Client, line: &str, body: &Value) -> Option<()> {
+        self.user.checks().instances.0.remove(&self.port);
+        self.alias.inspect(|(port, _)| drop(self.user.checks().instances.0.remove(port)));
+        let life = self.user.agent_started_at()?;
+        client.ask(line, body.to_string()).await.ok()?;
+        self.user.see(format!("{line} succeeds for app:{}", self.port));
+        (self.user.agent_started_at() == Some(life)).then_some(())
+    }
+
+    /// Notes what the last request has changed.
+    fn note(&self, listing: Option<Listing>, adjust: impl FnOnce(&mut Instance)) {
+        let mut instance = Instance::new("app", listing, (self.user.host(), self.user.now()));
+        adjust(&mut instance);
+        let mut checks = self.user.checks();
+        if let Some((port, host)) = self.alias {
+            let health = instance.listing.as_ref().map_or(Health::Critical, |own| own.health);
+            let listing = Listing { node: format!("n{}", host + 1), tag: "alias".into(), health };
+            let (listing, source) = (Some(listing), Some(instance.host));
+            let mut alias = Instance { listing, host, source, ..instance.clone() };
+            alias.is_immediate = false;
+            // A third host would have to pass the change on.
+            if instance.source.is_none() {
+                checks.instances.0.insert(port, alias);
+            }
+        }
+        checks.instances.0.insert(self.port, instance);
+    }
+
+    /// The status of a health check is saved in the background, if the disk has space.
+    fn save_later(&self, instance: &mut Instance) {
+        let may_fail = self.user.scenario.has_step(Kind::Fill);
+        let at = if may_fail { Duration::MAX } else { instance.since + STATUS_SAVE_TIME };
+        instance.durability = Durability::SavedAt(at);
+    }
+
+    fn definition(&mut self, ttl: &str) -> Value {
+        self.listing.tag = format!("v{}", self.random.bits() % 1_000_000);
+        json!({
+            "ID": self.port.to_string(), "Name": "app", "Port": self.port,
+            "Tags": [self.listing.tag], "EnableTagOverride": true,
+            "Check": {"TTL": ttl, "Status": name(self.status)},
+        })
+    }
+
+    async fn register(&mut self, ttl: &str) -> Option<()> {
+        let definition = self.definition(ttl);
+        self.change(&self.user.client, "PUT /v1/agent/service/register", &definition).await?;
+        self.note(Some(self.listing.clone()), |_| {});
+        Some(())
+    }
+
+    async fn add_alias(&mut self) -> Option<()> {
+        let (client, port) = (self.user.some_agent(self.random), self.port + 1);
+        let mut check = json!({"AliasService": self.port.to_string()});
+        if client.0.host != self.user.host() {
+            check["AliasNode"] = json!(self.listing.node);
+        }
+        let (id, tags) = (port.to_string(), ["alias"]);
+        let service = json!({"ID": id, "Name": "app", "Port": port, "Tags": tags, "Check": check});
+        // An empty disk would forget it.
+        if self.user.scenario.keeps_disk(client.0.host)
+            && client.ask("PUT /v1/agent/service/register", service.to_string()).await.is_ok()
+        {
+            self.alias = Some((port, client.0.host));
+        }
+        Some(())
+    }
+
+    async fn report(&mut self) -> Option<()> {
+        self.status = self.random.pick(&[Health::Passing, Health::Warning, Health::Critical]);
+        let line = format!("PUT /v1/agent/check/update/service:{}", self.port);
+        self.change(&self.user.client, &line, &json!({"Status": name(self.status)})).await?;
+        self.listing.health = self.status;
+        self.note(Some(self.listing.clone()), |instance| self.save_later(instance));
+        // What follows may change nothing else, and then saves nothing.
+        sleep(STATUS_SAVE_TIME).await;
+        (!self.user.scenario.has_step(Kind::Fill)).then_some(())
+    }
+
+    async fn maintain(&mut self) -> Option<()> {
+        for (is_on, health) in [(true, Health::Critical), (false, self.status)] {
+            let line = format!("PUT /v1/agent/service/maintenance/{}?enable={is_on}", self.port);
+            self.change(&self.user.client, &line, &Value::Null).await?;
+            self.listing.health = health;
+            self.note(Some(self.listing.clone()), |_| {});
+            self.pause().await?;
+        }
+        Some(())
+    }
+
+    /// A TTL check passes until its TTL is over, also after a heartbeat, and no longer.
+    async fn let_lapse(&mut self) -> Option<()> {
+        let life = self.user.agent_started_at();
+        let began = self.user.checks().monotonic();
+        self.register(&format!("{SHORT_TTL:?}")).await?;
+        self.user.checks().instances.0.remove(&self.port);
+        sleep(SHORT_TTL / 2).await;
+        let (line, client) =
+            (format!("PUT /v1/agent/check/pass/service:{}", self.port), &self.user.client);
+        self.change(client, &line, &Value::Null).await?;
+        for (health, time) in
+            [(Health::Passing, SHORT_TTL * 3 / 4), (Health::Critical, SHORT_TTL / 2)]
+        {
+            sleep(time).await;
+            let all = listings(&client.ask("GET /v1/health/service/app", "").await.ok()?);
+            let got = all.get(&self.port).map(|listings| listings[0].health);
+            let is_same_agent = self.user.agent_started_at() == life;
+            let mut checks = self.user.checks();
+            (is_same_agent && !checks.has_clone && checks.monotonic() < began + 2 * SHORT_TTL)
+                .then_some(())?;
+            checks.check("ttl-check", got == Some(health), || {
+                format!("app:{} is {got:?} instead of {health:?}", self.port)
+            });
+        }
+        self.deregister().await.and(None)
+    }
+
+    /// A held registration ends with its connection.
+    async fn hold(&mut self) -> Option<()> {
+        let (definition, life) = (self.definition(FOREVER), self.user.agent_started_at()?);
+        let line = "PUT /v1/agent/service/register?hold";
+        let connection = self.user.client.hold(line, definition.to_string()).await?;
+        (self.user.agent_started_at() == Some(life)).then_some(())?;
+        self.note(Some(self.listing.clone()), |instance| {
+            (instance.durability, instance.is_immediate) = (Durability::Held, false);
+        });
+        self.pause().await?;
+        drop(connection);
+        self.note(None, |instance| instance.is_immediate = false);
+        Some(())
+    }
+
+    /// Another agent, which must have the instance as it is now.
+    fn informed_agent(&mut self) -> Option<Client> {
+        let client = self.user.some_agent(self.random);
+        let checks = self.user.checks();
+        checks.conditions.linked_since(client.0.host, self.user.host())?;
+        let is_known = checks.instances.0.get(&self.port)?.since + PROPAGATION <= checks.now();
+        is_known.then_some(client)
+    }
+
+    /// Notes a change through the catalog, and waits until the instance's agent must have obeyed.
+    async fn note_remote(&self, listing: Option<Listing>, source: usize) -> Option<()> {
+        let began = self.user.now();
+        self.note(listing, |instance| {
+            (instance.source, instance.is_immediate) = (Some(source), false);
+            instance.durability = Durability::SavedAt(instance.since + 2 * PROPAGATION);
+        });
+        sleep(2 * PROPAGATION).await;
+        let since = self.user.checks().conditions.linked_since(source, self.user.host());
+        since.filter(|since| *since <= began).map(drop)
+    }
+
+    async fn override_tag(&mut self) -> Option<()> {
+        let Some(client) = self.informed_agent() else { return Some(()) };
+        self.listing.tag = format!("o{}", self.random.bits() % 1_000_000);
+        let (id, tags) = (self.port.to_string(), [&self.listing.tag]);
+        let service = json!({"ID": id, "Service": "app", "Tags": tags});
+        let body = json!({"Node": self.listing.node, "SkipNodeUpdate": true, "Service": service});
+        self.change(&client, "PUT /v1/catalog/register", &body).await?;
+        self.note_remote(Some(self.listing.clone()), client.0.host).await
+    }
+
+    async fn deregister(&mut self) -> Option<()> {
+        if let Some(client) = self.informed_agent().filter(|_| self.random.percent(40)) {
+            let body = json!({"Node": self.listing.node, "ServiceID": self.port.to_string()});
+            self.change(&client, "PUT /v1/catalog/deregister", &body).await?;
+            return self.note_remote(None, client.0.host).await;
+        }
+        let line = format!("PUT /v1/agent/service/deregister/{}", self.port);
+        self.change(&self.user.client, &line, &Value::Null).await?;
+        self.note(None, |_| {});
+        Some(())
+    }
+}
+
+pub(super) const fn name(health: Health) -> &'static str {
+    match health {
+        Health::Passing => "passing",
+        Health::Warning => "warning",
+        Health::Critical => "critical",
+    }
+}

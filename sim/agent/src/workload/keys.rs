@@ -1,0 +1,214 @@
+//! Clients of the KV store: shared keys, `cas` races, blocking queries, and keys with a TTL.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{User, lookups::WAKE_TIME};
+use crate::{client::Client, cluster::MANAGEMENT, random::Random, scenario::Kind};
+
+/// Time in which an agent with full service answers a request for the leader.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// Time in which a key goes after its TTL. A new leader spares keys for 5 s.
+const EXPIRY_TIME: Duration = Duration::from_secs(1);
+
+/// The index and the value of a key. A missing one has the index 0.
+type Version = (u64, String);
+
+/// Reads a key. `path` may end with parameters.
+pub(super) async fn get(client: &Client, path: &str) -> Result<Version, String> {
+    let response = client.send(&format!("GET /v1/kv/{path}"), MANAGEMENT, "".into()).await?;
+    let entry = &response.json()[0];
+    let value = STANDARD.decode(entry["Value"].as_str().unwrap_or_default()).unwrap_or_default();
+    match (response.status, entry["ModifyIndex"].as_u64()) {
+        (200, Some(index)) => Ok((index, String::from_utf8_lossy(&value).into())),
+        (404, _) => Ok((0, String::new())),
+        (status, _) => Err(format!("GET /v1/kv/{path}: {status} {}", response.text())),
+    }
+}
+
+impl User {
+    /// Runs a request for the leader, and checks that it succeeds exactly if there is a quorum.
+    pub(super) async fn expect_service<T>(
+        &self,
+        request: impl Future<Output = Result<T, String>>,
+    ) -> Option<T> {
+        let (began, here) = (self.now(), self.host());
+        let result = request.await;
+        let mut checks = self.checks();
+        let (time, remark) = (checks.now() - began, checks.conditions.remark());
+        let outcome = result.as_ref().err().map_or("a success", String::as_str);
+        let why = || format!("at n{}, after {time:?}{remark}: {outcome}", here + 1);
+        let is_due = |since: Option<Duration>| {
+            since.is_some_and(|since| since <= began) && !self.scenario.has("consul")
+        };
+        if is_due(checks.conditions.served_since(here)) {
+            checks.check("unavailable", result.is_ok() && time <= ANSWER_TIME, why);
+        } else if is_due(checks.conditions.lacks_quorum_since(here)) {
+            checks.check("no-quorum", result.is_err() && time <= ANSWER_TIME, why);
+        }
+        result.ok()
+    }
+
+    /// Reads and writes two keys in the first datacenter, and creates others.
+    pub(super) async fn write(&self, mut random: Random) {
+        for number in 0.. {
+            sleep(Duration::from_millis(random.between(10, 1500))).await;
+            let (key, value) = (random.pick(&["a", "b"]), format!("{}-{number}", self.host() + 1));
+            let (epoch, floor) = {
+                let checks = self.checks();
+                (checks.begin(), checks.floor(key))
+            };
+            let is_current = || epoch.is_some() && self.checks().begin() == epoch;
+            let (version, floor) = match random.between(0, 6) {
+                0..=1 => {
+                    let path = format!("{key}?dc=dc1{}", random.pick(&["", "", "&consistent"]));
+                    (self.expect_service(get(&self.store(), &path)).await, floor)
+                }
+                2..=3 => (self.set(key, &value).await, floor + 1),
+                4 => (self.read_stale(key).await.filter(|_| epoch == Some(0)), 0),
+                _ => {
+                    let request = format!("PUT /v1/kv/new/{value}?cas=0&dc=dc1");
+                    let response = self.expect_service(self.ask_store(&request, "")).await;
+                    if let Some(response) = response.filter(|_| is_current()) {
+                        self.checks().created.push(format!("new/{value}"));
+                        let holds = response.json() == true;
+                        self.checks().check("written-twice", holds, || format!("{request}: false"));
+                    }
+                    continue;
+                }
+            };
+            if let Some((index, value)) = version.filter(|_| is_current()) {
+                self.see(format!("{key} is {value:?} at {index}"));
+                self.checks().version(key, (index, &value), floor);
+            }
+        }
+    }
+
+    async fn set(&self, key: &str, value: &str) -> Option<Version> {
+        let body = json!([{"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value)}}]);
+        let request = self.ask_store("PUT /v1/txn?dc=dc1", body.to_string());
+        let response = self.expect_service(request).await?;
+        Some((response.json()["Results"][0]["KV"]["ModifyIndex"].as_u64()?, value.into()))
+    }
+
+    /// Any server answers a stale read, also without a leader.
+    async fn read_stale(&self, key: &str) -> Option<Version> {
+        let (began, here) = (self.now(), self.host());
+        let result = get(&self.store(), &format!("{key}?dc=dc1&stale")).await;
+        let since = self.checks().conditions.reaches_server_since(here);
+        if since.is_some_and(|since| since <= began) && !self.scenario.has("consul") {
+            let why = || format!("at n{}: {result:?}", here + 1);
+            self.checks().check("stale-read", result.is_ok(), why);
+        }
+        result.ok()
+    }
+
+    /// Runs one experiment after the other, each with a new key, and at any agents.
+    pub(super) async fn probe_keys(&self, mut random: Random) {
+        for round in 0.. {
+            sleep(Duration::from_millis(random.between(200, 2500))).await;
+            let key = format!("probe/{}/{round}", self.host());
+            match random.between(0, 3) {
+                0 => self.race_on_key(&key, &mut random).await,
+                1 => self.wait_for_key(&key, &mut random).await,
+                _ => self.let_key_expire(&key, &mut random).await,
+            };
+        }
+    }
+
+    /// Of the writes that name one `ModifyIndex`, exactly one succeeds, and its value stays.
+    async fn race_on_key(&self, key: &str, random: &mut Random) -> Option<()> {
+        let epoch = self.checks().begin()?;
+        let [a, b, c] = [(); 3].map(|()| self.some_agent(random));
+        a.ask(&format!("PUT /v1/kv/{key}"), "old").await.ok()?;
+        let line = format!("PUT /v1/kv/{key}?cas={}", get(&b, key).await.ok()?.0);
+        let answers = tokio::join!(biased; a.ask(&line, "0"), b.ask(&line, "1"), c.ask(&line, "2"));
+        let answers = [answers.0, answers.1, answers.2].map(|a| Some(a.ok()?.json() == true));
+        let (_, value) = get(&c, key).await.ok()?;
+        self.is_in(epoch).then_some(())?;
+        let fits = |n: usize| answers[n].is_none_or(|has_won| has_won == (value == n.to_string()));
+        let holds = (0..3).all(fits) && (value != "old" || answers.contains(&None));
+        self.checks().check("key-cas", holds, || format!("{key} is {value} after {answers:?}"));
+        Some(())
+    }
+
+    /// A blocking query returns when its key is written or deleted, and not before.
+    async fn wait_for_key(&self, key: &str, random: &mut Random) -> Option<()> {
+        let (reader, writer) = (self.some_agent(random), self.some_agent(random));
+        let (method, value) = random.pick(&[("PUT", "new"), ("DELETE", "")]);
+        let (began, mode) = (self.now(), random.pick(&["", "&stale", "&recurse"]));
+        writer.ask(&format!("PUT /v1/kv/{key}/"), "old").await.ok()?;
+        let path = format!(
+            "{key}/?wait=10s&index={}{mode}",
+            get(&reader, &format!("{key}/")).await.ok()?.0
+        );
+        let read = async { (get(&reader, &path).await, self.now()) };
+        let write = async {
+            sleep(Duration::from_millis(random.between(100, 2000))).await;
+            writer.ask(&format!("{method} /v1/kv/{key}/"), value).await.map(|_| self.now())
+        };
+        let ((read, woken_at), written_at) = tokio::join!(biased; read, write);
+        let (written_at, mut checks) = (written_at.ok()?, self.checks());
+        let remark = checks.conditions.remark();
+        checks.conditions.served_since(reader.0.host).filter(|since| *since <= began)?;
+        let (is_new, is_soon) =
+            (read.as_ref().ok()?.1 == value, woken_at <= written_at + WAKE_TIME);
+        checks.check("blocking-query", is_new && is_soon, || {
+            format!("{path} has {read:?} at {woken_at:?}, after a write at {written_at:?}{remark}")
+        });
+        Some(())
+    }
+
+    /// A key stays until its last TTL is over, and then goes. A write without a TTL removes that.
+    async fn let_key_expire(&self, key: &str, random: &mut Random) -> Option<()> {
+        let (client, epoch) = (self.some_agent(random), self.checks().begin()?);
+        let mut ttl = Duration::from_millis(random.between(1000, 5000));
+        let mut began = self.checks().true_time();
+        client.ask(&format!("PUT /v1/kv/{key}?ttl={}ms", ttl.as_millis()), "a").await.ok()?;
+        let (renewal, mut expires) = (random.between(0, 4), true);
+        if renewal < 3 {
+            sleep(ttl / 2).await;
+            (ttl, began, expires) = (ttl * 2, self.checks().true_time(), renewal > 0);
+            let text = format!("{}ms", ttl.as_millis());
+            let verb = json!([{"KV": {"Verb": "expire", "Key": key, "TTL": text}}]).to_string();
+            let (line, body) = match renewal {
+                0 => (format!("PUT /v1/kv/{key}"), "a".into()),
+                1 => (format!("PUT /v1/kv/{key}?ttl={text}"), "a".into()),
+                _ => ("PUT /v1/txn".into(), verb),
+            };
+            client.ask(&line, body).await.ok()?;
+        }
+        let end = self.now() + ttl + EXPIRY_TIME;
+        while self.now() < end + Duration::from_secs(if expires { 20 } else { 0 }) {
+            sleep(Duration::from_millis(random.between(100, 1000))).await;
+            let (client, asked_at) = (self.some_agent(random), self.now());
+            let Ok((index, _)) = get(&client, key).await else { continue };
+            let mut checks = self.checks();
+            (checks.begin() == Some(epoch)).then_some(())?;
+            // A server that starts with a wrong clock cannot know how long it was down.
+            let is_exact = !self.scenario.has_step(Kind::Clock) || !checks.has_restarted;
+            let age = checks.true_time() - began;
+            let may_be_gone = expires && (age + WAKE_TIME >= ttl || !is_exact);
+            let settled = checks.conditions.served_since(client.0.host).filter(|_| is_exact);
+            let must_be_gone = expires && settled.is_some_and(|at| end.max(at + ttl) <= asked_at);
+            let holds = if index == 0 { may_be_gone } else { !must_be_gone };
+            checks.check("key-ttl", holds, || {
+                format!("{key} has the index {index} after {age:?} of {ttl:?} (renewal {renewal})")
+            });
+            (index != 0).then_some(())?;
+        }
+        Some(())
+    }
+
+    /// Each key whose creation was acknowledged since the last restore exists.
+    pub(crate) async fn expect_created_keys(&self) -> Option<()> {
+        let created = self.checks().created.clone();
+        let listed = self.insist("GET /v1/kv/?keys&consistent", "").await?.text();
+        let lost = created.iter().find(|key| !listed.contains(&format!("{key:?}")));
+        self.checks().check("lost-write", lost.is_none(), || format!("{lost:?} is missing"));
+        Some(())
+    }
+}

@@ -1,0 +1,93 @@
+//! Leader election: all hosts compete for one lock, and its holder writes with a fencing token.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{SESSION_TTL, User};
+use crate::{random::Random, scenario::Kind};
+
+impl User {
+    /// Whether the node stays. Its sessions end with it.
+    pub(crate) fn keeps_sessions(&self) -> bool {
+        let ends = [Kind::Leave, Kind::Replace, Kind::Clone];
+        !self.scenario.steps.iter().any(|s| s.host == self.host() && ends.contains(&s.kind))
+    }
+
+    /// Competes for the lock. The session has no health checks, so only its TTL ends it.
+    pub(super) async fn lock(&self, mut random: Random) {
+        let session = json!({"TTL": "10s", "LockDelay": "0s", "Checks": [], "NodeChecks": []});
+        while self.keeps_sessions() && self.host() < self.scenario.primary() {
+            sleep(Duration::from_millis(random.between(1000, 6000))).await;
+            let (epoch, until) = {
+                let checks = self.checks();
+                (checks.begin(), checks.monotonic() + SESSION_TTL)
+            };
+            let created = self.ask_store("PUT /v1/session/create", session.to_string()).await;
+            let Some(id) = created.ok().and_then(|r| r.json()["ID"].as_str().map(String::from))
+            else {
+                continue;
+            };
+            let (highest, mut token) = (self.checks().fencing_token, None);
+            let acquired = self.ask_store(&format!("PUT /v1/kv/lock?acquire={id}"), "").await;
+            if acquired.is_ok_and(|r| r.json() == true)
+                && epoch.is_some()
+                && self.checks().begin() == epoch
+            {
+                self.see("has the lock".into());
+                self.checks().acquire(self.host(), until);
+                token = self.fencing_token(&id, highest).await;
+                self.expect_fenced_write(token, Some(until), epoch).await;
+                sleep(Duration::from_millis(random.between(500, 4000))).await;
+                let until = self.checks().monotonic() + SESSION_TTL;
+                let renewed = self.ask_store(&format!("PUT /v1/session/renew/{id}"), "").await;
+                if renewed.is_ok() && self.checks().begin() == epoch {
+                    self.checks().acquire(self.host(), until);
+                    let longest = random.pick(&[1000, 1000, 12_000]);
+                    sleep(Duration::from_millis(random.between(0, longest))).await;
+                }
+                self.checks().release(self.host());
+            }
+            // If this fails, the TTL ends the session.
+            if self.ask_store(&format!("PUT /v1/session/destroy/{id}"), "").await.is_ok() {
+                self.expect_fenced_write(token, None, epoch).await;
+            }
+        }
+    }
+
+    /// Reads the `LockIndex` of a session's lock. It is above all that were seen before, and of
+    /// which `highest` has the last one with its epoch.
+    async fn fencing_token(&self, session: &str, highest: (u64, u32)) -> Option<u64> {
+        let epoch = self.checks().begin().filter(|_| !self.scenario.has("consul"))?;
+        let entry = self.client.ask("GET /v1/kv/lock", "").await.ok()?.json()[0].take();
+        let token = entry["LockIndex"].as_u64().filter(|_| entry["Session"] == session)?;
+        let mut checks = self.checks();
+        (checks.begin() == Some(epoch)).then_some(())?;
+        let is_rebuilt = highest.1 != epoch && self.scenario.has_step(Kind::Restore);
+        let remark = if is_rebuilt { ", after the loss of all servers" } else { "" };
+        checks.check("fencing-token", token > highest.0, || {
+            format!("n{} has got {token} after {}{remark}", self.host() + 1, highest.0)
+        });
+        checks.fencing_token = (token, epoch);
+        Some(token)
+    }
+
+    /// A fenced write succeeds while the session lasts for sure, and not after its end.
+    async fn expect_fenced_write(
+        &self,
+        token: Option<u64>,
+        until: Option<Duration>,
+        epoch: Option<u32>,
+    ) -> Option<()> {
+        let line = format!("PUT /v1/kv/state?lock=lock&lock-index={}", token?);
+        let is_written = self.client.ask(&line, "").await.ok()?.json() == true;
+        let mut checks = self.checks();
+        (checks.begin() == epoch && until.is_none_or(|until| checks.monotonic() < until))
+            .then_some(())?;
+        checks.check("fencing-token", is_written == until.is_some(), || {
+            format!("{line} returns {is_written} at n{}", self.host() + 1)
+        });
+        Some(())
+    }
+}

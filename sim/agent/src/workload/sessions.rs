@@ -1,0 +1,293 @@
+//! Jobs whose session depends on their node, a health check or a TTL. A session ends when one of
+//! them says so, and not before. Then its lock is free, after the lock delay.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::{FOREVER, SESSION_TTL, User};
+use crate::{client::Client, cluster::MANAGEMENT, random::Random};
+
+/// Time for which the node of a session may be failed, or its check unknown.
+const NODE_GRACE: Duration = Duration::from_secs(10);
+/// Time in which the leader acts on what its agent knows.
+const REVIEW_TIME: Duration = Duration::from_secs(2);
+const LOCK_DELAY: Duration = Duration::from_secs(3);
+const CHECK_TTL: Duration = Duration::from_secs(2);
+/// A job gives up if nothing is due for this long.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// What ends a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Destroyed,
+    NotRenewed,
+    CheckFails,
+    CheckLapses,
+    CheckRemoved,
+    CheckFailsBriefly,
+    ServiceRestarts,
+}
+
+impl Cause {
+    const ALL: [Self; 7] = [
+        Self::Destroyed,
+        Self::NotRenewed,
+        Self::CheckFails,
+        Self::CheckLapses,
+        Self::CheckRemoved,
+        Self::CheckFailsBriefly,
+        Self::ServiceRestarts,
+    ];
+
+    const fn has_check(self) -> bool {
+        !matches!(self, Self::Destroyed | Self::NotRenewed)
+    }
+
+    /// The time after it in which the session ends.
+    fn bound(self) -> Duration {
+        match self {
+            Self::Destroyed => Duration::ZERO,
+            Self::NotRenewed => 2 * SESSION_TTL + REVIEW_TIME,
+            Self::CheckLapses => CHECK_TTL + REVIEW_TIME,
+            Self::CheckRemoved | Self::ServiceRestarts => NODE_GRACE + REVIEW_TIME,
+            Self::CheckFails | Self::CheckFailsBriefly => REVIEW_TIME,
+        }
+    }
+}
+
+/// A method returns `None` if nothing more can be said about the session.
+struct Job<'a> {
+    user: &'a User,
+    random: &'a mut Random,
+    /// The ID of its service, and the KV key that it locks.
+    name: String,
+    cause: Cause,
+    session: String,
+    epoch: u32,
+    created_at: Duration,
+    /// Monotonic times: when the last renewal has begun, and when the session has last existed.
+    renewed_at: Duration,
+    seen_at: Duration,
+    /// Number of disks that its host has lost before.
+    disks: usize,
+}
+
+impl User {
+    /// Runs one job after the other on this host.
+    pub(super) async fn run_jobs(&self, mut random: Random) {
+        for round in 0.. {
+            self.wait_for_agent(&mut random).await;
+            let (name, cause) = (format!("job-{}-{round}", self.host()), random.pick(&Cause::ALL));
+            let epoch = self.checks().begin();
+            let Some(epoch) = epoch else { continue };
+            let (created_at, now) = (self.now(), self.checks().monotonic());
+            let (session, disks) = (String::new(), self.checks().lost_disks(self.host()));
+            let (user, random, renewed_at, seen_at) = (self, &mut random, now, now);
+            let mut job = Job {
+                user,
+                random,
+                name,
+                cause,
+                session,
+                epoch,
+                created_at,
+                renewed_at,
+                seen_at,
+                disks,
+            };
+            job.run().await;
+            // What stays disturbs nobody.
+            let _ = job.put(&format!("agent/service/deregister/{}", job.name), &Value::Null).await;
+        }
+    }
+}
+
+impl Job<'_> {
+    async fn put(&self, path: &str, body: &Value) -> Option<Value> {
+        let response = self.user.client.ask(&format!("PUT /v1/{path}"), body.to_string()).await;
+        response.ok().map(|response| response.json())
+    }
+
+    async fn register(&self, ttl: &str) -> Option<()> {
+        let check = json!({"TTL": ttl, "Status": "passing"});
+        let service = json!({"ID": self.name, "Name": "job", "Check": check});
+        self.put("agent/service/register", &service).await.map(drop)
+    }
+
+    async fn run(&mut self) -> Option<()> {
+        let (has_delay, deletes) = (self.random.percent(50), self.random.percent(30));
+        let delay = if has_delay { LOCK_DELAY } else { Duration::ZERO };
+        let behavior = if deletes { "delete" } else { "release" };
+        let mut session =
+            json!({"LockDelay": format!("{}s", delay.as_secs()), "Behavior": behavior});
+        if self.cause.has_check() {
+            self.register(FOREVER).await?;
+            session["ServiceChecks"] = json!([{"ID": format!("service:{}", self.name)}]);
+        } else if self.cause == Cause::NotRenewed {
+            session["TTL"] = json!(format!("{SESSION_TTL:?}"));
+        }
+        self.session = self.put("session/create", &session).await?["ID"].as_str()?.into();
+        let acquire = format!("kv/{}?acquire={}", self.name, self.session);
+        (self.put(&acquire, &Value::Null).await? == true).then_some(())?;
+        if self.work().await? {
+            self.end().await?;
+        }
+        self.take_over(delay, deletes).await
+    }
+
+    /// Asks any agent whether the session exists. Returns that agent's host, too.
+    async fn exists(&mut self) -> Option<Option<(bool, usize)>> {
+        let (client, began) = (self.user.some_agent(self.random), self.user.checks().monotonic());
+        let response = client.ask(&format!("GET /v1/session/info/{}", self.session), "").await;
+        self.user.is_in(self.epoch).then_some(())?;
+        let exists = response.ok().map(|response| response.json()[0].is_object());
+        if exists == Some(true) {
+            self.seen_at = began;
+        }
+        Some(exists.map(|exists| (exists, client.0.host)))
+    }
+
+    /// The session has ended, although the job has not done that.
+    fn expect_reason(&self) {
+        let (mut checks, host) = (self.user.checks(), self.user.host());
+        let has_lapsed =
+            self.cause == Cause::NotRenewed && checks.monotonic() >= self.renewed_at + SESSION_TTL;
+        let is_healthy =
+            checks.conditions.healthy_since(host).is_some_and(|t| t <= self.created_at)
+                && self.user.keeps_sessions();
+        let remark = checks.conditions.remark_since(self.created_at);
+        checks.check("session-stays", has_lapsed || !is_healthy, || {
+            format!("the session of {} on n{} has ended{remark}", self.name, host + 1)
+        });
+    }
+
+    /// Holds the lock for a while, and as long as the agent is down. Returns false if the session
+    /// has ended meanwhile.
+    async fn work(&mut self) -> Option<bool> {
+        let (host, longest) = (self.user.host(), self.random.pick(&[3, 8, 25]));
+        let end = self.user.now() + Duration::from_secs(self.random.between(longest / 2, longest));
+        let mut replaced_at = None;
+        while self.user.now() < end
+            || self.user.agent_started_at().is_none()
+            || replaced_at.is_some()
+        {
+            sleep(Duration::from_millis(self.random.between(500, 2000))).await;
+            let (began, now) = (self.user.now(), self.user.checks().monotonic());
+            if self.user.checks().lost_disks(host) > self.disks {
+                (*replaced_at.get_or_insert(began) + PATIENCE > began).then_some(())?;
+            } else if self.cause == Cause::NotRenewed
+                && self
+                    .put(&format!("session/renew/{}", self.session), &Value::Null)
+                    .await
+                    .is_some()
+            {
+                self.renewed_at = now;
+            }
+            let Some((exists, asked)) = self.exists().await? else { continue };
+            if !exists {
+                self.expect_reason();
+                return Some(false);
+            }
+            let mut checks = self.user.checks();
+            let Some(served) = checks.conditions.served_since(asked) else { continue };
+            let Some(dead) = replaced_at.or(checks.conditions.missed_since(asked, host)) else {
+                continue;
+            };
+            let has_time = began < dead.max(served) + NODE_GRACE + REVIEW_TIME;
+            let how = if replaced_at.is_some() { "was replaced" } else { "is dead" };
+            checks.check("session-ends", has_time, || {
+                format!("{} has its session, although n{} {how}", self.name, host + 1)
+            });
+            has_time.then_some(())?;
+        }
+        Some(true)
+    }
+
+    /// Ends the session by its cause, and waits for that.
+    async fn end(&mut self) -> Option<()> {
+        let (name, life, null) = (self.name.clone(), self.user.agent_started_at(), Value::Null);
+        let (fail, pass) =
+            ["fail", "pass"].map(|to| format!("agent/check/{to}/service:{name}")).into();
+        let deregister = format!("agent/service/deregister/{name}");
+        match self.cause {
+            Cause::Destroyed => {
+                _ = self.put(&format!("session/destroy/{}", self.session), &null).await?
+            }
+            Cause::NotRenewed => {}
+            Cause::CheckFails => _ = self.put(&fail, &null).await?,
+            Cause::CheckLapses => self.register(&format!("{CHECK_TTL:?}")).await?,
+            Cause::CheckRemoved => _ = self.put(&deregister, &null).await?,
+            Cause::CheckFailsBriefly => {
+                _ = (self.put(&fail, &null).await?, self.put(&pass, &null).await?)
+            }
+            Cause::ServiceRestarts => {
+                _ = (self.put(&deregister, &null).await?, self.register(FOREVER).await?)
+            }
+        }
+        let caused_at = self.user.now();
+        while self.user.now() < caused_at + PATIENCE {
+            let began = self.user.now();
+            match self.exists().await? {
+                Some((false, _)) if self.cause == Cause::NotRenewed => {
+                    return Some(self.expect_reason());
+                }
+                Some((false, _)) => return Some(()),
+                Some((true, _)) => {
+                    // A status that was not saved yet is gone after a restart.
+                    (self.user.agent_started_at() == life).then_some(())?;
+                    let (mut checks, cause) = (self.user.checks(), self.cause);
+                    let served = checks.conditions.served_since(self.user.host());
+                    let served = served.or((cause == Cause::Destroyed).then_some(caused_at));
+                    let has_time =
+                        served.is_none_or(|at| began < caused_at.max(at) + cause.bound());
+                    let remark = checks.conditions.remark();
+                    checks.check("session-ends", has_time, || {
+                        format!("{name} has its session after {cause:?}{remark}")
+                    });
+                    has_time.then_some(())?;
+                }
+                None => {}
+            }
+            sleep(Duration::from_millis(self.random.between(200, 1000))).await;
+        }
+        None
+    }
+
+    /// The key is released or deleted. Another session gets it after the lock delay.
+    async fn take_over(&mut self, delay: Duration, deletes: bool) -> Option<()> {
+        let (client, ended_at): (Client, _) = (self.user.some_agent(self.random), self.user.now());
+        let line = format!("GET /v1/kv/{}", self.name);
+        let key = client.send(&line, MANAGEMENT, "".into()).await.ok()?;
+        let session = json!({"LockDelay": "0s", "Checks": [], "NodeChecks": []}).to_string();
+        let successor = client.ask("PUT /v1/session/create", session).await.ok()?.json();
+        (self.user.is_in(self.epoch) && key.status < 500).then_some(())?;
+        let is_free = key.json()[0]["Session"].is_null() && (key.status == 404) == deletes;
+        self.user.checks().check("lock-release", is_free, || format!("{line}: {}", key.text()));
+        let line = format!("PUT /v1/kv/{}?acquire={}", self.name, successor["ID"].as_str()?);
+        loop {
+            let began = self.user.now();
+            let is_acquired = client.ask(&line, "").await.ok()?.json() == true;
+            {
+                let mut checks = self.user.checks();
+                (checks.begin() == Some(self.epoch)).then_some(())?;
+                let served = checks.conditions.served_since(client.0.host);
+                let holds = match is_acquired {
+                    true => checks.monotonic() >= self.seen_at + delay,
+                    false => served.is_none_or(|at| began < ended_at.max(at) + delay + REVIEW_TIME),
+                };
+                checks.check("lock-release", holds, || {
+                    format!(
+                        "{line} is {is_acquired} {:?} after a delay of {delay:?} began",
+                        began - ended_at
+                    )
+                });
+            }
+            if is_acquired {
+                return Some(());
+            }
+            sleep(Duration::from_millis(self.random.between(200, 1000))).await;
+        }
+    }
+}
