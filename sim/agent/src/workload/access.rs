@@ -12,7 +12,8 @@ mod probes;
 
 use std::{
     cell::RefCell,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -82,6 +83,8 @@ struct State {
     own_changes: Vec<OwnChange>,
     /// The hosts, and the deleted tokens that they have refused.
     refused: BTreeSet<(usize, usize)>,
+    /// When each agent has last refused something.
+    refused_at: BTreeMap<usize, Duration>,
     /// For recent changes, a token and the seed of a request whose verdict they have changed.
     witnesses: Vec<(usize, Random)>,
 }
@@ -119,6 +122,7 @@ impl User {
                 fixtures: Fixtures { has_host_proxy, ..Fixtures::default() },
                 own_changes: Vec::new(),
                 refused: BTreeSet::new(),
+                refused_at: BTreeMap::new(),
                 witnesses: Vec::new(),
             });
             let round =
@@ -332,6 +336,15 @@ impl Round<'_> {
         }
     }
 
+    /// Whether an agent with default allow need not have a replica, and has not shown one.
+    fn may_lack_replica(&self, host: usize, began: &Beginning) -> bool {
+        let refused_at = self.state.borrow().refused_at.get(&host).copied();
+        self.settings.allows_by_default
+            && began.due[host] == 0
+            && (began.floors[host] == 0 || !self.user.keeps_files(host))
+            && refused_at.is_none_or(|at| !self.has_run_since(host, at))
+    }
+
     /// Compares a response with the model.
     fn judge(&self, host: usize, began: &Beginning, asked: (usize, &Probe), response: &Response) {
         let ((token, probe), object) = (asked, self.state.borrow().objects[asked.0].clone());
@@ -340,13 +353,25 @@ impl Round<'_> {
             return;
         };
         let said = || probe.text(host, got);
+        let rules = || {
+            let rights = self.rights(self.state.borrow().versions.last(), token, host);
+            rights.map_or("deleted".into(), |rights| rights.text(&probe.needs))
+        };
         if self.user.checks().keeps_events {
-            let line = format!("{} ({}), for token {token}", said(), response.status);
+            let line = format!("{} ({}), for token {token} [{}]", said(), response.status, rules());
             self.user.checks().log("acl", line);
         }
         if got == Verdict::Denied && response.status == 403 {
             let is_named = response.text().contains("this rule gives it");
             self.check("acl-decision", is_named, || format!("{} without naming a rule", said()));
+        }
+        if got != Verdict::Allowed {
+            self.state.borrow_mut().refused_at.insert(host, began.at);
+        } else if self.may_lack_replica(host, began) {
+            let holds = self.newest_match(host, asked, got) >= Some(began.floors[host]);
+            return self.check("acl-decision", holds, || {
+                format!("{} [{}], with default allow and perhaps no replica", said(), rules())
+            });
         }
         let (is_unknown, is_remote) = (got == Verdict::UnknownToken, host + 1 == began.due.len());
         if let Some((earliest, latest)) = object.expiry {
@@ -363,9 +388,7 @@ impl Round<'_> {
         }
         let Some(newest) = self.newest_match(host, asked, got) else {
             return self.check("acl-decision", false, || {
-                let rights = self.rights(self.state.borrow().versions.last(), token, host);
-                let rules = rights.map(|rights| rights.text(&probe.needs)).unwrap_or_default();
-                format!("{} for the rules [{rules}]: {:.200}", said(), response.text())
+                format!("{} for the rules [{}]: {:.200}", said(), rules(), response.text())
             });
         };
         self.check("acl-decision", true, String::new);
@@ -383,9 +406,20 @@ impl Round<'_> {
         let ((token, probe), remark) = (asked, self.user.checks().conditions.remark());
         let (is_unknown, is_remote) = (got == Verdict::UnknownToken, host + 1 == began.due.len());
         let said = || probe.text(host, got);
+        let is_cached = self.may_be_cached(asked, newest);
         let expect = |invariant, version: usize, why: &str| {
+            let (invariant, how) = match is_cached {
+                true => (
+                    "acl-current",
+                    ", and it filters a list for an updated token with default allow",
+                ),
+                false => (invariant, ""),
+            };
             self.check(invariant, newest >= version, || {
-                format!("{}, as in version {newest} of token {token}, but {why} {version}", said())
+                format!(
+                    "{}, as in version {newest} of token {token}, but {why} {version}{how}",
+                    said()
+                )
             });
         };
         if is_remote {
@@ -422,6 +456,15 @@ impl Round<'_> {
             }
         }
         self.learn(host, began, asked, got);
+    }
+
+    /// Whether a list may have been filtered for an earlier form of this very token.
+    fn may_be_cached(&self, (token, probe): (usize, &Probe), version: usize) -> bool {
+        let state = self.state.borrow();
+        let [old, new, ..] = state.versions.since(version) else { return false };
+        let records = old.get(&token).zip(new.get(&token));
+        let is_updated = records.is_some_and(|(old, new)| !Rc::ptr_eq(old, new));
+        self.settings.allows_by_default && probe.is_local_list() && is_updated
     }
 
     /// The latest version that gives this verdict.

@@ -96,6 +96,10 @@ impl Probe {
         self.sign(Sign::Shows(format!("{text:?}")))
     }
 
+    pub(super) fn is_local_list(&self) -> bool {
+        self.decider == Decider::Agent && matches!(self.sign, Sign::Shows(_))
+    }
+
     /// What has happened, for a message.
     pub(super) fn text(&self, host: usize, got: Verdict) -> String {
         format!("n{} says {got:?} to {} {}", host + 1, self.line, self.body).trim().into()
