@@ -23,7 +23,7 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 34] = [
     (Add, 12, Need::Free, &[Serve, Poweroff, Overreach, Add]),
     (Join, 4, Need::Host, &[]),
     (Misjoin, 7, Need::Free, &[Add, Misjoin]),
-    (Remove, 8, Need::Host, &[Heal, Heal, Restart, Add, RotateKey, Load]),
+    (Remove, 8, Need::Host, &[Restart, Add, RotateKey, Load]),
     (TakeOver, 5, Need::Host, &[Restart, Restart, Restart, Load]),
     (Reinstall, 5, Need::Host, &[BootOld, Load]),
     (Erase, 5, Need::Host, &[Age, Poweroff]),
@@ -44,14 +44,14 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 34] = [
     (Doctor, 4, Need::Host, &[]),
     (Interrupt, 0, Need::Any, &[]),
     (Paste, 0, Need::Any, &[]),
-    (Crash, 3, Need::Host, &[Restart, Doctor, RotateKey]),
-    (Poweroff, 7, Need::Host, &[Restart, Doctor, Age, Add, RotateKey]),
+    (Crash, 3, Need::Host, &[Restart, Restart, Doctor, RotateKey]),
+    (Poweroff, 7, Need::Host, &[Restart, Restart, Doctor, Age, Add, RotateKey]),
     (Restart, 3, Need::Host, &[Join, Poweroff, Crash]),
-    (Isolate, 3, Need::Host, &[Heal, Doctor, RotateKey, Age]),
-    (Heal, 1, Need::Any, &[]),
+    (Isolate, 3, Need::Host, &[Doctor, RotateKey, Age]),
+    (Heal, 0, Need::Any, &[]),
     (Age, 4, Need::Any, &[Doctor, Join, Restart]),
     (Outage, 2, Need::Any, &[]),
-    (RotateKey, 4, Need::Any, &[Restart, Heal, Add]),
+    (RotateKey, 4, Need::Any, &[Restart, Add]),
     (RotateCa, 1, Need::Any, &[]),
     (Intention, 2, Need::Any, &[]),
 ];
@@ -62,6 +62,10 @@ struct Generator {
     machines: Vec<Need>,
     /// The machines that steps have named, the latest one last.
     named: Vec<usize>,
+    /// The machines that were switched off, the latest one last.
+    off: Vec<usize>,
+    /// Whether a machine is off the network.
+    needs_healing: bool,
 }
 
 /// The scenario of a seed, with about this many steps.
@@ -72,7 +76,8 @@ pub(super) fn generate(seed: u64, length: u64) -> Scenario {
     let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
     let mut machines = [vec![Need::Server; servers], vec![Need::Client; clients]].concat();
     machines.resize(scenario.members(), Need::Free);
-    let mut generator = Generator { random, machines, named: Vec::new() };
+    let mut generator =
+        Generator { random, machines, named: Vec::new(), off: Vec::new(), needs_healing: false };
     let (mut at_ms, mut sequels) = (0, &[][..]);
     // Consecutive seeds go through the procedures, so that a short sweep has all of them.
     let procedures = STEPS.iter().filter(|(kind, weight, ..)| kind.is_procedure() && *weight > 0);
@@ -105,6 +110,15 @@ impl Generator {
             Add | Misjoin | TakeOver | Copy if !has_room => {
                 u64::from(is_sequel && sequels[0] == *kind)
             }
+            Heal if !self.needs_healing => 0,
+            Heal => {
+                if is_sequel {
+                    4
+                } else {
+                    15
+                }
+            }
+            Restart if !is_sequel && !self.off.is_empty() => 10,
             _ if is_sequel => sequels.iter().filter(|sequel| *sequel == kind).count() as u64,
             _ => *weight,
         };
@@ -139,7 +153,9 @@ impl Generator {
             _ => range.map_or(0, |range| self.random.between(0, *range.end() as u64) as i64),
         };
         let mut step = Step::new(at_ms, kind, 0, number);
-        if hosts > 0 {
+        if kind == Restart && !self.off.is_empty() && self.random.percent(80) {
+            step.host = self.off.pop().unwrap_or_default();
+        } else if hosts > 0 {
             step.host = self.machine(need, [Restart, Join].contains(&kind));
         }
         if hosts > 1 {
@@ -155,6 +171,13 @@ impl Generator {
             (0..self.machines.len()).filter(|m| self.machines[*m] == Need::Server).collect();
         let (has, is_needed) = (self.machines[host], servers == [host]);
         match (kind, number) {
+            (Crash | Poweroff | TakeOver, _) | (Remove, 0 | 2) => self.off.push(host),
+            (Isolate, _) | (Remove, 1) => self.needs_healing = true,
+            (Heal, _) => self.needs_healing = false,
+            (Doctor, _) => self.off.clear(),
+            _ => {}
+        }
+        match (kind, number) {
             (Add, 1) if has == Need::Free => self.machines[host] = Need::Server,
             (Add, _) if has == Need::Free => self.machines[host] = Need::Client,
             (Remove, 0..=2) | (MoveOut, _) if !is_needed => self.machines[host] = Need::Free,
@@ -165,7 +188,7 @@ impl Generator {
             (Rebuild | Recover, _) if has == Need::Server => {
                 for other in servers.into_iter().filter(|server| *server != host) {
                     self.machines[other] = Need::Free;
-                    self.named.push(other);
+                    self.off.push(other);
                 }
             }
             _ => {}

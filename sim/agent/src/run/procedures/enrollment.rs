@@ -235,6 +235,7 @@ impl Operator {
                 if self.model.holder(&name).is_some() { self.free_name(machine) } else { name };
             *host = self.new_host(name, host.terms);
         } else if error.contains("force-leave -prune") {
+            self.stop(machine)?;
             self.prune(&name)?;
         } else if error.contains("stop the agents with that name") {
             let is_taken = (self.model.state.grants.iter())
@@ -306,7 +307,9 @@ impl Operator {
         let mut host = self.host(machine).clone();
         let condition = match (host.status, self.model.defect(&host)) {
             (Status::Lost, _) => Some("a server from before the loss of all servers".into()),
-            (_, Some(defect @ (Defect::NoPolicy | Defect::Adrift))) => Some(defect.to_string()),
+            (_, Some(defect @ (Defect::NoPolicy | Defect::Adrift | Defect::ForeignToken))) => {
+                Some(defect.to_string())
+            }
             _ => None,
         };
         host.repair = condition.map(|condition| format!("after join on {condition}"));

@@ -169,7 +169,7 @@ impl Operator {
         host.is_founder = false;
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)?;
-        self.rejoin(machine)
+        if self.repeat_join(machine)? { Some(()) } else { self.discard(machine) }
     }
 
     /// A free machine boots from a copy of a client's disk.

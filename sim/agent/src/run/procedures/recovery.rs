@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use serde_json::Value;
+
 use super::{
     Operator, PATIENCE,
     access::REACTION_TIME,
@@ -142,6 +144,27 @@ impl Operator {
         let secret = response.ok().and_then(|r| r.json()["SecretID"].as_str().map(String::from));
         let why = || format!("any user gets a management token after {after}");
         self.check("acl-bootstrap", secret.is_none(), why).map(|_| secret)
+    }
+
+    /// The operator gets a management token as if all others were lost. That works only once.
+    pub(super) fn reset_bootstrap(&mut self) -> Option<()> {
+        const BEFORE_INDEX: &str = "reset index: ";
+        self.interruption = None;
+        let (server, line) = self.console("acl bootstrap -format=json")?;
+        let error = self.insist_or(server, &line, &[BEFORE_INDEX])?;
+        let why = || "any user gets a management token without a reset".into();
+        self.check("acl-bootstrap", error.contains(BEFORE_INDEX), why)?.then_some(())?;
+        let digits = error.split_once(BEFORE_INDEX)?.1.chars().take_while(char::is_ascii_digit);
+        let (index, file) = (digits.collect::<String>(), format!("{DATA_DIR}/acl-bootstrap-reset"));
+        // One of them leads.
+        let servers = self.model.live_voters();
+        servers.iter().for_each(|server| self.write(*server, &file, index.clone()));
+        let token: Value = serde_json::from_str(&self.insist(server, &line)?).unwrap_or_default();
+        let secret = token["SecretID"].as_str().unwrap_or_default();
+        self.insist(server, &format!("acl token list -token={secret}"))?;
+        self.check_bootstrap("a reset that was used")?;
+        servers.iter().for_each(|server| self.disk(*server).uninstall(Path::new(&file)));
+        Some(())
     }
 
     /// All other servers are lost for good, and this one continues with its data.
