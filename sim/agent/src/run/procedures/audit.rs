@@ -247,16 +247,20 @@ impl Audit {
         let model = &self.model;
         for service in ["web", "api"] {
             let found = self.clients[machine].lookup(&format!("{service}.service.consul.")).await;
-            let mut found = found.map_err(|why| self.of_host("host-works", machine, &why))?;
+            let found = found.map_err(|why| self.of_host("host-works", machine, &why))?;
             for (owner, host) in model.hosts.iter().filter(|(_, h)| h.services.contains(service)) {
-                let is_listed = may_be_member(host) && found.remove(&host.port);
+                let is_listed = found.contains(&host.port);
                 let is_due = model.works(host) && (host.is_confirmed || model.has_quorum());
                 if !is_listed && is_due && model.allows(host, service) {
                     let why = format!("its {service} is not in DNS at n{}", machine + 1);
                     return Err(self.of_host("host-works", *owner, &why));
                 }
             }
-            if let Some(port) = found.first() {
+            let has = |host: &Host, port: u16| {
+                may_be_member(host) && host.port == port && host.services.contains(service)
+            };
+            let is_extra = |port: &&u16| !model.hosts.values().any(|host| has(host, **port));
+            if let Some(port) = found.iter().find(is_extra) {
                 let message = format!("DNS at n{} has {service} with the port {port}", machine + 1);
                 return Err(of_cluster("removed-host")(message));
             }

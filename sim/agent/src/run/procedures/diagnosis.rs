@@ -154,6 +154,9 @@ impl Operator {
             Defect::NoToken | Defect::NoPolicy | Defect::ForeignToken if !self.has_mesh => {
                 return None;
             }
+            Defect::NoToken if !host.is_confirmed => {
+                "a host that has started without a token".into()
+            }
             Defect::Cloned if host.is_enrolled() => return None,
             _ => defect.to_string(),
         })
@@ -251,13 +254,15 @@ impl Operator {
         if self.model.hosts.values().any(|host| self.model.defect(host).is_some()) {
             return Some(());
         }
+        let is_alone = self.model.machines(Host::is_enrolled).len() == 1;
+        let size = if is_alone { " in a cluster of one host" } else { "" };
         let (began, mut has_waited) = (self.world.now(), false);
         loop {
             let (server, flags) = self.console("")?;
             let all = self.findings(server, &flags)?;
             let ids: Vec<_> = all.iter().map(|finding| finding.id.as_str()).collect();
             let wanted = (self.model.voters.len() < 3).then_some("no-failure-tolerance");
-            let message = format!("nothing is broken, and doctor finds {}", summary(&all));
+            let message = format!("nothing is broken{size}, and doctor finds {}", summary(&all));
             let patience = if is_known("false-alarm", &message) {
                 SHORT_PATIENCE
             } else {

@@ -306,6 +306,7 @@ impl Operator {
     pub(super) fn repeat_join(&mut self, machine: usize) -> Option<bool> {
         let mut host = self.host(machine).clone();
         let condition = match (host.status, self.model.defect(&host)) {
+            (Status::LockedOut, _) => Some("a host that was locked out".into()),
             (Status::Lost, _) => Some("a server from before the loss of all servers".into()),
             (_, Some(defect @ (Defect::NoPolicy | Defect::Adrift | Defect::ForeignToken))) => {
                 Some(defect.to_string())

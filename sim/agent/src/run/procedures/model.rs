@@ -304,6 +304,9 @@ impl Model {
         let remark = match &host.repair {
             Some(repair) => format!(", {repair}"),
             None if self.hosts.values().any(is_namesake) => ", whose old VM runs again".into(),
+            None if host.agent_ca < self.agent_ca && host.hours_down > 0 => {
+                ", which was down while the agent CA changed".into()
+            }
             None if host.agent_ca < self.agent_ca => ", which is older than the agent CA".into(),
             None => String::new(),
         };
