@@ -78,7 +78,7 @@ steps! {
     Copy "copy" 2 None, "HOST HOST: the second boots from a copy of the first one's disk";
     BootOld "boot-old" 2 None, "HOST HOST: the second boots from the first one's previous disk";
     Vpn "vpn" 1 None, "HOST: it gets a second private address";
-    MoveOut "move-out" 1 Some(0..=1), "HOST N: to another cluster, by `join` (0) or `retry_join` (1)";
+    MoveOut "move-out" 1 Some(0..=1), "HOST N: to another cluster: `join` (0), `retry_join` (1)";
     Delete "delete" 1 Some(0..=2), "HOST N: its token (0), management token (1) or policy (2)";
     Limit "limit" 1 Some(0..=1), "HOST N: its policy allows all services (0), or two (1)";
     NewManagement "new-secret" 0 Some(0..=1), "N: from the settings (0), or `acl bootstrap` (1)";

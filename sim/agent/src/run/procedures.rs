@@ -4,8 +4,6 @@
 //! A step that the manual does not allow at that moment does nothing. After a known failure, the
 //! model follows the cluster. If it cannot, the run ends without a failure.
 //!
-//! A module uses only those below it in this list:
-//!
 //! - `diagnosis` compares `doctor` with the model, and runs the repairs that it prints.
 //! - `recovery` has snapshots and the loss of servers, and `access` has tokens, keys and CAs.
 //! - `hosts` removes, replaces and copies hosts.

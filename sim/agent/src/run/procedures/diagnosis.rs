@@ -52,8 +52,9 @@ impl Finding {
 
     /// The command of its repair that begins with a word.
     fn command(&self, word: &str) -> Option<&str> {
-        let quoted = self.fix.split("'quorate ").skip(1).filter_map(|rest| rest.split('\'').next());
-        quoted.into_iter().find(|command| command.starts_with(word))
+        let mut quoted =
+            self.fix.split("'quorate ").skip(1).filter_map(|rest| rest.split('\'').next());
+        quoted.find(|command| command.starts_with(word))
     }
 }
 

@@ -50,7 +50,8 @@ impl World {
         let agents = all.clone().map(|host| (host, format!("n{}", host + 1)));
         let proxies = all.map(|host| (host, format!("n{}-proxy", host + 1)));
         let add = |(host, name): (usize, String)| {
-            let (process, line) = <(Rc<RefCell<Option<Arc<Process>>>>, CommandLine)>::default();
+            let process: Rc<RefCell<Option<Arc<Process>>>> = Rc::default();
+            let line = CommandLine::default();
             let (slot, given) = (Rc::clone(&process), Rc::clone(&line));
             self.sim.host(name.as_str(), move || {
                 let words: Vec<_> = given.borrow().split_whitespace().map(Into::into).collect();

@@ -308,6 +308,7 @@ impl Model {
                 ", which was down while the agent CA changed".into()
             }
             None if host.agent_ca < self.agent_ca => ", which is older than the agent CA".into(),
+            None if self.machines(Host::is_up).len() == 1 => ", the only host that is up".into(),
             None => String::new(),
         };
         format!("{}{remark}", host.name)

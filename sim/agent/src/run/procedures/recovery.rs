@@ -310,8 +310,8 @@ impl Operator {
 
     fn fault_of_schedule(&self, machine: usize) -> Option<String> {
         let (all, now) = (self.scheduled(machine), self.world.machines[machine].now());
-        let kept = self.kept_snapshots.get(&machine).into_iter().flatten();
-        if let Some(gone) = kept.into_iter().find(|path| !all.contains(path)) {
+        let mut kept = self.kept_snapshots.get(&machine).into_iter().flatten();
+        if let Some(gone) = kept.find(|path| !all.contains(path)) {
             return Some(format!("{} of the former cluster is gone", gone.display()));
         }
         let modified = |path: &PathBuf| {
