@@ -129,7 +129,12 @@ impl Operator {
         if let Some(server) = self.model.live_voters().pop() {
             let is_cause = |finding: &Finding| ["quorum-lost", "isolated"].contains(&&*finding.id);
             let flags = format!("-token={MANAGEMENT}");
-            self.await_finding((server, &flags), "the loss of the quorum", is_cause)?;
+            let is_reaped = |host: &Host| host.terms.is_server && host.hours_down >= REAP_HOURS;
+            let what = match self.model.hosts.values().any(is_reaped) {
+                true => "a loss of the quorum that has lasted three days",
+                false => "the loss of the quorum",
+            };
+            self.await_finding((server, &flags), what, is_cause)?;
             if are_gone {
                 return self.recover(server);
             }
@@ -178,7 +183,10 @@ impl Operator {
                 self.await_finding((server, &flags), &what, |f| f.explains(&host.name, defect))?
             }
         };
-        if let Some(finding) = finding {
+        if let Some(mut finding) = finding {
+            if finding.command("doctor").is_some() && defect != Defect::Down {
+                finding = self.findings(machine, "")?.into_iter().next().unwrap_or(finding);
+            }
             let is_followed = self.follow(machine, &finding, is_gone)?;
             let why =
                 || format!("for {defect}, doctor prints no repair that helps: {}", finding.fix);

@@ -266,6 +266,7 @@ impl Operator {
             return Some(Output { is_success, text });
         }
         if self.model.hosts.get(&machine).is_some_and(|host| host.is_running) {
+            self.note_stop(machine);
             self.start(machine);
             self.world.wait(RETRY_INTERVAL)?;
         }
