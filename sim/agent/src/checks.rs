@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use tokio::task::AbortHandle;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
@@ -33,6 +34,9 @@ pub const INVARIANTS: [&str; 16] = [
     "snapshot",
     "lost-write",
 ];
+
+/// How the log lines begin that an agent may write while nothing is wrong with the cluster.
+const EXPECTED_LOGS: [&str; 3] = ["[INFO]", "[WARN] check critical", "[WARN] service critical"];
 
 /// Something that has happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +100,7 @@ struct Register {
 pub(crate) struct Checks {
     pub(crate) outcome: Outcome,
     pub(crate) keeps_events: bool,
+    pub(crate) expects_quiet_logs: bool,
     pub(crate) conditions: Conditions,
     /// The time that has passed in jumps, on the monotonic clocks of all hosts.
     pub(crate) skipped: Duration,
@@ -103,6 +108,10 @@ pub(crate) struct Checks {
     pub(crate) outages: Duration,
     /// Whether any agent has been started since the cluster was ready.
     pub(crate) has_restarted: bool,
+    /// When an operator has last moved the leadership.
+    pub(crate) transferred_at: Duration,
+    /// The tasks of the clients, which end before the cluster comes to rest.
+    pub(crate) programs: Vec<AbortHandle>,
     pub(crate) instances: Instances,
     /// The last `LockIndex` of the lock, and its epoch.
     pub(crate) fencing_token: (u64, u32),
@@ -147,6 +156,17 @@ impl Checks {
         }
     }
 
+    /// Takes a log line of a process.
+    pub(crate) fn hear(&mut self, source: &str, line: String) {
+        let is_expected = |start| line.starts_with(start);
+        let is_agent = self.expects_quiet_logs && !source.contains('-');
+        if is_agent && self.conditions.calm_since().is_some() {
+            let holds = EXPECTED_LOGS.into_iter().any(is_expected);
+            self.check("quiet-log", holds, || format!("nothing is wrong, but {source} logs {line}"));
+        }
+        self.log(source, line);
+    }
+
     /// Notes something that a user sees.
     pub(crate) fn see(&mut self, source: &str, text: String) {
         let seed = self.outcome.hash ^ self.outcome.elapsed.as_millis() as u64;
@@ -162,6 +182,12 @@ impl Checks {
     /// The time by which TTLs run out.
     pub(crate) fn monotonic(&self) -> Duration {
         self.outcome.elapsed + self.skipped
+    }
+
+    /// Since when an agent has had full service from the same leader. A new one begins to measure
+    /// the times of sessions and keys anew.
+    pub(crate) fn led_since(&self, host: usize) -> Option<Duration> {
+        self.conditions.served_since(host).map(|since| since.max(self.transferred_at))
     }
 
     /// The time on a correct wall clock.

@@ -136,8 +136,13 @@ impl Conditions {
     }
 
     pub(crate) fn disturb_all(&mut self) {
-        self.settles_at.fill(self.now + RECOVERY);
-        self.healthy_from.fill(self.now + RECOVERY);
+        self.disturb_all_for(RECOVERY);
+    }
+
+    pub(crate) fn disturb_all_for(&mut self, time: Duration) {
+        for at in self.settles_at.iter_mut().chain(&mut self.healthy_from) {
+            *at = (self.now + time).max(*at);
+        }
     }
 
     /// All agents have been seen to work together, so only the last changes need more time.
@@ -216,7 +221,7 @@ impl Conditions {
         (0..self.hosts.len())
             .filter(|other| *other != host)
             .find_map(|o| self.linked_since(host, o))?;
-        self.since([host, gone])
+        self.since(0..self.hosts.len())
     }
 
     /// Since when an agent must have full service: it reaches a server that is part of a quorum,

@@ -58,6 +58,8 @@ pub(crate) struct Disk {
     synced_names: BTreeMap<PathBuf, usize>,
     directories: BTreeSet<PathBuf>,
     pub(crate) is_full: bool,
+    /// How often a file was synced.
+    pub(crate) syncs: u64,
     /// The power fails when this reaches zero.
     pub(crate) operations_left: Option<u32>,
 }
@@ -135,6 +137,7 @@ impl Disk {
     }
 
     pub(crate) fn sync_file(&mut self, inode: usize) {
+        self.syncs += 1;
         let Inode { synced, unsynced, .. } = &mut self.inodes[inode];
         unsynced.drain(..).for_each(|change| change.apply(synced));
     }

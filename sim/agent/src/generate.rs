@@ -26,7 +26,7 @@ const CHURN: [Kind; 9] = [
 /// Time after which all agents count their cluster as bootstrapped, in milliseconds.
 const BOOTSTRAPPED_MS: u64 = 6000;
 
-/// Lower seeds have nothing of Consul, so that they keep their scenarios.
+/// Lower seeds have neither Consul nor the operator.
 pub const FIRST_CONSUL_SEED: u64 = 1000;
 /// What only the other seeds reach.
 pub const CONSUL_GOALS: &[&str] =
@@ -42,7 +42,14 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     }
     let mut random = Random::new(seed, "scenario");
     let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
+    // Consecutive seeds go through all kinds, so that a short sweep has each.
+    let general = Kind::ALL.iter().copied().filter(|kind| {
+        *kind != Kind::Up && !CONSUL_GOALS.contains(&kind.form().0) && !kind.is_procedure()
+    });
+    let turn = (seed / 2 % general.clone().count() as u64) as usize;
+    let first = general.clone().nth(turn).expect("it is in the range");
     let features = FEATURES.into_iter().filter(|feature| match *feature {
+        _ if needed_feature(first) == Some(feature) => true,
         "doctor" | "consul" | "operator" => false,
         "packed" => Random::new(seed, feature).percent(40),
         "invite" => Random::new(seed, feature).percent(25),
@@ -50,23 +57,20 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     });
     let features = features.collect();
     let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
-    let is_useful = |kind: &Kind| match kind {
-        Kind::Reuse | Kind::Clone => scenario.has("foreign"),
-        Kind::Revoke | Kind::Expire => scenario.has("acl"),
-        Kind::Up => false,
-        _ => !CONSUL_GOALS.contains(&kind.form().0) && !kind.is_procedure(),
-    };
-    let mut useful: Vec<_> = Kind::ALL.iter().copied().filter(is_useful).collect();
+    let is_useful = |kind: &Kind| needed_feature(*kind).is_none_or(|need| scenario.has(need));
+    let mut useful: Vec<_> = general.filter(is_useful).collect();
     // These steps go through the most code.
     useful.extend([Kind::Outage, Kind::Restore, Kind::Tear, Kind::Blackout, Kind::Age]);
     useful.extend([Kind::Cut, Kind::Sever, Kind::Block, Kind::Crash]);
+    useful.extend([Kind::Aim; 6]);
     if is_dense {
         useful.extend(CHURN.repeat(2).into_iter().filter(is_useful));
     }
-    let kinds: Vec<_> = match random.percent(10) {
+    let mut kinds: Vec<_> = match GENTLE.contains(&first) {
         true => GENTLE.into(),
-        false => (0..random.between(2, 5)).map(|_| random.pick(&useful)).collect(),
+        false => (0..random.between(1, 4)).map(|_| random.pick(&useful)).collect(),
     };
+    kinds.insert(0, first);
     // Both are harmless unless certificates depend on the store.
     let needs_tls = kinds.contains(&Kind::Outage) || kinds.contains(&Kind::Restore);
     if needs_tls && !scenario.has("tls") && random.percent(70) {
@@ -86,6 +90,14 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         }
     }
     scenario
+}
+
+const fn needed_feature(kind: Kind) -> Option<&'static str> {
+    match kind {
+        Kind::Reuse | Kind::Clone => Some("foreign"),
+        Kind::Revoke | Kind::Expire => Some("acl"),
+        _ => None,
+    }
 }
 
 /// Hosts move from Consul, one goes back, and the operator asks for the handover too early and in
@@ -192,10 +204,10 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
     let mut at_ms = scenario.steps.last().map_or(0, |step| step.at_ms);
     // One fault at a time, each for so long that the time bounds come into force.
     let is_lasting = !is_dense && random.percent(40);
-    for _ in 0..factor * random.between(3, if is_lasting { 5 } else { 9 }) {
+    for count in 0..factor * random.between(3, if is_lasting { 5 } else { 9 }) {
         let longest = random.pick(&pauses);
         at_ms += 10 * random.between(0, longest);
-        let kind = random.pick(kinds);
+        let kind = if count == 0 { kinds[0] } else { random.pick(kinds) };
         let (_, hosts, range) = kind.form();
         let host = if hosts > 0 { random.bits() as usize % scenario.members() } else { 0 };
         let number = match kind {
@@ -218,7 +230,8 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
         let sequel = match kind {
             Kind::Crash | Kind::Poweroff | Kind::Tear | Kind::Damage | Kind::Fill => Kind::Restart,
             Kind::Isolate | Kind::Block | Kind::Lose | Kind::Unplug => Kind::Heal,
-            Kind::Cut | Kind::Sever => Kind::Heal,
+            Kind::Aim if number < 2 => Kind::Up,
+            Kind::Cut | Kind::Sever | Kind::Aim => Kind::Heal,
             Kind::Down => Kind::Up,
             _ => continue,
         };

@@ -38,6 +38,15 @@ pub(crate) struct Link {
     pub(crate) is_off: bool,
     pub(crate) is_behind_nat: bool,
     pub(crate) faults: Faults,
+    pub(crate) traffic: Traffic,
+}
+
+/// What the programs of a host have sent to other hosts, or have tried to.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) datagrams: u64,
+    pub(crate) segments: u64,
+    pub(crate) connections: u64,
 }
 
 impl Link {
@@ -285,8 +294,14 @@ impl Network {
         let now = self.now;
         let end = self.end(id, side);
         if end.error.is_none() {
+            let (host, is_syn) = (end.host, matches!(segment, Segment::Syn));
+            let sender = host.filter(|_| !end.address.ip().is_loopback());
             end.sent.push_back((now, segment));
             self.busy.insert(id);
+            if let Some(traffic) = sender.map(|host| &mut self.links[host].traffic) {
+                traffic.segments += 1;
+                traffic.connections += u64::from(is_syn);
+            }
         }
     }
 
@@ -321,6 +336,7 @@ impl Network {
         self.now += 1;
         for (n, (sender, datagram)) in std::mem::take(&mut self.datagrams).into_iter().enumerate() {
             let Datagram { from, to, .. } = datagram;
+            self.links[sender].traffic.datagrams += 1;
             let Some(host) = self.route(sender, (from, to), !(n as u64)) else { continue };
             let is_narrow = [sender, host].iter().any(|h| self.links[*h].faults.has_small_mtu);
             let fits = host == sender || !is_narrow || datagram.bytes.len() <= SMALL_DATAGRAM_BYTES;

@@ -5,6 +5,7 @@ mod doctor;
 mod enroll;
 mod migration;
 mod procedures;
+mod rest;
 mod steps;
 
 use std::{
@@ -62,11 +63,13 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     let checks = Arc::new(Mutex::new(Checks::default()));
     lock(&checks).keeps_events = keeps_events;
+    // The conditions say nothing about a second datacenter, or about Consul.
+    lock(&checks).expects_quiet_logs = ["wan", "consul", "operator"].iter().all(|f| !scenario.has(f));
     lock(&checks).conditions = Conditions::new(scenario.servers, scenario.primary());
     let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
     lock(&checks).check("panic", cfg!(tokio_unstable), why);
     let log = Arc::clone(&checks);
-    let log = Log(move |line| lock(&log).log(&process::current().name, line));
+    let log = Log(move |line| lock(&log).hear(&process::current().name, line));
     let _log = tracing::subscriber::set_default(log);
     if let Err(payload) = catch_unwind(AssertUnwindSafe(|| World::new(scenario, &checks).run())) {
         let text = payload.downcast_ref::<String>().map(String::as_str);
@@ -228,7 +231,8 @@ impl World {
         }
         let user = self.users[0].clone();
         self.wait_for(async move { user.expect_created_keys().await })?;
-        self.wait(AFTERMATH)
+        self.wait(AFTERMATH)?;
+        self.rest()
     }
 
     fn now(&self) -> Duration {

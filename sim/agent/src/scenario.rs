@@ -47,6 +47,7 @@ steps! {
     Block "block" 1 Some(1..=65535), "HOST PORT: a firewall drops packets to the port";
     Cut "cut" 2 Some(0..=65535), "HOST HOST PORT: the first cannot send to that port (0: to any)";
     Sever "sever" 2 None, "HOST HOST: their link fails in both directions";
+    Aim "aim" 1 Some(0..=6), "HOST N: the Nth fault hits the leader, or its link to the host";
     Lose "lose" 1 Some(1..=100), "HOST PERCENT: its link loses packets";
     Narrow "narrow" 1 None, "HOST: its link drops large datagrams";
     Forget "forget" 1 None, "HOST: a firewall forgets its open connections";

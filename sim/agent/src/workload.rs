@@ -9,6 +9,7 @@ mod locks;
 mod lookups;
 mod mesh;
 mod pipeline;
+mod servers;
 mod sessions;
 mod versions;
 
@@ -111,7 +112,8 @@ impl User {
     fn start(&self, name: &str, program: impl AsyncFnOnce(&Self, Random) + 'static) {
         let random = Random::new(self.scenario.seed, &format!("{name} {}", self.host()));
         let user = self.clone();
-        tokio::task::spawn_local(async move { program(&user, random).await });
+        let task = tokio::task::spawn_local(async move { program(&user, random).await });
+        self.checks().programs.push(task.abort_handle());
     }
 
     /// Starts all programs of this host.
@@ -138,6 +140,7 @@ impl User {
             self.start("external", async |user, random| user.manage_external_nodes(random).await);
         }
         if host == 0 {
+            self.start("servers", async |user, random| user.monitor_servers(random).await);
             self.start("catalog", async |user, random| user.probe_catalog(random).await);
         }
     }

@@ -34,6 +34,18 @@ const TIME_BETWEEN_JUMPS: Duration = Duration::from_secs(3);
 /// The paths of the kinds of writes that the step `blackout` waits for.
 const WRITES: [&str; 6] =
     ["/v1/kv/new", "/v1/agent/service", "/v1/catalog", "/v1/session", "/v1/acl", "/v1/config"];
+/// The faults of the step `aim`, with their numbers.
+const LEADER_FAULTS: [(Kind, i64); 7] = [
+    (Kind::Crash, 0),
+    (Kind::Poweroff, 0),
+    (Kind::Isolate, 0),
+    (Kind::Block, 8300),
+    (Kind::Block, 8301),
+    (Kind::Cut, 0),
+    (Kind::Sever, 0),
+];
+/// Time in which clients find the servers of `init -restore`.
+const NEW_CLUSTER_TIME: Duration = Duration::from_secs(60);
 /// Time in which the health check of `web` notices a change.
 const WEB_CHECK_TIME: Duration = Duration::from_millis(2500);
 
@@ -132,6 +144,13 @@ impl World {
                 let kind = if number == 0 { Kind::Restart } else { Kind::Isolate };
                 if let Some(host) = self.leader()? {
                     self.inject(Step { kind, host, ..step });
+                }
+            }
+            Kind::Aim => {
+                let (kind, number) = LEADER_FAULTS[number as usize];
+                if let Some(leader) = self.leader()? {
+                    let peer = if host == leader { self.scenario.primary() - 1 } else { host };
+                    self.inject(Step { kind, host: leader, peer, number, ..step });
                 }
             }
             Kind::ConsulDown => lock(&self.consul).has_leader = false,
@@ -292,6 +311,9 @@ impl World {
         }
         self.wait_for(async move { operator.insist("PUT /v1/snapshot", snapshot).await })??;
         lock(&self.checks).is_restoring = false;
+        if has_invitations {
+            lock(&self.checks).conditions.disturb_all_for(NEW_CLUSTER_TIME);
+        }
         (1..servers).filter(|_| has_invitations).try_for_each(|host| self.invite(host))
     }
 }

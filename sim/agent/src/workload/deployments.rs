@@ -111,7 +111,10 @@ impl Deployment<'_> {
 
     fn definition(&mut self, ttl: &str) -> Value {
         self.listing.tag = format!("v{}", self.random.bits() % 1_000_000);
+        // Some records do not fit into a datagram.
+        let meta = (0..self.random.pick(&[0, 0, 0, 5])).map(|n| (format!("m{n}"), "x".repeat(400)));
         json!({
+            "Meta": Value::from_iter(meta),
             "ID": self.port.to_string(), "Name": "app", "Port": self.port,
             "Tags": [self.listing.tag], "EnableTagOverride": true,
             "Check": {"TTL": ttl, "Status": name(self.status)},

@@ -11,8 +11,10 @@ use crate::{client::Client, cluster::MANAGEMENT, random::Random, scenario::Kind}
 
 /// Time in which an agent with full service answers a request for the leader.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
-/// Time in which a key goes after its TTL. A new leader spares keys for 5 s.
+/// Time in which a key goes after its TTL.
 const EXPIRY_TIME: Duration = Duration::from_secs(1);
+/// The same after the election of a leader, which spares keys for 5 s.
+const EXPIRY_TIME_OF_NEW_LEADER: Duration = Duration::from_secs(6);
 
 /// The index and the value of a key. A missing one has the index 0.
 type Version = (u64, String);
@@ -152,7 +154,9 @@ impl User {
         };
         let ((read, woken_at), written_at) = tokio::join!(biased; read, write);
         let (written_at, mut checks) = (written_at.ok()?, self.checks());
-        let remark = checks.conditions.remark();
+        let remark = checks.conditions.remark_since(began);
+        // A server that the leader does not reach may be behind for as long as that lasts.
+        (mode != "&stale" || checks.conditions.calm_since().is_some()).then_some(())?;
         checks.conditions.served_since(reader.0.host).filter(|since| *since <= began)?;
         let (is_new, is_soon) =
             (read.as_ref().ok()?.1 == value, woken_at <= written_at + WAKE_TIME);
@@ -192,8 +196,9 @@ impl User {
             let is_exact = !self.scenario.has_step(Kind::Clock) || !checks.has_restarted;
             let age = checks.true_time() - began;
             let may_be_gone = expires && (age + WAKE_TIME >= ttl || !is_exact);
-            let settled = checks.conditions.served_since(client.0.host).filter(|_| is_exact);
-            let must_be_gone = expires && settled.is_some_and(|at| end.max(at + ttl) <= asked_at);
+            let settled = checks.led_since(client.0.host).filter(|_| is_exact);
+            let due = settled.map(|at| end.max(at + EXPIRY_TIME_OF_NEW_LEADER));
+            let must_be_gone = expires && due.is_some_and(|due| due <= asked_at);
             let holds = if index == 0 { may_be_gone } else { !must_be_gone };
             checks.check("key-ttl", holds, || {
                 format!("{key} has the index {index} after {age:?} of {ttl:?} (renewal {renewal})")

@@ -18,6 +18,8 @@ use crate::{
 
 /// Time in which a blocking query returns after its result has changed.
 pub(super) const WAKE_TIME: Duration = Duration::from_millis(500);
+/// Time in which gossip spreads a change while nothing is wrong. Anti-entropy takes longer.
+const CALM_PROPAGATION: Duration = Duration::from_millis(700);
 const WAIT: Duration = Duration::from_secs(20);
 
 /// The instances in a response of `/v1/health/service`, by port.
@@ -63,7 +65,9 @@ impl User {
                 conditions.linked_since(source, instance.host)?;
                 conditions.linked_since(here, instance.host)?;
                 let hops = 1 + u32::from(instance.source.is_some());
-                Some(instance.since + hops * PROPAGATION <= now)
+                let is_calm = conditions.calm_since().is_some_and(|since| since <= instance.since);
+                let time = if is_calm { CALM_PROPAGATION } else { PROPAGATION };
+                Some(instance.since + hops * time <= now)
             };
             (is_own || has_arrived()?).then(|| Due::Listed(instance.clone()))
         };

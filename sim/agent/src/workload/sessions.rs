@@ -191,7 +191,7 @@ impl Job<'_> {
                 return Some(false);
             }
             let mut checks = self.user.checks();
-            let Some(served) = checks.conditions.served_since(asked) else { continue };
+            let Some(served) = checks.led_since(asked) else { continue };
             let Some(dead) = replaced_at.or(checks.conditions.missed_since(asked, host)) else {
                 continue;
             };
@@ -238,7 +238,7 @@ impl Job<'_> {
                     // A status that was not saved yet is gone after a restart.
                     (self.user.agent_started_at() == life).then_some(())?;
                     let (mut checks, cause) = (self.user.checks(), self.cause);
-                    let served = checks.conditions.served_since(self.user.host());
+                    let served = checks.led_since(self.user.host());
                     let served = served.or((cause == Cause::Destroyed).then_some(caused_at));
                     let has_time =
                         served.is_none_or(|at| began < caused_at.max(at) + cause.bound());
@@ -272,7 +272,7 @@ impl Job<'_> {
             {
                 let mut checks = self.user.checks();
                 (checks.begin() == Some(self.epoch)).then_some(())?;
-                let served = checks.conditions.served_since(client.0.host);
+                let served = checks.led_since(client.0.host);
                 let holds = match is_acquired {
                     true => checks.monotonic() >= self.seen_at + delay,
                     false => served.is_none_or(|at| began < ended_at.max(at) + delay + REVIEW_TIME),

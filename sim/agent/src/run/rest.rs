@@ -1,0 +1,133 @@
+//! The end of a run: the clients stop, and the cluster must come to rest. In a long rest, the
+//! agents must also agree on their history, and have it on disk with their catalog.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde_json::Value;
+
+use super::World;
+use crate::{
+    lock,
+    network::Traffic,
+    random::Random,
+    scenario::Kind,
+};
+
+/// Time in which the last changes of the clients spread.
+const WIND_DOWN: Duration = Duration::from_secs(3);
+const SHORT_REST: Duration = Duration::from_secs(5);
+/// Longer than the time between two saves of the catalog, and two comparisons of the history.
+const LONG_REST: Duration = Duration::from_secs(65);
+const LONG_REST_PERCENT: u64 = 12;
+/// Time in which an agent that is alone answers after its start.
+const START_TIME: Duration = Duration::from_secs(4);
+
+/// What a host may use during the short rest, as a client and as a server. Each limit is at least
+/// twice the usual maximum. Raft's heartbeats and the pings between datacenters are segments.
+const LIMITS: [(&str, [u64; 2]); 4] = [
+    ("datagrams", [40, 50]),
+    ("TCP segments", [60, 500]),
+    ("new connections", [8, 8]),
+    ("disk syncs", [10, 20]),
+];
+
+impl World {
+    /// What a host has used so far, in the order of [`LIMITS`].
+    fn usage(&self, host: usize) -> [u64; 4] {
+        let Traffic { datagrams, segments, connections } = lock(&self.network).links[host].traffic;
+        [datagrams, segments, connections, lock(&self.machines[host].disk).syncs]
+    }
+
+    pub(super) fn rest(&mut self) -> Option<()> {
+        let programs = std::mem::take(&mut lock(&self.checks).programs);
+        programs.iter().for_each(tokio::task::AbortHandle::abort);
+        self.wait(WIND_DOWN)?;
+        let before: Vec<_> = (0..self.scenario.members()).map(|host| self.usage(host)).collect();
+        self.wait(SHORT_REST)?;
+        let is_rebuilt = self.scenario.has_step(Kind::Restore);
+        let remark = if is_rebuilt { ", after the loss of all servers" } else { "" };
+        for (host, before) in before.into_iter().enumerate() {
+            let is_client = (self.scenario.servers..self.scenario.primary()).contains(&host);
+            for (((what, limits), old), new) in LIMITS.iter().zip(before).zip(self.usage(host)) {
+                let holds = new - old <= limits[usize::from(!is_client)];
+                lock(&self.checks).check("rest", holds, || {
+                    format!("in {SHORT_REST:?}, n{} has {} {what}{remark}", host + 1, new - old)
+                });
+            }
+        }
+        self.tick()?;
+        let is_long = Random::new(self.scenario.seed, "rest").percent(LONG_REST_PERCENT);
+        if is_long && !self.scenario.has("consul") { self.rest_longer() } else { Some(()) }
+    }
+
+    fn read(&mut self, host: usize, path: &'static str) -> Option<Result<Value, String>> {
+        let client = self.users[host].client.clone();
+        self.wait_for(async move { Ok(client.ask(&format!("GET {path}"), "").await?.json()) })
+    }
+
+    /// The registrations in the history of an agent.
+    fn history(&mut self, host: usize) -> Option<Result<BTreeSet<String>, String>> {
+        let all = self.read(host, "/v1/quorate/history?service=app")?;
+        let line = |change: &Value| format!("{} {}", change["Time"], change["Text"]);
+        let is_registration = |change: &&Value| change["Kind"] == "service";
+        let changes = |all: Value| {
+            all.as_array().into_iter().flatten().filter(is_registration).map(line).collect()
+        };
+        Some(all.map(changes))
+    }
+
+    fn rest_longer(&mut self) -> Option<()> {
+        self.wait(LONG_REST)?;
+        let host = self.random.bits() as usize % self.scenario.primary();
+        let history = self.history(host)?;
+        // A new agent begins with the leader's history, and a clock step moves what it has noted.
+        let is_comparable = (0..self.scenario.primary()).all(|h| self.scenario.keeps_disk(h))
+            && ![Kind::Clock, Kind::Damage, Kind::Clone]
+                .into_iter()
+                .any(|k| self.scenario.has_step(k));
+        for other in (0..self.scenario.primary()).filter(|_| is_comparable) {
+            let theirs = self.history(other)?;
+            lock(&self.checks).check("history", history.is_ok() && theirs == history, || {
+                format!(
+                    "n{} and n{} differ: {}",
+                    host + 1,
+                    other + 1,
+                    difference(&history, &theirs)
+                )
+            });
+        }
+        let catalog = self.external_ports(host)?;
+        (0..self.machines.len()).for_each(|host| self.power_off(host));
+        self.start(host);
+        self.wait(START_TIME)?;
+        let kept = self.history(host)?;
+        lock(&self.checks).check("history", kept == history, || {
+            format!(
+                "a power failure has changed it at n{}: {}",
+                host + 1,
+                difference(&history, &kept)
+            )
+        });
+        let kept = self.external_ports(host)?;
+        lock(&self.checks).check("cold-start", catalog.is_ok() && kept == catalog, || {
+            format!("n{} has other external nodes: {}", host + 1, difference(&catalog, &kept))
+        });
+        self.tick()
+    }
+
+    fn external_ports(&mut self, host: usize) -> Option<Result<BTreeSet<String>, String>> {
+        let all = self.read(host, "/v1/catalog/service/far")?;
+        let line = |one: &Value| format!("{} {}", one["Node"], one["ServiceTags"]);
+        Some(all.map(|all| all.as_array().into_iter().flatten().map(line).collect()))
+    }
+}
+
+fn difference(
+    a: &Result<BTreeSet<String>, String>,
+    b: &Result<BTreeSet<String>, String>,
+) -> String {
+    match (a, b) {
+        (Ok(a), Ok(b)) => format!("{:?} against {:?}", a - b, b - a),
+        (Err(why), _) | (_, Err(why)) => why.clone(),
+    }
+}

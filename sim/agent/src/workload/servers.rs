@@ -1,0 +1,74 @@
+//! A monitor of the servers, and an operator who moves the leadership.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::User;
+use crate::{client::Client, cluster::MANAGEMENT, random::Random};
+
+/// Time in which all agents learn of a new leader.
+const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
+
+impl User {
+    /// Asks any agent who leads, and how the servers are.
+    pub(super) async fn monitor_servers(&self, mut random: Random) {
+        let mut last: Option<(Duration, Value)> = None;
+        loop {
+            sleep(Duration::from_millis(random.between(500, 3000))).await;
+            let (client, began) = (self.some_agent(&mut random), self.now());
+            self.expect_health(&client).await;
+            let Ok(leader) = client.ask("GET /v1/status/leader", "").await else { continue };
+            let (leader, calm) = (leader.json(), self.checks().conditions.calm_since());
+            let Some(calm) = calm.filter(|since| *since <= began) else { continue };
+            let before = last.replace((began, leader.clone())).filter(|(at, _)| calm <= *at);
+            let holds = leader != "" && before.as_ref().is_none_or(|(_, old)| *old == leader);
+            self.checks().check("stable-leader", holds, || {
+                format!("n{} names {leader} after {before:?}", client.0.host + 1)
+            });
+            if self.scenario.servers > 1 && random.percent(10) {
+                self.transfer_leadership(&client, calm, &leader).await;
+                last = None;
+            }
+        }
+    }
+
+    /// Autopilot calls exactly the servers healthy that run.
+    async fn expect_health(&self, client: &Client) -> Option<()> {
+        let (began, here) = (self.now(), client.0.host);
+        let line = "GET /v1/operator/autopilot/health";
+        let report = client.send(line, MANAGEMENT, "".into()).await.ok()?.json();
+        let mut checks = self.checks();
+        checks.conditions.served_since(here).filter(|since| *since <= began)?;
+        checks.conditions.remark_since(began).is_empty().then_some(())?;
+        for server in 0..self.scenario.servers {
+            let is_up = checks.conditions.linked_since(here, server).is_some();
+            if is_up || checks.conditions.missed_since(here, server).is_some() {
+                let name = format!("n{}", server + 1);
+                let mut all = report["Servers"].as_array().into_iter().flatten();
+                let is_healthy = all.any(|one| one["Name"] == name && one["Healthy"] == true);
+                checks.check("server-health", is_healthy == is_up, || {
+                    format!("{name} runs: {is_up}, but n{} says {report}", here + 1)
+                });
+            }
+        }
+        Some(())
+    }
+
+    /// In a calm cluster, another server takes over. The other clients must notice nothing.
+    async fn transfer_leadership(&self, client: &Client, calm: Duration, old: &Value) {
+        let result = client.ask("POST /v1/operator/raft/transfer-leader", "").await.map(drop);
+        let now = self.now();
+        self.checks().transferred_at = now;
+        sleep(ANNOUNCEMENT_TIME).await;
+        let new = client.ask("GET /v1/status/leader", "").await.map(|response| response.json());
+        let mut checks = self.checks();
+        if checks.conditions.calm_since() == Some(calm) {
+            let holds = result.is_ok() && new.as_ref().is_ok_and(|new| new != old && new != "");
+            checks.check("stable-leader", holds, || {
+                format!("after a transfer from {old} with {result:?}, the leader is {new:?}")
+            });
+        }
+    }
+}
