@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// All invariants. docs/simulator.md says what they mean.
-pub const INVARIANTS: [&str; 16] = [
+pub const INVARIANTS: [&str; 56] = [
     "foreign-instance",
     "empty-answer",
     "not-linearizable",
@@ -33,6 +33,46 @@ pub const INVARIANTS: [&str; 16] = [
     "certificate",
     "snapshot",
     "lost-write",
+    "key-cas",
+    "unavailable",
+    "no-quorum",
+    "stale-read",
+    "key-ttl",
+    "fencing-token",
+    "session-stays",
+    "session-ends",
+    "lock-release",
+    "stable-leader",
+    "server-health",
+    "instance",
+    "external-node",
+    "dead-instance",
+    "ttl-check",
+    "lookup-fails",
+    "query-index",
+    "catalog-cas",
+    "typed-record",
+    "acl-decision",
+    "acl-current",
+    "acl-own-change",
+    "acl-leader",
+    "acl-monotonic",
+    "acl-offline",
+    "acl-expiry",
+    "acl-replication",
+    "acl-change",
+    "acl-suggest",
+    "mesh-denied",
+    "mesh-stays",
+    "mesh-connects",
+    "mesh-choice",
+    "mesh-ends",
+    "leaf-renewed",
+    "leaf-kept",
+    "rest",
+    "history",
+    "cold-start",
+    "quiet-log",
 ];
 
 /// How the log lines begin that an agent may write while nothing is wrong with the cluster.
@@ -162,7 +202,9 @@ impl Checks {
         let is_agent = self.expects_quiet_logs && !source.contains('-');
         if is_agent && self.conditions.calm_since().is_some() {
             let holds = EXPECTED_LOGS.into_iter().any(is_expected);
-            self.check("quiet-log", holds, || format!("nothing is wrong, but {source} logs {line}"));
+            self.check("quiet-log", holds, || {
+                format!("nothing is wrong, but {source} logs {line}")
+            });
         }
         self.log(source, line);
     }

@@ -30,7 +30,7 @@ const BOOTSTRAPPED_MS: u64 = 6000;
 pub const FIRST_CONSUL_SEED: u64 = 1000;
 /// What only the other seeds reach.
 pub const CONSUL_GOALS: &[&str] =
-    &["import", "migrate", "finish", "kill-leader", "consul-down", "consul-slow", "lost-write"];
+    &["import", "migrate", "finish", "kill-leader", "consul-down", "consul-slow"];
 
 /// The scenario of a seed. Each uses only a few kinds of steps, so that these meet each other.
 /// A dense one has more steps, more churn and shorter pauses: it finds races, but fewer timeouts.

@@ -64,7 +64,8 @@ pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     let checks = Arc::new(Mutex::new(Checks::default()));
     lock(&checks).keeps_events = keeps_events;
     // The conditions say nothing about a second datacenter, or about Consul.
-    lock(&checks).expects_quiet_logs = ["wan", "consul", "operator"].iter().all(|f| !scenario.has(f));
+    lock(&checks).expects_quiet_logs =
+        ["wan", "consul", "operator"].iter().all(|f| !scenario.has(f));
     lock(&checks).conditions = Conditions::new(scenario.servers, scenario.primary());
     let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
     lock(&checks).check("panic", cfg!(tokio_unstable), why);

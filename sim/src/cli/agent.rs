@@ -11,8 +11,8 @@ use std::{
 };
 
 use sim_agent::{
-    CONSUL_GOALS, FIRST_CONSUL_SEED, INVARIANTS, Outcome, SCENARIOS, STEPS, Scenario, generate,
-    generate_diagnosis, generate_recovery, known_failures,
+    CONSUL_GOALS, FIRST_CONSUL_SEED, INVARIANTS, OPERATOR_INVARIANTS, Outcome, SCENARIOS, STEPS,
+    Scenario, generate, generate_diagnosis, generate_recovery, known_failures,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
@@ -99,6 +99,7 @@ pub(super) fn sweep(
     let goals = STEPS.iter().map(|(word, _)| *word).chain(INVARIANTS);
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
+    let goals = goals.chain(OPERATOR_INVARIANTS.into_iter().filter(|_| first >= FIRST_CONSUL_SEED));
     let missed: Vec<_> = goals.filter(|goal| !reached.contains(goal)).collect();
     let is_incomplete =
         doctor.or(only).is_none() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();

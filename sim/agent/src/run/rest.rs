@@ -6,12 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use serde_json::Value;
 
 use super::World;
-use crate::{
-    lock,
-    network::Traffic,
-    random::Random,
-    scenario::Kind,
-};
+use crate::{lock, network::Traffic, random::Random, scenario::Kind};
 
 /// Time in which the last changes of the clients spread.
 const WIND_DOWN: Duration = Duration::from_secs(3);
