@@ -61,7 +61,7 @@ fn status(agent: &Agent, token: &str, path: &str) -> u16 {
 }
 
 /// The files below a directory that contain a text.
-fn containing(dir: &Path, text: &str) -> Vec<String> {
+pub(crate) fn containing(dir: &Path, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap().flatten() {
         let path = entry.path();
@@ -474,4 +474,29 @@ fn a_restart_confirms_the_copy_of_tokens_at_once() {
         let age = info.lines().find_map(|line| line.trim().strip_prefix("acl_copy_age = "));
         age.is_some_and(|age| age.len() < 4)
     });
+}
+
+#[test]
+fn only_an_explicit_setting_opens_a_cluster_again() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("n11", "127.0.0.11").server();
+    let with = |acl: &str| spec.clone().arg(format!("-hcl=acl {{ {acl} }}"));
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    // The status of a write and of the list of tokens, without a token.
+    for (spec, want) in [
+        (with(&format!("enabled = true default_policy = \"deny\" {tokens}")), [403, 403]),
+        (spec.clone(), [403, 403]),
+        (with("enabled = true"), [200, 403]),
+        (with("enabled = false"), [200, 401]),
+    ] {
+        let mut agent = spec.start();
+        let write = |token| ask(&agent, token, "PUT", "/v1/kv/a", "").0;
+        eventually("it leads", SOON, || write(MANAGEMENT) == 200);
+        until(&format!("{spec:?} answers {want:?}"), SOON, || {
+            let got = [write(""), status(&agent, "", "/v1/acl/tokens")];
+            if got == want { Ok(()) } else { Err(format!("{got:?}")) }
+        });
+        agent.terminate();
+        assert!(agent.process.wait(SOON).is_some());
+    }
 }

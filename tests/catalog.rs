@@ -293,3 +293,75 @@ fn a_service_that_an_agent_does_not_have_can_be_registered_on_its_node_for_a_whi
     assert_eq!(put(&two, "/v1/agent/service/deregister/web", "").0, 200);
     has_port(None);
 }
+
+#[test]
+fn a_service_in_a_file_outlasts_what_is_done_over_http() {
+    let Some(lab) = lab!() else { return };
+    let one = lab.agent("one", "127.0.0.10").start();
+    let file = lab.write("web.hcl", r#"service { name = "web" port = 1 }"#);
+    let spec = lab.agent("two", "127.0.0.11").arg("-retry-join=127.0.0.10");
+    let spec = spec.arg(format!("-config-file={}", file.display()));
+    let mut two = spec.start();
+    let port = |agent: &Agent| agent.get("/v1/agent/services").json()["web"]["Port"].as_u64();
+    register(&two);
+    assert_eq!(port(&two), Some(80));
+    assert_eq!(two.run(&["reload"]).code, Some(0));
+    assert_eq!(port(&two), Some(1));
+    register(&two);
+    assert_eq!(two.run(&["services", "register", "-name=db"]).code, Some(0));
+    eventually("db is known", SOON, || one.get("/v1/catalog/services").body.contains("db"));
+
+    two.kill();
+    for id in ["web", "db"] {
+        let body = format!(r#"{{"Node": "two", "ServiceID": "{id}"}}"#);
+        let reply = http::request_with(one.http(), "PUT", "/v1/catalog/deregister", body.as_ref());
+        assert_eq!(reply.unwrap().status, 200);
+    }
+    let two = spec.start();
+    eventually("db is dropped", SOON, || two.get("/v1/agent/service/db").status == 404);
+    assert_eq!(port(&two), Some(1));
+    finds(&one, true);
+
+    lab.write("web.hcl", "");
+    assert_eq!(two.run(&["reload"]).code, Some(0));
+    finds(&one, false);
+}
+
+#[test]
+fn the_response_to_a_held_registration_ends_when_another_one_replaces_it() {
+    let Some(lab) = lab!() else { return };
+    let one = lab.agent("one", "127.0.0.10").start();
+    let (path, body) = ("/v1/agent/service/register?hold", br#"{"Name": "web"}"#);
+    let to = one.http();
+    let held = std::thread::spawn(move || http::request_with(to, "PUT", path, body));
+    finds(&one, true);
+    register(&one);
+    assert_eq!(held.join().unwrap().unwrap().body, "true\n");
+    assert_eq!(one.get("/v1/agent/service/web").json()["Port"], 80);
+}
+
+#[test]
+fn maintenance_takes_a_node_out_of_dns_and_all_agents_know_the_reason() {
+    let Some(lab) = lab!() else { return };
+    let one = lab.agent("one", "127.0.0.10").start();
+    let two = lab.agent("two", "127.0.0.11").arg("-retry-join=127.0.0.10").start();
+    register(&two);
+    finds(&one, true);
+    assert_eq!(two.run(&["maint", "-enable", "-reason=disk swap"]).code, Some(0));
+    finds(&one, false);
+    let why = one.run(&["why", "web"]).stdout;
+    assert!(why.contains("disk swap"), "{why}");
+    assert_eq!(two.run(&["maint", "-disable"]).code, Some(0));
+    finds(&one, true);
+}
+
+#[test]
+fn a_short_deregister_critical_service_after_is_extended() {
+    let Some(lab) = lab!() else { return };
+    let hcl = r#"-hcl=service {
+        name = "web" check { ttl = "1h" deregister_critical_service_after = "1ms" }
+    }"#;
+    let one = lab.agent("one", "127.0.0.10").arg(hcl).start();
+    std::thread::sleep(Duration::from_secs(2));
+    assert_eq!(one.get("/v1/agent/checks").json()["service:web"]["Status"], "critical");
+}

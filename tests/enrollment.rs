@@ -1,11 +1,21 @@
 //! `init`, `invite`, `join TOKEN` and `keyring -rotate`.
 
-use std::{fs, path::Path, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    net::TcpListener,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use hickory_proto::rr::RecordType;
 use net_tokio::enrollment::Invitation;
 
-use crate::support::{Agent, Lab, Output, Process, binary, eventually, lab, quorate, until};
+use crate::{
+    access::containing,
+    support::{Agent, Lab, Output, Process, binary, eventually, lab, quorate, until},
+};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -304,4 +314,58 @@ fn a_cluster_continues_from_its_snapshot_alone() {
     assert_eq!(s1.ok("kv get a"), "1");
     s1.sees("c1", "alive");
     assert!(c1.ok("acl token read -self").contains("Host token of c1"));
+}
+
+#[test]
+fn servers_store_only_the_hash_of_an_invitation_that_join_reads_from_standard_input() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let token = s1.ok("invite -format=token");
+    let mut join = Command::new(binary::path());
+    join.args(["join", "-"]).args(c1.flags().split(' '));
+    join.env("QUORATE_CONFIG_DIR", c1.dir.join("etc"));
+    let output = join.stdin(fs::File::open(lab.write("stdin", &token)).unwrap()).output().unwrap();
+    assert!(output.status.success() && c1.file("cluster.hcl").exists(), "{output:?}");
+
+    // The ID is the beginning of the hash.
+    let list = s1.ok("invite -list");
+    assert_ne!(containing(&s1.dir, &list.lines().last().unwrap()[..12]), [""; 0]);
+    for secret in [&token.parse::<Invitation>().unwrap().secret(), &token] {
+        assert_eq!(containing(&s1.dir, secret), [""; 0]);
+    }
+}
+
+#[test]
+fn the_agent_ca_lasts_30_years() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    s1.ok(&format!("init {}", s1.flags()));
+    let ca = pem::parse(fs::read(s1.file("cluster/ca.pem")).unwrap()).unwrap();
+    // In DER, a year has two digits before 2050, and four from then on.
+    let validity = regex::bytes::Regex::new(r"\x17\x0d(\d\d)\d{10}Z\x18\x0f20(\d\d)").unwrap();
+    let (_, years) = validity.captures(ca.contents()).expect("a validity").extract::<2>();
+    let [from, to] = years.map(|year| str::from_utf8(year).unwrap().parse::<u8>().unwrap());
+    // Its years have no leap days.
+    assert!((29..=30).contains(&(to - from)), "from {from} to {to}");
+}
+
+#[test]
+fn envoy_and_acme_get_no_token_of_the_host() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    s1.ok(&format!("init {}", s1.flags()));
+    for (line, has_token) in
+        [("members", true), ("acme", false), ("connect envoy -bootstrap -sidecar-for=web", false)]
+    {
+        let agent = TcpListener::bind("127.0.0.11:8500").unwrap();
+        agent.set_nonblocking(true).unwrap();
+        let _command = s1.spawn("", line);
+        let ((stream, _), _) = until(line, SOON, || agent.accept().map_err(|e| e.to_string()));
+        stream.set_nonblocking(false).unwrap();
+        let lines = BufReader::new(stream).lines().map(Result::unwrap);
+        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        let is_token = |line: &String| line.to_lowercase().starts_with("x-consul-token");
+        assert!(!head.is_empty() && head.iter().any(is_token) == has_token, "{line}: {head:?}");
+    }
 }

@@ -88,3 +88,19 @@ fn a_key_expires_and_wakes_those_who_wait() {
         assert!(reply.status == 400 && reply.body.contains("such as 30s"), "{}", reply.body);
     }
 }
+
+#[test]
+fn a_new_leader_lets_a_client_refresh_an_overdue_key() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("agent-one", "127.0.0.10").server();
+    let mut one = spec.start();
+    one.says("/v1/status/leader", "\"127.0.0.10:8300\"", SOON);
+    put(&one, "job?ttl=5s", "v");
+    one.kill();
+    std::thread::sleep(Duration::from_secs(5));
+    let one = spec.start();
+    one.says("/v1/kv/job?raw", "v", SOON);
+    let refresh = br#"[{"KV": {"Verb": "expire", "Key": "job", "TTL": "1h"}}]"#;
+    let reply = http::request_with(one.http(), "PUT", "/v1/txn", refresh).unwrap();
+    assert_eq!(reply.status, 200, "{}", reply.body);
+}

@@ -3,6 +3,7 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use crate::support::{Agent, Process, binary, http, lab, process::exists, require, until};
 
@@ -113,4 +114,28 @@ fn a_session_is_renewed_on_a_new_connection_before_the_dead_one_ends() {
     assert!(Command::new("nft").arg(rules).status().unwrap().success());
     assert_eq!(client.put(&format!("/v1/session/renew/{}", session.as_str().unwrap())).status, 200);
     assert!(ports().iter().any(|port| dead.contains(port)), "it has waited for the kernel");
+}
+
+#[test]
+fn a_transaction_is_fenced_by_the_lock_index() {
+    let Some(lab) = lab!() else { return };
+    let a = lab.agent("agent-one", "127.0.0.11").server().start();
+    a.says("/v1/status/leader", "\"127.0.0.11:8300\"", SOON);
+    let session = a.put("/v1/session/create").json()["ID"].take();
+    let change = |verb: &str| {
+        let path = format!("/v1/kv/leader?{verb}={}", session.as_str().unwrap());
+        assert_eq!(a.put(&path).body, "true");
+        a.get("/v1/kv/leader").json()[0]["LockIndex"].take()
+    };
+    let write = |index: &Value| {
+        let check = json!({"Verb": "check-lock-index", "Key": "leader", "Index": index});
+        let body = json!([{"KV": check}, {"KV": {"Verb": "set", "Key": "state"}}]).to_string();
+        http::request_with(a.http(), "PUT", "/v1/txn", body.as_bytes()).unwrap().status
+    };
+    let first = change("acquire");
+    assert_eq!(write(&first), 200);
+    change("release");
+    assert_eq!(write(&first), 409);
+    let second = change("acquire");
+    assert_eq!([write(&first), write(&second)], [409, 200]);
 }

@@ -164,4 +164,11 @@ fn a_name_can_have_several_tags() {
     assert_eq!(one.put("/v1/agent/service/maintenance/i6?enable=true").status, 200);
     has_ports(&one, "a.b.web.service", None);
     has_ports(&one, "b.a.web.service", Some(&[1, 2]));
+
+    // `_tcp` omits instances with only the tag `udp`, unless all have that tag.
+    add("log", 7, &["udp"]);
+    add("log", 8, &["udp", "tcp"]);
+    has_ports(&one, "_log._tcp.service", Some(&[7, 8]));
+    add("log", 9, &[]);
+    has_ports(&one, "_log._tcp.service", Some(&[8, 9]));
 }

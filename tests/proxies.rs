@@ -3,17 +3,24 @@
 use std::{
     io::{self, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
+    sync::Arc,
     thread,
     time::Duration,
 };
 
 use hickory_proto::{op::ResponseCode, rr::RecordType};
+use net_tokio::proxy::{
+    Proxy,
+    destinations::{Destinations, Subscribe},
+    plan::{Destination, Endpoints},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::support::{Agent, binary, eventually, http, lab, process::Process};
+use crate::support::{Agent, Lab, binary, eventually, http, lab, process::Process, until};
 
 const SOON: Duration = Duration::from_secs(30);
+const DAY: Duration = Duration::from_hours(24);
 
 /// A service that sends everything back, until the other side ends.
 fn echo(at: &str) {
@@ -100,6 +107,13 @@ impl Drop for Heir {
     }
 }
 
+fn reload(proxy: &mut Process) -> Heir {
+    proxy.signal(Signal::HUP);
+    let line = proxy.line("replaced: pid=", SOON).text;
+    let id = line.split("pid=").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
+    Heir(Pid::from_raw(id.unwrap()).unwrap())
+}
+
 #[test]
 fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
     let Some(lab) = lab!() else { return };
@@ -132,10 +146,7 @@ fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
 
     let mut open = TcpStream::connect("127.0.0.1:5000").unwrap();
     assert!(is_open(&mut open));
-    near.signal(Signal::HUP);
-    let line = near.line("replaced: pid=", SOON).text;
-    let id = line.split("pid=").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
-    let _heir = Heir(Pid::from_raw(id.unwrap()).unwrap());
+    let _heir = reload(&mut near);
     assert!(is_open(&mut open) && answers("127.0.0.1:5000"), "{}", near.tail());
     drop(open);
     eventually("the old process exits with its last connection", SOON, || near.ended().is_some());
@@ -256,4 +267,115 @@ fn upstreams_reach_other_datacenters() {
     eventually("web reaches db", SOON, || answers("127.0.0.1:5000") && answers("127.0.0.1:5001"));
     assert_eq!(two.run(&["intention", "create", "-deny", "web", "db"]).code, Some(0));
     eventually("the rule there counts", SOON, || !answers("127.0.0.1:5000"));
+}
+
+/// A server with default deny, on which port 5000 leads `shop` to `db`.
+fn closed_host(lab: &Lab) -> Agent {
+    let hcl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }
+        service { name = "db" port = 7000 }
+        service { name = "shop" connect { sidecar_service { proxy { upstreams = [
+            { destination_name = "db", local_bind_port = 5000 },
+        ] } } } }"#;
+    let agent = lab.agent("one", "127.0.0.11").server().arg(hcl).start();
+    echo("127.0.0.1:7000");
+    let intention = ["intention", "create", "-token=root", "shop", "db"];
+    eventually("there is a leader", SOON, || agent.run(&intention).code == Some(0));
+    agent
+}
+
+/// Creates a token for the proxy of [`closed_host`]. Returns its secret and its accessor.
+fn proxy_token(agent: &Agent, ttl: &str) -> [String; 2] {
+    let token = json!({
+        "ServiceIdentities": [{ "ServiceName": "db" }, { "ServiceName": "shop" }],
+        "NodeIdentities": [{ "NodeName": "one", "Datacenter": "dc1" }],
+        "ExpirationTTL": ttl,
+    });
+    let (path, body) = ("/v1/acl/token?token=root", token.to_string());
+    let made = http::request_with(agent.http(), "PUT", path, body.as_bytes()).unwrap().json();
+    ["SecretID", "AccessorID"].map(|field| made[field].as_str().unwrap().to_owned())
+}
+
+fn connect_to_db() -> TcpStream {
+    let connect = || {
+        let mut stream = TcpStream::connect("127.0.0.1:5000").map_err(|e| e.to_string())?;
+        is_open(&mut stream).then_some(stream).ok_or_else(|| "it is reset".to_owned())
+    };
+    until("shop reaches db", SOON, connect).0
+}
+
+#[test]
+fn a_reload_reads_the_token_file_and_ends_no_connection() {
+    let Some(lab) = lab!() else { return };
+    let agent = closed_host(&lab);
+    let [secret, accessor] = proxy_token(&agent, "1h");
+    let variable = format!("CONSUL_HTTP_TOKEN_FILE={}", lab.write("token", &secret).display());
+    let (program, address) = (binary::path().to_str().unwrap(), "-http-addr=127.0.0.11:8500");
+    let words = [variable.as_str(), program, "connect", "proxy", address, "-virtual=false"];
+    let mut old = Process::start("env".as_ref(), &words);
+    let mut before = connect_to_db();
+
+    lab.write("token", &proxy_token(&agent, "1h")[0]);
+    let _heir = reload(&mut old);
+    assert!(is_open(&mut before), "{}", old.tail());
+    drop(before);
+    eventually("the old process exits", SOON, || old.ended().is_some());
+    let mut after = connect_to_db();
+    assert_eq!(
+        agent.request("DELETE", &format!("/v1/acl/token/{accessor}?token=root")).status,
+        200
+    );
+    // Once the proxy obeys this later change, it would also have noticed the deletion.
+    let body = br#"{"Name": "a/b", "ID": "later", "Port": 7001}"#;
+    let path = "/v1/agent/service/register?token=root";
+    assert_eq!(http::request_with(agent.http(), "PUT", path, body).unwrap().status, 200);
+    old.line("service left out", SOON);
+    assert!(is_open(&mut after), "{}", old.tail());
+    connect_to_db();
+}
+
+/// It waits for a minute, the shortest lifetime of a token.
+#[test]
+fn connections_end_when_the_token_of_the_proxy_expires() {
+    let Some(lab) = lab!() else { return };
+    let agent = closed_host(&lab);
+    let [secret, _] = proxy_token(&agent, "1m");
+    let _proxy = proxy(&agent, &["-virtual=false", &format!("-token={secret}")]);
+    let mut open = connect_to_db();
+    open.set_read_timeout(Some(4 * SOON)).unwrap();
+    assert_eq!(open.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    assert!(ask("127.0.0.1:5000", "hello").is_err());
+}
+
+#[test]
+fn the_registration_of_a_stopped_proxy_stays_for_three_days() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("one", "127.0.0.11").server();
+    let mut agent = spec.start();
+    let mut host = proxy(&agent, &["-virtual=false"]);
+    let is_registered = |agent: &Agent| agent.get("/v1/agent/service/quorate-proxy").status == 200;
+    eventually("it is registered", SOON, || is_registered(&agent));
+    host.signal(Signal::TERM);
+    host.wait(SOON);
+    agent.terminate();
+    agent.process.wait(SOON);
+    // The API does not show `deregister_critical_service_after`.
+    let saved = std::fs::read_to_string(spec.data().join("services.json")).unwrap();
+    assert!(saved.contains(&(3 * DAY).as_secs().to_string()), "{saved}");
+    assert!(is_registered(&spec.start()));
+}
+
+/// Only these can be reached while the agent is down.
+#[tokio::test(start_paused = true)]
+async fn a_proxy_keeps_the_instances_of_a_service_for_a_week_after_its_last_connection() {
+    let proxy = Arc::new(Proxy::new(false));
+    let subscribe: Subscribe = Box::new(|_, _| tokio::spawn(async {}).abort_handle());
+    let all = Destinations::new(subscribe, Arc::clone(&proxy));
+    let db = Destination { name: "db".into(), ..Destination::default() };
+    proxy.set_reach(&all.get(&db), Endpoints::default());
+    let second = Duration::from_secs(1);
+    for (time, known) in [(7 * DAY - second, 1), (2 * second, 0)] {
+        tokio::time::advance(time).await;
+        all.tidy();
+        assert_eq!(all.known().len(), known);
+    }
 }

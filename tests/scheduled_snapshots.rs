@@ -4,14 +4,21 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
+    thread::sleep,
     time::Duration,
 };
 
-use crate::support::{eventually, lab, quorate};
+use crate::{
+    data_dir::mount_tmpfs,
+    support::{Spec, eventually, lab, quorate},
+};
 
 const SOON: Duration = Duration::from_secs(60);
 const TOKEN: &str = "11111111-2222-3333-4444-555555555555";
 const ACLS: &str = r#"-hcl=acl { enabled = true, default_policy = "deny" }"#;
+const EACH_SECOND: &str = r#"-hcl=snapshots { interval = "1s" }"#;
+/// Time in which snapshots would come with [`EACH_SECOND`].
+const SOME_INTERVALS: Duration = Duration::from_secs(3);
 
 fn files(dir: &Path) -> Vec<PathBuf> {
     let all = fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
@@ -114,4 +121,56 @@ fn errors_name_the_smallest_number_and_the_largest_unit() {
         let out = quorate(&["validate", file.to_str().unwrap()]);
         assert!(out.code == Some(1) && out.stderr.contains(want), "{out:?}");
     }
+}
+
+#[test]
+fn a_server_without_a_leader_saves_nothing() {
+    let Some(lab) = lab!() else { return };
+    let specs = [("s1", "127.0.0.11"), ("s2", "127.0.0.12")].map(|(name, ip)| {
+        let spec = lab.agent(name, ip).arg("-server").arg("-bootstrap-expect=2");
+        spec.arg("-retry-join=127.0.0.11").arg(EACH_SECOND)
+    });
+    let servers = specs.each_ref().map(Spec::start);
+    servers[0].line("snapshot saved and verified", SOON);
+    servers.into_iter().for_each(|mut server| server.kill());
+    let dir = specs[0].data().join("snapshots");
+    let before = files(&dir);
+    let alone = specs[0].start();
+    sleep(SOME_INTERVALS);
+    assert_eq!(files(&dir), before);
+    let _other = specs[1].start();
+    alone.line("snapshot saved and verified", SOON);
+}
+
+#[test]
+fn a_slow_command_is_not_killed_and_the_next_snapshot_waits_for_it() {
+    let Some(lab) = lab!() else { return };
+    let busy = lab.write("busy", "");
+    let script = format!("while [ -e {} ]; do sleep 0.1; done", busy.display());
+    let command = format!(r#"-hcl=snapshots {{ command = ["sh", "-c", "{script}", "{{}}"] }}"#);
+    let spec = lab.agent("s1", "127.0.0.11").server().arg(EACH_SECOND).arg(command);
+    let server = spec.start();
+    server.line("snapshot saved and verified", SOON);
+    sleep(SOME_INTERVALS);
+    let count = || files(&spec.data().join("snapshots")).len();
+    assert_eq!(count(), 1);
+    fs::remove_file(busy).unwrap();
+    eventually("the next one is saved", SOON, || count() > 1);
+    assert!(server.process.lines_with("snapshot failed").is_empty(), "{}", server.tail());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn a_snapshot_leaves_free_space_and_is_retried() {
+    let Some(lab) = lab!(private) else { return };
+    let dir = lab.path("backups");
+    mount_tmpfs(&dir, "size=70m");
+    let filler = dir.join("filler");
+    fs::write(&filler, vec![1; 7 << 20]).unwrap();
+    let place = format!("-hcl=snapshots {{ dir = {dir:?} }}");
+    let server = lab.agent("s1", "127.0.0.11").server().arg(EACH_SECOND).arg(place).start();
+    let line = server.line("scheduled snapshot failed", SOON).text;
+    assert!(line.contains("MiB free") && files(&dir).is_empty(), "{line}");
+    fs::remove_file(filler).unwrap();
+    server.line("snapshot saved and verified", SOON);
 }
