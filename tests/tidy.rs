@@ -2,6 +2,7 @@
 //! the deterministic crates.
 
 mod ci;
+mod guarantees;
 mod platforms;
 
 use std::{

@@ -1,0 +1,117 @@
+//! Checks that each guarantee in docs/guarantees.md names a check that exists.
+
+use std::fs;
+
+use super::{Source, root, sources};
+
+/// The pages of the manual whose guarantees the table lists.
+const PAGES: [&str; 7] = [
+    "store.md",
+    "services.md",
+    "architecture.md",
+    "access.md",
+    "proxy.md",
+    "secure-cluster.md",
+    "recovery.md",
+];
+
+/// Where checks are looked up.
+struct Repository {
+    sources: Vec<Source>,
+    /// The text of docs/simulator.md.
+    simulator: String,
+}
+
+impl Repository {
+    fn read() -> Self {
+        Self { sources: sources(), simulator: read("simulator.md") }
+    }
+
+    fn has_test(&self, path: &str, name: &str) -> bool {
+        let Some(source) = self.sources.iter().find(|s| s.path == path) else { return false };
+        let head = format!("fn {name}(");
+        let Some(at) = source.lines.iter().position(|l| l.contains(&head)) else { return false };
+        let above = source.lines[..at].iter().rev().map(|line| line.trim());
+        let mut attributes = above.take_while(|line| line.starts_with("#["));
+        attributes.any(|a| a == "#[test]" || a.starts_with("#[tokio::test"))
+    }
+
+    fn has_invariant(&self, name: &str) -> bool {
+        let literal = format!("\"{name}\"");
+        let simulator = self.sources.iter().filter(|s| s.is_in("sim/") && !s.is_test());
+        let mut rows = self.simulator.lines().filter_map(|line| cells(line).first().copied());
+        rows.any(|cell| quoted(cell).any(|documented| documented == name))
+            && simulator.flat_map(Source::code).any(|(_, line)| line.contains(&literal))
+    }
+
+    fn has_check(&self, check: &str) -> bool {
+        match check.split_once("::") {
+            Some((path, name)) => self.has_test(path, name),
+            None if check.starts_with("scripts/") => root().join(check).is_file(),
+            None => self.has_invariant(check),
+        }
+    }
+
+    /// What is wrong with a table that should have rows for these pages.
+    fn findings(&self, table: &str, pages: &[&str]) -> Vec<String> {
+        let (mut findings, mut missing, mut page) = (Vec::new(), pages.to_vec(), None);
+        // The first two rows are the head.
+        for row in table.lines().filter(|line| line.starts_with('|')).skip(2) {
+            match cells(row)[..] {
+                [link, "", ""] if link.starts_with("**[") => {
+                    page = pages.iter().find(|page| link.ends_with(&format!("]({page})**")));
+                }
+                [guarantee, _, checks] if quoted(checks).next().is_some() => {
+                    missing.retain(|other| Some(other) != page);
+                    let unknown = quoted(checks).filter(|check| !self.has_check(check));
+                    findings.extend(unknown.map(|check| format!("{guarantee}: no check {check}")));
+                }
+                _ => findings.push(format!("{row} names no check")),
+            }
+        }
+        findings.extend(missing.iter().map(|page| format!("{page} has no rows")));
+        findings
+    }
+}
+
+fn read(page: &str) -> String {
+    fs::read_to_string(root().join("docs").join(page)).expect("a page of the manual")
+}
+
+/// The cells of a table's row. Other lines have none.
+fn cells(line: &str) -> Vec<&str> {
+    let inner = line.strip_prefix('|').and_then(|rest| rest.strip_suffix('|'));
+    inner.into_iter().flat_map(|inner| inner.split('|')).map(str::trim).collect()
+}
+
+/// What stands in backticks.
+fn quoted(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+#[test]
+fn each_guarantee_has_a_check() {
+    let findings = Repository::read().findings(&read("guarantees.md"), &PAGES);
+    assert!(findings.is_empty(), "docs/guarantees.md:\n{}", findings.join("\n"));
+}
+
+#[test]
+fn missing_checks_are_found() {
+    let repository = Repository::read();
+    for (checks, count) in [
+        ("`lost-write`, `scripts/try-proxy`, `tests/tidy.rs::no_leftovers`", 0),
+        ("`lost-write`, `lost-nothing`", 1),
+        // A word of scenarios is documented and in the sources, but is no invariant.
+        ("`heal`", 1),
+        ("`scripts/try-nothing`", 1),
+        ("`tests/tidy.rs::nothing`, `tests/nothing.rs::no_leftovers`", 2),
+        // A helper is no test.
+        ("`tests/tidy.rs::root`", 1),
+        // The page then has no rows, either.
+        ("by hand", 2),
+    ] {
+        let table = format!("| G | B | C |\n|-|-|-|\n| **[A](a.md)** | | |\n| a | | {checks} |\n");
+        assert_eq!(repository.findings(&table, &["a.md"]).len(), count, "{checks}");
+        assert_eq!(repository.findings(&table, &["a.md", "b.md"]).len(), count + 1, "{checks}");
+    }
+}
