@@ -128,7 +128,9 @@ impl User {
         let mut body = json!({"Node": node, "Address": "192.0.2.1", "Service": {
             "Service": "typed-proxy", "Kind": "connect-proxy", "Port": 80, "Tags": ["a"],
             "Meta": {"a": "b"}, "Weights": {"Passing": 2, "Warning": 1},
-            "Proxy": {"DestinationServiceName": "typed", "LocalServicePort": 8, "Upstreams": [upstream]},
+            "Proxy": {
+                "DestinationServiceName": "typed", "LocalServicePort": 8, "Upstreams": [upstream],
+            },
         }});
         let pointer = random.pick(&leaves(&body["Service"], String::new()));
         let field = body["Service"].pointer_mut(&pointer)?;
