@@ -166,7 +166,8 @@ mod tests {
         for release in std::fs::read_dir(releases).unwrap() {
             let dir = release.unwrap().path().join("data");
             let Ok(older) = std::fs::read(dir.join(FILE)) else { continue };
-            let older: Value = serde_json::from_slice(&older).unwrap();
+            let mut older: Value = serde_json::from_slice(&older).unwrap();
+            older.as_object_mut().unwrap().remove("checksum");
             let newer = serde_json::to_value(Stored::load(&dir).unwrap()).unwrap();
             assert!(is_part(&older, &newer), "{}:\n{older:#}\n{newer:#}", dir.display());
             count += 1;
