@@ -21,7 +21,7 @@ const WAN_PORT: u16 = 8302;
 pub(crate) struct HostState {
     /// When its agent was started. `None`: it does not run, or was told to exit.
     pub(crate) started_at: Option<Duration>,
-    /// Whether it was told to exit. The others then wait for its return.
+    /// Whether it was told to exit, and still runs. The others then wait for its return.
     pub(crate) is_stopping: bool,
     pub(crate) address: Option<IpAddr>,
     pub(crate) faults: Faults,
@@ -132,7 +132,9 @@ impl Conditions {
 
     /// Something has happened to a host that its state does not show.
     pub(crate) fn disturb(&mut self, host: usize) {
-        self.settles_at.get_mut(host).into_iter().for_each(|at| *at = self.now + RECOVERY);
+        if let Some(at) = self.settles_at.get_mut(host) {
+            *at = (self.now + RECOVERY).max(*at);
+        }
     }
 
     pub(crate) fn disturb_all(&mut self) {
@@ -215,7 +217,8 @@ impl Conditions {
     /// Since when a sound agent must know that the agent of another host does not run.
     pub(crate) fn missed_since(&self, host: usize, gone: usize) -> Option<Duration> {
         let is_sound = self.hosts.iter().all(|state| !state.is_degraded());
-        let is_gone = self.hosts.get(gone)?.started_at.is_none() && self.partial_faults() == 0;
+        let HostState { started_at, is_stopping, .. } = self.hosts.get(gone)?;
+        let is_gone = started_at.is_none() && !is_stopping && self.partial_faults() == 0;
         self.linked_since(host, host).filter(|_| is_sound && is_gone)?;
         // An agent that hears nobody takes itself for cut off, and keeps all instances in DNS.
         (0..self.hosts.len())

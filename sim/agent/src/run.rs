@@ -300,7 +300,7 @@ impl World {
             let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
             HostState {
                 started_at: is_running.then_some(program.started_at),
-                is_stopping: program.returns_at.is_some(),
+                is_stopping: program.returns_at.is_some() && program.process.borrow().is_some(),
                 address,
                 faults,
                 is_full: lock(&machine.disk).is_full,

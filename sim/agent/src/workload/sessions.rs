@@ -231,7 +231,8 @@ impl Job<'_> {
             let began = self.user.now();
             match self.exists().await? {
                 Some((false, _)) if self.cause == Cause::NotRenewed => {
-                    return Some(self.expect_reason());
+                    self.expect_reason();
+                    return Some(());
                 }
                 Some((false, _)) => return Some(()),
                 Some((true, _)) => {
