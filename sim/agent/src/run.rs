@@ -37,7 +37,7 @@ use crate::{
     network::{Blackout, Faults, Link, Network, TICK},
     process::{self, Installed, Machine, Process},
     random::Random,
-    scenario::Scenario,
+    scenario::{Kind, Scenario},
     snapshots,
     socket::Stack,
     workload::{User, echo},
@@ -63,9 +63,10 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     let checks = Arc::new(Mutex::new(Checks::default()));
     lock(&checks).keeps_events = keeps_events;
-    // The conditions say nothing about a second datacenter, or about Consul.
+    // The conditions show none of these, which give agents a reason to warn.
     lock(&checks).expects_quiet_logs =
-        ["wan", "consul", "operator"].iter().all(|f| !scenario.has(f));
+        ["wan", "consul", "operator"].iter().all(|f| !scenario.has(f))
+            && [Kind::Clock, Kind::Tear].into_iter().all(|kind| !scenario.has_step(kind));
     lock(&checks).conditions = Conditions::new(scenario.servers, scenario.primary());
     let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
     lock(&checks).check("panic", cfg!(tokio_unstable), why);
@@ -214,7 +215,7 @@ impl World {
         self.converge(STARTUP)?;
         lock(&self.checks).is_gentle = self.scenario.steps.iter().all(|s| GENTLE.contains(&s.kind));
         lock(&self.checks).has_restarted = false;
-        let mut last_ms = 0;
+        let (ready_at, mut last_ms) = (self.machines[0].now(), 0);
         for step in self.scenario.steps.clone() {
             self.wait(Duration::from_millis(step.at_ms - last_ms))?;
             last_ms = step.at_ms;
@@ -233,7 +234,7 @@ impl World {
         let user = self.users[0].clone();
         self.wait_for(async move { user.expect_created_keys().await })?;
         self.wait(AFTERMATH)?;
-        self.rest()
+        self.rest(ready_at)
     }
 
     fn now(&self) -> Duration {

@@ -1,7 +1,10 @@
 //! The end of a run: the clients stop, and the cluster must come to rest. In a long rest, the
 //! agents must also agree on their history, and have it on disk with their catalog.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use serde_json::Value;
 
@@ -14,6 +17,8 @@ const SHORT_REST: Duration = Duration::from_secs(5);
 /// Longer than the time between two saves of the catalog, and two comparisons of the history.
 const LONG_REST: Duration = Duration::from_secs(65);
 const LONG_REST_PERCENT: u64 = 12;
+/// The history of a new agent begins this long after it has the catalog, at the latest.
+const HISTORY_DELAY: Duration = Duration::from_secs(5);
 /// Time in which an agent that is alone answers after its start.
 const START_TIME: Duration = Duration::from_secs(4);
 
@@ -33,17 +38,22 @@ impl World {
         [datagrams, segments, connections, lock(&self.machines[host].disk).syncs]
     }
 
-    pub(super) fn rest(&mut self) -> Option<()> {
+    /// `ready_at`: the time on the wall clocks when the cluster was ready.
+    pub(super) fn rest(&mut self, ready_at: SystemTime) -> Option<()> {
         let programs = std::mem::take(&mut lock(&self.checks).programs);
         programs.iter().for_each(tokio::task::AbortHandle::abort);
         self.wait(WIND_DOWN)?;
         let before: Vec<_> = (0..self.scenario.members()).map(|host| self.usage(host)).collect();
         self.wait(SHORT_REST)?;
-        let is_rebuilt = self.scenario.has_step(Kind::Restore);
-        let remark = if is_rebuilt { ", after the loss of all servers" } else { "" };
+        // Known failures are matched by these.
+        let remark = |applies, text| if applies { text } else { "" };
+        let rebuilt =
+            remark(self.scenario.has_step(Kind::Restore), ", after the loss of all servers");
+        let moved = remark(self.moves > 0, ", after a change of an address");
         for (host, before) in before.into_iter().enumerate() {
             let is_client = (self.scenario.servers..self.scenario.primary()).contains(&host);
-            for (((what, limits), old), new) in LIMITS.iter().zip(before).zip(self.usage(host)) {
+            let used = before.into_iter().zip(self.usage(host)).zip([rebuilt, "", moved, ""]);
+            for ((what, limits), ((old, new), remark)) in LIMITS.iter().zip(used) {
                 let holds = new - old <= limits[usize::from(!is_client)];
                 lock(&self.checks).check("rest", holds, || {
                     format!("in {SHORT_REST:?}, n{} has {} {what}{remark}", host + 1, new - old)
@@ -52,17 +62,21 @@ impl World {
         }
         self.tick()?;
         let is_long = Random::new(self.scenario.seed, "rest").percent(LONG_REST_PERCENT);
-        if is_long && !self.scenario.has("consul") { self.rest_longer() } else { Some(()) }
+        if !is_long || self.scenario.has("consul") {
+            return Some(());
+        }
+        let since = (ready_at + HISTORY_DELAY).duration_since(UNIX_EPOCH).ok()?;
+        self.rest_longer(since.as_secs())
     }
 
-    fn read(&mut self, host: usize, path: &'static str) -> Option<Result<Value, String>> {
+    fn read(&mut self, host: usize, path: String) -> Option<Result<Value, String>> {
         let client = self.users[host].client.clone();
         self.wait_for(async move { Ok(client.ask(&format!("GET {path}"), "").await?.json()) })
     }
 
     /// The registrations in the history of an agent.
-    fn history(&mut self, host: usize) -> Option<Result<BTreeSet<String>, String>> {
-        let all = self.read(host, "/v1/quorate/history?service=app")?;
+    fn history(&mut self, host: usize, since: u64) -> Option<Result<BTreeSet<String>, String>> {
+        let all = self.read(host, format!("/v1/quorate/history?service=app&since={since}"))?;
         let line = |change: &Value| format!("{} {}", change["Time"], change["Text"]);
         let is_registration = |change: &&Value| change["Kind"] == "service";
         let changes = |all: Value| {
@@ -71,17 +85,18 @@ impl World {
         Some(all.map(changes))
     }
 
-    fn rest_longer(&mut self) -> Option<()> {
+    /// `since`: the start of the history that all agents have, in seconds since 1970.
+    fn rest_longer(&mut self, since: u64) -> Option<()> {
         self.wait(LONG_REST)?;
         let host = self.random.bits() as usize % self.scenario.primary();
-        let history = self.history(host)?;
+        let history = self.history(host, since)?;
         // A new agent begins with the leader's history, and a clock step moves what it has noted.
         let is_comparable = (0..self.scenario.primary()).all(|h| self.scenario.keeps_disk(h))
             && ![Kind::Clock, Kind::Damage, Kind::Clone]
                 .into_iter()
                 .any(|k| self.scenario.has_step(k));
         for other in (0..self.scenario.primary()).filter(|_| is_comparable) {
-            let theirs = self.history(other)?;
+            let theirs = self.history(other, since)?;
             lock(&self.checks).check("history", history.is_ok() && theirs == history, || {
                 format!(
                     "n{} and n{} differ: {}",
@@ -95,7 +110,7 @@ impl World {
         (0..self.machines.len()).for_each(|host| self.power_off(host));
         self.start(host);
         self.wait(START_TIME)?;
-        let kept = self.history(host)?;
+        let kept = self.history(host, since)?;
         lock(&self.checks).check("history", kept == history, || {
             format!(
                 "a power failure has changed it at n{}: {}",
@@ -111,7 +126,7 @@ impl World {
     }
 
     fn external_ports(&mut self, host: usize) -> Option<Result<BTreeSet<String>, String>> {
-        let all = self.read(host, "/v1/catalog/service/far")?;
+        let all = self.read(host, "/v1/catalog/service/far".into())?;
         let line = |one: &Value| format!("{} {}", one["Node"], one["ServiceTags"]);
         Some(all.map(|all| all.as_array().into_iter().flatten().map(line).collect()))
     }
