@@ -203,6 +203,10 @@ impl Conditions {
         self.healthy_from.get(host).copied().filter(|at| *at <= self.now && !self.is_suspended)
     }
 
+    pub(crate) fn has_full_disk(&self, host: usize) -> bool {
+        self.hosts.get(host).is_some_and(|state| state.is_full)
+    }
+
     /// When the agent that runs now was started.
     pub(crate) fn started_at(&self, host: usize) -> Option<Duration> {
         self.hosts.get(host)?.started_at
