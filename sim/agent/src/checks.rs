@@ -325,7 +325,10 @@ impl Checks {
             self.refusing.insert(host);
         }
         if self.refusing.contains(&host) {
-            self.check("deleted-token", !works, || format!("it works again at n{}", host + 1));
+            let is_full = self.conditions.is_full_server(host);
+            let remark = if is_full { ", a server whose disk is full" } else { "" };
+            let why = || format!("it works again at n{}{remark}", host + 1);
+            self.check("deleted-token", !works, why);
         }
     }
 }

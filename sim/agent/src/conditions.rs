@@ -203,8 +203,8 @@ impl Conditions {
         self.healthy_from.get(host).copied().filter(|at| *at <= self.now && !self.is_suspended)
     }
 
-    pub(crate) fn has_full_disk(&self, host: usize) -> bool {
-        self.hosts.get(host).is_some_and(|state| state.is_full)
+    pub(crate) fn is_full_server(&self, host: usize) -> bool {
+        host < self.servers && self.hosts[host].is_full
     }
 
     /// When the agent that runs now was started.

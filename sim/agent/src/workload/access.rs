@@ -482,11 +482,7 @@ impl Round<'_> {
     /// A verdict shows how new a replica is at least. A deleted token never works again.
     fn learn(&self, host: usize, began: &Beginning, asked: (usize, &Probe), got: Verdict) {
         let is_revived = began.refused.contains(&(host, asked.0)) && got != Verdict::UnknownToken;
-        let is_full = self.user.checks().conditions.has_full_disk(host);
-        let remark = if is_full { ", whose disk is full" } else { "" };
-        self.check("deleted-token", !is_revived, || {
-            format!("it works again at n{}{remark}", host + 1)
-        });
+        self.check("deleted-token", !is_revived, || format!("it works again at n{}", host + 1));
         let (mut state, now) = (self.state.borrow_mut(), self.user.checks().now());
         let floor = began.floors[host];
         let window = state.versions.since(floor);
