@@ -318,15 +318,13 @@ impl Checks {
     }
 
     /// An agent has accepted the revocable token, or has said that it does not exist.
-    pub(crate) fn token(&mut self, host: usize, works: bool) {
+    pub(crate) fn token(&mut self, host: usize, works: bool, remark: &str) {
         // New servers know no token until the restore, which says nothing about a failed deletion.
         if self.revoked.is_some_and(|is_acknowledged| is_acknowledged || self.epoch == 0) && !works
         {
             self.refusing.insert(host);
         }
         if self.refusing.contains(&host) {
-            let is_full = self.conditions.is_full_server(host);
-            let remark = if is_full { ", a server whose disk is full" } else { "" };
             let why = || format!("it works again at n{}{remark}", host + 1);
             self.check("deleted-token", !works, why);
         }
@@ -354,7 +352,7 @@ mod tests {
         assert_eq!(broken(hold), Some("two-holders"));
         let revive = |c: &mut Checks| {
             c.revoked = Some(true);
-            [true, false, true].into_iter().for_each(|works| c.token(0, works));
+            [true, false, true].into_iter().for_each(|works| c.token(0, works, ""));
         };
         assert_eq!(broken(revive), Some("deleted-token"));
     }

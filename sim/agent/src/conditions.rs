@@ -203,10 +203,6 @@ impl Conditions {
         self.healthy_from.get(host).copied().filter(|at| *at <= self.now && !self.is_suspended)
     }
 
-    pub(crate) fn is_full_server(&self, host: usize) -> bool {
-        host < self.servers && self.hosts[host].is_full
-    }
-
     /// When the agent that runs now was started.
     pub(crate) fn started_at(&self, host: usize) -> Option<Duration> {
         self.hosts.get(host)?.started_at

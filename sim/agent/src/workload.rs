@@ -166,7 +166,10 @@ impl User {
             if self.checks().revoked.is_some()
                 && let Ok(works) = self.token_works(REVOCABLE).await
             {
-                self.checks().token(self.host(), works);
+                let clients = self.scenario.servers..self.scenario.primary();
+                let is_full = !clients.contains(&self.host()) && lock(&self.machine.disk).is_full;
+                let remark = if is_full { ", a server whose disk is full" } else { "" };
+                self.checks().token(self.host(), works, remark);
             }
         }
     }
