@@ -327,6 +327,8 @@ impl Checks {
         if self.refusing.contains(&host) {
             let why = || format!("it works again at n{}{remark}", host + 1);
             self.check("deleted-token", !works, why);
+            // After a known failure, the agent has to refuse it again first.
+            self.refusing.retain(|refusing| *refusing != host || !works);
         }
     }
 }
