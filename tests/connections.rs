@@ -33,11 +33,11 @@ pub(crate) fn get(agent: &Agent, path: &str) -> (u16, Value) {
     ask(agent, "GET", path, &Value::Null)
 }
 
-/// Whether a certificate counts for somebody who knows these authorities.
-pub(crate) fn is_accepted(lab: &Lab, certificate: &str, authorities: &str) -> bool {
+/// Whether a certificate counts for somebody who knows these CAs.
+pub(crate) fn is_accepted(lab: &Lab, certificate: &str, cas: &str) -> bool {
     let (chain, known) = (lab.path("chain.pem"), lab.path("known.pem"));
     std::fs::write(&chain, certificate).unwrap();
-    std::fs::write(&known, authorities).unwrap();
+    std::fs::write(&known, cas).unwrap();
     let mut verify = Command::new("openssl");
     verify.arg("verify").arg("-CAfile").arg(&known).arg("-untrusted").arg(&chain).arg(&chain);
     verify.output().expect("openssl starts").status.success()
@@ -103,7 +103,7 @@ fn many_rules_and_services_take_little_memory() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn a_new_authority_ends_no_connection() {
+fn a_new_ca_ends_no_connection() {
     let Some(lab) = lab!() else { return };
     require(&["openssl"]);
     let (server, client) = cluster(&lab, "");
@@ -473,7 +473,7 @@ fn tokens_decide_who_reports_and_who_sees_connections() {
 }
 
 #[test]
-fn requests_at_the_same_time_make_one_authority() {
+fn requests_at_the_same_time_make_one_ca() {
     let Some(lab) = lab!() else { return };
     let server = lab.agent("server", "127.0.0.11").server().start();
     eventually("it leads", SOON, || ask(&server, "PUT", "/v1/kv/a", &Value::Null).0 == 200);

@@ -1,5 +1,5 @@
 //! A cluster that issues its own certificates: a change from unencrypted connections to required
-//! certificates, new certificates, and new authorities, while clients write and look up names.
+//! certificates, new certificates, and new CAs, while clients write and look up names.
 
 use std::{
     collections::BTreeSet,
@@ -102,7 +102,7 @@ fn restart(agents: &mut [Agent], n: usize, spec: &Spec) {
 }
 
 #[test]
-fn certificates_and_authorities_change_without_an_outage() {
+fn certificates_and_cas_change_without_an_outage() {
     let Some(lab) = lab!() else { return };
     let key = quorate(&["keygen"]).stdout.trim().to_owned();
     let web = "service { name = \"web\" }";
@@ -143,15 +143,15 @@ fn certificates_and_authorities_change_without_an_outage() {
         (parts[0].clone(), parts[1..].concat())
     };
     let (_, first) = parts();
-    let (mut seen, mut authorities) = (BTreeSet::new(), first.clone());
+    let (mut seen, mut cas) = (BTreeSet::new(), first.clone());
     until("ten lifetimes", 10 * SOON, || {
         let (own, now) = parts();
         seen.insert(own);
-        authorities = now;
+        cas = now;
         if seen.len() < CERTIFICATES { Err(format!("{}", seen.len())) } else { Ok(()) }
     });
     let old: Vec<_> = first.split_inclusive("-----END CERTIFICATE-----\n").collect();
-    assert!(old.iter().all(|old| !authorities.contains(old)), "{first}{authorities}");
+    assert!(old.iter().all(|old| !cas.contains(old)), "{first}{cas}");
     // New connections work as well: to a new leader, and to HTTPS.
     let leader = agents[3].get("/v1/status/leader").body;
     let leader = NODES.iter().position(|(_, ip)| leader.contains(ip)).unwrap();
@@ -189,7 +189,7 @@ fn servers_elect_a_leader_after_their_certificates_have_expired() {
     start();
 }
 
-/// Each datacenter has authorities of its own, and replaces them.
+/// Each datacenter has CAs of its own, and replaces them.
 #[test]
 fn datacenters_accept_the_certificates_of_each_other() {
     let Some(lab) = lab!() else { return };
@@ -202,11 +202,11 @@ fn datacenters_accept_the_certificates_of_each_other() {
         spec.arg(format!("-encrypt={key}")).arg(format!("-hcl={issue}")).start()
     };
     let (here, mut there) = (start("one", "127.0.0.10", "dc1"), start("two", "127.0.0.11", "dc2"));
-    let authorities = |agent: &Agent| agent.get("/v1/connect/ca/roots?pem=true").body;
+    let cas = |agent: &Agent| agent.get("/v1/connect/ca/roots?pem=true").body;
     for agent in [&here, &there] {
-        eventually("a certificate", SOON, || authorities(agent).contains("CERTIFICATE"));
+        eventually("a certificate", SOON, || cas(agent).contains("CERTIFICATE"));
     }
-    assert_ne!(authorities(&here), authorities(&there));
+    assert_ne!(cas(&here), cas(&there));
     assert_eq!(here.run(&["join", "-wan", "127.0.0.11"]).code, Some(0));
     let works = |there: &Agent| {
         for (agent, other) in [(&here, "dc2"), (there, "dc1")] {
@@ -215,8 +215,8 @@ fn datacenters_accept_the_certificates_of_each_other() {
         }
     };
     works(&there);
-    let first = authorities(&here);
-    eventually("other authorities", SOON, || !authorities(&here).contains(&first));
+    let first = cas(&here);
+    eventually("other authorities", SOON, || !cas(&here).contains(&first));
     // New connections need new certificates.
     there.kill();
     there = start("two", "127.0.0.11", "dc2");

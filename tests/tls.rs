@@ -80,7 +80,7 @@ fn everybody_needs_a_certificate() {
     }
 }
 
-/// HTTPS has a certificate of the operator, whose authority the servers know.
+/// HTTPS has a certificate of the operator, whose CA the servers know.
 #[test]
 fn a_server_needs_a_certificate_for_its_datacenter() {
     let Some(lab) = lab!() else { return };
@@ -179,17 +179,17 @@ fn what_does_not_fit_together_is_found_before_the_start() {
     assert!(out.stderr.contains("has no private key in PEM format"), "{}", out.stderr);
 }
 
-/// Writes an authority, and a certificate that has expired.
+/// Writes a CA, and a certificate that has expired.
 pub(crate) fn write_expired(dir: &Path) {
     let (own, key) = (new_key().unwrap(), new_key().unwrap());
     let day = Duration::from_secs(86_400);
-    let authority = for_authority("An authority", day).unwrap();
+    let ca = for_authority("An authority", day).unwrap();
     let write = |name: &str, text: String| fs::write(dir.join(name), text).unwrap();
-    write("consul-agent-ca.pem", authority.self_signed(&own).unwrap().pem());
+    write("consul-agent-ca.pem", ca.self_signed(&own).unwrap().pem());
     let name = "server.dc1.consul";
     let mut certificate = for_agent(vec![name.to_owned()], name, day).unwrap();
     certificate.not_after = (SystemTime::now() - Duration::from_secs(60)).into();
-    write("old.pem", certificate.signed_by(&key, &Issuer::new(authority, own)).unwrap().pem());
+    write("old.pem", certificate.signed_by(&key, &Issuer::new(ca, own)).unwrap().pem());
     write("old-key.pem", key.serialize_pem());
 }
 

@@ -1,4 +1,4 @@
-//! `quorate tls ca create` and `tls cert create`: an authority of your own, and certificates for
+//! `quorate tls ca create` and `tls cert create`: a CA of your own, and certificates for
 //! agents and commands. The files are those of Consul's commands.
 
 use std::{io::Write as _, net::IpAddr, path::Path, process::ExitCode, time::Duration};
@@ -22,9 +22,9 @@ const SERVER_WARNING: &str = "\
     that are not server nodes. Store them as securely as CA keys.
 ";
 
-/// Creates an authority.
-pub(crate) fn create_authority(p: &Parsed) -> ExitCode {
-    finish(authority(p))
+/// Creates a CA.
+pub(crate) fn create_ca(p: &Parsed) -> ExitCode {
+    finish(write_ca(p))
 }
 
 /// Creates a certificate.
@@ -39,7 +39,7 @@ fn finish(done: Result<String, String>) -> ExitCode {
     }
 }
 
-fn authority(p: &Parsed) -> Result<String, String> {
+fn write_ca(p: &Parsed) -> Result<String, String> {
     let domain = p.one("domain").unwrap_or("consul");
     let files = [format!("{domain}-agent-ca.pem"), format!("{domain}-agent-ca-key.pem")];
     let key = new_key().map_err(|e| e.to_string())?;
@@ -92,12 +92,12 @@ fn certificate(p: &Parsed) -> Result<String, String> {
     let ca = p.one("ca").map_or_else(|| format!("{domain}-agent-ca.pem"), String::from);
     let ca_key = p.one("key").map_or_else(|| format!("{domain}-agent-ca-key.pem"), String::from);
     let wrong = |file: &str, e: &dyn std::fmt::Display| format!("cannot use {file}: {e}");
-    let authority = read(&ca)?;
-    let signer = CaSigner::from_pem(&authority, &read(&ca_key)?);
+    let ca_pem = read(&ca)?;
+    let signer = CaSigner::from_pem(&ca_pem, &read(&ca_key)?);
     let signer = signer.map_err(|e| wrong(&format!("{ca} and {ca_key}"), &e))?;
     let key = new_key().map_err(|e| e.to_string())?;
     let made = signer.sign(&params, &key.subject_public_key_info()).map_err(|e| e.to_string())?;
-    check_signed(&authority, &made).map_err(|e| wrong(&ca, &e))?;
+    check_signed(&ca_pem, &made).map_err(|e| wrong(&ca, &e))?;
     let files = |n: u32| {
         let start = format!("{datacenter}-{kind}-{domain}-{n}");
         [format!("{start}.pem"), format!("{start}-key.pem")]

@@ -127,7 +127,7 @@ fn dispatch(p: &Parsed) -> ExitCode {
     match p.spec.action {
         Action::Agent => agent::command(p),
         Action::Completion => complete::command(p),
-        Action::CreateAuthority => certificates::create_authority(p),
+        Action::CreateCa => certificates::create_ca(p),
         Action::CreateCertificate => certificates::create_certificate(p),
         Action::Demo => demo::command(p),
         Action::Keygen => keygen(),

@@ -172,13 +172,13 @@ fn state(data: &[u8]) -> bool {
 
 /// Does what clients and agents do after a restore.
 fn use_restored(mut state: State) {
-    let mut book = AclState::new("dc1");
-    book.set("acl/switch/", br#"{"is_on":true,"denies":true}"#);
-    state.own().tree("").for_each(|(key, entry)| book.set(key, &entry.value));
-    if let Some(who) = book.who("s", 0) {
+    let mut acls = AclState::new("dc1");
+    acls.set("acl/switch/", br#"{"is_on":true,"denies":true}"#);
+    state.own().tree("").for_each(|(key, entry)| acls.set(key, &entry.value));
+    if let Some(who) = acls.who("s", 0) {
         who.may(Kind::Key, "a/b", Access::Read);
     }
-    let _ = book.queries().find("web");
+    let _ = acls.queries().find("web");
 
     let sessions = state.sessions().iter().map(|session| session.id).collect();
     let lock = |(key, _): (&store::state::Key, _)| op(key, Verb::Lock(Bytes::new(), 0, SESSION));

@@ -1,4 +1,4 @@
-//! The authorities that sign certificates for services. They are not those of agents: a certificate
+//! The CAs that sign certificates for services. They are not those of agents: a certificate
 //! of a service opens no port of an agent.
 //!
 //! Making keys and signatures needs random numbers and a clock, so the driver of the leader does
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// An authority as the log has it, in JSON. Newer versions may add fields.
+/// A CA as the log has it, in JSON. Newer versions may add fields.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Root {
@@ -24,7 +24,7 @@ pub struct Root {
     /// Its private key, in PEM. Only servers have it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// A certificate for the same key that the authority before it has signed, in PEM. So those who
+    /// A certificate for the same key that the CA before it has signed, in PEM. So those who
     /// only know that one accept what this one signs. Empty: there was none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cross: String,
@@ -72,7 +72,7 @@ pub struct Leaf {
 pub struct Order {
     /// The datacenter.
     pub datacenter: String,
-    /// The authority that signs now. `None`: there is none yet.
+    /// The CA that signs now. `None`: there is none yet.
     pub current: Option<Root>,
     /// Whether another one takes its place.
     pub replaces: bool,
@@ -80,7 +80,7 @@ pub struct Order {
     pub given: (String, String),
     /// The ID of the new one. It also names the cluster if there was none before.
     pub id: String,
-    /// The lifetime of a new authority, and that of a certificate, in milliseconds.
+    /// The lifetime of a new CA, and that of a certificate, in milliseconds.
     pub lifetimes: (u64, u64),
     /// What to sign.
     pub leaf: Option<Leaf>,
@@ -91,7 +91,7 @@ pub struct Order {
 pub struct Made {
     /// What it was told to do.
     pub order: Order,
-    /// The new authority, if one was needed.
+    /// The new CA, if one was needed.
     pub root: Option<Root>,
     /// The certificate, in PEM. Empty: none was wanted.
     pub certificate: String,

@@ -23,7 +23,7 @@
 //! - `query` has prepared queries.
 //! - `config` has documents about services, such as all rules for one.
 //! - `intention` has the rules for who may connect to whom.
-//! - `authority` signs certificates for services.
+//! - `ca` signs certificates for services.
 //! - `address` gives them virtual addresses.
 //! - `acme` has the accounts of ACME clients.
 //! - `agent_ca` restores the CAs of agents.
@@ -36,9 +36,9 @@
 mod acme;
 mod address;
 mod agent_ca;
-pub(crate) mod authority;
 mod autopilot;
 pub(crate) mod binding;
+pub(crate) mod ca;
 pub(crate) mod config;
 mod grants;
 mod host;

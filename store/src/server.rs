@@ -480,7 +480,7 @@ impl<C> Server<C> {
     fn lead(&self) -> Option<Lead> {
         let lead = Lead {
             disk_failed: self.problem.is_some(),
-            is_controlled: self.ledger.book.is_on(),
+            is_controlled: self.ledger.acls.is_on(),
             wanted: self.control.switch,
             ..Lead::default()
         };

@@ -16,10 +16,9 @@ use crate::{
 };
 use access::Acl;
 use client::{
-    AUTHORITY, AUTOPILOT, CATALOG_NODES, CATALOG_SERVICES, CERTIFICATE, CLIENT, CONFIG_FORMAT,
-    DEMO, DOCTOR, EVENT, HISTORY, KEYRING, KV_DELETE, KV_GET, KV_IMPORT, KV_PUT, LOCK, MAINT,
-    MEMBERS, MONITOR, PRUNE, READ, RECOVER, REMOVE_PEER, TRANSFER, VALIDATE, VERSION, WAN, WATCH,
-    WHY,
+    AUTOPILOT, CA, CATALOG_NODES, CATALOG_SERVICES, CERTIFICATE, CLIENT, CONFIG_FORMAT, DEMO,
+    DOCTOR, EVENT, HISTORY, KEYRING, KV_DELETE, KV_GET, KV_IMPORT, KV_PUT, LOCK, MAINT, MEMBERS,
+    MONITOR, PRUNE, READ, RECOVER, REMOVE_PEER, TRANSFER, VALIDATE, VERSION, WAN, WATCH, WHY,
 };
 
 /// The arguments that a command takes after its flags.
@@ -59,8 +58,8 @@ pub(crate) enum Action {
     Prepare,
     /// Print the version.
     Version,
-    /// Make the certificate of an authority.
-    CreateAuthority,
+    /// Make the certificate of a CA.
+    CreateCa,
     /// Make a certificate for an agent or a command.
     CreateCertificate,
     /// Ask an agent.
@@ -101,9 +100,9 @@ pub(crate) enum Ask {
     /// Keep the certificate of a service in files.
     Certificate,
     /// Show how certificates for services are signed.
-    AuthorityShow,
+    CaShow,
     /// Change it.
-    AuthorityChange,
+    CaChange,
     /// Who may connect to whom.
     Intention(Rule),
     /// Create, list or revoke invitations.
@@ -271,8 +270,8 @@ pub(crate) const COMMANDS: &[Spec] = &[
     connect::CONFIG_LIST,
     connect::CONFIG_READ,
     connect::CONFIG_WRITE,
-    connect::AUTHORITY_SHOW,
-    connect::AUTHORITY_CHANGE,
+    connect::CA_SHOW,
+    connect::CA_CHANGE,
     envoy::ENVOY,
     connect::PREPARE,
     connect::PROXY,
@@ -472,9 +471,9 @@ pub(crate) const COMMANDS: &[Spec] = &[
     },
     Spec {
         name: "tls ca create",
-        action: Action::CreateAuthority,
+        action: Action::CreateCa,
         operands: Operands::None,
-        flags: &[AUTHORITY],
+        flags: &[CA],
     },
     Spec {
         name: "tls cert create",

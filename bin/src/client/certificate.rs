@@ -96,7 +96,7 @@ impl CertificateFiles {
         ])
     }
 
-    /// For Java: the key with its certificates, and the authorities.
+    /// For Java: the key with its certificates, and the CAs.
     fn keystore(&self, leaf: &Leaf, roots: &str) -> Result<Vec<u8>, String> {
         let wrong = |e: p12_keystore::error::Error| format!("cannot make a file for Java: {e}");
         let certificates = |pem: &str| -> Result<Vec<Certificate>, String> {

@@ -4,7 +4,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `acl`, `import`, `raft`, `why`
-//! - `authority`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
+//! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
@@ -17,9 +17,9 @@
 
 mod acl;
 pub(crate) mod addr;
-mod authority;
 mod autopilot;
 mod bootstrap;
+mod ca;
 mod ca_files;
 mod catalog;
 pub(crate) mod certificate;
@@ -107,9 +107,9 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> ExitCode {
         Ask::Event => event::command(p, client).await,
         Ask::Config(what) => entries::command(what, p, client).await,
         Ask::Certificate => certificate::command(p, client).await,
-        Ask::Acme => authority::acme(client).await,
-        Ask::AuthorityShow => authority::show(p, client).await,
-        Ask::AuthorityChange => authority::change(p, client).await,
+        Ask::Acme => ca::acme(client).await,
+        Ask::CaShow => ca::show(p, client).await,
+        Ask::CaChange => ca::change(p, client).await,
         Ask::Intention(rule) => intention::command(rule, p, client).await,
         Ask::Invite => invite::command(p, client).await,
         Ask::Join => join(p, client).await,

@@ -8,7 +8,7 @@
 //! - `files` reads files, and merges them with flags.
 //! - `keys` finds keys by their names.
 //! - `table` lists the settings.
-//! - `authority`, `certificate`, `entries` and `watches` read settings with keys of their own.
+//! - `ca`, `certificate`, `entries` and `watches` read settings with keys of their own.
 //! - `services` reads definitions of services and checks.
 //! - `settings` has what was read.
 //! - `key` stores values in the fields of their keys.
@@ -19,7 +19,7 @@
 //!   looks at.
 
 pub(crate) mod addr;
-mod authority;
+mod ca;
 mod certificate;
 mod entries;
 pub(crate) mod error;

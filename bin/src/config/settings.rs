@@ -86,7 +86,7 @@ pub(crate) struct Settings {
     pub(crate) wants_certificate: bool,
     pub(crate) dns_san: Vec<String>,
     pub(crate) ip_san: Vec<String>,
-    pub(crate) authority: AuthoritySettings,
+    pub(crate) ca: CaSettings,
     pub(crate) has_tls_for_checks: bool,
     pub(crate) server_name: Option<String>,
     pub(crate) dns_port: Option<i64>,
@@ -169,14 +169,14 @@ pub(crate) struct Given {
     pub(crate) has_any_name: bool,
 }
 
-/// What the operator says about the authority.
+/// What the operator says about the CA.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AuthoritySettings {
+pub(crate) struct CaSettings {
     /// Lifetime of certificates (`leaf_cert_ttl`).
     pub(crate) leaf_ttl: Option<Duration>,
-    /// Lifetime of authorities (`root_cert_ttl`).
+    /// Lifetime of CAs (`root_cert_ttl`).
     pub(crate) root_ttl: Option<Duration>,
-    /// The certificate of an own authority, in PEM (`root_cert`).
+    /// The certificate of an own CA, in PEM (`root_cert`).
     pub(crate) certificate: Option<String>,
     /// Its key, in PEM (`private_key`).
     pub(crate) key: Option<Secret>,

@@ -6,7 +6,7 @@
 //! [`Settings::agent`](super::settings::Settings::agent). `plan` computes the others.
 
 use super::{
-    authority, certificate, entries,
+    ca, certificate, entries,
     key::{
         Key,
         KeyBinding::{self, Durations, List, Map, Objects, One},
@@ -144,7 +144,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("enrollment.invitation_file", One(|s| &mut s.invitation_file)),
     setting("enrollment.host_token", One(|s| &mut s.agent.enrollment.host_token)),
     setting("enrollment.servers", List(|s| &mut s.agent.enrollment.servers)),
-    setting("connect.ca_config", Objects(authority::add_authority)),
+    setting("connect.ca_config", Objects(ca::add_ca)),
     setting("enable_agent_tls_for_checks", One(|s| &mut s.has_tls_for_checks)),
     setting("server_name", One(|s| &mut s.server_name)),
     setting("unix_sockets.group", One(|s| &mut s.socket_group)),

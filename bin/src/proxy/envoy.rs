@@ -102,7 +102,7 @@ fn client(file: &Value) -> Result<Client, String> {
     if agent["transport_socket"].is_null() {
         return Ok(client);
     }
-    // Like Envoy with this file, it checks the authority, and no name.
+    // Like Envoy with this file, it checks the CA, and no name.
     let settings = TlsSettings {
         ca_text: text(agent, "trusted_ca", "inline_string"),
         ca_file: text(agent, "trusted_ca", "filename").map(PathBuf::from),

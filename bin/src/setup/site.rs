@@ -147,7 +147,7 @@ impl Site {
             ("acl", s.acl_enabled.is_some() || s.acl_default_policy.is_some()),
             ("primary_datacenter", s.primary_datacenter.is_some() || s.acl_datacenter.is_some()),
             ("auto_encrypt", s.issues_certificates || s.wants_certificate),
-            ("ca_file or cert_file", has_tls.contains(&true) || s.authority.key.is_some()),
+            ("ca_file or cert_file", has_tls.contains(&true) || s.ca.key.is_some()),
             ("a file named cluster.hcl", fs::exists(self.dir.join(SETTINGS))),
         ];
         if let Some((key, _)) = conflicts.iter().find(|(_, is_set)| *is_set) {

@@ -89,7 +89,7 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
 }
 
 fn is_token(handle: &AgentHandle, secret: &str) -> bool {
-    handle.access().with_book(|book| book.is_on() && book.who(secret, now_ms()).is_some())
+    handle.access().with_book(|acls| acls.is_on() && acls.who(secret, now_ms()).is_some())
 }
 
 /// Creates the host token of the first server, also after the restore of a snapshot.

@@ -46,7 +46,7 @@ pub struct AgentHandle {
 pub(crate) struct Proxies {
     /// How many processes do the work of a registered proxy, by its ID.
     pub(crate) claims: watch::Sender<BTreeMap<String, usize>>,
-    /// When other datacenters were last asked for their authorities, and these by datacenter.
+    /// When other datacenters were last asked for their CAs, and these by datacenter.
     pub authorities: watch::Sender<(Option<Instant>, BTreeMap<String, String>)>,
     /// The instances of the services that they connect to.
     pub found: Mutex<BTreeMap<String, Weak<CachedEndpoints>>>,

@@ -1,6 +1,6 @@
 //! Issues certificates.
 //!
-//! An authority signs when all agents know it: one lifetime of a certificate after it came into the
+//! A CA signs when all agents know it: one lifetime of a certificate after it came into the
 //! log. So another one can take its place without an outage.
 
 use std::time::Duration;
@@ -19,9 +19,9 @@ use crate::{
 pub struct IssuerSettings {
     /// Lifetime of a certificate (`connect.ca_config.leaf_cert_ttl`).
     pub lifetime: Duration,
-    /// Lifetime of an authority (`connect.ca_config.root_cert_ttl`).
+    /// Lifetime of a CA (`connect.ca_config.root_cert_ttl`).
     pub authority_lifetime: Duration,
-    /// The operator's own authority (`connect.ca_config.root_cert` and `private_key`).
+    /// The operator's own CA (`connect.ca_config.root_cert` and `private_key`).
     pub authority: Option<Authority>,
 }
 
@@ -46,7 +46,7 @@ pub struct Issuer {
     pub serves_servers: bool,
 }
 
-/// An agent's request for a certificate. Without a key, only for those of the authorities.
+/// An agent's request for a certificate. Without a key, only for those of the CAs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Application {
     /// The public key, as in a certificate (DER).
@@ -58,18 +58,18 @@ pub struct Application {
 }
 
 impl Application {
-    /// Asks for the certificates of the authorities only.
+    /// Asks for the certificates of the CAs only.
     pub const fn for_authorities() -> Self {
         Self { key: Vec::new(), names: Vec::new(), is_server: false }
     }
 
-    /// Whether it asks for the certificates of the authorities only.
+    /// Whether it asks for the certificates of the CAs only.
     pub const fn is_for_authorities(&self) -> bool {
         self.key.is_empty()
     }
 }
 
-/// An authority, and when it came into the log.
+/// A CA, and when it came into the log.
 pub type StoredCa = (u64, Authority);
 
 /// The time in seconds since 1970.
@@ -78,7 +78,7 @@ pub fn now() -> u64 {
 }
 
 impl Issuer {
-    /// Whether an authority has to be added to these, which are valid.
+    /// Whether a CA has to be added to these, which are valid.
     ///
     /// # Errors
     /// That of the operator is not valid, and there is no other one.
@@ -93,7 +93,7 @@ impl Issuer {
         Ok(is_valid && known.iter().all(|(_, a)| a.certificate() != own.certificate()))
     }
 
-    /// Signs a certificate. Those of all authorities follow it.
+    /// Signs a certificate. Those of all CAs follow it.
     pub fn sign(
         &self,
         known: &[StoredCa],
@@ -111,7 +111,7 @@ impl Issuer {
         names.extend(given.cloned());
         let key = SubjectPublicKeyInfo::from_der(&application.key)?;
         let mut pem = signer.sign(&key, names, &name, self.settings.lifetime)?;
-        known.iter().for_each(|(_, authority)| pem.push_str(authority.certificate()));
+        known.iter().for_each(|(_, ca)| pem.push_str(ca.certificate()));
         Ok(pem)
     }
 }
@@ -128,14 +128,14 @@ mod tests {
         Application { key, names: names.iter().map(|n| (*n).to_owned()).collect(), is_server }
     }
 
-    /// The first certificate, and all authorities.
+    /// The first certificate, and all CAs.
     fn parts(signed: &str) -> (&str, &str) {
         const END: &str = "-----END CERTIFICATE-----\n";
         signed.split_at(signed.find(END).unwrap() + END.len())
     }
 
     #[test]
-    fn an_authority_signs_when_all_agents_know_it() {
+    fn a_ca_signs_when_all_agents_know_it() {
         let settings = IssuerSettings::default();
         let life = settings.lifetime.as_secs();
         let issuer =
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_has_expired_is_not_added_again() {
+    fn a_ca_that_has_expired_is_not_added_again() {
         let make = |life| Authority::create("dc1.consul", Duration::from_secs(life)).unwrap();
         let needs = |own: &Authority, known: &[StoredCa]| {
             let settings =

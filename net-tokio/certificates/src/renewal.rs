@@ -37,7 +37,7 @@ pub struct AutoEncrypt {
 pub struct Renewal<N, A> {
     /// The data directory.
     dir: PathBuf,
-    /// Whether the operator has given this agent a certificate. It only needs the authorities then.
+    /// Whether the operator has given this agent a certificate. It only needs the CAs then.
     has_own: bool,
     is_server: bool,
     /// The names and addresses of the agent.
@@ -60,7 +60,7 @@ where
     E: Error,
 {
     /// `names` has the names and addresses of the agent. `apply` returns what the cluster issues,
-    /// in PEM. For an application without a key, these are the authorities that this agent knows as
+    /// in PEM. For an application without a key, these are the CAs that this agent knows as
     /// a server.
     pub fn new(dir: PathBuf, has_own: bool, is_server: bool, names: N, apply: A) -> Self {
         let (saved, asked) = Default::default();
@@ -110,11 +110,10 @@ where
     }
 
     async fn renew(&mut self) -> Result<(), String> {
-        let authorities =
-            (self.apply)(Application::for_authorities()).await.map_err(|e| e.to_string())?;
-        let is_outdated = !self.saved.ends_with(&authorities);
+        let cas = (self.apply)(Application::for_authorities()).await.map_err(|e| e.to_string())?;
+        let is_outdated = !self.saved.ends_with(&cas);
         if self.has_own {
-            return if is_outdated { self.save(authorities).await } else { Ok(()) };
+            return if is_outdated { self.save(cas).await } else { Ok(()) };
         }
         let names = (self.names)();
         let known_names = names_in(&self.saved);

@@ -1,4 +1,4 @@
-//! Certificates for services, and the authority that signs them.
+//! Certificates for services, and the CA that signs them.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -70,7 +70,7 @@ fn new_root(order: &Order, domain: &str) -> Result<Root, CaError> {
 /// A certificate and its key.
 fn create(id: &str, trust_domain: &str, life: Duration) -> Result<(String, String), Error> {
     let key = new_key()?;
-    // No two authorities may have the same name.
+    // No two CAs may have the same name.
     let mut params = for_authority(&format!("Quorate Service CA {id}"), life)?;
     params.subject_alt_names.push(SanType::URI(format!("spiffe://{trust_domain}").try_into()?));
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))

@@ -3,7 +3,7 @@
 //! Changed files are used at once. If the new ones do not fit together, the old ones stay in use,
 //! and the log says why.
 
-mod authority;
+mod ca;
 mod ca_error;
 mod diagnosis;
 mod direct;
@@ -40,8 +40,8 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use files::{Expiry, Files, ForCheck, client, is_valid, server};
 
-pub use authority::{Authority, EARLY, for_agent, for_authority, new_key};
-pub use authority::{IssuedAuthority, issued_authorities, read_authority};
+pub use ca::{Authority, EARLY, for_agent, for_authority, new_key};
+pub use ca::{IssuedAuthority, issued_authorities, read_authority};
 pub use files::trusting;
 pub use host::{client_builder, is_valid_now, server_builder, trusted_by_host};
 
@@ -54,7 +54,7 @@ pub use signer::{CaSigner, is_same_ca};
 pub use verifier::{Anybody, lenient};
 
 /// The file in the data directory for what the cluster has issued: a key, its certificate, and
-/// those of all authorities.
+/// those of all CAs.
 pub const ISSUED: &str = "certificates.pem";
 /// Time between two looks at the files.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,13 +77,13 @@ pub fn reread() {
 /// The files, and what they protect (`tls.https`, `tls.internal_rpc`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// Certificates of authorities, in PEM (`ca_file`).
+    /// Certificates of CAs, in PEM (`ca_file`).
     pub ca_file: Option<PathBuf>,
     /// A directory with such files (`ca_path`).
     pub ca_path: Option<PathBuf>,
     /// Such certificates themselves.
     pub ca_text: Option<String>,
-    /// The certificate of this agent, and those between it and its authority (`cert_file`).
+    /// The certificate of this agent, and those between it and its CA (`cert_file`).
     pub cert_file: Option<PathBuf>,
     /// Its private key (`key_file`).
     pub key_file: Option<PathBuf>,
@@ -98,7 +98,7 @@ pub struct TlsSettings {
     /// Whether servers must have a certificate for `server.DATACENTER.DOMAIN`
     /// (`verify_server_hostname`). A client's certificate cannot serve as a server then.
     pub verify_server_hostname: bool,
-    /// Whether the authorities of this host count if no others are named.
+    /// Whether the CAs of this host count if no others are named.
     pub trusts_host: bool,
     /// Whether any certificate of a server will do.
     pub skip_verify: bool,
@@ -111,7 +111,7 @@ pub struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// Whether there are authorities of the operator.
+    /// Whether there are CAs of the operator.
     pub const fn names_authorities(&self) -> bool {
         self.ca_file.is_some() || self.ca_path.is_some()
     }
@@ -162,10 +162,10 @@ impl Loaded {
     }
 }
 
-/// Whether the first certificate in this text is valid now, and one of the authorities behind it.
+/// Whether the first certificate in this text is valid now, and one of the CAs behind it.
 pub fn is_usable(issued: &str) -> bool {
     let mut all = CertificateDer::pem_slice_iter(issued.as_bytes()).filter_map(Result::ok);
-    all.next().is_some_and(|own| is_valid(&own)) && all.any(|authority| is_valid(&authority))
+    all.next().is_some_and(|own| is_valid(&own)) && all.any(|ca| is_valid(&ca))
 }
 
 /// Whether it is time for another certificate than the first one in this text.
@@ -197,7 +197,7 @@ fn now() -> u64 {
     clock::since_epoch().as_secs()
 }
 
-/// The authorities of other datacenters by their names, in PEM.
+/// The CAs of other datacenters by their names, in PEM.
 type Others = BTreeMap<String, String>;
 
 /// The certificates for one purpose.
@@ -224,12 +224,12 @@ impl Certificates {
         Ok(Arc::new(Self { settings, others, loaded }))
     }
 
-    /// Also accepts what these authorities of another datacenter have signed.
-    pub async fn trust(self: &Arc<Self>, datacenter: &str, authorities: String) {
-        if self.others().get(datacenter) == Some(&authorities) {
+    /// Also accepts what these CAs of another datacenter have signed.
+    pub async fn trust(self: &Arc<Self>, datacenter: &str, cas: String) {
+        if self.others().get(datacenter) == Some(&cas) {
             return;
         }
-        self.others().insert(datacenter.to_owned(), authorities);
+        self.others().insert(datacenter.to_owned(), cas);
         let (same, others) = (Arc::clone(self), self.others().clone());
         let new = spawn_blocking(move || Loaded::new(&same.settings, &others));
         // If the files do not fit together now, they are read again later.
@@ -257,7 +257,7 @@ impl Certificates {
         self.loaded.load().warning(now()).map(|(_, line)| line)
     }
 
-    /// What a check needs: the verifier of a server that has a certificate of these authorities for
+    /// What a check needs: the verifier of a server that has a certificate of these CAs for
     /// its host or for `name`, if there are any, and the certificate of this agent.
     pub fn for_check(&self, name: &str) -> Result<ForCheck, TlsError> {
         let loaded = self.loaded.load();
@@ -471,8 +471,8 @@ mod tests {
         let settings = TlsSettings { issued: Some(issued.clone()), ..TlsSettings::default() };
         let hours = |n: u64| Duration::from_secs(n * 3600);
         let now = SystemTime::now();
-        // Begin and end in hours from now, of the authority and of the certificate.
-        for (authority, own, is_valid) in [
+        // Begin and end in hours from now, of the CA and of the certificate.
+        for (ca, own, is_valid) in [
             ((-2, 9), (-1, 9), true),
             ((-2, 9), (-3, -1), false),
             ((-2, 9), (2, 9), false),
@@ -488,7 +488,7 @@ mod tests {
                 params
             };
             let (key, root_key) = (new_key().unwrap(), new_key().unwrap());
-            let root = made(for_authority("a", hours(1)).unwrap(), authority);
+            let root = made(for_authority("a", hours(1)).unwrap(), ca);
             let root_pem = root.self_signed(&root_key).unwrap().pem();
             let issuer = rcgen::Issuer::new(root, root_key);
             let own = made(for_agent(vec!["a".into()], "a", hours(1)).unwrap(), own);

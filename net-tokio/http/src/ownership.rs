@@ -272,11 +272,11 @@ impl Ownership<'_> {
 }
 
 /// Whether a token is from an auth method of Nomad. Anybody can choose an ID like those of Nomad,
-/// but only an operator names methods. This takes time in proportion to the book.
-pub(super) fn is_from_nomad(book: &AclState, who: &Who) -> bool {
+/// but only an operator names methods. This takes time in proportion to the ACLs.
+pub(super) fn is_from_nomad(acls: &AclState, who: &Who) -> bool {
     let end = format!("/token/{}", who.accessor());
     // The tokens come before all entries whose names clients choose.
-    let found = book.entries().find(|(key, _)| key.ends_with(&end));
+    let found = acls.entries().find(|(key, _)| key.ends_with(&end));
     let token = found.and_then(|(_, json)| serde_json::from_slice::<Value>(&json).ok());
     token.is_some_and(|token| text(&token["method"]).is_some_and(|m| m.starts_with(NOMAD_METHOD)))
 }

@@ -56,14 +56,14 @@ pub(super) enum IdentityError {
     Verifier(#[from] VerifierBuilderError),
 }
 
-/// A certificate with its key, and the authorities of services.
+/// A certificate with its key, and the CAs of services.
 pub(super) struct Identity {
-    /// Key, certificate and authorities in PEM.
+    /// Key, certificate and CAs in PEM.
     texts: [String; 3],
     /// For other clients, and for quorate's proxies.
     servers: [Arc<ServerConfig>; 2],
     own: Arc<SingleCertAndKey>,
-    authorities: Arc<RootCertStore>,
+    cas: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
     /// What connections to each service at each address need.
     clients: Mutex<BTreeMap<(String, Address, Transport), Arc<ClientConfig>>>,
@@ -86,7 +86,7 @@ fn algorithms() -> Arc<CryptoProvider> {
 }
 
 impl Identity {
-    /// Reads a key, its certificate, and the authorities of services, all in PEM. `before`: the
+    /// Reads a key, its certificate, and the CAs of services, all in PEM. `before`: the
     /// identity that this one replaces, or stays if nothing has changed.
     ///
     /// # Errors
@@ -106,13 +106,11 @@ impl Identity {
         let key = key.map_err(IdentityError::Key)?;
         let mut roots = RootCertStore::empty();
         read(texts[2])?.into_iter().try_for_each(|one| roots.add(one))?;
-        let (authorities, provider) = (Arc::new(roots), algorithms());
+        let (cas, provider) = (Arc::new(roots), algorithms());
         let own = CertifiedKey::from_der(read(texts[1])?, key, &provider)?;
         let own = Arc::new(SingleCertAndKey::from(own));
-        let verifier = WebPkiClientVerifier::builder_with_provider(
-            Arc::clone(&authorities),
-            Arc::clone(&provider),
-        );
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&cas), Arc::clone(&provider));
         let verifier = verifier.build()?;
         let server = server_builder(Arc::clone(&provider));
         let server = server.with_safe_default_protocol_versions()?;
@@ -124,7 +122,7 @@ impl Identity {
         let mut with_verdict = server.clone();
         with_verdict.alpn_protocols = vec![PROTOCOL.to_vec()];
         let (servers, texts) = ([server, with_verdict].map(Arc::new), texts.map(String::clone));
-        Ok(Arc::new(Self { texts, servers, own, authorities, provider, clients: Mutex::default() }))
+        Ok(Arc::new(Self { texts, servers, own, cas, provider, clients: Mutex::default() }))
     }
 
     /// Begins a connection as a server. `is_quorate`: whether the client waits for a verdict.
@@ -160,8 +158,8 @@ impl Identity {
     }
 
     fn client_config(&self, service: &str, way: Transport) -> Result<Arc<ClientConfig>, Error> {
-        let (authorities, provider) = (Arc::clone(&self.authorities), Arc::clone(&self.provider));
-        let verifier = Verifier { service: service.to_owned(), authorities, provider };
+        let (cas, provider) = (Arc::clone(&self.cas), Arc::clone(&self.provider));
+        let verifier = Verifier { service: service.to_owned(), cas, provider };
         let client = client_builder(Arc::clone(&self.provider));
         let client = client.with_safe_default_protocol_versions()?;
         let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
@@ -238,7 +236,7 @@ pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
 #[derive(Debug)]
 struct Verifier {
     service: String,
-    authorities: Arc<RootCertStore>,
+    cas: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -253,13 +251,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(certificate)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            &self.authorities,
-            others,
-            now,
-            algorithms,
-        )?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.cas, others, now, algorithms)?;
         match owner(certificate) {
             Some(name) if store::names::same(&name, &self.service) => {
                 Ok(ServerCertVerified::assertion())

@@ -26,7 +26,7 @@ pub struct Setup {
     pub datacenter: String,
     /// The host in the names of all certificates.
     pub trust_domain: String,
-    /// The certificates of the authorities, in PEM.
+    /// The certificates of the CAs, in PEM.
     pub authorities: String,
     /// The address at which other hosts reach this one.
     pub address: String,

@@ -38,12 +38,12 @@ use super::{
 const SOON: Duration = Duration::from_secs(20);
 
 /// Signs certificates for services.
-struct Authority {
+struct Ca {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
 }
 
-impl Authority {
+impl Ca {
     fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
@@ -130,9 +130,9 @@ type Side = Pipe<Noted<DuplexStream>, Noted<DuplexStream>>;
 
 /// Both sides after the handshake, with buffers of these sizes, and their programs.
 async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream; 2]) {
-    let authority = Authority::new();
+    let ca = Ca::new();
     let [web, db] = ["web", "db"].map(|name| {
-        let setup = authority.setup(name, &[]);
+        let setup = ca.setup(name, &[]);
         let service = &setup.services[name];
         Identity::renew(None, [&service.key, &service.certificate, &setup.authorities]).unwrap()
     });
@@ -257,9 +257,9 @@ async fn assert_reset(mut stream: TcpStream) {
 
 #[tokio::test]
 async fn a_rule_ends_what_it_forbids_on_either_side() {
-    let authority = Authority::new();
-    let open = authority.setup("db", &[echo().await]);
-    let (web, db) = (proxy(authority.setup("web", &[])), proxy(open.clone()));
+    let ca = Ca::new();
+    let open = ca.setup("db", &[echo().await]);
+    let (web, db) = (proxy(ca.setup("web", &[])), proxy(open.clone()));
     let found = reach("db", &[listen(&db).await]);
     let to_db = targets(&web, found.clone());
     let (first, mut closed) = (ask(&web, &to_db).await.unwrap(), open.clone());
@@ -283,26 +283,26 @@ async fn a_rule_ends_what_it_forbids_on_either_side() {
 
 #[tokio::test]
 async fn both_sides_must_be_who_they_say() {
-    let (authority, port) = (Authority::new(), echo().await);
-    let web = proxy(authority.setup("web", &[]));
-    let (db, mail) = (authority.setup("db", &[port]), authority.setup("mail", &[port]));
+    let (ca, port) = (Ca::new(), echo().await);
+    let web = proxy(ca.setup("web", &[]));
+    let (db, mail) = (ca.setup("db", &[port]), ca.setup("mail", &[port]));
     let disguised =
         Setup { services: [("db".into(), mail.services["mail"].clone())].into(), ..mail };
     let disguised = targets(&web, reach("db", &[listen(&proxy(disguised)).await]));
     assert!(ask(&web, &disguised).await.is_err());
     let to_db = targets(&web, reach("db", &[listen(&proxy(db.clone())).await]));
-    let stranger = Setup { authorities: db.authorities, ..Authority::new().setup("web", &[]) };
+    let stranger = Setup { authorities: db.authorities, ..Ca::new().setup("web", &[]) };
     assert!(ask(&proxy(stranger), &to_db).await.is_err());
     ask(&web, &to_db).await.unwrap();
 }
 
 #[tokio::test]
 async fn nobody_notices_a_dead_instance_or_proxy() {
-    let authority = Authority::new();
-    let web = proxy(authority.setup("web", &[]));
+    let ca = Ca::new();
+    let web = proxy(ca.setup("web", &[]));
     // Nobody listens on the ports 1 and 2.
-    let dead = listen(&proxy(authority.setup("db", &[1]))).await;
-    let half = listen(&proxy(authority.setup("db", &[1, echo().await]))).await;
+    let dead = listen(&proxy(ca.setup("db", &[1]))).await;
+    let half = listen(&proxy(ca.setup("db", &[1, echo().await]))).await;
     for _ in 0..9 {
         let all = reach("db", &[dead.clone(), half.clone(), "127.0.0.1:2".into()]);
         ask(&web, &targets(&web, all)).await.unwrap();
@@ -311,9 +311,8 @@ async fn nobody_notices_a_dead_instance_or_proxy() {
 
 #[tokio::test]
 async fn a_service_has_a_limit_of_connections() {
-    let authority = Authority::new();
-    let (web, mut db) =
-        (proxy(authority.setup("web", &[])), authority.setup("db", &[echo().await]));
+    let ca = Ca::new();
+    let (web, mut db) = (proxy(ca.setup("web", &[])), ca.setup("db", &[echo().await]));
     db.services.get_mut("db").unwrap().most = 2;
     let (setup, db) = (db.clone(), proxy(db));
     let to_db = targets(&web, reach("db", &[listen(&db).await]));
@@ -336,8 +335,7 @@ async fn a_service_has_a_limit_of_connections() {
 
 #[tokio::test]
 async fn plain_text_needs_the_flag_and_a_service_without_rules() {
-    let (setup, target) =
-        (Authority::new().setup("web", &[]), format!("127.0.0.1:{}", echo().await));
+    let (setup, target) = (Ca::new().setup("web", &[]), format!("127.0.0.1:{}", echo().await));
     for (flag, default, works) in [(true, true, true), (false, true, false), (true, false, false)] {
         let web = Arc::new(Proxy::new(flag));
         web.set(setup.clone());

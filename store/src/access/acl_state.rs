@@ -48,7 +48,7 @@ pub struct AclState {
     queries: Queries,
     pairs: Pairs,
     intentions: Intentions,
-    /// The authorities that sign certificates for services.
+    /// The CAs that sign certificates for services.
     roots: BTreeMap<String, Root>,
     /// The accounts of ACME clients, by the thumbprint of their keys.
     accounts: BTreeMap<String, Account>,
@@ -99,7 +99,7 @@ pub struct Denied {
 }
 
 impl AclState {
-    /// A book without any entry. Policies can be limited to datacenters, so it needs the own one.
+    /// No entry at all. Policies can be limited to datacenters, so it needs the own one.
     pub fn new(datacenter: &str) -> Self {
         Self::default().at(datacenter)
     }

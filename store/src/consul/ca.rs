@@ -8,7 +8,7 @@ use super::{
     msgpack::{field, text},
     output::{Output, derived_id},
 };
-use crate::{authority::Root, manage::authority};
+use crate::{authority::Root, manage::ca};
 
 #[derive(Default)]
 pub(super) struct Ca {
@@ -56,7 +56,7 @@ impl Ca {
             }
             out.own("authority", &root.id, &root)?;
         }
-        match authority::imported(field(&self.config, "Config")?) {
+        match ca::imported(field(&self.config, "Config")?) {
             Ok(settings) => out.own("ca", "", &settings)?,
             Err(why) => out.note(format!("CA configuration: left out: {why}")),
         }

@@ -36,7 +36,7 @@ pub struct KeySource {
     pub set: String,
     /// The address of a provider that says where its key set is (`OIDCDiscoveryURL`).
     pub provider: String,
-    /// The authorities for both addresses, in PEM. Empty: those that the host trusts.
+    /// The CAs for both addresses, in PEM. Empty: those that the host trusts.
     pub authorities: String,
 }
 
@@ -63,7 +63,7 @@ pub struct Jwt {
 pub struct Kubernetes {
     /// The address of its API.
     pub host: String,
-    /// The authority of its certificate, in PEM.
+    /// The CA of its certificate, in PEM.
     pub authority: String,
     /// The token with which it is asked.
     pub token: String,
@@ -98,8 +98,7 @@ fn seconds(field: Field<'_>) -> Result<i64, Fault> {
 }
 
 fn jwt(object: Map<String, Value>) -> Result<Jwt, Fault> {
-    let (mut jwt, mut set_authority, mut provider_authority) =
-        (Jwt::default(), String::new(), String::new());
+    let (mut jwt, mut jwks_ca, mut oidc_ca) = (Jwt::default(), String::new(), String::new());
     fields::each(object, |name, field| {
         let text =
             |field: Field<'_>| field.text().map(|text| text.unwrap_or_default().trim().to_owned());
@@ -110,9 +109,9 @@ fn jwt(object: Map<String, Value>) -> Result<Jwt, Fault> {
             "claimmappings" => jwt.values = field.pairs()?,
             "listclaimmappings" => jwt.lists = field.pairs()?,
             "oidcdiscoveryurl" => jwt.keys.provider = text(field)?,
-            "oidcdiscoverycacert" => provider_authority = text(field)?,
+            "oidcdiscoverycacert" => oidc_ca = text(field)?,
             "jwksurl" => jwt.keys.set = text(field)?,
-            "jwkscacert" => set_authority = text(field)?,
+            "jwkscacert" => jwks_ca = text(field)?,
             "jwtvalidationpubkeys" => jwt.keys.given = field.texts()?,
             "expirationleeway" => jwt.leeway_end = seconds(field)?,
             "notbeforeleeway" => jwt.leeway_start = seconds(field)?,
@@ -130,15 +129,15 @@ fn jwt(object: Map<String, Value>) -> Result<Jwt, Fault> {
                 .into(),
         );
     }
-    for (url, authority, names) in [
-        (&keys.set, &set_authority, ("JWKSCACert", "JWKSURL")),
-        (&keys.provider, &provider_authority, ("OIDCDiscoveryCACert", "OIDCDiscoveryURL")),
+    for (url, ca, names) in [
+        (&keys.set, &jwks_ca, ("JWKSCACert", "JWKSURL")),
+        (&keys.provider, &oidc_ca, ("OIDCDiscoveryCACert", "OIDCDiscoveryURL")),
     ] {
-        if url.is_empty() && !authority.is_empty() {
+        if url.is_empty() && !ca.is_empty() {
             return Err(format!("'{}' should not be set unless '{}' is set", names.0, names.1));
         }
     }
-    keys.authorities = set_authority + &provider_authority;
+    keys.authorities = jwks_ca + &oidc_ca;
     if let Some(unknown) = jwt.algorithms.iter().find(|a| !ALGORITHMS.contains(&a.as_str())) {
         return Err(format!("Invalid supported algorithm: {unknown}"));
     }

@@ -24,42 +24,42 @@ fn parse(request: &Manage) -> Result<Account, Managed> {
 
 /// Creates an account, or binds it to another token. With the parameter `signer`, the thumbprint
 /// of its current key, the account gets another key or is deactivated.
-pub(super) fn account(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn account(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (id, wanted) = (request.item.as_str(), parse(request)?);
     let public_key = AccountKey::new(&wanted.key);
     let public_key = public_key.ok_or_else(|| Managed::wrong("the account's key is not valid"))?;
-    let entry = around.entry(KIND, id);
+    let entry = cx.entry(KIND, id);
     let (old, signer) = (entry.map(content::<Account>), request.parameter("signer"));
     let expected = signer.map_or_else(|| public_key.thumbprint(), str::to_owned);
     let is_signer = |old: &Account| old.active_key().is_some_and(|k| k.thumbprint() == expected);
     if !old.as_ref().map_or(signer.is_none(), is_signer) {
         return Err(Managed::denied("the account was deactivated, or has another key"));
     }
-    if public_key.find(around.book.accounts()).is_some_and(|(other, _)| other != id) {
+    if public_key.find(cx.acls.accounts()).is_some_and(|(other, _)| other != id) {
         return Err(Managed { status: 409, body: "another account has this key".into() });
     }
     let accessor = match old.filter(|_| signer.is_some()) {
         Some(old) => old.accessor,
         None => {
-            check_token(around, &wanted.accessor)?;
+            check_token(cx, &wanted.accessor)?;
             wanted.accessor.clone()
         }
     };
-    let account = Account { key: public_key.into(), accessor, created: around.now };
+    let account = Account { key: public_key.into(), accessor, created: cx.now };
     let account = if wanted.is_deactivated() { account.deactivated() } else { account };
     let mut ops = vec![put(key(KIND, id), &account, entry)];
     if entry.is_none() {
-        let has_token = |a: &Account| !around.book.is_on() || around.book.has_token(&a.accessor);
+        let has_token = |a: &Account| !cx.acls.is_on() || cx.acls.has_token(&a.accessor);
         let is_useless = |a: &Account| a.is_deactivated() || !has_token(a);
-        ops.extend(evict(around, false, &account.accessor, is_useless)?);
+        ops.extend(evict(cx, false, &account.accessor, is_useless)?);
     }
     done(ops)
 }
 
 /// Fails if a token could get no certificate.
-fn check_token(around: &PlanContext<'_>, accessor: &str) -> Result<(), Managed> {
-    let who = around.book.owner(accessor, around.now);
-    if !around.book.is_on() || who.is_some_and(|who| who.may_have_certificate()) {
+fn check_token(cx: &PlanContext<'_>, accessor: &str) -> Result<(), Managed> {
+    let who = cx.acls.owner(accessor, cx.now);
+    if !cx.acls.is_on() || who.is_some_and(|who| who.may_have_certificate()) {
         return Ok(());
     }
     Err(Managed::denied(format!(
@@ -69,15 +69,15 @@ fn check_token(around: &PlanContext<'_>, accessor: &str) -> Result<(), Managed> 
 }
 
 /// Records that the certificate with a serial number is revoked. 409: it was already.
-pub(super) fn revoke(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn revoke(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (id, wanted) = (format!("{REVOCATION_PREFIX}{}", request.item), parse(request)?);
-    if around.entry(KIND, &id).is_some() {
+    if cx.entry(KIND, &id).is_some() {
         return Err(Managed { status: 409, body: "the certificate is already revoked".into() });
     }
     let record = Account::revocation(wanted.accessor.clone(), wanted.revoked_until());
-    let is_expired = |record: &Account| record.revoked_until() < around.now;
-    let evicted = evict(around, true, &record.accessor, is_expired)?;
-    let record = Account { created: around.now, ..record };
+    let is_expired = |record: &Account| record.revoked_until() < cx.now;
+    let evicted = evict(cx, true, &record.accessor, is_expired)?;
+    let record = Account { created: cx.now, ..record };
     done(std::iter::once(put(key(KIND, &id), &record, None)).chain(evicted).collect())
 }
 
@@ -85,7 +85,7 @@ pub(super) fn revoke(around: &PlanContext<'_>, request: &Manage) -> Planned {
 /// limit: a useless one goes, or else the oldest one of the token that has the most. Expired
 /// revocations also go below the limit.
 fn evict(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     is_revocation: bool,
     own: &str,
     is_useless: impl Fn(&Account) -> bool,
@@ -94,9 +94,9 @@ fn evict(
         true => (MAX_REVOCATIONS, "revoked certificates"),
         false => (MAX_ACCOUNTS, "ACME accounts"),
     };
-    let all = around.book.accounts().iter();
+    let all = cx.acls.accounts().iter();
     let all = all.filter(|(id, _)| id.starts_with(REVOCATION_PREFIX) == is_revocation);
-    let is_full = around.book.accounts().len() >= limit && all.clone().count() >= limit;
+    let is_full = cx.acls.accounts().len() >= limit && all.clone().count() >= limit;
     if !is_full && !is_revocation {
         return Ok(None);
     }

@@ -8,8 +8,8 @@ use crate::state::own::key;
 const MAX_ADDRESSES: usize = 20_000;
 
 /// Gives a service an address, unless it has one. Only agents ask for that.
-pub(super) fn give(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (name, known) = (request.item.to_ascii_lowercase(), around.book.addresses());
+pub(super) fn give(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let (name, known) = (request.item.to_ascii_lowercase(), cx.acls.addresses());
     if known.of(&name).is_some() {
         return answer(&true.into());
     }
@@ -18,10 +18,10 @@ pub(super) fn give(around: &PlanContext<'_>, request: &Manage) -> Planned {
     let latest = key("address", "");
     let mut ops = vec![
         put(key("address", &name), &address, None),
-        put(latest.clone(), &(), around.state.own().get(&latest)),
+        put(latest.clone(), &(), cx.state.own().get(&latest)),
     ];
     if known.all().len() >= MAX_ADDRESSES {
-        let age = |name: &&String| around.entry("address", name).map(|entry| entry.create_index);
+        let age = |name: &&String| cx.entry("address", name).map(|entry| entry.create_index);
         ops.extend(known.all().keys().min_by_key(age).map(|name| delete(key("address", name))));
     }
     done(ops)

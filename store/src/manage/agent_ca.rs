@@ -10,7 +10,7 @@ const MAX_BYTES: usize = 1 << 20;
 
 /// Adds those that the log does not have. The present ones stay: servers have certificates from
 /// them, and so have clients that are newer than the snapshot.
-pub(super) fn restore(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn restore(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if request.body.len() > MAX_BYTES {
         return Err(Managed::wrong("the CAs of agents have more than 1 MiB"));
     }
@@ -20,7 +20,7 @@ pub(super) fn restore(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if saved.len() > MAX_CAS {
         return Err(Managed::wrong(format!("there are more than {MAX_CAS} CAs of agents")));
     }
-    let (own, mut ops) = (around.state.own(), Vec::<Op>::new());
+    let (own, mut ops) = (cx.state.own(), Vec::<Op>::new());
     for (key, pem) in saved {
         let since = key.strip_prefix(AGENT_CAS).and_then(|since| since.parse::<u64>().ok());
         let since = since.ok_or_else(unreadable)?;

@@ -140,20 +140,20 @@ pub(super) fn json(entry: &Entry) -> Value {
 }
 
 /// The rules of a method.
-pub(super) fn of(around: &PlanContext<'_>, method: &str) -> Vec<Binding> {
-    let all = around.entries("binding").map(content::<Binding>);
+pub(super) fn of(cx: &PlanContext<'_>, method: &str) -> Vec<Binding> {
+    let all = cx.entries("binding").map(content::<Binding>);
     all.filter(|rule| rule.method == method).collect()
 }
 
-pub(super) fn list(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let wanted = request.parameter("authmethod");
     let is_wanted =
         |entry: &&Entry| wanted.is_none_or(|name| content::<Binding>(entry).method == name);
-    answer(&around.entries("binding").filter(is_wanted).map(json).collect())
+    answer(&cx.entries("binding").filter(is_wanted).map(json).collect())
 }
 
-pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
-    answer(&json(around.entry("binding", id).ok_or_else(Managed::missing)?))
+pub(super) fn read(cx: &PlanContext<'_>, id: &str) -> Planned {
+    answer(&json(cx.entry("binding", id).ok_or_else(Managed::missing)?))
 }
 
 from_object!(Binding {
@@ -167,11 +167,11 @@ from_object!(Binding {
 } is_sent_back);
 
 /// Checks everything about a rule.
-fn check(around: &PlanContext<'_>, b: &Binding) -> Result<(), String> {
+fn check(cx: &PlanContext<'_>, b: &Binding) -> Result<(), String> {
     if b.method.is_empty() {
         return Err("no AuthMethod is set".into());
     }
-    let method = around.entry("method", &b.method).map(content::<Method>);
+    let method = cx.entry("method", &b.method).map(content::<Method>);
     let method = method.ok_or_else(|| format!("cannot find auth method {:?}", b.method))?;
     check_for(&method, b)
 }
@@ -211,7 +211,7 @@ fn check_for(method: &Method, b: &Binding) -> Result<(), String> {
 }
 
 /// Creates a rule, or changes the one in the path.
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let mut b: Binding = parse(&request.body).map_err(decoding("BindingRule"))?;
     let creates = request.item.is_empty();
     if !b.id.is_empty() && b.id != request.item {
@@ -221,7 +221,7 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if !is_uuid(&b.id) {
         return Err(Managed::failed("Binding Rule ID invalid UUID"));
     }
-    let known = around.entry("binding", &b.id);
+    let known = cx.entry("binding", &b.id);
     if !creates {
         let old = known.map(content::<Binding>);
         let old =
@@ -233,6 +233,6 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
             return Err(Managed::failed("the AuthMethod field of an Binding Rule is immutable"));
         }
     }
-    check(around, &b).map_err(|e| Managed::failed(format!("Invalid Binding Rule: {e}")))?;
+    check(cx, &b).map_err(|e| Managed::failed(format!("Invalid Binding Rule: {e}")))?;
     save(key("binding", &b.id), &b, known, Then::Show)
 }

@@ -77,8 +77,8 @@ fn parse(body: &[u8]) -> Result<Sent, Fault> {
     Ok(Sent { kind, name, fields })
 }
 
-fn permit(around: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Result<(), Managed> {
-    let who = around.who;
+fn permit(cx: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Result<(), Managed> {
+    let who = cx.who;
     let allowed: Result<(), Denied> = match kind {
         INTENTIONS => who.check(Kind::Intention, name, access),
         SERVICE => who.check(Kind::Service, name, access),
@@ -103,11 +103,11 @@ fn json(kind: &str, name: &str, entry: &Entry) -> Value {
 }
 
 /// The intentions with one destination, as one entry.
-fn of_destination(around: &PlanContext<'_>, name: &str) -> Option<Value> {
-    let mut rules: Vec<&Intention> = around.book.intentions().to(name).collect();
+fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
+    let mut rules: Vec<&Intention> = cx.acls.intentions().to(name).collect();
     // As they were written, and then those that were created one by one.
     rules.sort_by_key(|r| (r.source == ALL, r.position == 0, r.position, &r.source));
-    let entries = rules.iter().filter_map(|r| around.state.own().get(&key("intention", &r.id)));
+    let entries = rules.iter().filter_map(|r| cx.state.own().get(&key("intention", &r.id)));
     let indexes = entries.map(|e| (e.create_index, e.modify_index));
     let (created, modified) = indexes.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
     let source = |r: &&Intention| {
@@ -133,56 +133,56 @@ fn of_destination(around: &PlanContext<'_>, name: &str) -> Option<Value> {
     Some(found)
 }
 
-fn find(around: &PlanContext<'_>, kind: &str, name: &str) -> Option<Value> {
+fn find(cx: &PlanContext<'_>, kind: &str, name: &str) -> Option<Value> {
     match kind {
-        INTENTIONS => of_destination(around, name),
+        INTENTIONS => of_destination(cx, name),
         _ => {
-            let entry = around.state.own().get(&key("config", &format!("{kind}/{name}")))?;
+            let entry = cx.state.own().get(&key("config", &format!("{kind}/{name}")))?;
             Some(json(kind, name, entry))
         }
     }
 }
 
 /// `KIND` lists the entries of a kind, and `KIND/NAME` shows one.
-pub(super) fn read(around: &PlanContext<'_>, item: &str) -> Planned {
+pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
     let (kind, name) = item.split_once('/').unwrap_or((item, ""));
     settings(kind).map_err(Managed::failed)?;
     if !name.is_empty() {
-        permit(around, kind, name, Access::Read)?;
+        permit(cx, kind, name, Access::Read)?;
         let missing = || Managed {
             status: 404,
             body: format!("Config entry not found for {kind:?} / {name:?}"),
         };
-        let found = find(around, kind, name).ok_or_else(missing)?;
+        let found = find(cx, kind, name).ok_or_else(missing)?;
         return answer(&found);
     }
     let names: BTreeSet<String> = match kind {
-        INTENTIONS => around.book.intentions().iter().map(|r| r.destination.clone()).collect(),
+        INTENTIONS => cx.acls.intentions().iter().map(|r| r.destination.clone()).collect(),
         _ => {
             let start = key("config", &format!("{kind}/"));
-            let all = around.state.own().tree(&start);
+            let all = cx.state.own().tree(&start);
             all.filter_map(|(key, _)| key.strip_prefix(&*start).map(str::to_owned)).collect()
         }
     };
-    let seen = names.iter().filter(|name| permit(around, kind, name, Access::Read).is_ok());
-    let all: Vec<Value> = seen.filter_map(|name| find(around, kind, name)).collect();
+    let seen = names.iter().filter(|name| permit(cx, kind, name, Access::Read).is_ok());
+    let all: Vec<Value> = seen.filter_map(|name| find(cx, kind, name)).collect();
     Ok(Plan::Answer(Managed::json(&all.into())))
 }
 
 /// Whether the request has `cas` with another index than the entry's, which is 0 if there is none.
 fn is_outdated(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     request: &Manage,
     entry: (&str, &str),
 ) -> Result<bool, Managed> {
     let Some(wanted) = request.parameter("cas") else { return Ok(false) };
     let wrong = |_| Managed::wrong(format!("cas must be the entry's ModifyIndex, not {wanted:?}"));
-    let index = find(around, entry.0, entry.1).and_then(|found| found["ModifyIndex"].as_u64());
+    let index = find(cx, entry.0, entry.1).and_then(|found| found["ModifyIndex"].as_u64());
     Ok(wanted.parse::<u64>().map_err(wrong)? != index.unwrap_or(0))
 }
 
 /// Writes an entry, with `cas` only if it has this index.
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let sent = parse(&request.body);
     let sent =
         sent.map_err(|e| Managed::wrong(format!("Bad request: Request decoding failed: {e}")))?;
@@ -194,7 +194,7 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if name.is_empty() {
         return Err(Managed::wrong("Name is required"));
     }
-    permit(around, &kind, &name, Access::Write)?;
+    permit(cx, &kind, &name, Access::Write)?;
     if kind == SERVICE && name == ALL {
         return Err(Managed::wrong("Name must be one service; use proxy-defaults for all"));
     }
@@ -204,14 +204,14 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if !found.is_empty() {
         return Err(Managed::wrong(found.join("; ")));
     }
-    if is_outdated(around, request, (&kind, &name))? {
+    if is_outdated(cx, request, (&kind, &name))? {
         return Ok(Plan::Answer(Managed::json(&json!(false))));
     }
     let ops = match kind.as_str() {
-        INTENTIONS => intention::replace_all(around, request, &name, fields)?,
+        INTENTIONS => intention::replace_all(cx, request, &name, fields)?,
         _ => {
             let place = key("config", &format!("{kind}/{name}"));
-            vec![put(place.clone(), &fields, around.state.own().get(&place))]
+            vec![put(place.clone(), &fields, cx.state.own().get(&place))]
         }
     };
     let done = Managed::done();
@@ -235,9 +235,9 @@ pub(crate) fn first(body: &[u8], random: [u8; 32]) -> Manage {
 /// # Errors
 /// What is wrong with it, or which of its settings do not exist here.
 pub fn check_entry(body: &[u8]) -> Result<(), String> {
-    let around = PlanContext {
+    let cx = PlanContext {
         state: &State::default(),
-        book: &AclState::default(),
+        acls: &AclState::default(),
         who: &Who::default(),
         secret: "",
         now: 0,
@@ -247,25 +247,25 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
         has_old_server: false,
         copying: &ReplicationStatus::default(),
     };
-    write(&around, &first(body, [0; 32])).map(drop).map_err(|refused| refused.body)
+    write(&cx, &first(body, [0; 32])).map(drop).map_err(|refused| refused.body)
 }
 
 /// Deletes an entry if there is one, with `cas` only if it has this index.
-pub(super) fn remove(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn remove(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let item = &request.item;
     let Some((kind, name)) = item.split_once('/').filter(|(_, name)| !name.is_empty()) else {
         let what = "Must provide both a kind and name to delete";
         return Err(Managed { status: 404, body: what.into() });
     };
     settings(kind).map_err(Managed::failed)?;
-    permit(around, kind, name, Access::Write)?;
-    if is_outdated(around, request, (kind, name))? {
+    permit(cx, kind, name, Access::Write)?;
+    if is_outdated(cx, request, (kind, name))? {
         return Ok(Plan::Answer(Managed::json(&json!(false))));
     }
     let place = key("config", &format!("{kind}/{name}"));
     let ops = match kind {
-        INTENTIONS => intention::removal(around, name),
-        _ if around.state.own().get(&place).is_some() => {
+        INTENTIONS => intention::removal(cx, name),
+        _ if cx.state.own().get(&place).is_some() => {
             vec![delete(place)]
         }
         _ => Vec::new(),

@@ -79,13 +79,9 @@ impl Given {
     }
 
     /// Checks everything. `what`: a token or a role.
-    pub(super) fn resolve(
-        mut self,
-        around: &PlanContext<'_>,
-        what: &str,
-    ) -> Result<Grants, Managed> {
-        let has = |id: &str| around.book.policy_name(id).is_some();
-        let by_name = |name: &str| policy::by_name(around, name);
+    pub(super) fn resolve(mut self, cx: &PlanContext<'_>, what: &str) -> Result<Grants, Managed> {
+        let has = |id: &str| cx.acls.policy_name(id).is_some();
+        let by_name = |name: &str| policy::by_name(cx, name);
         let policies = resolve("policy", self.policies, has, by_name)?;
         let only = "Only alphanumeric characters, '-' and '_' are allowed";
         for s in &self.services {
@@ -131,8 +127,8 @@ impl Given {
 }
 
 /// Adds the fields that have a value to JSON.
-pub(super) fn show(around: &PlanContext<'_>, grants: &Grants, json: &mut Value) {
-    add_links(json, "Policies", &grants.policies, |id| around.book.policy_name(id));
+pub(super) fn show(cx: &PlanContext<'_>, grants: &Grants, json: &mut Value) {
+    add_links(json, "Policies", &grants.policies, |id| cx.acls.policy_name(id));
     if !grants.services.is_empty() {
         json["ServiceIdentities"] = json!(grants.services);
     }

@@ -80,8 +80,8 @@ impl EnrolledHost {
         own.into_iter().chain(management).map(delete).chain([record]).collect()
     }
 
-    fn has_sent(&self, around: &PlanContext<'_>, wanted: &HostRequest) -> bool {
-        let is = |secret: &str, accessor: &str| around.book.accessor(secret) == Some(accessor);
+    fn has_sent(&self, cx: &PlanContext<'_>, wanted: &HostRequest) -> bool {
+        let is = |secret: &str, accessor: &str| cx.acls.accessor(secret) == Some(accessor);
         let is_server = |secret: &String| self.management.iter().any(|own| is(secret, own));
         is(&wanted.token, &self.accessor) && wanted.management.iter().all(is_server)
     }
@@ -104,13 +104,13 @@ fn rules(node: &str, services: &[String]) -> String {
 
 /// Checks that a host may enroll. Returns its terms, and what uses its invitation.
 fn admit(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     (wanted, is_alive): (&HostRequest, Option<bool>),
     old: &EnrolledHost,
 ) -> Result<(InvitationTerms, Option<Op>), Managed> {
     // The first server has no invitation.
-    if wanted.management.as_deref() == Some(around.secret)
-        && around.who.may_whole(Whole::Acl, Access::Write)
+    if wanted.management.as_deref() == Some(cx.secret)
+        && cx.who.may_whole(Whole::Acl, Access::Write)
     {
         return Ok((InvitationTerms { uses: Some(1), ..InvitationTerms::default() }, None));
     }
@@ -121,13 +121,13 @@ fn admit(
              invitation"
         )));
     };
-    let (terms, op) = invitation::redeem(around, secret)?;
+    let (terms, op) = invitation::redeem(cx, secret)?;
     if terms.is_server != wanted.management.is_some() {
         let role = if terms.is_server { "servers" } else { "clients" };
         return Err(Managed::denied(format!("the invitation is only for {role}")));
     }
-    let holder: Option<Token> = around.entry("token", &old.accessor).map(content);
-    let is_starting = |token: &Token| token.created.abs_diff(around.now) < STARTUP_MS;
+    let holder: Option<Token> = cx.entry("token", &old.accessor).map(content);
+    let is_starting = |token: &Token| token.created.abs_diff(cx.now) < STARTUP_MS;
     let why = if is_alive == Some(true) && !wanted.is_returning {
         "a live member; choose another one with -node".to_owned()
     } else if is_alive == Some(true) && holder.is_some() {
@@ -144,13 +144,13 @@ fn admit(
 
 /// The accessor for a secret: a new one, or one of `own` if that has the secret already.
 fn accessor(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     secret: &str,
     own: &[&str],
     new: String,
 ) -> Result<String, Managed> {
-    match around.book.accessor(secret) {
-        None if around.book.has_token(&new) || around.entry("policy", &new).is_some() => {
+    match cx.acls.accessor(secret) {
+        None if cx.acls.has_token(&new) || cx.entry("policy", &new).is_some() => {
             Err(Managed::failed("the ID of the new token is in use; try again"))
         }
         None => Ok(new),
@@ -160,7 +160,7 @@ fn accessor(
 }
 
 /// Enrolls a host. It replaces one with the same name that is no longer alive.
-pub(super) fn enroll(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn enroll(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (wanted, is_alive): (HostRequest, Option<bool>) =
         serde_json::from_slice(&request.body).map_err(|e| Managed::wrong(e.to_string()))?;
     check_name("node", &wanted.node).map_err(Managed::wrong)?;
@@ -168,25 +168,25 @@ pub(super) fn enroll(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if !is_uuid(&wanted.token) || !wanted.management.iter().all(is_distinct) {
         return Err(Managed::wrong("the secrets of a host must be different UUIDs"));
     }
-    if !around.book.is_on() || around.primary.is_some() {
+    if !cx.acls.is_on() || cx.primary.is_some() {
         return Err(Managed::failed("this datacenter has no ACLs of its own"));
     }
     let node = wanted.node.to_ascii_lowercase();
-    let entry = around.entry(KIND, &node);
+    let entry = cx.entry(KIND, &node);
     let old = entry.map(EnrolledHost::of).unwrap_or_default();
-    if old.has_sent(around, &wanted) {
+    if old.has_sent(cx, &wanted) {
         return answer(&true.into());
     }
-    let (terms, used) = admit(around, (&wanted, is_alive), &old)?;
-    let known = [old.management.as_deref().unwrap_or_default(), around.who.accessor()];
-    let management = wanted.management.as_ref().map(|s| accessor(around, s, &known, request.id(1)));
+    let (terms, used) = admit(cx, (&wanted, is_alive), &old)?;
+    let known = [old.management.as_deref().unwrap_or_default(), cx.who.accessor()];
+    let management = wanted.management.as_ref().map(|s| accessor(cx, s, &known, request.id(1)));
     let host = EnrolledHost {
         node,
         is_ephemeral: terms.uses.is_none(),
-        accessor: accessor(around, &wanted.token, &[&old.accessor], request.id(0))?,
+        accessor: accessor(cx, &wanted.token, &[&old.accessor], request.id(0))?,
         management: management.transpose()?,
     };
-    let mut ops = credentials(around, &wanted, &host, &terms.services);
+    let mut ops = credentials(cx, &wanted, &host, &terms.services);
     ops.push(put(key(KIND, &host.node), &host, entry));
     let mut replaced = entry.map(EnrolledHost::removal).unwrap_or_default();
     replaced.retain(|removal| ops.iter().all(|op| op.key != removal.key));
@@ -195,7 +195,7 @@ pub(super) fn enroll(around: &PlanContext<'_>, request: &Manage) -> Planned {
 
 /// What writes the tokens and the policy of a host.
 fn credentials(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     wanted: &HostRequest,
     host: &EnrolledHost,
     services: &[String],
@@ -208,10 +208,10 @@ fn credentials(
             description: format!("{kind} token of {node}"),
             grants: Grants { policies: vec![policy.into()], ..Grants::default() },
             is_local: policy != MANAGEMENT,
-            created: around.now,
+            created: cx.now,
             ..Token::default()
         };
-        put(key("token", accessor), &token, around.entry("token", accessor))
+        put(key("token", accessor), &token, cx.entry("token", accessor))
     };
     let policy = Policy {
         id: id.clone(),
@@ -220,7 +220,7 @@ fn credentials(
         rules: rules(node, services),
         datacenters: Vec::new(),
     };
-    let mut ops = vec![put(key("policy", id), &policy, around.entry("policy", id))];
+    let mut ops = vec![put(key("policy", id), &policy, cx.entry("policy", id))];
     ops.push(token(id, &wanted.token, id, "Host"));
     let management = host.management.as_ref().zip(wanted.management.as_ref());
     ops.extend(management.map(|(id, secret)| token(id, secret, MANAGEMENT, "Management")));
@@ -228,8 +228,8 @@ fn credentials(
 }
 
 /// Deletes the tokens of a host. The answer says whether it was enrolled.
-pub(super) fn remove(around: &PlanContext<'_>, node: &str) -> Planned {
-    match around.entry(KIND, &node.to_ascii_lowercase()) {
+pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Planned {
+    match cx.entry(KIND, &node.to_ascii_lowercase()) {
         Some(entry) => done(EnrolledHost::removal(entry)),
         None => answer(&false.into()),
     }

@@ -117,10 +117,10 @@ fn problems(sent: &Sent) -> Vec<String> {
 }
 
 /// The rule that a client sends, if it is complete and the client may write it.
-fn read(around: &PlanContext<'_>, body: &[u8]) -> Result<Intention, Managed> {
+fn read(cx: &PlanContext<'_>, body: &[u8]) -> Result<Intention, Managed> {
     let wrong = |e| Managed::wrong(format!("Failed to decode request body: {e}"));
     let sent = parse(body).map_err(wrong)?;
-    permit(around, &sent.rule.destination)?;
+    permit(cx, &sent.rule.destination)?;
     let found = problems(&sent);
     if !found.is_empty() {
         return Err(Managed::wrong(found.join("; ")));
@@ -128,8 +128,8 @@ fn read(around: &PlanContext<'_>, body: &[u8]) -> Result<Intention, Managed> {
     Ok(Intention { allows: sent.action == "allow", ..sent.rule })
 }
 
-fn permit(around: &PlanContext<'_>, destination: &str) -> Result<(), Managed> {
-    let allowed = around.who.check(Kind::Intention, destination, Access::Write);
+fn permit(cx: &PlanContext<'_>, destination: &str) -> Result<(), Managed> {
+    let allowed = cx.who.check(Kind::Intention, destination, Access::Write);
     allowed.map_err(|e| Managed::denied(e.to_string()))
 }
 
@@ -139,46 +139,46 @@ pub(super) fn pair(rule: &Intention) -> String {
 }
 
 /// Writes a rule in the place of `old`.
-fn replace(around: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
-    rule.created = old.map_or(around.now, |old| old.created);
-    rule.updated = around.now;
+fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
+    rule.created = old.map_or(cx.now, |old| old.created);
+    rule.updated = cx.now;
     if let Some(old) = old.filter(|old| rule.position == 0 && old.destination == rule.destination) {
         rule.position = old.position;
     }
     let place = key("intention", &rule.id);
-    let known = around.state.own().get(&place);
+    let known = cx.state.own().get(&place);
     let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&rule)));
     ops.push(put(place, &rule, known));
     ops
 }
 
-fn refuse_duplicate(around: &PlanContext<'_>, rule: &Intention) -> Result<(), Managed> {
-    let known = around.book.intentions().exact(&rule.source, &rule.destination);
+fn refuse_duplicate(cx: &PlanContext<'_>, rule: &Intention) -> Result<(), Managed> {
+    let known = cx.acls.intentions().exact(&rule.source, &rule.destination);
     let Some(known) = known.filter(|known| known.id != rule.id) else { return Ok(()) };
     Err(Managed::failed(format!("duplicate intention found: {}", known.shown())))
 }
 
-pub(super) fn create(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let rule = read(around, &request.body)?;
+pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let rule = read(cx, &request.body)?;
     if !rule.id.is_empty() {
         return Err(Managed::wrong("ID must be empty when creating a new intention"));
     }
-    refuse_duplicate(around, &rule)?;
+    refuse_duplicate(cx, &rule)?;
     let rule = Intention { id: request.id(0), ..rule };
     let done = Managed::json(&json!({ "ID": rule.id }));
-    Ok(Plan::Write(replace(around, None, rule), Then::Answer(done)))
+    Ok(Plan::Write(replace(cx, None, rule), Then::Answer(done)))
 }
 
-pub(super) fn change(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let old = around.book.intentions().get(&request.item);
+pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let old = cx.acls.intentions().get(&request.item);
     let none =
         || Managed::failed(format!("Cannot modify non-existent intention: '{}'", request.item));
     let old = old.ok_or_else(none)?;
-    let rule = Intention { id: old.id.clone(), ..read(around, &request.body)? };
-    permit(around, &old.destination)?;
-    refuse_duplicate(around, &rule)?;
+    let rule = Intention { id: old.id.clone(), ..read(cx, &request.body)? };
+    permit(cx, &old.destination)?;
+    refuse_duplicate(cx, &rule)?;
     let done = Managed::json(&json!({ "ID": rule.id }));
-    Ok(Plan::Write(replace(around, Some(old), rule), Then::Answer(done)))
+    Ok(Plan::Write(replace(cx, Some(old), rule), Then::Answer(done)))
 }
 
 fn delete_ops(rule: &Intention) -> Vec<Op> {
@@ -187,14 +187,14 @@ fn delete_ops(rule: &Intention) -> Vec<Op> {
     ops
 }
 
-fn remove_rule(around: &PlanContext<'_>, rule: &Intention) -> Planned {
-    permit(around, &rule.destination)?;
+fn remove_rule(cx: &PlanContext<'_>, rule: &Intention) -> Planned {
+    permit(cx, &rule.destination)?;
     Ok(Plan::Write(delete_ops(rule), Then::Answer(Managed::done())))
 }
 
-pub(super) fn remove(around: &PlanContext<'_>, id: &str) -> Planned {
-    match around.book.intentions().get(id) {
-        Some(rule) => remove_rule(around, rule),
+pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
+    match cx.acls.intentions().get(id) {
+        Some(rule) => remove_rule(cx, rule),
         None => Err(Managed::failed(format!("Cannot delete non-existent intention: '{id}'"))),
     }
 }
@@ -216,7 +216,7 @@ fn wanted(request: &Manage) -> Result<(&str, &str), Managed> {
 }
 
 /// Creates or changes the rule for two names.
-pub(super) fn write_exact(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn write_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
     let mut body = fields::object(&request.body)
         .map_err(|e| Managed::wrong(format!("Failed to decode request body: {e}")))?;
@@ -230,33 +230,33 @@ pub(super) fn write_exact(around: &PlanContext<'_>, request: &Manage) -> Planned
         }
         body.insert(field.to_owned(), name.into());
     }
-    let rule = read(around, serde_json::Value::Object(body).to_string().as_bytes())?;
-    let old = around.book.intentions().exact(source, destination);
+    let rule = read(cx, serde_json::Value::Object(body).to_string().as_bytes())?;
+    let old = cx.acls.intentions().exact(source, destination);
     let id = old.map_or_else(|| request.id(0), |old| old.id.clone());
-    let ops = replace(around, old, Intention { id, ..rule });
+    let ops = replace(cx, old, Intention { id, ..rule });
     done(ops)
 }
 
 /// Deletes the rule for two names, if there is one.
-pub(super) fn remove_exact(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn remove_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
-    match around.book.intentions().exact(source, destination) {
-        Some(rule) => remove_rule(around, rule),
+    match cx.acls.intentions().exact(source, destination) {
+        Some(rule) => remove_rule(cx, rule),
         None => {
-            permit(around, destination)?;
+            permit(cx, destination)?;
             Ok(Plan::Answer(Managed::done()))
         }
     }
 }
 
 /// What removes all rules for a destination.
-pub(super) fn removal(around: &PlanContext<'_>, destination: &str) -> Vec<Op> {
-    around.book.intentions().to(destination).flat_map(delete_ops).collect()
+pub(super) fn removal(cx: &PlanContext<'_>, destination: &str) -> Vec<Op> {
+    cx.acls.intentions().to(destination).flat_map(delete_ops).collect()
 }
 
 /// Replaces all rules for a destination by those in a document.
 pub(super) fn replace_all(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     request: &Manage,
     destination: &str,
     mut document: Map<String, Value>,
@@ -290,16 +290,16 @@ pub(super) fn replace_all(
             ("DestinationName".to_owned(), destination.into()),
             ("Meta".to_owned(), meta.clone()),
         ]);
-        let rule = read(around, Value::Object(source).to_string().as_bytes())?;
+        let rule = read(cx, Value::Object(source).to_string().as_bytes())?;
         if !kept.insert(crate::names::key(&rule.source)) {
             let what = format!("Sources has {:?} more than once", rule.source);
             return Err(Managed::wrong(what));
         }
-        let old = around.book.intentions().exact(&rule.source, destination);
+        let old = cx.acls.intentions().exact(&rule.source, destination);
         let id = old.map_or_else(|| request.id(n), |old| old.id.clone());
-        ops.extend(replace(around, old, Intention { id, position: n as u64 + 1, ..rule }));
+        ops.extend(replace(cx, old, Intention { id, position: n as u64 + 1, ..rule }));
     }
-    let others = around.book.intentions().to(destination);
+    let others = cx.acls.intentions().to(destination);
     let others = others.filter(|rule| !kept.contains(&crate::names::key(&rule.source)));
     ops.extend(others.flat_map(delete_ops));
     Ok(ops)

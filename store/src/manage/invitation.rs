@@ -122,56 +122,53 @@ impl Invitation {
     }
 }
 
-pub(super) fn create(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let terms: InvitationTerms =
         serde_json::from_slice(&request.body).map_err(|e| Managed::wrong(e.to_string()))?;
     terms.check().map_err(Managed::wrong)?;
-    let (hash, expires) = (request.item.clone(), around.now + terms.ttl_ms);
+    let (hash, expires) = (request.item.clone(), cx.now + terms.ttl_ms);
     let new = Invitation { hash, terms, expires, ..Invitation::default() };
-    if new.hash.len() != 64 || around.entry(KIND, new.id()).is_some() {
+    if new.hash.len() != 64 || cx.entry(KIND, new.id()).is_some() {
         return Err(Managed::wrong("the secret of the invitation cannot be used; try again"));
     }
-    let is_full = around.entries(KIND).count() >= MAX_INVITATIONS;
+    let is_full = cx.entries(KIND).count() >= MAX_INVITATIONS;
     let is_obsolete = |old: &Invitation| {
-        old.expires + RETENTION_MS <= around.now || is_full && old.end(around.now).is_some()
+        old.expires + RETENTION_MS <= cx.now || is_full && old.end(cx.now).is_some()
     };
-    let obsolete = around.entries(KIND).map(content::<Invitation>).filter(is_obsolete);
+    let obsolete = cx.entries(KIND).map(content::<Invitation>).filter(is_obsolete);
     let mut ops: Vec<Op> = obsolete.take(100).map(|old| delete(key(KIND, old.id()))).collect();
     if is_full && ops.is_empty() {
         return Err(Managed::wrong(format!("{MAX_INVITATIONS} invitations are open; revoke some")));
     }
     ops.push(put(key(KIND, new.id()), &new, None));
-    Ok(Plan::Write(ops, Then::Answer(Managed::json(&new.json(around.now)))))
+    Ok(Plan::Write(ops, Then::Answer(Managed::json(&new.json(cx.now)))))
 }
 
-pub(super) fn list(around: &PlanContext<'_>) -> Planned {
-    let mut all: Vec<_> = around.entries(KIND).collect();
+pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
+    let mut all: Vec<_> = cx.entries(KIND).collect();
     all.sort_by_key(|entry| entry.create_index);
-    answer(&all.into_iter().map(|entry| content::<Invitation>(entry).json(around.now)).collect())
+    answer(&all.into_iter().map(|entry| content::<Invitation>(entry).json(cx.now)).collect())
 }
 
-pub(super) fn revoke(around: &PlanContext<'_>, id: &str) -> Planned {
+pub(super) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {
     let body = "no invitation has this ID; see 'quorate invite -list'".into();
-    let entry = around.entry(KIND, id).ok_or(Managed { status: 404, body })?;
+    let entry = cx.entry(KIND, id).ok_or(Managed { status: 404, body })?;
     let revoked = Invitation { is_revoked: true, ..content(entry) };
     done(vec![put(key(KIND, id), &revoked, Some(entry))])
 }
 
 /// The terms of the invitation with a secret, and the operation that takes one use of it.
-pub(super) fn redeem(
-    around: &PlanContext<'_>,
-    secret: &str,
-) -> Result<(InvitationTerms, Op), Managed> {
+pub(super) fn redeem(cx: &PlanContext<'_>, secret: &str) -> Result<(InvitationTerms, Op), Managed> {
     let refused = |why: &str| {
         Managed::denied(format!("the invitation {why}; run 'quorate invite' on a server"))
     };
     let hash = hash(secret);
-    let entry = around.entry(KIND, &hash[..ID_LENGTH]);
+    let entry = cx.entry(KIND, &hash[..ID_LENGTH]);
     let found = entry.map(|entry| (entry, content::<Invitation>(entry)));
     let (entry, mut invitation) = found
         .filter(|(_, invitation)| invitation.hash == hash)
         .ok_or_else(|| refused("is unknown to this cluster, or expired long ago"))?;
-    if let Some((_, why)) = invitation.end(around.now) {
+    if let Some((_, why)) = invitation.end(cx.now) {
         return Err(refused(&why));
     }
     invitation.used += 1;

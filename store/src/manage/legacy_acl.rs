@@ -35,17 +35,17 @@ fn json(entry: &Entry) -> Option<Value> {
     })
 }
 
-fn find<'a>(around: &PlanContext<'a>, secret: &str) -> Option<(&'a Entry, Token)> {
-    token::find(around, around.book.accessor(secret)?)
+fn find<'a>(cx: &PlanContext<'a>, secret: &str) -> Option<(&'a Entry, Token)> {
+    token::find(cx, cx.acls.accessor(secret)?)
 }
 
-pub(super) fn read(around: &PlanContext<'_>, secret: &str) -> Planned {
-    let found = find(around, secret).and_then(|(entry, _)| json(entry));
+pub(super) fn read(cx: &PlanContext<'_>, secret: &str) -> Planned {
+    let found = find(cx, secret).and_then(|(entry, _)| json(entry));
     answer(&found.into_iter().collect())
 }
 
-pub(super) fn list(around: &PlanContext<'_>) -> Planned {
-    answer(&around.entries("token").filter_map(json).collect())
+pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
+    answer(&cx.entries("token").filter_map(json).collect())
 }
 
 fn parse(body: &[u8]) -> Result<Token, fields::Fault> {
@@ -72,7 +72,7 @@ fn parse(body: &[u8]) -> Result<Token, fields::Fault> {
 }
 
 /// Creates a token, or changes one.
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -> Planned {
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Planned {
     let new = parse(&request.body).map_err(decoding("Token"))?;
     if !creates && new.secret.is_empty() {
         return Err(Managed::wrong("ACL ID must be set"));
@@ -87,18 +87,18 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -
         Rules::parse(&rules).map_err(|e| format!("{}, in:\n{rules}", position(&rules, &e)))
     });
     rules.map_err(|e| Managed::failed(format!("ACL rule compilation failed: {e}")))?;
-    let known = find(around, &new.secret);
+    let known = find(cx, &new.secret);
     let is_newer = |t: &Token| t.kind.is_empty() || t.grants != Grants::default();
     if known.as_ref().is_some_and(|(_, old)| is_newer(old)) {
         let what = "Cannot use legacy endpoint to modify a non-legacy token; use /v1/acl/token";
         return Err(Managed::failed(what));
     }
-    save(around, request, new, known)
+    save(cx, request, new, known)
 }
 
 /// Writes a token. Without a secret, it gets one.
 fn save(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     request: &Manage,
     new: Token,
     known: Option<(&Entry, Token)>,
@@ -108,7 +108,7 @@ fn save(
     let old = old.unwrap_or_else(|| Token {
         accessor: request.id(0),
         secret: if new.secret.is_empty() { request.id(1) } else { new.secret.clone() },
-        created: around.now,
+        created: cx.now,
         ..Token::default()
     });
     let token = Token {
@@ -123,18 +123,18 @@ fn save(
 }
 
 /// Creates another token that may do the same.
-pub(super) fn copy(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let old = find(around, &request.item).map(|(_, old)| old).filter(|old| !old.kind.is_empty());
+pub(super) fn copy(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let old = find(cx, &request.item).map(|(_, old)| old).filter(|old| !old.kind.is_empty());
     let what = "Permission denied: there is no such token of Consul before version 1.4";
     let old = old.ok_or_else(|| Managed::denied(what))?;
-    save(around, request, Token { secret: String::new(), ..old }, None)
+    save(cx, request, Token { secret: String::new(), ..old }, None)
 }
 
-pub(super) fn remove(around: &PlanContext<'_>, secret: &str) -> Planned {
-    match around.book.accessor(secret) {
+pub(super) fn remove(cx: &PlanContext<'_>, secret: &str) -> Planned {
+    match cx.acls.accessor(secret) {
         None => answer(&true.into()),
         Some(ANONYMOUS) => Err(Managed::denied("Permission denied: Cannot delete anonymous token")),
-        Some(accessor) => token::revoke(around, accessor),
+        Some(accessor) => token::revoke(cx, accessor),
     }
 }
 
@@ -151,8 +151,8 @@ pub(super) fn translated(rules: &str) -> Planned {
 }
 
 /// The same for the rules of a token.
-pub(super) fn translated_token(around: &PlanContext<'_>, accessor: &str) -> Planned {
-    match token::find(around, accessor) {
+pub(super) fn translated_token(cx: &PlanContext<'_>, accessor: &str) -> Planned {
+    match token::find(cx, accessor) {
         None => Err(Managed::not_found()),
         Some((_, t)) if t.rules.is_empty() => {
             Err(Managed::failed("The specified token does not have any rules set"))

@@ -34,12 +34,12 @@ const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
 ];
 
 /// The plan for a request, unless it exceeds a limit.
-pub(super) fn check(around: &PlanContext<'_>, request: &Manage, plan: Plan) -> Planned {
+pub(super) fn check(cx: &PlanContext<'_>, request: &Manage, plan: Plan) -> Planned {
     let checked = match &plan {
         // The primary datacenter has checked what is replicated from it. And an operator who has
         // lost all tokens needs a new one to delete others.
         Plan::Write(..) if request.news.is_some() || request.path == "/v1/acl/bootstrap" => Ok(()),
-        Plan::Write(ops, _) => check_write(around, ops),
+        Plan::Write(ops, _) => check_write(cx, ops),
         Plan::Ask(question) => check_question(question).map_err(|e| e.to_string()),
         _ => Ok(()),
     };
@@ -53,12 +53,12 @@ fn check_question(question: &Question) -> Result<(), LimitError> {
     check_length("the service name", &leaf.service, MAX_NAME_BYTES)
 }
 
-fn check_write(around: &PlanContext<'_>, ops: &[Op]) -> Result<(), String> {
+fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), String> {
     for (kind, plural, quota_mib, fields) in KINDS {
         let prefix = format!("{ACL_PREFIX}{kind}/");
         let (mut added, mut removed) = (0, 0);
         for op in ops.iter().filter(|op| op.key.starts_with(&prefix)) {
-            let old = around.state.own().get(&op.key);
+            let old = cx.state.own().get(&op.key);
             match &op.verb {
                 Verb::Set(value, _) | Verb::Cas(value, ..) => {
                     added += value.len();
@@ -69,7 +69,7 @@ fn check_write(around: &PlanContext<'_>, ops: &[Op]) -> Result<(), String> {
             }
             removed += old.map_or(0, |entry| entry.value.len());
         }
-        if added > removed && around.book.usage.of(kind) + (added - removed) > quota_mib << 20 {
+        if added > removed && cx.acls.usage.of(kind) + (added - removed) > quota_mib << 20 {
             return Err(format!(
                 "too many {plural}: the limit is {quota_mib} MiB for all of them; delete some first"
             ));

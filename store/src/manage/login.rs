@@ -48,13 +48,13 @@ fn parse(body: &[u8]) -> Result<Wanted, fields::Fault> {
 
 /// What the rules of a method give to somebody. It is an error if that is nothing.
 fn gifts(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     method: &Method,
     somebody: &Identity,
 ) -> Result<(Grants, Vec<String>), Managed> {
     let (mut grants, mut roles) = (Grants::default(), Vec::new());
     let mut missing = Vec::new();
-    for rule in binding::of(around, &method.name) {
+    for rule in binding::of(cx, &method.name) {
         match rule.gift(method, somebody).map_err(|e| Managed::failed(e.to_string()))? {
             None => {}
             Some((BindType::Service, name)) => {
@@ -62,7 +62,7 @@ fn gifts(
                 add(&mut grants.services, service);
             }
             Some((BindType::Node, name)) => {
-                let datacenter = around.book.datacenter().to_owned();
+                let datacenter = cx.acls.datacenter().to_owned();
                 add(&mut grants.nodes, NodeIdentity { node_name: name, datacenter });
             }
             Some((BindType::TemplatedPolicy, name)) => {
@@ -70,11 +70,11 @@ fn gifts(
                 add(&mut grants.templates, policy.map_err(|e| Managed::failed(e.to_string()))?);
             }
             // Rules can name what does not exist yet.
-            Some((BindType::Role, name)) => match role::by_name(around, &name) {
+            Some((BindType::Role, name)) => match role::by_name(cx, &name) {
                 Some(id) => add(&mut roles, id),
                 None => missing.push(format!("role {name:?}")),
             },
-            Some((BindType::Policy, name)) => match policy::by_name(around, &name) {
+            Some((BindType::Policy, name)) => match policy::by_name(cx, &name) {
                 Some(id) => add(&mut grants.policies, id),
                 None => missing.push(format!("policy {name:?}")),
             },
@@ -94,9 +94,9 @@ fn gifts(
 }
 
 /// Creates a token for somebody who has one of another system.
-pub(super) fn login(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let wanted = parse(&request.body).map_err(decoding("Login"))?;
-    let entry = around.entry("method", &wanted.method).ok_or_else(|| {
+    let entry = cx.entry("method", &wanted.method).ok_or_else(|| {
         Managed::denied(format!("ACL not found: there is no auth method {:?}", wanted.method))
     })?;
     let method: Method = content(entry);
@@ -111,7 +111,7 @@ pub(super) fn login(around: &PlanContext<'_>, request: &Manage) -> Planned {
         return Ok(Plan::Ask(Box::new(Question::Login(question))));
     };
     let somebody = &proof.identity;
-    let (grants, roles) = gifts(around, &method, somebody)?;
+    let (grants, roles) = gifts(cx, &method, somebody)?;
     let mut description = "token created via login".to_owned();
     if !wanted.meta.is_empty() {
         description += &format!(": {}", Value::Object(wanted.meta));
@@ -125,9 +125,9 @@ pub(super) fn login(around: &PlanContext<'_>, request: &Manage) -> Planned {
         grants,
         roles,
         // Another datacenter that keeps the tokens does not know the login methods of this one.
-        is_local: method.locality != "global" || around.primary.is_some(),
-        created: around.now,
-        expires: (method.lifetime > 0).then(|| around.now + method.lifetime),
+        is_local: method.locality != "global" || cx.primary.is_some(),
+        created: cx.now,
+        expires: (method.lifetime > 0).then(|| cx.now + method.lifetime),
         method: method.name,
         ..Token::default()
     };
@@ -135,9 +135,9 @@ pub(super) fn login(around: &PlanContext<'_>, request: &Manage) -> Planned {
 }
 
 /// Deletes the token of the request, if it comes from a login.
-pub(super) fn logout(around: &PlanContext<'_>) -> Planned {
-    let accessor = around.who.accessor();
-    let token = around.entry("token", accessor).filter(|_| !around.secret.is_empty());
+pub(super) fn logout(cx: &PlanContext<'_>) -> Planned {
+    let accessor = cx.who.accessor();
+    let token = cx.entry("token", accessor).filter(|_| !cx.secret.is_empty());
     let token: Token = token.map(content).ok_or_else(Managed::not_found)?;
     if token.method.is_empty() {
         return Err(Managed::denied(

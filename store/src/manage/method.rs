@@ -41,12 +41,12 @@ pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
     indexed(json, entry)
 }
 
-pub(super) fn list(around: &PlanContext<'_>) -> Planned {
-    answer(&around.entries("method").map(|entry| json(entry, false)).collect())
+pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
+    answer(&cx.entries("method").map(|entry| json(entry, false)).collect())
 }
 
-pub(super) fn read(around: &PlanContext<'_>, name: &str) -> Planned {
-    answer(&json(around.entry("method", name).ok_or_else(Managed::missing)?, true))
+pub(super) fn read(cx: &PlanContext<'_>, name: &str) -> Planned {
+    answer(&json(cx.entry("method", name).ok_or_else(Managed::missing)?, true))
 }
 
 /// The same with the names in alphabetical order, as Consul shows them.
@@ -112,7 +112,7 @@ pub(crate) fn imported(body: &[u8]) -> Result<Method, String> {
 }
 
 /// Creates a method, or changes the one with its name.
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (mut m, lifetime) = parse(&request.body).map_err(decoding("AuthMethod"))?;
     if !request.item.is_empty() {
         if !m.name.is_empty() && m.name != request.item {
@@ -120,7 +120,7 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
         }
         m.name.clone_from(&request.item);
     }
-    let known = around.entry("method", &m.name);
+    let known = cx.entry("method", &m.name);
     if let Some(old) = known.map(content::<Method>) {
         if m.kind.is_empty() {
             m.kind.clone_from(&old.kind);
@@ -142,9 +142,9 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
 }
 
 /// Deletes a method with its binding rules and its tokens.
-pub(super) fn remove(around: &PlanContext<'_>, name: &str) -> Planned {
-    let rules = binding::of(around, name).into_iter().map(|rule| key("binding", &rule.id));
-    let tokens = token::of_method(around, name).into_iter().map(|id| key("token", &id));
+pub(super) fn remove(cx: &PlanContext<'_>, name: &str) -> Planned {
+    let rules = binding::of(cx, name).into_iter().map(|rule| key("binding", &rule.id));
+    let tokens = token::of_method(cx, name).into_iter().map(|id| key("token", &id));
     let all = std::iter::once(key("method", name)).chain(rules).chain(tokens);
     done(all.map(delete).collect())
 }

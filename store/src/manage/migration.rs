@@ -21,17 +21,17 @@ use crate::{
 const MAX_HANDOVER_TIMEOUT: Duration = Duration::from_secs(600);
 const IS_FINISHED: &str = "the migration has finished, and cannot be undone or repeated";
 
-fn current(around: &PlanContext<'_>) -> Progress {
-    let own = around.state.own();
+fn current(cx: &PlanContext<'_>) -> Progress {
+    let own = cx.state.own();
     let phase = if own.get(FINISHED).is_some() { Phase::Finished } else { Phase::NotStarted };
     own.get(RECORD)
         .map_or(Progress { phase, ..Progress::default() }, |e| content::<Migration>(e).progress)
 }
 
-fn running<'a>(around: &PlanContext<'a>) -> Result<(Migration, &'a Entry), Managed> {
-    match around.state.own().get(RECORD) {
+fn running<'a>(cx: &PlanContext<'a>) -> Result<(Migration, &'a Entry), Managed> {
+    match cx.state.own().get(RECORD) {
         Some(entry) => Ok((content(entry), entry)),
-        None if current(around).phase == Phase::Finished => Err(Managed::wrong(IS_FINISHED)),
+        None if current(cx).phase == Phase::Finished => Err(Managed::wrong(IS_FINISHED)),
         None => Err(Managed::wrong("no migration runs; run 'quorate migrate start'")),
     }
 }
@@ -44,18 +44,18 @@ fn host_key(request: &Manage) -> Key {
     format!("{MOVED}{}", request.item.to_lowercase()).into()
 }
 
-pub(super) fn progress(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let has_moved = around.state.own().get(&host_key(request)).is_some();
-    let is_stalled = current(around).is_stalled || around.has_old_server;
+pub(super) fn progress(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let has_moved = cx.state.own().get(&host_key(request)).is_some();
+    let is_stalled = current(cx).is_stalled || cx.has_old_server;
     let is_late = |m: Migration| m.begun > m.progress.copied || !m.copy_error.is_empty();
-    let is_behind = is_stalled || around.state.own().get(RECORD).map(content).is_some_and(is_late);
-    answer(&json!(Progress { has_moved, is_stalled, is_behind, ..current(around) }))
+    let is_behind = is_stalled || cx.state.own().get(RECORD).map(content).is_some_and(is_late);
+    answer(&json!(Progress { has_moved, is_stalled, is_behind, ..current(cx) }))
 }
 
-pub(super) fn status(around: &PlanContext<'_>) -> Planned {
-    let own = around.state.own();
+pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
+    let own = cx.state.own();
     let migration: Migration = own.get(RECORD).map(content).unwrap_or_default();
-    let phase = match current(around).phase {
+    let phase = match current(cx).phase {
         Phase::NotStarted => "not started",
         Phase::Finished => "finished",
         _ if migration.handover_timeout_ms.is_some() => "finishing",
@@ -66,18 +66,18 @@ pub(super) fn status(around: &PlanContext<'_>) -> Planned {
         "Phase": phase,
         "Moved": Vec::from_iter(own.tree(MOVED).map(|(key, _)| &key[MOVED.len()..])),
         "Snapshot": own.get(REPORT).map(content::<Value>),
-        "CopyError": if around.has_old_server { OLD_SERVER } else { &migration.copy_error },
+        "CopyError": if cx.has_old_server { OLD_SERVER } else { &migration.copy_error },
         "HandoverError": migration.handover_error,
     }))
 }
 
 /// A second start replaces the token, and aborts a handover.
-pub(super) fn start(around: &PlanContext<'_>) -> Planned {
-    let (state, known) = (around.state, around.state.own().get(RECORD));
-    if current(around).phase == Phase::Finished {
+pub(super) fn start(cx: &PlanContext<'_>) -> Planned {
+    let (state, known) = (cx.state, cx.state.own().get(RECORD));
+    if current(cx).phase == Phase::Finished {
         return Err(Managed::wrong(IS_FINISHED));
     }
-    if around.primary.is_some() {
+    if cx.primary.is_some() {
         return Err(Managed::wrong("a secondary datacenter cannot migrate live; use a snapshot"));
     }
     if !state.keys().is_empty() || state.sessions().iter().next().is_some() {
@@ -85,10 +85,10 @@ pub(super) fn start(around: &PlanContext<'_>) -> Planned {
             "quorate has KV keys or sessions, which Consul's would replace; use a new cluster",
         ));
     }
-    let is_stalled = current(around).is_stalled;
+    let is_stalled = current(cx).is_stalled;
     let migration = Migration {
         progress: Progress { phase: Phase::Forwarding, is_stalled, ..Progress::default() },
-        token: around.secret.into(),
+        token: cx.secret.into(),
         begun: known.map_or(0, |entry| content::<Migration>(entry).begun),
         ..Migration::default()
     };
@@ -98,21 +98,21 @@ pub(super) fn start(around: &PlanContext<'_>) -> Planned {
 
 /// An agent has got a start with a management token of Consul that no copy has brought. The old
 /// token may be deleted, so the leader copies with the new one.
-pub(super) fn replace_token(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (mut migration, entry) = running(around)?;
+pub(super) fn replace_token(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let (mut migration, entry) = running(cx)?;
     migration.token = String::from_utf8_lossy(&request.body).into();
     migration.progress.is_stalled = true;
     done(vec![put(RECORD.into(), &migration, Some(entry))])
 }
 
-pub(super) fn finish(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn finish(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let timeout = parse_duration(request.parameter("timeout").unwrap_or("20s")).ok();
     let timeout = timeout.filter(|t| (Duration::from_secs(1)..=MAX_HANDOVER_TIMEOUT).contains(t));
     let timeout = timeout.ok_or_else(|| Managed::wrong("the timeout must be from 1s to 10m"))?;
-    if current(around).phase == Phase::Finished {
+    if current(cx).phase == Phase::Finished {
         return answer(&true.into());
     }
-    let (mut migration, entry) = running(around)?;
+    let (mut migration, entry) = running(cx)?;
     if migration.handover_timeout_ms.is_some() {
         return answer(&true.into());
     }
@@ -123,10 +123,10 @@ pub(super) fn finish(around: &PlanContext<'_>, request: &Manage) -> Planned {
 }
 
 /// A host has moved, or is about to go back.
-pub(super) fn host(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let allowed = around.who.check(Kind::Agent, &request.item, Access::Write);
+pub(super) fn host(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let allowed = cx.who.check(Kind::Agent, &request.item, Access::Write);
     allowed.map_err(|e| Managed::denied(e.to_string()))?;
-    let (migration, entry) = running(around)?;
+    let (migration, entry) = running(cx)?;
     let key = host_key(request);
     let change = match (&*request.method, migration.handover_timeout_ms) {
         ("PUT", _) => Op { key, verb: Verb::Set("true".into(), 0) },
@@ -137,15 +137,15 @@ pub(super) fn host(around: &PlanContext<'_>, request: &Manage) -> Planned {
 }
 
 /// An agent has found that clients reach Consul again. A handover begins anew, and notices it.
-pub(super) fn lose_host(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (mut migration, entry) = running(around)?;
+pub(super) fn lose_host(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let (mut migration, entry) = running(cx)?;
     migration.begun += 1;
     done(vec![put(RECORD.into(), &migration, Some(entry)), delete(host_key(request))])
 }
 
 /// An agent has a write that the last snapshot may lack. That snapshot no longer counts.
-pub(super) fn delay(around: &PlanContext<'_>) -> Planned {
-    let (mut migration, entry) = running(around)?;
+pub(super) fn delay(cx: &PlanContext<'_>) -> Planned {
+    let (mut migration, entry) = running(cx)?;
     if migration.progress.phase == Phase::Forwarding {
         return answer(&true.into());
     }
@@ -156,8 +156,8 @@ pub(super) fn delay(around: &PlanContext<'_>) -> Planned {
 }
 
 /// Answers with the number of a copy that has not begun yet.
-pub(super) fn want_copy(around: &PlanContext<'_>) -> Planned {
-    let (migration, entry) = running(around)?;
+pub(super) fn want_copy(cx: &PlanContext<'_>) -> Planned {
+    let (migration, entry) = running(cx)?;
     let number = json!(migration.begun + 1);
     let want = Op { key: WANTED.into(), verb: Verb::Set(number.to_string().into(), 0) };
     Ok(Plan::Write(vec![unchanged(entry), want], Then::Answer(Managed::json(&number))))

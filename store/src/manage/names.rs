@@ -35,10 +35,10 @@ pub(super) fn rename(kind: &str, old: Option<&str>, name: Option<&str>) -> Vec<O
 
 /// Lets a plan take names whose owners a restore has removed. Their entries are still there, so the
 /// write would be refused and planned again without end.
-pub(super) fn reclaim(around: &PlanContext<'_>, mut plan: Plan) -> Plan {
+pub(super) fn reclaim(cx: &PlanContext<'_>, mut plan: Plan) -> Plan {
     let Plan::Write(ops, _) = &mut plan else { return plan };
     for op in ops.iter_mut().filter(|op| op.key.starts_with(PREFIX)) {
-        if let (Verb::Cas(_, _, 0), Some(left)) = (&op.verb, around.state.own().get(&op.key)) {
+        if let (Verb::Cas(_, _, 0), Some(left)) = (&op.verb, cx.state.own().get(&op.key)) {
             // With other flags, it gets another index. So only one of two writers succeeds.
             op.verb = Verb::Cas(Default::default(), left.modify_index, left.modify_index);
         }
@@ -56,14 +56,14 @@ pub(super) fn is_name(text: &str, longest: usize) -> bool {
 /// entry if there is one. `what`: `Policy` or `Role`, and the length of its longest name. `owner`:
 /// the ID of the one that has this name.
 pub(super) fn identify<'a>(
-    around: &PlanContext<'a>,
+    cx: &PlanContext<'a>,
     (request, creates): (&Manage, bool),
     (what, longest): (&str, usize),
     (name, owner): (&str, Option<String>),
 ) -> Result<(String, Option<&'a Entry>), Managed> {
     let kind = what.to_lowercase();
     let id = if creates { request.id(0) } else { request.item.clone() };
-    let known = around.entry(&kind, &id);
+    let known = cx.entry(&kind, &id);
     let problem = match () {
         () if name.is_empty() => format!("Invalid {what}: no Name is set"),
         // A name from Consul can have a slash.
@@ -81,8 +81,8 @@ pub(super) fn identify<'a>(
 }
 
 /// Deletes a policy or role, and its name.
-pub(super) fn remove(around: &PlanContext<'_>, kind: &str, id: &str) -> Planned {
-    let Some(entry) = around.entry(kind, id) else { return answer(&true.into()) };
+pub(super) fn remove(cx: &PlanContext<'_>, kind: &str, id: &str) -> Planned {
+    let Some(entry) = cx.entry(kind, id) else { return answer(&true.into()) };
     let mut ops = rename(kind, content::<Value>(entry)["name"].as_str(), None);
     ops.push(delete(key(kind, id)));
     done(ops)

@@ -12,14 +12,14 @@ use crate::{
 const MAX_REMOVED_PAIRS: usize = 500;
 
 /// Adds what an agent has seen, and removes what has expired. The agent has checked the rights.
-pub(super) fn add(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn add(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let seen: Vec<Sighting> =
         serde_json::from_slice(&request.body).map_err(|e| decoding("Pairs")(e.to_string()))?;
-    let (pairs, now) = (around.book.pairs(), around.now / 1000);
+    let (pairs, now) = (cx.acls.pairs(), cx.now / 1000);
     let place = |pair: &Pair<'_>| key("pair", &id(pair.source, pair.destination));
     let write = |pair: &Pair<'_>| {
         let key = place(pair);
-        let known = around.state.own().get(&key);
+        let known = cx.state.own().get(&key);
         put(key, &pair.times, known)
     };
     let mut ops: Vec<Op> = pairs.changes(&seen, now).iter().map(write).collect();

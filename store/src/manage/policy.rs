@@ -32,28 +32,28 @@ pub(super) fn json(entry: &Entry, with_rules: bool) -> Value {
     hashed(json, entry)
 }
 
-pub(super) fn list(around: &PlanContext<'_>) -> Planned {
-    answer(&around.entries("policy").map(|entry| json(entry, false)).collect())
+pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
+    answer(&cx.entries("policy").map(|entry| json(entry, false)).collect())
 }
 
-pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
-    if id == READ_ONLY && around.entry("policy", id).is_none() {
+pub(super) fn read(cx: &PlanContext<'_>, id: &str) -> Planned {
+    if id == READ_ONLY && cx.entry("policy", id).is_none() {
         let value = json!(Policy::read_only()).to_string().into();
         let entry = Entry { value, create_index: 1, modify_index: 1, ..Entry::default() };
         return answer(&json(&entry, true));
     }
-    answer(&json(around.entry("policy", id).ok_or_else(Managed::not_found)?, true))
+    answer(&json(cx.entry("policy", id).ok_or_else(Managed::not_found)?, true))
 }
 
 /// The ID of the policy with a name.
-pub(super) fn by_name(around: &PlanContext<'_>, name: &str) -> Option<String> {
+pub(super) fn by_name(cx: &PlanContext<'_>, name: &str) -> Option<String> {
     let builtin = Policy::read_only();
-    let mut all = around.book.policies().chain([&builtin]);
+    let mut all = cx.acls.policies().chain([&builtin]);
     all.find(|p| p.name.eq_ignore_ascii_case(name)).map(|p| p.id.clone())
 }
 
-pub(super) fn read_by_name(around: &PlanContext<'_>, name: &str) -> Planned {
-    read(around, &by_name(around, name).ok_or_else(Managed::not_found)?)
+pub(super) fn read_by_name(cx: &PlanContext<'_>, name: &str) -> Planned {
+    read(cx, &by_name(cx, name).ok_or_else(Managed::not_found)?)
 }
 
 from_object!(Policy {
@@ -64,7 +64,7 @@ from_object!(Policy {
     "datacenters" => datacenters,
 } |name, value| name == "hash" || is_sent_back(name, value));
 
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -> Planned {
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Planned {
     let mut p: Policy = parse(&request.body).map_err(decoding("Policy"))?;
     if creates && !p.id.is_empty() {
         return Err(Managed::wrong("Cannot specify the ID when creating a new policy"));
@@ -73,8 +73,8 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage, creates: bool) -
         return Err(Managed::wrong("Policy ID in URL and payload do not match"));
     }
     refuse_read_only(&request.item)?;
-    let name = (p.name.as_str(), by_name(around, &p.name));
-    let (id, known) = identify(around, (request, creates), ("Policy", 128), name)?;
+    let name = (p.name.as_str(), by_name(cx, &p.name));
+    let (id, known) = identify(cx, (request, creates), ("Policy", 128), name)?;
     p.id = id;
     let old: Option<Policy> = known.map(content);
     if let Some(old) = old.as_ref().filter(|_| p.id == MANAGEMENT)
@@ -100,12 +100,12 @@ fn refuse_read_only(id: &str) -> Result<(), Managed> {
     if id == READ_ONLY { Err(Managed::failed(what)) } else { Ok(()) }
 }
 
-pub(super) fn delete(around: &PlanContext<'_>, id: &str) -> Planned {
+pub(super) fn delete(cx: &PlanContext<'_>, id: &str) -> Planned {
     refuse_read_only(id)?;
     if id == MANAGEMENT {
         return Err(Managed::failed(
             "Delete operation not permitted on the builtin global-management policy",
         ));
     }
-    remove(around, "policy", id)
+    remove(cx, "policy", id)
 }

@@ -1,4 +1,4 @@
-//! One datacenter keeps the tokens, policies and roles of all, and the rules and the authority for
+//! One datacenter keeps the tokens, policies and roles of all, and the rules and the CA for
 //! connections between services. The others have a copy in their own log, so all that works while
 //! the line between them is cut. Changes go to the first one.
 //!
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    authority::{self, AUTHORITY},
+    ca::{self, CA},
     intention, names,
     request::{
         Group, Manage, Managed, News, Plan, PlanContext, Planned, Then, answer, content, decoding,
@@ -40,7 +40,7 @@ use crate::{
 /// What is copied of tokens.
 const TOKENS: [&str; 3] = ["policy", "role", "token"];
 /// What is copied for connections between services. Without access control, the last one is not.
-const CONNECTIONS: [&str; 3] = ["intention", "config", AUTHORITY];
+const CONNECTIONS: [&str; 3] = ["intention", "config", CA];
 /// The mark of a copy of intentions and config entries.
 const RULES: &str = "rules";
 /// The length of the part of an ID that names a group.
@@ -61,12 +61,12 @@ fn kind(name: &str) -> &str {
 
 /// The entries of some kinds, in groups such as `token/3f`.
 fn groups(
-    around: &PlanContext<'_>,
+    cx: &PlanContext<'_>,
     kinds: &[&str],
     is_wanted: impl Fn(&str) -> bool,
 ) -> BTreeMap<String, Group> {
     let mut all: BTreeMap<String, Group> = BTreeMap::new();
-    for (key, entry) in around.state.own().tree(ACL_PREFIX) {
+    for (key, entry) in cx.state.own().tree(ACL_PREFIX) {
         let name = key.strip_prefix(ACL_PREFIX).unwrap_or_default();
         let Some((kind, id)) = name.split_once('/').filter(|(kind, _)| kinds.contains(kind)) else {
             continue;
@@ -74,7 +74,7 @@ fn groups(
         if !is_wanted(name) {
             continue;
         }
-        let stays_here = |token: Token| token.is_local || token.is_expired(around.now);
+        let stays_here = |token: Token| token.is_local || token.is_expired(cx.now);
         if kind == "token" && stays_here(content(entry)) {
             continue;
         }
@@ -99,8 +99,8 @@ fn digest(group: &Group) -> String {
 }
 
 /// What the copy of another datacenter lacks. The body has its digests.
-pub(super) fn compare(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    differing(groups(around, &TOKENS, |_| true), &digests(request)?)
+pub(super) fn compare(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    differing(groups(cx, &TOKENS, |_| true), &digests(request)?)
 }
 
 fn digests(request: &Manage) -> Result<BTreeMap<String, String>, Managed> {
@@ -110,30 +110,30 @@ fn digests(request: &Manage) -> Result<BTreeMap<String, String>, Managed> {
 }
 
 /// The same for connections between services.
-pub(super) fn compare_connections(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn compare_connections(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let mut theirs = digests(request)?;
-    if around.book.is_on() {
+    if cx.acls.is_on() {
         // They need one to sign with. It comes with the next answer.
-        if let Some(plan) = authority::prepare(around, request)? {
+        if let Some(plan) = ca::prepare(cx, request)? {
             return Ok(plan);
         }
-        return differing(groups(around, &CONNECTIONS, |_| true), &theirs);
+        return differing(groups(cx, &CONNECTIONS, |_| true), &theirs);
     }
-    // Everybody may ask, and nobody may have its key. So they keep their own authority.
-    theirs.retain(|group, _| kind(group) != AUTHORITY);
-    differing(groups(around, &CONNECTIONS, |name| kind(name) != AUTHORITY), &theirs)
+    // Everybody may ask, and nobody may have its key. So they keep their own CA.
+    theirs.retain(|group, _| kind(group) != CA);
+    differing(groups(cx, &CONNECTIONS, |name| kind(name) != CA), &theirs)
 }
 
 /// The same for a copy that has only what belongs to tokens whose secrets it knows.
-pub(super) fn compare_used(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn compare_used(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let Used { secrets, digests } = serde_json::from_slice(&request.body)
         .map_err(|e| Managed::wrong(format!("Tokens decoding failed: {e}")))?;
-    let belongings = belongings(around, &secrets);
-    differing(groups(around, &TOKENS, |name| belongings.contains(name)), &digests)
+    let belongings = belongings(cx, &secrets);
+    differing(groups(cx, &TOKENS, |name| belongings.contains(name)), &digests)
 }
 
 /// The names of the tokens with these secrets, and of their roles and policies.
-fn belongings(around: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
+fn belongings(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut add = |grants: &Grants| {
         // That one exists everywhere.
@@ -142,16 +142,16 @@ fn belongings(around: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> 
     };
     let accessor = |secret: &String| match secret.as_str() {
         NOBODY => Some(ANONYMOUS),
-        secret => around.book.accessor(secret),
+        secret => cx.acls.accessor(secret),
     };
-    let found = secrets.iter().filter_map(accessor).filter_map(|id| token::find(around, id));
+    let found = secrets.iter().filter_map(accessor).filter_map(|id| token::find(cx, id));
     let tokens: Vec<Token> = found.map(|(_, token)| token).filter(|t| !t.is_local).collect();
     let mut others = Vec::new();
     for token in &tokens {
         add(&token.grants);
         others.push(format!("token/{}", token.accessor));
         for id in &token.roles {
-            let role = around.entry("role", id).map(content::<Role>);
+            let role = cx.entry("role", id).map(content::<Role>);
             role.iter().for_each(|role| add(&role.grants));
             others.push(format!("role/{id}"));
         }
@@ -176,10 +176,10 @@ fn differing(mut ours: BTreeMap<String, Group>, theirs: &BTreeMap<String, String
 
 /// Says what this copy has, and takes over what the primary datacenter has said. With the parameter
 /// `used`, this is about the tokens that somebody has used here.
-pub(super) fn follow(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn follow(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let is_partial = request.parameter("used").is_some();
-    let is_marked = |name: &str| around.state.own().get(&mark(name)).is_some();
-    let ours = groups(around, &TOKENS, |name| !is_partial || is_marked(name));
+    let is_marked = |name: &str| cx.state.own().get(&mark(name)).is_some();
+    let ours = groups(cx, &TOKENS, |name| !is_partial || is_marked(name));
     let Some(News::Groups(news)) = request.news.as_deref() else {
         let digests = ours.iter().map(|(name, group)| (name.clone(), digest(group))).collect();
         if !is_partial {
@@ -195,7 +195,7 @@ pub(super) fn follow(around: &PlanContext<'_>, request: &Manage) -> Planned {
     };
     // What everybody may do here counts before what they may do there.
     let stays = |name: &str| {
-        let anonymous = || token::find(around, ANONYMOUS).map(|(_, token)| token);
+        let anonymous = || token::find(cx, ANONYMOUS).map(|(_, token)| token);
         let has_rights = |t: Token| t.grants != Grants::default() || !t.roles.is_empty();
         is_partial
             && name.strip_prefix("token/") == Some(ANONYMOUS)
@@ -231,8 +231,8 @@ pub(super) fn follow(around: &PlanContext<'_>, request: &Manage) -> Planned {
 }
 
 /// The same as [`follow`] for connections between services.
-pub(super) fn follow_connections(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let ours = groups(around, &CONNECTIONS, |_| true);
+pub(super) fn follow_connections(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let ours = groups(cx, &CONNECTIONS, |_| true);
     let Some(News::Groups(news)) = request.news.as_deref() else {
         let digests: BTreeMap<_, _> =
             ours.iter().map(|(name, group)| (name, digest(group))).collect();
@@ -261,25 +261,25 @@ pub(super) fn follow_connections(around: &PlanContext<'_>, request: &Manage) -> 
     };
     ops.extend(new.iter().map(|(name, text)| set(format!("{ACL_PREFIX}{name}").into(), text)));
     ops.extend(new_names.into_iter().map(|key| set(key, "")));
-    let has_authority = new.keys().any(|name| kind(name) == AUTHORITY);
-    let marks = [(RULES, true), (AUTHORITY, has_authority)].into_iter().filter(|(_, is)| *is);
+    let has_ca = new.keys().any(|name| kind(name) == CA);
+    let marks = [(RULES, true), (CA, has_ca)].into_iter().filter(|(_, is)| *is);
     let marks = marks.map(|(name, _)| mark(name));
-    ops.extend(marks.filter(|key| around.state.own().get(key).is_none()).map(|key| set(key, "")));
+    ops.extend(marks.filter(|key| cx.state.own().get(key).is_none()).map(|key| set(key, "")));
     let done = Managed::json(&json!(!ops.is_empty()));
     Ok(if ops.is_empty() { Plan::Answer(done) } else { Plan::Write(ops, Then::Answer(done)) })
 }
 
 /// Whether the primary datacenter has to answer a request about connections, because this one has a
 /// copy of its rules.
-pub(super) fn is_asked_for_rules(around: &PlanContext<'_>, request: &Manage) -> bool {
-    request.changes_rules() && around.keeper(RULES).is_some()
+pub(super) fn is_asked_for_rules(cx: &PlanContext<'_>, request: &Manage) -> bool {
+    request.changes_rules() && cx.keeper(RULES).is_some()
 }
 
 /// Whether the primary datacenter has to answer a request. `path`: without `/v1/acl/`.
-pub(super) fn is_asked(around: &PlanContext<'_>, request: &Manage, path: &str) -> bool {
+pub(super) fn is_asked(cx: &PlanContext<'_>, request: &Manage, path: &str) -> bool {
     let is_local =
-        |id: &str| around.entry("token", id).is_some_and(|entry| content::<Token>(entry).is_local);
-    around.primary.is_some()
+        |id: &str| cx.entry("token", id).is_some_and(|entry| content::<Token>(entry).is_local);
+    cx.primary.is_some()
         && match (request.method.as_str(), path) {
             ("GET", _) => false,
             ("PUT", "token") => !token::is_for_here(&request.body),
@@ -295,15 +295,15 @@ pub(super) fn is_asked(around: &PlanContext<'_>, request: &Manage, path: &str) -
 }
 
 /// `GET /v1/acl/replication`: how the copy is.
-pub(super) fn status(around: &PlanContext<'_>) -> Planned {
-    let (copying, primary) = (around.copying, around.primary.unwrap_or_default());
+pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
+    let (copying, primary) = (cx.copying, cx.primary.unwrap_or_default());
     let is_copy = !primary.is_empty();
     let time = |ms| match ms {
         0 => "0001-01-01T00:00:00Z".to_owned(),
         ms => token::time(ms),
     };
     let (failed, why) = copying.failure.clone().unwrap_or_default();
-    let index = around.state.own().index_of_tree(ACL_PREFIX);
+    let index = cx.state.own().index_of_tree(ACL_PREFIX);
     let index = if copying.success > 0 { index } else { 0 };
     let mut status = json!({
         "Enabled": is_copy, "Running": is_copy, "SourceDatacenter": primary,

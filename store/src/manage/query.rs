@@ -61,14 +61,14 @@ from_object!(Prepared {
 } is_sent_back);
 
 /// What is wrong with a query.
-fn problem(around: &PlanContext<'_>, query: &Prepared) -> Result<(), String> {
+fn problem(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), String> {
     if query.ruled_name().is_none() && query.session.is_empty() {
         return Err("Must be bound to a session, or have a Name".into());
     }
     if query.token == HIDDEN {
         return Err(format!("the Token is {HIDDEN:?}; send the secret, or leave it out"));
     }
-    if !has_session(around.state, query) {
+    if !has_session(cx.state, query) {
         return Err(format!("invalid session {:?}", query.session));
     }
     check_content(query)
@@ -110,9 +110,9 @@ pub(crate) fn has_session(state: &State, query: &Prepared) -> bool {
 }
 
 /// Fails if the caller may not read or change a query.
-fn check(around: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), Managed> {
+fn check(cx: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), Managed> {
     let Some(name) = query.ruled_name() else { return Ok(()) };
-    around.who.check(Kind::Query, name, access).map_err(denied)
+    cx.who.check(Kind::Query, name, access).map_err(denied)
 }
 
 fn denied(e: Denied) -> Managed {
@@ -124,80 +124,77 @@ fn missing() -> Managed {
 }
 
 /// The entry of a query with an ID.
-fn find<'a>(around: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
+fn find<'a>(cx: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
     if !is_uuid(id) {
         return Err(Managed::wrong(format!(
             "{id:?} is no ID of a query; see GET /v1/query for all IDs, and use \
              GET /v1/query/NAME/execute for names"
         )));
     }
-    let entry = around.entry("query", id).ok_or_else(missing)?;
+    let entry = cx.entry("query", id).ok_or_else(missing)?;
     Some((entry, content(entry)))
-        .filter(|(_, query)| has_session(around.state, query))
+        .filter(|(_, query)| has_session(cx.state, query))
         .ok_or_else(missing)
 }
 
 /// The same for a request that changes it.
-fn find_to_change<'a>(
-    around: &PlanContext<'a>,
-    id: &str,
-) -> Result<(&'a Entry, Prepared), Managed> {
-    find(around, id).map_err(|e| match e.status {
+fn find_to_change<'a>(cx: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
+    find(cx, id).map_err(|e| match e.status {
         404 => Managed::failed(format!("Cannot modify non-existent prepared query: '{id}'")),
         _ => e,
     })
 }
 
 /// Whether the caller may see secrets.
-fn sees_tokens(around: &PlanContext<'_>) -> bool {
-    around.who.check_whole(Whole::Acl, Access::Write).is_ok()
+fn sees_tokens(cx: &PlanContext<'_>) -> bool {
+    cx.who.check_whole(Whole::Acl, Access::Write).is_ok()
 }
 
-fn json(around: &PlanContext<'_>, entry: &Entry, mut query: Prepared) -> Value {
-    if !query.token.is_empty() && !sees_tokens(around) {
+fn json(cx: &PlanContext<'_>, entry: &Entry, mut query: Prepared) -> Value {
+    if !query.token.is_empty() && !sees_tokens(cx) {
         query.token = HIDDEN.into();
     }
     indexed(json!(query), entry)
 }
 
-pub(super) fn list(around: &PlanContext<'_>) -> Planned {
-    let all = around.entries("query").map(|entry| (entry, content(entry)));
+pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
+    let all = cx.entries("query").map(|entry| (entry, content(entry)));
     let seen = all.filter(|(_, query): &(_, Prepared)| {
         let may_see = match query.ruled_name() {
-            Some(_) => check(around, query, Access::Read).is_ok(),
+            Some(_) => check(cx, query, Access::Read).is_ok(),
             // Whoever knows the ID of such a query may use it.
-            None => sees_tokens(around),
+            None => sees_tokens(cx),
         };
-        may_see && has_session(around.state, query)
+        may_see && has_session(cx.state, query)
     });
-    answer(&seen.map(|(entry, query)| json(around, entry, query)).collect())
+    answer(&seen.map(|(entry, query)| json(cx, entry, query)).collect())
 }
 
-pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
-    let (entry, query) = find(around, id)?;
-    check(around, &query, Access::Read)?;
-    answer(&json!([json(around, entry, query)]))
+pub(super) fn read(cx: &PlanContext<'_>, id: &str) -> Planned {
+    let (entry, query) = find(cx, id)?;
+    check(cx, &query, Access::Read)?;
+    answer(&json!([json(cx, entry, query)]))
 }
 
 /// What a query asks for if somebody uses this name.
-pub(super) fn explain(around: &PlanContext<'_>, name: &str) -> Planned {
-    let query = around.book.queries().find(name).map_err(|e| match e {
+pub(super) fn explain(cx: &PlanContext<'_>, name: &str) -> Planned {
+    let query = cx.acls.queries().find(name).map_err(|e| match e {
         NotPrepared::Unknown => missing(),
         e => Managed::wrong(e.to_string()),
     })?;
     match query.ruled_name() {
-        Some(_) => check(around, &query, Access::Read)?,
-        None => around.who.check_whole(Whole::Acl, Access::Write).map_err(denied)?,
+        Some(_) => check(cx, &query, Access::Read)?,
+        None => cx.who.check_whole(Whole::Acl, Access::Write).map_err(denied)?,
     }
-    let entry = around.entry("query", &query.id).ok_or_else(missing)?;
+    let entry = cx.entry("query", &query.id).ok_or_else(missing)?;
     answer(&json!({
-        "Query": json(around, entry, query),
+        "Query": json(cx, entry, query),
         "Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
     }))
 }
 
 /// Creates a query if `id` is empty, and changes the one with this ID otherwise.
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage, id: &str) -> Planned {
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, id: &str) -> Planned {
     let mut query = fields::parse::<Prepared>(&request.body).map_err(|e| {
         let e = e.trim_start_matches(UNREADABLE);
         Managed::wrong(format!("{UNREADABLE}{e}"))
@@ -205,16 +202,16 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage, id: &str) -> Pla
     if id.is_empty() && !query.id.is_empty() {
         return Err(Managed::wrong("ID must be empty when creating a new prepared query"));
     }
-    check(around, &query, Access::Write)?;
-    let known = if id.is_empty() { None } else { Some(find_to_change(around, id)?) };
+    check(cx, &query, Access::Write)?;
+    let known = if id.is_empty() { None } else { Some(find_to_change(cx, id)?) };
     if let Some((_, old)) = &known {
-        check(around, old, Access::Write)?;
+        check(cx, old, Access::Write)?;
     }
     let wrong = |e: String| Managed::wrong(format!("Invalid prepared query: {e}"));
-    problem(around, &query).map_err(wrong)?;
+    problem(cx, &query).map_err(wrong)?;
     query.id = if id.is_empty() { request.id(0) } else { id.to_owned() };
     let place = query.place();
-    let other = place.as_ref().and_then(|place| around.book.queries().at(place));
+    let other = place.as_ref().and_then(|place| cx.acls.queries().at(place));
     if other.is_some_and(|other| other != query.id) {
         let e = format!("name '{}' aliases an existing query name", query.name);
         return Err(Managed::wrong(e));
@@ -229,9 +226,9 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage, id: &str) -> Pla
     Ok(Plan::Write(ops, Then::Answer(answer)))
 }
 
-pub(super) fn remove(around: &PlanContext<'_>, id: &str) -> Planned {
-    let (_, query) = find_to_change(around, id)?;
-    check(around, &query, Access::Write)?;
+pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
+    let (_, query) = find_to_change(cx, id)?;
+    check(cx, &query, Access::Write)?;
     let done = Managed { status: 200, body: String::new() };
     Ok(Plan::Write(removal(&query), Then::Answer(done)))
 }

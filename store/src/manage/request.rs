@@ -84,7 +84,7 @@ shows!(Managed { status });
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlanContext<'a> {
     pub(crate) state: &'a State,
-    pub(crate) book: &'a AclState,
+    pub(crate) acls: &'a AclState,
     /// Who asks, and with which secret.
     pub(crate) who: &'a Who,
     pub(crate) secret: &'a str,

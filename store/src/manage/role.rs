@@ -11,35 +11,35 @@ use super::{
 };
 use crate::{access::records::Role, state::Entry, state::own::key, text::fields};
 
-pub(super) fn json(around: &PlanContext<'_>, entry: &Entry) -> Value {
+pub(super) fn json(cx: &PlanContext<'_>, entry: &Entry) -> Value {
     let r: Role = content(entry);
     let mut json = json!({ "ID": r.id, "Name": r.name, "Description": r.description });
-    grants::show(around, &r.grants, &mut json);
+    grants::show(cx, &r.grants, &mut json);
     hashed(json, entry)
 }
 
-pub(super) fn list(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let policy = request.parameter("policy");
     let has = |entry: &&Entry| {
         let policies = content::<Role>(entry).grants.policies;
         policy.is_none_or(|id| policies.iter().any(|known| known == id))
     };
-    answer(&around.entries("role").filter(has).map(|entry| json(around, entry)).collect())
+    answer(&cx.entries("role").filter(has).map(|entry| json(cx, entry)).collect())
 }
 
 /// In Consul, the answer for a role that does not exist has no body.
-pub(super) fn read(around: &PlanContext<'_>, id: &str) -> Planned {
-    answer(&json(around, around.entry("role", id).ok_or_else(Managed::missing)?))
+pub(super) fn read(cx: &PlanContext<'_>, id: &str) -> Planned {
+    answer(&json(cx, cx.entry("role", id).ok_or_else(Managed::missing)?))
 }
 
 /// The ID of the role with a name.
-pub(super) fn by_name(around: &PlanContext<'_>, name: &str) -> Option<String> {
-    let mut all = around.book.roles();
+pub(super) fn by_name(cx: &PlanContext<'_>, name: &str) -> Option<String> {
+    let mut all = cx.acls.roles();
     all.find(|r| r.name.eq_ignore_ascii_case(name)).map(|r| r.id.clone())
 }
 
-pub(super) fn read_by_name(around: &PlanContext<'_>, name: &str) -> Planned {
-    read(around, &by_name(around, name).ok_or_else(Managed::missing)?)
+pub(super) fn read_by_name(cx: &PlanContext<'_>, name: &str) -> Planned {
+    read(cx, &by_name(cx, name).ok_or_else(Managed::missing)?)
 }
 
 fn parse(body: &[u8]) -> Result<(Role, Given), fields::Fault> {
@@ -55,14 +55,14 @@ fn parse(body: &[u8]) -> Result<(Role, Given), fields::Fault> {
 }
 
 /// Creates a role, or changes the one in the path.
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (mut r, given) = parse(&request.body).map_err(decoding("Role"))?;
     if !r.id.is_empty() && r.id != request.item {
         return Err(Managed::wrong("Role ID in URL and payload do not match"));
     }
-    let (creates, name) = (request.item.is_empty(), (r.name.as_str(), by_name(around, &r.name)));
-    let (id, known) = identify(around, (request, creates), ("Role", 256), name)?;
-    (r.id, r.grants) = (id, given.resolve(around, "role")?);
+    let (creates, name) = (request.item.is_empty(), (r.name.as_str(), by_name(cx, &r.name)));
+    let (id, known) = identify(cx, (request, creates), ("Role", 256), name)?;
+    (r.id, r.grants) = (id, given.resolve(cx, "role")?);
     let old = known.map(|entry| content::<Role>(entry).name);
     let mut ops = rename("role", old.as_deref(), Some(&r.name));
     let place = key("role", &r.id);

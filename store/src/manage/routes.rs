@@ -5,7 +5,7 @@ use quorate_core::NodeId;
 use serde_json::json;
 
 use super::{
-    acme, address, agent_ca, authority, autopilot, binding, config, host, intention, invitation,
+    acme, address, agent_ca, autopilot, binding, ca, config, host, intention, invitation,
     legacy_acl, limits, login, method, migration, names, pair, policy, primary, query,
     request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done},
     role, suggest, template, token,
@@ -63,31 +63,31 @@ impl Route {
     }
 
     /// What to do about a request, if the caller has the right for it.
-    fn plan(&self, around: &PlanContext<'_>, request: &Manage) -> Planned {
+    fn plan(&self, cx: &PlanContext<'_>, request: &Manage) -> Planned {
         if let Some(path) = request.path.strip_prefix("/v1/acl/") {
-            if !around.book.is_on() {
+            if !cx.acls.is_on() {
                 return Err(Managed { status: 401, body: "ACL support disabled".into() });
             }
-            let is_asked = primary::is_asked(around, request, path);
-            if let Some(primary) = around.primary.filter(|_| is_asked) {
+            let is_asked = primary::is_asked(cx, request, path);
+            if let Some(primary) = cx.primary.filter(|_| is_asked) {
                 return Ok(Plan::Pass(primary.to_owned()));
             }
         }
-        let primary = around.primary.filter(|_| primary::is_asked_for_rules(around, request));
+        let primary = cx.primary.filter(|_| primary::is_asked_for_rules(cx, request));
         if let Some(primary) = primary {
             return Ok(Plan::Pass(primary.to_owned()));
         }
         let allowed = match self.right {
             Public | Token => Ok(()),
-            Acl(access) => around.who.check_whole(Whole::Acl, access),
-            Operator(access) => around.who.check_whole(Whole::Operator, access),
+            Acl(access) => cx.who.check_whole(Whole::Acl, access),
+            Operator(access) => cx.who.check_whole(Whole::Operator, access),
         };
         allowed.map_err(|e: Denied| Managed::denied(e.to_string()))?;
         let is_change = !self.about.is_empty() && !request.is_read();
-        if is_change && is_copied(self.pattern) && around.state.is_migrating() {
+        if is_change && is_copied(self.pattern) && cx.state.is_migrating() {
             return Err(Managed::failed(IN_CONSUL));
         }
-        limits::check(around, request, names::reclaim(around, (self.plan)(around, request)?))
+        limits::check(cx, request, names::reclaim(cx, (self.plan)(cx, request)?))
     }
 }
 
@@ -118,16 +118,16 @@ routes! {
         "the config entries of a kind, or the one with a kind and a name";
     DELETE "/v1/config/{*kind}" Token => config::remove,
         "delete a config entry; `?cas=`";
-    GET "/v1/connect/ca/configuration" Operator(Read) => |a, _| authority::read(a),
+    GET "/v1/connect/ca/configuration" Operator(Read) => |a, _| ca::read(a),
         "how certificates for services are signed";
-    PUT "/v1/connect/ca/configuration" Operator(Write) => authority::write, "change it";
-    POST "/v1/connect/ca/sign/{*service}" Token => authority::sign, "";
-    POST "/v1/connect/ca/sign" Token => authority::sign, "";
+    PUT "/v1/connect/ca/configuration" Operator(Write) => ca::write, "change it";
+    POST "/v1/connect/ca/sign/{*service}" Token => ca::sign, "";
+    POST "/v1/connect/ca/sign" Token => ca::sign, "";
     POST "/v1/connect/address/{*service}" Public => address::give, "";
     POST "/v1/connect/replicate" Acl(Write) => primary::compare_connections,
         "what the copy of another datacenter lacks: rules and authorities for connections";
     POST "/v1/connect/follow" Token => primary::follow_connections, "";
-    POST "/v1/acme/sign" Token => authority::sign_names, "";
+    POST "/v1/acme/sign" Token => ca::sign_names, "";
     PUT "/v1/acme/account/{id}" Token => acme::account, "";
     PUT "/v1/acme/revocation/{serial}" Token => acme::revoke, "";
     POST "/v1/connect/intentions" Token => intention::create,
@@ -244,19 +244,19 @@ routes! {
 }
 
 /// What to do about a request.
-pub(crate) fn plan(around: &PlanContext<'_>, request: &Manage) -> Plan {
+pub(crate) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Plan {
     let planned = match ROUTES.iter().find(|route| route.is_for(request)) {
-        Some(route) => route.plan(around, request),
+        Some(route) => route.plan(cx, request),
         None => Err(unknown(request)),
     };
     planned.unwrap_or_else(Plan::Answer)
 }
 
 /// Another server is to lead.
-fn transfer(around: &PlanContext<'_>, request: &Manage) -> Planned {
+fn transfer(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let Some(id) = request.parameter("id") else { return Ok(Plan::HandOver(None)) };
     let wanted = id.parse::<NodeId>().ok();
-    let server = around.state.servers().iter().find(|(_, s)| Some(s.node) == wanted);
+    let server = cx.state.servers().iter().find(|(_, s)| Some(s.node) == wanted);
     match server {
         Some((_, server)) if server.is_voter => Ok(Plan::HandOver(wanted)),
         Some(_) => Err(Managed::failed(format!("the server {id} does not vote yet"))),
@@ -283,16 +283,16 @@ fn unknown(request: &Manage) -> Managed {
 }
 
 /// The answer after a write.
-pub(crate) fn finish(around: &PlanContext<'_>, then: &Then) -> Managed {
+pub(crate) fn finish(cx: &PlanContext<'_>, then: &Then) -> Managed {
     let key = match then {
         Then::Answer(managed) => return managed.clone(),
         Then::Show(key) | Then::ShowOwn(key) | Then::ShowFirst(key) => key,
     };
     // Somebody may have deleted it at once.
-    let Some(entry) = around.state.own().get(key) else { return Managed::not_found() };
+    let Some(entry) = cx.state.own().get(key) else { return Managed::not_found() };
     match key.split('/').nth(1) {
-        Some("token") => token::show(around, entry, then),
-        Some("role") => Managed::json(&role::json(around, entry)),
+        Some("token") => token::show(cx, entry, then),
+        Some("role") => Managed::json(&role::json(cx, entry)),
         Some("method") => Managed::json(&method::json(entry, true)),
         Some("binding") => Managed::json(&binding::json(entry)),
         _ => Managed::json(&policy::json(entry, true)),

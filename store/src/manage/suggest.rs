@@ -30,18 +30,18 @@ type Needs = BTreeSet<Need>;
 type Rules = BTreeMap<(bool, String), Access>;
 
 /// Adds what an agent has seen.
-pub(super) fn add(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn add(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let new: Vec<(String, Need)> =
         serde_json::from_slice(&request.body).map_err(|e| decoding("Seen")(e.to_string()))?;
     let mut all = BTreeMap::<String, Needs>::new();
     for (accessor, need) in new {
-        if around.book.has_token(&accessor) {
+        if cx.acls.has_token(&accessor) {
             all.entry(accessor).or_default().insert(need);
         }
     }
-    let own = around.state.own();
+    let own = cx.state.own();
     // Tokens that are gone need no policies.
-    let is_gone = |key: &&Key| !around.book.has_token(&key[SEEN_PREFIX.len()..]);
+    let is_gone = |key: &&Key| !cx.acls.has_token(&key[SEEN_PREFIX.len()..]);
     let gone = own.tree(SEEN_PREFIX).map(|(key, _)| key).filter(is_gone);
     let mut ops: Vec<Op> = gone.cloned().map(delete).collect();
     for (accessor, new) in all {
@@ -162,20 +162,20 @@ fn name(token: &Token) -> String {
 }
 
 /// A policy for each token that did something for which it still has no rule.
-pub(super) fn list(around: &PlanContext<'_>) -> Planned {
+pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     let mut names = BTreeSet::new();
-    let all = around.state.own().tree(SEEN_PREFIX).filter_map(|(key, entry)| {
+    let all = cx.state.own().tree(SEEN_PREFIX).filter_map(|(key, entry)| {
         let accessor = &key[SEEN_PREFIX.len()..];
-        let token: Token = content(around.entry("token", accessor)?);
+        let token: Token = content(cx.entry("token", accessor)?);
         let mut needs: Needs = content(entry);
-        let who = around.book.owner(accessor, around.now)?;
+        let who = cx.acls.owner(accessor, cx.now)?;
         needs.retain(|need| !who.has_rule_for(need));
         if needs.is_empty() {
             return None;
         }
         let (first, mut name) = (name(&token), name(&token));
         for n in 2.. {
-            if by_name(around, &name).is_none() && names.insert(name.clone()) {
+            if by_name(cx, &name).is_none() && names.insert(name.clone()) {
                 break;
             }
             name = format!("{first}-{n}");

@@ -26,7 +26,7 @@ const NOW: u64 = 1_800_000_000_000;
 /// A cluster with access control, and what clients ask it.
 struct Cluster {
     state: State,
-    book: AclState,
+    acls: AclState,
     index: u64,
     reset: Option<u64>,
     random: u8,
@@ -37,9 +37,9 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let state = State::new(Servers::default());
-        let book = AclState::new("dc1");
+        let acls = AclState::new("dc1");
         let (primary, copying) = (None, ReplicationStatus::default());
-        let mut cluster = Self { state, book, index: 1, reset: None, random: 0, primary, copying };
+        let mut cluster = Self { state, acls, index: 1, reset: None, random: 0, primary, copying };
         let switch = Switch { is_on: true, denies: true, lists_need_rule: false };
         let management = Policy {
             id: MANAGEMENT.into(),
@@ -63,7 +63,7 @@ impl Cluster {
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
         for key in &changes.own {
             let value = self.state.own().get(key).map(|entry| &entry.value[..]);
-            self.book.set(key, value.unwrap_or_default());
+            self.acls.set(key, value.unwrap_or_default());
         }
     }
 
@@ -94,8 +94,8 @@ impl Cluster {
             random: std::array::from_fn(|place| self.random ^ (u8::from(place > 15) << 7)),
             ..Manage::default()
         };
-        let who = self.book.who(secret, NOW).unwrap();
-        let mut planned = plan(&self.around(&who, secret), &request);
+        let who = self.acls.who(secret, NOW).unwrap();
+        let mut planned = plan(&self.plan_context(&who, secret), &request);
         if let Plan::Ask(question) = planned {
             let Question::Login(question) = *question else { panic!("{question:?}") };
             // The tokens of the other system are their claims.
@@ -106,25 +106,25 @@ impl Cluster {
             let proof = login::Proof { method: question.method, identity };
             let proof = Some(Proof::Login(Box::new(proof)));
             let request = Manage { proof, ..request };
-            planned = plan(&self.around(&who, secret), &request);
+            planned = plan(&self.plan_context(&who, secret), &request);
         }
         let managed = match planned {
             Plan::Ask(_) | Plan::Pass(_) | Plan::HandOver(_) => panic!("{planned:?}"),
             Plan::Answer(managed) => managed,
             Plan::Write(ops, then) => {
                 self.apply(ops);
-                finish(&self.around(&who, secret), &then)
+                finish(&self.plan_context(&who, secret), &then)
             }
         };
         (managed.status, managed.body)
     }
 
-    fn around<'a>(&'a self, who: &'a Who, secret: &'a str) -> PlanContext<'a> {
-        let (state, book, reset) = (&self.state, &self.book, self.reset);
+    fn plan_context<'a>(&'a self, who: &'a Who, secret: &'a str) -> PlanContext<'a> {
+        let (state, acls, reset) = (&self.state, &self.acls, self.reset);
         let (primary, copying) = (self.primary, &self.copying);
         PlanContext {
             state,
-            book,
+            acls,
             who,
             secret,
             now: NOW,
@@ -149,7 +149,7 @@ impl Cluster {
     }
 
     fn may_write(&self, secret: &str, name: &str) -> bool {
-        self.book.who(secret, NOW).is_some_and(|who| who.may(Kind::Key, name, Access::Write))
+        self.acls.who(secret, NOW).is_some_and(|who| who.may(Kind::Key, name, Access::Write))
     }
 }
 
@@ -334,7 +334,7 @@ fn a_login_gives_what_the_binding_rules_say() {
         assert_eq!(c.ask(root, "PUT", "binding-rule", &rule).0, 200, "{rule}");
     }
     let service = |c: &Cluster, secret: &str, name| {
-        let who = c.book.who(secret, NOW);
+        let who = c.acls.who(secret, NOW);
         who.is_some_and(|who| who.may(Kind::Service, name, Access::Write))
     };
     let web = &c.get("", "POST", "login", &login("web", &["dev", "ops"]), "SecretID");
@@ -343,7 +343,7 @@ fn a_login_gives_what_the_binding_rules_say() {
     );
     let about = c.get(web, "GET", "token/self", "", "Description");
     assert_eq!(about, r#"token created via login: {"a":"1","b":"2"}"#);
-    assert_eq!([299_999, 300_000].map(|ms| c.book.expired(NOW + ms).count()), [0, 1]);
+    assert_eq!([299_999, 300_000].map(|ms| c.acls.expired(NOW + ms).count()), [0, 1]);
     assert_eq!(c.ask("", "POST", "login", &login("db", &["ops"])).0, 403);
     // A name that no service can have.
     let (status, why) = c.ask("", "POST", "login", &login("A B", &["dev"]));
@@ -351,11 +351,11 @@ fn a_login_gives_what_the_binding_rules_say() {
 
     let dev = &c.get("", "POST", "login", &login("web", &["dev"]), "SecretID");
     assert_eq!(c.ask(dev, "POST", "logout", "").0, 200);
-    assert!(c.book.who(dev, NOW).is_none() && c.book.who(web, NOW).is_some());
+    assert!(c.acls.who(dev, NOW).is_none() && c.acls.who(web, NOW).is_some());
     assert_eq!(c.ask(root, "POST", "logout", "").0, 403);
     // Everything that came from the method ends with it.
     assert_eq!(c.ask(root, "DELETE", "auth-method/{shop}", "").0, 200);
-    assert!(c.book.who(web, NOW).is_none() && c.book.who(root, NOW).is_some());
+    assert!(c.acls.who(web, NOW).is_none() && c.acls.who(root, NOW).is_some());
     assert_eq!(c.ask(root, "GET", "binding-rules", "").1, "[]");
 }
 
@@ -366,23 +366,23 @@ fn a_proof_counts_only_for_the_method_as_it_is_now() {
     assert_eq!(c.ask(root, "PUT", "auth-method", SHOP).0, 200);
     let rule = r#"{"AuthMethod": "shop", "BindType": "service", "BindName": "${value.name}"}"#;
     assert_eq!(c.ask(root, "PUT", "binding-rule", rule).0, 200);
-    let nobody = c.book.who("", NOW).unwrap();
+    let nobody = c.acls.who("", NOW).unwrap();
     let mut request = Manage {
         method: "POST".into(),
         path: "/v1/acl/login".into(),
         body: login("web", &[]).into(),
         ..Manage::default()
     };
-    let planned = plan(&c.around(&nobody, ""), &request);
+    let planned = plan(&c.plan_context(&nobody, ""), &request);
     let Plan::Ask(question) = planned else { panic!("{planned:?}") };
     let Question::Login(login::Question { method, .. }) = *question else { panic!("{question:?}") };
     let identity = method.anybody();
     request.proof = Some(Proof::Login(Box::new(login::Proof { method, identity })));
-    assert!(matches!(plan(&c.around(&nobody, ""), &request), Plan::Write(..)));
+    assert!(matches!(plan(&c.plan_context(&nobody, ""), &request), Plan::Write(..)));
     // Tokens must say now that they are for somebody else.
     let changed = SHOP.replace(r#"["quorate"]"#, r#"["billing"]"#);
     assert_eq!(c.ask(root, "PUT", "auth-method/{shop}", &changed).0, 200);
-    assert!(matches!(plan(&c.around(&nobody, ""), &request), Plan::Ask(_)));
+    assert!(matches!(plan(&c.plan_context(&nobody, ""), &request), Plan::Ask(_)));
 }
 
 #[test]
@@ -421,7 +421,7 @@ fn follow(to: &Cluster, parameter: &str, news: Option<News>) -> Plan {
     let (method, path) = ("POST".into(), "/v1/acl/follow".into());
     let (query, news) = (vec![(parameter.into(), "true".into())], news.map(Box::new));
     let request = Manage { method, path, query, news, ..Manage::default() };
-    plan(&to.around(&to.book.who("", NOW).unwrap(), ""), &request)
+    plan(&to.plan_context(&to.acls.who("", NOW).unwrap(), ""), &request)
 }
 
 /// One step of the copy: digests go to the first cluster, and its answer comes back.
@@ -447,32 +447,32 @@ fn a_copy_has_what_the_primary_datacenter_has() {
     let policy = one.get(&first, "PUT", "policy", WRITES_A, "ID");
     let secret = one.get(&first, "PUT", "token", HAS_A, "SecretID");
     let of_one = one.get(&first, "PUT", "token", HAS_A_HERE, "SecretID");
-    assert!(two.book.who(&first, NOW).is_none());
+    assert!(two.acls.who(&first, NOW).is_none());
     assert!(copy(&mut one, &mut two, &first) > 0);
     assert!(two.may_write(&secret, "a") && !two.may_write(&secret, "b"));
-    assert!(two.book.who(&of_one, NOW).is_none(), "a local token stays where it is");
+    assert!(two.acls.who(&of_one, NOW).is_none(), "a local token stays where it is");
     assert_eq!(copy(&mut one, &mut two, &first), 0, "nothing has changed");
 
     // What is local there stays, and everything else is for the primary datacenter.
     let of_two = two.get(&first, "PUT", "token", HAS_A_HERE, "SecretID");
-    let who = two.book.who(&first, NOW).unwrap();
+    let who = two.acls.who(&first, NOW).unwrap();
     for (method, path, item, is_passed) in [
         ("PUT", "policy", "", true),
         ("DELETE", "policy/{}", policy.as_str(), true),
         ("PUT", "token", "", true),
-        ("DELETE", "token/{}", two.book.accessor(&secret).unwrap(), true),
-        ("DELETE", "token/{}", two.book.accessor(&of_two).unwrap(), false),
+        ("DELETE", "token/{}", two.acls.accessor(&secret).unwrap(), true),
+        ("DELETE", "token/{}", two.acls.accessor(&of_two).unwrap(), false),
         ("GET", "policy/{}", policy.as_str(), false),
     ] {
         let (method, path, item) = (method.into(), format!("/v1/acl/{path}"), item.into());
         let request = Manage { method, path, item, ..Manage::default() };
-        let planned = plan(&two.around(&who, &first), &request);
+        let planned = plan(&two.plan_context(&who, &first), &request);
         assert_eq!(matches!(planned, Plan::Pass(_)), is_passed, "{request:?}");
     }
-    let accessor = one.book.accessor(&secret).unwrap().to_owned();
+    let accessor = one.acls.accessor(&secret).unwrap().to_owned();
     assert_eq!(one.ask(&first, "DELETE", &format!("token/{{{accessor}}}"), "").0, 200);
     assert_eq!(copy(&mut one, &mut two, &first), 1);
-    assert!(two.book.who(&secret, NOW).is_none() && two.may_write(&of_two, "a"));
+    assert!(two.acls.who(&secret, NOW).is_none() && two.may_write(&of_two, "a"));
     // Whoever asks needs the right to see secrets.
     assert_eq!(one.ask(&of_one, "POST", "replicate", "{}").0, 403);
 }
@@ -539,13 +539,13 @@ fn without_a_right_to_copy_a_datacenter_has_the_tokens_that_it_has_seen() {
     copy_used(&mut one, &mut two, &local);
     assert!(two.may_write(&used, "a") && !two.may_write(&used, "b"));
     assert!(two.may_write(&own, "b"), "what it had before stays");
-    assert!([&unused, &local, &first].iter().all(|secret| two.book.who(secret, NOW).is_none()));
+    assert!([&unused, &local, &first].iter().all(|secret| two.acls.who(secret, NOW).is_none()));
 
-    let accessor = one.book.accessor(&used).unwrap().to_owned();
+    let accessor = one.acls.accessor(&used).unwrap().to_owned();
     assert_eq!(one.ask(&first, "DELETE", &format!("token/{{{accessor}}}"), "").0, 200);
     copy_used(&mut one, &mut two, "unknown");
-    assert!(two.book.who(&used, NOW).is_none() && two.may_write(&own, "b"));
-    assert!(two.book.policies().all(|policy| policy.name != "a"), "nobody needs it any more");
+    assert!(two.acls.who(&used, NOW).is_none() && two.may_write(&own, "b"));
+    assert!(two.acls.policies().all(|policy| policy.name != "a"), "nobody needs it any more");
 }
 
 /// As long as there is something new, the leader of the copy asks again at once.
@@ -563,27 +563,27 @@ fn what_everybody_may_do_in_a_copy_is_nothing_new() {
 }
 
 #[test]
-fn an_authority_from_the_future_counts_as_none() {
+fn a_ca_from_the_future_counts_as_none() {
     let mut c = Cluster::new();
     let early = Root { id: "early".into(), created: NOW + 86_400_000, ..Root::default() };
     c.apply(vec![put(key("authority", "early"), &early, None)]);
-    let nobody = c.book.who("", NOW).unwrap();
+    let nobody = c.acls.who("", NOW).unwrap();
     let path = "/v1/connect/ca/sign".to_owned();
     let mut request = Manage { method: "POST".into(), path, ..Manage::default() };
-    let planned = plan(&c.around(&nobody, ""), &request);
+    let planned = plan(&c.plan_context(&nobody, ""), &request);
     let Plan::Ask(question) = planned else { panic!("{planned:?}") };
     let Question::Sign(order) = *question else { panic!("{question:?}") };
     assert!(order.replaces && order.current.is_none(), "{order:?}");
     let root = Some(Root { id: "new".into(), ..Root::default() });
     let made = Made { order, root, certificate: String::new() };
     request.proof = Some(Proof::Made(Box::new(made)));
-    let planned = plan(&c.around(&nobody, ""), &request);
+    let planned = plan(&c.plan_context(&nobody, ""), &request);
     let Plan::Write(ops, _) = planned else { panic!("{planned:?}") };
     assert!(ops.contains(&delete(key("authority", "early"))), "{ops:?}");
 }
 
 #[test]
-fn an_authority_is_known_as_long_as_its_certificates_live() {
+fn a_ca_is_known_as_long_as_its_certificates_live() {
     const DAY: u64 = 86_400_000;
     for (days, is_known) in [(6, true), (8, false)] {
         let mut c = Cluster::new();
@@ -591,8 +591,8 @@ fn an_authority_is_known_as_long_as_its_certificates_live() {
             let root = Root { id: id.into(), created, ..Root::default() };
             c.apply(vec![put(key("authority", id), &root, None)]);
         }
-        let who = c.book.who("", NOW).unwrap();
-        let ops = authority::add(&c.around(&who, ""), &Root::default(), 3 * DAY);
+        let who = c.acls.who("", NOW).unwrap();
+        let ops = ca::add(&c.plan_context(&who, ""), &Root::default(), 3 * DAY);
         let is_removed = ops.contains(&delete(key("authority", "first")));
         assert_eq!(!is_removed, is_known, "replaced {days} days ago: {ops:?}");
     }

@@ -47,7 +47,7 @@ pub(super) fn time(ms: u64) -> String {
 }
 
 /// A token as clients see it. Lists have no secrets.
-fn json(around: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<String>) -> Value {
+fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<String>) -> Value {
     let mut json = json!({ "AccessorID": t.accessor });
     match (&secret, t.rules.is_empty()) {
         (_, true) => {}
@@ -58,8 +58,8 @@ fn json(around: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<Strin
         json["SecretID"] = secret.into();
     }
     json["Description"] = t.description.clone().into();
-    grants::show(around, &t.grants, &mut json);
-    grants::add_links(&mut json, "Roles", &t.roles, |id| around.book.role_name(id));
+    grants::show(cx, &t.grants, &mut json);
+    grants::add_links(&mut json, "Roles", &t.roles, |id| cx.acls.role_name(id));
     json["Local"] = t.is_local.into();
     if !t.method.is_empty() {
         json["AuthMethod"] = t.method.clone().into();
@@ -73,13 +73,13 @@ fn json(around: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<Strin
 
 /// The answer with a token. `then` says whether its secret is shown to anybody. That of the first
 /// token is shown twice, as in Consul.
-pub(super) fn show(around: &PlanContext<'_>, entry: &Entry, then: &Then) -> Managed {
+pub(super) fn show(cx: &PlanContext<'_>, entry: &Entry, then: &Then) -> Managed {
     let t: Token = content(entry);
     let may_see = !matches!(then, Then::Show(_))
-        || around.who.may_whole(Whole::Acl, Access::Write)
-        || around.book.accessor(around.secret) == Some(&t.accessor);
+        || cx.who.may_whole(Whole::Acl, Access::Write)
+        || cx.acls.accessor(cx.secret) == Some(&t.accessor);
     let secret = if may_see { t.secret.clone() } else { HIDDEN.to_owned() };
-    let mut json = json(around, &t, entry, Some(secret.clone()));
+    let mut json = json(cx, &t, entry, Some(secret.clone()));
     if matches!(then, Then::ShowFirst(_)) {
         json["ID"] = secret.into();
     }
@@ -87,13 +87,13 @@ pub(super) fn show(around: &PlanContext<'_>, entry: &Entry, then: &Then) -> Mana
 }
 
 /// The token with an accessor, if it has not expired.
-pub(super) fn find<'a>(around: &PlanContext<'a>, accessor: &str) -> Option<(&'a Entry, Token)> {
-    let entry = around.entry("token", accessor)?;
+pub(super) fn find<'a>(cx: &PlanContext<'a>, accessor: &str) -> Option<(&'a Entry, Token)> {
+    let entry = cx.entry("token", accessor)?;
     let token: Token = content(entry);
-    (!token.is_expired(around.now)).then_some((entry, token))
+    (!token.is_expired(cx.now)).then_some((entry, token))
 }
 
-pub(super) fn list(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let is_wanted = |t: &Token| {
         let has = |name, ids: &[String]| {
             request.parameter(name).is_none_or(|id| ids.iter().any(|known| known == id))
@@ -102,31 +102,31 @@ pub(super) fn list(around: &PlanContext<'_>, request: &Manage) -> Planned {
             && has("role", &t.roles)
             && has("authmethod", std::slice::from_ref(&t.method))
     };
-    let all = around.entries("token").filter_map(|entry| {
+    let all = cx.entries("token").filter_map(|entry| {
         let t: Token = content(entry);
-        let is_shown = !t.is_expired(around.now) && is_wanted(&t);
-        is_shown.then(|| json(around, &t, entry, None))
+        let is_shown = !t.is_expired(cx.now) && is_wanted(&t);
+        is_shown.then(|| json(cx, &t, entry, None))
     });
     answer(&all.collect())
 }
 
 /// The accessors of the tokens that a login method has created.
-pub(super) fn of_method(around: &PlanContext<'_>, method: &str) -> Vec<String> {
-    let all = around.entries("token").map(content::<Token>);
+pub(super) fn of_method(cx: &PlanContext<'_>, method: &str) -> Vec<String> {
+    let all = cx.entries("token").map(content::<Token>);
     all.filter(|token| token.method == method).map(|token| token.accessor).collect()
 }
 
-pub(super) fn read(around: &PlanContext<'_>, accessor: &str) -> Planned {
-    let (entry, _) = find(around, accessor).ok_or_else(Managed::not_found)?;
-    Ok(Plan::Answer(show(around, entry, &Then::Show(key("token", accessor)))))
+pub(super) fn read(cx: &PlanContext<'_>, accessor: &str) -> Planned {
+    let (entry, _) = find(cx, accessor).ok_or_else(Managed::not_found)?;
+    Ok(Plan::Answer(show(cx, entry, &Then::Show(key("token", accessor)))))
 }
 
 /// The token of the request itself.
-pub(super) fn own(around: &PlanContext<'_>) -> Planned {
-    if around.secret.is_empty() {
+pub(super) fn own(cx: &PlanContext<'_>) -> Planned {
+    if cx.secret.is_empty() {
         return Err(Managed::not_found());
     }
-    read(around, around.who.accessor())
+    read(cx, cx.who.accessor())
 }
 
 /// The secret that somebody has chosen for the first token.
@@ -149,12 +149,12 @@ fn first_secret(body: &[u8]) -> Result<Option<String>, fields::Fault> {
 }
 
 /// Creates the first token. It can create all others.
-pub(super) fn first(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    let known = around.state.own().get(FIRST);
+pub(super) fn first(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let known = cx.state.own().get(FIRST);
     if let Some(index) = known.map(|entry| entry.modify_index)
-        && around.reset != Some(index)
+        && cx.reset != Some(index)
     {
-        let what = match around.reset {
+        let what = match cx.reset {
             None => format!("ACL bootstrap no longer allowed (reset index: {index})"),
             Some(given) => {
                 format!("Invalid bootstrap reset index (specified {given}, reset index: {index})")
@@ -169,7 +169,7 @@ pub(super) fn first(around: &PlanContext<'_>, request: &Manage) -> Planned {
         description: "Bootstrap Token (Global Management)".into(),
         grants: Grants { policies: vec![MANAGEMENT.into()], ..Grants::default() },
         kind: OLD_MANAGEMENT.into(),
-        created: around.now,
+        created: cx.now,
         ..Token::default()
     };
     let place = key("token", &token.accessor);
@@ -229,10 +229,10 @@ pub(super) fn is_for_here(body: &[u8]) -> bool {
 }
 
 /// Checks what a client wants the token to do.
-fn resolved(around: &PlanContext<'_>, wanted: Wanted) -> Result<Token, Managed> {
-    let has = |id: &str| around.book.roles().any(|r| r.id == id);
-    let roles = resolve("role", wanted.roles, has, |name| role::by_name(around, name))?;
-    let grants = wanted.grants.resolve(around, "token")?;
+fn resolved(cx: &PlanContext<'_>, wanted: Wanted) -> Result<Token, Managed> {
+    let has = |id: &str| cx.acls.roles().any(|r| r.id == id);
+    let roles = resolve("role", wanted.roles, has, |name| role::by_name(cx, name))?;
+    let grants = wanted.grants.resolve(cx, "token")?;
     if let Some(s) = grants.services.iter().find(|s| !s.datacenters.is_empty())
         && wanted.token.is_local
     {
@@ -245,7 +245,7 @@ fn resolved(around: &PlanContext<'_>, wanted: Wanted) -> Result<Token, Managed> 
 }
 
 /// The end of a new token.
-fn end(around: &PlanContext<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed> {
+fn end(cx: &PlanContext<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed> {
     let lifetime = match (wanted.lifetime, wanted.token.expires) {
         (None, None) => return Ok(None),
         (Some(_), Some(_)) => {
@@ -253,30 +253,25 @@ fn end(around: &PlanContext<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed
             return Err(Managed::failed(what));
         }
         (Some(lifetime), None) => lifetime,
-        (None, Some(end)) if end < around.now => {
+        (None, Some(end)) if end < cx.now => {
             return Err(Managed::failed("ExpirationTime cannot be before CreateTime"));
         }
-        (None, Some(end)) => Duration::from_millis(end - around.now),
+        (None, Some(end)) => Duration::from_millis(end - cx.now),
     };
     if let Some(limit) = passed_limit(lifetime) {
         let given = go_duration(lifetime);
         let what = format!("ExpirationTime cannot be {limit} in the future (was {given})");
         return Err(Managed::failed(what));
     }
-    Ok(Some(around.now + u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX / 2)))
+    Ok(Some(cx.now + u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX / 2)))
 }
 
 /// Checks an ID that a client has chosen, or makes one.
-fn chosen(
-    around: &PlanContext<'_>,
-    what: &str,
-    given: &str,
-    new: String,
-) -> Result<String, Managed> {
+fn chosen(cx: &PlanContext<'_>, what: &str, given: &str, new: String) -> Result<String, Managed> {
     if given.is_empty() {
         return Ok(new);
     }
-    let is_used = around.book.accessor(given).is_some() || around.book.has_token(given);
+    let is_used = cx.acls.accessor(given).is_some() || cx.acls.has_token(given);
     let problem = match given {
         _ if !is_uuid(given) => format!("{what} is not a valid UUID"),
         _ if is_used => format!("{what} is already in use"),
@@ -288,24 +283,24 @@ fn chosen(
     Err(Managed::failed(format!("Invalid Token: {problem}")))
 }
 
-fn add(around: &PlanContext<'_>, request: &Manage, wanted: Wanted) -> Planned {
+fn add(cx: &PlanContext<'_>, request: &Manage, wanted: Wanted) -> Planned {
     if !wanted.token.method.is_empty() {
         return Err(Managed::failed("AuthMethod field is disallowed outside of Login"));
     }
-    let accessor = chosen(around, "AccessorID", &wanted.token.accessor, request.id(0))?;
-    let secret = chosen(around, "SecretID", &wanted.token.secret, request.id(1))?;
-    let (expires, created) = (end(around, &wanted)?, around.now);
-    let token = Token { accessor, secret, expires, created, ..resolved(around, wanted)? };
+    let accessor = chosen(cx, "AccessorID", &wanted.token.accessor, request.id(0))?;
+    let secret = chosen(cx, "SecretID", &wanted.token.secret, request.id(1))?;
+    let (expires, created) = (end(cx, &wanted)?, cx.now);
+    let token = Token { accessor, secret, expires, created, ..resolved(cx, wanted)? };
     save(key("token", &token.accessor), &token, None, Then::Show)
 }
 
-pub(super) fn create(around: &PlanContext<'_>, request: &Manage) -> Planned {
-    add(around, request, parse(&request.body).map_err(decoding("Token"))?)
+pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    add(cx, request, parse(&request.body).map_err(decoding("Token"))?)
 }
 
-pub(super) fn change(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if let Some(accessor) = request.item.strip_suffix("/clone") {
-        return copy(around, request, accessor);
+        return copy(cx, request, accessor);
     }
     let wanted = parse(&request.body).map_err(decoding("Token"))?;
     let accessor = &request.item;
@@ -313,7 +308,7 @@ pub(super) fn change(around: &PlanContext<'_>, request: &Manage) -> Planned {
         return Err(Managed::wrong("Token Accessor ID in URL and payload do not match"));
     }
     let unknown = || Managed::failed(format!("Cannot find token {accessor:?}"));
-    let (entry, old) = find(around, accessor).ok_or_else(unknown)?;
+    let (entry, old) = find(cx, accessor).ok_or_else(unknown)?;
     let given = &wanted.token;
     let problem = match () {
         () if !given.secret.is_empty() && given.secret != old.secret => {
@@ -329,7 +324,7 @@ pub(super) fn change(around: &PlanContext<'_>, request: &Manage) -> Planned {
             format!("Cannot change expiration time of {accessor}")
         }
         () => {
-            let new = resolved(around, wanted)?;
+            let new = resolved(cx, wanted)?;
             let (description, grants, roles) = (new.description, new.grants, new.roles);
             // Its own rules end.
             let (kind, rules) = Default::default();
@@ -341,9 +336,9 @@ pub(super) fn change(around: &PlanContext<'_>, request: &Manage) -> Planned {
 }
 
 /// Creates another token that may do the same.
-fn copy(around: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
+fn copy(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
     let wanted = parse(&request.body).map_err(decoding("Token"))?;
-    let (_, old) = find(around, accessor).ok_or_else(Managed::not_found)?;
+    let (_, old) = find(cx, accessor).ok_or_else(Managed::not_found)?;
     if !old.method.is_empty() {
         return Err(Managed::failed("Cannot clone a token created from an auth method"));
     }
@@ -356,30 +351,30 @@ fn copy(around: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
         text => text,
     };
     let (accessor, secret) = (request.id(0), request.id(1));
-    let (created, kind) = (around.now, String::new());
+    let (created, kind) = (cx.now, String::new());
     let token = Token { accessor, secret, description, created, kind, ..old };
     save(key("token", &token.accessor), &token, None, Then::Show)
 }
 
 /// Deletes a token. The secret of an initial one may be in the configuration of another server,
 /// which must not create it again when it leads.
-pub(super) fn revoke(around: &PlanContext<'_>, accessor: &str) -> Planned {
-    let first = around.state.own().get(FIRST).map(content::<String>);
+pub(super) fn revoke(cx: &PlanContext<'_>, accessor: &str) -> Planned {
+    let first = cx.state.own().get(FIRST).map(content::<String>);
     let is_initial =
         |t: &Token| t.description == initial::DESCRIPTION || first.as_deref() == Some(accessor);
-    let token = around.entry("token", accessor).map(content::<Token>).filter(is_initial);
-    let used = token.and_then(|token| initial::record_use(around.state, &token.secret));
+    let token = cx.entry("token", accessor).map(content::<Token>).filter(is_initial);
+    let used = token.and_then(|token| initial::record_use(cx.state, &token.secret));
     done([delete(key("token", accessor))].into_iter().chain(used).collect())
 }
 
-pub(super) fn remove(around: &PlanContext<'_>, accessor: &str) -> Planned {
+pub(super) fn remove(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     let problem = match accessor {
         _ if !is_uuid(accessor) => "Accessor ID is missing or an invalid UUID",
         ANONYMOUS => "Delete operation not permitted on the anonymous token",
-        _ if accessor == around.who.accessor() => {
+        _ if accessor == cx.who.accessor() => {
             "Deletion of the request's authorization token is not permitted"
         }
-        _ => return revoke(around, accessor),
+        _ => return revoke(cx, accessor),
     };
     Err(Managed::failed(problem))
 }

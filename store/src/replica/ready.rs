@@ -254,7 +254,7 @@ impl Replica {
     }
 
     /// Writes that a change of the servers, or of what the cluster keeps for itself, is committed.
-    /// A restarted server must not count those that are gone, and needs the authorities before it
+    /// A restarted server must not count those that are gone, and needs the CAs before it
     /// can speak with the others.
     fn keep_applied(&mut self) {
         let Some(raft) = self.raft.as_ref().filter(|_| self.must_keep) else { return };

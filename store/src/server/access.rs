@@ -91,7 +91,7 @@ impl<C> Server<C> {
         };
         let ledger = self.replica().map(read);
         self.ledger = ledger.unwrap_or_default();
-        self.ledger.book.set_seen(Arc::clone(&self.control.seen));
+        self.ledger.acls.set_seen(Arc::clone(&self.control.seen));
     }
 
     /// Takes over what has changed in the state.
@@ -111,14 +111,14 @@ impl<C> Server<C> {
     }
 
     pub(super) fn who(&self, caller: &Caller) -> Result<Who, Response> {
-        let who = self.ledger.book.who(caller.secret(), self.clock);
+        let who = self.ledger.acls.who(caller.secret(), self.clock);
         who.ok_or_else(|| Response::Denied("ACL not found".into()))
     }
 
     /// Whether access control is on, here or as another server says, or is about to begin.
     pub(super) fn is_controlled(&self) -> bool {
         let says_another = || self.members.leads.values().any(|lead| lead.is_controlled);
-        self.ledger.book.is_on() || self.is_turning_on() || says_another()
+        self.ledger.acls.is_on() || self.is_turning_on() || says_another()
     }
 
     /// Fails while Consul owns the KV store and the sessions.
@@ -267,14 +267,14 @@ impl<C> Server<C> {
 
     /// Whether access control is about to begin. Nobody may be told that there is none.
     pub(super) fn is_turning_on(&self) -> bool {
-        !self.ledger.book.is_on() && self.control.switch.is_some_and(|switch| switch.is_on)
+        !self.ledger.acls.is_on() && self.control.switch.is_some_and(|switch| switch.is_on)
     }
 
     /// What writes the config entries of the configuration. Once all are there, operators decide.
     fn first_entries(&mut self) -> Vec<Op> {
         let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
         let (who, caller) = (Who::default(), Caller::Anybody);
-        let around = self.around(state, &who, &caller);
+        let cx = self.plan_context(state, &who, &caller);
         let random = |n: u64| {
             let hasher = SipHasher13::new_with_keys(self.settings.seed, n);
             let parts = [0, 1, 2, 3_u64].map(|part| hasher.hash(&part.to_le_bytes()).to_le_bytes());
@@ -282,7 +282,7 @@ impl<C> Server<C> {
         };
         let entries = (2..).zip(&self.control.entries);
         let ops = entries.flat_map(|(n, body)| {
-            match manage::plan(&around, &manage::first_entry(body, random(n))) {
+            match manage::plan(&cx, &manage::first_entry(body, random(n))) {
                 Plan::Write(ops, _) => ops,
                 _ => Vec::new(),
             }
@@ -295,18 +295,18 @@ impl<C> Server<C> {
     }
 
     fn missing(&self) -> Vec<Op> {
-        let (book, control, wanted) = (&self.ledger.book, &self.control, self.wanted());
+        let (acls, control, wanted) = (&self.ledger.acls, &self.control, self.wanted());
         let mut ops = Vec::new();
-        if let Some(switch) = wanted.filter(|wanted| *wanted != book.switch()) {
+        if let Some(switch) = wanted.filter(|wanted| *wanted != acls.switch()) {
             let value = serde_json::to_vec(&switch).unwrap_or_default().into();
             ops.push(Op { key: key("switch", ""), verb: Verb::Set(value, 0) });
         }
         ops.extend(self.ended_queries());
         ops.extend(self.replica().and_then(|r| self.control.autopilot.first(r.state())));
-        if !book.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
+        if !acls.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
             return ops;
         }
-        if book.policies().all(|policy| policy.id != MANAGEMENT) {
+        if acls.policies().all(|policy| policy.id != MANAGEMENT) {
             let policy = Policy {
                 id: MANAGEMENT.into(),
                 name: "global-management".into(),
@@ -322,7 +322,7 @@ impl<C> Server<C> {
             created: self.clock,
             ..Token::default()
         };
-        if !book.has_token(ANONYMOUS) {
+        if !acls.has_token(ANONYMOUS) {
             let about = token(ANONYMOUS, "Anonymous Token");
             let anonymous = Token { secret: "anonymous".into(), ..about };
             ops.push(put(key("token", ANONYMOUS), &anonymous, None));
@@ -331,7 +331,7 @@ impl<C> Server<C> {
         let unused = control.management.as_ref().and_then(|secret| {
             Some((secret, initial::record_use(self.replica()?.state(), secret)?))
         });
-        if let Some((_, used)) = unused.as_ref().filter(|(s, _)| book.accessor(s).is_some()) {
+        if let Some((_, used)) = unused.as_ref().filter(|(s, _)| acls.accessor(s).is_some()) {
             ops.push(used.clone());
         } else if let Some((secret, used)) = unused.filter(|_| control.primary.is_none()) {
             ops.push(used);
@@ -347,7 +347,7 @@ impl<C> Server<C> {
             }
         }
         let count = if self.monotonic < self.keeps_tokens_until { 0 } else { MAX_REMOVED_RECORDS };
-        let expired = book.expired(self.clock).take(count);
+        let expired = acls.expired(self.clock).take(count);
         ops.extend(expired.map(|accessor| delete(key("token", accessor))));
         ops
     }
@@ -356,7 +356,7 @@ impl<C> Server<C> {
     fn ended_queries(&self) -> Vec<Op> {
         let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
         let has_ended = |query: &&Prepared| !has_session(state, query);
-        let ended = self.ledger.book.queries().iter().filter(has_ended).take(MAX_REMOVED_RECORDS);
+        let ended = self.ledger.acls.queries().iter().filter(has_ended).take(MAX_REMOVED_RECORDS);
         ended.flat_map(removal).collect()
     }
 }

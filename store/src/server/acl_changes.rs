@@ -18,7 +18,7 @@ const INDEX_BITS: u32 = 44;
 
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {
-    pub(super) book: AclState,
+    pub(super) acls: AclState,
     /// The index of the last change.
     index: u64,
     /// Names the log, in the bits above the index.
@@ -31,11 +31,11 @@ pub(super) struct AclChangeLog {
 impl AclChangeLog {
     /// Reads everything.
     pub(super) fn read(datacenter: &str, log_id: &LogId, state: &State) -> Self {
-        let mut book = AclState::new(datacenter);
-        state.own().tree(ACL_PREFIX).for_each(|(key, entry)| book.set(key, &entry.value));
+        let mut acls = AclState::new(datacenter);
+        state.own().tree(ACL_PREFIX).for_each(|(key, entry)| acls.set(key, &entry.value));
         let index = state.own().index_of_tree(ACL_PREFIX);
         let log_id = (SipHasher13::new().hash(&encode(log_id)) | 1) << INDEX_BITS;
-        Self { book, index, log_id, latest: VecDeque::new(), since: index }
+        Self { acls, index, log_id, latest: VecDeque::new(), since: index }
     }
 
     /// Names what agents get now. After the loss of a majority, the log uses the same indexes again
@@ -54,7 +54,7 @@ impl AclChangeLog {
     pub(super) fn learn(&mut self, state: &State, changes: &Changes) {
         for key in changes.own.iter().filter(|key| key.starts_with(ACL_PREFIX)) {
             let value = state.own().get(key).map(|entry| &entry.value[..]);
-            self.book.set(key, value.unwrap_or_default());
+            self.acls.set(key, value.unwrap_or_default());
             self.index = self.index.max(state.own().index_of(key));
             self.latest.push_back((self.index, key.clone()));
         }
@@ -76,7 +76,7 @@ impl AclChangeLog {
             }
         };
         let records = keys.into_iter().map(|key| {
-            let accessor = |secret: &str| self.book.accessor(secret).map(str::to_owned);
+            let accessor = |secret: &str| self.acls.accessor(secret).map(str::to_owned);
             let value = state.own().get(key).map(|entry| for_agents(key, entry, accessor));
             (key.clone(), value.unwrap_or_default().into())
         });

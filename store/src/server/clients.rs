@@ -190,8 +190,8 @@ impl<C> Server<C> {
         }
         let ticket = self.next_ticket();
         let Some(state) = self.replica().map(Replica::state) else { return };
-        let around = self.around(state, &who, &caller);
-        let response = match (manage::plan(&around, &request), self.problem.clone()) {
+        let cx = self.plan_context(state, &who, &caller);
+        let response = match (manage::plan(&cx, &request), self.problem.clone()) {
             (Plan::Answer(managed), _) => Response::Managed(state.index(), managed),
             (Plan::Ask(question), _) => Response::Ask(question),
             // That datacenter does not know what an earlier attempt has done there.
@@ -232,7 +232,7 @@ impl<C> Server<C> {
     /// Answers a query, or lets it wait until the answer has changed.
     fn answer(&mut self, waiting: Waiting<C>) {
         // This server may not have read in the log yet that access control is on.
-        if waiting.is_stale && self.is_controlled() && !self.ledger.book.is_on() {
+        if waiting.is_stale && self.is_controlled() && !self.ledger.acls.is_on() {
             return self.reply(waiting.client, Response::NotLeader);
         }
         // A token may have been deleted or changed while its query waited.
@@ -314,7 +314,7 @@ impl<C> Server<C> {
                 self.learn();
                 let Some(state) = self.replica().map(Replica::state) else { return };
                 let who = self.who(&caller).unwrap_or_default();
-                let managed = manage::finish(&self.around(state, &who, &caller), &then);
+                let managed = manage::finish(&self.plan_context(state, &who, &caller), &then);
                 (client, Response::Managed(state.index(), managed))
             }
             (Pending::Write(client, who), Reply::Applied(index, mut outcome)) => {
@@ -332,16 +332,16 @@ impl<C> Server<C> {
     }
 
     /// What the answer to an operator depends on.
-    pub(super) fn around<'a>(
+    pub(super) fn plan_context<'a>(
         &'a self,
         state: &'a State,
         who: &'a Who,
         caller: &'a Caller,
     ) -> PlanContext<'a> {
-        let book = &self.ledger.book;
+        let acls = &self.ledger.acls;
         PlanContext {
             state,
-            book,
+            acls,
             who,
             secret: caller.secret(),
             now: self.clock,

@@ -120,7 +120,7 @@ impl<C> Server<C> {
         if matches!(call.request, Request::Manage(_)) {
             let then: Then = serde_json::from_str(&answered.note).ok()?;
             let state = self.replica()?.state();
-            let managed = manage::finish(&self.around(state, &who, &call.caller), &then);
+            let managed = manage::finish(&self.plan_context(state, &who, &call.caller), &then);
             return Some(Response::Managed(state.index(), managed));
         }
         if let Outcome::Found(found) = &mut outcome {

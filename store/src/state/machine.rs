@@ -137,7 +137,7 @@ impl State {
         &self.keys
     }
 
-    /// What the cluster keeps for itself, such as its authority for certificates. Clients cannot
+    /// What the cluster keeps for itself, such as its CA for certificates. Clients cannot
     /// read it. The snapshots that they save contain only the part about access and queries.
     pub const fn own(&self) -> &Table {
         &self.own

@@ -21,7 +21,7 @@ pub const AGENT_CAS: &str = "authority/";
 /// Says that the first token was created.
 pub(crate) const FIRST: &str = "acl-first";
 
-/// Rules and authorities for connections between services begin with one of these.
+/// Rules and CAs for connections between services begin with one of these.
 const CONNECTIONS: [&str; 6] =
     ["acl/intention/", "acl/authority/", "acl/ca/", "acl/config/", "acl/acme/", "acl/address/"];
 

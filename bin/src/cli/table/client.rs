@@ -285,7 +285,7 @@ pub(super) const AUTOPILOT: &[Flag] = &[
 
 pub(super) const RECOVER: &[Flag] = &[switch("yes", "Do not ask for confirmation.")];
 
-pub(super) const AUTHORITY: &[Flag] = &[
+pub(super) const CA: &[Flag] = &[
     one("days", "days", "Lifetime of the CA certificate. Default 1825 (5 years)."),
     one("domain", "name", "Domain of the cluster, for the names of the files. Default consul."),
     switch(

@@ -110,15 +110,15 @@ pub(super) const CERTIFICATE: Spec = Spec {
     operands: Operands::Any("<service>"),
     flags: &[FILES, CLIENT],
 };
-pub(super) const AUTHORITY_SHOW: Spec = Spec {
+pub(super) const CA_SHOW: Spec = Spec {
     name: "connect ca get-config",
-    action: Action::Ask(Ask::AuthorityShow),
+    action: Action::Ask(Ask::CaShow),
     operands: Operands::None,
     flags: &[READ, CLIENT],
 };
-pub(super) const AUTHORITY_CHANGE: Spec = Spec {
+pub(super) const CA_CHANGE: Spec = Spec {
     name: "connect ca set-config",
-    action: Action::Ask(Ask::AuthorityChange),
+    action: Action::Ask(Ask::CaChange),
     operands: Operands::None,
     flags: &[
         &[

@@ -176,11 +176,11 @@ fn agent(way: &XdsEndpoint) -> Result<Value, String> {
     let http2 = json!({ "explicit_http_config": { "http2_protocol_options": {} } });
     cluster["typed_extension_protocol_options"][format!("envoy.{HTTP_OPTIONS}")] =
         typed(HTTP_OPTIONS, http2);
-    if let Some(authorities) = &way.authorities {
+    if let Some(cas) = &way.cas {
         let text = |pem: &String| json!({ "inline_string": pem });
         let mut common = json!({
             "tls_params": { "tls_maximum_protocol_version": "TLSv1_3" },
-            "validation_context": { "trusted_ca": text(authorities) },
+            "validation_context": { "trusted_ca": text(cas) },
         });
         if let Some((certificate, key)) = &way.own {
             common["tls_certificates"] =

@@ -82,8 +82,8 @@ fn tls_is_used_where_the_agent_has_it() {
         ("-ca-file=CA -grpc-addr=unix://a", &[SECURE], json!("a"), true),
     ] {
         let (got, tls) = agent(line, ports).unwrap();
-        let authorities = tls["validation_context"]["trusted_ca"]["inline_string"].as_str();
-        assert_eq!((got, authorities), (place, is_tls.then_some(CERTIFICATE)), "{line}");
+        let cas = tls["validation_context"]["trusted_ca"]["inline_string"].as_str();
+        assert_eq!((got, cas), (place, is_tls.then_some(CERTIFICATE)), "{line}");
     }
     assert!(agent("", &[SECURE]).unwrap_err().contains("set -grpc-ca-file"));
     assert!(agent("", &[]).unwrap_err().contains("ports { grpc = 8502 }"));

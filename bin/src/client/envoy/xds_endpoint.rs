@@ -14,8 +14,8 @@ const HTTPS: &str = "https://";
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct XdsEndpoint {
     pub(super) endpoint: Endpoint,
-    /// The certificates of the authorities, in PEM. `None`: the port has no TLS.
-    pub(super) authorities: Option<String>,
+    /// The certificates of the CAs, in PEM. `None`: the port has no TLS.
+    pub(super) cas: Option<String>,
     /// Envoy's certificate and key, in PEM.
     pub(super) own: Option<(String, String)>,
 }
@@ -55,7 +55,7 @@ impl XdsEndpoint {
             || !lower.starts_with("http://")
                 && (of_grpc.is_some() || has(&secure) || plain.is_empty() && !secure.is_empty());
         if !is_tls {
-            return Ok(Self { endpoint, authorities: None, own: None });
+            return Ok(Self { endpoint, cas: None, own: None });
         }
         let path = of_grpc.or(of_http).ok_or(
             "the agent's gRPC port has TLS, but no authority is named; set -grpc-ca-file (in \
@@ -67,7 +67,7 @@ impl XdsEndpoint {
             (None, None) => None,
             _ => return Err("-grpc-client-cert and -grpc-client-key belong together".into()),
         };
-        Ok(Self { endpoint, authorities: Some(authorities(&path)?), own })
+        Ok(Self { endpoint, cas: Some(cas(&path)?), own })
     }
 }
 
@@ -76,7 +76,7 @@ fn pem(path: &str) -> Result<String, String> {
 }
 
 /// The certificates in a file, or in the files of a directory. Keys in them are left out.
-fn authorities(path: &str) -> Result<String, String> {
+fn cas(path: &str) -> Result<String, String> {
     let files = || -> io::Result<Vec<Vec<u8>>> {
         if !Path::new(path).is_dir() {
             return Ok(vec![read_file(path)?]);

@@ -26,7 +26,7 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     if !tls.verify_server_hostname || !tls.names_authorities() || auto.is_none() {
         return wrong("enrollment needs auto_encrypt, ca_file and verify_server_hostname");
     }
-    if agent.role.is_server() && (!tls.verify_incoming || s.authority.key.is_none()) {
+    if agent.role.is_server() && (!tls.verify_incoming || s.ca.key.is_none()) {
         return wrong(
             "an enrolled server needs verify_incoming_rpc, and the CA in connect.ca_config; a host \
              gets it only with an invitation from 'quorate invite -server'",

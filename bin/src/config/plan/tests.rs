@@ -522,7 +522,7 @@ fn the_documented_keys() {
                         (without.services, without.checks) = (Vec::new(), Vec::new());
                         without.watches.clear();
                         without.agent.server.entries.clear();
-                        without.authority = Default::default();
+                        without.ca = Default::default();
                     }
                     target => target.unset(&mut without),
                 }

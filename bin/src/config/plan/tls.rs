@@ -16,7 +16,7 @@ use quorate_host::fs;
 use super::values::{Context, Result};
 use crate::config::{
     error::ConfigError,
-    settings::{AuthoritySettings, Settings, TlsLayer},
+    settings::{CaSettings, Settings, TlsLayer},
 };
 
 /// Shortest lifetime of a certificate. Agents look every second whether they need another one.
@@ -103,7 +103,7 @@ fn auto_encrypt(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> 
     (agent.tls.https.issued, tls.issued) = (issued.clone(), issued);
     warn_of_reserved_names(s, cx, agent);
     let names = s.dns_san.iter().chain(&s.ip_san).cloned().collect();
-    let issuer = is_server.then(|| issuer(&s.authority)).transpose()?;
+    let issuer = is_server.then(|| issuer(&s.ca)).transpose()?;
     agent.tls.auto_encrypt = Some(AutoEncrypt { names, issuer });
     Ok(())
 }
@@ -118,7 +118,7 @@ fn warn_of_reserved_names(s: &Settings, cx: &mut Context<'_>, agent: &AgentConfi
     }
 }
 
-fn issuer(s: &AuthoritySettings) -> Result<IssuerSettings> {
+fn issuer(s: &CaSettings) -> Result<IssuerSettings> {
     let defaults = IssuerSettings::default();
     let lifetime = s.leaf_ttl.unwrap_or(defaults.lifetime);
     let authority_lifetime = s.root_ttl.unwrap_or(defaults.authority_lifetime);

@@ -103,7 +103,7 @@ impl EndpointsWatch {
             return Ok(store::names::key(&self.to.name));
         };
         let gate = self.handle.access();
-        let read = || gate.with_book(|book| book.addresses().name(address).map(str::to_owned));
+        let read = || gate.with_book(|acls| acls.addresses().name(address).map(str::to_owned));
         if read().is_none() {
             gate.catch_up().await;
         }
@@ -222,7 +222,7 @@ fn shared(
         reach.is_last_resort = !nodes.is_empty();
     }
     let reach = Arc::new(Endpoints {
-        rules: Some(handle.access().with_book(|book| rules(book, name))),
+        rules: Some(handle.access().with_book(|acls| rules(acls, name))),
         is_unseen: before.is_none_or(|before| before.reach.is_unseen)
             && !view.services.is_offered(name),
         ..reach

@@ -15,7 +15,7 @@ use crate::{
     rpc::message::{Asked, Replied},
 };
 
-/// Time between two questions for the authorities of other datacenters.
+/// Time between two questions for the CAs of other datacenters.
 const CA_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Longest time that a proxy waits for them after the start of the agent.
 const FIRST_CA_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,12 +45,12 @@ pub(super) async fn get<T: DeserializeOwned>(
     }
 }
 
-/// The authorities of other datacenters that count here, in PEM.
+/// The CAs of other datacenters that count here, in PEM.
 ///
-/// With access control, datacenters share an authority, or do not trust each other. Without it,
+/// With access control, datacenters share a CA, or do not trust each other. Without it,
 /// each has its own, because anybody could ask for the key. They accept all of these then: whoever
 /// gets a certificate there may change the rules here anyway.
-pub(super) async fn authorities(handle: &AgentHandle) -> String {
+pub(super) async fn cas(handle: &AgentHandle) -> String {
     if handle.access().is_controlled() {
         return String::new();
     }

@@ -109,10 +109,10 @@ impl WatchedState for SetupWatch {
         let who = who?;
         let roots = gate.roots().await?;
         let root = roots.last().ok_or(ProxyConfigError::NoCa)?;
-        let (mut setup, optional) = gate.with_book(|book| self.services(book))?;
+        let (mut setup, optional) = gate.with_book(|acls| self.services(acls))?;
         setup.trust_domain.clone_from(&root.domain);
         setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
-        setup.authorities += &federation::authorities(&self.handle).await;
+        setup.authorities += &federation::cas(&self.handle).await;
         self.certify(&mut setup, &who, &root.id).await;
         // A proxy cannot work without these, so it keeps the certificates that it has.
         let needs = |name: &str| setup.host.is_empty() || name == setup.host;
@@ -154,7 +154,7 @@ impl WatchedState for SetupWatch {
 
 impl SetupWatch {
     /// Everything except the certificates, and what [`add_host`] returns.
-    fn services(&self, book: &AclState) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
+    fn services(&self, acls: &AclState) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
         let (info, registry) = (&self.handle.info, self.handle.local().registry());
         let mut setup = Setup {
             datacenter: info.label.as_str().to_owned(),
@@ -163,13 +163,13 @@ impl SetupWatch {
         };
         let mut optional = BTreeSet::new();
         match &self.wanted {
-            Wanted::Service(name) => drop(add(&mut setup, book, name, &Value::Null)),
+            Wanted::Service(name) => drop(add(&mut setup, acls, name, &Value::Null)),
             Wanted::Sidecar(id) => {
                 let found = self.as_proxy.as_ref().or(self.record.as_ref());
                 let found = found.ok_or_else(|| ProxyConfigError::Unregistered(id.clone()))?;
-                let sidecar = sidecar::read(book, found);
+                let sidecar = sidecar::read(acls, found);
                 let sidecar = sidecar.ok_or_else(|| ProxyConfigError::NotProxy(id.clone()))?;
-                let service = add(&mut setup, book, given_name(&sidecar), &sidecar.settings);
+                let service = add(&mut setup, acls, given_name(&sidecar), &sidecar.settings);
                 let behind = sidecar.settings["DestinationServiceID"].as_str().unwrap_or_default();
                 if let Some(known) = registry.services().get(behind) {
                     service.instances.insert(behind.to_owned(), owned(&known.record));
@@ -178,10 +178,10 @@ impl SetupWatch {
             }
             Wanted::Host(_) => {
                 let name = format!("{}.node", info.name);
-                add(&mut setup, book, &name, &Value::Null);
+                add(&mut setup, acls, &name, &Value::Null);
                 (setup.host, setup.moved) =
-                    (store::names::key(&name), book.addresses().moved().clone());
-                optional = add_host(&mut setup, book, &registry, &self.claims.borrow());
+                    (store::names::key(&name), acls.addresses().moved().clone());
+                optional = add_host(&mut setup, acls, &registry, &self.claims.borrow());
             }
         }
         Ok((setup, optional))
@@ -274,12 +274,12 @@ fn given_name(sidecar: &Sidecar) -> &str {
 }
 
 /// Adds a service, unless it is there. `settings`: those of its proxy.
-fn add<'a>(setup: &'a mut Setup, book: &AclState, name: &str, settings: &Value) -> &'a mut Service {
+fn add<'a>(setup: &'a mut Setup, acls: &AclState, name: &str, settings: &Value) -> &'a mut Service {
     setup.services.entry(store::names::key(name)).or_insert_with(|| {
-        let defaults = Defaults::of(book, name);
+        let defaults = Defaults::of(acls, name);
         Service {
             name: name.to_owned(),
-            rules: rules(book, name),
+            rules: rules(acls, name),
             most: defaults.number(settings, "maxinboundconnections").unwrap_or(0),
             patience_ms: defaults.number(settings, "localconnecttimeoutms").unwrap_or(PATIENCE_MS),
             ..Service::default()
@@ -300,19 +300,19 @@ fn owned(record: &ServiceRecord) -> Instance {
 /// programs do not count as the host, and need this proxy for nothing but virtual addresses.
 fn add_host(
     setup: &mut Setup,
-    book: &AclState,
+    acls: &AclState,
     registry: &Registry,
     claims: &BTreeMap<String, usize>,
 ) -> BTreeSet<String> {
     let (mut covered, mut foreign) = (BTreeSet::new(), BTreeSet::new());
     for (id, known) in registry.services() {
-        let Some(sidecar) = sidecar::read(book, &known.record) else { continue };
+        let Some(sidecar) = sidecar::read(acls, &known.record) else { continue };
         let behind = sidecar.settings["DestinationServiceID"].as_str().map(str::to_owned);
         covered.insert((sidecar.service.clone(), behind.clone()));
         if known.source != services::Source::File {
             foreign.extend(behind.map(|id| (sidecar.service, id)));
         } else if !claims.contains_key(id) {
-            add(setup, book, given_name(&sidecar), &sidecar.settings);
+            add(setup, acls, given_name(&sidecar), &sidecar.settings);
             setup.sidecars.insert(id.clone(), sidecar);
         }
     }
@@ -347,7 +347,7 @@ fn add_host(
             socket_path: socket_path.to_owned(),
             ..owned(record)
         };
-        add(setup, book, &record.name, &Value::Null).instances.insert(id.clone(), instance);
+        add(setup, acls, &record.name, &Value::Null).instances.insert(id.clone(), instance);
     }
     setup.services.keys().filter(|name| !needed.contains(*name)).cloned().collect()
 }

@@ -37,8 +37,8 @@ pub(super) struct Defaults<'a> {
 }
 
 impl<'a> Defaults<'a> {
-    pub(super) fn of(book: &'a AclState, service: &str) -> Self {
-        let entry = |kind, name| book.config(kind, name).unwrap_or(&Value::Null);
+    pub(super) fn of(acls: &'a AclState, service: &str) -> Self {
+        let entry = |kind, name| acls.config(kind, name).unwrap_or(&Value::Null);
         Self {
             service: entry("service-defaults", service),
             proxy: entry("proxy-defaults", "global"),
@@ -83,11 +83,11 @@ impl<'a> Defaults<'a> {
 }
 
 /// What a registered proxy has to do. `None`: the service is no proxy.
-pub(super) fn read(book: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
+pub(super) fn read(acls: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
     record.extra("Kind").filter(|kind| kind == PROXY)?;
     let mut settings = record.extra("Proxy").filter(Value::is_object)?;
     let service = text(&settings["DestinationServiceName"])?;
-    let defaults = Defaults::of(book, &service);
+    let defaults = Defaults::of(acls, &service);
     defaults.complete(&mut settings);
     let config = &settings["Config"];
     let host = text(&config["bind_address"]).unwrap_or_else(|| record.address.clone());
@@ -121,15 +121,15 @@ mod tests {
 
     #[test]
     fn a_registration_counts_before_config_entries() {
-        let mut book = AclState::new("dc1");
+        let mut acls = AclState::new("dc1");
         let service = json!({"LocalConnectTimeoutMs": 70, "UpstreamConfig": {
             "defaults": [{"connect_timeout_ms": 100}],
             "Overrides": [{"Name": "db", "ConnectTimeoutMs": 200}],
         }});
-        book.set("acl/config/service-defaults/web", service.to_string().as_bytes());
+        acls.set("acl/config/service-defaults/web", service.to_string().as_bytes());
         let all =
             json!({"Config": {"bind_address": "::", "bind_port": 1, "max_inbound_connections": 9}});
-        book.set("acl/config/proxy-defaults/global", all.to_string().as_bytes());
+        acls.set("acl/config/proxy-defaults/global", all.to_string().as_bytes());
         let proxy = json!({
             "DestinationServiceName": "web", "LocalServiceSocketPath": "/run/web.sock",
             "Config": {"bind_port": "21007"},
@@ -144,7 +144,7 @@ mod tests {
         });
         let extra = [("Kind", json!(PROXY)), ("Proxy", proxy)];
         let extra = extra.map(|(name, value)| (name.to_owned(), value.to_string())).to_vec();
-        let got = read(&book, &ServiceRecord { extra, port: 5, ..Default::default() }).unwrap();
+        let got = read(&acls, &ServiceRecord { extra, port: 5, ..Default::default() }).unwrap();
         assert_eq!(got.listen, Some(("::".into(), 21_007)));
         assert_eq!(got.local, ("/run/web.sock".into(), 0));
         assert_eq!(
@@ -152,7 +152,7 @@ mod tests {
             [200, 100, 300]
         );
         assert_eq!(got.upstreams[1].destination.datacenter, "dc2");
-        let defaults = Defaults::of(&book, "web");
+        let defaults = Defaults::of(&acls, "web");
         assert_eq!(defaults.number(&got.settings, "localconnecttimeoutms"), Some(70));
         assert_eq!(defaults.number(&got.settings, "maxinboundconnections"), Some(9));
     }

@@ -58,10 +58,10 @@ pub(super) fn follow<S: WatchedState>(mut source: S) -> News<S::State> {
 }
 
 /// Who may connect to a service.
-pub(super) fn rules(book: &AclState, service: &str) -> Rules {
-    let default = book.may_connect(ALL, service);
-    let named = [service, ALL].into_iter().flat_map(|name| book.intentions().to(name));
-    let sources = named.filter(|rule| book.may_connect(&rule.source, service) != default);
+pub(super) fn rules(acls: &AclState, service: &str) -> Rules {
+    let default = acls.may_connect(ALL, service);
+    let named = [service, ALL].into_iter().flat_map(|name| acls.intentions().to(name));
+    let sources = named.filter(|rule| acls.may_connect(&rule.source, service) != default);
     let sources = sources.map(|rule| (store::names::key(&rule.source), !default)).collect();
     Rules { sources, default }
 }
@@ -85,16 +85,16 @@ mod tests {
             default: bool,
         ) {
             let names = ["*", "Web", "db", "db2"];
-            let mut book = AclState::new("dc1");
-            book.set_default_for_connections(Some(default));
+            let mut acls = AclState::new("dc1");
+            acls.set_default_for_connections(Some(default));
             for (id, ((from, to), allows)) in given.into_iter().enumerate() {
                 let (from, to) = (names[from], names[to]);
                 let rule = json!({"source": from, "destination": to, "allows": allows});
-                book.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
+                acls.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
             }
             for to in ["web", "db", "db2", "other"] {
                 for from in ["web", "db", "db2", "other"] {
-                    prop_assert_eq!(rules(&book, to).allow(from), book.may_connect(from, to));
+                    prop_assert_eq!(rules(&acls, to).allow(from), acls.may_connect(from, to));
                 }
             }
         }

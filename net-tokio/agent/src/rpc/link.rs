@@ -191,11 +191,11 @@ pub(crate) async fn open(
     let (certificates, name) = (&tls.certificates, &tls.server_name(datacenter));
     let settings = certificates.settings();
     let opened = match purpose {
-        // Without an authority of the operator, the key of gossip protects the request.
+        // Without a CA of the operator, the key of gossip protects the request.
         Purpose::Certificate if settings.names_authorities() => {
             certificates.connect_as_stranger(stream, name).await
         }
-        // The servers of a new cluster need each other to make the authority.
+        // The servers of a new cluster need each other to make the CA.
         Purpose::Everything | Purpose::Raft | Purpose::Stream
             if settings.verify_outgoing
                 && (tls.is_enrolled

@@ -55,7 +55,7 @@ pub(crate) enum Request {
 pub(crate) enum Response {
     /// The store's answer. It also has those that refuse a request.
     Store(server::Response),
-    /// A certificate, and those of all authorities of the cluster, in PEM.
+    /// A certificate, and those of all CAs of the cluster, in PEM.
     Signed(String),
     /// The answer of a datacenter.
     Passed(Replied),

@@ -42,7 +42,7 @@ const FAILURE_TTL_SECONDS: u64 = 600;
 /// Seconds for which an expired certificate is remembered.
 const KEEP_EXPIRED_SECONDS: u64 = 3600;
 
-/// A certificate in the file: the service, the key, the certificate, the ID of the authority that
+/// A certificate in the file: the service, the key, the certificate, the ID of the CA that
 /// has signed it, and the index.
 type Saved<T> = (T, T, T, T, u64);
 
@@ -51,13 +51,13 @@ type Saved<T> = (T, T, T, T, u64);
 pub struct Leaf {
     /// The private key in PEM.
     pub key: String,
-    /// The certificate, and that of the authority if others may not know it yet.
+    /// The certificate, and that of the CA if others may not know it yet.
     pub certificate: String,
     /// What is in it.
     pub content: IssuedAuthority,
     /// Changes with each certificate.
     pub index: u64,
-    /// The authority that has signed it.
+    /// The CA that has signed it.
     root: String,
 }
 
@@ -75,7 +75,7 @@ impl Leaf {
         begin + self.content.end.saturating_sub(begin) / 2
     }
 
-    /// Whether half of its life is over, another authority signs, or it is not valid yet because a
+    /// Whether half of its life is over, another CA signs, or it is not valid yet because a
     /// clock was wrong. `now`: in seconds since 1970.
     fn is_due(&self, root: &str, now: u64) -> bool {
         let is_old = now > self.half();
@@ -213,7 +213,7 @@ impl Leaves {
         }
     }
 
-    /// The certificate of a service. `root`: the ID of the authority that signs now. The caller
+    /// The certificate of a service. `root`: the ID of the CA that signs now. The caller
     /// must have the right to change the service, and the leader checks that again. While none can
     /// sign, the old certificate counts as long as it lives.
     ///

@@ -35,7 +35,7 @@ const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(2);
 /// The annotation of a service account that has the name of its service, as in Consul.
 const SERVICE_NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
 
-/// The keys of other systems, and when they were fetched. By their address, and the authorities for
+/// The keys of other systems, and when they were fetched. By their address, and the CAs for
 /// it.
 type JwksCache = BTreeMap<(String, String), (Instant, Arc<[Key]>)>;
 
@@ -141,8 +141,7 @@ impl Logins {
 /// Fetches the public keys of a system.
 async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, DiscoveryError> {
     let get = |url: String| async move {
-        let wanted =
-            JsonRequest { url: &url, authorities: &source.authorities, ..JsonRequest::default() };
+        let wanted = JsonRequest { url: &url, cas: &source.authorities, ..JsonRequest::default() };
         fetch(wanted).await
     };
     let mut set = source.set.clone();
@@ -173,7 +172,7 @@ fn place_of_keys<'a>(provider: &str, about: &'a Value) -> Result<&'a str, Discov
 
 /// Checks the configuration for Kubernetes, as far as this is possible without asking it.
 fn check(kubernetes: &Kubernetes) -> Result<(), LoginError> {
-    fetch::authorities(&kubernetes.authority).map_err(LoginError::InvalidCa)?;
+    fetch::cas(&kubernetes.authority).map_err(LoginError::InvalidCa)?;
     Signed::parse(&kubernetes.token).map_err(LoginError::InvalidReviewerToken)?;
     Ok(())
 }
@@ -186,8 +185,8 @@ async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, LoginE
         host => format!("https://{host}"),
     };
     let ask = |path: String, body: Option<Value>| async move {
-        let (authorities, token) = (&kubernetes.authority, &kubernetes.token);
-        fetch(JsonRequest { url: &path, authorities, token, body: body.as_ref() }).await
+        let (cas, token) = (&kubernetes.authority, &kubernetes.token);
+        fetch(JsonRequest { url: &path, cas, token, body: body.as_ref() }).await
     };
     let body = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token }

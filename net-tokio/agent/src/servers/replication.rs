@@ -1,4 +1,4 @@
-//! One datacenter can keep the tokens, policies and roles of all, and the rules and the authority
+//! One datacenter can keep the tokens, policies and roles of all, and the rules and the CA
 //! for connections between services. The leaders of the others copy them into their own logs: all,
 //! or without a right to that, only the tokens that somebody uses.
 
@@ -54,7 +54,7 @@ pub(super) enum ReplicationScope<'a> {
     All(&'a Caller),
     /// Those that somebody has used here, and the one with this secret.
     Used(Option<&'a str>),
-    /// The rules and the authority for connections between services.
+    /// The rules and the CA for connections between services.
     Connections(&'a Caller),
 }
 

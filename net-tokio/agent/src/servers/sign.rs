@@ -1,5 +1,5 @@
 //! Signs certificates for other agents, and asks other servers for one. The log has the
-//! authorities with their keys, so that each server can sign.
+//! CAs with their keys, so that each server can sign.
 
 use std::{io, net::IpAddr};
 
@@ -57,7 +57,7 @@ pub enum CertifyError {
 }
 
 impl Store {
-    /// The authorities that are valid now, the oldest one first. Adds one if it is time for that,
+    /// The CAs that are valid now, the oldest one first. Adds one if it is time for that,
     /// which only the leader can. `None`: this server does not know them yet.
     ///
     /// # Errors
@@ -126,8 +126,8 @@ impl Store {
         };
         let all = all.iter().filter_map(|(key, entry)| {
             let since = key.strip_prefix(AGENT_CAS)?.parse().ok()?;
-            let authority = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
-            Some((since, authority)).filter(|(_, a)| a.is_valid(now()))
+            let ca = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
+            Some((since, ca)).filter(|(_, a)| a.is_valid(now()))
         });
         Some(all.collect())
     }
@@ -172,7 +172,7 @@ impl Store {
     }
 
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
-    /// of all authorities. Without a key, only the authorities that this agent knows as a server.
+    /// of all CAs. Without a key, only the CAs that this agent knows as a server.
     pub async fn certify(&self, application: &Application) -> Result<String, CertifyError> {
         store::limits::check_certificate_names(&application.names)?;
         let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
@@ -194,7 +194,7 @@ impl Store {
     }
 
     /// Asks the other servers for a certificate, one after the other. Returns it with those of all
-    /// authorities.
+    /// CAs.
     async fn apply(&self, application: &Application) -> Result<String, CertifyError> {
         let view = self.view.load_full();
         let mut problem = CertifyError::NoServer;

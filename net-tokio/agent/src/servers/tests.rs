@@ -169,7 +169,7 @@ async fn connections_are_opened_again_when_a_server_has_another_address() {
     assert!(matches!(fourth.0, Received::Packet(_)));
 }
 
-/// Such as the keys of authorities for certificates.
+/// Such as the keys of CAs for certificates.
 #[tokio::test]
 async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     let history = Arc::new(crate::catalog::history::History::new(NodeId::from_bytes([1; 16])));

@@ -1,5 +1,5 @@
 //! Certificates that each datacenter issues for itself. Its servers tell those of the others which
-//! authorities it has, protected by the key of their common pool.
+//! CAs it has, protected by the key of their common pool.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::datacenters::Datacenters;
 use crate::rpc::message::Response;
 
-/// Time between two questions at most. A new authority signs after one lifetime of a certificate.
+/// Time between two questions at most. A new CA signs after one lifetime of a certificate.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Time after a question that was not answered.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ impl Datacenters {
         servers.any(|server| self.keys().failures.has_unknown_ca(server.record.addr.ip()))
     }
 
-    /// Asks a datacenter for its authorities until it answers, or issues no certificates.
+    /// Asks a datacenter for its CAs until it answers, or issues no certificates.
     pub(super) async fn begin_trust(&self, datacenter: &str) {
         let Some(tls) = self.keys().tls() else { return };
         if tls.issuer.as_ref().is_none_or(|issuer| !issuer.serves_servers) {
@@ -49,8 +49,8 @@ impl Datacenters {
             let servers = self.servers(datacenter);
             let Some(server) = servers.get(turn % servers.len().max(1)) else { return };
             match self.links.apply(*server, Application::for_authorities()).await {
-                Ok(Response::Signed(authorities)) => {
-                    return tls.certificates.trust(datacenter, authorities).await;
+                Ok(Response::Signed(cas)) => {
+                    return tls.certificates.trust(datacenter, cas).await;
                 }
                 Ok(Response::Store(server::Response::NotLeader)) => return,
                 _ => sleep(RETRY_BACKOFF).await,

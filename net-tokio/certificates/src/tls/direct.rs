@@ -1,6 +1,6 @@
 //! Certificates that the library refuses, and Consul takes: of version 1, as `openssl x509 -req`
-//! makes them, without host names in `subjectAltName`, and those that are their own authority.
-//! An authority in `ca_file` must have signed them directly, or they must be in that file.
+//! makes them, without host names in `subjectAltName`, and those that are their own CA.
+//! A CA in `ca_file` must have signed them directly, or they must be in that file.
 
 use tokio_rustls::rustls::{
     DigitallySignedStruct, Error,
@@ -27,15 +27,15 @@ pub(super) enum Side {
     Client,
 }
 
-/// Authorities that sign certificates directly.
+/// CAs that sign certificates directly.
 #[derive(Debug)]
 pub(super) struct Direct {
-    pub(super) authorities: Vec<CertificateDer<'static>>,
+    pub(super) cas: Vec<CertificateDer<'static>>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Direct {
-    /// Whether one of the authorities has signed this certificate, or it is one of them.
+    /// Whether one of the CAs has signed this certificate, or it is one of them.
     pub(super) fn accepts(
         &self,
         certificate: &CertificateDer<'_>,
@@ -46,32 +46,30 @@ impl Direct {
         let now =
             i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
         let Some(now) = now.filter(|now| own.validity().is_valid_at(*now)) else { return false };
-        let is_known = |authority: &CertificateDer<'_>| {
-            let parsed = X509Certificate::from_der(authority);
-            *authority == *certificate
-                || parsed.is_ok_and(|(_, authority)| self.has_signed(&authority, &own, now))
+        let is_known = |ca: &CertificateDer<'_>| {
+            let parsed = X509Certificate::from_der(ca);
+            *ca == *certificate || parsed.is_ok_and(|(_, ca)| self.has_signed(&ca, &own, now))
         };
-        is_for(&own, side) && self.authorities.iter().any(is_known)
+        is_for(&own, side) && self.cas.iter().any(is_known)
     }
 
     fn has_signed(
         &self,
-        authority: &X509Certificate<'_>,
+        ca: &X509Certificate<'_>,
         certificate: &X509Certificate<'_>,
         now: ASN1Time,
     ) -> bool {
-        let may_sign =
-            authority.key_usage().is_ok_and(|u| u.is_none_or(|u| u.value.key_cert_sign()));
+        let may_sign = ca.key_usage().is_ok_and(|u| u.is_none_or(|u| u.value.key_cert_sign()));
         // Nothing here would check to which names it is limited.
-        let is_limited = !authority.name_constraints().is_ok_and(|limits| limits.is_none());
-        authority.subject().as_raw() == certificate.issuer().as_raw()
-            && (authority.version() == X509Version::V1 || authority.is_ca())
-            && authority.validity().is_valid_at(now)
+        let is_limited = !ca.name_constraints().is_ok_and(|limits| limits.is_none());
+        ca.subject().as_raw() == certificate.issuer().as_raw()
+            && (ca.version() == X509Version::V1 || ca.is_ca())
+            && ca.validity().is_valid_at(now)
             && may_sign
             && !is_limited
             && is_signed(
                 self.algorithms.all,
-                authority.public_key(),
+                ca.public_key(),
                 certificate.tbs_certificate.as_ref(),
                 &certificate.signature_value.data,
             )
@@ -170,12 +168,12 @@ mod tests {
     };
 
     /// Certificates that `openssl` has made in December 2026 for 100 years.
-    fn settings(authority: &str, own: &str, key: &str) -> TlsSettings {
+    fn settings(ca: &str, own: &str, key: &str) -> TlsSettings {
         let at = |name: &str| {
             Some(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/tls/examples").join(name))
         };
         TlsSettings {
-            ca_file: at(authority),
+            ca_file: at(ca),
             cert_file: at(own),
             key_file: at(key),
             verify_incoming: true,
@@ -212,19 +210,19 @@ mod tests {
     #[tokio::test]
     async fn agents_take_the_certificates_that_consul_takes() {
         const HOST: &str = "server.dc1.consul";
-        // Version 1, with a key that has no public half, and one that is its own authority.
-        for (authority, own, key) in
+        // Version 1, with a key that has no public half, and one that is its own CA.
+        for (ca, own, key) in
             [("ca.pem", "old.pem", "half-key.pem"), ("own.pem", "own.pem", "own-key.pem")]
         {
             for only_1_3 in [false, true] {
-                let loose = TlsSettings { only_1_3, ..settings(authority, own, key) };
+                let loose = TlsSettings { only_1_3, ..settings(ca, own, key) };
                 assert_eq!(connect(&loose, "other").await, Ok(()), "{own}");
                 let strict = TlsSettings { verify_server_hostname: true, ..loose };
                 assert_eq!(connect(&strict, HOST).await, Ok(()), "{own}");
                 let e = connect(&strict, "server.dc2.consul").await.unwrap_err();
                 assert!(e.contains("is not for server.dc2.consul"), "{e}");
             }
-            assert_eq!(settings(authority, own, key).check(Some(HOST)).unwrap(), None);
+            assert_eq!(settings(ca, own, key).check(Some(HOST)).unwrap(), None);
         }
         // Nobody that is trusted has signed it.
         let e = connect(&settings("own.pem", "old.pem", "half-key.pem"), "other").await;
@@ -233,7 +231,7 @@ mod tests {
         assert!(connect(&other, "other").await.unwrap_err().contains("belongs to another"));
     }
 
-    /// That of an authority does not count, as in the library: operators have chosen to trust it.
+    /// That of a CA does not count, as in the library: operators have chosen to trust it.
     #[test]
     fn a_certificate_that_demands_something_unknown_is_refused() {
         let (hour, key) = (Duration::from_secs(3600), new_key().unwrap());
@@ -242,10 +240,10 @@ mod tests {
             extension.set_criticality(is_critical);
             extension
         };
-        let mut authority = for_authority("authority", hour).unwrap();
-        authority.custom_extensions = vec![unknown(true)];
-        let root = authority.self_signed(&key).unwrap();
-        let issuer = Issuer::from_params(&authority, &key);
+        let mut ca = for_authority("authority", hour).unwrap();
+        ca.custom_extensions = vec![unknown(true)];
+        let root = ca.self_signed(&key).unwrap();
+        let issuer = Issuer::from_params(&ca, &key);
         let algorithms = provider().signature_verification_algorithms;
         for is_critical in [false, true] {
             let mut own = for_agent(vec!["a".into()], "a", hour).unwrap();
@@ -253,7 +251,7 @@ mod tests {
             let signed = own.signed_by(&key, &issuer).unwrap();
             let pinned = own.self_signed(&key).unwrap();
             for (made, known) in [(&signed, &root), (&pinned, &pinned)] {
-                let direct = Direct { authorities: vec![known.der().clone()], algorithms };
+                let direct = Direct { cas: vec![known.der().clone()], algorithms };
                 for side in [Side::Server, Side::Client] {
                     let accepts = direct.accepts(made.der(), side, UnixTime::now());
                     assert_eq!(accepts, !is_critical);

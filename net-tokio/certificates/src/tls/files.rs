@@ -69,7 +69,7 @@ pub enum TlsError {
         /// The file of the key.
         key: PathBuf,
     },
-    /// A setting that needs authorities, without them.
+    /// A setting that needs CAs, without them.
     #[error("{0} needs the certificate of an authority; set ca_file, ca_path or auto_encrypt")]
     NoAuthority(&'static str),
     /// A key that the library refuses.
@@ -90,7 +90,7 @@ pub enum TlsError {
     /// None of the cipher suites is supported.
     #[error("tls_cipher_suites has none that is supported; use some of {0}")]
     Ciphers(String),
-    /// The operator's own authority for certificates that the cluster issues.
+    /// The operator's own CA for certificates that the cluster issues.
     #[error("the authority in connect.ca_config cannot be used: {0}")]
     Authority(String),
     /// The library refuses them.
@@ -111,7 +111,7 @@ pub(super) type ForCheck = (Option<Arc<dyn ServerCertVerifier>>, Option<Arc<Cert
 pub(super) struct Files {
     /// Everything, to notice changes.
     pub(super) bytes: Vec<Vec<u8>>,
-    authorities: Vec<CertificateDer<'static>>,
+    cas: Vec<CertificateDer<'static>>,
     /// The certificate of this agent, with its key.
     pub(super) own: Option<Arc<CertifiedKey>>,
     /// When that certificate expires.
@@ -172,25 +172,25 @@ fn key(path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 impl Files {
     pub(super) fn read(settings: &TlsSettings, others: &Others) -> Result<Self, TlsError> {
-        let mut authorities = Vec::new();
+        let mut cas = Vec::new();
         if let Some(dir) = &settings.ca_path {
             let failed = |cause| TlsError::Read { path: dir.clone(), cause };
-            authorities = fs::read_dir(dir).map_err(failed)?;
-            authorities.sort();
-            authorities.retain(|path| !fs::is_dir(path));
+            cas = fs::read_dir(dir).map_err(failed)?;
+            cas.sort();
+            cas.retain(|path| !fs::is_dir(path));
         }
-        authorities.extend(settings.ca_file.clone());
-        let mut files = Self { bytes: vec![], authorities: vec![], own: None, expires: None };
-        for path in &authorities {
+        cas.extend(settings.ca_file.clone());
+        let mut files = Self { bytes: vec![], cas: vec![], own: None, expires: None };
+        for path in &cas {
             let bytes = read(path)?;
-            files.authorities.extend(certificates(path, &bytes)?);
+            files.cas.extend(certificates(path, &bytes)?);
             files.bytes.push(bytes);
         }
-        for authorities in others.values().chain(&settings.ca_text) {
+        for cas in others.values().chain(&settings.ca_text) {
             // What cannot be read is no reason to lose the rest.
-            let read = authorities.split_inclusive("END CERTIFICATE-----").map(pem::certificates);
-            files.authorities.extend(read.flatten().flatten());
-            files.bytes.push(authorities.clone().into_bytes());
+            let read = cas.split_inclusive("END CERTIFICATE-----").map(pem::certificates);
+            files.cas.extend(read.flatten().flatten());
+            files.bytes.push(cas.clone().into_bytes());
         }
         if let Some(path) = settings.issued.as_ref().filter(|path| fs::exists(path)) {
             files.add_issued(path)?;
@@ -212,7 +212,7 @@ impl Files {
     }
 
     /// Adds what the cluster has issued: the key and the certificate of this agent, if it has none
-    /// of the operator, and those of all authorities. What has expired, is not valid yet or is
+    /// of the operator, and those of all CAs. What has expired, is not valid yet or is
     /// damaged counts as missing: this agent gets another one as if it were new.
     fn add_issued(&mut self, path: &Path) -> Result<(), TlsError> {
         let bytes = read(path)?;
@@ -221,7 +221,7 @@ impl Files {
             return Ok(());
         };
         let own = key(path, &bytes).ok().map(|key| (all.remove(0), key));
-        all.retain(|authority| is_valid(authority));
+        all.retain(|ca| is_valid(ca));
         if let Some((own, key)) = own.filter(|(own, _)| is_valid(own) && !all.is_empty())
             && let Ok(certified) = keys::certified(vec![own.clone()], &key)
         {
@@ -230,12 +230,12 @@ impl Files {
         }
         // The clock changes what the file is good for.
         self.bytes.push(vec![u8::from(self.own.is_some()), u8::from(!all.is_empty())]);
-        self.authorities.extend(all);
+        self.cas.extend(all);
         self.bytes.push(bytes);
         Ok(())
     }
 
-    /// Why agents that trust the same authorities will not accept the certificate of this one.
+    /// Why agents that trust the same CAs will not accept the certificate of this one.
     /// `name`: the one that it needs.
     pub(super) fn problem(&self, name: Option<&str>) -> Option<String> {
         let (own, Expiry { file, at, .. }) = (self.own.as_ref()?, self.expires.as_ref()?);
@@ -265,7 +265,7 @@ impl Files {
         self.servers(provider(&TlsSettings::default())?, names)
     }
 
-    /// Verifies servers. `None`: there are no authorities.
+    /// Verifies servers. `None`: there are no CAs.
     fn servers(
         &self,
         provider: Arc<CryptoProvider>,
@@ -277,18 +277,18 @@ impl Files {
 
     fn direct(&self, provider: &CryptoProvider) -> Direct {
         let algorithms = provider.signature_verification_algorithms;
-        Direct { authorities: self.authorities.clone(), algorithms }
+        Direct { cas: self.cas.clone(), algorithms }
     }
 
-    /// The authorities. `None`: there are none.
+    /// The CAs. `None`: there are none.
     fn roots(&self) -> Option<Arc<RootCertStore>> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(self.authorities.iter().cloned());
+        roots.add_parsable_certificates(self.cas.iter().cloned());
         Some(Arc::new(roots)).filter(|roots| !roots.is_empty())
     }
 }
 
-/// The authorities that this host trusts.
+/// The CAs that this host trusts.
 fn host_roots() -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted_by_host());
@@ -375,17 +375,17 @@ fn servers(
 /// Verifies servers that are no agents. Their certificates need the name of their host.
 ///
 /// # Errors
-/// None of the authorities can be used.
+/// None of the CAs can be used.
 pub fn trusting(
-    authorities: Vec<CertificateDer<'static>>,
+    cas: Vec<CertificateDer<'static>>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
     let (provider, mut roots) = (Arc::new(keys::provider()), RootCertStore::empty());
-    roots.add_parsable_certificates(authorities.iter().cloned());
+    roots.add_parsable_certificates(cas.iter().cloned());
     let algorithms = provider.signature_verification_algorithms;
-    servers(Arc::new(roots), Direct { authorities, algorithms }, provider, Names::Host)
+    servers(Arc::new(roots), Direct { cas, algorithms }, provider, Names::Host)
 }
 
-/// For outgoing connections. `None`: there is no authority to trust. `is_stranger`: without the
+/// For outgoing connections. `None`: there is no CA to trust. `is_stranger`: without the
 /// certificate of this agent.
 pub(super) fn client(
     settings: &TlsSettings,
@@ -423,15 +423,15 @@ pub(super) fn client(
     }))
 }
 
-/// Checks that others will accept a certificate which this authority has signed. Both are in PEM.
+/// Checks that others will accept a certificate which this CA has signed. Both are in PEM.
 ///
 /// # Errors
-/// [`TlsError::Library`] says why they will not, for example because the authority may not sign for
+/// [`TlsError::Library`] says why they will not, for example because the CA may not sign for
 /// this name.
-pub fn check_signed(authority: &str, certificate: &str) -> Result<(), TlsError> {
+pub fn check_signed(ca: &str, certificate: &str) -> Result<(), TlsError> {
     let library = |e: &dyn std::fmt::Display| TlsError::Library(e.to_string());
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(pem::certificates(authority).unwrap_or_default());
+    roots.add_parsable_certificates(pem::certificates(ca).unwrap_or_default());
     let provider = provider(&TlsSettings::default())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let made = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| library(&e))?;

@@ -94,7 +94,7 @@ fn now() -> UnixTime {
 }
 
 fn trusting(ca: CertificateDer<'static>) -> Direct {
-    Direct { authorities: vec![ca], algorithms: provider().signature_verification_algorithms }
+    Direct { cas: vec![ca], algorithms: provider().signature_verification_algorithms }
 }
 
 fn is_current(certificate: &X509Certificate<'_>) -> bool {

@@ -151,7 +151,7 @@ impl Signer for P521Key {
     }
 }
 
-/// A certificate with its key, and those between it and its authority.
+/// A certificate with its key, and those between it and its CA.
 ///
 /// # Errors
 /// The key cannot be used, or belongs to another certificate.

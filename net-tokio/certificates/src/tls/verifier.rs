@@ -60,7 +60,7 @@ impl<F> fmt::Debug for Lenient<F> {
 }
 
 /// Verifies servers. `appeal` decides about certificates that the library refuses. It looks at the
-/// dates first, then at the authority, and at the name last.
+/// dates first, then at the CA, and at the name last.
 pub fn lenient<F>(verifier: Arc<WebPkiServerVerifier>, appeal: F) -> Arc<dyn ServerCertVerifier>
 where
     F: Fn(&CertificateDer<'_>, &ServerName<'_>, CertificateError) -> Result<(), Error>

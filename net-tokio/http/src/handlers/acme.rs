@@ -190,7 +190,7 @@ pub(crate) async fn key(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
         return Ok(Reply::json(&json!({ "KeyID": "", "HMACKey": "" }), call.layout()));
     }
     let accessor = call.who().accessor();
-    let hash = gate.with_book(|book| book.hash_of(accessor));
+    let hash = gate.with_book(|acls| acls.hash_of(accessor));
     let none = || {
         ApiError::Closed(
             "this token cannot get certificates over ACME: it needs a SecretID that the servers \

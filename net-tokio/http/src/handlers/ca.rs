@@ -87,7 +87,7 @@ fn date(seconds: u64) -> String {
     format!("{date}T{time}Z")
 }
 
-/// `GET /v1/connect/ca/roots`. The authorities of agents follow, for programs that ask agents over
+/// `GET /v1/connect/ca/roots`. The CAs of agents follow, for programs that ask agents over
 /// HTTPS, unless `?services-only` is set.
 pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = match call.query.has("index") {
@@ -200,13 +200,13 @@ pub(crate) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<R
             return Err(ApiError::no_cluster(handle));
         }
     }
-    let found: Value = gate.with_book(|book| {
-        let reason = match book.intentions().deciding(source, &target) {
+    let found: Value = gate.with_book(|acls| {
+        let reason = match acls.intentions().deciding(source, &target) {
             Some(rule) => format!("Matched intention: {}", rule.shown()),
-            None if book.is_on() => "Default behavior configured by ACLs".into(),
+            None if acls.is_on() => "Default behavior configured by ACLs".into(),
             None => "ACLs disabled, access is allowed by default".into(),
         };
-        json!({ "Authorized": book.may_connect(source, &target), "Reason": reason })
+        json!({ "Authorized": acls.may_connect(source, &target), "Reason": reason })
     });
     Ok(Reply::json(&found, call.layout()))
 }

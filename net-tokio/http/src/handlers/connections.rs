@@ -42,7 +42,7 @@ pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
 
 /// What one caller may know.
 struct VisibleTraffic<'a> {
-    book: &'a AclState,
+    acls: &'a AclState,
     /// In seconds since 1970.
     now: u64,
     /// Whether it may read a name.
@@ -59,7 +59,7 @@ fn with_known<T>(
     let now = since_epoch().as_secs();
     let sees = &|name: &str| call.sees_end(name);
     let sees_rules = &|name: &str| call.sees(Kind::Intention, name);
-    handle.access().with_book(|book| look(&VisibleTraffic { book, now, sees, sees_rules }))
+    handle.access().with_book(|acls| look(&VisibleTraffic { acls, now, sees, sees_rules }))
 }
 
 /// The connections of a service.
@@ -138,7 +138,7 @@ fn is_for_all(rule: &Intention) -> bool {
 
 impl<'a> VisibleTraffic<'a> {
     fn pairs(&self) -> impl Iterator<Item = Pair<'a>> {
-        self.book.pairs().iter(self.now)
+        self.acls.pairs().iter(self.now)
     }
 
     fn shows(&self, pair: &Pair<'_>) -> bool {
@@ -146,12 +146,12 @@ impl<'a> VisibleTraffic<'a> {
     }
 
     fn allows(&self, pair: &Pair<'_>) -> bool {
-        self.book.may_connect(pair.source, pair.destination)
+        self.acls.may_connect(pair.source, pair.destination)
     }
 
     fn other(&self, name: &str, pair: &Pair<'_>) -> PeerJson {
         let is_allowed = self.allows(pair);
-        let reason = match self.book.intentions().deciding(pair.source, pair.destination) {
+        let reason = match self.acls.intentions().deciding(pair.source, pair.destination) {
             _ if is_allowed || !(self.sees_rules)(pair.destination) => String::new(),
             Some(rule) => format!("rule {}", line(rule)),
             None => "the default policy (deny)".to_owned(),
@@ -164,7 +164,7 @@ impl<'a> VisibleTraffic<'a> {
         let name = service.to_ascii_lowercase();
         let sources = self.pairs().filter(|pair| pair.destination == name && self.shows(pair));
         let destinations = self.pairs().filter(|pair| pair.source == name && self.shows(pair));
-        let rules = (self.sees_rules)(service).then(|| obstacle(self.book, service));
+        let rules = (self.sees_rules)(service).then(|| obstacle(self.acls, service));
         Connections {
             rules: rules.unwrap_or_default(),
             sources: sources.map(|pair| self.other(pair.source, &pair)).collect(),
@@ -196,7 +196,7 @@ impl<'a> VisibleTraffic<'a> {
     /// One rule forbids everything, and each pair that it would cut off gets an exception before.
     /// Existing rules for certain names stay: somebody has written them on purpose.
     fn suggestion(&self) -> Suggestion {
-        let intentions = self.book.intentions();
+        let intentions = self.acls.intentions();
         let is_shown = |pair: &Pair<'_>| self.shows(pair) && (self.sees_rules)(pair.destination);
         let (shown, hidden): (Vec<_>, Vec<_>) = self.pairs().partition(is_shown);
         let mut out = Suggestion { pairs: shown.len(), days: pairs::DAYS, ..Suggestion::default() };
@@ -226,9 +226,9 @@ impl<'a> VisibleTraffic<'a> {
         out.wider = allowing.filter(is_wider).map(line).collect();
         if !hidden.is_empty() {
             out.incomplete = "this token may not read all services, nodes and intentions";
-        } else if self.book.pairs().room(self.now) == 0 {
+        } else if self.acls.pairs().room(self.now) == 0 {
             out.incomplete = "there are more pairs of services than the servers keep";
-        } else if out.pairs > 0 && self.book.may_connect(ALL, ALL) {
+        } else if out.pairs > 0 && self.acls.may_connect(ALL, ALL) {
             let (source_name, destination_name) = (ALL.into(), ALL.into());
             out.rules.push(SuggestedIntention { source_name, destination_name, action: "deny" });
         }
@@ -265,8 +265,8 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
 
     /// Rules are `web may db` and `web not db`, pairs are `web allowed db` and `web refused db`.
-    fn book<T: AsRef<str>>(lines: &[T]) -> AclState {
-        let mut book = AclState::new("dc1");
+    fn acls<T: AsRef<str>>(lines: &[T]) -> AclState {
+        let mut acls = AclState::new("dc1");
         for line in lines.iter().map(AsRef::as_ref) {
             let [source, word, destination] = line.split(' ').collect::<Vec<_>>()[..] else {
                 panic!("{line}")
@@ -280,14 +280,14 @@ mod tests {
                 ),
             };
             let key = format!("acl/{kind}/{}", json!([source, destination]));
-            book.set(&key, value.to_string().as_bytes());
+            acls.set(&key, value.to_string().as_bytes());
         }
-        book
+        acls
     }
 
     /// For somebody who may read everything but `secret`.
-    fn known(book: &AclState) -> VisibleTraffic<'_> {
-        VisibleTraffic { book, now: NOW, sees: &|name| name != "secret", sees_rules: &|_| true }
+    fn known(acls: &AclState) -> VisibleTraffic<'_> {
+        VisibleTraffic { acls, now: NOW, sees: &|name| name != "secret", sees_rules: &|_| true }
     }
 
     fn rules(suggestion: &Suggestion) -> Vec<String> {
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_service_takes_others_with_it() {
-        let book = book(&[
+        let acls = acls(&[
             "api allowed db",
             "web allowed api",
             "db allowed web",
@@ -311,19 +311,19 @@ mod tests {
             "secret allowed db",
             "behind allowed secret",
         ]);
-        let found = known(&book).connections("DB");
+        let found = known(&acls).connections("DB");
         let names: Vec<_> = found.dependents.iter().map(|d| (&*d.name, &*d.through)).collect();
         assert_eq!(names, [("api", ""), ("web", "api"), ("one.node", "web")]);
         let sources: Vec<_> = found.sources.iter().map(|o| (&*o.name, &*o.reason)).collect();
         assert_eq!(sources, [("api", ""), ("cron", ""), ("old", "rule old => db (deny)")]);
         assert_eq!(found.destinations.len(), 1);
-        let hidden = known(&book).connections("secret");
+        let hidden = known(&acls).connections("secret");
         assert!(hidden.sources.is_empty() && hidden.dependents.is_empty());
     }
 
     #[test]
     fn a_suggestion_keeps_what_operators_have_decided() {
-        let found = known(&book(&[
+        let found = known(&acls(&[
             "web allowed db",
             "api allowed db",
             "api may db",
@@ -344,12 +344,12 @@ mod tests {
 
     #[test]
     fn nothing_is_forbidden_unless_all_pairs_are_known() {
-        assert!(known(&book::<&str>(&[])).suggestion().rules.is_empty());
-        let found = known(&book(&["web allowed db", "secret allowed db"])).suggestion();
+        assert!(known(&acls::<&str>(&[])).suggestion().rules.is_empty());
+        let found = known(&acls(&["web allowed db", "secret allowed db"])).suggestion();
         assert_eq!(rules(&found), ["web may db"]);
         assert!(found.incomplete.contains("token"));
         let many: Vec<String> = (0..pairs::MAX_PAIRS).map(|n| format!("s{n} allowed db")).collect();
-        let found = known(&book(&many)).suggestion();
+        let found = known(&acls(&many)).suggestion();
         assert!(found.rules.iter().all(|rule| rule.action == "allow"));
         assert!(found.incomplete.contains("more pairs"));
     }
@@ -364,16 +364,16 @@ mod tests {
             let mut lines: Vec<String> =
                 some.map(|(_, rule)| rule).chain(&seen).map(|&line| line.to_owned()).collect();
             let working = |lines: &[String]| {
-                let book = book(lines);
-                book.pairs().iter(NOW).map(|p| known(&book).allows(&p)).collect::<Vec<_>>()
+                let acls = acls(lines);
+                acls.pairs().iter(NOW).map(|p| known(&acls).allows(&p)).collect::<Vec<_>>()
             };
             let before = working(&lines);
-            for rule in rules(&known(&book(&lines)).suggestion()) {
+            for rule in rules(&known(&acls(&lines)).suggestion()) {
                 lines.push(rule);
                 assert_eq!(working(&lines), before, "{lines:?}");
             }
-            assert!(!book(&lines).may_connect("c", "a"), "{lines:?}");
-            assert!(known(&book(&lines)).suggestion().rules.is_empty(), "{lines:?}");
+            assert!(!acls(&lines).may_connect("c", "a"), "{lines:?}");
+            assert!(known(&acls(&lines)).suggestion().rules.is_empty(), "{lines:?}");
         }
     }
 }

@@ -59,8 +59,8 @@ fn needed<'a>(call: &'a Call<'_>, name: &'static str) -> Result<&'a str, ApiErro
 /// `GET /v1/connect/intentions`.
 pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = settle(handle, call).await?;
-    let all: Vec<Value> = handle.access().with_book(|book| {
-        book.intentions().iter().filter(|rule| sees(call, rule)).map(Intention::json).collect()
+    let all: Vec<Value> = handle.access().with_book(|acls| {
+        acls.intentions().iter().filter(|rule| sees(call, rule)).map(Intention::json).collect()
     });
     let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
     Ok(Reply { meta, ..Reply::json(&all, call.layout()) })
@@ -84,7 +84,7 @@ pub(crate) async fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         return Err(ApiError::Parameter(format!("'{id}' is not the ID of an intention")));
     }
     settle(handle, call).await?;
-    handle.access().with_book(|book| show(call, book.intentions().get(call.param)))
+    handle.access().with_book(|acls| show(call, acls.intentions().get(call.param)))
 }
 
 /// `GET /v1/connect/intentions/exact`.
@@ -92,7 +92,7 @@ pub(crate) async fn exact(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
     settle(handle, call).await?;
     let gate = handle.access();
-    gate.with_book(|book| show(call, book.intentions().exact(source, destination)))
+    gate.with_book(|acls| show(call, acls.intentions().exact(source, destination)))
 }
 
 /// `GET /v1/connect/intentions/match`: the rules that can decide about connections of a service.
@@ -110,9 +110,9 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let names: Vec<&str> = call.query.all("name").collect();
     names.iter().try_for_each(|name| call.who().check(Kind::Intention, name, Access::Read))?;
     settle(handle, call).await?;
-    let found: BTreeMap<&str, Value> = handle.access().with_book(|book| {
+    let found: BTreeMap<&str, Value> = handle.access().with_book(|acls| {
         let about = |name: &str| -> Vec<Value> {
-            let all = book.intentions().iter().filter(|rule| rule.is_about(side, name));
+            let all = acls.intentions().iter().filter(|rule| rule.is_about(side, name));
             all.map(Intention::json).collect()
         };
         let or_null = |all: Vec<Value>| if all.is_empty() { Value::Null } else { all.into() };
@@ -130,7 +130,7 @@ pub(crate) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     }
     call.who().check(Kind::Service, destination, Access::Read)?;
     settle(handle, call).await?;
-    let may = handle.access().with_book(|book| book.may_connect(source, destination));
+    let may = handle.access().with_book(|acls| acls.may_connect(source, destination));
     Ok(Reply::json(&json!({ "Allowed": may }), call.layout()))
 }
 
@@ -138,18 +138,18 @@ pub(crate) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
 const MAX_LISTED_SERVICES: usize = 5;
 
 /// Which services may not connect to this one, and the rule that says so. Empty: all may.
-pub(crate) fn obstacle(book: &AclState, service: &str) -> String {
+pub(crate) fn obstacle(acls: &AclState, service: &str) -> String {
     // Nobody seems to use rules. The default of access control says nothing then.
-    if book.intentions().iter().next().is_none() {
+    if acls.intentions().iter().next().is_none() {
         return String::new();
     }
-    let about = book.intentions().iter().filter(|rule| rule.is_about(Side::Destination, service));
+    let about = acls.intentions().iter().filter(|rule| rule.is_about(Side::Destination, service));
     let named: BTreeSet<&str> =
         about.map(|rule| rule.source.as_str()).filter(|name| *name != ALL).collect();
     let (allowed, denied): (Vec<&str>, Vec<&str>) =
-        named.into_iter().partition(|source| book.may_connect(source, service));
+        named.into_iter().partition(|source| acls.may_connect(source, service));
     // The rules for all are those for a service that none of them names.
-    let (text, sources) = match (book.may_connect(ALL, service), &*allowed, &*denied) {
+    let (text, sources) = match (acls.may_connect(ALL, service), &*allowed, &*denied) {
         (true, _, []) => return String::new(),
         (true, _, denied) => (format!("{} may not connect to {service}", listed(denied)), denied),
         (false, [], _) => (format!("no service may connect to {service}"), &[ALL][..]),
@@ -157,7 +157,7 @@ pub(crate) fn obstacle(book: &AclState, service: &str) -> String {
             (format!("only {} may connect to {service}", listed(allowed)), &[ALL][..])
         }
     };
-    let rules = sources.iter().map(|source| match book.intentions().deciding(source, service) {
+    let rules = sources.iter().map(|source| match acls.intentions().deciding(source, service) {
         Some(rule) => line(rule),
         None => "the default policy (deny)".to_owned(),
     });
@@ -195,7 +195,7 @@ pub(crate) async fn explain(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     }
     let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
     let text = match call.sees(Kind::Intention, call.param) {
-        true => handle.access().with_book(|book| obstacle(book, call.param)),
+        true => handle.access().with_book(|acls| obstacle(acls, call.param)),
         false => String::new(),
     };
     let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn the_rules_in_a_few_words() {
         let told = |rules: &[&str], service: &str| {
-            let mut book = AclState::new("dc1");
+            let mut acls = AclState::new("dc1");
             for (id, rule) in rules.iter().enumerate() {
                 let [source, action, destination] = rule.split(' ').collect::<Vec<_>>()[..] else {
                     panic!("{rule}")
@@ -218,9 +218,9 @@ mod tests {
                     "id": id.to_string(), "source": source, "destination": destination,
                     "allows": action == "may",
                 });
-                book.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
+                acls.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
             }
-            obstacle(&book, service)
+            obstacle(&acls, service)
         };
         for (rules, service, want) in [
             (&[][..], "db", ""),

@@ -61,7 +61,7 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         // The token is looked up last, which is slow, and only if that decides.
         let is_permitted = service.id.starts_with(NOMAD)
             && permit(true).is_ok()
-            && handle.access().with_book(|book| is_from_nomad(book, call.who()));
+            && handle.access().with_book(|acls| is_from_nomad(acls, call.who()));
         if !is_permitted {
             return Err(denied.into());
         }

@@ -9,9 +9,9 @@ use super::*;
 async fn connected() -> (TcpStream, TcpStream) {
     let bind = || TcpListener::bind("127.0.0.1:0");
     let (service, near) = (bind().await.unwrap(), bind().await.unwrap());
-    let authority = Authority::new();
-    let db = proxy(authority.setup("db", &[service.local_addr().unwrap().port()]));
-    let web = proxy(authority.setup("web", &[]));
+    let ca = Ca::new();
+    let db = proxy(ca.setup("db", &[service.local_addr().unwrap().port()]));
+    let web = proxy(ca.setup("web", &[]));
     let to_db = targets(&web, reach("db", &[listen(&db).await]));
     let program = TcpSocket::new_v4().unwrap();
     program.set_recv_buffer_size(4096).unwrap();

@@ -58,11 +58,10 @@ fn run(seed: u64, mut faults: impl FnMut(&mut Sim<'_>, u64)) -> Vec<bool> {
     let mut builder = Builder::new();
     builder.rng_seed(seed).tcp_capacity(1024).simulation_duration(Duration::from_secs(600));
     builder.tick_duration(Duration::from_millis(5)).max_message_latency(Duration::from_millis(60));
-    let (mut sim, authority) = (builder.build(), Authority::new());
-    add_db(&mut sim, "one", authority.setup("db", &[7000]));
-    add_db(&mut sim, "two", authority.setup("db", &[7000]));
-    let (web, results) =
-        (proxy(authority.setup("web", &[])), std::rc::Rc::new(RefCell::new(Vec::new())));
+    let (mut sim, ca) = (builder.build(), Ca::new());
+    add_db(&mut sim, "one", ca.setup("db", &[7000]));
+    add_db(&mut sim, "two", ca.setup("db", &[7000]));
+    let (web, results) = (proxy(ca.setup("web", &[])), std::rc::Rc::new(RefCell::new(Vec::new())));
     let found = std::rc::Rc::clone(&results);
     sim.client("web", async move {
         let to_db = targets(&web, reach("db", &["one:20999".into(), "two:20999".into()]));

@@ -14,7 +14,7 @@ use crate::envoy::message::{
 
 /// The secret with the key and the certificate of the service.
 pub(super) const LEAF_SECRET: &str = "certificate";
-/// The secret with the certificates of the authorities.
+/// The secret with the certificates of the CAs.
 pub(super) const CA_SECRET: &str = "authorities";
 /// The secret with the same certificates, and the names of the clients that intentions allow.
 pub(super) const CLIENTS_SECRET: &str = "clients";

@@ -24,7 +24,7 @@ impl AclState {
         &self.intentions
     }
 
-    /// The authorities that sign certificates for services. The last one signs now.
+    /// The CAs that sign certificates for services. The last one signs now.
     pub fn roots(&self) -> Vec<&Root> {
         let mut all: Vec<&Root> = self.roots.values().collect();
         all.sort_by_key(|root| (root.created, &root.id));

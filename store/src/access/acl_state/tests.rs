@@ -9,14 +9,14 @@ fn entry(value: &[u8]) -> Entry {
     Entry { value: value.to_vec().into(), ..Entry::default() }
 }
 
-/// A book in which one token has this role and these policies.
-fn book(switch: &str, policies: &[&str]) -> AclState {
-    let mut book = AclState::new("dc1");
-    book.set("acl/switch/", switch.as_bytes());
+/// ACLs in which one token has this role and these policies.
+fn acls(switch: &str, policies: &[&str]) -> AclState {
+    let mut acls = AclState::new("dc1");
+    acls.set("acl/switch/", switch.as_bytes());
     let ids: Vec<String> = (0..policies.len()).map(|n| n.to_string()).collect();
     for (id, rules) in ids.iter().zip(policies) {
         let policy = Policy { id: id.clone(), rules: (*rules).into(), ..Policy::default() };
-        book.set(&format!("acl/policy/{id}"), &serde_json::to_vec(&policy).unwrap());
+        acls.set(&format!("acl/policy/{id}"), &serde_json::to_vec(&policy).unwrap());
     }
     let grants = Grants { policies: ids, ..Grants::default() };
     let token = Token {
@@ -30,18 +30,18 @@ fn book(switch: &str, policies: &[&str]) -> AclState {
     let token = serde_json::to_vec(&token).unwrap();
     let token = for_agents("acl/token/a", &entry(&token), |_| None);
     assert!(!String::from_utf8(token.clone()).unwrap().contains(SECRET));
-    book.set("acl/token/a", &token);
+    acls.set("acl/token/a", &token);
     let anonymous = Token { accessor: ANONYMOUS.into(), ..Token::default() };
-    book.set(&format!("acl/token/{ANONYMOUS}"), &serde_json::to_vec(&anonymous).unwrap());
-    book
+    acls.set(&format!("acl/token/{ANONYMOUS}"), &serde_json::to_vec(&anonymous).unwrap());
+    acls
 }
 
 #[test]
 fn a_token_has_the_rights_of_its_policies_until_it_ends() {
     let closed = r#"{"is_on": true, "denies": true}"#;
     let rules = [r#"key_prefix "a/" { policy = "write" }"#, r#"service "web" { policy = "read" }"#];
-    let mut book = book(closed, &rules);
-    let who = book.who(SECRET, 999).unwrap();
+    let mut acls = acls(closed, &rules);
+    let who = acls.who(SECRET, 999).unwrap();
     assert!(who.may(Kind::Key, "a/b", Access::Write) && who.may_change_tree("a/"));
     assert!(who.may(Kind::Service, "web", Access::Read));
     assert!(!who.may(Kind::Service, "web", Access::Write));
@@ -54,17 +54,17 @@ fn a_token_has_the_rights_of_its_policies_until_it_ends() {
         "Permission denied: token with AccessorID 'a' lacks permission 'key:write' on \"b\"; \
          this rule gives it: key \"b\" { policy = \"write\" }"
     );
-    let nobody = book.who("", 0).unwrap();
+    let nobody = acls.who("", 0).unwrap();
     assert!(!nobody.may(Kind::Key, "a/b", Access::Read));
     assert_ne!(nobody.rights_id(), who.rights_id());
-    assert!(book.who("x", 0).is_none());
+    assert!(acls.who("x", 0).is_none());
     // A policy that is changed counts at once, and a deleted token is unknown.
-    book.set("acl/policy/1", b"");
-    let later = book.who(SECRET, 0).unwrap();
+    acls.set("acl/policy/1", b"");
+    let later = acls.who(SECRET, 0).unwrap();
     assert!(!later.may(Kind::Service, "web", Access::Read));
     assert_ne!(later.rights_id(), who.rights_id());
-    book.set("acl/token/a", b"");
-    assert!(book.who(SECRET, 0).is_none());
+    acls.set("acl/token/a", b"");
+    assert!(acls.who(SECRET, 0).is_none());
 }
 
 #[test]
@@ -74,41 +74,41 @@ fn agents_get_no_secret_of_a_prepared_query() {
         let sent = for_agents("acl/query/q", &entry(text.as_bytes()), |secret| {
             accessor.filter(|_| secret == SECRET).map(str::to_owned)
         });
-        let mut book = AclState::new("dc1");
-        book.set("acl/query/q", &sent);
-        assert_eq!(book.queries().find("shop").unwrap().token, want);
+        let mut acls = AclState::new("dc1");
+        acls.set("acl/query/q", &sent);
+        assert_eq!(acls.queries().find("shop").unwrap().token, want);
     }
 }
 
 #[test]
 fn by_default_everything_but_tokens_is_allowed() {
-    let open = book(r#"{"is_on": true}"#, &[r#"key "x" { policy = "deny" }"#]);
+    let open = acls(r#"{"is_on": true}"#, &[r#"key "x" { policy = "deny" }"#]);
     let who = open.who(SECRET, 0).unwrap();
     assert!(who.may(Kind::Key, "a", Access::Write) && !who.may(Kind::Key, "x", Access::Read));
     assert!(who.may_whole(Whole::Operator, Access::Write));
     assert!(!who.may_whole(Whole::Acl, Access::Read));
     // Without access control, every secret is good.
-    let off = book("{}", &[]);
+    let off = acls("{}", &[]);
     assert!(off.who("x", 0).unwrap().may_whole(Whole::Acl, Access::Write));
-    let closed = book(r#"{"is_on": true, "denies": true}"#, &[]);
-    let all = [&open, &off, &closed].map(|book| book.may_connect("web", "db"));
+    let closed = acls(r#"{"is_on": true, "denies": true}"#, &[]);
+    let all = [&open, &off, &closed].map(|acls| acls.may_connect("web", "db"));
     assert_eq!(all, [true, true, false], "a connection without a rule");
-    let mut book = closed;
-    book.set_default_for_connections(Some(true));
-    assert!(book.may_connect("web", "db"));
+    let mut acls = closed;
+    acls.set_default_for_connections(Some(true));
+    assert!(acls.may_connect("web", "db"));
 }
 
 #[test]
 fn a_token_that_was_refused_as_expired_stays_so_after_a_clock_step() {
-    let mut book = book(r#"{"is_on": true}"#, &[]);
-    assert!(book.who(SECRET, 999).is_some() && book.who("", 5000).is_some());
-    assert!(book.who(SECRET, 999).is_some(), "it was not used while the clock was ahead");
-    assert!(book.who(SECRET, 1000).is_none() && book.who(SECRET, 999).is_none());
+    let mut acls = acls(r#"{"is_on": true}"#, &[]);
+    assert!(acls.who(SECRET, 999).is_some() && acls.who("", 5000).is_some());
+    assert!(acls.who(SECRET, 999).is_some(), "it was not used while the clock was ahead");
+    assert!(acls.who(SECRET, 1000).is_none() && acls.who(SECRET, 999).is_none());
     // The leader sends the entries again: each one, and then all.
-    let entries: Vec<_> = book.entries().collect();
+    let entries: Vec<_> = acls.entries().collect();
     for _ in 0..2 {
-        entries.iter().for_each(|(key, value)| book.set(key, value));
-        assert!(book.has_token("a") && book.owner("a", 0).is_none());
-        book.clear("dc1");
+        entries.iter().for_each(|(key, value)| acls.set(key, value));
+        assert!(acls.has_token("a") && acls.owner("a", 0).is_none());
+        acls.clear("dc1");
     }
 }

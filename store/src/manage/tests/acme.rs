@@ -39,11 +39,11 @@ fn an_account_keeps_only_its_key_and_needs_a_token_with_permissions() {
     let mut padded = jwk("a");
     padded["note"] = "x".repeat(18_000).into();
     assert_eq!(register(&mut c, "a", padded, &web), 200);
-    assert_eq!(c.book.accounts()["a"].key, jwk("a"));
+    assert_eq!(c.acls.accounts()["a"].key, jwk("a"));
     assert_eq!(register(&mut c, "a", jwk("b"), &web), 403, "only its key changes an account");
     assert_eq!(register(&mut c, "b", jwk("a"), &web), 409);
 
-    let closed = c.book.accounts()["a"].clone().deactivated();
+    let closed = c.acls.accounts()["a"].clone().deactivated();
     assert!(closed.active_key().is_none() && AccountKey::new(&closed.key).is_some());
     c.apply(vec![put(key("acme", "a"), &closed, c.state.own().get(&key("acme", "a")))]);
     assert_eq!(register(&mut c, "a", jwk("a"), &web), 403, "it stays deactivated");
@@ -63,10 +63,10 @@ fn at_the_limit_the_token_with_the_most_accounts_loses_one() {
         ("c", &large, "large0"),
         ("d", &small, "large1"),
     ] {
-        assert_eq!(c.book.accounts().contains_key(evicted), !evicted.is_empty());
+        assert_eq!(c.acls.accounts().contains_key(evicted), !evicted.is_empty());
         assert_eq!(register(&mut c, id, jwk(id), by), 200);
-        assert!(!c.book.accounts().contains_key(evicted), "{evicted}");
-        assert_eq!(c.book.accounts().len(), 10_000);
+        assert!(!c.acls.accounts().contains_key(evicted), "{evicted}");
+        assert_eq!(c.acls.accounts().len(), 10_000);
     }
 }
 
@@ -78,7 +78,7 @@ fn a_full_table_of_small_holders_refuses_a_newcomer() {
     tokens[1..].iter().for_each(|accessor| fill(&mut c, accessor, accessor, 100));
     assert_eq!(register(&mut c, "a", jwk("a"), &tokens[0]), 429);
     assert_eq!(register(&mut c, "a", jwk("a"), &tokens[1]), 200);
-    assert!(!c.book.accounts().contains_key(&format!("{}0", tokens[1])));
+    assert!(!c.acls.accounts().contains_key(&format!("{}0", tokens[1])));
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn a_revocation_is_kept_until_the_certificate_expires() {
         let body = serde_json::to_string(&Account::revocation(String::new(), until)).unwrap();
         assert_eq!(c.send("", "PUT", "/v1/acme/revocation/{}", serial, &body).0, status);
     }
-    assert_eq!(c.book.accounts().keys().collect::<Vec<_>>(), ["revoked.b"]);
+    assert_eq!(c.acls.accounts().keys().collect::<Vec<_>>(), ["revoked.b"]);
 }
 
 /// Whoever has the key of a replaced CA must not stay trusted until the next rotation.
@@ -104,14 +104,16 @@ fn the_next_certificate_retires_a_ca_whose_certificates_have_expired() {
         let (method, path) = ("POST".into(), "/v1/connect/ca/sign/{}".into());
         let mut request = Manage { method, path, item: "web".into(), ..Manage::default() };
         let who = Who::default();
-        let Plan::Ask(question) = plan(&c.around(&who, ""), &request) else { panic!("no order") };
+        let Plan::Ask(question) = plan(&c.plan_context(&who, ""), &request) else {
+            panic!("no order")
+        };
         let Question::Sign(order) = *question else { panic!("{question:?}") };
         let made = Made { order, root: None, certificate: String::new() };
         request.proof = Some(Proof::Made(Box::new(made)));
-        if let Plan::Write(ops, _) = plan(&c.around(&who, ""), &request) {
+        if let Plan::Write(ops, _) = plan(&c.plan_context(&who, ""), &request) {
             c.apply(ops);
         }
-        let roots = c.book.roots();
+        let roots = c.acls.roots();
         assert_eq!((roots.len(), &*roots[roots.len() - 1].id), (want, "second"));
     }
 }
@@ -129,7 +131,7 @@ fn a_token_revokes_more_than_10000_certificates_only_in_place_of_its_own() {
     {
         let body = serde_json::to_string(&Account::revocation(by.into(), NOW + 1)).unwrap();
         assert_eq!(c.send("", "PUT", "/v1/acme/revocation/{}", serial, &body).0, status);
-        let all = c.book.accounts();
+        let all = c.acls.accounts();
         assert_eq!((all.len(), all.contains_key("revoked.1")), (10_000, has_oldest));
     }
 }

@@ -1,4 +1,4 @@
-//! What a datacenter copies of the rules and authorities for connections between services.
+//! What a datacenter copies of the rules and CAs for connections between services.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ const RULES: &str = "/v1/connect/intentions";
 fn follow(to: &Cluster, news: Option<News>) -> Plan {
     let (method, path) = ("POST".into(), "/v1/connect/follow".into());
     let request = Manage { method, path, news: news.map(Box::new), ..Manage::default() };
-    plan(&to.around(&Who::default(), ""), &request)
+    plan(&to.plan_context(&Who::default(), ""), &request)
 }
 
 /// One step of the copy. Returns the number of groups that differed.
@@ -29,29 +29,29 @@ fn copy(from: &mut Cluster, to: &mut Cluster, token: &str) -> usize {
     count
 }
 
-fn add_authority(to: &mut Cluster, id: &str) {
+fn add_ca(to: &mut Cluster, id: &str) {
     let (id, created) = (id.to_owned(), NOW - 1000);
     let root = Root { id: id.clone(), key: format!("key of {id}"), created, ..Root::default() };
     to.apply(vec![put(key("authority", &id), &root, None)]);
 }
 
-fn authorities(of: &Cluster) -> Vec<&str> {
-    of.book.roots().into_iter().map(|root| &*root.key).collect()
+fn cas(of: &Cluster) -> Vec<&str> {
+    of.acls.roots().into_iter().map(|root| &*root.key).collect()
 }
 
 fn is_passed(by: &Cluster, method: &str, path: &str, body: &str) -> bool {
     let (method, path, body) = (method.into(), path.into(), body.into());
     let request = Manage { method, path, body, ..Manage::default() };
-    matches!(plan(&by.around(&Who::default(), ""), &request), Plan::Pass(_))
+    matches!(plan(&by.plan_context(&Who::default(), ""), &request), Plan::Pass(_))
 }
 
 #[test]
-fn a_copy_has_the_rules_and_the_authority_of_the_primary_datacenter() {
+fn a_copy_has_the_rules_and_the_ca_of_the_primary_datacenter() {
     let (mut one, mut two) = (Cluster::new(), Cluster::new());
     (two.primary, two.random) = (Some("dc1"), 100);
     let (first, own) = (one.first(), "10000000-0000-4000-8000-000000000000");
-    add_authority(&mut one, "aa-one");
-    add_authority(&mut two, "bb-two");
+    add_ca(&mut one, "aa-one");
+    add_ca(&mut two, "bb-two");
     let allow = crate::intentions::Intention {
         id: own.into(),
         source: "web".into(),
@@ -68,11 +68,11 @@ fn a_copy_has_the_rules_and_the_authority_of_the_primary_datacenter() {
     assert_eq!(one.send(&first, "POST", RULES, "", DENY).0, 200);
     assert_eq!(one.send(&first, "PUT", "/v1/config", "", WEB).0, 200);
     assert!(copy(&mut one, &mut two, &first) > 0);
-    assert!(!two.book.may_connect("web", "db") && two.book.intentions().get(own).is_none());
-    assert_eq!(authorities(&two), ["key of aa-one"]);
-    let who = two.book.who("", NOW).unwrap();
-    let around = two.around(&who, "");
-    assert!(around.entry("config", "service-defaults/web").is_some());
+    assert!(!two.acls.may_connect("web", "db") && two.acls.intentions().get(own).is_none());
+    assert_eq!(cas(&two), ["key of aa-one"]);
+    let who = two.acls.who("", NOW).unwrap();
+    let cx = two.plan_context(&who, "");
+    assert!(cx.entry("config", "service-defaults/web").is_some());
     assert_eq!(copy(&mut one, &mut two, &first), 0, "nothing has changed");
 
     // Changes are for the primary datacenter, until there is none any more.
@@ -86,7 +86,7 @@ fn a_copy_has_the_rules_and_the_authority_of_the_primary_datacenter() {
         assert_eq!(is_passed(&two, method, path, "{}"), is_for_it, "{method} {path}");
     }
     two.primary = None;
-    let rule = two.book.intentions().exact("web", "db").unwrap().id.clone();
+    let rule = two.acls.intentions().exact("web", "db").unwrap().id.clone();
     let path = format!("{RULES}/{{}}");
     two.apply(vec![put(key("switch", ""), &Switch::default(), two.state.own().get("acl/switch/"))]);
     assert_eq!(two.send("", "DELETE", &path, &rule, "").0, 200);
@@ -94,12 +94,12 @@ fn a_copy_has_the_rules_and_the_authority_of_the_primary_datacenter() {
 }
 
 #[test]
-fn nobody_gets_the_key_of_an_authority_without_the_right_to_see_secrets() {
+fn nobody_gets_the_key_of_a_ca_without_the_right_to_see_secrets() {
     let (mut one, mut two) = (Cluster::new(), Cluster::new());
     (two.primary, two.random) = (Some("dc1"), 100);
     let first = one.first();
-    add_authority(&mut one, "aa-one");
-    add_authority(&mut two, "bb-two");
+    add_ca(&mut one, "aa-one");
+    add_ca(&mut two, "bb-two");
     assert_eq!(one.send(&first, "POST", RULES, "", DENY).0, 200);
     one.get(&first, "PUT", "policy", WRITES_A, "ID");
     let other = one.get(&first, "PUT", "token", HAS_A, "SecretID");
@@ -112,6 +112,6 @@ fn nobody_gets_the_key_of_an_authority_without_the_right_to_see_secrets() {
     let (status, answer) = one.send("", "POST", "/v1/connect/replicate", "", "{}");
     assert!(status == 200 && answer.contains("web") && !answer.contains("key of"), "{answer}");
     assert!(copy(&mut one, &mut two, "") > 0);
-    assert!(!two.book.may_connect("web", "db"));
-    assert_eq!(authorities(&two), ["key of bb-two"], "it keeps its own one");
+    assert!(!two.acls.may_connect("web", "db"));
+    assert_eq!(cas(&two), ["key of bb-two"], "it keeps its own one");
 }

@@ -47,11 +47,11 @@ fn each_quota_is_exact() {
         ("intention", 128),
         ("config", 64),
     ] {
-        let usage = &mut cluster.book.usage;
+        let usage = &mut cluster.acls.usage;
         usage.set(kind, "others", (mib << 20) - usage.of(kind) - "100".len());
         let write = |record: u32| {
             let plan = done(vec![put(key(kind, "new"), &record, None)]).unwrap();
-            check(&cluster.around(&who, ""), &Manage::default(), plan).err().map(|e| e.body)
+            check(&cluster.plan_context(&who, ""), &Manage::default(), plan).err().map(|e| e.body)
         };
         assert_eq!(write(100), None, "{kind}");
         assert!(write(1000).unwrap().contains(&format!("the limit is {mib} MiB")), "{kind}");
@@ -67,8 +67,10 @@ fn a_snapshot_has_a_limited_number_and_size_of_agent_cas() {
         let cas = (1000..1000 + count).map(|n| (format!("{AGENT_CAS}{n}"), n.to_string()));
         let mut body = serde_json::to_vec(&Vec::from_iter(cas)).unwrap();
         body.resize(bytes, b' ');
-        let planned =
-            agent_ca::restore(&cluster.around(&who, ""), &Manage { body, ..Manage::default() });
+        let planned = agent_ca::restore(
+            &cluster.plan_context(&who, ""),
+            &Manage { body, ..Manage::default() },
+        );
         assert_eq!(matches!(planned, Ok(Plan::Write(..))), fits, "{count} in {bytes} bytes");
     }
 }
@@ -89,10 +91,10 @@ fn the_oldest_of_20001_virtual_addresses_is_released() {
     let (mut cluster, who) = (Cluster::new(), Who::default());
     let mut give = |item: String| {
         let request = Manage { item, ..Manage::default() };
-        let planned = crate::manage::address::give(&cluster.around(&who, ""), &request);
+        let planned = crate::manage::address::give(&cluster.plan_context(&who, ""), &request);
         let Ok(Plan::Write(ops, _)) = planned else { panic!("{planned:?}") };
         cluster.apply(ops);
-        cluster.book.addresses().of("s0").is_some()
+        cluster.acls.addresses().of("s0").is_some()
     };
     assert!((0..20_000).all(|n| give(format!("s{n}"))));
     assert!(!give("one-more".into()));

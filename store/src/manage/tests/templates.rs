@@ -19,7 +19,7 @@ fn a_login_fills_in_the_variable_and_cannot_add_rules() {
         json!({ "AuthMethod": "m", "BearerToken": claims.to_string() }).to_string()
     };
     let secret = cluster.get("", "POST", "login", &login("web"), "SecretID");
-    let who = cluster.book.who(&secret, NOW).unwrap();
+    let who = cluster.acls.who(&secret, NOW).unwrap();
     assert_eq!(
         ["web", "db"].map(|name| who.may(Kind::Service, name, Access::Write)),
         [true, false]

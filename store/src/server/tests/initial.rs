@@ -19,14 +19,14 @@ fn put(cluster: &mut Cluster, number: u64, path: &str, item: &str, body: &str) {
 fn exists_with(cluster: &mut Cluster, secret: &str) -> bool {
     cluster.first().control.management = Some(secret.to_owned());
     cluster.run(100);
-    cluster.first().ledger.book.accessor(secret).is_some()
+    cluster.first().ledger.acls.accessor(secret).is_some()
 }
 
 #[test]
 fn a_deleted_token_stays_deleted_and_a_new_secret_gets_one() {
     let mut cluster = start(Some(SECRET));
     // Nothing in the token says any more where it comes from.
-    let accessor = cluster.first().ledger.book.accessor(SECRET).unwrap().to_owned();
+    let accessor = cluster.first().ledger.acls.accessor(SECRET).unwrap().to_owned();
     let renamed = r#"{"Description": "ops", "Policies": [{"Name": "global-management"}]}"#;
     put(&mut cluster, 1, "/v1/acl/token/{}", &accessor, renamed);
     put(&mut cluster, 2, "/v1/acl/destroy/{}", SECRET, "");

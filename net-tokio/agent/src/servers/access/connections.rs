@@ -1,4 +1,4 @@
-//! What the leader makes when somebody first needs it: an authority for services, and their virtual
+//! What the leader makes when somebody first needs it: a CA for services, and their virtual
 //! addresses.
 
 use std::net::Ipv4Addr;
@@ -21,12 +21,12 @@ impl AclResolver {
         Ok(())
     }
 
-    /// The authorities that sign for services, the latest one last.
+    /// The CAs that sign for services, the latest one last.
     ///
     /// # Errors
     /// There is none yet, and no leader makes one.
     pub async fn roots(&self) -> Result<Vec<Root>, StoreError> {
-        let read = || self.with_book(|book| Vec::from_iter(book.roots().into_iter().cloned()));
+        let read = || self.with_book(|acls| Vec::from_iter(acls.roots().into_iter().cloned()));
         if read().is_empty() {
             self.catch_up().await;
         }
@@ -46,7 +46,7 @@ impl AclResolver {
         service: &str,
         exists: bool,
     ) -> Result<Option<Ipv4Addr>, StoreError> {
-        let read = || self.with_book(|book| book.addresses().of(service));
+        let read = || self.with_book(|acls| acls.addresses().of(service));
         if exists && read().is_none() {
             self.have_made("/v1/connect/address/{}", service).await?;
         }

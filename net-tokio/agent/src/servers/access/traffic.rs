@@ -137,7 +137,7 @@ impl AclResolver {
 
     /// Returns whether the leader knows it now.
     async fn tell(&self, seen: &[Sighting]) -> bool {
-        if self.with_book(|book| book.pairs().changes(seen, since_epoch().as_secs()).is_empty()) {
+        if self.with_book(|acls| acls.pairs().changes(seen, since_epoch().as_secs()).is_empty()) {
             return true;
         }
         let request = Manage {

@@ -66,7 +66,7 @@ pub(crate) enum CaPemError {
 pub(super) struct JsonRequest<'a> {
     pub(super) url: &'a str,
     /// Who may have issued the certificate of the server, in PEM. Empty: whom this host trusts.
-    pub(super) authorities: &'a str,
+    pub(super) cas: &'a str,
     /// The token of this agent there. Empty: none.
     pub(super) token: &'a str,
     /// What to send. `None`: nothing.
@@ -131,7 +131,7 @@ async fn ask(wanted: &JsonRequest<'_>, url: &Uri, limit: Limit) -> Result<Reply,
         is_confined: false,
     };
     let (response, _connection) =
-        send(outgoing, &Trust(wanted.authorities), limit).await.map_err(FetchFailure::Transport)?;
+        send(outgoing, &Trust(wanted.cas), limit).await.map_err(FetchFailure::Transport)?;
     let status = response.status();
     // A request with content is not sent to anybody else.
     if let Some(next) = redirect(url, &response).filter(|_| wanted.body.is_none()) {
@@ -148,7 +148,7 @@ async fn ask(wanted: &JsonRequest<'_>, url: &Uri, limit: Limit) -> Result<Reply,
     content.map(Reply::Content).map_err(FetchFailure::Json)
 }
 
-/// The certificates of authorities in PEM. Empty: those that this host trusts.
+/// The certificates of CAs in PEM. Empty: those that this host trusts.
 struct Trust<'a>(&'a str);
 
 impl Secure for Trust<'_> {
@@ -170,11 +170,11 @@ impl Secure for Trust<'_> {
     }
 }
 
-/// The certificates of authorities in PEM.
+/// The certificates of CAs in PEM.
 ///
 /// # Errors
 /// There are none.
-pub(super) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, CaPemError> {
+pub(super) fn cas(pem: &str) -> Result<Vec<CertificateDer<'static>>, CaPemError> {
     let all = match tls::pem::certificates(pem) {
         Err(tls::pem::PemError::NoCertificate) => Err(CaPemError::Empty),
         read => read.map_err(CaPemError::Pem),
@@ -189,7 +189,7 @@ async fn trusting(pem: &str) -> Result<ClientConfig, String> {
         let read = spawn_blocking(trusted_by_host);
         read.await.map_err(|e| e.to_string())?
     } else {
-        authorities(pem).map_err(|e| e.to_string())?
+        cas(pem).map_err(|e| e.to_string())?
     };
     let config = client_builder(Arc::new(provider()));
     let config = config.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;

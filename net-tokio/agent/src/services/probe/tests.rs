@@ -229,19 +229,19 @@ async fn http_statuses() {
     }
 }
 
-/// Writes an authority, and a certificate that it has signed for `node-1`.
+/// Writes a CA, and a certificate that it has signed for `node-1`.
 fn issue(dir: &Path) -> TlsSettings {
     let write = |name: &str, text: String| {
         let file = dir.join(name);
         fs::write(&file, text).unwrap();
         Some(file)
     };
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let (own, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
-    let ca_file = write("ca.pem", authority.self_signed(&own).unwrap().pem());
+    let ca_file = write("ca.pem", ca.self_signed(&own).unwrap().pem());
     let certificate = CertificateParams::new(vec!["node-1".to_owned()]).unwrap();
-    let certificate = certificate.signed_by(&key, &Issuer::new(authority, own)).unwrap();
+    let certificate = certificate.signed_by(&key, &Issuer::new(ca, own)).unwrap();
     TlsSettings {
         ca_file,
         cert_file: write("a.pem", certificate.pem()),

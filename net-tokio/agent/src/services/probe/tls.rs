@@ -1,4 +1,4 @@
-//! TLS for checks. They trust the certificates that this host trusts, or the authorities of the
+//! TLS for checks. They trust the certificates that this host trusts, or the CAs of the
 //! agent if they use its certificates.
 
 use std::{
@@ -144,7 +144,7 @@ fn about_certificate(e: &CertificateError) -> String {
              host names in subjectAltName"
                 .into()
         }
-        e if is_own_authority(e) => {
+        e if is_self_signed(e) => {
             "the certificate is self-signed, and this host does not trust it; add it to the \
              host's certificates, or set TLSSkipVerify"
                 .into()
@@ -181,8 +181,8 @@ fn about_certificate(e: &CertificateError) -> String {
     }
 }
 
-/// Whether a certificate was refused because it is one of an authority.
-fn is_own_authority(e: &CertificateError) -> bool {
+/// Whether a certificate was refused because it is one of a CA.
+fn is_self_signed(e: &CertificateError) -> bool {
     is_other(e, "CaUsedAsEndEntity")
 }
 
@@ -211,15 +211,15 @@ fn digest(certificate: &[u8]) -> [u8; 32] {
     Sha256::digest(certificate).into()
 }
 
-/// Accepts the certificates of these authorities, and those in `own` themselves, as other programs
+/// Accepts the certificates of these CAs, and those in `own` themselves, as other programs
 /// do. `own`: their SHA-256.
 fn trusting(
-    authorities: Vec<CertificateDer<'static>>,
+    cas: Vec<CertificateDer<'static>>,
     own: BTreeSet<[u8; 32]>,
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities);
+    roots.add_parsable_certificates(cas);
     if roots.is_empty() {
         return Err("this host has no certificates of authorities; install the package \
                     ca-certificates, or set TLSSkipVerify"
@@ -228,7 +228,7 @@ fn trusting(
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
     let verifier = verifier.build().map_err(|e| e.to_string())?;
     Ok(lenient(verifier, move |certificate, name, e| {
-        let is_unknown = e == CertificateError::UnknownIssuer || is_own_authority(&e);
+        let is_unknown = e == CertificateError::UnknownIssuer || is_self_signed(&e);
         if is_unknown && own.contains(&digest(certificate)) {
             return verify_server_name(&ParsedCertificate::try_from(certificate)?, name);
         }
@@ -243,7 +243,7 @@ mod tests {
 
     use super::*;
 
-    /// A self-signed certificate for `localhost` that is its own authority, as `openssl req -x509`
+    /// A self-signed certificate for `localhost` that is its own CA, as `openssl req -x509`
     /// makes it. It is valid for 100 years from December 2026.
     const OWN: &str = "\
         MIIBljCCATugAwIBAgIUCDpz/QiPoZvXCk24zA/aJUadXiAwCgYIKoZIzj0EAwIwFDESMBAGA1UEAwwJbG9jYWxob3\

@@ -30,7 +30,7 @@ impl AcmeContext<'_> {
         // The rest of the URL can be that of another agent.
         let id = url.rsplit('/').next().unwrap_or_default();
         let verify = || {
-            let account = self.handle.access().with_book(|book| book.accounts().get(id).cloned());
+            let account = self.handle.access().with_book(|acls| acls.accounts().get(id).cloned());
             let none =
                 || Problem::new("accountDoesNotExist", "there is no such account; create one");
             let account = account.ok_or_else(none)?;
@@ -43,8 +43,8 @@ impl AcmeContext<'_> {
 
     /// The ID and the record of the account that has a key.
     pub(super) fn account_with(&self, key: &AccountKey) -> Option<(String, Account)> {
-        self.handle.access().with_book(|book| {
-            key.find(book.accounts()).map(|(id, account)| (id.to_owned(), account.clone()))
+        self.handle.access().with_book(|acls| {
+            key.find(acls.accounts()).map(|(id, account)| (id.to_owned(), account.clone()))
         })
     }
 
@@ -105,7 +105,7 @@ impl AcmeContext<'_> {
                 // An account keeps its ID when it gets another key.
                 let id = key.thumbprint();
                 let is_taken =
-                    self.handle.access().with_book(|book| book.accounts().contains_key(&id));
+                    self.handle.access().with_book(|acls| acls.accounts().contains_key(&id));
                 if is_taken { random_id() } else { id }
             }
         };
@@ -135,7 +135,7 @@ impl AcmeContext<'_> {
         let accessor = accessor.ok_or_else(|| {
             malformed("the external account binding needs 'kid', the request's 'url', and no nonce")
         })?;
-        let hash = self.handle.access().with_book(|book| book.hash_of(&accessor));
+        let hash = self.handle.access().with_book(|acls| acls.hash_of(&accessor));
         let is_by_token = hash.is_some_and(|hash| binding.is_by_secret(&binding_key(&hash)));
         if is_by_token && AccountKey::new(&binding.payload()?).as_ref() == Some(key) {
             return Ok(accessor);

@@ -82,7 +82,7 @@ impl AcmeContext<'_> {
                     Owner::Service(service) => services.insert(service),
                     Owner::PreparedQuery(query) => {
                         let found =
-                            self.handle.access().with_book(|book| book.queries().find(&query));
+                            self.handle.access().with_book(|acls| acls.queries().find(&query));
                         services.insert(found.map_err(|_| wrong())?.service.service)
                     }
                 };
@@ -104,7 +104,7 @@ impl AcmeContext<'_> {
                         what 'quorate acme' prints for another token";
             Problem::new("accountDoesNotExist", what)
         };
-        let who = self.handle.access().with_book(|book| book.owner(&by.accessor, now_ms()));
+        let who = self.handle.access().with_book(|acls| acls.owner(&by.accessor, now_ms()));
         let who = who.ok_or_else(gone)?;
         let services = leaf.services.iter().map(|name| (Kind::Service, name));
         let mut all = services.chain(leaf.nodes.iter().map(|name| (Kind::Node, name)));

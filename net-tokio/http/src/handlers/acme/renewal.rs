@@ -35,9 +35,9 @@ fn window(begin: u64, life: u64, signs_since: u64) -> (u64, u64) {
 }
 
 /// Whether a service CA has signed a certificate.
-fn is_issued(book: &AclState, certificate: &X509Certificate<'_>) -> bool {
+fn is_issued(acls: &AclState, certificate: &X509Certificate<'_>) -> bool {
     let (message, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value);
-    let mut all = book.roots().into_iter().flat_map(|root| pem::certificates(&root.certificate));
+    let mut all = acls.roots().into_iter().flat_map(|root| pem::certificates(&root.certificate));
     all.any(|chain| {
         parse(&chain[0]).is_ok_and(|ca| is_signed_by(ca.public_key(), message, &signature.data))
     })
@@ -50,10 +50,10 @@ impl AcmeContext<'_> {
         let (_, serial) = parts.ok_or_else(|| malformed("the path needs KEY-ID.SERIAL"))?;
         let (begin, life) =
             begin_and_life(&decode(serial)?).ok_or_else(|| not_found("certificate"))?;
-        let (start, end) = self.handle.access().with_book(|book| {
-            match book.accounts().contains_key(&format!("{REVOCATION_PREFIX}{serial}")) {
+        let (start, end) = self.handle.access().with_book(|acls| {
+            match acls.accounts().contains_key(&format!("{REVOCATION_PREFIX}{serial}")) {
                 true => (begin.saturating_sub(1), begin),
-                false => window(begin, life, book.roots().last().map_or(0, |r| r.created / 1000)),
+                false => window(begin, life, acls.roots().last().map_or(0, |r| r.created / 1000)),
             }
         });
         let window = json!({ "start": timestamp(start), "end": timestamp(end) });
@@ -79,7 +79,7 @@ impl AcmeContext<'_> {
         let certificate = parse(&der).map_err(|e| malformed(&e.to_string()))?;
         let serial = certificate.raw_serial();
         let find = || {
-            let is_own = self.handle.access().with_book(|book| is_issued(book, &certificate));
+            let is_own = self.handle.access().with_book(|acls| is_issued(acls, &certificate));
             begin_and_life(serial).filter(|_| is_own).ok_or_else(|| not_found("certificate"))
         };
         let (begin, life) = self.or_after_catch_up(find).await?;
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_replaced_in_the_middle_or_when_another_authority_signs() {
+    fn a_certificate_is_replaced_in_the_middle_or_when_another_ca_signs() {
         for (signs_since, start) in [(0, 1450), (1002, 1450), (1100, 1100), (9000, 1450)] {
             assert_eq!(window(1000, 1000, signs_since), (start, start + 100), "{signs_since}");
         }

@@ -1,4 +1,4 @@
-//! Reads `connect.ca_config`: the authority of certificates that the cluster issues.
+//! Reads `connect.ca_config`: the CA of certificates that the cluster issues.
 
 use super::{
     error::ConfigError,
@@ -11,19 +11,19 @@ use super::{
 };
 
 /// Adds the settings of `connect.ca_config`. As in Consul, their names may be written as
-/// `LeafCertTTL`, and others belong to other kinds of authorities.
-pub(super) fn add_authority(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
+/// `LeafCertTTL`, and others belong to other kinds of CAs.
+pub(super) fn add_ca(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (_, entries) in found.objects()? {
         for entry in entries {
             let shown = format!("connect.ca_config.{}", entry.key);
             let target: KeyBinding<Settings> =
                 match &*entry.key.replace('_', "").to_ascii_lowercase() {
-                    "leafcertttl" => One(|s| &mut s.authority.leaf_ttl),
-                    "rootcertttl" => One(|s| &mut s.authority.root_ttl),
+                    "leafcertttl" => One(|s| &mut s.ca.leaf_ttl),
+                    "rootcertttl" => One(|s| &mut s.ca.root_ttl),
                     "clusterid" => One(|s| &mut s.agent.server.cluster_id),
-                    "rootcert" => One(|s| &mut s.authority.certificate),
-                    "privatekey" => One(|s| &mut s.authority.key),
+                    "rootcert" => One(|s| &mut s.ca.certificate),
+                    "privatekey" => One(|s| &mut s.ca.key),
                     _ => {
                         settings.ignore(&CONNECT, shown, &entry.value);
                         continue;

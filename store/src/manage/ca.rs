@@ -1,4 +1,4 @@
-//! Certificates for services, and the authority that signs them.
+//! Certificates for services, and the CA that signs them.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
@@ -17,9 +17,9 @@ use crate::{
     },
 };
 
-/// The kind of the entries with the authorities and their private keys.
-pub(super) const AUTHORITY: &str = "authority";
-/// The only kind of authority.
+/// The kind of the entries with the CAs and their private keys.
+pub(super) const CA: &str = "authority";
+/// The only kind of CA.
 const PROVIDER: &str = "consul";
 /// The shortest life of a certificate, as in Consul.
 const MIN_LEAF_TTL: u64 = 3_600_000;
@@ -28,7 +28,7 @@ const MIN_UNVALIDATED_LEAF_TTL: u64 = 10_000;
 /// Most bytes of `RootCert`, which every agent and proxy gets.
 const MAX_ROOT_CERT_BYTES: usize = 64 << 10;
 const DAY: u64 = 86_400_000;
-/// A new authority counts from so much before its time on, because clocks differ.
+/// A new CA counts from so much before its time on, because clocks differ.
 const CA_BACKDATE: u64 = 3_600_000;
 
 /// The settings, in JSON in the log.
@@ -68,7 +68,7 @@ impl Settings {
         }
     }
 
-    /// How long authorities and certificates live, in milliseconds.
+    /// How long CAs and certificates live, in milliseconds.
     fn lifetimes(&self) -> Result<(u64, u64), Fault> {
         let leaf = self.time("LeafCertTTL", 3 * DAY)?;
         let root = self.time("RootCertTTL", 3650 * DAY)?;
@@ -102,42 +102,37 @@ pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, Fault> {
     settings.lifetimes().map(|_| json!(settings))
 }
 
-fn settings(around: &PlanContext<'_>) -> Settings {
-    around.entry("ca", "").map(content).unwrap_or_default()
+fn settings(cx: &PlanContext<'_>) -> Settings {
+    cx.entry("ca", "").map(content).unwrap_or_default()
 }
 
-/// Whether an authority is from the future: a clock was wrong, so nobody accepts it yet.
-const fn is_early(around: &PlanContext<'_>, root: &Root) -> bool {
-    root.created > around.now + CA_BACKDATE
+/// Whether a CA is from the future: a clock was wrong, so nobody accepts it yet.
+const fn is_early(cx: &PlanContext<'_>, root: &Root) -> bool {
+    root.created > cx.now + CA_BACKDATE
 }
 
-/// The authorities that count, the one that signs last.
-fn roots(around: &PlanContext<'_>) -> Vec<Root> {
-    let all = around.entries("authority").map(content::<Root>);
-    let mut all: Vec<Root> = all.filter(|root| !is_early(around, root)).collect();
+/// The CAs that count, the one that signs last.
+fn roots(cx: &PlanContext<'_>) -> Vec<Root> {
+    let all = cx.entries("authority").map(content::<Root>);
+    let mut all: Vec<Root> = all.filter(|root| !is_early(cx, root)).collect();
     all.sort_by(|a, b| (a.created, &a.id).cmp(&(b.created, &b.id)));
     all
 }
 
 /// What has to be done for a request.
-fn order(
-    around: &PlanContext<'_>,
-    request: &Manage,
-    wanted: &Settings,
-    leaf: Option<Leaf>,
-) -> Order {
-    let current = roots(around).pop();
+fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option<Leaf>) -> Order {
+    let current = roots(cx).pop();
     let (root, life) = wanted.lifetimes().unwrap_or((3650 * DAY, 3 * DAY));
     // Only the datacenter that keeps it replaces it.
-    let is_copy = current.is_some() && around.keeper(AUTHORITY).is_some();
+    let is_copy = current.is_some() && cx.keeper(CA).is_some();
     // That of the operator would only be replaced by itself.
     let is_old = wanted.given().0.is_empty()
-        && current.as_ref().is_some_and(|r| around.now / DAY > (r.created + root / 2) / DAY);
-    let first_id = around.cluster_id.filter(|_| around.entries(AUTHORITY).next().is_none());
+        && current.as_ref().is_some_and(|r| cx.now / DAY > (r.created + root / 2) / DAY);
+    let first_id = cx.cluster_id.filter(|_| cx.entries(CA).next().is_none());
     Order {
-        datacenter: around.book.datacenter().to_owned(),
+        datacenter: cx.acls.datacenter().to_owned(),
         replaces: !is_copy
-            && (current.is_none() || is_old || wanted.given() != settings(around).given()),
+            && (current.is_none() || is_old || wanted.given() != settings(cx).given()),
         current,
         given: wanted.given(),
         id: first_id.map_or_else(|| request.id(0), str::to_owned),
@@ -155,25 +150,25 @@ fn made<'a>(request: &'a Manage, order: &Order) -> Option<&'a Made> {
 }
 
 /// Removes the CAs whose certificates have all expired. `life`: how long one lives.
-fn retire(around: &PlanContext<'_>, life: u64) -> Vec<Op> {
-    let all = roots(around);
+fn retire(cx: &PlanContext<'_>, life: u64) -> Vec<Op> {
+    let all = roots(cx);
     let successors = all.iter().skip(1).map(|next| next.created);
     let outdated = all.iter().zip(successors);
-    let outdated = outdated.filter(|(_, end)| end + acme_life(life) < around.now);
+    let outdated = outdated.filter(|(_, end)| end + acme_life(life) < cx.now);
     outdated.map(|(root, _)| delete(key("authority", &root.id))).collect()
 }
 
-/// Adds an authority, and removes those whose certificates have ended. `life`: how long one lives.
-pub(super) fn add(around: &PlanContext<'_>, new: &Root, life: u64) -> Vec<Op> {
-    let root = Root { created: around.now, ..new.clone() };
-    let early = around.entries("authority").map(content::<Root>).filter(|r| is_early(around, r));
-    let removed = early.map(|r| delete(key("authority", &r.id))).chain(retire(around, life));
+/// Adds a CA, and removes those whose certificates have ended. `life`: how long one lives.
+pub(super) fn add(cx: &PlanContext<'_>, new: &Root, life: u64) -> Vec<Op> {
+    let root = Root { created: cx.now, ..new.clone() };
+    let early = cx.entries("authority").map(content::<Root>).filter(|r| is_early(cx, r));
+    let removed = early.map(|r| delete(key("authority", &r.id))).chain(retire(cx, life));
     std::iter::once(put(key("authority", &root.id), &root, None)).chain(removed).collect()
 }
 
 /// Signs a certificate for whoever may change the service. Without a service, it only makes sure
-/// that there is an authority.
-pub(super) fn sign(around: &PlanContext<'_>, request: &Manage) -> Planned {
+/// that there is a CA.
+pub(super) fn sign(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let wrong = |e: &str| Managed::wrong(format!("the request for a certificate is wrong: {e}"));
     let leaf = match request.item.as_str() {
         "" => None,
@@ -183,25 +178,25 @@ pub(super) fn sign(around: &PlanContext<'_>, request: &Manage) -> Planned {
                 let what = if c == '/' { "a slash".to_owned() } else { format!("{c:?}") };
                 return Err(wrong(&format!("the name has {what}; rename the service")));
             }
-            let allowed = around.who.check_identity(service);
+            let allowed = cx.who.check_identity(service);
             allowed.map_err(|e| Managed::denied(e.to_string()))?;
             let key = STANDARD.decode(&request.body).map_err(|e| wrong(&e.to_string()))?;
             Some(Leaf { service: service.to_owned(), key, names: Vec::new() })
         }
     };
-    signed(around, request, leaf)
+    signed(cx, request, leaf)
 }
 
 /// Signs a certificate for an ACME client, if its token has the rights that the agent names.
-pub(super) fn sign_names(around: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn sign_names(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let wanted: AcmeLeaf = serde_json::from_slice(&request.body)
         .map_err(|e| Managed::wrong(format!("the request for a certificate is wrong: {e}")))?;
-    let account = request.parameter("account").and_then(|id| around.book.accounts().get(id));
+    let account = request.parameter("account").and_then(|id| cx.acls.accounts().get(id));
     if account.is_some_and(Account::is_deactivated) {
         return Err(Managed::denied("this account was deactivated"));
     }
-    let who = match around.book.is_on() {
-        true => around.book.owner(&wanted.accessor, around.now),
+    let who = match cx.acls.is_on() {
+        true => cx.acls.owner(&wanted.accessor, cx.now),
         false => Some(Who::default()),
     };
     let none = || Managed::denied("the token of this account does not exist");
@@ -211,11 +206,11 @@ pub(super) fn sign_names(around: &PlanContext<'_>, request: &Manage) -> Planned 
     let allowed = all.try_for_each(|(kind, name)| who.check(kind, name, Access::Write));
     allowed.map_err(|e| Managed::denied(e.to_string()))?;
     let service = wanted.names.first().cloned().unwrap_or_default();
-    signed(around, request, Some(Leaf { service, key: wanted.key, names: wanted.names }))
+    signed(cx, request, Some(Leaf { service, key: wanted.key, names: wanted.names }))
 }
 
-fn signed(around: &PlanContext<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned {
-    let order = order(around, request, &settings(around), leaf);
+fn signed(cx: &PlanContext<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned {
+    let order = order(cx, request, &settings(cx), leaf);
     if order.leaf.is_none() && !order.replaces {
         return Ok(Plan::Answer(Managed::done()));
     }
@@ -225,33 +220,30 @@ fn signed(around: &PlanContext<'_>, request: &Manage, leaf: Option<Leaf>) -> Pla
     let done = Managed::json(&json!({ "CertPEM": made.certificate }));
     Ok(match &made.root {
         Some(root) => {
-            // Requests at the same time must not make an authority each, so all change this entry.
-            let only = put(key("ca", "latest"), &root.id, around.entry("ca", "latest"));
-            Plan::Write(
-                [vec![only], add(around, root, order.lifetimes.1)].concat(),
-                Then::Answer(done),
-            )
+            // Requests at the same time must not make a CA each, so all change this entry.
+            let only = put(key("ca", "latest"), &root.id, cx.entry("ca", "latest"));
+            Plan::Write([vec![only], add(cx, root, order.lifetimes.1)].concat(), Then::Answer(done))
         }
         // The lifetime may have been longer when the old CA signed.
-        None => match retire(around, order.lifetimes.1.max(3 * DAY)) {
-            ops if ops.is_empty() || around.keeper(AUTHORITY).is_some() => Plan::Answer(done),
+        None => match retire(cx, order.lifetimes.1.max(3 * DAY)) {
+            ops if ops.is_empty() || cx.keeper(CA).is_some() => Plan::Answer(done),
             ops => Plan::Write(ops, Then::Answer(done)),
         },
     })
 }
 
-/// What has to be done first if there is no authority, or another one has to take its place.
-pub(super) fn prepare(around: &PlanContext<'_>, request: &Manage) -> Result<Option<Plan>, Managed> {
-    Ok(match signed(around, request, None)? {
+/// What has to be done first if there is no CA, or another one has to take its place.
+pub(super) fn prepare(cx: &PlanContext<'_>, request: &Manage) -> Result<Option<Plan>, Managed> {
+    Ok(match signed(cx, request, None)? {
         Plan::Answer(_) => None,
         Plan::Write(ops, _) => Some(Plan::Write(ops, Then::Answer(Managed::json(&json!({}))))),
         plan => Some(plan),
     })
 }
 
-pub(super) fn read(around: &PlanContext<'_>) -> Planned {
-    let entry = around.entry("ca", "");
-    let mut config = settings(around).config;
+pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
+    let entry = cx.entry("ca", "");
+    let mut config = settings(cx).config;
     if config.is_empty() {
         config = Map::from_iter([
             ("LeafCertTTL".to_owned(), "72h".into()),
@@ -286,8 +278,8 @@ fn parse(body: &[u8]) -> Result<(String, Settings), Fault> {
     Ok((provider, settings))
 }
 
-/// Changes the settings. Another key of the operator is another authority.
-pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
+/// Changes the settings. Another key of the operator is another CA.
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (provider, wanted) =
         parse(&request.body).map_err(|e| Managed::wrong(format!("Bad request: {e}")))?;
     if !matches!(provider.as_str(), "" | PROVIDER) {
@@ -304,19 +296,19 @@ pub(super) fn write(around: &PlanContext<'_>, request: &Manage) -> Planned {
     if wanted.given().0.is_empty() != wanted.given().1.is_empty() {
         return Err(refuse("set both RootCert and PrivateKey, or neither".into()));
     }
-    if let Some(primary) = around.keeper(AUTHORITY).filter(|_| !wanted.given().0.is_empty()) {
+    if let Some(primary) = cx.keeper(CA).filter(|_| !wanted.given().0.is_empty()) {
         return Err(refuse(format!(
             "{primary} has the authority of all datacenters; set it there"
         )));
     }
     let place = key("ca", "");
-    let mut ops = vec![put(place.clone(), &wanted, around.state.own().get(&place))];
-    let order = order(around, request, &wanted, None);
+    let mut ops = vec![put(place.clone(), &wanted, cx.state.own().get(&place))];
+    let order = order(cx, request, &wanted, None);
     if order.replaces {
         let Some(made) = made(request, &order) else {
             return Ok(Plan::Ask(Box::new(Question::Sign(order))));
         };
-        ops.extend(made.root.iter().flat_map(|root| add(around, root, lifetimes.1)));
+        ops.extend(made.root.iter().flat_map(|root| add(cx, root, lifetimes.1)));
     }
     Ok(Plan::Write(ops, Then::Answer(Managed { status: 200, body: String::new() })))
 }

@@ -1,4 +1,4 @@
-//! Makes authorities, and certificates that they have signed.
+//! Makes CAs, and certificates that they have signed.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -33,7 +33,7 @@ fn params(names: Vec<String>, name: &str, life: Duration) -> Result<CertificateP
     Ok(params)
 }
 
-/// What the certificate of an authority with this name says.
+/// What the certificate of a CA with this name says.
 ///
 /// # Errors
 /// None with the names that there are.
@@ -66,7 +66,7 @@ pub fn for_agent(
     Ok(params)
 }
 
-/// An authority with its key. Both are in PEM.
+/// A CA with its key. Both are in PEM.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Authority {
     certificate: String,
@@ -87,14 +87,14 @@ impl Authority {
     pub fn create(domain: &str, life: Duration) -> Result<Self, Error> {
         let key = new_key()?;
         let id = clock::since_epoch().as_secs();
-        // No two authorities may have the same name.
+        // No two CAs may have the same name.
         let name = format!("Quorate Agent CA {id} {domain}");
         let made = for_authority(&name, life)?.self_signed(&key)?;
         let pem = format!("{}{}", key.serialize_pem(), made.pem());
         Self::from_pem(&pem).ok_or(Error::CouldNotParseCertificate)
     }
 
-    /// An authority of the operator.
+    /// A CA of the operator.
     ///
     /// # Errors
     /// [`TlsError::Authority`]: it cannot sign for agents.
@@ -149,7 +149,7 @@ impl Authority {
         now > begin + self.end.saturating_sub(begin) / 2
     }
 
-    /// Signs a certificate for an agent. It does not live longer than the authority.
+    /// Signs a certificate for an agent. It does not live longer than the CA.
     pub fn sign(
         &self,
         key: &impl PublicKeyData,
@@ -185,7 +185,7 @@ pub struct IssuedAuthority {
     pub pem: String,
 }
 
-/// The authorities in a file that the cluster has issued, if they are valid now.
+/// The CAs in a file that the cluster has issued, if they are valid now.
 pub fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
     // A key comes with the certificate of this agent.
     let has_own = issued.contains("PRIVATE KEY-----");
