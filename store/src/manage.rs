@@ -7,6 +7,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `routes` has the table of requests, and answers them.
+//! - `route` says what the columns of that table mean.
 //! - `primary` copies tokens, policies and roles to other datacenters.
 //! - `host` enrolls hosts.
 //! - `invitation` has the invitations for that.
@@ -31,6 +32,7 @@
 //! - `names` keeps names unique.
 //! - `autopilot` has how servers replace each other.
 //! - `limits` refuses records that are too large, or too many.
+//! - `operation` encodes the typed requests of agents.
 //! - `request` has what operators ask for, and what can follow from it.
 
 mod acme;
@@ -50,12 +52,14 @@ mod login;
 pub(crate) mod method;
 mod migration;
 mod names;
+mod operation;
 mod pair;
 mod policy;
 mod primary;
 pub(crate) mod query;
 mod request;
 mod role;
+mod route;
 mod routes;
 mod suggest;
 mod template;
@@ -64,10 +68,16 @@ mod tests;
 mod token;
 
 pub use config::check_entry;
-pub(crate) use config::first as first_entry;
 pub use host::{EnrolledHost, HOSTS, HostRequest};
 pub use invitation::{InvitationTerms, check_name};
 pub use request::{Manage, Managed, News, Proof, Question};
 pub(crate) use request::{Plan, PlanContext, ReplicationStatus, Then, delete, put};
-pub use routes::{ROUTES, Right, Route};
+pub use route::{Right, Route};
+pub use routes::ROUTES;
 pub(crate) use routes::{finish, handed_over, plan};
+
+/// The typed operations, and the columns of the tables.
+#[doc(hidden)]
+pub mod ops {
+    pub use super::routes::*;
+}

@@ -57,7 +57,10 @@ use quorate_host::random;
 use store::{
     access::Caller,
     client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
-    manage::{Manage, Managed, Proof, Question},
+    manage::{
+        Manage, Managed, Proof, Question,
+        ops::{Operation, Refusal},
+    },
     replica::{Ack, Position},
     server::{Attempt, Call, Request, Response},
     state::{Answer, Command, Outcome, Query, SessionId, State},
@@ -294,6 +297,16 @@ impl Store {
             Response::Managed(index, managed) => Ok((index, managed)),
             _ => Err(StoreError::Unknown),
         }
+    }
+
+    /// Lets the leader carry out an operation. The inner result is the leader's answer.
+    #[doc(hidden)]
+    pub async fn run<O: Operation>(
+        &self,
+        caller: &Caller,
+        operation: O,
+    ) -> Result<Result<O::Output, Refusal>, StoreError> {
+        Ok(self.manage(caller, operation.encode(leaves::random()?)).await?.1.decode::<O>())
     }
 
     /// Removes a server from the log.

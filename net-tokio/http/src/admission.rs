@@ -6,17 +6,18 @@ use std::{borrow::Cow, net::IpAddr};
 
 use hyper::{Method, http::request::Parts};
 use serde_json::Value;
-use store::{access::NOBODY, text::fields::plain_name};
+use store::{access::NOBODY, manage::ops::Effect, text::fields::plain_name};
 
 use crate::{
     browser::{Page, Site},
     config::HttpConfig,
     error::ApiError,
     handlers::ui,
-    path::{PathFlag, has, without_empty_parts},
+    path::without_empty_parts,
     permit,
     query::{Query, percent_decode},
     reply::{Layout, Reply},
+    router::route_of,
     state::ServerState,
 };
 
@@ -32,7 +33,7 @@ const REBINDABLE: &str = "Access is restricted: a foreign web page could use thi
     DNS rebinding; add it to http_config.allowed_hosts, or use the agent's IP address, HTTPS or an \
     ACL token";
 
-/// Where answers with [`PathFlag::Tokens`] have secrets, as JSON pointers.
+/// Where answers with [`Effect::ShowsTokens`] have secrets, as JSON pointers.
 const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
 /// The secret in the `Config` of an auth method, whose keys keep the spelling of their author.
 const SECRET_SETTING: &str = "serviceaccountjwt";
@@ -76,19 +77,22 @@ fn decide(
     method: &Method,
     path: &str,
 ) -> Result<Admitted, ApiError> {
-    let path = without_empty_parts(path);
-    let path = percent_decode(&path).unwrap_or(Cow::Borrowed(&path));
-    if config.blocked.iter().any(|start| path.starts_with(start)) {
+    let short = without_empty_parts(path);
+    let decoded = percent_decode(&short).unwrap_or(Cow::Borrowed(&short));
+    if config.blocked.iter().any(|start| decoded.starts_with(start)) {
         return Err(ApiError::Closed(BLOCKED));
     }
-    match restriction.filter(|_| method != Method::OPTIONS) {
-        Some(why)
-            if ![Method::GET, Method::HEAD].contains(method) || has(&path, PathFlag::Secret) =>
-        {
+    let Some(why) = restriction else { return Ok(Admitted::Fully) };
+    match route_of(method, path).map(|route| route.effect) {
+        Some(Effect::Shows) => Ok(Admitted::Fully),
+        Some(Effect::ShowsTokens) => Ok(Admitted::WithoutSecrets),
+        // The web UI, the directory of ACME, or an error.
+        None if [Method::GET, Method::HEAD, Method::OPTIONS].contains(method) => {
+            Ok(Admitted::Fully)
+        }
+        Some(Effect::ShowsSecret | Effect::Changes | Effect::Deletes) | None => {
             Err(ApiError::Closed(why))
         }
-        Some(_) if has(&path, PathFlag::Tokens) => Ok(Admitted::WithoutSecrets),
-        _ => Ok(Admitted::Fully),
     }
 }
 

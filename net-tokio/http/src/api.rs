@@ -37,13 +37,12 @@ use crate::{
         leader, snapshot, ui,
     },
     memory::RequestMemory,
-    migration::Forwarding,
-    path::{PathFlag, has},
+    migration,
     permit::{self, Permit},
     query,
     reply::{ReadMeta, Reply},
-    router::{RouteMatch, find, plain, plain_uri},
-    routes::{self, Handler, Route, ViewHandler},
+    router::{self, RouteMatch, find, plain, plain_uri},
+    routes::{self, Flag, Handler, Route, ViewHandler},
     state::{ServerState, until_stopped},
     tenancy,
     timed_filter::TimedFilter,
@@ -189,15 +188,15 @@ impl Api {
         let query = query::Query::parse(uri.query().unwrap_or_default())?;
         let param = query::percent_decode(raw).ok_or_else(|| ApiError::Encoding(raw.to_owned()))?;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("");
-        tenancy::check(path, &query, headers)?;
-        if let Some(datacenter) = forward::wanted(self.info.label.as_str(), path, &query, body) {
-            let caller = &self.access().caller(&permit::caller(&query, headers));
+        let caller = &self.access().caller(&permit::caller(&query, headers));
+        tenancy::check(route, &query, headers)?;
+        if let Some(dc) = router::datacenter(self.info.label.as_str(), route, &query, body) {
             let request = (method, &plain_uri(uri), headers, body);
-            let pass = snapshot::pass(self, caller, &datacenter, request, upload);
-            return Box::pin(pass).await;
+            let reply = Box::pin(snapshot::pass(self, caller, &dc, request, upload)).await?;
+            let translates = route.has(Flag::Addresses);
+            return Ok(if translates { forward::translated(self, &dc, reply) } else { reply });
         }
         let body = &route.decoded(body);
-        let caller = &self.access().caller(&permit::caller(&query, headers));
         let bridge = self.config().bridge.as_deref().filter(|b| b.phase() != Phase::Finished);
         let (param, query, has_hidden) = (&*param, &query, &AtomicBool::new(false));
         let answer = || async move {
@@ -218,8 +217,9 @@ impl Api {
             self.handle_call(route, (method, uri, path), call).await
         };
         let Some(bridge) = bridge else { return answer().await };
-        let (how, request) = (Forwarding::of(route, query)?, (method, uri, caller, &**body));
-        self.unless_stopped(bridge.answer(self, how, request, Box::pin(answer()))).await?
+        migration::check(route, query)?;
+        let request = (route, uri, caller, &**body);
+        self.unless_stopped(bridge.answer(self, request, Box::pin(answer()))).await?
     }
 
     /// Runs the handler, and again if the permissions have changed while it waited.
@@ -242,7 +242,7 @@ impl Api {
         }
         // As in Consul, nobody learns without a token that there is more.
         reply.is_filtered &= !caller.secret().is_empty();
-        if !query.has(blocking::FALLBACK_PARAMETER) {
+        if !route.has(Flag::Failover) || !query.has(blocking::FALLBACK_PARAMETER) {
             return Ok(reply);
         }
         Box::pin(forward::fall_back(self, uri, &call, reply)).await
@@ -306,7 +306,7 @@ impl Api {
                 let reply = self.read(read, &view, index, path, call);
                 let reply = Reply { meta, ..reply.filtered(filter, call.layout()) };
                 // Every answer comes from the agent's own copy. Consul has one of services only.
-                let is_cached = has(path, PathFlag::Cached) && call.query.has("cached");
+                let is_cached = route.has(Flag::Cached) && call.query.has("cached");
                 Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
             }
             Handler::Run(run) | Handler::Shared(run) => {

@@ -27,10 +27,10 @@ use quorate_base::{
     transport::Duplex,
 };
 use quorate_catalog::url::{self, Origin};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use store::{
     access::Caller,
-    manage::Manage,
+    manage::ops::{Operation, ReadMigration},
     state::migration::{Phase, Progress},
 };
 use tokio::{
@@ -167,7 +167,7 @@ impl Bridge {
 
     /// Asks the leader. The read is linearizable.
     pub(crate) async fn progress(&self, handle: &AgentHandle) -> Result<Progress, ApiError> {
-        let now = ask_leader::<Progress>(handle, &Caller::Anybody, "GET", "progress/{}").await;
+        let now = ask_leader(handle, &Caller::Anybody, |node| ReadMigration { node }).await;
         self.is_behind.store(now.as_ref().map_or(true, |now| now.is_behind), Ordering::Relaxed);
         let now = now?;
         self.phase.send_if_modified(|known| {
@@ -295,16 +295,11 @@ pub(crate) fn token_for_consul<'a>(handle: &AgentHandle, caller: &'a Caller) -> 
     }
 }
 
-/// Sends a request below `/v1/quorate/migration` to the leader. `{}` stands for this node.
-pub(crate) async fn ask_leader<T: DeserializeOwned>(
+/// Sends the leader an operation about this node.
+pub(crate) async fn ask_leader<O: Operation>(
     handle: &AgentHandle,
     caller: &Caller,
-    method: &str,
-    path: &str,
-) -> Result<T, ApiError> {
-    let (path, item) = (format!("/v1/quorate/migration/{path}"), handle.info.name.to_string());
-    let request = Manage { method: method.into(), path, item, ..Manage::default() };
-    let (_, answer) = handle.store().manage(caller, request).await?;
-    let read = serde_json::from_str(&answer.body).ok().filter(|_| answer.status == 200);
-    read.ok_or(ApiError::Migration(answer.body))
+    about: fn(String) -> O,
+) -> Result<O::Output, ApiError> {
+    handle.store().run(caller, about(handle.info.name.to_string())).await?.map_err(failed)
 }

@@ -21,39 +21,18 @@ use store::{
 };
 
 use crate::{
-    blocking::FALLBACK_PARAMETER,
-    call::Call,
-    error::ApiError,
-    path::{self, PathFlag, has},
-    query::{Query, percent_decode},
+    blocking::FALLBACK_PARAMETER, call::Call, error::ApiError, path, query::percent_decode,
     reply::Reply,
 };
 
 /// The header with the token.
 pub(super) const TOKEN_HEADER: &str = "x-consul-token";
 
-/// The datacenter that has to answer a request instead of `own`.
-pub(super) fn wanted(own: &str, path: &str, query: &Query, body: &[u8]) -> Option<String> {
-    if !path.starts_with("/v1/") || has(path, PathFlag::Own) {
-        return None;
-    }
-    // As in Consul, a registration says itself where it belongs.
-    let given = match path {
-        "/v1/catalog/register" | "/v1/catalog/deregister" => in_body(body),
-        _ => query.get("dc").or_else(|| query.get("datacenter")).map(str::to_owned),
-    };
-    given.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(own))
-}
-
-fn in_body(body: &[u8]) -> Option<String> {
+/// The datacenter that a body names.
+pub(super) fn in_body(body: &[u8]) -> Option<String> {
     let Ok(Value::Object(fields)) = serde_json::from_slice(body) else { return None };
     let (_, name) = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case("datacenter"))?;
     name.as_str().map(str::to_owned)
-}
-
-/// Whether agents may pass on a request for this path.
-pub(super) fn may_be_passed(path: &str) -> bool {
-    path.starts_with("/v1/") && !has(&path::without_empty_parts(path), PathFlag::Private)
 }
 
 /// Lets a datacenter answer a request. The fixed part of its path has no double slashes.
@@ -94,9 +73,7 @@ async fn send(
     for (name, value) in read(headers) {
         all.append(name, value);
     }
-    let is_other = !datacenter.eq_ignore_ascii_case(handle.info.label.as_str());
-    let reply = Reply { body, headers: Some(Arc::new(all)), ..Reply::empty(status) };
-    Ok(if is_other && handle.info.translates { translated(uri.path(), reply) } else { reply })
+    Ok(Reply { body, headers: Some(Arc::new(all)), ..Reply::empty(status) })
 }
 
 /// The path and the parameters without the token, which is in a header.
@@ -129,11 +106,9 @@ pub(super) async fn fall_back(
         .flat_map(|names| names.split(','))
         .map(str::to_owned)
         .collect();
-    let is_about_service =
-        uri.path().starts_with("/v1/health/service/") && reply.status.is_success();
     check_failover(FALLBACK_PARAMETER, named.len())
         .map_err(|e| ApiError::Parameter(e.to_string()))?;
-    if named.is_empty() || !is_about_service || has_healthy(&reply.body) {
+    if named.is_empty() || !reply.status.is_success() || has_healthy(&reply.body) {
         return Ok(reply);
     }
     // With the list, two datacenters would ask each other without end.
@@ -148,16 +123,19 @@ pub(super) async fn fall_back(
             && has_healthy(&other.body)
         {
             // The index belongs to this datacenter, where the client waits for a change.
-            return Ok(Reply { body: other.body, ..reply });
+            return Ok(Reply { body: translated(handle, &datacenter, other).body, ..reply });
         }
     }
     Ok(reply)
 }
 
-/// The same answer with the addresses for hosts outside.
-fn translated(path: &str, reply: Reply) -> Reply {
+/// The answer of another datacenter with the addresses for hosts outside, if this agent wants them.
+pub(super) fn translated(handle: &AgentHandle, datacenter: &str, reply: Reply) -> Reply {
+    if !handle.info.translates || datacenter.eq_ignore_ascii_case(handle.info.label.as_str()) {
+        return reply;
+    }
     match serde_json::from_slice::<Value>(&reply.body) {
-        Ok(mut body) if has(path, PathFlag::Addresses) && reply.status.is_success() => {
+        Ok(mut body) if reply.status.is_success() => {
             translate(&mut body);
             let reply = Reply { body: body.to_string().into(), ..reply };
             reply.with_header("x-consul-translate-addresses", "true".into())
@@ -226,20 +204,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_controls_an_agent_through_another_one() {
-        for (path, may) in [
-            ("/v1/kv/a//b", true),
-            ("/v1/catalog/datacenters", true),
-            ("/v1/agent/leave", false),
-            ("//v1/agent/leave", false),
-            ("/v1//agent/leave", false),
-            ("/ui/", false),
-        ] {
-            assert_eq!(may_be_passed(path), may, "{path}");
-        }
-    }
-
-    #[test]
     fn a_token_leaves_only_in_its_header() {
         for (uri, want) in [
             ("/v1/kv/a", "/v1/kv/a"),
@@ -267,23 +231,5 @@ mod tests {
         );
         assert_eq!(found["ServiceAddress"], "192.0.2.2");
         assert_eq!(found["ServicePort"], 8080);
-    }
-
-    #[test]
-    fn a_request_names_its_datacenter() {
-        for (path, query, body, want) in [
-            ("/v1/catalog/nodes", "dc=dc2", "", Some("dc2")),
-            ("/v1/catalog/nodes", "dc=DC1", "", None),
-            ("/v1/catalog/nodes", "dc=", "", None),
-            ("/v1/agent/members", "dc=dc2", "", None),
-            ("/v1/catalog/datacenters", "dc=dc2", "", None),
-            ("/ui/", "dc=dc2", "", None),
-            ("/v1/catalog/register", "dc=dc2", "{}", None),
-            ("/v1/catalog/register", "", r#"{"datacenter": "dc2"}"#, Some("dc2")),
-        ] {
-            let query = Query::parse(query).unwrap();
-            let found = wanted("dc1", path, &query, body.as_bytes());
-            assert_eq!(found.as_deref(), want, "{path}");
-        }
     }
 }

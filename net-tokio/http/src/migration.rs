@@ -27,8 +27,10 @@ use quorate_agent::{
 };
 use store::{
     access::Caller,
-    manage::Manage,
-    state::migration::{Phase, is_copied},
+    manage::ops::{
+        DelayHandover, Forwarding, ReplaceMigrationToken, ReportLostRedirect, RequestCopy,
+    },
+    state::migration::Phase,
 };
 use tokio::time::{sleep, timeout};
 
@@ -40,7 +42,7 @@ use crate::{
     query::Query,
     reply::Reply,
     router::plain_uri,
-    routes::{Handler, ReplyFuture, Route},
+    routes::{Flag, ReplyFuture, Route},
     upload::collect,
 };
 
@@ -58,51 +60,23 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(20);
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DELETED_TOKENS: usize = 1024;
 
-/// How a request reaches Consul.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Forwarding {
-    /// A read or a session renewal, which quorate can repeat after the handover.
-    Repeatable,
-    Write,
-    /// A write of something that agents have a copy of.
-    Copied,
-    /// A write to the catalog, which quorate repeats if Consul has accepted it.
-    Catalog,
-    /// Both agents of this host get it, unless Consul refuses it.
-    Both,
-}
-
-impl Forwarding {
-    /// `None`: only quorate answers.
-    pub(crate) fn of(route: &Route, query: &Query) -> Result<Option<Self>, ApiError> {
-        let (path, is_read) = (route.pattern.trim_start_matches("/v1/"), route.method == "GET");
-        let is_below = |starts: &[&str]| starts.iter().any(|start| path.starts_with(start));
-        let is_record = matches!(route.handler, Handler::Manage(_)) && is_copied(route.pattern);
-        let is_local = is_below(&["agent/service/", "agent/check/", "agent/maint", "agent/token/"]);
-        let own = ["ttl", "lock-index", "containing", "hold"].into_iter().find(|p| query.has(p));
-        if let Some(name) = own.filter(|_| is_local || is_below(&["kv/"])) {
-            let why = format!("Consul lacks '{name}'; use it after 'quorate migrate finish'");
-            return Err(ApiError::Parameter(why));
-        }
-        if path == "snapshot" {
-            let why = "this agent has -consul-addr; until 'quorate migrate finish', save and \
-                       restore snapshots at Consul, which a moved host reaches at port 850";
-            return Err(ApiError::Migration(why.into()));
-        }
-        Ok(match (is_below(&["kv/", "txn", "session/"]), is_read) {
-            (true, false) if !is_below(&["session/renew/"]) => Some(Self::Write),
-            (true, _) => Some(Self::Repeatable),
-            // Consul would show the private key of its CA.
-            (_, true) => (is_record && !is_below(&["connect/"])).then_some(Self::Repeatable),
-            _ if is_record => Some(Self::Copied),
-            _ if is_below(&["catalog/"]) => Some(Self::Catalog),
-            _ => (is_local || path == "agent/reload").then_some(Self::Both),
-        })
+/// Refuses what has to wait for the handover.
+pub(crate) fn check(route: &Route, query: &Query) -> Result<(), ApiError> {
+    let own = ["ttl", "lock-index", "containing", "hold"].into_iter().find(|p| query.has(p));
+    if let Some(name) = own.filter(|_| route.has(Flag::Extended)) {
+        let why = format!("Consul lacks '{name}'; use it after 'quorate migrate finish'");
+        return Err(ApiError::Parameter(why));
     }
+    if route.forwarding == Forwarding::Refused {
+        let why = "this agent has -consul-addr; until 'quorate migrate finish', save and restore \
+                   snapshots at Consul, which a moved host reaches at port 850";
+        return Err(ApiError::Migration(why.into()));
+    }
+    Ok(())
 }
 
 /// The request of a client.
-type Forwarded<'a> = (&'a Method, &'a Uri, &'a Caller, &'a [u8]);
+type Forwarded<'a> = (&'a Route, &'a Uri, &'a Caller, &'a [u8]);
 
 const fn is_handing_over(phase: Phase) -> bool {
     matches!(phase, Phase::Draining | Phase::Sealed(_))
@@ -127,7 +101,8 @@ impl Bridge {
     async fn check_redirect(&self, handle: &AgentHandle) {
         if self.redirect.is_some()
             && self.leads_to_quorate(&self.url).await == Some(false)
-            && ask_leader(handle, &Caller::Anybody, "PUT", "lost/{}").await == Ok(true)
+            && ask_leader(handle, &Caller::Anybody, |node| ReportLostRedirect { node }).await
+                == Ok(true)
         {
             tracing::warn!("migration: clients reach Consul again; run 'quorate migrate host'");
         }
@@ -158,12 +133,12 @@ impl Bridge {
     pub(crate) fn answer<'a>(
         &'a self,
         handle: &'a AgentHandle,
-        how: Option<Forwarding>,
         request: Forwarded<'a>,
         own: ReplyFuture<'a>,
     ) -> ReplyFuture<'a> {
         Box::pin(async move {
-            if let Some(how) = how.filter(|how| *how != Forwarding::Both) {
+            let how = request.0.forwarding;
+            if !matches!(how, Forwarding::Stays | Forwarding::Start | Forwarding::Both) {
                 let Some(reply) = self.forward(handle, how, request).await? else {
                     return own.await;
                 };
@@ -174,7 +149,7 @@ impl Bridge {
                 return Ok(reply);
             }
             self.check_token(handle, request).await?;
-            if how.is_none() {
+            if how != Forwarding::Both {
                 return own.await;
             }
             let _unfinished = self.registrations.read().await;
@@ -188,12 +163,12 @@ impl Bridge {
     async fn relay(
         &self,
         handle: &AgentHandle,
-        (method, uri, caller, body): Forwarded<'_>,
+        (Route { method, forwarding, .. }, uri, caller, body): Forwarded<'_>,
     ) -> Result<Reply, ApiError> {
         let timeout = if method == Method::GET { BLOCKING_TIMEOUT } else { REQUEST_TIMEOUT };
         let mut target = forward::target(&plain_uri(uri));
         let blocks = method == Method::GET && Query::parse(uri.query().unwrap_or(""))?.has("index");
-        let is_urgent = ["/v1/session/renew/", "/v1/agent/"].iter().any(|p| target.starts_with(p));
+        let is_urgent = matches!(forwarding, Forwarding::Renewal | Forwarding::Both);
         let mut slot = blocks.then(|| self.blocking_slots.try_acquire().ok()).flatten();
         if blocks && slot.is_none() {
             // A blocking query may return without a change. Consul takes the first `wait`.
@@ -235,7 +210,7 @@ impl Bridge {
         how: Forwarding,
         request: Forwarded<'_>,
     ) -> Result<Option<Reply>, ApiError> {
-        if how == Forwarding::Repeatable {
+        if matches!(how, Forwarding::Repeatable | Forwarding::Renewal) {
             let reply = tokio::select! {
                 biased;
                 () = self.until_finished() => return Ok(None),
@@ -280,7 +255,8 @@ impl Bridge {
     ) -> Result<Phase, ApiError> {
         let phase = self.progress(handle).await?.phase;
         let is_delayed = is_early(phase)
-            && ask_leader(handle, &Caller::Anybody, "PUT", "delay").await == Ok(true);
+            && ask_leader(handle, &Caller::Anybody, |node| DelayHandover { node }).await
+                == Ok(true);
         Ok(if is_delayed { Phase::Draining } else { phase })
     }
 
@@ -289,7 +265,7 @@ impl Bridge {
     async fn check_token(
         &self,
         handle: &AgentHandle,
-        (method, uri, caller, _): Forwarded<'_>,
+        (route, _, caller, _): Forwarded<'_>,
     ) -> Result<(), ApiError> {
         let consul = ConsulApi(self, caller.secret());
         if caller.secret().is_empty() || handle.access().is_recovery(caller.secret()) {
@@ -303,15 +279,10 @@ impl Bridge {
             return if is_deleted { Err(AccessError::Unknown.into()) } else { Ok(()) };
         }
         let Ok(Some(token)) = consul.token("self").await else { return Ok(()) };
-        let is_start = method == Method::PUT && uri.path() == "/v1/quorate/migration/start";
-        if is_start && consul.is_management(&token).await? {
-            let request = Manage {
-                method: "PUT".into(),
-                path: "/v1/quorate/migration/token".into(),
-                body: caller.secret().to_owned().into(),
-                ..Manage::default()
-            };
-            handle.store().manage(&Caller::Anybody, request).await?;
+        if route.forwarding == Forwarding::Start && consul.is_management(&token).await? {
+            let replace = ReplaceMigrationToken { secret: caller.secret().into() };
+            // Before the first start, there is none to replace.
+            let _ = handle.store().run(&Caller::Anybody, replace).await?;
         } else if self.is_stalled.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -350,7 +321,7 @@ impl Bridge {
     }
 
     async fn until_copied(&self, handle: &AgentHandle) -> Result<(), ApiError> {
-        let wanted: u64 = ask_leader(handle, &Caller::Anybody, "PUT", "copy").await?;
+        let wanted = ask_leader(handle, &Caller::Anybody, |node| RequestCopy { node }).await?;
         while self.progress(handle).await?.copied < wanted && self.phase() != Phase::Finished {
             sleep(RETRY_INTERVAL).await;
         }

@@ -115,7 +115,7 @@ impl Permit {
 
     /// The caller, for the checks that are left to the handler.
     pub(crate) fn who(&self) -> &Who {
-        // Such a caller would pass every check.
+        // Such a route has no caller, and would fail every check.
         debug_assert!(self.permission.resolves_token(), "this route does not resolve its token");
         &self.who
     }

@@ -16,6 +16,7 @@ use hyper::{
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Value, ser::PrettyFormatter};
+use store::manage::ops::Refusal;
 use store::text::filter::retain;
 use tokio::sync::mpsc;
 
@@ -179,6 +180,13 @@ impl Reply {
 impl From<ApiError> for Reply {
     fn from(e: ApiError) -> Self {
         Self { status: e.status(), ..Self::text(Content::Text, e.to_string()) }
+    }
+}
+
+impl From<Refusal> for Reply {
+    fn from(e: Refusal) -> Self {
+        let status = StatusCode::from_u16(e.status()).unwrap_or(StatusCode::BAD_GATEWAY);
+        Self { status, ..Self::text(Content::Text, e.to_string()) }
     }
 }
 

@@ -5,9 +5,10 @@ use std::{borrow::Cow, collections::BTreeMap, sync::LazyLock};
 use hyper::{Method, Uri};
 
 use crate::{
+    forward,
     path::without_empty_parts,
-    query::percent_decode,
-    routes::{ROUTES, Route},
+    query::{Query, percent_decode},
+    routes::{ROUTES, Route, Scope},
 };
 
 /// Paths of Consul that quorate does not support. They return 501, because clients of Consul
@@ -117,6 +118,28 @@ pub(crate) fn find(path: &str) -> RouteMatch<'_> {
     if is_not_supported(path) { RouteMatch::NotSupported } else { RouteMatch::Unknown }
 }
 
+/// The route that a request will get.
+pub(crate) fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
+    let RouteMatch::Found(resource, _) = find(&plain(path)) else { return None };
+    resource.route(method)
+}
+
+/// Whether agents may pass on a request. For one without a route, they get the usual error.
+pub(crate) fn may_be_passed(method: &Method, path: &str) -> bool {
+    let is_private = |route: &Route| matches!(route.scope, Scope::Host | Scope::Proxy);
+    path.starts_with("/v1/") && !route_of(method, path).is_some_and(is_private)
+}
+
+/// The datacenter that has to answer a request instead of `own`.
+pub(crate) fn datacenter(own: &str, route: &Route, query: &Query, body: &[u8]) -> Option<String> {
+    let given = match route.scope {
+        Scope::Host | Scope::Proxy | Scope::Global => None,
+        Scope::Dc => query.get("dc").or_else(|| query.get("datacenter")).map(str::to_owned),
+        Scope::DcInBody => forward::in_body(body),
+    };
+    given.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(own))
+}
+
 /// What has to follow this path and a slash.
 fn missing(head: &str) -> Option<&'static str> {
     let name = ROUTES.iter().find_map(|r| {
@@ -180,6 +203,48 @@ pub(crate) fn without_secrets(uri: &Uri) -> String {
 mod tests {
     use super::*;
     use crate::path::escaped;
+
+    #[test]
+    fn nobody_controls_an_agent_through_another_one() {
+        for (path, may) in [
+            ("/v1/kv/a//b", true),
+            ("/v1/catalog/datacenters", true),
+            ("/v1/agent/leave", false),
+            ("//v1/agent/leave", false),
+            ("/v1//agent/leave", false),
+            ("/ui/", false),
+        ] {
+            assert_eq!(may_be_passed(&Method::PUT, path), may, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_request_names_its_datacenter() {
+        for (path, query, body, want) in [
+            ("/v1/catalog/nodes", "dc=dc2", "", Some("dc2")),
+            ("/v1/catalog/nodes", "dc=DC1", "", None),
+            ("/v1/catalog/nodes", "dc=", "", None),
+            ("/v1/agent/members", "dc=dc2", "", None),
+            ("/v1/catalog/datacenters", "dc=dc2", "", None),
+            ("/", "dc=dc2", "", None),
+            ("/v1/catalog/register", "dc=dc2", "{}", None),
+            ("/v1/catalog/register", "", r#"{"datacenter": "dc2"}"#, Some("dc2")),
+        ] {
+            let query = Query::parse(query).unwrap();
+            let route = ROUTES.iter().find(|route| route.pattern == path).unwrap();
+            let found = datacenter("dc1", route, &query, body.as_bytes());
+            assert_eq!(found.as_deref(), want, "{path}");
+        }
+    }
+
+    #[test]
+    fn only_get_and_head_are_reads() {
+        use store::manage::ops::Effect::{Changes, Deletes};
+        for route in &*ROUTES {
+            let is_read = [Method::GET, Method::HEAD].contains(&route.method);
+            assert_ne!(is_read, matches!(route.effect, Changes | Deletes), "{route:?}");
+        }
+    }
 
     #[test]
     fn names_are_taken_as_they_are() {

@@ -16,7 +16,10 @@ use store::{
         Kind::{Event, Node, Service},
         Whole::{Acl, Keyring, Operator},
     },
-    manage::ROUTES as ROUTES_OF_LEADER,
+    manage::{
+        ROUTES as ROUTES_OF_LEADER,
+        ops::{Effect, Forwarding, Subject},
+    },
 };
 
 use crate::{
@@ -66,24 +69,62 @@ pub(crate) enum Handler {
     Manage(&'static store::manage::Route),
 }
 
-/// An entry of the table.
+/// Who answers a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// This agent. No other one may pass it on.
+    Host,
+    /// The same, also on the gRPC ports.
+    Proxy,
+    /// Any agent, whatever datacenter the request names.
+    Global,
+    /// The datacenter in the parameter `dc`.
+    Dc,
+    /// The datacenter in the body, as in Consul.
+    DcInBody,
+}
+
+/// A detail of a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Flag {
+    /// The body is data, which is stored or passed on as it is.
+    RawBody,
+    /// It has no namespaces, so the parameter for them has no effect.
+    NoNamespaces,
+    /// The answers have `x-cache`, if the request has `cached`.
+    Cached,
+    /// The answers have addresses, which may be others for hosts outside.
+    Addresses,
+    /// Other datacenters can answer if no instance is healthy.
+    Failover,
+    /// It has parameters that Consul lacks.
+    Extended,
+}
+
+/// An entry of the table. A row has these fields in their order.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) method: Method,
     pub(crate) pattern: &'static str,
     /// What the caller needs.
     pub(crate) permission: Permission,
+    pub(crate) effect: Effect,
+    pub(crate) forwarding: Forwarding,
+    pub(crate) scope: Scope,
+    flags: &'static [Flag],
     pub(crate) handler: Handler,
     pub(crate) filterable: Option<Filterable>,
-    /// Whether the body is data, which is stored or passed on as it is.
-    is_raw: bool,
     about: &'static str,
 }
 
 impl Route {
+    pub(crate) fn has(&self, flag: Flag) -> bool {
+        self.flags.contains(&flag)
+    }
+
     /// The body as the handler reads it: data, or JSON in UTF-8.
     pub(crate) fn decoded<'a>(&self, body: &'a [u8]) -> Cow<'a, [u8]> {
-        if self.is_raw {
+        if self.has(Flag::RawBody) {
             return Cow::Borrowed(body);
         }
         match text::decode(body) {
@@ -113,19 +154,21 @@ macro_rules! shared {
 macro_rules! routes {
     (@filterable) => { None };
     (@filterable $filterable:expr) => { $filterable };
-    (@is_raw) => { false };
-    (@is_raw body) => { true };
-    ($($method:ident $pattern:literal $permission:ident $(($($needed:ident),+))? => $handler:expr,
-        $(filter $filterable:expr,)? $(raw $raw:ident,)? $about:literal;)+) => {
+    ($($method:ident $pattern:literal $permission:ident $(($($needed:ident),+))?, $effect:ident,
+        $forwarding:ident, $scope:ident $([$($flag:ident),+])? => $handler:expr,
+        $(filter $filterable:expr,)? $about:literal;)+) => {
         /// The routes that agents answer.
         fn own() -> Vec<Route> {
             vec![$(Route {
                 method: Method::$method,
                 pattern: $pattern,
                 permission: Permission::$permission $(($($needed),+))?,
+                effect: Effect::$effect,
+                forwarding: Forwarding::$forwarding,
+                scope: Scope::$scope,
+                flags: &[$($(Flag::$flag),+)?],
                 handler: $handler,
                 filterable: routes!(@filterable $($filterable)?),
-                is_raw: routes!(@is_raw $($raw)?),
                 about: $about,
             },)+]
         }
@@ -133,242 +176,252 @@ macro_rules! routes {
 }
 
 routes! {
-    GET "/" Public => Handler::Plain(agent::index), "the text `Consul Agent`";
-    HEAD "/" Public => Handler::Plain(agent::index),
+    GET "/" Public, Shows, Stays, Host => Handler::Plain(agent::index), "the text `Consul Agent`";
+    HEAD "/" Public, Shows, Stays, Host => Handler::Plain(agent::index),
         "for load balancers that check whether the agent answers";
-    GET "/v1/agent/members" Filtered => Handler::Members(agent::members),
-        filter list(fields::MEMBER),
+    GET "/v1/agent/members" Filtered, Shows, Stays, Host [NoNamespaces] =>
+        Handler::Members(agent::members), filter list(fields::MEMBER),
         "all members, with any status; blocking";
-    GET "/v1/agent/self" Agent(Read) => run!(agent::own),
+    GET "/v1/agent/self" Agent(Read), Shows, Stays, Host [NoNamespaces] => run!(agent::own),
         "this agent: configuration, state and statistics";
-    GET "/v1/agent/version" Agent(Read) => Handler::Plain(agent::version),
-        "the version of the agent";
-    GET "/v1/agent/host" Whole(Operator, Read) => run!(host::show), "the host: memory, CPUs, disk";
-    GET "/v1/agent/metrics" Agent(Read) => run!(metrics::show),
+    GET "/v1/agent/version" Agent(Read), Shows, Stays, Host [NoNamespaces] =>
+        Handler::Plain(agent::version), "the version of the agent";
+    GET "/v1/agent/host" Whole(Operator, Read), Shows, Stays, Host [NoNamespaces] =>
+        run!(host::show), "the host: memory, CPUs, disk";
+    GET "/v1/agent/metrics" Agent(Read), Shows, Stays, Host [NoNamespaces] => run!(metrics::show),
         "counters and gauges; `?format=prometheus`";
-    GET "/v1/agent/connect/ca/roots" Public => run!(ca::roots),
+    GET "/v1/agent/connect/ca/roots" Public, Shows, Stays, Host => run!(ca::roots),
         "the authorities that sign for services, and for agents; `?pem=true`; blocking";
-    GET "/v1/connect/ca/roots" Public => run!(ca::roots), "the same";
-    GET "/v1/agent/connect/ca/leaf/{*service}" Identity => run!(ca::leaf),
+    GET "/v1/connect/ca/roots" Public, Shows, Stays, Dc => run!(ca::roots), "the same";
+    GET "/v1/agent/connect/ca/leaf/{*service}" Identity, ShowsSecret, Stays, Host => run!(ca::leaf),
         "a certificate for a service, with its key; blocking";
-    POST "/v1/agent/connect/authorize" HandlerChecks => run!(ca::authorize),
+    POST "/v1/agent/connect/authorize" HandlerChecks, Changes, Stays, Host => run!(ca::authorize),
         "whether the owner of a certificate may connect to a service";
-    GET "/v1/acme/key" HandlerChecks => run!(acme::key),
+    GET "/v1/acme/key" HandlerChecks, ShowsSecret, Stays, Dc => run!(acme::key),
         "what an ACME client has to set to use this token";
-    GET "/v1/agent/monitor" Agent(Read) => run!(monitor::follow),
+    GET "/v1/agent/monitor" Agent(Read), Shows, Stays, Host [NoNamespaces] => run!(monitor::follow),
         "the log while it is written; `?loglevel=`, `?logjson`";
-    GET "/v1/connect/intentions" Filtered => run!(intentions::list),
-        filter list(fields::INTENTION),
-        "who may connect to whom; blocking";
-    GET "/v1/connect/intentions/{id}" HandlerChecks => run!(intentions::read), "one such rule";
-    GET "/v1/connect/intentions/exact" HandlerChecks => run!(intentions::exact),
+    GET "/v1/connect/intentions" Filtered, Shows, Stays, Dc => run!(intentions::list),
+        filter list(fields::INTENTION), "who may connect to whom; blocking";
+    GET "/v1/connect/intentions/{id}" HandlerChecks, Shows, Stays, Dc => run!(intentions::read),
+        "one such rule";
+    GET "/v1/connect/intentions/exact" HandlerChecks, Shows, Stays, Dc => run!(intentions::exact),
         "the rule for `?source=` and `?destination=`";
-    GET "/v1/connect/intentions/match" HandlerChecks => run!(intentions::matching),
+    GET "/v1/connect/intentions/match" HandlerChecks, Shows, Stays, Dc =>
+        run!(intentions::matching),
         "the rules about a service; `?by=source` or `?by=destination`, `?name=`";
-    GET "/v1/connect/intentions/check" HandlerChecks => run!(intentions::check),
+    GET "/v1/connect/intentions/check" HandlerChecks, Shows, Stays, Dc => run!(intentions::check),
         "whether `?source=` may connect to `?destination=`";
-    PUT "/v1/agent/join/{address}" Agent(Write) => run!(join::join),
-        "join the cluster of another agent";
-    PUT "/v1/agent/leave" Agent(Write) => run!(leave::leave),
+    PUT "/v1/agent/join/{address}" Agent(Write), Changes, Stays, Host [NoNamespaces] =>
+        run!(join::join), "join the cluster of another agent";
+    PUT "/v1/agent/leave" Agent(Write), Changes, Stays, Host [NoNamespaces] => run!(leave::leave),
         "leave the cluster and stop the agent";
-    GET "/v1/agent/migration/differences" Agent(Read) => run!(migration::differences),
-        "how the catalog differs from Consul's";
-    GET "/v1/agent/migration/preview" Whole(Acl, Write) => run!(migration::preview),
-        "what a live migration would leave out";
-    GET "/v1/agent/migration" Agent(Write) => run!(migration::show),
+    GET "/v1/agent/migration/differences" Agent(Read), Shows, Stays, Host =>
+        run!(migration::differences), "how the catalog differs from Consul's";
+    GET "/v1/agent/migration/preview" Whole(Acl, Write), Shows, Stays, Host =>
+        run!(migration::preview), "what a live migration would leave out";
+    GET "/v1/agent/migration" Agent(Write), Shows, Stays, Host => run!(migration::show),
         "whether this host can move from Consul";
-    PUT "/v1/agent/migration" Agent(Write) => run!(migration::host, "PUT"),
+    PUT "/v1/agent/migration" Agent(Write), Changes, Stays, Host => run!(migration::host, true),
         "check and record that this host has moved from Consul";
-    DELETE "/v1/agent/migration" Agent(Write) => run!(migration::host, "DELETE"),
+    DELETE "/v1/agent/migration" Agent(Write), Changes, Stays, Host => run!(migration::host, false),
         "record that it goes back";
-    PUT "/v1/agent/reload" Agent(Write) => run!(agent::reload), "reload the configuration";
-    PUT "/v1/agent/force-leave/{node}" Whole(Operator, Write) => run!(leave::force),
+    PUT "/v1/agent/reload" Agent(Write), Changes, Both, Host [NoNamespaces] => run!(agent::reload),
+        "reload the configuration";
+    PUT "/v1/agent/force-leave/{node}" Whole(Operator, Write), Changes, Stays, Host
+        [NoNamespaces] => run!(leave::force),
         "mark a failed member as left; `?prune` also removes it from the list";
-    GET "/v1/agent/services" Filtered => run!(local::services),
-        filter list(fields::SERVICE),
-        "the services of this agent";
-    GET "/v1/agent/service/{*id}" ServiceId(Read) => run!(local::service),
+    GET "/v1/agent/services" Filtered, Shows, Stays, Host => run!(local::services),
+        filter list(fields::SERVICE), "the services of this agent";
+    GET "/v1/agent/service/{*id}" ServiceId(Read), Shows, Stays, Host => run!(local::service),
         "a service of this agent; `?hash=` waits until it changes";
-    PUT "/v1/agent/service/register" HandlerChecks => run!(local::register),
+    PUT "/v1/agent/service/register" HandlerChecks, Changes, Both, Host [Extended] =>
+        run!(local::register),
         "register a service with its checks; `?replace-existing-checks`; with `?hold`, it exists \
          as long as the request is open";
-    PUT "/v1/agent/service/deregister/{*id}" ServiceId(Write) => run!(local::deregister),
-        "remove a service";
-    PUT "/v1/agent/service/maintenance/{*id}" ServiceId(Write) => run!(local::maintain),
-        "take a service out of DNS, or back; `?enable=&reason=`";
-    PUT "/v1/agent/maintenance" ThisNode => run!(local::maintain),
+    PUT "/v1/agent/service/deregister/{*id}" ServiceId(Write), Changes, Both, Host =>
+        run!(local::deregister), "remove a service";
+    PUT "/v1/agent/service/maintenance/{*id}" ServiceId(Write), Changes, Both, Host =>
+        run!(local::maintain), "take a service out of DNS, or back; `?enable=&reason=`";
+    PUT "/v1/agent/maintenance" ThisNode, Changes, Both, Host => run!(local::maintain),
         "the same for all services of this agent";
-    GET "/v1/agent/checks" Filtered => run!(local::checks),
-        filter list(fields::CHECK),
-        "the checks of this agent";
-    PUT "/v1/agent/check/register" HandlerChecks => run!(local::register_check),
-        "register a check";
-    PUT "/v1/agent/check/deregister/{*id}" CheckId => run!(local::deregister_check),
-        "remove a check";
-    PUT "/v1/agent/check/pass/{*id}" CheckId => run!(local::report, CheckStatus::Passing),
-        "report that a TTL check passes; `?note=`";
-    PUT "/v1/agent/check/warn/{*id}" CheckId => run!(local::report, CheckStatus::Warning),
-        "the same, with a warning";
-    PUT "/v1/agent/check/fail/{*id}" CheckId => run!(local::report, CheckStatus::Critical),
-        "report that a TTL check fails";
-    PUT "/v1/agent/check/update/{*id}" CheckId => run!(local::update),
+    GET "/v1/agent/checks" Filtered, Shows, Stays, Host => run!(local::checks),
+        filter list(fields::CHECK), "the checks of this agent";
+    PUT "/v1/agent/check/register" HandlerChecks, Changes, Both, Host =>
+        run!(local::register_check), "register a check";
+    PUT "/v1/agent/check/deregister/{*id}" CheckId, Changes, Both, Host =>
+        run!(local::deregister_check), "remove a check";
+    PUT "/v1/agent/check/pass/{*id}" CheckId, Changes, Both, Host =>
+        run!(local::report, CheckStatus::Passing), "report that a TTL check passes; `?note=`";
+    PUT "/v1/agent/check/warn/{*id}" CheckId, Changes, Both, Host =>
+        run!(local::report, CheckStatus::Warning), "the same, with a warning";
+    PUT "/v1/agent/check/fail/{*id}" CheckId, Changes, Both, Host =>
+        run!(local::report, CheckStatus::Critical), "report that a TTL check fails";
+    PUT "/v1/agent/check/update/{*id}" CheckId, Changes, Both, Host => run!(local::update),
         "report the result of a TTL check: `{\"Status\": ..., \"Output\": ...}`";
-    GET "/v1/agent/health/service/name/{*service}" Item(Service, Read) =>
+    GET "/v1/agent/health/service/name/{*service}" Item(Service, Read), Shows, Stays, Host =>
         run!(local::health_of_name),
         "the health of a service on this agent, also as status code; `?format=text`";
-    GET "/v1/agent/health/service/id/{*id}" ServiceId(Read) => run!(local::health_of_id),
-        "the same for one instance";
-    PUT "/v1/catalog/register" HandlerChecks => run!(register::register),
-        "register a node without an agent, with a service and checks";
-    PUT "/v1/catalog/deregister" HandlerChecks => run!(register::deregister),
+    GET "/v1/agent/health/service/id/{*id}" ServiceId(Read), Shows, Stays, Host =>
+        run!(local::health_of_id), "the same for one instance";
+    PUT "/v1/catalog/register" HandlerChecks, Changes, Catalog, DcInBody [Addresses] =>
+        run!(register::register), "register a node without an agent, with a service and checks";
+    PUT "/v1/catalog/deregister" HandlerChecks, Changes, Catalog, DcInBody [Addresses] =>
+        run!(register::deregister),
         "remove such a node, or a service or check of any node, even if its agent is down";
-    GET "/v1/catalog/datacenters" Public => run!(datacenters::names),
-        "the datacenters, the nearest first";
-    GET "/v1/catalog/nodes" Filtered => Handler::Blocking(catalog::nodes, |_| Topic::Nodes),
-        filter list(fields::NODE),
+    GET "/v1/catalog/datacenters" Public, Shows, Stays, Global [NoNamespaces, Addresses] =>
+        run!(datacenters::names), "the datacenters, the nearest first";
+    GET "/v1/catalog/nodes" Filtered, Shows, Stays, Dc [NoNamespaces, Addresses] =>
+        Handler::Blocking(catalog::nodes, |_| Topic::Nodes), filter list(fields::NODE),
         "members that have not left; `?node-meta=k:v`";
-    GET "/v1/catalog/node/{*node}" Filtered => Handler::Blocking(catalog::node, Topic::node),
-        filter within("/Services", fields::SERVICE),
+    GET "/v1/catalog/node/{*node}" Filtered, Shows, Stays, Dc [Addresses] =>
+        Handler::Blocking(catalog::node, Topic::node), filter within("/Services", fields::SERVICE),
         "one member and its services";
-    GET "/v1/catalog/node-services/{*node}" Filtered =>
+    GET "/v1/catalog/node-services/{*node}" Filtered, Shows, Stays, Dc [Addresses] =>
         Handler::Blocking(catalog::node_services, Topic::node),
-        filter within("/Services", fields::SERVICE),
-        "the same, with a list of services";
-    GET "/v1/catalog/services" Filtered => Handler::Blocking(service::names, |_| Topic::Services),
+        filter within("/Services", fields::SERVICE), "the same, with a list of services";
+    GET "/v1/catalog/services" Filtered, Shows, Stays, Dc [Cached, Addresses] =>
+        Handler::Blocking(service::names, |_| Topic::Services),
         filter by_handler(fields::CATALOG_SERVICE),
         "the names of all services, with their tags; `?node-meta=k:v`";
-    GET "/v1/catalog/service/{*service}" Filtered =>
-        Handler::Blocking(service::nodes, Topic::instances),
-        filter list(fields::CATALOG_SERVICE),
+    GET "/v1/catalog/service/{*service}" Filtered, Shows, Stays, Dc [Cached, Addresses] =>
+        Handler::Blocking(service::nodes, Topic::instances), filter list(fields::CATALOG_SERVICE),
         "the instances of a service; `?tag=`, `?near=NODE`, `?node-meta=k:v`";
-    GET "/v1/catalog/connect/{*service}" Filtered =>
+    GET "/v1/catalog/connect/{*service}" Filtered, Shows, Stays, Dc [Addresses] =>
         Handler::Blocking(service::secure_nodes, Topic::connect),
         filter list(fields::CATALOG_SERVICE),
         "the instances to which clients of a service connect with certificates";
-    PUT "/v1/event/fire/{*name}" Item(Event, Write) => shared!(event::fire), raw body,
+    PUT "/v1/event/fire/{*name}" Item(Event, Write), Changes, Stays, Dc [RawBody, NoNamespaces] =>
+        shared!(event::fire),
         "send an event to all members, with the body as payload; filters: `?node=&service=&tag=`";
-    GET "/v1/event/list" Filtered => run!(event::list),
+    GET "/v1/event/list" Filtered, Shows, Stays, Dc [NoNamespaces] => run!(event::list),
         "the last 256 events whose filters match this agent; `?name=`, blocking";
-    GET "/v1/query/{id}/execute" HandlerResolves => shared!(prepared::execute),
+    GET "/v1/query/{id}/execute" HandlerResolves, ShowsTokens, Stays, Dc [Addresses] =>
+        shared!(prepared::execute),
         "the instances that a prepared query finds, by ID or name; `?near=NODE`, `?limit=`";
-    POST "/v1/query/execute" HandlerResolves => shared!(prepared::execute),
-        "the instances that the prepared query in the body finds here";
-    GET "/v1/coordinate/datacenters" Public => run!(datacenters::coordinates),
-        "the network coordinates of the servers";
-    GET "/v1/coordinate/nodes" Filtered => shared!(coordinate::nodes),
-        "the network coordinates that this agent knows";
-    GET "/v1/coordinate/node/{*node}" Item(Node, Read) => shared!(coordinate::nodes),
-        "the network coordinate of one member";
-    PUT "/v1/coordinate/update" HandlerChecks => run!(coordinate::update),
-        "the network coordinate of a node without an agent";
-    GET "/v1/health/node/{*node}" Filtered => Handler::Blocking(health::node, Topic::node_checks),
-        filter list(fields::CHECK),
+    POST "/v1/query/execute" HandlerResolves, Changes, Stays, Dc [Addresses] =>
+        shared!(prepared::execute), "the instances that the prepared query in the body finds here";
+    GET "/v1/coordinate/datacenters" Public, Shows, Stays, Global [NoNamespaces] =>
+        run!(datacenters::coordinates), "the network coordinates of the servers";
+    GET "/v1/coordinate/nodes" Filtered, Shows, Stays, Dc [NoNamespaces] =>
+        shared!(coordinate::nodes), "the network coordinates that this agent knows";
+    GET "/v1/coordinate/node/{*node}" Item(Node, Read), Shows, Stays, Dc [NoNamespaces] =>
+        shared!(coordinate::nodes), "the network coordinate of one member";
+    PUT "/v1/coordinate/update" HandlerChecks, Changes, Stays, Dc [NoNamespaces] =>
+        run!(coordinate::update), "the network coordinate of a node without an agent";
+    GET "/v1/health/node/{*node}" Filtered, Shows, Stays, Dc [Addresses] =>
+        Handler::Blocking(health::node, Topic::node_checks), filter list(fields::CHECK),
         "the checks of a member";
-    GET "/v1/health/service/{*service}" Filtered =>
-        Handler::Blocking(service::health, Topic::service),
-        filter list(fields::INSTANCE),
+    GET "/v1/health/service/{*service}" Filtered, Shows, Stays, Dc [Cached, Addresses, Failover] =>
+        Handler::Blocking(service::health, Topic::service), filter list(fields::INSTANCE),
         "the instances of a service with their checks; `?passing`, `?tag=`, `?near=NODE`";
-    GET "/v1/health/connect/{*service}" Filtered =>
-        Handler::Blocking(service::secure_health, Topic::connect),
-        filter list(fields::INSTANCE),
+    GET "/v1/health/connect/{*service}" Filtered, Shows, Stays, Dc [Addresses] =>
+        Handler::Blocking(service::secure_health, Topic::connect), filter list(fields::INSTANCE),
         "the instances to which clients of a service connect with certificates, with their checks";
-    GET "/v1/health/checks/{*service}" Filtered =>
-        Handler::Blocking(service::checks, Topic::service),
-        filter list(fields::CHECK),
+    GET "/v1/health/checks/{*service}" Filtered, Shows, Stays, Dc [Addresses] =>
+        Handler::Blocking(service::checks, Topic::service), filter list(fields::CHECK),
         "the checks of a service";
-    GET "/v1/health/state/{state}" Filtered => Handler::Blocking(health::state, |_| Topic::Checks),
-        filter list(fields::CHECK),
+    GET "/v1/health/state/{state}" Filtered, Shows, Stays, Dc [Addresses] =>
+        Handler::Blocking(health::state, |_| Topic::Checks), filter list(fields::CHECK),
         "the checks in a state: any, passing, warning, critical";
-    GET "/v1/internal/ui/nodes" Filtered =>
+    GET "/v1/internal/ui/nodes" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(overview::nodes, |_| Topic::AllInstances),
         "all nodes with their services and checks";
-    GET "/v1/internal/ui/services" Filtered =>
+    GET "/v1/internal/ui/services" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(overview::services, |_| Topic::AllInstances),
         "all services with the numbers of their instances and checks";
-    GET "/v1/kv/{*key}" LeaderChecks => shared!(kv::get),
+    GET "/v1/kv/{*key}" LeaderChecks, Shows, Repeatable, Dc [Extended] => shared!(kv::get),
         "the value of a key; `?raw`, `?ttl`, `?recurse`, `?keys&separator=&containing=`; blocking";
-    PUT "/v1/kv/{*key}" LeaderChecks => shared!(kv::put), raw body,
+    PUT "/v1/kv/{*key}" LeaderChecks, Changes, Once, Dc [RawBody, Extended] => shared!(kv::put),
         "write a value; `?flags=`, `?cas=`, `?acquire=`, `?release=`, `?lock-index=`, `?ttl=`";
-    DELETE "/v1/kv/{*key}" LeaderChecks => shared!(kv::delete),
+    DELETE "/v1/kv/{*key}" LeaderChecks, Changes, Once, Dc [Extended] => shared!(kv::delete),
         "delete a key; `?recurse`, `?cas=`";
-    GET "/v1/kv/" LeaderChecks => shared!(kv::get), "all keys; `?recurse`, `?keys`";
-    PUT "/v1/kv/" LeaderChecks => shared!(kv::put), raw body,
+    GET "/v1/kv/" LeaderChecks, Shows, Repeatable, Dc [Extended] => shared!(kv::get),
+        "all keys; `?recurse`, `?keys`";
+    PUT "/v1/kv/" LeaderChecks, Changes, Once, Dc [RawBody, Extended] => shared!(kv::put),
         "an error: the key is missing";
-    DELETE "/v1/kv/" LeaderChecks => shared!(kv::delete), "delete all keys; needs `?recurse`";
-    PUT "/v1/txn" HandlerChecks => shared!(txn::run),
+    DELETE "/v1/kv/" LeaderChecks, Changes, Once, Dc [Extended] => shared!(kv::delete),
+        "delete all keys; needs `?recurse`";
+    PUT "/v1/txn" HandlerChecks, Changes, Once, Dc => shared!(txn::run),
         "several operations on keys: all of them or none";
-    PUT "/v1/session/create" HandlerChecks => shared!(session::create), "create a session";
-    PUT "/v1/session/destroy/{session}" LeaderChecks => shared!(session::destroy),
-        "end a session";
-    PUT "/v1/session/renew/{session}" LeaderChecks => shared!(session::renew),
+    PUT "/v1/session/create" HandlerChecks, Changes, Once, Dc => shared!(session::create),
+        "create a session";
+    PUT "/v1/session/destroy/{session}" LeaderChecks, Changes, Once, Dc =>
+        shared!(session::destroy), "end a session";
+    PUT "/v1/session/renew/{session}" LeaderChecks, Changes, Renewal, Dc => shared!(session::renew),
         "let the time to live of a session begin again";
-    GET "/v1/session/info/{session}" LeaderChecks => shared!(session::info),
+    GET "/v1/session/info/{session}" LeaderChecks, Shows, Repeatable, Dc => shared!(session::info),
         "one session; blocking";
-    GET "/v1/session/list" LeaderChecks => shared!(session::list), "all sessions; blocking";
-    GET "/v1/session/node/{*node}" LeaderChecks => shared!(session::list),
+    GET "/v1/session/list" LeaderChecks, Shows, Repeatable, Dc => shared!(session::list),
+        "all sessions; blocking";
+    GET "/v1/session/node/{*node}" LeaderChecks, Shows, Repeatable, Dc => shared!(session::list),
         "the sessions of a node; blocking";
-    GET "/v1/snapshot" Whole(Acl, Write) => shared!(snapshot::save),
-        "a copy of everything that servers keep";
-    PUT "/v1/snapshot" Whole(Acl, Write) => shared!(snapshot::restore), raw body,
-        "replace everything that servers keep by a copy";
-    GET "/v1/operator/raft/configuration" Whole(Operator, Read) => shared!(raft::configuration),
-        "the servers that keep keys and sessions";
-    GET "/v1/operator/autopilot/health" Whole(Operator, Read) => shared!(autopilot::health),
+    GET "/v1/snapshot" Whole(Acl, Write), ShowsSecret, Refused, Dc [NoNamespaces] =>
+        shared!(snapshot::save), "a copy of everything that servers keep";
+    PUT "/v1/snapshot" Whole(Acl, Write), Changes, Refused, Dc [RawBody, NoNamespaces] =>
+        shared!(snapshot::restore), "replace everything that servers keep by a copy";
+    GET "/v1/operator/raft/configuration" Whole(Operator, Read), Shows, Stays, Dc [NoNamespaces] =>
+        shared!(raft::configuration), "the servers that keep keys and sessions";
+    GET "/v1/operator/autopilot/health" Whole(Operator, Read), Shows, Stays, Dc [NoNamespaces] =>
+        shared!(autopilot::health),
         "whether these servers are alive and have the latest data; 429 if not";
-    DELETE "/v1/operator/raft/peer" Whole(Operator, Write) => shared!(raft::remove_peer),
-        "remove one of these servers; `?id=` or `?address=`";
-    POST "/v1/operator/raft/transfer-leader" Whole(Operator, Write) => shared!(raft::transfer),
-        "let another of these servers lead; `?id=`";
-    PUT "/v1/operator/raft/recover" Whole(Operator, Write) => shared!(raft::recover),
+    DELETE "/v1/operator/raft/peer" Whole(Operator, Write), Changes, Stays, Dc [NoNamespaces] =>
+        shared!(raft::remove_peer), "remove one of these servers; `?id=` or `?address=`";
+    POST "/v1/operator/raft/transfer-leader" Whole(Operator, Write), Changes, Stays, Dc
+        [NoNamespaces] => shared!(raft::transfer), "let another of these servers lead; `?id=`";
+    PUT "/v1/operator/raft/recover" Whole(Operator, Write), Changes, Stays, Dc [NoNamespaces] =>
+        shared!(raft::recover),
         "this server continues alone, after most of the others are lost for good";
-    PUT "/v1/agent/token/{name}" Agent(Write) => run!(agent::set_token),
+    PUT "/v1/agent/token/{name}" Agent(Write), Changes, Both, Host => run!(agent::set_token),
         "the tokens that this agent uses: `{\"Token\": ...}`";
-    GET "/v1/prometheus/sd" Filtered =>
+    GET "/v1/prometheus/sd" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(prometheus::targets, |_| Topic::AllInstances),
         filter by_handler(fields::INSTANCE),
         "the instances of all services as targets for Prometheus; `?service=`, `?tag=`";
-    GET "/v1/quorate/proxy/setup" HandlerResolves => run!(proxy::setup),
+    GET "/v1/quorate/proxy/setup" HandlerResolves, ShowsSecret, Stays, Proxy => run!(proxy::setup),
         "for a proxy: its certificates, rules and ports, and each change";
-    PUT "/v1/quorate/proxy/host/{port}" HandlerResolves => run!(proxy::host),
+    PUT "/v1/quorate/proxy/host/{port}" HandlerResolves, Changes, Stays, Proxy => run!(proxy::host),
         "the same for the proxy of the whole host, which other hosts reach on this port";
-    GET "/v1/quorate/proxy/reach/{*service}" HandlerChecks => run!(proxy::reach),
-        "for a proxy: where a service accepts connections, and each change";
-    GET "/v1/quorate/instances/{*service}" HandlerChecks => run!(proxy::instances),
-        "the same once, for other datacenters; blocking";
-    GET "/v1/quorate/history" Filtered => run!(history::list),
+    GET "/v1/quorate/proxy/reach/{*service}" HandlerChecks, Shows, Stays, Proxy =>
+        run!(proxy::reach), "for a proxy: where a service accepts connections, and each change";
+    GET "/v1/quorate/instances/{*service}" HandlerChecks, Shows, Stays, Dc =>
+        run!(proxy::instances), "the same once, for other datacenters; blocking";
+    GET "/v1/quorate/history" Filtered, Shows, Stays, Dc => run!(history::list),
         "what has changed; `?since=`, `?until=`, `?service=`, `?node=`, `?limit=`";
-    GET "/v1/quorate/problems" Filtered =>
+    GET "/v1/quorate/problems" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(problems::list, |_| Topic::AllInstances),
         "what is wrong now, the worst first; blocking";
-    GET "/v1/quorate/doctor" HandlerChecks => run!(doctor::examine),
+    GET "/v1/quorate/doctor" HandlerChecks, Shows, Stays, Dc => run!(doctor::examine),
         "asks all agents, and lists faults and unsafe settings with their repairs";
-    GET "/v1/quorate/rules/{*service}" Filtered => run!(intentions::explain),
+    GET "/v1/quorate/rules/{*service}" Filtered, Shows, Stays, Dc => run!(intentions::explain),
         "which services may not connect to this one, in a few words; blocking";
-    POST "/v1/quorate/proxy/counts" HandlerChecks => run!(connections::count),
-        "what a proxy has counted since its last report";
-    GET "/v1/quorate/connections/{*service}" Filtered => run!(connections::of_service),
+    POST "/v1/quorate/proxy/counts" HandlerChecks, Changes, Stays, Proxy =>
+        run!(connections::count), "what a proxy has counted since its last report";
+    GET "/v1/quorate/connections/{*service}" Filtered, Shows, Stays, Dc =>
+        run!(connections::of_service),
         "who was seen to connect to a service, and to whom it connects; blocking";
-    GET "/v1/quorate/suggestions" Filtered => run!(connections::suggest),
+    GET "/v1/quorate/suggestions" Filtered, Shows, Stays, Dc => run!(connections::suggest),
         "intentions that allow what was seen, and forbid the rest";
-    GET "/v1/quorate/timeline" Filtered => run!(history::timeline),
+    GET "/v1/quorate/timeline" Filtered, Shows, Stays, Dc => run!(history::timeline),
         "how many instances of each service were healthy; `?since=`, `?until=`";
-    GET "/v1/operator/bootstrap" Whole(Operator, Read) => Handler::Plain(bootstrap::status),
-        "the state of the bootstrap quorum";
-    GET "/v1/operator/keyring" Whole(Keyring, Read) => shared!(keyring::run, Verb::List),
-        "list the encryption keys";
-    POST "/v1/operator/keyring" Whole(Keyring, Write) => shared!(keyring::run, Verb::Install),
-        "add a key on all members: `{\"Key\": ...}`";
-    PUT "/v1/operator/keyring" Whole(Keyring, Write) => shared!(keyring::run, Verb::Use),
-        "encrypt with a key on all members";
-    DELETE "/v1/operator/keyring" Whole(Keyring, Write) => shared!(keyring::run, Verb::Remove),
-        "remove a key on all members";
-    PUT "/v1/operator/keyring/rotate" Whole(Keyring, Write) => shared!(rotation::rotate),
-        "replace all keys by a new one, which the answer has";
-    PUT "/v1/quorate/invitation" Whole(Acl, Write) => shared!(invitation::create),
+    GET "/v1/operator/bootstrap" Whole(Operator, Read), Shows, Stays, Dc [NoNamespaces] =>
+        Handler::Plain(bootstrap::status), "the state of the bootstrap quorum";
+    GET "/v1/operator/keyring" Whole(Keyring, Read), ShowsSecret, Stays, Dc [NoNamespaces] =>
+        shared!(keyring::run, Verb::List), "list the encryption keys";
+    POST "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
+        shared!(keyring::run, Verb::Install), "add a key on all members: `{\"Key\": ...}`";
+    PUT "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
+        shared!(keyring::run, Verb::Use), "encrypt with a key on all members";
+    DELETE "/v1/operator/keyring" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
+        shared!(keyring::run, Verb::Remove), "remove a key on all members";
+    PUT "/v1/operator/keyring/rotate" Whole(Keyring, Write), Changes, Stays, Dc [NoNamespaces] =>
+        shared!(rotation::rotate), "replace all keys by a new one, which the answer has";
+    PUT "/v1/quorate/invitation" Whole(Acl, Write), Changes, Stays, Dc =>
+        shared!(invitation::create),
         "create an invitation: `Server`, `TTL`, `Uses` (-1: unlimited), `Services`, `Addresses`";
-    GET "/v1/status/leader" Public => Handler::Status(agent::leader),
-        "the leader's address, or empty";
-    GET "/v1/status/peers" Public => Handler::Status(agent::peers),
+    GET "/v1/status/leader" Public, Shows, Stays, Dc [NoNamespaces] =>
+        Handler::Status(agent::leader), "the leader's address, or empty";
+    GET "/v1/status/peers" Public, Shows, Stays, Dc [NoNamespaces] => Handler::Status(agent::peers),
         "the addresses of the voters, once they are final";
 }
 
@@ -384,9 +437,12 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         method: route.method.parse().unwrap_or_default(),
         pattern: route.pattern,
         permission: Permission::LeaderResolves,
+        effect: route.effect,
+        forwarding: route.forwarding,
+        scope: Scope::Dc,
+        flags: if route.subject == Subject::Servers { &[Flag::NoNamespaces] } else { &[] },
         handler: Handler::Manage(route),
         filterable: None,
-        is_raw: false,
         about: route.about,
     });
     own().into_iter().chain(managed).collect()

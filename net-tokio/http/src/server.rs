@@ -39,7 +39,8 @@ use crate::{
     memory::{self, HeadMemory},
     path::without_empty_parts,
     reply::Reply,
-    router::without_secrets,
+    router::{may_be_passed, route_of, without_secrets},
+    routes::Scope,
     socket::{Accepted, Acceptor, Listener},
     state::until_stopped,
     stream_body::StreamBody,
@@ -56,9 +57,7 @@ const MAX_PENDING_REFUSALS: usize = 64;
 /// The error for a snapshot beyond [`MAX_BUFFERED_SNAPSHOT_BYTES`].
 const SNAPSHOT_TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one datacenter is too old \
                                   to pass it on; upgrade its agents, or ask a server there";
-/// The beginning of the paths that the gRPC ports have, too.
-const PROXY_PATH_PREFIX: &str = "/v1/quorate/proxy";
-/// Their answer for all others.
+/// The answer of the gRPC ports for a route that is not for proxies.
 const NOT_FOR_PROXIES: &str = "this port is only for proxies; use the HTTP port of the agent";
 /// Smallest buffer that hyper accepts.
 const MIN_HEAD_BYTES: usize = 8192;
@@ -143,7 +142,7 @@ impl HttpStreams {
         body: Bytes,
     ) -> Replied {
         let reply = match (method.parse(), target.parse::<Uri>()) {
-            (Ok(method), Ok(uri)) if forward::may_be_passed(uri.path()) => {
+            (Ok(method), Ok(uri)) if may_be_passed(&method, uri.path()) => {
                 let headers = forward::read(headers).collect();
                 self.api.answer(&method, &uri, &headers, &body).await
             }
@@ -364,7 +363,9 @@ async fn respond(
 ) -> Result<Response<ReplyBody>, Infallible> {
     let (start, (head, body)) = (Instant::now(), request.into_parts());
     let reply = match from {
-        Peer::Proxy(..) if !head.uri.path().starts_with(PROXY_PATH_PREFIX) => {
+        Peer::Proxy(..)
+            if route_of(&head.method, head.uri.path()).is_none_or(|r| r.scope != Scope::Proxy) =>
+        {
             api.refuse(ApiError::Closed(NOT_FOR_PROXIES))
         }
         _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, &head, body)).await,

@@ -4,20 +4,20 @@ use hyper::HeaderMap;
 
 use crate::{
     error::ApiError,
-    path::{PathFlag, has},
     query::Query,
+    routes::{Flag, Route},
 };
 
 /// Refuses a request for a part of the data that does not exist here. With an answer from the whole
 /// cluster, teams would share keys and services that they believe are apart.
-pub(super) fn check(path: &str, query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn check(route: &Route, query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
     const PLACES: [(&str, &[&str], &str); 4] = [
         ("namespaces", &["ns", "namespace"], "x-consul-namespace"),
         ("partitions", &["partition", "ap"], "x-consul-partition"),
         ("peers", &["peer"], ""),
         ("sameness groups", &["sg"], ""),
     ];
-    let skipped = usize::from(has(path, PathFlag::NoNamespaces));
+    let skipped = usize::from(route.has(Flag::NoNamespaces));
     for (what, parameters, header) in PLACES.into_iter().skip(skipped) {
         let asked = parameters.iter().filter_map(|name| Some((*name, query.get(name)?)));
         let sent = headers.iter().filter(|(name, _)| name.as_str() == header);

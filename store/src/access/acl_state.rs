@@ -67,7 +67,8 @@ pub struct AclState {
 }
 
 /// What somebody may do.
-#[derive(Debug, Default)]
+#[derive(Debug)]
+#[cfg_attr(test, derive(Default))]
 struct Rights {
     /// No two with different rules have the same one.
     id: (u64, u64),
@@ -76,8 +77,8 @@ struct Rights {
     switch: Option<Switch>,
 }
 
-/// Somebody who asks for something.
-#[derive(Clone, Default)]
+/// Somebody who asks for something. The default one may do nothing.
+#[derive(Clone)]
 pub struct Who {
     rights: Arc<Rights>,
     /// Of the token. Empty: access control is off.
@@ -196,7 +197,7 @@ impl AclState {
     /// `None`: there is no such token.
     pub fn who(&self, secret: &str, now: u64) -> Option<Who> {
         if !self.switch.is_on {
-            return Some(Who::default());
+            return Some(Who::unrestricted());
         }
         let accessor = match secret {
             "" | NOBODY => ANONYMOUS,
@@ -379,7 +380,26 @@ fn own_rules(kind: &str, name: &str) -> Rules {
     Rules::parse(&text).unwrap_or_default()
 }
 
+impl Default for Who {
+    fn default() -> Self {
+        Self::without_token(
+            u64::MAX,
+            Some(Switch { is_on: true, denies: true, lists_need_rule: true }),
+        )
+    }
+}
+
 impl Who {
+    /// Somebody who may do everything: ACLs are off, or the agent itself acts.
+    pub fn unrestricted() -> Self {
+        Self::without_token(0, None)
+    }
+
+    fn without_token(id: u64, switch: Option<Switch>) -> Self {
+        let rights = Arc::new(Rights { id: (0, id), rules: Rules::default(), switch });
+        Self { rights, accessor: String::new(), description: String::new(), seen: None }
+    }
+
     /// A number for what this one may do. Whoever has the same one sees the same answers, which can
     /// be kept. While it is remembered who does what, each token has a number of its own.
     pub fn rights_id(&self) -> (u64, u64) {

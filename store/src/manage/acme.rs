@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::request::{Manage, Managed, PlanContext, Planned, content, delete, done, put};
+use super::{
+    operation::{Handled, commit},
+    request::{Managed, PlanContext, content, delete, put},
+};
 use crate::{
     authority::{Account, AccountKey, REVOCATION_PREFIX},
     state::{Op, own::key},
@@ -17,19 +20,18 @@ const MAX_REVOCATIONS: usize = 10_000;
 /// So many accounts of a token, and revocations, are never forgotten for those of another token.
 const RESERVED_PER_TOKEN: usize = 100;
 
-fn parse(request: &Manage) -> Result<Account, Managed> {
-    let parsed = serde_json::from_slice(&request.body);
-    parsed.map_err(|e| Managed::wrong(format!("the account is wrong: {e}")))
-}
-
-/// Creates an account, or binds it to another token. With the parameter `signer`, the thumbprint
+/// Creates an account, or binds it to another token. With a `signer`, the thumbprint
 /// of its current key, the account gets another key or is deactivated.
-pub(super) fn account(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (id, wanted) = (request.item.as_str(), parse(request)?);
+pub(super) fn account(
+    cx: &PlanContext<'_>,
+    id: &str,
+    wanted: &Account,
+    signer: Option<&str>,
+) -> Handled<bool> {
     let public_key = AccountKey::new(&wanted.key);
     let public_key = public_key.ok_or_else(|| Managed::wrong("the account's key is not valid"))?;
     let entry = cx.entry(KIND, id);
-    let (old, signer) = (entry.map(content::<Account>), request.parameter("signer"));
+    let old = entry.map(content::<Account>);
     let expected = signer.map_or_else(|| public_key.thumbprint(), str::to_owned);
     let is_signer = |old: &Account| old.active_key().is_some_and(|k| k.thumbprint() == expected);
     if !old.as_ref().map_or(signer.is_none(), is_signer) {
@@ -53,7 +55,7 @@ pub(super) fn account(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         let is_useless = |a: &Account| a.is_deactivated() || !has_token(a);
         ops.extend(evict(cx, false, &account.accessor, is_useless)?);
     }
-    done(ops)
+    commit(ops)
 }
 
 /// Fails if a token could get no certificate.
@@ -69,8 +71,8 @@ fn check_token(cx: &PlanContext<'_>, accessor: &str) -> Result<(), Managed> {
 }
 
 /// Records that the certificate with a serial number is revoked. 409: it was already.
-pub(super) fn revoke(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (id, wanted) = (format!("{REVOCATION_PREFIX}{}", request.item), parse(request)?);
+pub(super) fn revoke(cx: &PlanContext<'_>, serial: &str, wanted: &Account) -> Handled<bool> {
+    let id = format!("{REVOCATION_PREFIX}{serial}");
     if cx.entry(KIND, &id).is_some() {
         return Err(Managed { status: 409, body: "the certificate is already revoked".into() });
     }
@@ -78,7 +80,7 @@ pub(super) fn revoke(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let is_expired = |record: &Account| record.revoked_until() < cx.now;
     let evicted = evict(cx, true, &record.accessor, is_expired)?;
     let record = Account { created: cx.now, ..record };
-    done(std::iter::once(put(key(KIND, &id), &record, None)).chain(evicted).collect())
+    commit(std::iter::once(put(key(KIND, &id), &record, None)).chain(evicted).collect())
 }
 
 /// Makes space for a new record of the token `own`, if the accounts or the revocations are at their

@@ -1,6 +1,9 @@
 //! Brings back the CAs of agents from a snapshot.
 
-use super::request::{Manage, Managed, PlanContext, Planned, answer, done};
+use super::{
+    operation::{Handled, commit},
+    request::{Manage, Managed, PlanContext},
+};
 use crate::state::{AGENT_CAS, Key, Op, Verb};
 
 /// Maximum number of CAs in a snapshot. It has only those that are valid.
@@ -10,13 +13,15 @@ const MAX_BYTES: usize = 1 << 20;
 
 /// Adds those that the log does not have. The present ones stay: servers have certificates from
 /// them, and so have clients that are newer than the snapshot.
-pub(super) fn restore(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn restore(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    saved: Vec<(Key, String)>,
+) -> Handled<bool> {
     if request.body.len() > MAX_BYTES {
         return Err(Managed::wrong("the CAs of agents have more than 1 MiB"));
     }
     let unreadable = || Managed::wrong("the CAs of agents cannot be read");
-    let saved: Vec<(Key, String)> =
-        serde_json::from_slice(&request.body).map_err(|_| unreadable())?;
     if saved.len() > MAX_CAS {
         return Err(Managed::wrong(format!("there are more than {MAX_CAS} CAs of agents")));
     }
@@ -32,5 +37,5 @@ pub(super) fn restore(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         let free = keys.find(|key| own.get(key).is_none() && ops.iter().all(|op| op.key != *key));
         ops.push(Op { key: free.ok_or_else(unreadable)?, verb: Verb::Cas(pem.into(), 0, 0) });
     }
-    if ops.is_empty() { answer(&true.into()) } else { done(ops) }
+    commit(ops)
 }

@@ -1,11 +1,13 @@
 //! Certificates for services, and the CA that signs them.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::request::{
-    Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, content, delete, put,
+use super::{
+    operation::{Handled, Step},
+    request::{
+        Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, content, delete, put,
+    },
 };
 use crate::{
     access::{Access, Kind, Who},
@@ -166,75 +168,86 @@ pub(super) fn add(cx: &PlanContext<'_>, new: &Root, life: u64) -> Vec<Op> {
     std::iter::once(put(key("authority", &root.id), &root, None)).chain(removed).collect()
 }
 
-/// Signs a certificate for whoever may change the service. Without a service, it only makes sure
-/// that there is a CA.
-pub(super) fn sign(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let wrong = |e: &str| Managed::wrong(format!("the request for a certificate is wrong: {e}"));
-    let leaf = match request.item.as_str() {
-        "" => None,
-        service => {
-            // Its name in the certificate could be read as that of another service.
-            if let Some(c) = crate::names::uri_delimiter(service) {
-                let what = if c == '/' { "a slash".to_owned() } else { format!("{c:?}") };
-                return Err(wrong(&format!("the name has {what}; rename the service")));
-            }
-            let allowed = cx.who.check_identity(service);
-            allowed.map_err(|e| Managed::denied(e.to_string()))?;
-            let key = STANDARD.decode(&request.body).map_err(|e| wrong(&e.to_string()))?;
-            Some(Leaf { service: service.to_owned(), key, names: Vec::new() })
-        }
-    };
-    signed(cx, request, leaf)
+/// A certificate that the leader has signed.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Certificate {
+    /// With its chain.
+    #[serde(rename = "CertPEM")]
+    pub pem: String,
+}
+
+/// Signs a certificate for whoever may change the service.
+pub(super) fn sign(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    service: String,
+    key: Vec<u8>,
+) -> Handled<Certificate> {
+    // Its name in the certificate could be read as that of another service.
+    if let Some(c) = crate::names::uri_delimiter(&service) {
+        let what = if c == '/' { "a slash".to_owned() } else { format!("{c:?}") };
+        return Err(Managed::wrong(format!(
+            "the request for a certificate is wrong: the name has {what}; rename the service"
+        )));
+    }
+    cx.who.check_identity(&service)?;
+    let leaf = Leaf { service, key, names: Vec::new() };
+    signed(cx, request, Some(leaf).filter(|leaf| !leaf.service.is_empty()))
 }
 
 /// Signs a certificate for an ACME client, if its token has the rights that the agent names.
-pub(super) fn sign_names(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let wanted: AcmeLeaf = serde_json::from_slice(&request.body)
-        .map_err(|e| Managed::wrong(format!("the request for a certificate is wrong: {e}")))?;
-    let account = request.parameter("account").and_then(|id| cx.acls.accounts().get(id));
+pub(super) fn sign_names(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    wanted: AcmeLeaf,
+    account: Option<String>,
+) -> Handled<Certificate> {
+    let account = account.and_then(|id| cx.acls.accounts().get(&id));
     if account.is_some_and(Account::is_deactivated) {
         return Err(Managed::denied("this account was deactivated"));
     }
     let who = match cx.acls.is_on() {
         true => cx.acls.owner(&wanted.accessor, cx.now),
-        false => Some(Who::default()),
+        false => Some(Who::unrestricted()),
     };
     let none = || Managed::denied("the token of this account does not exist");
     let who = who.ok_or_else(none)?;
     let all = wanted.services.iter().map(|name| (Kind::Service, name));
     let mut all = all.chain(wanted.nodes.iter().map(|name| (Kind::Node, name)));
-    let allowed = all.try_for_each(|(kind, name)| who.check(kind, name, Access::Write));
-    allowed.map_err(|e| Managed::denied(e.to_string()))?;
+    all.try_for_each(|(kind, name)| who.check(kind, name, Access::Write))?;
     let service = wanted.names.first().cloned().unwrap_or_default();
     signed(cx, request, Some(Leaf { service, key: wanted.key, names: wanted.names }))
 }
 
-fn signed(cx: &PlanContext<'_>, request: &Manage, leaf: Option<Leaf>) -> Planned {
+/// Without a leaf, it only makes sure that there is a CA.
+pub(super) fn signed(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    leaf: Option<Leaf>,
+) -> Handled<Certificate> {
     let order = order(cx, request, &settings(cx), leaf);
     if order.leaf.is_none() && !order.replaces {
-        return Ok(Plan::Answer(Managed::done()));
+        return Ok(Step::Plan(Plan::Answer(Managed::done())));
     }
     let Some(made) = made(request, &order) else {
-        return Ok(Plan::Ask(Box::new(Question::Sign(order))));
+        return Ok(Step::Plan(Plan::Ask(Box::new(Question::Sign(order)))));
     };
-    let done = Managed::json(&json!({ "CertPEM": made.certificate }));
-    Ok(match &made.root {
+    let ops = match &made.root {
         Some(root) => {
             // Requests at the same time must not make a CA each, so all change this entry.
             let only = put(key("ca", "latest"), &root.id, cx.entry("ca", "latest"));
-            Plan::Write([vec![only], add(cx, root, order.lifetimes.1)].concat(), Then::Answer(done))
+            [vec![only], add(cx, root, order.lifetimes.1)].concat()
         }
+        None if cx.keeper(CA).is_some() => Vec::new(),
         // The lifetime may have been longer when the old CA signed.
-        None => match retire(cx, order.lifetimes.1.max(3 * DAY)) {
-            ops if ops.is_empty() || cx.keeper(CA).is_some() => Plan::Answer(done),
-            ops => Plan::Write(ops, Then::Answer(done)),
-        },
-    })
+        None => retire(cx, order.lifetimes.1.max(3 * DAY)),
+    };
+    Ok(Step::Done(ops, Certificate { pem: made.certificate.clone() }))
 }
 
 /// What has to be done first if there is no CA, or another one has to take its place.
 pub(super) fn prepare(cx: &PlanContext<'_>, request: &Manage) -> Result<Option<Plan>, Managed> {
-    Ok(match signed(cx, request, None)? {
+    Ok(match signed(cx, request, None)?.into_plan() {
         Plan::Answer(_) => None,
         Plan::Write(ops, _) => Some(Plan::Write(ops, Then::Answer(Managed::json(&json!({}))))),
         plan => Some(plan),

@@ -218,18 +218,6 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     Ok(if ops.is_empty() { Plan::Answer(done) } else { Plan::Write(ops, Then::Answer(done)) })
 }
 
-/// The request that writes an entry of a configuration file, unless there is one with its name.
-pub(crate) fn first(body: &[u8], random: [u8; 32]) -> Manage {
-    Manage {
-        method: "PUT".into(),
-        path: "/v1/config".into(),
-        query: vec![("cas".into(), "0".into())],
-        body: body.to_vec(),
-        random,
-        ..Manage::default()
-    }
-}
-
 /// Checks an entry of a configuration file, in JSON.
 ///
 /// # Errors
@@ -238,7 +226,7 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
     let cx = PlanContext {
         state: &State::default(),
         acls: &AclState::default(),
-        who: &Who::default(),
+        who: &Who::unrestricted(),
         secret: "",
         now: 0,
         reset: None,
@@ -247,7 +235,8 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
         has_old_server: false,
         copying: &ReplicationStatus::default(),
     };
-    write(&cx, &first(body, [0; 32])).map(drop).map_err(|refused| refused.body)
+    let request = Manage { body: body.to_vec(), ..Manage::default() };
+    write(&cx, &request).map(drop).map_err(|refused| refused.body)
 }
 
 /// Deletes an entry if there is one, with `cas` only if it has this index.

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     invitation::{self, InvitationTerms, check_name},
-    request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
+    operation::{Handled, Step, commit},
+    request::{Manage, Managed, PlanContext, content, delete, put},
 };
 use crate::{
     access::{
@@ -41,15 +42,6 @@ pub struct HostRequest {
 }
 
 shows!(HostRequest { node });
-
-impl HostRequest {
-    /// The request for the leader. `is_alive`: whether the member with its name is, if any.
-    pub fn for_leader(&self, is_alive: Option<bool>, random: [u8; 32]) -> Manage {
-        let (method, path) = ("PUT".into(), "/v1/quorate/host".into());
-        let body = serde_json::to_vec(&(self, is_alive)).unwrap_or_default();
-        Manage { method, path, body, random, ..Manage::default() }
-    }
-}
 
 /// An enrolled host.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -160,9 +152,11 @@ fn accessor(
 }
 
 /// Enrolls a host. It replaces one with the same name that is no longer alive.
-pub(super) fn enroll(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (wanted, is_alive): (HostRequest, Option<bool>) =
-        serde_json::from_slice(&request.body).map_err(|e| Managed::wrong(e.to_string()))?;
+pub(super) fn enroll(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    (wanted, is_alive): (HostRequest, Option<bool>),
+) -> Handled<bool> {
     check_name("node", &wanted.node).map_err(Managed::wrong)?;
     let is_distinct = |secret: &String| is_uuid(secret) && *secret != wanted.token;
     if !is_uuid(&wanted.token) || !wanted.management.iter().all(is_distinct) {
@@ -175,7 +169,7 @@ pub(super) fn enroll(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let entry = cx.entry(KIND, &node);
     let old = entry.map(EnrolledHost::of).unwrap_or_default();
     if old.has_sent(cx, &wanted) {
-        return answer(&true.into());
+        return commit(Vec::new());
     }
     let (terms, used) = admit(cx, (&wanted, is_alive), &old)?;
     let known = [old.management.as_deref().unwrap_or_default(), cx.who.accessor()];
@@ -190,7 +184,7 @@ pub(super) fn enroll(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     ops.push(put(key(KIND, &host.node), &host, entry));
     let mut replaced = entry.map(EnrolledHost::removal).unwrap_or_default();
     replaced.retain(|removal| ops.iter().all(|op| op.key != removal.key));
-    done(ops.into_iter().chain(replaced).chain(used).collect())
+    commit(ops.into_iter().chain(replaced).chain(used).collect())
 }
 
 /// What writes the tokens and the policy of a host.
@@ -228,9 +222,9 @@ fn credentials(
 }
 
 /// Deletes the tokens of a host. The answer says whether it was enrolled.
-pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Planned {
+pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
     match cx.entry(KIND, &node.to_ascii_lowercase()) {
-        Some(entry) => done(EnrolledHost::removal(entry)),
-        None => answer(&false.into()),
+        Some(entry) => commit(EnrolledHost::removal(entry)),
+        None => Ok(Step::Done(Vec::new(), false)),
     }
 }

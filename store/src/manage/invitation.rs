@@ -4,9 +4,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    request::{
-        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, delete, done, put,
-    },
+    operation::{Handled, Step},
+    request::{Managed, PlanContext, Planned, answer, content, delete, done, put},
     token::time,
 };
 use crate::{
@@ -39,13 +38,6 @@ pub struct InvitationTerms {
 }
 
 impl InvitationTerms {
-    /// The request that creates the invitation with this secret.
-    pub fn request(&self, secret: &str) -> Manage {
-        let (method, path) = ("PUT".into(), "/v1/quorate/invitation/{}".into());
-        let body = serde_json::to_vec(self).unwrap_or_default();
-        Manage { method, path, item: hash(secret), body, ..Manage::default() }
-    }
-
     fn check(&self) -> Result<(), String> {
         if !(1000..=365 * DAY_MS).contains(&self.ttl_ms) {
             return Err("the TTL of an invitation must be from 1s to 8760h".into());
@@ -122,11 +114,9 @@ impl Invitation {
     }
 }
 
-pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let terms: InvitationTerms =
-        serde_json::from_slice(&request.body).map_err(|e| Managed::wrong(e.to_string()))?;
+pub(super) fn create(cx: &PlanContext<'_>, hash: String, terms: InvitationTerms) -> Handled<Value> {
     terms.check().map_err(Managed::wrong)?;
-    let (hash, expires) = (request.item.clone(), cx.now + terms.ttl_ms);
+    let expires = cx.now + terms.ttl_ms;
     let new = Invitation { hash, terms, expires, ..Invitation::default() };
     if new.hash.len() != 64 || cx.entry(KIND, new.id()).is_some() {
         return Err(Managed::wrong("the secret of the invitation cannot be used; try again"));
@@ -141,7 +131,7 @@ pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         return Err(Managed::wrong(format!("{MAX_INVITATIONS} invitations are open; revoke some")));
     }
     ops.push(put(key(KIND, new.id()), &new, None));
-    Ok(Plan::Write(ops, Then::Answer(Managed::json(&new.json(cx.now)))))
+    Ok(Step::Done(ops, new.json(cx.now)))
 }
 
 pub(super) fn list(cx: &PlanContext<'_>) -> Planned {

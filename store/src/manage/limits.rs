@@ -6,7 +6,7 @@
 
 use serde_json::Value;
 
-use super::request::{Manage, Managed, Plan, PlanContext, Planned, Question, content};
+use super::request::{Manage, Managed, Plan, PlanContext, Planned, Question, Then, content};
 use crate::{
     limits::{
         LimitError, MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_certificate_names, check_length,
@@ -38,7 +38,8 @@ pub(super) fn check(cx: &PlanContext<'_>, request: &Manage, plan: Plan) -> Plann
     let checked = match &plan {
         // The primary datacenter has checked what is replicated from it. And an operator who has
         // lost all tokens needs a new one to delete others.
-        Plan::Write(..) if request.news.is_some() || request.path == "/v1/acl/bootstrap" => Ok(()),
+        Plan::Write(..) if request.news.is_some() => Ok(()),
+        Plan::Write(_, Then::ShowFirst(_)) => Ok(()),
         Plan::Write(ops, _) => check_write(cx, ops),
         Plan::Ask(question) => check_question(question).map_err(|e| e.to_string()),
         _ => Ok(()),

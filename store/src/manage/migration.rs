@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::request::{
-    Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, delete, done, put,
+use super::{
+    operation::{Handled, Step, commit},
+    request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
 };
 use crate::{
     access::{Access, Kind},
@@ -40,16 +41,16 @@ fn unchanged(record: &Entry) -> Op {
     Op { key: RECORD.into(), verb: Verb::CheckIndex(record.modify_index) }
 }
 
-fn host_key(request: &Manage) -> Key {
-    format!("{MOVED}{}", request.item.to_lowercase()).into()
+fn host_key(node: &str) -> Key {
+    format!("{MOVED}{}", node.to_lowercase()).into()
 }
 
-pub(super) fn progress(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let has_moved = cx.state.own().get(&host_key(request)).is_some();
+pub(super) fn progress(cx: &PlanContext<'_>, node: &str) -> Handled<Progress> {
+    let has_moved = cx.state.own().get(&host_key(node)).is_some();
     let is_stalled = current(cx).is_stalled || cx.has_old_server;
     let is_late = |m: Migration| m.begun > m.progress.copied || !m.copy_error.is_empty();
     let is_behind = is_stalled || cx.state.own().get(RECORD).map(content).is_some_and(is_late);
-    answer(&json!(Progress { has_moved, is_stalled, is_behind, ..current(cx) }))
+    Ok(Step::Done(Vec::new(), Progress { has_moved, is_stalled, is_behind, ..current(cx) }))
 }
 
 pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
@@ -98,11 +99,11 @@ pub(super) fn start(cx: &PlanContext<'_>) -> Planned {
 
 /// An agent has got a start with a management token of Consul that no copy has brought. The old
 /// token may be deleted, so the leader copies with the new one.
-pub(super) fn replace_token(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn replace_token(cx: &PlanContext<'_>, secret: &[u8]) -> Handled<bool> {
     let (mut migration, entry) = running(cx)?;
-    migration.token = String::from_utf8_lossy(&request.body).into();
+    migration.token = String::from_utf8_lossy(secret).into();
     migration.progress.is_stalled = true;
-    done(vec![put(RECORD.into(), &migration, Some(entry))])
+    commit(vec![put(RECORD.into(), &migration, Some(entry))])
 }
 
 pub(super) fn finish(cx: &PlanContext<'_>, request: &Manage) -> Planned {
@@ -123,42 +124,41 @@ pub(super) fn finish(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 }
 
 /// A host has moved, or is about to go back.
-pub(super) fn host(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let allowed = cx.who.check(Kind::Agent, &request.item, Access::Write);
-    allowed.map_err(|e| Managed::denied(e.to_string()))?;
+pub(super) fn host(cx: &PlanContext<'_>, node: &str, has_moved: bool) -> Handled<bool> {
+    cx.who.check(Kind::Agent, node, Access::Write)?;
     let (migration, entry) = running(cx)?;
-    let key = host_key(request);
-    let change = match (&*request.method, migration.handover_timeout_ms) {
-        ("PUT", _) => Op { key, verb: Verb::Set("true".into(), 0) },
+    let key = host_key(node);
+    let change = match (has_moved, migration.handover_timeout_ms) {
+        (true, _) => Op { key, verb: Verb::Set("true".into(), 0) },
         (_, None) => delete(key),
         _ => return Err(Managed::wrong("the handover has begun; see 'quorate migrate status'")),
     };
-    done(vec![unchanged(entry), change])
+    commit(vec![unchanged(entry), change])
 }
 
 /// An agent has found that clients reach Consul again. A handover begins anew, and notices it.
-pub(super) fn lose_host(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn lose_host(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
     let (mut migration, entry) = running(cx)?;
     migration.begun += 1;
-    done(vec![put(RECORD.into(), &migration, Some(entry)), delete(host_key(request))])
+    commit(vec![put(RECORD.into(), &migration, Some(entry)), delete(host_key(node))])
 }
 
 /// An agent has a write that the last snapshot may lack. That snapshot no longer counts.
-pub(super) fn delay(cx: &PlanContext<'_>) -> Planned {
+pub(super) fn delay(cx: &PlanContext<'_>) -> Handled<bool> {
     let (mut migration, entry) = running(cx)?;
     if migration.progress.phase == Phase::Forwarding {
-        return answer(&true.into());
+        return commit(Vec::new());
     }
     migration.progress.phase = Phase::Draining;
     // Only another value gets another index.
     migration.begun += 1;
-    done(vec![put(RECORD.into(), &migration, Some(entry))])
+    commit(vec![put(RECORD.into(), &migration, Some(entry))])
 }
 
 /// Answers with the number of a copy that has not begun yet.
-pub(super) fn want_copy(cx: &PlanContext<'_>) -> Planned {
+pub(super) fn want_copy(cx: &PlanContext<'_>) -> Handled<u64> {
     let (migration, entry) = running(cx)?;
-    let number = json!(migration.begun + 1);
+    let number = migration.begun + 1;
     let want = Op { key: WANTED.into(), verb: Verb::Set(number.to_string().into(), 0) };
-    Ok(Plan::Write(vec![unchanged(entry), want], Then::Answer(Managed::json(&number))))
+    Ok(Step::Done(vec![unchanged(entry), want], number))
 }

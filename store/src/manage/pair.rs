@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::request::{Manage, PlanContext, Planned, answer, decoding, delete, done, put};
+use super::{
+    operation::{Handled, commit},
+    request::{PlanContext, delete, put},
+};
 use crate::{
     pairs::{Pair, Sighting, id},
     state::{Key, Op, own::key},
@@ -12,9 +15,7 @@ use crate::{
 const MAX_REMOVED_PAIRS: usize = 500;
 
 /// Adds what an agent has seen, and removes what has expired. The agent has checked the rights.
-pub(super) fn add(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let seen: Vec<Sighting> =
-        serde_json::from_slice(&request.body).map_err(|e| decoding("Pairs")(e.to_string()))?;
+pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
     let (pairs, now) = (cx.acls.pairs(), cx.now / 1000);
     let place = |pair: &Pair<'_>| key("pair", &id(pair.source, pair.destination));
     let write = |pair: &Pair<'_>| {
@@ -22,14 +23,14 @@ pub(super) fn add(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         let known = cx.state.own().get(&key);
         put(key, &pair.times, known)
     };
-    let mut ops: Vec<Op> = pairs.changes(&seen, now).iter().map(write).collect();
+    let mut ops: Vec<Op> = pairs.changes(seen, now).iter().map(write).collect();
     if ops.is_empty() {
-        return answer(&true.into());
+        return commit(ops);
     }
     let written: BTreeSet<Key> = ops.iter().map(|op| op.key.clone()).collect();
     let expired = pairs.expired(now).map(|pair| place(&pair));
     // At least as many as are new, so that the log never has more than the limit.
     let most = written.len().max(MAX_REMOVED_PAIRS);
     ops.extend(expired.filter(|key| !written.contains(key)).take(most).map(delete));
-    done(ops)
+    commit(ops)
 }

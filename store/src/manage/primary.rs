@@ -15,16 +15,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::{
     ca::{self, CA},
     intention, names,
-    request::{
-        Group, Manage, Managed, News, Plan, PlanContext, Planned, Then, answer, content, decoding,
-        delete, mark,
-    },
+    operation::{Handled, Step},
+    request::{Group, Manage, News, PlanContext, Planned, answer, content, delete, mark},
     token,
 };
 use crate::{
@@ -34,7 +32,6 @@ use crate::{
     },
     encoding::hex,
     state::{Key, Op, Verb, own::ACL_PREFIX},
-    text::fields,
 };
 
 /// What is copied of tokens.
@@ -42,7 +39,7 @@ const TOKENS: [&str; 3] = ["policy", "role", "token"];
 /// What is copied for connections between services. Without access control, the last one is not.
 const CONNECTIONS: [&str; 3] = ["intention", "config", CA];
 /// The mark of a copy of intentions and config entries.
-const RULES: &str = "rules";
+pub(super) const RULES: &str = "rules";
 /// The length of the part of an ID that names a group.
 const GROUP_PREFIX_LENGTH: usize = 2;
 /// Size of an answer in bytes. What is left out comes with the next one.
@@ -50,9 +47,27 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The tokens that somebody has used in a copy, and what it has for them.
 #[derive(Default, Serialize, Deserialize)]
-struct Used {
-    secrets: Vec<String>,
-    digests: BTreeMap<String, String>,
+pub struct Used {
+    /// Their secrets.
+    pub secrets: Vec<String>,
+    digests: Digests,
+}
+
+/// The digest of each group.
+pub type Digests = BTreeMap<String, String>;
+/// The groups that differ.
+pub type Groups = BTreeMap<String, Group>;
+
+/// What the leader of a copy says.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Followed {
+    /// Whether there was something new.
+    Applied(bool),
+    /// What a partial copy has.
+    Used(Used),
+    /// What a whole copy has.
+    Digests(Digests),
 }
 
 fn kind(name: &str) -> &str {
@@ -98,24 +113,21 @@ fn digest(group: &Group) -> String {
     hex(&hash.finalize()[..8])
 }
 
-/// What the copy of another datacenter lacks. The body has its digests.
-pub(super) fn compare(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    differing(groups(cx, &TOKENS, |_| true), &digests(request)?)
-}
-
-fn digests(request: &Manage) -> Result<BTreeMap<String, String>, Managed> {
-    let theirs = fields::object(&request.body).map_err(decoding("Digests"))?;
-    let text = |(name, digest): (String, Value)| Some((name, digest.as_str()?.to_owned()));
-    Ok(theirs.into_iter().filter_map(text).collect())
+/// What the copy of another datacenter lacks.
+pub(super) fn compare(cx: &PlanContext<'_>, theirs: &Digests) -> Handled<Groups> {
+    differing(groups(cx, &TOKENS, |_| true), theirs)
 }
 
 /// The same for connections between services.
-pub(super) fn compare_connections(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let mut theirs = digests(request)?;
+pub(super) fn compare_connections(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    mut theirs: Digests,
+) -> Handled<Groups> {
     if cx.acls.is_on() {
         // They need one to sign with. It comes with the next answer.
         if let Some(plan) = ca::prepare(cx, request)? {
-            return Ok(plan);
+            return Ok(Step::Plan(plan));
         }
         return differing(groups(cx, &CONNECTIONS, |_| true), &theirs);
     }
@@ -125,11 +137,9 @@ pub(super) fn compare_connections(cx: &PlanContext<'_>, request: &Manage) -> Pla
 }
 
 /// The same for a copy that has only what belongs to tokens whose secrets it knows.
-pub(super) fn compare_used(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let Used { secrets, digests } = serde_json::from_slice(&request.body)
-        .map_err(|e| Managed::wrong(format!("Tokens decoding failed: {e}")))?;
-    let belongings = belongings(cx, &secrets);
-    differing(groups(cx, &TOKENS, |name| belongings.contains(name)), &digests)
+pub(super) fn compare_used(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups> {
+    let belongings = belongings(cx, &used.secrets);
+    differing(groups(cx, &TOKENS, |name| belongings.contains(name)), &used.digests)
 }
 
 /// The names of the tokens with these secrets, and of their roles and policies.
@@ -160,7 +170,7 @@ fn belongings(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
     names
 }
 
-fn differing(mut ours: BTreeMap<String, Group>, theirs: &BTreeMap<String, String>) -> Planned {
+fn differing(mut ours: Groups, theirs: &Digests) -> Handled<Groups> {
     for group in theirs.keys() {
         ours.entry(group.clone()).or_default();
     }
@@ -171,19 +181,22 @@ fn differing(mut ours: BTreeMap<String, Group>, theirs: &BTreeMap<String, String
         size += group.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>();
         is_next
     });
-    answer(&json!(ours))
+    Ok(Step::Done(Vec::new(), ours))
 }
 
-/// Says what this copy has, and takes over what the primary datacenter has said. With the parameter
-/// `used`, this is about the tokens that somebody has used here.
-pub(super) fn follow(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let is_partial = request.parameter("used").is_some();
+/// Says what this copy has, and takes over what the primary datacenter has said. `is_partial`:
+/// this is about the tokens that somebody has used here.
+pub(super) fn follow(
+    cx: &PlanContext<'_>,
+    news: Option<&News>,
+    is_partial: bool,
+) -> Handled<Followed> {
     let is_marked = |name: &str| cx.state.own().get(&mark(name)).is_some();
     let ours = groups(cx, &TOKENS, |name| !is_partial || is_marked(name));
-    let Some(News::Groups(news)) = request.news.as_deref() else {
+    let Some(News::Groups(news)) = news else {
         let digests = ours.iter().map(|(name, group)| (name.clone(), digest(group))).collect();
         if !is_partial {
-            return answer(&json!(digests));
+            return Ok(Step::Done(Vec::new(), Followed::Digests(digests)));
         }
         let tokens = ours.values().flatten().filter(|(name, _)| name.starts_with("token/"));
         let secret = |(_, text): (&String, &String)| {
@@ -191,7 +204,7 @@ pub(super) fn follow(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         };
         let mut secrets: Vec<String> = tokens.filter_map(secret).collect();
         secrets.push(NOBODY.into());
-        return answer(&json!(Used { secrets, digests }));
+        return Ok(Step::Done(Vec::new(), Followed::Used(Used { secrets, digests })));
     };
     // What everybody may do here counts before what they may do there.
     let stays = |name: &str| {
@@ -225,18 +238,16 @@ pub(super) fn follow(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             }
         }
     }
-    // Whether there was something new.
-    let done = Managed::json(&json!(!ops.is_empty()));
-    Ok(if ops.is_empty() { Plan::Answer(done) } else { Plan::Write(ops, Then::Answer(done)) })
+    let applied = Followed::Applied(!ops.is_empty());
+    Ok(Step::Done(ops, applied))
 }
 
 /// The same as [`follow`] for connections between services.
-pub(super) fn follow_connections(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> Handled<Followed> {
     let ours = groups(cx, &CONNECTIONS, |_| true);
-    let Some(News::Groups(news)) = request.news.as_deref() else {
-        let digests: BTreeMap<_, _> =
-            ours.iter().map(|(name, group)| (name, digest(group))).collect();
-        return answer(&json!(digests));
+    let Some(News::Groups(news)) = news else {
+        let digests = ours.iter().map(|(name, group)| (name.clone(), digest(group))).collect();
+        return Ok(Step::Done(Vec::new(), Followed::Digests(digests)));
     };
     let none = Group::new();
     let (mut old, mut new) = (BTreeMap::new(), BTreeMap::new());
@@ -265,33 +276,17 @@ pub(super) fn follow_connections(cx: &PlanContext<'_>, request: &Manage) -> Plan
     let marks = [(RULES, true), (CA, has_ca)].into_iter().filter(|(_, is)| *is);
     let marks = marks.map(|(name, _)| mark(name));
     ops.extend(marks.filter(|key| cx.state.own().get(key).is_none()).map(|key| set(key, "")));
-    let done = Managed::json(&json!(!ops.is_empty()));
-    Ok(if ops.is_empty() { Plan::Answer(done) } else { Plan::Write(ops, Then::Answer(done)) })
+    let applied = Followed::Applied(!ops.is_empty());
+    Ok(Step::Done(ops, applied))
 }
 
-/// Whether the primary datacenter has to answer a request about connections, because this one has a
-/// copy of its rules.
-pub(super) fn is_asked_for_rules(cx: &PlanContext<'_>, request: &Manage) -> bool {
-    request.changes_rules() && cx.keeper(RULES).is_some()
+pub(super) fn creates_local_token(_: &PlanContext<'_>, request: &Manage) -> bool {
+    token::is_for_here(&request.body)
 }
 
-/// Whether the primary datacenter has to answer a request. `path`: without `/v1/acl/`.
-pub(super) fn is_asked(cx: &PlanContext<'_>, request: &Manage, path: &str) -> bool {
-    let is_local =
-        |id: &str| cx.entry("token", id).is_some_and(|entry| content::<Token>(entry).is_local);
-    cx.primary.is_some()
-        && match (request.method.as_str(), path) {
-            ("GET", _) => false,
-            ("PUT", "token") => !token::is_for_here(&request.body),
-            (_, "token/{}") => !is_local(request.item.trim_end_matches("/clone")),
-            (_, path) => {
-                let start = path.split('/').next().unwrap_or_default();
-                matches!(
-                    start,
-                    "bootstrap" | "clone" | "create" | "destroy" | "policy" | "role" | "update"
-                )
-            }
-        }
+pub(super) fn names_local_token(cx: &PlanContext<'_>, request: &Manage) -> bool {
+    let entry = cx.entry("token", request.item.trim_end_matches("/clone"));
+    entry.is_some_and(|entry| content::<Token>(entry).is_local)
 }
 
 /// `GET /v1/acl/replication`: how the copy is.

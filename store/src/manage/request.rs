@@ -9,7 +9,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    access::{AclState, Who},
+    access::{AclState, Denied, Who},
     authority::{Made, Order},
     debug::shows,
     login,
@@ -135,12 +135,6 @@ impl Manage {
         self.method == "GET"
     }
 
-    /// Whether it changes intentions or config entries.
-    pub fn changes_rules(&self) -> bool {
-        let starts = ["/v1/config", "/v1/connect/intentions"];
-        !self.is_read() && starts.iter().any(|start| self.path.starts_with(start))
-    }
-
     pub(super) fn parameter(&self, name: &str) -> Option<&str> {
         let (_, value) = self.query.iter().find(|(key, _)| key == name)?;
         Some(value).filter(|value| !value.is_empty()).map(String::as_str)
@@ -189,6 +183,12 @@ impl Managed {
     /// The client lacks a right.
     pub(super) fn denied(what: impl Into<String>) -> Self {
         Self { status: 403, body: what.into() }
+    }
+}
+
+impl From<Denied> for Managed {
+    fn from(e: Denied) -> Self {
+        Self::denied(e.to_string())
     }
 }
 

@@ -1,251 +1,399 @@
-//! The table of requests that only the leader can answer. Agents offer them over HTTP, and pass
-//! them on as [`Manage`].
+//! The table of requests that only the leader can answer: the operations of agents, and the routes
+//! that agents offer over HTTP and pass on as [`Manage`].
 
 use quorate_core::NodeId;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
-    acme, address, agent_ca, autopilot, binding, ca, config, host, intention, invitation,
-    legacy_acl, limits, login, method, migration, names, pair, policy, primary, query,
-    request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done},
-    role, suggest, template, token,
+    acme, address, agent_ca, autopilot, binding, ca, config,
+    host::{self, HostRequest},
+    intention,
+    invitation::{self, InvitationTerms},
+    legacy_acl, login, method, migration, names,
+    operation::{self, Handled, Step},
+    pair, policy, primary, query,
+    request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, delete, done},
+    role,
+    route::{
+        Owner::{Here, Primary, PrimaryUnless},
+        Right::{Acl, Operator, Public, Token},
+        Route,
+    },
+    suggest, template, token,
 };
 use crate::{
     access::{
-        Access::{self, Read, Write},
-        Denied, Whole,
+        Access::{Read, Write},
+        Need, records,
     },
-    state::{
-        migration::{IN_CONSUL, is_copied},
-        own::key,
-    },
+    authority::{Account, AcmeLeaf},
+    pairs::Sighting,
+    state::{Key, migration::Progress, own::key},
 };
-use Right::{Acl, Operator, Public, Token};
 
-/// What a caller needs. The leader checks it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
-    /// Nothing: any token will do, even one that does not exist, such as an old one in the
-    /// environment.
-    Public,
-    /// A token that exists, or none. The handler knows what it has to allow.
-    Token,
-    /// Tokens, policies and roles.
-    Acl(Access),
-    /// The servers of the cluster.
-    Operator(Access),
-}
+pub use super::{
+    ca::Certificate,
+    operation::{Operation, Refusal},
+    primary::{Digests, Followed, Groups, Used},
+    route::{Effect, Forwarding, Subject},
+    token::OwnToken,
+};
 
-/// An entry of the table.
-#[derive(Debug)]
-pub struct Route {
-    /// The method, such as `GET`.
-    pub method: &'static str,
-    /// The path, with the name of its variable part, such as `/v1/acl/role/{*id}`.
-    pub pattern: &'static str,
-    /// What the caller needs.
-    pub right: Right,
-    plan: fn(&PlanContext<'_>, &Manage) -> Planned,
-    /// What the request does. Empty: only agents send it, clients cannot.
-    pub about: &'static str,
-}
-
-impl Route {
-    /// The path of a [`Manage`].
-    pub fn path(&self) -> String {
-        let Some((head, rest)) = self.pattern.split_once('{') else { return self.pattern.into() };
-        let (_, tail) = rest.split_once('}').unwrap_or_default();
-        format!("{head}{{}}{tail}")
-    }
-
-    fn is_for(&self, request: &Manage) -> bool {
-        self.method == request.method && self.path() == request.path
-    }
-
-    /// What to do about a request, if the caller has the right for it.
-    fn plan(&self, cx: &PlanContext<'_>, request: &Manage) -> Planned {
-        if let Some(path) = request.path.strip_prefix("/v1/acl/") {
-            if !cx.acls.is_on() {
-                return Err(Managed { status: 401, body: "ACL support disabled".into() });
-            }
-            let is_asked = primary::is_asked(cx, request, path);
-            if let Some(primary) = cx.primary.filter(|_| is_asked) {
-                return Ok(Plan::Pass(primary.to_owned()));
-            }
-        }
-        let primary = cx.primary.filter(|_| primary::is_asked_for_rules(cx, request));
-        if let Some(primary) = primary {
-            return Ok(Plan::Pass(primary.to_owned()));
-        }
-        let allowed = match self.right {
-            Public | Token => Ok(()),
-            Acl(access) => cx.who.check_whole(Whole::Acl, access),
-            Operator(access) => cx.who.check_whole(Whole::Operator, access),
-        };
-        allowed.map_err(|e: Denied| Managed::denied(e.to_string()))?;
-        let is_change = !self.about.is_empty() && !request.is_read();
-        if is_change && is_copied(self.pattern) && cx.state.is_migrating() {
-            return Err(Managed::failed(IN_CONSUL));
-        }
-        limits::check(cx, request, names::reclaim(cx, (self.plan)(cx, request)?))
-    }
-}
-
+/// A row has the fields of [`Route`] in their order. That of an operation begins with its type: the
+/// arguments with their places in the encoding, and the result. Its handler sees the arguments.
 macro_rules! routes {
-    ($($method:ident $pattern:literal $right:expr => $plan:expr, $about:literal;)+) => {
+    (@row $method:ident $pattern:literal $right:expr, $effect:ident, $forwarding:ident,
+        $subject:ident, $owner:expr => $handler:expr, $about:literal) => {
+        Route {
+            method: stringify!($method), pattern: $pattern, right: $right, effect: Effect::$effect,
+            forwarding: Forwarding::$forwarding, subject: Subject::$subject, owner: $owner,
+            handler: $handler, about: $about,
+        }
+    };
+    ($(#[$doc:meta] $name:ident { $($field:ident: $type:ty as $place:ident),* } -> $output:ty =
+        $m:ident $p:literal $r:expr, $e:ident, $f:ident, $s:ident, $o:expr => $h:expr, $a:literal;)+
+    @http $($method:ident $pattern:literal $right:expr, $effect:ident, $forwarding:ident,
+        $subject:ident, $owner:expr => $handler:expr, $about:literal;)+) => {
+        $(#[$doc]
+        #[allow(missing_docs)]
+        pub struct $name { $(pub $field: $type),* }
+
+        impl $name {
+            /// Its row.
+            #[allow(unused_variables)]
+            pub const ROUTE: Route = routes!(@row $m $p $r, $e, $f, $s, $o => |cx, request| {
+                $(let $field: $type = (operation::$place().read)(request, stringify!($field))?;)*
+                handle::<$output>(cx, request, $h)
+            }, $a);
+        }
+
+        impl Operation for $name {
+            type Output = $output;
+
+            #[allow(unused_mut)]
+            fn encode(self, random: [u8; 32]) -> Manage {
+                let mut request = Self::ROUTE.request(random);
+                $((operation::$place().write)(&mut request, stringify!($field), self.$field);)*
+                request
+            }
+        })+
+
         /// All requests that only the leader can answer.
-        pub static ROUTES: &[Route] = &[$(Route {
-            method: stringify!($method),
-            pattern: $pattern,
-            right: $right,
-            plan: $plan,
-            about: $about,
-        },)+];
+        pub static ROUTES: &[Route] = &[$($name::ROUTE,)+ $(routes!(@row $method $pattern $right,
+            $effect, $forwarding, $subject, $owner => $handler, $about),)+];
     };
 }
 
+fn handle<T: serde::Serialize>(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    handler: impl FnOnce(&PlanContext<'_>, &Manage) -> Handled<T>,
+) -> Planned {
+    handler(cx, request).map(Step::into_plan)
+}
+
 routes! {
-    GET "/v1/query" Token => |a, _| query::list(a), "all prepared queries";
-    POST "/v1/query" Token => |a, r| query::write(a, r, ""), "store a prepared query";
-    GET "/v1/query/{id}" Token => |a, r| query::read(a, &r.item), "one prepared query";
-    PUT "/v1/query/{id}" Token => |a, r| query::write(a, r, &r.item), "change a prepared query";
-    DELETE "/v1/query/{id}" Token => |a, r| query::remove(a, &r.item), "delete a prepared query";
-    GET "/v1/query/{id}/explain" Token => |a, r| query::explain(a, &r.item),
-        "what a prepared query asks for, with the texts of its template filled in";
-    PUT "/v1/config" Token => config::write,
-        "write a config entry, such as all intentions for a service; `?cas=`";
-    GET "/v1/config/{*kind}" Token => |a, r| config::read(a, &r.item),
-        "the config entries of a kind, or the one with a kind and a name";
-    DELETE "/v1/config/{*kind}" Token => config::remove,
-        "delete a config entry; `?cas=`";
-    GET "/v1/connect/ca/configuration" Operator(Read) => |a, _| ca::read(a),
-        "how certificates for services are signed";
-    PUT "/v1/connect/ca/configuration" Operator(Write) => ca::write, "change it";
-    POST "/v1/connect/ca/sign/{*service}" Token => ca::sign, "";
-    POST "/v1/connect/ca/sign" Token => ca::sign, "";
-    POST "/v1/connect/address/{*service}" Public => address::give, "";
-    POST "/v1/connect/replicate" Acl(Write) => primary::compare_connections,
-        "what the copy of another datacenter lacks: rules and authorities for connections";
-    POST "/v1/connect/follow" Token => primary::follow_connections, "";
-    POST "/v1/acme/sign" Token => ca::sign_names, "";
-    PUT "/v1/acme/account/{id}" Token => acme::account, "";
-    PUT "/v1/acme/revocation/{serial}" Token => acme::revoke, "";
-    POST "/v1/connect/intentions" Token => intention::create,
-        "say whether a service may connect to another one";
-    PUT "/v1/connect/intentions/{id}" Token => intention::change, "change such a rule";
-    DELETE "/v1/connect/intentions/{id}" Token => |a, r| intention::remove(a, &r.item),
-        "delete it";
-    PUT "/v1/connect/intentions/exact" Token => intention::write_exact,
-        "create or change the rule for `?source=` and `?destination=`";
-    DELETE "/v1/connect/intentions/exact" Token => intention::remove_exact, "delete it";
-    GET "/v1/operator/autopilot/configuration" Operator(Read) => |a, _| autopilot::read(a.state),
-        "how these servers replace each other";
-    PUT "/v1/operator/autopilot/configuration" Operator(Write) =>
-        |a, r| autopilot::write(a.state, r),
-        "change it; `?cas=`";
-    PUT "/v1/snapshot/agent-cas" Acl(Write) => agent_ca::restore, "";
-    POST "/v1/operator/raft/transfer-leader" Operator(Write) => transfer, "";
-    PUT "/v1/acl/bootstrap" Public => token::first,
+    /// Says whose token the caller has.
+    ReadOwnToken {} -> OwnToken =
+    GET "/v1/acl/token/self" Token, ShowsTokens, Repeatable, Acls, Here =>
+        |cx, _| token::own(cx).map(Step::Plan), "the token of the request";
+    /// Creates the first token.
+    BootstrapAcls {} -> Value =
+    PUT "/v1/acl/bootstrap" Public, Changes, Copied, Acls, Primary =>
+        |cx, r| token::first(cx, r).map(Step::Plan),
         "create the first token, which may do everything";
-    GET "/v1/acl/replication" Public => |a, _| primary::status(a),
-        "whether tokens come from another datacenter";
-    POST "/v1/acl/replicate" Acl(Write) => primary::compare,
-        "what the copy of another datacenter lacks";
-    POST "/v1/acl/used" Token => primary::compare_used,
+    /// Writes a config entry.
+    WriteConfigEntry { entry: Vec<u8> as body, cas: Option<String> as parameter } -> bool =
+    PUT "/v1/config" Token, Changes, Copied, Rules, Primary =>
+        |cx, r| config::write(cx, r).map(Step::Plan),
+        "write a config entry, such as all intentions for a service; `?cas=`";
+    /// Reads the settings of autopilot.
+    ReadAutopilot {} -> Value =
+    GET "/v1/operator/autopilot/configuration" Operator(Read), Shows, Stays, Servers, Here =>
+        |cx, _| autopilot::read(cx.state).map(Step::Plan), "how these servers replace each other";
+    /// Signs the public key of a service.
+    SignLeaf { service: String as item, key: Vec<u8> as base64 } -> Certificate =
+    POST "/v1/connect/ca/sign/{*service}" Token, Changes, Stays, Replicated, Here =>
+        |cx, r| ca::sign(cx, r, service, key), "";
+    /// Makes sure that services have a CA.
+    EnsureCa {} -> Value =
+    POST "/v1/connect/ca/sign" Token, Changes, Stays, Replicated, Here =>
+        |cx, r| ca::signed(cx, r, None).map(|step| Step::Plan(step.into_plan())), "";
+    /// Gives a service a virtual IP.
+    AssignAddress { service: String as item } -> bool =
+    POST "/v1/connect/address/{*service}" Public, Changes, Stays, Replicated, Here =>
+        |cx, _| address::give(cx, &service), "";
+    /// Asks the primary datacenter for intentions, config entries and CAs.
+    CompareMesh { digests: Digests as json } -> Groups =
+    POST "/v1/connect/replicate" Acl(Write), Changes, Copied, Replicated, Here =>
+        |cx, r| primary::compare_connections(cx, r, digests),
+        "what the copy of another datacenter lacks: rules and authorities for connections";
+    /// Applies its answer. Without one, says what to ask.
+    FollowMesh { news: Option<Box<News>> as unsent } -> Followed =
+    POST "/v1/connect/follow" Token, Changes, Stays, Replicated, Here =>
+        |cx, _| primary::follow_connections(cx, news.as_deref()), "";
+    /// Signs the key of an ACME client.
+    SignAcmeLeaf { leaf: AcmeLeaf as json, account: Option<String> as parameter } -> Certificate =
+    POST "/v1/acme/sign" Token, Changes, Stays, Replicated, Here =>
+        |cx, r| ca::sign_names(cx, r, leaf, account), "";
+    /// Creates or changes an ACME account.
+    PutAcmeAccount {
+        id: String as item, account: Account as json, signer: Option<String> as parameter
+    } -> bool =
+    PUT "/v1/acme/account/{id}" Token, Changes, Stays, Replicated, Here =>
+        |cx, _| acme::account(cx, &id, &account, signer.as_deref()), "";
+    /// Revokes the certificate of an ACME client.
+    RevokeAcmeLeaf { serial: String as item, record: Account as json } -> bool =
+    PUT "/v1/acme/revocation/{serial}" Token, Changes, Stays, Replicated, Here =>
+        |cx, _| acme::revoke(cx, &serial, &record), "";
+    /// Adds the agent CAs of a snapshot.
+    RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool =
+    PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, r| agent_ca::restore(cx, r, cas), "";
+    /// Begins a leadership transfer.
+    TransferLeadership { id: Option<String> as parameter } -> Value =
+    POST "/v1/operator/raft/transfer-leader" Operator(Write), Changes, Stays, Servers, Here =>
+        |cx, _| transfer(cx, id).map(Step::Plan), "";
+    /// Asks the primary datacenter for all tokens, policies and roles.
+    CompareAcls { digests: Digests as json } -> Groups =
+    POST "/v1/acl/replicate" Acl(Write), Changes, Copied, Acls, Here =>
+        |cx, _| primary::compare(cx, &digests), "what the copy of another datacenter lacks";
+    /// Asks it for those that belong to some secrets.
+    CompareUsedAcls { tokens: Used as json, used: Option<String> as parameter } -> Groups =
+    POST "/v1/acl/used" Token, Changes, Copied, Acls, Here =>
+        |cx, _| primary::compare_used(cx, &tokens),
         "the same for the tokens that somebody has used there";
-    GET "/v1/acl/tokens" Acl(Read) => token::list, "all tokens; `?policy=`, `?role=`";
-    GET "/v1/acl/token/self" Token => |a, _| token::own(a), "the token of the request";
-    GET "/v1/acl/token/{*accessor}" Acl(Read) => |a, r| token::read(a, &r.item), "one token";
-    PUT "/v1/acl/token" Acl(Write) => token::create, "create a token";
-    PUT "/v1/acl/token/{*accessor}" Acl(Write) => token::change,
+    /// Applies its answer. Without one, says what to ask.
+    FollowAcls { news: Option<Box<News>> as unsent, used: Option<String> as parameter } -> Followed =
+    POST "/v1/acl/follow" Token, Changes, Stays, Acls, Here =>
+        |cx, _| primary::follow(cx, news.as_deref(), used.is_some()), "";
+    /// Creates the invitation whose secret has this hash.
+    CreateInvitation { hash: String as item, terms: InvitationTerms as json } -> Value =
+    PUT "/v1/quorate/invitation/{hash}" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, _| invitation::create(cx, hash, terms), "";
+    /// Enrolls a host. With it comes whether the member with its name is alive, if there is one.
+    EnrollHost { host: (HostRequest, Option<bool>) as json } -> bool =
+    PUT "/v1/quorate/host" Token, Changes, Stays, Cluster, Here =>
+        |cx, r| host::enroll(cx, r, host), "";
+    /// Deletes the tokens of a host. Returns whether it was enrolled.
+    RemoveHost { node: String as item } -> bool =
+    DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
+        |cx, _| host::remove(cx, &node), "";
+    /// Gives the leader another token for Consul.
+    ReplaceMigrationToken { secret: Vec<u8> as body } -> bool =
+    PUT "/v1/quorate/migration/token" Public, Changes, Stays, Cluster, Here =>
+        |cx, _| migration::replace_token(cx, &secret), "";
+    /// Records that a host has moved from Consul.
+    MoveHost { node: String as item } -> bool =
+    PUT "/v1/quorate/migration/host/{node}" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| migration::host(cx, &node, true), "";
+    /// Records that it goes back.
+    MoveHostBack { node: String as item } -> bool =
+    DELETE "/v1/quorate/migration/host/{node}" Token, Deletes, Stays, Cluster, Here =>
+        |cx, _| migration::host(cx, &node, false), "";
+    /// Reads the phase of the migration.
+    ReadMigration { node: String as item } -> Progress =
+    GET "/v1/quorate/migration/progress/{node}" Public, Shows, Stays, Cluster, Here =>
+        |cx, _| migration::progress(cx, &node), "";
+    /// Records that the clients of a host reach Consul again.
+    ReportLostRedirect { node: String as item } -> bool =
+    PUT "/v1/quorate/migration/lost/{node}" Public, Changes, Stays, Cluster, Here =>
+        |cx, _| migration::lose_host(cx, &node), "";
+    /// Makes the handover begin anew.
+    DelayHandover { node: String as item } -> bool =
+    PUT "/v1/quorate/migration/delay" Public, Changes, Stays, Cluster, Here =>
+        |cx, _| migration::delay(cx), "";
+    /// Asks for a new copy of Consul's records. Returns its number.
+    RequestCopy { node: String as item } -> u64 =
+    PUT "/v1/quorate/migration/copy" Public, Changes, Stays, Cluster, Here =>
+        |cx, _| migration::want_copy(cx), "";
+    /// Records which services have connected.
+    ReportPairs { pairs: Vec<Sighting> as json } -> bool =
+    PUT "/v1/quorate/pairs" Token, Changes, Stays, Replicated, Here =>
+        |cx, _| pair::add(cx, &pairs), "";
+    /// Records what tokens have done without a rule.
+    ReportNeeds { seen: Vec<(String, Need)> as json } -> bool =
+    PUT "/v1/acl/seen" Token, Changes, Stays, Acls, Here => |cx, _| suggest::add(cx, seen), "";
+
+    @http
+    GET "/v1/query" Token, ShowsTokens, Repeatable, Replicated, Here => |cx, _| query::list(cx),
+        "all prepared queries";
+    POST "/v1/query" Token, Changes, Copied, Replicated, Here => |cx, r| query::write(cx, r, ""),
+        "store a prepared query";
+    GET "/v1/query/{id}" Token, ShowsTokens, Repeatable, Replicated, Here =>
+        |cx, r| query::read(cx, &r.item), "one prepared query";
+    PUT "/v1/query/{id}" Token, Changes, Copied, Replicated, Here =>
+        |cx, r| query::write(cx, r, &r.item), "change a prepared query";
+    DELETE "/v1/query/{id}" Token, Deletes, Copied, Replicated, Here =>
+        |cx, r| query::remove(cx, &r.item), "delete a prepared query";
+    GET "/v1/query/{id}/explain" Token, ShowsTokens, Repeatable, Replicated, Here =>
+        |cx, r| query::explain(cx, &r.item),
+        "what a prepared query asks for, with the texts of its template filled in";
+    GET "/v1/config/{*kind}" Token, Shows, Repeatable, Rules, Here =>
+        |cx, r| config::read(cx, &r.item),
+        "the config entries of a kind, or the one with a kind and a name";
+    DELETE "/v1/config/{*kind}" Token, Deletes, Copied, Rules, Primary => config::remove,
+        "delete a config entry; `?cas=`";
+    // Consul would show the private key of its CA.
+    GET "/v1/connect/ca/configuration" Operator(Read), Shows, Stays, Replicated, Here =>
+        |cx, _| ca::read(cx), "how certificates for services are signed";
+    PUT "/v1/connect/ca/configuration" Operator(Write), Changes, Copied, Replicated, Here =>
+        ca::write, "change it";
+    POST "/v1/connect/intentions" Token, Changes, Copied, Rules, Primary => intention::create,
+        "say whether a service may connect to another one";
+    PUT "/v1/connect/intentions/{id}" Token, Changes, Copied, Rules, Primary => intention::change,
+        "change such a rule";
+    DELETE "/v1/connect/intentions/{id}" Token, Deletes, Copied, Rules, Primary =>
+        |cx, r| intention::remove(cx, &r.item), "delete it";
+    PUT "/v1/connect/intentions/exact" Token, Changes, Copied, Rules, Primary =>
+        intention::write_exact, "create or change the rule for `?source=` and `?destination=`";
+    DELETE "/v1/connect/intentions/exact" Token, Deletes, Copied, Rules, Primary =>
+        intention::remove_exact, "delete it";
+    PUT "/v1/operator/autopilot/configuration" Operator(Write), Changes, Stays, Servers, Here =>
+        |cx, r| autopilot::write(cx.state, r), "change it; `?cas=`";
+    GET "/v1/acl/replication" Public, ShowsTokens, Repeatable, Acls, Here =>
+        |cx, _| primary::status(cx), "whether tokens come from another datacenter";
+    GET "/v1/acl/tokens" Acl(Read), ShowsTokens, Repeatable, Acls, Here => token::list,
+        "all tokens; `?policy=`, `?role=`";
+    GET "/v1/acl/token/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| token::read(cx, &r.item), "one token";
+    PUT "/v1/acl/token" Acl(Write), Changes, Copied, Acls,
+        PrimaryUnless(primary::creates_local_token) => token::create, "create a token";
+    PUT "/v1/acl/token/{*accessor}" Acl(Write), Changes, Copied, Acls,
+        PrimaryUnless(primary::names_local_token) => token::change,
         "change a token; with `/clone` at the end, create another one like it";
-    DELETE "/v1/acl/token/{*accessor}" Acl(Write) => |a, r| token::remove(a, &r.item),
+    DELETE "/v1/acl/token/{*accessor}" Acl(Write), Deletes, Copied, Acls,
+        PrimaryUnless(primary::names_local_token) => |cx, r| token::remove(cx, &r.item),
         "delete a token";
-    GET "/v1/acl/policies" Acl(Read) => |a, _| policy::list(a), "all policies";
-    GET "/v1/acl/policy/name/{*name}" Acl(Read) => |a, r| policy::read_by_name(a, &r.item),
-        "the policy with a name";
-    GET "/v1/acl/policy/{*id}" Acl(Read) => |a, r| policy::read(a, &r.item), "one policy";
-    PUT "/v1/acl/policy" Acl(Write) => |a, r| policy::write(a, r, true), "create a policy";
-    PUT "/v1/acl/policy/{*id}" Acl(Write) => |a, r| policy::write(a, r, false), "change a policy";
-    DELETE "/v1/acl/policy/{*id}" Acl(Write) => |a, r| policy::delete(a, &r.item),
-        "delete a policy";
-    GET "/v1/acl/templated-policies" Acl(Read) => |_, _| template::list(), "all templated policies";
-    GET "/v1/acl/templated-policy/name/{*name}" Acl(Read) => |_, r| template::read(&r.item),
-        "one templated policy";
-    POST "/v1/acl/templated-policy/preview/{*name}" Acl(Read) => |_, r| template::preview(r),
-        "its rules for a variable: `{\"Name\": ...}`";
-    GET "/v1/acl/roles" Acl(Read) => role::list, "all roles; `?policy=`";
-    GET "/v1/acl/role/name/{*name}" Acl(Read) => |a, r| role::read_by_name(a, &r.item),
-        "the role with a name";
-    GET "/v1/acl/role/{*id}" Acl(Read) => |a, r| role::read(a, &r.item), "one role";
-    PUT "/v1/acl/role" Acl(Write) => role::write, "create a role";
-    PUT "/v1/acl/role/{*id}" Acl(Write) => role::write, "change a role";
-    DELETE "/v1/acl/role/{*id}" Acl(Write) => |a, r| names::remove(a, "role", &r.item),
-        "delete a role";
-    GET "/v1/acl/suggestions" Acl(Read) => |a, _| suggest::list(a),
-        "policies that allow what programs do without a rule";
-    GET "/v1/acl/auth-methods" Acl(Read) => |a, _| method::list(a), "all login methods";
-    GET "/v1/acl/auth-method/{*name}" Acl(Read) => |a, r| method::read(a, &r.item),
-        "one login method";
-    PUT "/v1/acl/auth-method" Acl(Write) => method::write,
+    GET "/v1/acl/policies" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, _| policy::list(cx), "all policies";
+    GET "/v1/acl/policy/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| policy::read_by_name(cx, &r.item), "the policy with a name";
+    GET "/v1/acl/policy/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| policy::read(cx, &r.item), "one policy";
+    PUT "/v1/acl/policy" Acl(Write), Changes, Copied, Acls, Primary =>
+        |cx, r| policy::write(cx, r, true), "create a policy";
+    PUT "/v1/acl/policy/{*id}" Acl(Write), Changes, Copied, Acls, Primary =>
+        |cx, r| policy::write(cx, r, false), "change a policy";
+    DELETE "/v1/acl/policy/{*id}" Acl(Write), Deletes, Copied, Acls, Primary =>
+        |cx, r| policy::delete(cx, &r.item), "delete a policy";
+    GET "/v1/acl/templated-policies" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |_, _| template::list(), "all templated policies";
+    GET "/v1/acl/templated-policy/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |_, r| template::read(&r.item), "one templated policy";
+    POST "/v1/acl/templated-policy/preview/{*name}" Acl(Read), Changes, Copied, Acls, Here =>
+        |_, r| template::preview(r), "its rules for a variable: `{\"Name\": ...}`";
+    GET "/v1/acl/roles" Acl(Read), ShowsTokens, Repeatable, Acls, Here => role::list,
+        "all roles; `?policy=`";
+    GET "/v1/acl/role/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| role::read_by_name(cx, &r.item), "the role with a name";
+    GET "/v1/acl/role/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| role::read(cx, &r.item), "one role";
+    PUT "/v1/acl/role" Acl(Write), Changes, Copied, Acls, Primary => role::write, "create a role";
+    PUT "/v1/acl/role/{*id}" Acl(Write), Changes, Copied, Acls, Primary => role::write,
+        "change a role";
+    DELETE "/v1/acl/role/{*id}" Acl(Write), Deletes, Copied, Acls, Primary =>
+        |cx, r| names::remove(cx, "role", &r.item), "delete a role";
+    GET "/v1/acl/suggestions" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, _| suggest::list(cx), "policies that allow what programs do without a rule";
+    GET "/v1/acl/auth-methods" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, _| method::list(cx), "all login methods";
+    GET "/v1/acl/auth-method/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| method::read(cx, &r.item), "one login method";
+    PUT "/v1/acl/auth-method" Acl(Write), Changes, Copied, Acls, Here => method::write,
         "let programs log in with the tokens of another system";
-    PUT "/v1/acl/auth-method/{*name}" Acl(Write) => method::write, "change a login method";
-    DELETE "/v1/acl/auth-method/{*name}" Acl(Write) => |a, r| method::remove(a, &r.item),
+    PUT "/v1/acl/auth-method/{*name}" Acl(Write), Changes, Copied, Acls, Here => method::write,
+        "change a login method";
+    DELETE "/v1/acl/auth-method/{*name}" Acl(Write), Deletes, Copied, Acls, Here =>
+        |cx, r| method::remove(cx, &r.item),
         "delete a login method, with its binding rules and tokens";
-    GET "/v1/acl/binding-rules" Acl(Read) => binding::list, "all binding rules; `?authmethod=`";
-    GET "/v1/acl/binding-rule/{*id}" Acl(Read) => |a, r| binding::read(a, &r.item),
-        "one binding rule";
-    PUT "/v1/acl/binding-rule" Acl(Write) => binding::write,
+    GET "/v1/acl/binding-rules" Acl(Read), ShowsTokens, Repeatable, Acls, Here => binding::list,
+        "all binding rules; `?authmethod=`";
+    GET "/v1/acl/binding-rule/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| binding::read(cx, &r.item), "one binding rule";
+    PUT "/v1/acl/binding-rule" Acl(Write), Changes, Copied, Acls, Here => binding::write,
         "say what those may do who log in with a method";
-    PUT "/v1/acl/binding-rule/{*id}" Acl(Write) => binding::write, "change a binding rule";
-    DELETE "/v1/acl/binding-rule/{*id}" Acl(Write) =>
-        |_, r| done(vec![delete(key("binding", &r.item))]),
-        "delete a binding rule";
-    POST "/v1/acl/login" Public => login::login,
+    PUT "/v1/acl/binding-rule/{*id}" Acl(Write), Changes, Copied, Acls, Here => binding::write,
+        "change a binding rule";
+    DELETE "/v1/acl/binding-rule/{*id}" Acl(Write), Deletes, Copied, Acls, Here =>
+        |_, r| done(vec![delete(key("binding", &r.item))]), "delete a binding rule";
+    POST "/v1/acl/login" Public, Changes, Copied, Acls, Here => login::login,
         "get a token for one of another system: `{\"AuthMethod\": ..., \"BearerToken\": ...}`";
-    POST "/v1/acl/logout" Token => |a, _| login::logout(a), "delete the token of the request";
-    POST "/v1/acl/rules/translate" Acl(Read) =>
+    POST "/v1/acl/logout" Token, Deletes, Copied, Acls, Here => |cx, _| login::logout(cx),
+        "delete the token of the request";
+    POST "/v1/acl/rules/translate" Acl(Read), Changes, Copied, Acls, Here =>
         |_, r| legacy_acl::translated(&String::from_utf8_lossy(&r.body)),
         "rewrite rules of Consul before version 1.4";
-    GET "/v1/acl/rules/translate/{*accessor}" Acl(Read) =>
-        |a, r| legacy_acl::translated_token(a, &r.item),
-        "the same for a token";
-    PUT "/v1/acl/create" Acl(Write) => |a, r| legacy_acl::write(a, r, true),
-        "create a token like those before version 1.4";
-    PUT "/v1/acl/update" Acl(Write) => |a, r| legacy_acl::write(a, r, false), "change one";
-    PUT "/v1/acl/clone/{*ACL}" Acl(Write) => legacy_acl::copy, "create another one like it";
-    PUT "/v1/acl/destroy/{*ACL}" Acl(Write) => |a, r| legacy_acl::remove(a, &r.item),
-        "delete a token by its secret";
-    GET "/v1/acl/info/{*ACL}" Token => |a, r| legacy_acl::read(a, &r.item),
-        "such a token, by its secret";
-    GET "/v1/acl/list" Acl(Write) => |a, _| legacy_acl::list(a),
-        "all such tokens, with their secrets";
-    GET "/v1/quorate/invitations" Acl(Read) => |a, _| invitation::list(a), "all invitations";
-    PUT "/v1/quorate/invitation/{hash}" Acl(Write) => invitation::create, "";
-    DELETE "/v1/quorate/invitation/{id}" Acl(Write) => |a, r| invitation::revoke(a, &r.item),
-        "revoke an invitation";
-    PUT "/v1/quorate/host" Token => host::enroll, "";
-    DELETE "/v1/quorate/host/{node}" Operator(Write) => |a, r| host::remove(a, &r.item), "";
-    GET "/v1/quorate/migration" Acl(Write) => |a, _| migration::status(a),
-        "the state of a live migration from Consul";
-    PUT "/v1/quorate/migration/start" Acl(Write) => |a, _| migration::start(a), "start it";
-    PUT "/v1/quorate/migration/finish" Acl(Write) => migration::finish,
-        "begin the handover; `?timeout=`, `?force=true`";
-    PUT "/v1/quorate/migration/token" Public => migration::replace_token, "";
-    PUT "/v1/quorate/migration/host/{node}" Token => migration::host, "";
-    DELETE "/v1/quorate/migration/host/{node}" Token => migration::host, "";
-    GET "/v1/quorate/migration/progress/{node}" Public => migration::progress, "";
-    PUT "/v1/quorate/migration/lost/{node}" Public => migration::lose_host, "";
-    PUT "/v1/quorate/migration/delay" Public => |a, _| migration::delay(a), "";
-    PUT "/v1/quorate/migration/copy" Public => |a, _| migration::want_copy(a), "";
-    PUT "/v1/quorate/pairs" Token => pair::add, "";
-    PUT "/v1/acl/seen" Token => suggest::add, "";
-    POST "/v1/acl/follow" Token => primary::follow, "";
+    GET "/v1/acl/rules/translate/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| legacy_acl::translated_token(cx, &r.item), "the same for a token";
+    PUT "/v1/acl/create" Acl(Write), Changes, Copied, Acls, Primary =>
+        |cx, r| legacy_acl::write(cx, r, true), "create a token like those before version 1.4";
+    PUT "/v1/acl/update" Acl(Write), Changes, Copied, Acls, Primary =>
+        |cx, r| legacy_acl::write(cx, r, false), "change one";
+    PUT "/v1/acl/clone/{*ACL}" Acl(Write), Changes, Copied, Acls, Primary => legacy_acl::copy,
+        "create another one like it";
+    PUT "/v1/acl/destroy/{*ACL}" Acl(Write), Deletes, Copied, Acls, Primary =>
+        |cx, r| legacy_acl::remove(cx, &r.item), "delete a token by its secret";
+    GET "/v1/acl/info/{*ACL}" Token, ShowsTokens, Repeatable, Acls, Here =>
+        |cx, r| legacy_acl::read(cx, &r.item), "such a token, by its secret";
+    GET "/v1/acl/list" Acl(Write), ShowsSecret, Repeatable, Acls, Here =>
+        |cx, _| legacy_acl::list(cx), "all such tokens, with their secrets";
+    GET "/v1/quorate/invitations" Acl(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| invitation::list(cx), "all invitations";
+    DELETE "/v1/quorate/invitation/{id}" Acl(Write), Deletes, Stays, Cluster, Here =>
+        |cx, r| invitation::revoke(cx, &r.item), "revoke an invitation";
+    GET "/v1/quorate/migration" Acl(Write), Shows, Stays, Cluster, Here =>
+        |cx, _| migration::status(cx), "the state of a live migration from Consul";
+    PUT "/v1/quorate/migration/start" Acl(Write), Changes, Start, Cluster, Here =>
+        |cx, _| migration::start(cx), "start it";
+    PUT "/v1/quorate/migration/finish" Acl(Write), Changes, Stays, Cluster, Here =>
+        migration::finish, "begin the handover; `?timeout=`, `?force=true`";
+}
+
+impl Manage {
+    /// `None`: a newer version has sent it.
+    fn route(&self) -> Option<&'static Route> {
+        ROUTES.iter().find(|route| route.is_for(self))
+    }
+
+    /// Whether its route has this subject.
+    #[doc(hidden)]
+    pub fn is_about(&self, subject: Subject) -> bool {
+        self.route().is_some_and(|route| route.subject == subject)
+    }
+
+    /// Whether it changes intentions or config entries.
+    pub fn changes_rules(&self) -> bool {
+        !self.is_read() && self.is_about(Subject::Rules)
+    }
+}
+
+impl CreateInvitation {
+    /// For the invitation with this secret.
+    pub fn new(secret: &str, terms: InvitationTerms) -> Self {
+        Self { hash: records::hash(secret), terms }
+    }
+}
+
+impl InvitationTerms {
+    /// The request that creates the invitation with this secret.
+    #[deprecated = "the agent sends a typed operation"]
+    pub fn request(&self, secret: &str) -> Manage {
+        CreateInvitation::new(secret, self.clone()).encode([0; 32])
+    }
+}
+
+impl HostRequest {
+    /// The request for the leader. `is_alive`: whether the member with its name is, if any.
+    #[deprecated = "the agent sends a typed operation"]
+    pub fn for_leader(&self, is_alive: Option<bool>, random: [u8; 32]) -> Manage {
+        EnrollHost { host: (self.clone(), is_alive) }.encode(random)
+    }
 }
 
 /// What to do about a request.
 pub(crate) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Plan {
-    let planned = match ROUTES.iter().find(|route| route.is_for(request)) {
+    let planned = match request.route() {
         Some(route) => route.plan(cx, request),
         None => Err(unknown(request)),
     };
@@ -253,8 +401,8 @@ pub(crate) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Plan {
 }
 
 /// Another server is to lead.
-fn transfer(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let Some(id) = request.parameter("id") else { return Ok(Plan::HandOver(None)) };
+fn transfer(cx: &PlanContext<'_>, id: Option<String>) -> Planned {
+    let Some(id) = id else { return Ok(Plan::HandOver(None)) };
     let wanted = id.parse::<NodeId>().ok();
     let server = cx.state.servers().iter().find(|(_, s)| Some(s.node) == wanted);
     match server {

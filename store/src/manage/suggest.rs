@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
+    operation::{Handled, commit},
     policy::by_name,
-    request::{Manage, PlanContext, Planned, answer, content, decoding, delete, done, put},
+    request::{PlanContext, Planned, answer, content, delete, put},
 };
 use crate::{
     access::{
@@ -30,9 +31,7 @@ type Needs = BTreeSet<Need>;
 type Rules = BTreeMap<(bool, String), Access>;
 
 /// Adds what an agent has seen.
-pub(super) fn add(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let new: Vec<(String, Need)> =
-        serde_json::from_slice(&request.body).map_err(|e| decoding("Seen")(e.to_string()))?;
+pub(super) fn add(cx: &PlanContext<'_>, new: Vec<(String, Need)>) -> Handled<bool> {
     let mut all = BTreeMap::<String, Needs>::new();
     for (accessor, need) in new {
         if cx.acls.has_token(&accessor) {
@@ -53,7 +52,7 @@ pub(super) fn add(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             ops.push(put(key, &needs, known));
         }
     }
-    if ops.is_empty() { answer(&true.into()) } else { done(ops) }
+    commit(ops)
 }
 
 /// Replaces names by their beginnings if there are too many.

@@ -3,6 +3,7 @@
 mod acme;
 mod connections;
 mod limits;
+mod operations;
 mod pairs;
 mod templates;
 

@@ -378,3 +378,11 @@ pub(super) fn remove(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     };
     Err(Managed::failed(problem))
 }
+
+/// What agents read of the answer about a caller's own token.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub struct OwnToken {
+    /// Its accessor.
+    #[serde(rename = "AccessorID")]
+    pub accessor: String,
+}

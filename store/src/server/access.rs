@@ -15,7 +15,9 @@ use crate::{
     },
     debug::shows,
     manage::{
-        self, Plan, delete, put,
+        self, Plan, delete,
+        ops::{Operation as _, WriteConfigEntry},
+        put,
         query::{has_session, removal},
     },
     prepared::Prepared,
@@ -273,7 +275,7 @@ impl<C> Server<C> {
     /// What writes the config entries of the configuration. Once all are there, operators decide.
     fn first_entries(&mut self) -> Vec<Op> {
         let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
-        let (who, caller) = (Who::default(), Caller::Anybody);
+        let (who, caller) = (Who::unrestricted(), Caller::Anybody);
         let cx = self.plan_context(state, &who, &caller);
         let random = |n: u64| {
             let hasher = SipHasher13::new_with_keys(self.settings.seed, n);
@@ -282,7 +284,8 @@ impl<C> Server<C> {
         };
         let entries = (2..).zip(&self.control.entries);
         let ops = entries.flat_map(|(n, body)| {
-            match manage::plan(&cx, &manage::first_entry(body, random(n))) {
+            let write = WriteConfigEntry { entry: body.clone(), cas: Some("0".into()) };
+            match manage::plan(&cx, &write.encode(random(n))) {
                 Plan::Write(ops, _) => ops,
                 _ => Vec::new(),
             }

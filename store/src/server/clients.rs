@@ -173,7 +173,7 @@ impl<C> Server<C> {
             Ok(who) => who,
             Err(refusal) => return self.reply(client, refusal),
         };
-        if request.path.starts_with("/v1/acl/") && self.is_turning_on() {
+        if request.is_about(manage::ops::Subject::Acls) && self.is_turning_on() {
             let command = Command::Own(Vec::new());
             let outdated = self.running().map(|r| r.outdated_for(&command)).unwrap_or_default();
             // In most cases it is on when the agent asks again.
@@ -184,7 +184,7 @@ impl<C> Server<C> {
             return self.reply(client, response);
         }
         if let Some(news) = &request.news
-            && request.path.starts_with("/v1/acl/")
+            && request.is_about(manage::ops::Subject::Acls)
         {
             self.copying.note(news, self.clock);
         }

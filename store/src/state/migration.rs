@@ -92,6 +92,7 @@ pub struct Fence {
 }
 
 /// Whether a route of the leader is about records that a migration copies from Consul.
+#[deprecated = "the row of a route says that"]
 pub fn is_copied(path: &str) -> bool {
     ["/v1/acl/", "/v1/config", "/v1/connect/", "/v1/query"].iter().any(|p| path.starts_with(p))
 }

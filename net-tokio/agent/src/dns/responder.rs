@@ -166,7 +166,8 @@ impl Responder {
             let name = self.zone.parse(question.name);
             matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, QueryTarget::Addr(_)))
         };
-        let Some(who) = gate.somebody(&caller).or_else(|| is_public().then(Who::default)) else {
+        let Some(who) = gate.somebody(&caller).or_else(|| is_public().then(Who::unrestricted))
+        else {
             return Answer::bare(ResponseCode::ServFail);
         };
         let prepared = other.and_then(|other| other.prepared.as_ref());

@@ -94,7 +94,7 @@ fn ask(zone: &Zone, view: &View, name: &str, kind: RecordType, cx: Context) -> O
         view,
         Question { name: &name, kind, class: DNSClass::IN },
         cx,
-        &Who::default(),
+        &Who::unrestricted(),
         None,
     )
 }
@@ -449,7 +449,7 @@ fn transfers_and_other_classes_are_refused() {
     ] {
         let q = Question { name: &name, kind, class };
         assert_eq!(
-            answer(&zone, &v, q, UDP, &Who::default(), None),
+            answer(&zone, &v, q, UDP, &Who::unrestricted(), None),
             Outcome::Reply(Answer::bare(code))
         );
     }

@@ -329,7 +329,7 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
     let (mut all, none) = (Vec::new(), BTreeSet::new());
     for connect in [true, false] {
         wanted.connect = connect;
-        for (member, instance) in instances(view, &Who::default(), &wanted) {
+        for (member, instance) in instances(view, &Who::unrestricted(), &wanted) {
             let covered = covered.get(&instance.node).unwrap_or(&none);
             let found = match connect {
                 true => Some(secure(member, &instance, is_outside)),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use store::{
     access::{Caller, Who, is_uuid},
-    manage::Manage,
+    manage::ops::{ReadOwnToken, Refusal},
 };
 
 use super::error::ProxyConfigError;
@@ -35,11 +35,8 @@ pub(super) async fn resolve(
     }
     // Only the leader knows a secret that somebody has chosen, or a token that is newer than the
     // saved copy. Its silence revokes nothing.
-    let request =
-        Manage { method: "GET".into(), path: "/v1/acl/token/self".into(), ..Manage::default() };
-    match handle.store().manage(&caller, request).await {
-        Err(StoreError::Denied(_)) => Err(why),
-        Ok((_, answer)) if answer.status == 403 => Err(why),
+    match handle.store().run(&caller, ReadOwnToken {}).await {
+        Err(StoreError::Denied(_)) | Ok(Err(Refusal::Denied(_))) => Err(why),
         Ok(_) => Err(ProxyConfigError::TokenNotReplicated),
         Err(e) => Err(ProxyConfigError::TokenUnchecked(e)),
     }

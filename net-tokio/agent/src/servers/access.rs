@@ -31,7 +31,7 @@ use quorate_host::{
 use store::{
     access::{AclReplica, AclState, Caller, NOBODY, Seen, Who, is_uuid},
     client::{ACL_POLL_INTERVAL, next_acl_query},
-    manage::Manage,
+    manage::ops::{OwnToken, ReadOwnToken, ReportNeeds},
     prepared::{NotPrepared, Prepared},
     state::{Answer, Query},
 };
@@ -178,7 +178,7 @@ impl AclResolver {
     fn known(&self, secret: &str) -> Result<Who, AccessError> {
         let copy = self.copy();
         if !self.is_on(&copy) {
-            return Ok(Who::default());
+            return Ok(Who::unrestricted());
         }
         if self.is_recovery(secret) {
             let rules = format!(
@@ -300,13 +300,9 @@ impl AclResolver {
     /// Asks the leader whose secret it is. Either the token is newer than the copy, or somebody has
     /// chosen it. Such a secret could be guessed from its hash, and agents do not get that.
     async fn ask(&self, caller: &Caller) -> Result<Who, AccessError> {
-        let request =
-            Manage { method: "GET".into(), path: "/v1/acl/token/self".into(), ..Manage::default() };
-        let found = self.store.manage(caller, request).await.ok();
-        let token =
-            found.and_then(|(_, m)| serde_json::from_str::<serde_json::Value>(&m.body).ok());
-        let accessor = token.and_then(|t| Some(t.get("AccessorID")?.as_str()?.to_owned()));
-        let accessor = accessor.ok_or(AccessError::Unknown)?;
+        let Ok(Ok(OwnToken { accessor })) = self.store.run(caller, ReadOwnToken {}).await else {
+            return Err(AccessError::Unknown);
+        };
         let start = Instant::now();
         let who = loop {
             let owner = self.copy().book.owner(&accessor, now_ms());
@@ -448,14 +444,7 @@ impl AclResolver {
             if new.is_empty() {
                 continue;
             }
-            let request = Manage {
-                method: "PUT".into(),
-                path: "/v1/acl/seen".into(),
-                // Texts can always be written as JSON.
-                body: serde_json::to_vec(&new).unwrap_or_default(),
-                ..Manage::default()
-            };
-            if self.store.manage(&Caller::Anybody, request).await.is_err() {
+            if self.store.run(&Caller::Anybody, ReportNeeds { seen: new.clone() }).await.is_err() {
                 self.seen.add_all(new);
             }
         }

@@ -6,10 +6,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_base::transport::Duplex;
 use quorate_catalog::view::{Status, View};
 use quorate_certificates::{issuer::Application, tls::Authority};
-use quorate_host::random;
 use store::{
     access::Caller,
-    manage::{EnrolledHost, HOSTS, HostRequest, Managed},
+    manage::{
+        EnrolledHost, HOSTS, HostRequest,
+        ops::{EnrollHost, Refusal},
+    },
     server::{Request, Response},
     state::{Answer, Command, Query},
 };
@@ -44,15 +46,10 @@ impl Store {
     }
 
     /// Lets the leader enroll a host, or confirm it.
-    pub(crate) async fn enroll(&self, caller: &Caller, host: &HostRequest) -> Result<(), Managed> {
-        let mut random = [0; 32];
-        random::fill(&mut random).map_err(|e| Managed::failed(e.to_string()))?;
+    pub(crate) async fn enroll(&self, caller: &Caller, host: &HostRequest) -> Result<(), Refusal> {
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
-        match self.manage(caller, host.for_leader(is_alive, random)).await {
-            Ok((_, answer)) if answer.status == 200 => Ok(()),
-            Ok((_, answer)) => Err(answer),
-            Err(e) => Err(Managed::failed(e.to_string())),
-        }
+        let answer = self.run(caller, EnrollHost { host: (host.clone(), is_alive) }).await;
+        answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(drop)
     }
 
     fn grant(&self, is_server: bool) -> Grant {
@@ -86,7 +83,7 @@ impl Store {
                     }
                     EnrollResponse::Granted(self.grant(server))
                 }
-                Err(Managed { status, body }) => EnrollResponse::Failed(status, body),
+                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
             },
         };
         timeout(MESSAGE_TIMEOUT, send(stream, &response)).await?

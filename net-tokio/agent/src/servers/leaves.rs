@@ -12,13 +12,14 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_base::persist::{read_sealed, write_sealed};
 use quorate_certificates::tls::{IssuedAuthority, new_key, read_authority};
 use quorate_host::{clock::now_ms, random, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
-use serde_json::Value;
-use store::{access::Caller, manage::Manage};
+use store::{
+    access::Caller,
+    manage::ops::{Refusal, SignLeaf},
+};
 use tokio::time::{Instant, sleep};
 
 use super::{Store, StoreError};
@@ -300,22 +301,12 @@ async fn apply(
 ) -> Result<Leaf, StoreError> {
     let broken = |e: String| StoreError::NoLeader(format!("no certificate for {service}: {e}"));
     let key = new_key().map_err(|e| broken(e.to_string()))?;
-    let request = Manage {
-        method: "POST".into(),
-        path: "/v1/connect/ca/sign/{}".into(),
-        item: service.to_owned(),
-        body: STANDARD.encode(key.subject_public_key_info()).into_bytes(),
-        random: random()?,
-        ..Manage::default()
+    let sign = SignLeaf { service: service.into(), key: key.subject_public_key_info() };
+    let certificate = match store.run(caller, sign).await? {
+        Ok(signed) => signed.pem,
+        Err(Refusal::Denied(why)) => return Err(StoreError::Denied(why)),
+        Err(e) => return Err(broken(e.to_string())),
     };
-    let (_, managed) = store.manage(caller, request).await?;
-    match managed.status {
-        200 => {}
-        403 => return Err(StoreError::Denied(managed.body)),
-        _ => return Err(broken(managed.body)),
-    }
-    let body: Value = serde_json::from_str(&managed.body).unwrap_or_default();
-    let certificate = body["CertPEM"].as_str().unwrap_or_default().to_owned();
     let content = read_authority(&certificate);
     let content = content.ok_or_else(|| broken("the leader has sent none".into()))?;
     Ok(Leaf {

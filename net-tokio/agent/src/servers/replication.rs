@@ -11,7 +11,13 @@ use std::{
 use quorate_base::text::escape;
 use store::{
     access::{Caller, NOBODY},
-    manage::{Manage, Managed, News},
+    manage::{
+        Manage, Managed, News,
+        ops::{
+            CompareAcls, CompareMesh, CompareUsedAcls, FollowAcls, FollowMesh, Followed, Groups,
+            Operation, Refusal, Subject,
+        },
+    },
     server::{Request, Response},
 };
 use tokio::time::Instant;
@@ -25,8 +31,6 @@ pub(super) const UNKNOWN_TOKEN: &str = "ACL not found";
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Number of such tokens.
 const MAX_UNKNOWN_TOKENS: usize = 1024;
-/// What is wrong with a primary datacenter that lacks the route for replication.
-const TOO_OLD: &str = "is too old for that; upgrade it";
 
 /// Why nothing is replicated from the primary datacenter.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +39,9 @@ pub(super) enum ReplicationError {
     NoToken,
     #[error("some servers here are too old for that; upgrade them")]
     OldServers,
+    /// It lacks the route. Its name, and what else would help.
+    #[error("{0} is too old for that; upgrade it{1}")]
+    OldPrimary(String, &'static str),
     /// The request to it has failed. The replication status shows the same text.
     #[error("{0}")]
     Primary(String),
@@ -43,7 +50,7 @@ pub(super) enum ReplicationError {
 impl ReplicationError {
     /// Whether replication waits for an upgrade. Until then, this datacenter is on its own.
     pub(super) fn needs_upgrade(&self) -> bool {
-        *self == Self::OldServers || matches!(self, Self::Primary(why) if why.contains(TOO_OLD))
+        matches!(self, Self::OldServers | Self::OldPrimary(..))
     }
 }
 
@@ -59,37 +66,9 @@ pub(super) enum ReplicationScope<'a> {
 }
 
 impl ReplicationScope<'_> {
-    /// The request to the leader here, and the one to the other datacenter.
-    const fn paths(&self) -> (&'static str, &'static str) {
-        match self {
-            Self::All(_) => ("/v1/acl/follow", "/v1/acl/replicate"),
-            Self::Used(_) => ("/v1/acl/follow", "/v1/acl/used"),
-            Self::Connections(_) => ("/v1/connect/follow", "/v1/connect/replicate"),
-        }
+    fn used(self) -> Option<String> {
+        matches!(self, Self::Used(_)).then(|| "true".into())
     }
-
-    fn request(&self, path: &str, body: Vec<u8>, news: Option<News>) -> Manage {
-        let is_partial = matches!(self, Self::Used(_));
-        Manage {
-            method: "POST".into(),
-            path: path.into(),
-            query: is_partial.then(|| ("used".into(), "true".into())).into_iter().collect(),
-            body,
-            news: news.map(Box::new),
-            ..Manage::default()
-        }
-    }
-}
-
-/// Adds a secret to those that the leader of a copy has named.
-fn with_secret(used: String, more: Option<&str>) -> String {
-    let (Some(more), Ok(mut all)) = (more, serde_json::from_str::<serde_json::Value>(&used)) else {
-        return used;
-    };
-    if let Some(secrets) = all["secrets"].as_array_mut() {
-        secrets.push(more.into());
-    }
-    all.to_string()
 }
 
 /// Whom a server asks about a token that it does not know: the datacenter that keeps the tokens.
@@ -137,8 +116,8 @@ impl Store {
         request: &Manage,
     ) -> Response {
         let answer = self.ask_primary(caller, primary, request).await;
-        self.follow_change(caller, primary, &request.path).await;
-        answer
+        self.follow_change(caller, primary, request).await;
+        Response::Managed(0, answer)
     }
 
     fn keeper(&self) -> MutexGuard<'_, PrimaryState> {
@@ -178,12 +157,12 @@ impl Store {
     }
 
     /// Takes over what a client has changed with a request to the datacenter that keeps the tokens.
-    async fn follow_change(&self, caller: &Caller, primary: &str, path: &str) {
+    async fn follow_change(&self, caller: &Caller, primary: &str, request: &Manage) {
         let (is_partial, copier) = {
             let keeper = self.keeper();
             (keeper.name.is_some(), keeper.copier.clone())
         };
-        let what = match path.starts_with("/v1/acl/") {
+        let what = match request.is_about(Subject::Acls) {
             true if is_partial => ReplicationScope::Used(None),
             true => ReplicationScope::All(caller),
             false => ReplicationScope::Connections(&copier),
@@ -193,12 +172,7 @@ impl Store {
     }
 
     /// Lets the datacenter that keeps the tokens and rules answer a request about them.
-    pub(super) async fn ask_primary(
-        &self,
-        caller: &Caller,
-        datacenter: &str,
-        request: &Manage,
-    ) -> Response {
+    async fn ask_primary(&self, caller: &Caller, datacenter: &str, request: &Manage) -> Managed {
         let mut target = request.path.replace("{}", &escape(&request.item).replace("%2F", "/"));
         for (name, value) in request.query.iter().filter(|(name, _)| name != "dc") {
             target.push(if target.contains('?') { '&' } else { '?' });
@@ -211,24 +185,21 @@ impl Store {
             headers: vec![("x-consul-token".into(), token.into())],
             body: request.body.clone().into(),
         };
-        Response::Managed(
-            0,
-            match self.pass(caller, datacenter, asked).await {
-                Ok(Replied::Http { status, body, .. }) => {
-                    let body = String::from_utf8_lossy(&body).into_owned();
-                    match status {
-                        500.. => Managed { status, body: format!("{datacenter}: {body}") },
-                        _ => Managed { status, body },
-                    }
+        match self.pass(caller, datacenter, asked).await {
+            Ok(Replied::Http { status, body, .. }) => {
+                let body = String::from_utf8_lossy(&body).into_owned();
+                match status {
+                    500.. => Managed { status, body: format!("{datacenter}: {body}") },
+                    _ => Managed { status, body },
                 }
-                Ok(_) => Managed::failed("another datacenter has answered something else"),
-                Err(e) => {
-                    let is_token = request.path.starts_with("/v1/acl/");
-                    let what = if is_token { "tokens" } else { "rules for connections" };
-                    Managed::failed(format!("{datacenter} keeps the {what}, but: {e}"))
-                }
-            },
-        )
+            }
+            Ok(_) => Managed::failed("another datacenter has answered something else"),
+            Err(e) => {
+                let is_token = request.is_about(Subject::Acls);
+                let what = if is_token { "tokens" } else { "rules for connections" };
+                Managed::failed(format!("{datacenter} keeps the {what}, but: {e}"))
+            }
+        }
     }
 
     /// Copies what another datacenter keeps for all into the log of this one, in which this server
@@ -246,56 +217,65 @@ impl Store {
         let Some(mut answer) = self.fetch(what, primary).await else { return Ok(false) };
         let mut changes = changes.lock().await;
         // Another answer has overtaken this one, which may have a token that is deleted by now.
-        if *changes != before && matches!(&answer, News::Groups(groups) if !groups.is_empty()) {
+        if *changes != before && answer.as_ref().is_ok_and(|groups| !groups.is_empty()) {
             let Some(again) = self.fetch(what, primary).await else { return Ok(false) };
             answer = again;
         }
-        let failed = if let News::Failed(why) = &answer { Some(why.clone()) } else { None };
-        let request = what.request(what.paths().0, Vec::new(), Some(answer));
-        match (self.ask_self(Request::Manage(Box::new(request))).await, failed) {
-            (_, Some(why)) => Err(ReplicationError::Primary(why)),
-            // Some of what that datacenter has may not count here, so only this one knows it.
-            (Some(Response::Managed(_, Managed { status: 200, body })), None) => {
-                *changes += u64::from(body == "true");
-                Ok(body == "true")
-            }
-            (Some(Response::Upgrade(_)), None) => Err(ReplicationError::OldServers),
-            // Another server leads now, or the disk is full, which is in the log.
-            _ => Ok(false),
+        let (news, fetched) = match answer {
+            Ok(groups) => (News::Groups(groups), Ok(())),
+            Err(e) => (News::Failed(e.to_string()), Err(e)),
+        };
+        // Some of what that datacenter has may not count here, so only this one knows what is new.
+        let followed = fetched.and(self.tell_self(what, Some(news.into())).await)?;
+        let is_new = matches!(followed, Some(Followed::Applied(true)));
+        *changes += u64::from(is_new);
+        Ok(is_new)
+    }
+
+    /// `None`: another server leads now, or the disk is full, which is in the log.
+    async fn tell_self(
+        &self,
+        what: ReplicationScope<'_>,
+        news: Option<Box<News>>,
+    ) -> Result<Option<Followed>, ReplicationError> {
+        let request = match what {
+            ReplicationScope::Connections(_) => FollowMesh { news }.encode([0; 32]),
+            _ => FollowAcls { news, used: what.used() }.encode([0; 32]),
+        };
+        match self.ask_self(Request::Manage(Box::new(request))).await {
+            Some(Response::Managed(_, answer)) => Ok(answer.decode::<FollowAcls>().ok()),
+            Some(Response::Upgrade(_)) => Err(ReplicationError::OldServers),
+            _ => Ok(None),
         }
     }
 
     /// Asks that datacenter what differs here. `None`: this server does not lead.
-    async fn fetch(&self, what: ReplicationScope<'_>, primary: &str) -> Option<News> {
-        let (local, remote) = what.paths();
-        let request = Request::Manage(Box::new(what.request(local, Vec::new(), None)));
-        let Response::Managed(_, Managed { status: 200, body: digests }) =
-            self.ask_self(request).await?
-        else {
-            return None;
+    async fn fetch(
+        &self,
+        what: ReplicationScope<'_>,
+        primary: &str,
+    ) -> Option<Result<Groups, ReplicationError>> {
+        let (caller, request) = match (what, self.tell_self(what, None).await.ok()??) {
+            (ReplicationScope::All(caller), Followed::Digests(digests)) => {
+                (caller, CompareAcls { digests }.encode([0; 32]))
+            }
+            (ReplicationScope::Connections(caller), Followed::Digests(digests)) => {
+                (caller, CompareMesh { digests }.encode([0; 32]))
+            }
+            (ReplicationScope::Used(more), Followed::Used(mut tokens)) => {
+                tokens.secrets.extend(more.map(str::to_owned));
+                (&Caller::Anybody, CompareUsedAcls { tokens, used: what.used() }.encode([0; 32]))
+            }
+            _ => return None,
         };
-        let (caller, body) = match what {
-            ReplicationScope::All(caller) | ReplicationScope::Connections(caller) => {
-                (caller, digests)
-            }
-            ReplicationScope::Used(more) => (&Caller::Anybody, with_secret(digests, more)),
-        };
-        let asked = what.request(remote, body.into_bytes(), None);
-        let answer = match self.ask_primary(caller, primary, &asked).await {
-            Response::Managed(_, Managed { status: 200, body }) => {
-                serde_json::from_str::<BTreeMap<_, _>>(&body).map_err(|e| e.to_string())
-            }
-            Response::Managed(_, Managed { status: 404 | 405 | 501, .. }) => {
-                let is_partial = matches!(what, ReplicationScope::Used(_));
-                let or = if is_partial { ", or set acl.tokens.replication" } else { "" };
-                Err(format!("{primary} {TOO_OLD}{or}"))
-            }
-            Response::Managed(_, Managed { body, .. }) if body == UNKNOWN_TOKEN => {
-                Err(format!("{primary} does not know the token in acl.tokens.replication"))
-            }
-            Response::Managed(_, Managed { body, .. }) => Err(body),
-            _ => Err("it has answered something else".into()),
-        };
-        Some(answer.map_or_else(News::Failed, News::Groups))
+        let answer = self.ask_primary(caller, primary, &request).await.decode::<CompareAcls>();
+        let or = what.used().map_or("", |_| ", or set acl.tokens.replication");
+        Some(answer.map_err(|e| match e {
+            Refusal::Unsupported(_) => ReplicationError::OldPrimary(primary.into(), or),
+            Refusal::Denied(why) if why == UNKNOWN_TOKEN => ReplicationError::Primary(format!(
+                "{primary} does not know the token in acl.tokens.replication"
+            )),
+            e => ReplicationError::Primary(e.to_string()),
+        }))
     }
 }

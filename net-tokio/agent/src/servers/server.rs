@@ -25,6 +25,7 @@ use quorate_core::CommandError;
 use quorate_host::{clock::now_ms, fs, net::TcpListener, random};
 use store::{
     disk::DiskError,
+    manage::ops::BootstrapAcls,
     replica::{Autopilot, Health, Image, Packet, Replica, Settings, TICK, Why},
     server::{Control, Event, Lead, Output, Request, Response, Server},
     state::{Answer, Query, Session},
@@ -361,7 +362,7 @@ impl Driver {
     fn on_request(&mut self, (call, reply): LocalRequest) {
         self.look();
         let wants_first =
-            matches!(&call.request, Request::Manage(m) if m.path == "/v1/acl/bootstrap");
+            matches!(&call.request, Request::Manage(m) if BootstrapAcls::ROUTE.is_for(m));
         if wants_first {
             self.server.set_reset(self.reset.as_deref().and_then(take_reset));
         }

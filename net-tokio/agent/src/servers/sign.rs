@@ -11,7 +11,7 @@ use quorate_certificates::{
 use store::{
     access::Caller,
     limits::LimitError,
-    manage::Manage,
+    manage::ops::{Refusal, RestoreAgentCas},
     server::{self, Request},
     state::{AGENT_CAS, Answer, Command, Key, Op, Query, Verb},
 };
@@ -147,19 +147,14 @@ impl Store {
         if cas.is_empty() {
             return Ok(());
         }
-        let (method, path) = ("PUT".into(), "/v1/snapshot/agent-cas".into());
-        // Texts can always be written as JSON.
-        let body = serde_json::to_vec(cas).unwrap_or_default();
-        let (_, answer) =
-            self.manage(caller, Manage { method, path, body, ..Manage::default() }).await?;
-        match answer.status {
-            200 => {}
+        match self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await? {
+            Ok(_) => {}
             // During an upgrade, the cluster has these CAs anyway.
-            501 => tracing::warn!(
+            Err(Refusal::Unsupported(_)) => tracing::warn!(
                 "snapshot: the CAs of agents are not restored: the leader is too old; if the \
                  servers are new, upgrade them and restore again"
             ),
-            _ => return Err(StoreError::Denied(answer.body)),
+            Err(e) => return Err(StoreError::Denied(e.to_string())),
         }
         Ok(())
     }

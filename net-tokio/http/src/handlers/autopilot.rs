@@ -12,7 +12,7 @@ use quorate_catalog::{
 use quorate_core::BUILD_TAG;
 use serde::Serialize;
 use store::{
-    manage::Manage,
+    manage::ops::ReadAutopilot,
     replica::{Autopilot, Position},
     state::{Answer, Query},
     text::duration::go_duration,
@@ -66,11 +66,11 @@ fn keeps_up(wanted: &Autopilot, end: Position, leader: Position) -> bool {
 
 /// What an operator wants of the servers.
 async fn wanted(handle: &AgentHandle, call: &Call<'_>) -> Autopilot {
-    let path = "/v1/operator/autopilot/configuration".to_owned();
-    let request = Manage { method: "GET".into(), path, ..Manage::default() };
-    let managed = handle.store().manage(call.caller, request).await;
     // An older leader does not answer this, and has the default values.
-    managed.ok().and_then(|(_, m)| Autopilot::parse(m.body.as_bytes()).ok()).unwrap_or_default()
+    let Ok(Ok(shown)) = handle.store().run(call.caller, ReadAutopilot {}).await else {
+        return Autopilot::default();
+    };
+    Autopilot::parse(shown.to_string().as_bytes()).unwrap_or_default()
 }
 
 /// `GET /v1/operator/autopilot/health`. As in Consul, the status is 429 if a server is not healthy.

@@ -2,21 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use hyper::{HeaderMap, Method, StatusCode, Uri};
+use hyper::{HeaderMap, Method, Uri};
 use quorate_agent::{enrollment::Invitation, handle::AgentHandle};
 use quorate_catalog::view::View;
 use quorate_core::Role;
 use quorate_host::random;
-use serde_json::Value;
-use store::manage::InvitationTerms;
+use store::manage::{InvitationTerms, ops::CreateInvitation};
 
-use crate::{
-    body,
-    call::Call,
-    error::ApiError,
-    forward,
-    reply::{Content, Reply},
-};
+use crate::{body, call::Call, error::ApiError, forward, reply::Reply};
 
 const DEFAULT_TTL_MS: u64 = 3_600_000;
 /// The value of `Uses` for an unlimited invitation.
@@ -89,11 +82,11 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     let mut secret = [0; 16];
     random::fill(&mut secret).map_err(|e| ApiError::Internal(e.to_string()))?;
     let invitation = Invitation::new(terms.is_server, servers, &info.cas, secret);
-    let (_, answer) = store.manage(call.caller, terms.request(&invitation.secret())).await?;
-    let Ok(Value::Object(mut created)) = serde_json::from_str(&answer.body) else {
-        let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::BAD_GATEWAY);
-        return Ok(Reply { status, ..Reply::text(Content::Text, answer.body) });
+    let create = CreateInvitation::new(&invitation.secret(), terms);
+    let mut created = match store.run(call.caller, create).await? {
+        Ok(created) => created,
+        Err(e) => return Ok(e.into()),
     };
-    created.insert("Token".into(), invitation.reveal().into());
+    created["Token"] = invitation.reveal().into();
     Ok(Reply::json(&created, call.layout()))
 }

@@ -7,7 +7,10 @@ use quorate_host::random;
 use serde_json::Value;
 use store::{
     access::Caller,
-    manage::{Manage, Right, Route},
+    manage::{
+        Manage, Right, Route,
+        ops::{Effect, Subject},
+    },
 };
 
 use crate::{
@@ -23,7 +26,7 @@ pub(crate) async fn answer(
     route: &Route,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
-    if route.method != "GET" || !route.pattern.starts_with("/v1/config/") {
+    if (route.effect, route.subject) != (Effect::Shows, Subject::Rules) {
         return ask(handle, route, call).await;
     }
     if call.query.get("filter").is_some_and(|filter| !filter.is_empty()) {
@@ -35,34 +38,24 @@ pub(crate) async fn answer(
 }
 
 /// Passes a request on.
-pub(crate) async fn ask(
-    handle: &AgentHandle,
-    route: &Route,
-    call: &Call<'_>,
-) -> Result<Reply, ApiError> {
-    if route.pattern.starts_with("/v1/acl/") && !handle.access().is_controlled() {
+async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if route.subject == Subject::Acls && !handle.access().is_controlled() {
         return Err(ApiError::Access);
     }
     let mut random = [0; 32];
     random::fill(&mut random).map_err(|e| ApiError::Internal(e.to_string()))?;
     let request = Manage {
-        method: route.method.to_owned(),
-        path: route.path(),
         item: call.param.to_owned(),
         query: call.query.pairs().to_vec(),
         body: call.body.to_vec(),
-        random,
-        ..Manage::default()
+        ..route.request(random)
     };
     let caller = if route.right == Right::Public { &Caller::Anybody } else { call.caller };
     let (index, managed) = handle.store().manage(caller, request).await?;
     let status = StatusCode::from_u16(managed.status)
         .map_err(|_| ApiError::Internal("the leader has sent an unknown status".into()))?;
-    let is_used_here =
-        ["/v1/query", "/v1/connect", "/v1/config"].iter().any(|p| route.pattern.starts_with(p));
-    let is_removal = route.method == "DELETE"
-        || ["/v1/acl/destroy", "/v1/acl/logout"].iter().any(|p| route.pattern.starts_with(p));
-    if is_used_here && route.method != "GET" || is_removal {
+    let is_used_here = matches!(route.subject, Subject::Rules | Subject::Replicated);
+    if route.effect == Effect::Deletes || route.effect == Effect::Changes && is_used_here {
         // The next request to this agent may need it, or come with the token that is gone.
         handle.access().catch_up().await;
     }

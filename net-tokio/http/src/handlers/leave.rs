@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, pool::node::RequestError};
 use quorate_core::{CommandError, Name};
-use store::manage::{Manage, Managed};
+use store::manage::ops::RemoveHost;
 use tokio::time::timeout;
 
 use crate::{
@@ -31,11 +31,9 @@ async fn revoke_host(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiE
     if !call.query.has("prune") || !handle.store().is_enrolled() {
         return Ok(false);
     }
-    let (method, path) = ("DELETE".into(), "/v1/quorate/host/{}".into());
-    let request = Manage { method, path, item: call.param.into(), ..Manage::default() };
-    let why = match handle.store().manage(call.caller, request).await {
-        Ok((_, Managed { status: 200, body })) => return Ok(body == "true"),
-        Ok((_, Managed { body, .. })) => body,
+    let why = match handle.store().run(call.caller, RemoveHost { node: call.param.into() }).await {
+        Ok(Ok(was_enrolled)) => return Ok(was_enrolled),
+        Ok(Err(e)) => e.to_string(),
         Err(e) => e.to_string(),
     };
     Err(ApiError::TokensKept(why))

@@ -12,6 +12,7 @@ use store::{
     access::{Access, Caller, Kind},
     archive::{Extras, Joined},
     consul::{self, Origin},
+    manage::ops::{MoveHost, MoveHostBack},
     state::migration::{Fence, Phase},
 };
 use tokio::{sync::mpsc, time::Instant};
@@ -68,17 +69,19 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
 pub(crate) async fn host(
     server: &ServerState,
     call: &Call<'_>,
-    method: &str,
+    has_moved: bool,
 ) -> Result<Reply, ApiError> {
-    if method == "PUT" {
+    let done = if has_moved {
         let consul @ ConsulApi(bridge, _) = consul(server, call)?;
         check_agent(server, consul).await?;
         if bridge.redirect.is_some() && bridge.leads_to_quorate(&bridge.url).await != Some(true) {
             let why = "is not redirected; run 'quorate migrate host' on this agent's host";
             return Err(failed(format!("{} {why}", bridge.url)));
         }
-    }
-    let done: bool = ask_leader(server, call.caller, method, "host/{}").await?;
+        ask_leader(server, call.caller, |node| MoveHost { node }).await?
+    } else {
+        ask_leader(server, call.caller, |node| MoveHostBack { node }).await?
+    };
     Ok(Reply::json(&done, call.layout()))
 }
 

@@ -34,7 +34,7 @@ async fn asked(handle: &AgentHandle, call: &Call<'_>) -> Result<(Prepared, Who),
     let query = gate.prepared(call.param).await?;
     let who = match query.token.is_empty() {
         true => gate.who(call.caller).await?,
-        false => gate.asker(&query, Who::default())?,
+        false => gate.asker(&query, Who::unrestricted())?,
     };
     Ok((query, who))
 }
@@ -105,6 +105,7 @@ async fn fall_back(handle: &AgentHandle, call: &Call<'_>, query: &Prepared, answ
         // As in Consul, one that is known counts, also if it does not answer.
         let is_known = !matches!(reply, Err(ApiError::Store(StoreError::NoDatacenter)));
         failovers += u32::from(is_known);
+        let reply = reply.map(|reply| forward::translated(handle, &datacenter, reply));
         let reply = reply.ok().filter(|reply| reply.status.is_success());
         if let Some(other) = reply.and_then(|reply| serde_json::from_slice(&reply.body).ok()) {
             *answer = other;

@@ -8,7 +8,7 @@ use quorate_catalog::view::{RAFT_PROTOCOL, View};
 use quorate_core::NodeId;
 use serde::Serialize;
 use store::{
-    manage::{Manage, Managed},
+    manage::ops::TransferLeadership,
     replica::{Progress, TICK},
     server::{Request, Response},
     state::{Answer, Query},
@@ -149,14 +149,11 @@ pub(crate) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let leader = || handle.view().lead().map(|(id, _)| id);
     let (before, wanted) =
         (leader(), call.query.get("id").and_then(|id| id.parse::<NodeId>().ok()));
-    let (method, path) = ("POST".to_owned(), "/v1/operator/raft/transfer-leader".to_owned());
-    let query = call.query.pairs().to_vec();
-    let request = Manage { method, path, query, ..Manage::default() };
-    let (_, Managed { status, body }) = handle.store().manage(call.caller, request).await?;
-    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    if !status.is_success() {
-        return Ok(Reply { status, ..Reply::text(Content::Text, body) });
-    }
+    let id = call.query.get("id").map(str::to_owned);
+    let body = match handle.store().run(call.caller, TransferLeadership { id }).await? {
+        Ok(begun) => begun.to_string(),
+        Err(e) => return Ok(e.into()),
+    };
     let is_done = || leader().is_some_and(|now| wanted.map_or(Some(now) != before, |id| id == now));
     let end = Instant::now() + TRANSFER_TIMEOUT;
     while !is_done() {

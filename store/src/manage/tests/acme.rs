@@ -103,7 +103,7 @@ fn the_next_certificate_retires_a_ca_whose_certificates_have_expired() {
         }
         let (method, path) = ("POST".into(), "/v1/connect/ca/sign/{}".into());
         let mut request = Manage { method, path, item: "web".into(), ..Manage::default() };
-        let who = Who::default();
+        let who = Who::unrestricted();
         let Plan::Ask(question) = plan(&c.plan_context(&who, ""), &request) else {
             panic!("no order")
         };

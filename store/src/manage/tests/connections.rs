@@ -12,7 +12,7 @@ const RULES: &str = "/v1/connect/intentions";
 fn follow(to: &Cluster, news: Option<News>) -> Plan {
     let (method, path) = ("POST".into(), "/v1/connect/follow".into());
     let request = Manage { method, path, news: news.map(Box::new), ..Manage::default() };
-    plan(&to.plan_context(&Who::default(), ""), &request)
+    plan(&to.plan_context(&Who::unrestricted(), ""), &request)
 }
 
 /// One step of the copy. Returns the number of groups that differed.
@@ -42,7 +42,7 @@ fn cas(of: &Cluster) -> Vec<&str> {
 fn is_passed(by: &Cluster, method: &str, path: &str, body: &str) -> bool {
     let (method, path, body) = (method.into(), path.into(), body.into());
     let request = Manage { method, path, body, ..Manage::default() };
-    matches!(plan(&by.plan_context(&Who::default(), ""), &request), Plan::Pass(_))
+    matches!(plan(&by.plan_context(&Who::unrestricted(), ""), &request), Plan::Pass(_))
 }
 
 #[test]

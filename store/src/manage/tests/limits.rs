@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{Cluster, key, put};
 use crate::{
     access::{Who, initial, records::Role},
-    manage::{Manage, Plan, agent_ca, limits::check, request::done},
+    manage::{Manage, Plan, limits::check, ops, plan, request::done},
     state::AGENT_CAS,
 };
 
@@ -36,7 +36,7 @@ fn a_record_above_a_limit_can_be_changed_but_cannot_grow() {
 
 #[test]
 fn each_quota_is_exact() {
-    let (mut cluster, who) = (Cluster::new(), Who::default());
+    let (mut cluster, who) = (Cluster::new(), Who::unrestricted());
     for (kind, mib) in [
         ("token", 128),
         ("policy", 64),
@@ -60,18 +60,16 @@ fn each_quota_is_exact() {
 
 #[test]
 fn a_snapshot_has_a_limited_number_and_size_of_agent_cas() {
-    let (cluster, who) = (Cluster::new(), Who::default());
+    let (cluster, who) = (Cluster::new(), Who::unrestricted());
     for (count, bytes, fits) in
         [(256, 1 << 20, true), (257, 1 << 20, false), (1, 1 << 20 | 1, false)]
     {
         let cas = (1000..1000 + count).map(|n| (format!("{AGENT_CAS}{n}"), n.to_string()));
         let mut body = serde_json::to_vec(&Vec::from_iter(cas)).unwrap();
         body.resize(bytes, b' ');
-        let planned = agent_ca::restore(
-            &cluster.plan_context(&who, ""),
-            &Manage { body, ..Manage::default() },
-        );
-        assert_eq!(matches!(planned, Ok(Plan::Write(..))), fits, "{count} in {bytes} bytes");
+        let request = Manage { body, ..ops::RestoreAgentCas::ROUTE.request([0; 32]) };
+        let planned = plan(&cluster.plan_context(&who, ""), &request);
+        assert_eq!(matches!(planned, Plan::Write(..)), fits, "{count} in {bytes} bytes");
     }
 }
 
@@ -88,11 +86,11 @@ fn the_oldest_of_1001_initial_management_tokens_is_forgotten() {
 
 #[test]
 fn the_oldest_of_20001_virtual_addresses_is_released() {
-    let (mut cluster, who) = (Cluster::new(), Who::default());
+    let (mut cluster, who) = (Cluster::new(), Who::unrestricted());
     let mut give = |item: String| {
-        let request = Manage { item, ..Manage::default() };
-        let planned = crate::manage::address::give(&cluster.plan_context(&who, ""), &request);
-        let Ok(Plan::Write(ops, _)) = planned else { panic!("{planned:?}") };
+        let request = Manage { item, ..ops::AssignAddress::ROUTE.request([0; 32]) };
+        let planned = plan(&cluster.plan_context(&who, ""), &request);
+        let Plan::Write(ops, _) = planned else { panic!("{planned:?}") };
         cluster.apply(ops);
         cluster.acls.addresses().of("s0").is_some()
     };

@@ -3,20 +3,20 @@
 
 use std::net::Ipv4Addr;
 
-use store::{access::Caller, authority::Root, manage::Manage};
+use store::{
+    access::Caller,
+    authority::Root,
+    manage::ops::{AssignAddress, EnsureCa, Operation},
+};
 
 use super::AclResolver;
-use crate::servers::{StoreError, leaves::random};
+use crate::servers::StoreError;
 
 impl AclResolver {
     /// Lets the leader make something, and waits until the copy has it.
-    async fn have_made(&self, path: &str, item: &str) -> Result<(), StoreError> {
-        let (method, path, item) = ("POST".into(), path.into(), item.into());
-        let request = Manage { method, path, item, random: random()?, ..Manage::default() };
-        let (_, managed) = self.store.manage(&Caller::Anybody, request).await?;
-        if managed.status != 200 {
-            return Err(StoreError::NoLeader(managed.body));
-        }
+    async fn have_made(&self, operation: impl Operation) -> Result<(), StoreError> {
+        let made = self.store.run(&Caller::Anybody, operation).await?.map(drop);
+        made.map_err(|e| StoreError::NoLeader(e.to_string()))?;
         self.catch_up().await;
         Ok(())
     }
@@ -31,7 +31,7 @@ impl AclResolver {
             self.catch_up().await;
         }
         if read().is_empty() {
-            self.have_made("/v1/connect/ca/sign", "").await?;
+            self.have_made(EnsureCa {}).await?;
         }
         Ok(read())
     }
@@ -48,7 +48,7 @@ impl AclResolver {
     ) -> Result<Option<Ipv4Addr>, StoreError> {
         let read = || self.with_book(|acls| acls.addresses().of(service));
         if exists && read().is_none() {
-            self.have_made("/v1/connect/address/{}", service).await?;
+            self.have_made(AssignAddress { service: service.into() }).await?;
         }
         Ok(read())
     }

@@ -13,7 +13,7 @@ use quorate_host::clock::since_epoch;
 use quorate_proxy::plan::Count;
 use store::{
     access::Caller,
-    manage::Manage,
+    manage::ops::ReportPairs,
     pairs::{self, Sighting},
 };
 use tokio::time::sleep;
@@ -140,15 +140,8 @@ impl AclResolver {
         if self.with_book(|acls| acls.pairs().changes(seen, since_epoch().as_secs()).is_empty()) {
             return true;
         }
-        let request = Manage {
-            method: "PUT".into(),
-            path: "/v1/quorate/pairs".into(),
-            // Texts can always be written as JSON.
-            body: serde_json::to_vec(seen).unwrap_or_default(),
-            ..Manage::default()
-        };
-        let answer = self.store.manage(&Caller::Anybody, request).await;
-        answer.is_ok_and(|(_, managed)| managed.status == 200)
+        let report = ReportPairs { pairs: seen.to_vec() };
+        matches!(self.store.run(&Caller::Anybody, report).await, Ok(Ok(_)))
     }
 }
 

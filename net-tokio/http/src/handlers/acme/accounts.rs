@@ -2,7 +2,10 @@
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use store::authority::{Account, AccountKey};
+use store::{
+    authority::{Account, AccountKey},
+    manage::ops::PutAcmeAccount,
+};
 
 use super::{
     context::{AcmeContext, AcmeResponse, not_found},
@@ -121,8 +124,8 @@ impl AcmeContext<'_> {
         account: &Account,
         signer: Option<&AccountKey>,
     ) -> Result<(), Problem> {
-        let signer = signer.map(|key| ("signer", key.thumbprint()));
-        self.ask_leader(("PUT", "/v1/acme/account/{}", id), signer, account).await?;
+        let signer = signer.map(AccountKey::thumbprint);
+        self.ask_leader(PutAcmeAccount { id: id.into(), account: account.clone(), signer }).await?;
         self.handle.access().catch_up().await;
         Ok(())
     }

@@ -3,11 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use hyper::{HeaderMap, StatusCode, http::request::Parts};
-use quorate_agent::{handle::AgentHandle, servers::leaves::random};
+use quorate_agent::handle::AgentHandle;
 use quorate_host::net::interfaces;
-use serde::Serialize;
 use serde_json::{Value, json};
-use store::{access::Caller, manage::Manage};
+use store::{
+    access::Caller,
+    manage::ops::{Operation, Refusal},
+};
 
 use super::{
     message::{ALGORITHMS, Problem, malformed},
@@ -149,30 +151,16 @@ impl AcmeContext<'_> {
         check()
     }
 
-    /// Sends the leader a request with a method, a path, its variable part, and a parameter.
-    pub(super) async fn ask_leader(
+    pub(super) async fn ask_leader<O: Operation>(
         &self,
-        (method, path, item): (&str, &str, &str),
-        parameter: Option<(&str, String)>,
-        body: &impl Serialize,
-    ) -> Result<Value, Problem> {
-        let request = Manage {
-            method: method.into(),
-            path: path.into(),
-            item: item.into(),
-            query: parameter.into_iter().map(|(name, value)| (name.into(), value)).collect(),
-            body: serde_json::to_vec(body).unwrap_or_default(),
-            random: random()?,
-            ..Manage::default()
-        };
-        let (_, managed) = self.handle.store().manage(&Caller::Anybody, request).await?;
-        Err(match managed.status {
-            200 => return Ok(serde_json::from_str(&managed.body).unwrap_or_default()),
-            400 => malformed(&managed.body),
-            403 => Problem::new("unauthorized", &managed.body),
-            409 => malformed(&managed.body).with_status(StatusCode::CONFLICT),
-            429 => Problem::new("rateLimited", &managed.body),
-            _ => Problem::new("serverInternal", &managed.body),
+        operation: O,
+    ) -> Result<O::Output, Problem> {
+        self.handle.store().run(&Caller::Anybody, operation).await?.map_err(|e| match &e {
+            Refusal::Invalid(why) => malformed(why),
+            Refusal::Denied(why) => Problem::new("unauthorized", why),
+            Refusal::Conflict(why) => malformed(why).with_status(StatusCode::CONFLICT),
+            Refusal::Quota(why) => Problem::new("rateLimited", why),
+            Refusal::Unsupported(why) | Refusal::Failed(why) => Problem::new("serverInternal", why),
         })
     }
 }

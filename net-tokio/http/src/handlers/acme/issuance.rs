@@ -10,6 +10,7 @@ use store::{
     access::{Access, Kind},
     authority::AcmeLeaf,
     limits::check_certificate_names,
+    manage::ops::SignAcmeLeaf,
     names::same,
 };
 
@@ -270,14 +271,13 @@ impl AcmeContext<'_> {
             return Err(Problem::new("badCSR", "the CSR has the key of an account; use another"));
         }
         let leaf = AcmeLeaf { key, ..self.permit(by, names).await? };
-        let account = Some(("account", by.id.clone()));
-        let answer = self.ask_leader(("POST", "/v1/acme/sign", ""), account, &leaf).await?;
+        let answer = self.ask_leader(SignAcmeLeaf { leaf, account: Some(by.id.clone()) }).await?;
         tracing::info!(
             names = %names.join(", "),
             "certificate for {}: given over ACME",
             names.join(", ")
         );
-        Ok(answer["CertPEM"].as_str().unwrap_or_default().to_owned())
+        Ok(answer.pem)
     }
 
     pub(super) fn certificate(&self, by: &Requester, id: &str) -> Result<AcmeResponse, Problem> {

@@ -12,6 +12,7 @@ use serde_json::json;
 use store::{
     access::AclState,
     authority::{Account, REVOCATION_PREFIX},
+    manage::ops::RevokeAcmeLeaf,
 };
 use x509_parser::certificate::X509Certificate;
 
@@ -96,7 +97,7 @@ impl AcmeContext<'_> {
         };
         let (id, record) =
             (URL_SAFE_NO_PAD.encode(serial), Account::revocation(accessor, (begin + life) * 1000));
-        match self.ask_leader(("PUT", "/v1/acme/revocation/{}", &id), None, &record).await {
+        match self.ask_leader(RevokeAcmeLeaf { serial: id, record }).await {
             Err(e) if e.status == StatusCode::CONFLICT => {
                 return Err(Problem::new("alreadyRevoked", &e.what));
             }

@@ -1,0 +1,149 @@
+//! What agents ask of the leader, as typed values. A [`Manage`] is their encoding.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::json;
+
+use super::request::{Manage, Managed, News, Plan, Then};
+use crate::state::Op;
+
+/// A request to the leader with its arguments. The table in `routes` defines all of them.
+pub trait Operation {
+    /// Its result.
+    type Output: DeserializeOwned;
+
+    /// Encodes it. `random`: for new IDs and secrets.
+    fn encode(self, random: [u8; 32]) -> Manage;
+}
+
+/// Why the leader has not carried out an operation, with the text for users.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// An argument is wrong, or does not fit the state.
+    #[error("{0}")]
+    Invalid(String),
+    /// The caller lacks a permission.
+    #[error("{0}")]
+    Denied(String),
+    /// A name or a key is taken.
+    #[error("{0}")]
+    Conflict(String),
+    /// A quota is used up.
+    #[error("{0}")]
+    Quota(String),
+    /// The leader is too old for it.
+    #[error("{0}")]
+    Unsupported(String),
+    /// Anything else.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl Refusal {
+    /// Its HTTP status.
+    pub const fn status(&self) -> u16 {
+        match self {
+            Self::Invalid(_) => 400,
+            Self::Denied(_) => 403,
+            Self::Conflict(_) => 409,
+            Self::Quota(_) => 429,
+            Self::Failed(_) => 500,
+            Self::Unsupported(_) => 501,
+        }
+    }
+}
+
+impl Managed {
+    /// Decodes the answer to an operation.
+    #[doc(hidden)]
+    pub fn decode<O: Operation>(self) -> Result<O::Output, Refusal> {
+        let Self { status, body } = self;
+        Err(match status {
+            200 => return serde_json::from_str(&body).map_err(|e| Refusal::Failed(e.to_string())),
+            400 => Refusal::Invalid(body),
+            403 => Refusal::Denied(body),
+            409 => Refusal::Conflict(body),
+            429 => Refusal::Quota(body),
+            // The first two come from the HTTP API of another datacenter.
+            404 | 405 | 501 => Refusal::Unsupported(body),
+            _ => Refusal::Failed(body),
+        })
+    }
+}
+
+/// What follows from an operation with the result `T`.
+pub(super) enum Step<T> {
+    /// The leader writes these, if there are any, and then answers.
+    Done(Vec<Op>, T),
+    /// The result comes from the driver, or from the handler of an HTTP route.
+    Plan(Plan),
+}
+
+pub(super) type Handled<T> = Result<Step<T>, Managed>;
+
+/// Writes these, if there are any, and answers `true`.
+pub(super) const fn commit(ops: Vec<Op>) -> Handled<bool> {
+    Ok(Step::Done(ops, true))
+}
+
+impl<T: Serialize> Step<T> {
+    pub(super) fn into_plan(self) -> Plan {
+        match self {
+            Self::Done(ops, out) if ops.is_empty() => Plan::Answer(Managed::json(&json!(out))),
+            Self::Done(ops, out) => Plan::Write(ops, Then::Answer(Managed::json(&json!(out)))),
+            Self::Plan(plan) => plan,
+        }
+    }
+}
+
+/// The place and the encoding of an argument in a [`Manage`]. Both functions get its name.
+pub(super) struct Place<T> {
+    pub(super) write: fn(&mut Manage, &str, T),
+    pub(super) read: fn(&Manage, &str) -> Result<T, Managed>,
+}
+
+fn undecodable(name: &str, e: impl std::fmt::Display) -> Managed {
+    Managed::wrong(format!("{}{} decoding failed: {e}", name[..1].to_uppercase(), &name[1..]))
+}
+
+/// The variable part of the path.
+pub(super) fn item() -> Place<String> {
+    Place { write: |to, _, value| to.item = value, read: |from, _| Ok(from.item.clone()) }
+}
+
+/// The parameter with the argument's name.
+pub(super) fn parameter() -> Place<Option<String>> {
+    Place {
+        write: |to, name, value| to.query.extend(value.map(|value| (name.into(), value))),
+        read: |from, name| Ok(from.parameter(name).map(str::to_owned)),
+    }
+}
+
+/// The body as it is.
+pub(super) fn body() -> Place<Vec<u8>> {
+    Place { write: |to, _, value| to.body = value, read: |from, _| Ok(from.body.clone()) }
+}
+
+/// The body in Base64.
+pub(super) fn base64() -> Place<Vec<u8>> {
+    Place {
+        write: |to, _, value| to.body = STANDARD.encode(value).into_bytes(),
+        read: |from, name| STANDARD.decode(&from.body).map_err(|e| undecodable(name, e)),
+    }
+}
+
+/// The body in JSON. An empty one is an object without fields.
+pub(super) fn json<T: Serialize + DeserializeOwned>() -> Place<T> {
+    Place {
+        write: |to, _, value| to.body = serde_json::to_vec(&value).unwrap_or_default(),
+        read: |from, name| {
+            let body = if from.body.is_empty() { &b"{}"[..] } else { &from.body };
+            serde_json::from_slice(body).map_err(|e| undecodable(name, e))
+        },
+    }
+}
+
+/// What only the server in the same process gets.
+pub(super) fn unsent() -> Place<Option<Box<News>>> {
+    Place { write: |to, _, value| to.news = value, read: |from, _| Ok(from.news.clone()) }
+}
