@@ -45,7 +45,7 @@ fn write_ca(p: &Parsed) -> Result<String, String> {
     let key = new_key().map_err(|e| e.to_string())?;
     let mut params =
         for_authority("Quorate Agent CA", days(p, 1825)?).map_err(|e| e.to_string())?;
-    if p.switch("name-constraint") == Some(true) {
+    if p.is_on("name-constraint") {
         let more = p.many("additional-name-constraint").into_iter().map(String::from);
         let names = [domain.to_owned(), "localhost".to_owned()].into_iter().chain(more);
         let permitted_subtrees = names.map(GeneralSubtree::DnsName).collect();
@@ -57,7 +57,7 @@ fn write_ca(p: &Parsed) -> Result<String, String> {
 }
 
 fn certificate(p: &Parsed) -> Result<String, String> {
-    let is = |name| p.switch(name) == Some(true);
+    let is = |name| p.is_on(name);
     let kind = match (is("server"), is("client"), is("cli")) {
         (true, false, false) => "server",
         (false, true, false) => "client",

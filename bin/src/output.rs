@@ -54,3 +54,9 @@ pub(crate) fn fail(text: &str) -> ExitCode {
     note(&format!("{}\n", printable(text.trim_end(), &LAYOUT)));
     ExitCode::FAILURE
 }
+
+/// Writes to the terminal. If this fails, it is gone, and a signal ends the command.
+pub(crate) fn put(text: &str) {
+    let mut out = io::stdout().lock();
+    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+}

@@ -1,6 +1,6 @@
 //! Writes keys in SEC1, the format of Consul's commands.
 
-use base64::{Engine, engine::general_purpose::STANDARD};
+use net_tokio::certificates::tls::pem::encode;
 use rcgen::{KeyPair, PublicKeyData};
 
 /// The number of the curve `prime256v1`.
@@ -23,8 +23,5 @@ pub(crate) fn key_pem(key: &KeyPair) -> String {
     };
     let public = wrap(3, &[&[0], key.der_bytes()].concat());
     let parts = [secret, &wrap(0xa0, &CURVE), &wrap(0xa1, &public)].concat();
-    let text = STANDARD.encode(wrap(0x30, &parts));
-    let lines: Vec<_> = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
-    let lines = lines.join("\n");
-    format!("-----BEGIN EC PRIVATE KEY-----\n{lines}\n-----END EC PRIVATE KEY-----\n")
+    encode("EC PRIVATE KEY", &wrap(0x30, &parts))
 }

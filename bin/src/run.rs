@@ -18,7 +18,10 @@ use crate::{
         topics,
     },
     client,
-    config::{addr::Host, validate},
+    config::{
+        addr::Host,
+        validate::{self, Warning},
+    },
     demo,
     output::{fail, print},
     proxy, setup,
@@ -129,17 +132,27 @@ fn dispatch(p: &Parsed) -> ExitCode {
         Action::Completion => complete::command(p),
         Action::CreateCa => certificates::create_ca(p),
         Action::CreateCertificate => certificates::create_certificate(p),
-        Action::Demo => demo::command(p),
+        Action::Demo => block_on(demo::serve(p)),
         Action::Keygen => keygen(),
         Action::Man => print(&man::page()),
         Action::Validate => validate(p),
         Action::Prepare => proxy::prepare(p),
         Action::Proxy => proxy::command(p),
         Action::Version => version_command(p),
-        Action::SnapshotInspect => client::snapshot::inspect(p),
-        Action::Init => setup::command(p),
-        Action::Ask(_) if setup::is_meant(p) => setup::command(p),
-        Action::Ask(ask) => client::command(ask, p),
+        Action::SnapshotInspect => {
+            client::snapshot::inspect(p).unwrap_or_else(|e| fail(&e.to_string()))
+        }
+        Action::Init => block_on(setup::serve(p)),
+        Action::Ask(_) if setup::is_meant(p) => block_on(setup::serve(p)),
+        Action::Ask(ask) => block_on(client::serve(ask, p)),
+    }
+}
+
+/// Runs a command on an event loop of its own.
+fn block_on(command: impl Future<Output = ExitCode>) -> ExitCode {
+    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(command),
+        Err(e) => fail(&format!("Error: cannot start the event loop: {e}")),
     }
 }
 
@@ -178,9 +191,9 @@ fn validate(p: &Parsed) -> ExitCode {
         return fail(&p.spec.wrong_usage("name at least one configuration file or directory"));
     }
     match validate::validate(&p.operands(), p.one("config-format"), &Host::current()) {
-        Ok(_) if p.switch("quiet") == Some(true) => ExitCode::SUCCESS,
+        Ok(_) if p.is_on("quiet") => ExitCode::SUCCESS,
         Ok(warnings) => {
-            for w in warnings {
+            for Warning::Obstacle(w) | Warning::Other(w) in warnings {
                 eprintln!("Warning: {w}");
             }
             print("Configuration is valid!\n")

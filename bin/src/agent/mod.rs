@@ -117,7 +117,7 @@ pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink
             return refuse(&format!("log_file {path} cannot be opened: {e}"));
         }
     };
-    let until_stdin_ends = p.switch(UNTIL_STDIN_ENDS) == Some(true);
+    let until_stdin_ends = p.is_on(UNTIL_STDIN_ENDS);
     let words = p.clone();
     let replan = Arc::new(move || self::plan(&words, &host));
     let code = run::run(plan, sink.clone(), replan, until_stdin_ends).await;
@@ -188,7 +188,7 @@ fn read(p: &Parsed, host: &Host, mut settings: Settings) -> Result<(Mode, Settin
     for text in p.many("hcl") {
         settings.add_text(Path::new("-hcl"), Format::Hcl, text)?;
     }
-    let mode = if p.switch("dev") == Some(true) { Mode::Dev } else { Mode::Normal };
+    let mode = if p.is_on("dev") { Mode::Dev } else { Mode::Normal };
     if mode == Mode::Normal {
         settings.data_dir = settings.data_dir.take().or(image.data());
     }

@@ -194,7 +194,7 @@ async fn write(
     mut tell: impl FnMut(Option<&str>),
 ) -> bool {
     let mut last = String::new();
-    while let Err(why) = renew(files, client, state).await {
+    while let Err(why) = renew(files, client, state).await.map_err(|e| e.to_string()) {
         tell(Some(&why));
         if why != last {
             warn!(

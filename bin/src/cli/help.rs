@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn help_shows_every_public_flag_and_no_hidden_one() {
-        for spec in COMMANDS {
+        for spec in &*COMMANDS {
             let text = help(spec);
             for flag in spec.flags() {
                 let head = format!("\n  -{}", flag.name);

@@ -35,6 +35,11 @@ pub(crate) enum ParseError {
 }
 
 impl Parsed {
+    /// Whether a switch is given, and not turned off.
+    pub(crate) fn is_on(&self, name: &str) -> bool {
+        self.switch(name).unwrap_or(false)
+    }
+
     /// The value of a switch, or `None` if it was not given.
     pub(crate) fn switch(&self, name: &str) -> Option<bool> {
         self.matches.try_get_one::<bool>(name).ok().flatten().copied()
@@ -265,7 +270,7 @@ mod tests {
 
     #[test]
     fn clap_accepts_the_table() {
-        for spec in COMMANDS {
+        for spec in &*COMMANDS {
             clap_command(spec).debug_assert();
         }
     }

@@ -5,21 +5,18 @@ mod client;
 mod connect;
 mod envoy;
 pub(crate) mod migrate;
-mod services;
 pub(crate) mod setup;
 
 pub(crate) use connect::{Document, Rule};
+
+use std::sync::LazyLock;
 
 use crate::{
     config::keys,
     flag::{Flag, many, switch},
 };
 use access::Acl;
-use client::{
-    AUTOPILOT, CA, CATALOG_NODES, CATALOG_SERVICES, CERTIFICATE, CLIENT, CONFIG_FORMAT, DEMO,
-    DOCTOR, EVENT, HISTORY, KEYRING, KV_DELETE, KV_GET, KV_IMPORT, KV_PUT, LOCK, MAINT, MEMBERS,
-    MONITOR, PRUNE, READ, RECOVER, REMOVE_PEER, TRANSFER, VALIDATE, VERSION, WAN, WATCH, WHY,
-};
+use client::CONFIG_FORMAT;
 
 /// The arguments that a command takes after its flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,7 +174,21 @@ pub(crate) struct Spec {
     flags: &'static [&'static [Flag]],
 }
 
+/// A command without operands.
+const fn run(name: &'static str, action: Action, flags: &'static [&'static [Flag]]) -> Spec {
+    Spec { name, action, operands: Operands::None, flags }
+}
+
+/// The same for one that asks an agent.
+const fn ask(name: &'static str, what: Ask, flags: &'static [&'static [Flag]]) -> Spec {
+    run(name, Action::Ask(what), flags)
+}
+
 impl Spec {
+    const fn takes(self, operands: Operands) -> Self {
+        Self { operands, ..self }
+    }
+
     pub(crate) fn flags(&self) -> impl Iterator<Item = &'static Flag> + use<> {
         let is_agent = self.action == Action::Agent;
         let settings = keys::flags().filter(move |_| is_agent).map(|(_, flag)| flag);
@@ -208,299 +219,14 @@ const AGENT: &[Flag] = &[
 ];
 
 /// All commands, in alphabetical order.
-pub(crate) const COMMANDS: &[Spec] = &[
-    access::METHOD_CREATE,
-    access::METHOD_DELETE,
-    access::METHOD_LIST,
-    access::METHOD_READ,
-    access::METHOD_UPDATE,
-    access::RULE_CREATE,
-    access::RULE_DELETE,
-    access::RULE_LIST,
-    access::RULE_READ,
-    access::RULE_UPDATE,
-    access::BOOTSTRAP,
-    access::POLICY_CREATE,
-    access::POLICY_DELETE,
-    access::POLICY_LIST,
-    access::POLICY_READ,
-    access::POLICY_UPDATE,
-    access::ROLE_CREATE,
-    access::ROLE_DELETE,
-    access::ROLE_LIST,
-    access::ROLE_READ,
-    access::ROLE_UPDATE,
-    access::SET_AGENT_TOKEN,
-    access::SUGGEST,
-    access::TOKEN_CLONE,
-    access::TOKEN_CREATE,
-    access::TOKEN_DELETE,
-    access::TOKEN_LIST,
-    access::TOKEN_READ,
-    access::TOKEN_UPDATE,
-    access::TRANSLATE_RULES,
-    connect::ACME,
-    Spec { name: "agent", action: Action::Agent, operands: Operands::None, flags: &[AGENT] },
-    Spec {
-        name: "catalog datacenters",
-        action: Action::Ask(Ask::CatalogDatacenters),
-        operands: Operands::None,
-        flags: &[READ, CLIENT],
-    },
-    Spec {
-        name: "catalog nodes",
-        action: Action::Ask(Ask::CatalogNodes),
-        operands: Operands::None,
-        flags: &[CATALOG_NODES, READ, CLIENT],
-    },
-    Spec {
-        name: "catalog services",
-        action: Action::Ask(Ask::CatalogServices),
-        operands: Operands::None,
-        flags: &[CATALOG_SERVICES, READ, CLIENT],
-    },
-    connect::CERTIFICATE,
-    Spec {
-        name: "completion",
-        action: Action::Completion,
-        operands: Operands::Verbatim("<bash|zsh|fish>"),
-        flags: &[],
-    },
-    connect::CONFIG_DELETE,
-    connect::CONFIG_LIST,
-    connect::CONFIG_READ,
-    connect::CONFIG_WRITE,
-    connect::CA_SHOW,
-    connect::CA_CHANGE,
-    envoy::ENVOY,
-    connect::PREPARE,
-    connect::PROXY,
-    Spec { name: "demo", action: Action::Demo, operands: Operands::None, flags: &[DEMO] },
-    Spec {
-        name: "doctor",
-        action: Action::Ask(Ask::Doctor),
-        operands: Operands::None,
-        flags: &[DOCTOR, READ, CLIENT],
-    },
-    Spec {
-        name: "event",
-        action: Action::Ask(Ask::Event),
-        operands: Operands::Any("[payload]"),
-        flags: &[EVENT, CLIENT],
-    },
-    Spec {
-        name: "force-leave",
-        action: Action::Ask(Ask::ForceLeave),
-        operands: Operands::Any("<name>"),
-        flags: &[PRUNE, CLIENT],
-    },
-    Spec {
-        name: "history",
-        action: Action::Ask(Ask::History),
-        operands: Operands::Any("[service]"),
-        flags: &[HISTORY, READ, CLIENT],
-    },
-    Spec {
-        name: "info",
-        action: Action::Ask(Ask::Info),
-        operands: Operands::None,
-        flags: &[CLIENT],
-    },
-    setup::INIT,
-    connect::CHECK,
-    connect::CREATE_SPEC,
-    connect::DELETE,
-    connect::GET,
-    connect::LIST,
-    connect::MATCH_SPEC,
-    connect::SUGGEST,
-    setup::INVITE,
-    setup::JOIN,
-    Spec { name: "keygen", action: Action::Keygen, operands: Operands::None, flags: &[] },
-    Spec {
-        name: "keyring",
-        action: Action::Ask(Ask::Keyring),
-        operands: Operands::None,
-        flags: &[KEYRING, CLIENT],
-    },
-    Spec {
-        name: "kv delete",
-        action: Action::Ask(Ask::KvDelete),
-        operands: Operands::Any("<key>"),
-        flags: &[KV_DELETE, READ, CLIENT],
-    },
-    Spec {
-        name: "kv export",
-        action: Action::Ask(Ask::KvExport),
-        operands: Operands::Any("[prefix]"),
-        flags: &[READ, CLIENT],
-    },
-    Spec {
-        name: "kv get",
-        action: Action::Ask(Ask::KvGet),
-        operands: Operands::Any("[key]"),
-        flags: &[KV_GET, READ, CLIENT],
-    },
-    Spec {
-        name: "kv import",
-        action: Action::Ask(Ask::KvImport),
-        operands: Operands::Verbatim("<json|@file|->"),
-        flags: &[KV_IMPORT, READ, CLIENT],
-    },
-    Spec {
-        name: "kv put",
-        action: Action::Ask(Ask::KvPut),
-        operands: Operands::Verbatim("<key> [data|@file|-]"),
-        flags: &[KV_PUT, READ, CLIENT],
-    },
-    Spec {
-        name: "leave",
-        action: Action::Ask(Ask::Leave),
-        operands: Operands::None,
-        flags: &[CLIENT],
-    },
-    Spec {
-        name: "lock",
-        action: Action::Ask(Ask::Lock),
-        operands: Operands::Verbatim("<prefix> <program...>"),
-        flags: &[LOCK, READ, CLIENT],
-    },
-    access::LOG_IN,
-    access::LOG_OUT,
-    Spec {
-        name: "maint",
-        action: Action::Ask(Ask::Maint),
-        operands: Operands::None,
-        flags: &[MAINT, CLIENT],
-    },
-    Spec { name: "man", action: Action::Man, operands: Operands::None, flags: &[] },
-    Spec {
-        name: "members",
-        action: Action::Ask(Ask::Members),
-        operands: Operands::None,
-        flags: &[MEMBERS, CLIENT],
-    },
-    migrate::FINISH,
-    migrate::HOST,
-    migrate::START,
-    migrate::STATUS,
-    Spec {
-        name: "monitor",
-        action: Action::Ask(Ask::Monitor),
-        operands: Operands::None,
-        flags: &[MONITOR, CLIENT],
-    },
-    Spec {
-        name: "operator autopilot get-config",
-        action: Action::Ask(Ask::AutopilotShow),
-        operands: Operands::None,
-        flags: &[READ, CLIENT],
-    },
-    Spec {
-        name: "operator autopilot set-config",
-        action: Action::Ask(Ask::AutopilotChange),
-        operands: Operands::None,
-        flags: &[AUTOPILOT, READ, CLIENT],
-    },
-    Spec {
-        name: "operator bootstrap status",
-        action: Action::Ask(Ask::Operator),
-        operands: Operands::None,
-        flags: &[CLIENT],
-    },
-    Spec {
-        name: "operator raft list-peers",
-        action: Action::Ask(Ask::RaftPeers),
-        operands: Operands::None,
-        flags: &[READ, CLIENT],
-    },
-    Spec {
-        name: "operator raft recover",
-        action: Action::Ask(Ask::RaftRecover),
-        operands: Operands::None,
-        flags: &[RECOVER, CLIENT],
-    },
-    Spec {
-        name: "operator raft remove-peer",
-        action: Action::Ask(Ask::RaftRemove),
-        operands: Operands::None,
-        flags: &[REMOVE_PEER, READ, CLIENT],
-    },
-    Spec {
-        name: "operator raft transfer-leader",
-        action: Action::Ask(Ask::RaftTransfer),
-        operands: Operands::None,
-        flags: &[TRANSFER, READ, CLIENT],
-    },
-    Spec {
-        name: "reload",
-        action: Action::Ask(Ask::Reload),
-        operands: Operands::None,
-        flags: &[CLIENT],
-    },
-    Spec {
-        name: "rtt",
-        action: Action::Ask(Ask::Rtt),
-        operands: Operands::Any("<node1> [node2]"),
-        flags: &[&[WAN], CLIENT],
-    },
-    services::DEREGISTER,
-    services::REGISTER,
-    services::SUGGEST,
-    Spec {
-        name: "snapshot inspect",
-        action: Action::SnapshotInspect,
-        operands: Operands::Any("<file>"),
-        flags: &[],
-    },
-    Spec {
-        name: "snapshot restore",
-        action: Action::Ask(Ask::SnapshotRestore),
-        operands: Operands::Any("<file>"),
-        flags: &[
-            &[switch("bootstrap", "Restore onto new servers with ACLs that have no token yet.")],
-            READ,
-            CLIENT,
-        ],
-    },
-    Spec {
-        name: "snapshot save",
-        action: Action::Ask(Ask::SnapshotSave),
-        operands: Operands::Any("<file>"),
-        flags: &[READ, CLIENT],
-    },
-    Spec {
-        name: "tls ca create",
-        action: Action::CreateCa,
-        operands: Operands::None,
-        flags: &[CA],
-    },
-    Spec {
-        name: "tls cert create",
-        action: Action::CreateCertificate,
-        operands: Operands::None,
-        flags: &[CERTIFICATE],
-    },
-    Spec {
-        name: "validate",
-        action: Action::Validate,
-        operands: Operands::Any("<path...>"),
-        flags: &[VALIDATE],
-    },
-    Spec { name: "version", action: Action::Version, operands: Operands::None, flags: &[VERSION] },
-    Spec {
-        name: "watch",
-        action: Action::Ask(Ask::Watch),
-        operands: Operands::Verbatim("[program...]"),
-        flags: &[WATCH, READ, CLIENT],
-    },
-    Spec {
-        name: "why",
-        action: Action::Ask(Ask::Why),
-        operands: Operands::Any("[service]"),
-        flags: &[WHY, READ, CLIENT],
-    },
-];
+pub(crate) static COMMANDS: LazyLock<Vec<Spec>> = LazyLock::new(|| {
+    let mut all =
+        [access::ROWS, client::ROWS, connect::ROWS, envoy::ROWS, migrate::ROWS, setup::ROWS]
+            .concat();
+    all.push(run("agent", Action::Agent, &[AGENT]));
+    all.sort_by_key(|spec| spec.name);
+    all
+});
 
 /// Consul's commands that quorate does not have.
 pub(crate) const MISSING: &[&str] = &["connect expose", "debug", "exec"];

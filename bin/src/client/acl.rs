@@ -4,13 +4,12 @@ pub(crate) mod login;
 mod show;
 mod suggest;
 
-use std::process::ExitCode;
-
 use hyper::{Method, body::Bytes};
 use serde_json::{Map, Value, json};
 
 use super::{
-    http::Client,
+    error::{CommandResult, Context as _},
+    http::{Client, HttpError},
     kv,
     request::{CHANGE_TIMEOUT, get_raw, with_query},
 };
@@ -56,9 +55,9 @@ impl Thing {
 }
 
 /// Runs a command.
-pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandResult {
     if let Some(format) = p.one("format").filter(|f| !matches!(*f, "pretty" | "json")) {
-        return output::fail(&format!("Unknown format: {}", printable(format, &[])));
+        return Err(format!("Unknown format: {}", printable(format, &[])).into());
     }
     let requests = Requests { p, client };
     let done = match what {
@@ -76,18 +75,15 @@ pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> ExitCode 
         Acl::Login => requests.login().await,
         Acl::Logout => requests.logout().await,
     };
-    match done {
-        Ok(text) => output::print(&text),
-        Err(text) => output::fail(&text),
-    }
+    Ok(output::print(&done?))
 }
 
 /// The only one of these IDs that begins like this.
-fn whole<'a>(id: &str, name: &str, ids: impl Iterator<Item = &'a str>) -> Result<String, String> {
+fn whole<'a>(id: &str, name: &str, ids: impl Iterator<Item = &'a str>) -> CommandResult<String> {
     match &ids.filter(|known| known.starts_with(id)).collect::<Vec<_>>()[..] {
         [id] => Ok((*id).to_owned()),
-        [] => Err(format!("No such {name} ID with prefix: {}", printable(id, &[]))),
-        _ => Err(format!("Partial {name} ID is not unique")),
+        [] => Err(format!("No such {name} ID with prefix: {}", printable(id, &[])).into()),
+        _ => Err(format!("Partial {name} ID is not unique").into()),
     }
 }
 
@@ -98,17 +94,16 @@ struct Requests<'a> {
 }
 
 impl Requests<'_> {
-    async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        get_raw(self.client, &with_query(path, self.p, &[])).await.map_err(|e| e.to_string())
+    async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
+        get_raw(self.client, &with_query(path, self.p, &[])).await
     }
 
     /// Sends an object. Returns the one in the answer.
-    async fn put(&self, path: &str, body: Object) -> Result<Object, String> {
+    async fn put(&self, path: &str, body: Object) -> CommandResult<Object> {
         let body = Bytes::from(Value::Object(body).to_string());
         let path = with_query(path, self.p, &[]);
-        let answer = self.client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
-        let answer = answer.map_err(|e| e.to_string())?;
-        serde_json::from_slice(&answer).map_err(|e| e.to_string())
+        let answer = self.client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await?;
+        Ok(serde_json::from_slice(&answer)?)
     }
 
     fn shown(&self, thing: Thing, mut found: Object) -> String {
@@ -118,11 +113,11 @@ impl Requests<'_> {
             }
             return show::json(&Value::Object(found));
         }
-        show::one(thing, &found, self.p.switch("meta") == Some(true))
+        show::one(thing, &found, self.p.is_on("meta"))
     }
 
     /// The whole ID for a beginning of one.
-    async fn whole_id(&self, thing: Thing, id: &str) -> Result<String, String> {
+    async fn whole_id(&self, thing: Thing, id: &str) -> CommandResult<String> {
         if thing == Thing::Token && id == "anonymous" {
             return Ok("00000000-0000-0000-0000-000000000002".to_owned());
         }
@@ -135,10 +130,10 @@ impl Requests<'_> {
     }
 
     /// The ID that `-id` or `-name` means.
-    async fn id(&self, thing: Thing) -> Result<String, String> {
-        let failed = |e| format!("Error determining {} ID: {e}", thing.name());
+    async fn id(&self, thing: Thing) -> CommandResult<String> {
+        let step = format!("Error determining {} ID", thing.name());
         if let Some(id) = self.p.given("accessor-id").or(self.p.given("id")) {
-            return self.whole_id(thing, id).await.map_err(failed);
+            return self.whole_id(thing, id).await.context(&step);
         }
         let Some(name) = self.p.given("name") else {
             return Err(match thing {
@@ -149,38 +144,33 @@ impl Requests<'_> {
         if thing == Thing::Policy && name == "builtin/global-read-only" {
             return Ok("00000000-0000-0000-0000-000000000002".to_owned());
         }
-        let all: Vec<Object> = self.get(thing.list()).await.map_err(failed)?;
+        let all: Vec<Object> = self.get(thing.list()).await.context(&step)?;
         let found =
             all.iter().find(|found| found.get("Name").and_then(Value::as_str) == Some(name));
         let id = found.and_then(|found| found.get(thing.id())?.as_str());
-        id.map(str::to_owned).ok_or_else(|| {
-            failed(format!("No such {} with name {}", thing.name(), printable(name, &[])))
-        })
+        let missing = || format!("No such {} with name {}", thing.name(), printable(name, &[]));
+        id.map(str::to_owned).ok_or_else(missing).context(step)
     }
 
-    async fn bootstrap(&self) -> Result<String, String> {
+    async fn bootstrap(&self) -> CommandResult<String> {
         let mut wanted = Object::new();
         match self.p.operands().as_slice() {
             [] => {}
             [file] => {
-                let failed = |e| format!("Unable to read bootstrap token: {e}");
                 let file = if *file == "-" { "-".to_owned() } else { format!("@{file}") };
-                let bytes = kv::data(&file).map_err(|e| failed(e.to_string()))?;
-                let text =
-                    net_tokio::base::text::decode(&bytes).map_err(|e| failed(e.to_string()))?;
+                let text = kv::text(&file).context("Unable to read bootstrap token")?;
                 wanted.insert("BootstrapSecret".into(), text.trim().into());
             }
-            _ => return Err(self.p.spec.wrong_usage("Only one file can be specified.")),
+            _ => return Err(self.p.spec.wrong_usage("Only one file can be specified.").into()),
         }
         let made = self.put("/v1/acl/bootstrap", wanted).await;
-        let made = made.map_err(|e| format!("Failed ACL bootstrapping: {e}"))?;
+        let made = made.context("Failed ACL bootstrapping")?;
         Ok(self.shown(Thing::Token, made))
     }
 
-    async fn list(&self, thing: Thing) -> Result<String, String> {
-        let all: Result<Vec<Object>, String> = self.get(thing.list()).await;
-        let mut all =
-            all.map_err(|e| format!("Failed to retrieve the {} list: {e}", thing.name()))?;
+    async fn list(&self, thing: Thing) -> CommandResult<String> {
+        let all = self.get::<Vec<Object>>(thing.list()).await;
+        let mut all = all.context(format!("Failed to retrieve the {} list", thing.name()))?;
         if thing == Thing::Token {
             // Consul's command always shows it.
             for token in &mut all {
@@ -190,32 +180,32 @@ impl Requests<'_> {
         if self.p.given("format") == Some("json") {
             return Ok(show::json(&all.into()));
         }
-        Ok(show::all(thing, &all, self.p.switch("meta") == Some(true)))
+        Ok(show::all(thing, &all, self.p.is_on("meta")))
     }
 
-    async fn read(&self, thing: Thing) -> Result<String, String> {
+    async fn read(&self, thing: Thing) -> CommandResult<String> {
         let id = match self.p.switch("self") {
             Some(true) => "self".to_owned(),
             _ => self.id(thing).await?,
         };
         let found = self.get(&thing.path(&id)).await;
-        let found = found.map_err(|e| format!("Error reading {} {id:?}: {e}", thing.name()))?;
+        let found = found.context(format!("Error reading {} {id:?}", thing.name()))?;
         Ok(self.shown(thing, found))
     }
 
-    async fn delete(&self, thing: Thing) -> Result<String, String> {
+    async fn delete(&self, thing: Thing) -> CommandResult<String> {
         let (id, name) = (self.id(thing).await?, thing.name());
         let path = with_query(&thing.path(&id), self.p, &[]);
         let done = self.client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await;
-        done.map_err(|e| format!("Error deleting {name} {id:?}: {e}"))?;
+        done.context(format!("Error deleting {name} {id:?}"))?;
         let kind = name[..1].to_uppercase() + &name[1..];
         Ok(format!("{kind} {id:?} deleted successfully\n"))
     }
 
-    async fn create(&self, thing: Thing) -> Result<String, String> {
+    async fn create(&self, thing: Thing) -> CommandResult<String> {
         let mut new = Object::new();
         if thing != Thing::Token && self.p.given("name").is_none() {
-            return Err(self.p.spec.wrong_usage("Missing require '-name' flag"));
+            return Err(self.p.spec.wrong_usage("Missing require '-name' flag").into());
         }
         self.fill(thing, &mut new, |_| false).await?;
         let is_empty =
@@ -226,21 +216,21 @@ impl Requests<'_> {
                 "Cannot create a {} without specifying -policy-name, -policy-id, {roles}\
                  -service-identity, or -node-identity at least once",
                 thing.name()
-            ));
+            )
+            .into());
         }
         let made = self.put(&format!("/v1/acl/{}", thing.name()), new).await;
-        let made = made.map_err(|e| format!("Failed to create new {}: {e}", thing.name()))?;
+        let made = made.context(format!("Failed to create new {}", thing.name()))?;
         Ok(self.shown(thing, made))
     }
 
-    async fn update(&self, thing: Thing) -> Result<String, String> {
+    async fn update(&self, thing: Thing) -> CommandResult<String> {
         let (id, name) = (self.id(thing).await?, thing.name());
-        let replaces = self.p.switch("no-merge") == Some(true);
+        let replaces = self.p.is_on("no-merge");
         let mut changed = match replaces {
             true => Object::new(),
             false => {
-                let now: Result<Object, String> = self.get(&thing.path(&id)).await;
-                now.map_err(|e| format!("Error reading {name} {id:?}: {e}"))?
+                self.get(&thing.path(&id)).await.context(format!("Error reading {name} {id:?}"))?
             }
         };
         // As in Consul, the flags add to the lists of a role, and replace those of a token.
@@ -252,26 +242,26 @@ impl Requests<'_> {
                 "TemplatedPolicies" => "merge-policies",
                 _ => "merge-node-identities",
             };
-            let keeps = self.p.switch(flag) == Some(true) || !self.sets(list, "");
+            let keeps = self.p.is_on(flag) || !self.sets(list, "");
             !replaces && (thing != Thing::Token || keeps)
         };
-        if self.p.switch("upgrade-legacy") == Some(true) && changed.remove("Rules").is_none() {
+        if self.p.is_on("upgrade-legacy") && changed.remove("Rules").is_none() {
             return Err("Can't use -upgrade-legacy on a non-legacy token".into());
         }
         self.fill(thing, &mut changed, merges).await?;
         let made = self.put(&thing.path(&id), changed).await;
-        let made = made.map_err(|e| format!("Error updating {name} {id:?}: {e}"))?;
+        let made = made.context(format!("Error updating {name} {id:?}"))?;
         Ok(self.shown(thing, made))
     }
 
-    async fn copy(&self) -> Result<String, String> {
+    async fn copy(&self) -> CommandResult<String> {
         let id = self.id(Thing::Token).await?;
         let mut new = Object::new();
         if let Some(text) = self.p.given("description") {
             new.insert("Description".into(), text.into());
         }
         let made = self.put(&format!("/v1/acl/token/{id}/clone"), new).await;
-        Ok(self.shown(Thing::Token, made.map_err(|e| format!("Error cloning token: {e}"))?))
+        Ok(self.shown(Thing::Token, made.context("Error cloning token")?))
     }
 
     /// Sets the fields that have a flag. `merges`: whether a list keeps what it has.
@@ -280,7 +270,7 @@ impl Requests<'_> {
         thing: Thing,
         object: &mut Object,
         merges: impl Fn(&str) -> bool,
-    ) -> Result<(), String> {
+    ) -> CommandResult<()> {
         for (flag, name) in FIELDS {
             if let Some(value) = self.p.one(flag) {
                 object.insert((*name).into(), value.into());
@@ -289,15 +279,13 @@ impl Requests<'_> {
         if self.p.given("var").is_some() && !self.sets("TemplatedPolicies", "") {
             return Err("-var needs -templated-policy".into());
         }
-        if self.p.switch("local") == Some(true) {
+        if self.p.is_on("local") {
             object.insert("Local".into(), true.into());
         }
         if thing == Thing::Policy {
             if let Some(argument) = self.p.one("rules") {
-                let rules = kv::data(argument).map_err(|e| format!("Error loading rules: {e}"))?;
-                let rules = net_tokio::base::text::decode(&rules)
-                    .map_err(|e| format!("Error loading rules: {e}"))?;
-                object.insert("Rules".into(), rules.into_owned().into());
+                let rules = kv::text(argument).context("Error loading rules")?;
+                object.insert("Rules".into(), rules.into());
             }
             let datacenters = self.p.many("valid-datacenter");
             if !datacenters.is_empty() {
@@ -338,7 +326,7 @@ impl Requests<'_> {
     }
 
     /// The variables of a templated policy in a flag.
-    fn variables(&self, flag: &str) -> Result<Option<Value>, String> {
+    fn variables(&self, flag: &str) -> CommandResult<Option<Value>> {
         let Some(text) = self.p.given(flag) else { return Ok(None) };
         let wrong = || format!("Malformed -{flag} argument: {text:?}; use name:VALUE");
         let (name, value) = text.split_once([':', '=']).ok_or_else(wrong)?;
@@ -346,7 +334,7 @@ impl Requests<'_> {
     }
 
     /// The elements of a list that the flags describe.
-    async fn grants(&self, list: &str) -> Result<Vec<Value>, String> {
+    async fn grants(&self, list: &str) -> CommandResult<Vec<Value>> {
         let (thing, ids, names) = match list {
             "Policies" => (Thing::Policy, "policy-id", "policy-name"),
             "Roles" => (Thing::Role, "role-id", "role-name"),
@@ -376,23 +364,23 @@ impl Requests<'_> {
         let mut all: Vec<Value> = self.both(names).map(|name| json!({ "Name": name })).collect();
         for id in self.both(ids) {
             let whole = self.whole_id(thing, id).await;
-            let whole =
-                whole.map_err(|e| format!("Error resolving {} ID {id}: {e}", thing.name()))?;
+            let whole = whole.context(format!("Error resolving {} ID {id}", thing.name()))?;
             all.push(json!({ "ID": whole }));
         }
         Ok(all)
     }
 
-    async fn set_agent_token(&self) -> Result<String, String> {
+    async fn set_agent_token(&self) -> CommandResult<String> {
         let operands = self.p.operands();
         let [kind, token] = operands.as_slice() else {
-            return Err(self.p.spec.wrong_usage("A kind of token and a token must be specified."));
+            let what = "A kind of token and a token must be specified.";
+            return Err(self.p.spec.wrong_usage(what).into());
         };
         let path =
             with_query(&format!("/v1/agent/token/{}", crate::text::escape(kind)), self.p, &[]);
         let body = Bytes::from(json!({ "Token": token }).to_string());
         let done = self.client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
-        done.map_err(|e| format!("Failed to set ACL token {kind:?}: {e}"))?;
+        done.context(format!("Failed to set ACL token {kind:?}"))?;
         Ok(format!("ACL token {kind:?} set successfully\n"))
     }
 }

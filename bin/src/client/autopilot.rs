@@ -1,11 +1,10 @@
 //! `operator autopilot`: how servers replace each other.
 
-use std::process::ExitCode;
-
 use hyper::Method;
 use serde_json::{Map, Value};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::Client,
     request::{CHANGE_TIMEOUT, get_raw, with_query},
 };
@@ -26,12 +25,11 @@ const NAMES: [&str; 8] = [
 ];
 
 /// Prints the settings.
-pub(super) async fn show(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
     let path = with_query(CONFIGURATION, p, &[]);
-    match get_raw::<Map<String, Value>>(client, &path).await {
-        Ok(found) => output::print(&lines(&found)),
-        Err(e) => output::fail(&format!("Error querying Autopilot configuration: {e}")),
-    }
+    let answer = get_raw::<Map<String, Value>>(client, &path).await;
+    let found = answer.context("Error querying Autopilot configuration")?;
+    Ok(output::print(&lines(&found)))
 }
 
 fn lines(found: &Map<String, Value>) -> String {
@@ -48,19 +46,17 @@ fn lines(found: &Map<String, Value>) -> String {
 }
 
 /// Changes the settings that have a flag, unless somebody else changes them at the same time.
-pub(super) async fn change(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
     let path = with_query(CONFIGURATION, p, &[]);
-    let mut settings = match get_raw::<Map<String, Value>>(client, &path).await {
-        Ok(found) => found,
-        Err(e) => return output::fail(&format!("Error querying Autopilot configuration: {e}")),
-    };
+    let answer = get_raw::<Map<String, Value>>(client, &path).await;
+    let mut settings = answer.context("Error querying Autopilot configuration")?;
     if let Some(cleans_up) = p.switch("cleanup-dead-servers") {
         settings.insert("CleanupDeadServers".into(), cleans_up.into());
     }
     for (flag, name) in [("max-trailing-logs", "MaxTrailingLogs"), ("min-quorum", "MinQuorum")] {
         let Some(text) = p.one(flag) else { continue };
         let Ok(number) = text.parse::<u64>() else {
-            return output::fail(&format!("-{flag} must be a number, not '{text}'"));
+            return Err(format!("-{flag} must be a number, not '{text}'").into());
         };
         settings.insert(name.into(), number.into());
     }
@@ -75,10 +71,10 @@ pub(super) async fn change(p: &Parsed, client: &Client) -> ExitCode {
     let index = settings.get("ModifyIndex").map(Value::to_string).unwrap_or_default();
     let path = with_query(CONFIGURATION, p, &[("cas", Some(index.as_str()))]);
     let body = Value::Object(settings).to_string().into();
-    match client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await {
-        Ok(done) if done.starts_with(b"true") => output::print("Configuration updated!\n"),
-        Ok(_) => output::fail("Configuration could not be atomically updated, please try again"),
-        Err(e) => output::fail(&format!("Error setting Autopilot configuration: {e}")),
+    let answer = client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
+    match answer.context("Error setting Autopilot configuration")? {
+        done if done.starts_with(b"true") => Ok(output::print("Configuration updated!\n")),
+        _ => Err("Configuration could not be atomically updated, please try again".into()),
     }
 }
 

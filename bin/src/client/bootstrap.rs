@@ -4,7 +4,11 @@ use std::{fmt::Write as _, process::ExitCode};
 
 use serde::Deserialize;
 
-use super::{http::Client, request::get};
+use super::{
+    error::{CommandResult, Context as _},
+    http::Client,
+    request::get,
+};
 use crate::{output, text::table};
 
 /// Exit code while there is no quorum.
@@ -35,14 +39,13 @@ struct Status {
 }
 
 /// Prints the status. The exit code is 2 while there is no quorum.
-pub(super) async fn command(client: &Client) -> ExitCode {
-    match get::<Status>(client, "/v1/operator/bootstrap").await {
-        Ok(s) if s.cluster_id.is_empty() => {
+pub(super) async fn command(client: &Client) -> CommandResult {
+    match get::<Status>(client, "/v1/operator/bootstrap").await.context("Error querying agent")? {
+        s if s.cluster_id.is_empty() => {
             output::print(&text(&s));
-            ExitCode::from(EXIT_NO_QUORUM)
+            Ok(ExitCode::from(EXIT_NO_QUORUM))
         }
-        Ok(s) => output::print(&text(&s)),
-        Err(e) => output::fail(&format!("Error querying agent: {e}")),
+        s => Ok(output::print(&text(&s))),
     }
 }
 

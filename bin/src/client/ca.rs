@@ -1,13 +1,12 @@
 //! `connect ca`: how certificates for services are signed.
 
-use std::process::ExitCode;
-
 use hyper::Method;
 use net_tokio::base::input::read_file;
 use serde_json::{Map, Value};
 
 use super::{
     ca_files,
+    error::{CommandResult, Context as _},
     http::Client,
     request::{CHANGE_TIMEOUT, get_raw, with_query},
 };
@@ -20,21 +19,17 @@ use crate::{
 const PATH: &str = "/v1/connect/ca/configuration";
 
 /// Prints the settings.
-pub(super) async fn show(p: &Parsed, client: &Client) -> ExitCode {
-    match get_raw::<Value>(client, &with_query(PATH, p, &[])).await {
-        Ok(mut found) => {
-            // As in Consul, it is only in the answer of the agent.
-            found.as_object_mut().and_then(|f| f.remove("ForceWithoutCrossSigning"));
-            output::print(&format!("{:#}\n", escape_all(found)))
-        }
-        Err(e) => output::fail(&format!("Error querying CA configuration: {e}")),
-    }
+pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
+    let answer = get_raw::<Value>(client, &with_query(PATH, p, &[])).await;
+    let mut found = answer.context("Error querying CA configuration")?;
+    // As in Consul, it is only in the answer of the agent.
+    found.as_object_mut().and_then(|f| f.remove("ForceWithoutCrossSigning"));
+    Ok(output::print(&format!("{:#}\n", escape_all(found))))
 }
 
 /// The settings in the file, or else the current ones, with the CA that the flags name.
-async fn settings(p: &Parsed, client: &Client) -> Result<Vec<u8>, String> {
-    let read =
-        |path| read_file(path).map_err(|e| format!("Error reading config file: {path}: {e}"));
+async fn settings(p: &Parsed, client: &Client) -> CommandResult<Vec<u8>> {
+    let read = |path| read_file(path).context(format!("Error reading config file: {path}"));
     let file = p.one("config-file").map(read).transpose()?;
     let (certificate, password) = (p.one("root-cert"), p.one("password-file"));
     let Some(key) = p.one("private-key") else {
@@ -44,14 +39,10 @@ async fn settings(p: &Parsed, client: &Client) -> Result<Vec<u8>, String> {
         return file.ok_or_else(|| "The -config-file flag is required".into());
     };
     let (certificate, key) = ca_files::read(certificate.unwrap_or(key), key, password)
-        .map_err(|e| format!("Error reading the CA: {e}"))?;
+        .context("Error reading the CA")?;
     let mut all: Map<String, Value> = match file {
-        Some(file) => {
-            serde_json::from_slice(&file).map_err(|e| format!("Error parsing config file: {e}"))?
-        }
-        None => get_raw(client, PATH)
-            .await
-            .map_err(|e| format!("Error querying CA configuration: {e}"))?,
+        Some(file) => serde_json::from_slice(&file).context("Error parsing config file")?,
+        None => get_raw(client, PATH).await.context("Error querying CA configuration")?,
     };
     let name = all.keys().find(|name| name.eq_ignore_ascii_case("config")).cloned();
     let config = all.entry(name.unwrap_or_else(|| "Config".into())).or_insert(Map::new().into());
@@ -64,28 +55,21 @@ async fn settings(p: &Parsed, client: &Client) -> Result<Vec<u8>, String> {
 }
 
 /// Replaces the settings.
-pub(super) async fn change(p: &Parsed, client: &Client) -> ExitCode {
-    let body = match settings(p, client).await {
-        Ok(body) => body.into(),
-        Err(why) => return output::fail(&why),
-    };
-    match client.send_body(Method::PUT, PATH, body, CHANGE_TIMEOUT).await {
-        Ok(_) => output::print("Configuration updated!\n"),
-        Err(e) => output::fail(&format!("Error setting CA configuration: {e}")),
-    }
+pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
+    let body = settings(p, client).await?.into();
+    let answer = client.send_body(Method::PUT, PATH, body, CHANGE_TIMEOUT).await;
+    answer.context("Error setting CA configuration")?;
+    Ok(output::print("Configuration updated!\n"))
 }
 
 /// Prints what an ACME client has to set to use the token of this command.
-pub(super) async fn acme(client: &Client) -> ExitCode {
-    let key = match get_raw::<Value>(client, "/v1/acme/key").await {
-        Ok(key) => key,
-        Err(e) => return output::fail(&format!("Error: {e}")),
-    };
+pub(super) async fn acme(client: &Client) -> CommandResult {
+    let key = get_raw::<Value>(client, "/v1/acme/key").await.context("Error")?;
     let row = |name: &str, value: &str| vec![format!("{name}:"), value.to_owned()];
     let mut rows = vec![row("Directory", &client.url("/acme/directory"))];
     let text = |name: &str| key[name].as_str().unwrap_or_default();
     if !text("KeyID").is_empty() {
         rows.extend([row("Key ID", text("KeyID")), row("HMAC key", text("HMACKey"))]);
     }
-    output::print(&table(&rows))
+    Ok(output::print(&table(&rows)))
 }

@@ -8,6 +8,8 @@ use net_tokio::{
 use p12_keystore::{Pkcs12Archive, error::Error};
 use pem::Pem;
 
+use super::error::{CommandResult, Context as _};
+
 /// The certificates and the private key in PEM. `password_file`: that for PKCS#12.
 ///
 /// # Errors
@@ -16,10 +18,10 @@ pub(super) fn read(
     certificate_file: &str,
     key_file: &str,
     password_file: Option<&str>,
-) -> Result<(String, String), String> {
-    let bytes = |path: &str| read_file(path).map_err(|e| format!("{path}: {e}"));
+) -> CommandResult<(String, String)> {
+    let bytes = |path: &str| read_file(path).context(path);
     let password = password_file.map(bytes).transpose()?.unwrap_or_default();
-    let password = decode(&password).map_err(|e| format!("-password-file: {e}"))?;
+    let password = decode(&password).context("-password-file")?;
     let password = password.lines().next().unwrap_or_default();
     let both = |path: &str| {
         let text = armor(&bytes(path)?).ok_or_else(|| {
@@ -36,7 +38,7 @@ pub(super) fn read(
 }
 
 /// The certificates and the private keys of a PKCS#12 file.
-fn unpack(der: &[u8], password: &str, path: &str) -> Result<(String, String), String> {
+fn unpack(der: &[u8], password: &str, path: &str) -> CommandResult<(String, String)> {
     let archive = Pkcs12Archive::from_pkcs12(der, password).map_err(|e| match e {
         Error::MacError(_) => {
             format!("{path} is PKCS#12 with another password; give that with -password-file")

@@ -9,6 +9,7 @@ use std::{
 use serde::Deserialize;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     live::{self, Row, Table},
     request::{get, warn_if_hidden, with_query},
@@ -49,13 +50,10 @@ struct Service {
 }
 
 /// Prints the datacenters.
-pub(super) async fn datacenters(p: &Parsed, client: &Client) -> ExitCode {
-    match get::<Vec<String>>(client, &with_query("/v1/catalog/datacenters", p, &[])).await {
-        Ok(names) => {
-            output::print(&names.iter().map(|name| format!("{name}\n")).collect::<String>())
-        }
-        Err(e) => output::fail(&format!("Error listing datacenters: {e}")),
-    }
+pub(super) async fn datacenters(p: &Parsed, client: &Client) -> CommandResult {
+    let answer = get::<Vec<String>>(client, &with_query("/v1/catalog/datacenters", p, &[])).await;
+    let names = answer.context("Error listing datacenters")?;
+    Ok(output::print(&names.iter().map(|name| format!("{name}\n")).collect::<String>()))
 }
 
 /// The `node-meta` parameters for `-node-meta=key=value`.
@@ -65,7 +63,7 @@ fn node_meta(p: &Parsed) -> Vec<(&'static str, Option<String>)> {
 }
 
 /// Prints the nodes.
-pub(super) async fn nodes(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn nodes(p: &Parsed, client: &Client) -> CommandResult {
     let path = match p.given("service") {
         Some(service) => format!("/v1/catalog/service/{}", escape(service)),
         None => "/v1/catalog/nodes".to_owned(),
@@ -73,19 +71,19 @@ pub(super) async fn nodes(p: &Parsed, client: &Client) -> ExitCode {
     let meta = node_meta(p);
     let mut parameters = vec![("near", p.one("near")), ("filter", p.one("filter"))];
     parameters.extend(meta.iter().map(|(name, pair)| (*name, pair.as_deref())));
-    match get::<Vec<Node>>(client, &with_query(&path, p, &parameters)).await {
-        Ok(nodes) if nodes.is_empty() => nothing(p, client, "nodes").await,
-        Ok(nodes) => output::print(&node_table(&nodes, p.switch("detailed") == Some(true))),
-        Err(e) => output::fail(&format!("Error listing nodes: {e}")),
+    let answer = get::<Vec<Node>>(client, &with_query(&path, p, &parameters)).await;
+    match answer.context("Error listing nodes")? {
+        nodes if nodes.is_empty() => nothing(p, client, "nodes").await,
+        nodes => Ok(output::print(&node_table(&nodes, p.is_on("detailed")))),
     }
 }
 
 /// Says that the list is empty. As in Consul, that is not an error.
-async fn nothing(p: &Parsed, client: &Client, what: &str) -> ExitCode {
+async fn nothing(p: &Parsed, client: &Client, what: &str) -> CommandResult {
     if !warn_if_hidden(p, client).await {
         output::fail(&format!("No {what} match the given query - try expanding your search."));
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 fn node_table(nodes: &[Node], is_detailed: bool) -> String {
@@ -112,22 +110,21 @@ fn node_table(nodes: &[Node], is_detailed: bool) -> String {
 const NO_SERVICES: &str = "Error listing services";
 
 /// Prints the services.
-pub(super) async fn services(p: &Parsed, client: &Client) -> ExitCode {
-    if p.switch("watch") == Some(true) {
+pub(super) async fn services(p: &Parsed, client: &Client) -> CommandResult {
+    if p.is_on("watch") {
         let meta = node_meta(p);
         let meta: Vec<_> = meta.iter().map(|(name, pair)| (*name, pair.as_deref())).collect();
         let path = with_query("/v1/prometheus/sd", p, &meta);
         let node = p.given("node");
-        let is_tagged = p.switch("tags") == Some(true);
+        let is_tagged = p.is_on("tags");
         let read = |body: &[u8]| health(body, node, is_tagged);
-        return live::run(client, &path, NO_SERVICES, read).await;
+        return Ok(live::run(client, &path, NO_SERVICES, read).await);
     }
-    let services = match services_with_tags(p, client).await {
-        Ok(services) if services.is_empty() => return nothing(p, client, "services").await,
-        Ok(services) => services,
-        Err(e) => return output::fail(&format!("{NO_SERVICES}: {e}")),
-    };
-    let is_tagged = p.switch("tags") == Some(true);
+    let services = services_with_tags(p, client).await.context(NO_SERVICES)?;
+    if services.is_empty() {
+        return nothing(p, client, "services").await;
+    }
+    let is_tagged = p.is_on("tags");
     let width = services.keys().map(|name| name.chars().count()).max().unwrap_or(0);
     let mut out = String::new();
     for (name, tags) in services {
@@ -137,7 +134,7 @@ pub(super) async fn services(p: &Parsed, client: &Client) -> ExitCode {
             false => writeln!(out, "{name}"),
         };
     }
-    output::print(&out)
+    Ok(output::print(&out))
 }
 
 /// An instance, as a target for Prometheus.
@@ -153,10 +150,9 @@ impl ScrapeTarget {
 }
 
 /// The number of instances of each service, by their health.
-fn health(body: &[u8], node: Option<&str>, is_tagged: bool) -> Result<Table, String> {
+fn health(body: &[u8], node: Option<&str>, is_tagged: bool) -> Result<Table, HttpError> {
     const STATES: [&str; 3] = ["passing", "warning", "critical"];
-    let targets: Vec<ScrapeTarget> =
-        serde_json::from_slice(body).map_err(|e| HttpError::Body(e.to_string()).to_string())?;
+    let targets: Vec<ScrapeTarget> = serde_json::from_slice(body)?;
     let mut all: BTreeMap<&str, ([usize; 3], BTreeSet<&str>)> = BTreeMap::new();
     for t in targets.iter().filter(|t| node.is_none_or(|n| n.eq_ignore_ascii_case(t.label("node"))))
     {

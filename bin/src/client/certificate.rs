@@ -24,6 +24,7 @@ use serde::Deserialize;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     request::READ_TIMEOUT,
     watch::{States, WAIT},
@@ -40,8 +41,8 @@ struct Leaf {
 }
 
 /// The CAs of services in the agent's list, in PEM. Those of agents have no trust domain.
-fn service_cas(list: &[u8]) -> Result<String, String> {
-    let list: serde_json::Value = serde_json::from_slice(list).map_err(|e| e.to_string())?;
+fn service_cas(list: &[u8]) -> CommandResult<String> {
+    let list: serde_json::Value = serde_json::from_slice(list)?;
     let roots = list["Roots"].as_array().into_iter().flatten();
     let roots = roots.filter(|root| root["ExternalTrustDomain"] != "");
     let all = roots.filter_map(|root| Some(format!("{}\n", root["RootCert"].as_str()?.trim())));
@@ -63,7 +64,7 @@ struct Owner {
 
 impl Owner {
     /// Reads `USER`, `USER:GROUP` or `:GROUP`, each a name or a number.
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> CommandResult<Self> {
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
         let number = |what, name: &str, found: Option<u32>| match (name, found) {
             ("", _) => Ok(None),
@@ -84,7 +85,7 @@ impl Owner {
 
 impl CertificateFiles {
     /// The names of the files, what is in them, and whether that contains the key.
-    fn contents(&self, leaf: &Leaf, roots: &str) -> Result<Vec<(String, Vec<u8>, bool)>, String> {
+    fn contents(&self, leaf: &Leaf, roots: &str) -> CommandResult<Vec<(String, Vec<u8>, bool)>> {
         let name = |end: &str| format!("{}.{end}", self.service);
         let both = format!("{}{}", leaf.key, leaf.certificate);
         Ok(vec![
@@ -97,10 +98,10 @@ impl CertificateFiles {
     }
 
     /// For Java: the key with its certificates, and the CAs.
-    fn keystore(&self, leaf: &Leaf, roots: &str) -> Result<Vec<u8>, String> {
-        let wrong = |e: p12_keystore::error::Error| format!("cannot make a file for Java: {e}");
-        let certificates = |pem: &str| -> Result<Vec<Certificate>, String> {
-            ders(pem).iter().map(|der| Certificate::from_der(der).map_err(wrong)).collect()
+    fn keystore(&self, leaf: &Leaf, roots: &str) -> CommandResult<Vec<u8>> {
+        let step = "cannot make a file for Java";
+        let certificates = |pem: &str| -> CommandResult<Vec<Certificate>> {
+            ders(pem).iter().map(|der| Certificate::from_der(der).context(step)).collect()
         };
         let chain = certificates(&leaf.certificate)?;
         // Java rebuilds the chain from all certificates in the file, and would prefer a CA's own
@@ -111,18 +112,18 @@ impl CertificateFiles {
         };
         let roots: Vec<_> = certificates(roots)?.into_iter().map(as_in_chain).collect();
         let key = ders(&leaf.key).pop().ok_or("the agent has sent no key")?;
-        let key = PrivateKey::from_der(&key).map_err(wrong)?;
+        let key = PrivateKey::from_der(&key).context(step)?;
         let mut store = KeyStore::new();
         let chain = PrivateKeyChain::new(self.service.as_bytes(), key, chain);
         store.add_entry(&self.service, KeyStoreEntry::PrivateKeyChain(chain));
         for (place, root) in roots.into_iter().enumerate() {
             store.add_entry(&format!("ca-{place}"), KeyStoreEntry::Certificate(root));
         }
-        store.writer(&self.password.0).write().map_err(wrong)
+        store.writer(&self.password.0).write().context(step)
     }
 
     /// Replaces all files at once. It waits for the disk.
-    fn write(&self, leaf: &Leaf, roots: &str) -> Result<(), String> {
+    fn write(&self, leaf: &Leaf, roots: &str) -> CommandResult<()> {
         let owner = Owner::parse(&self.owner)?;
         let contents = self.contents(leaf, roots)?;
         let dir = Directory::create(&self.dir).map_err(|e| self.cannot_write(&e))?;
@@ -154,7 +155,7 @@ impl CertificateFiles {
         fresh_name: &str,
         owner: Owner,
         contents: &[(String, Vec<u8>, bool)],
-    ) -> Result<(), String> {
+    ) -> CommandResult<()> {
         // The names of new files change each time.
         let here = |e: io::Error| self.cannot_write(&e);
         let fresh = dir.create_subdirectory(fresh_name).map_err(here)?;
@@ -172,7 +173,7 @@ impl CertificateFiles {
         dir.set_link(&link, fresh_name, &temporary).map_err(here)?;
         for (name, ..) in contents {
             dir.set_link(name, &format!("{link}/{name}"), &temporary)
-                .map_err(|e| format!("cannot replace {}: {e}", self.dir.join(name).display()))?;
+                .context(format!("cannot replace {}", self.dir.join(name).display()))?;
         }
         Ok(())
     }
@@ -186,11 +187,8 @@ impl fmt::Display for CertificateFiles {
 }
 
 /// Writes the certificate of a service, and each new one, until the command is ended.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
-    let files = match wanted(p) {
-        Ok(files) => Arc::new(files),
-        Err(e) => return output::fail(&e),
-    };
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let files = Arc::new(wanted(p)?);
     let path = files.path();
     let mut states = States::new(client, &path, WAIT);
     let mut is_first = true;
@@ -200,14 +198,14 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
             // A service that waits for its certificate at the start must learn that there is none.
             !is_first
         };
-        let Some((_, state)) = states.changed(failed).await else { return ExitCode::FAILURE };
+        let Some((_, state)) = states.changed(failed).await else { return Ok(ExitCode::FAILURE) };
         let mut last = String::new();
-        while let Err(e) = renew(&files, client, &state).await {
+        while let Err(e) = renew(&files, client, &state).await.map_err(|e| e.to_string()) {
             if e != last {
                 output::fail(&format!("Error: {e}"));
             }
             if is_first {
-                return ExitCode::FAILURE;
+                return Ok(ExitCode::FAILURE);
             }
             last = e;
             sleep(WRITE_RETRY_INTERVAL).await;
@@ -216,22 +214,22 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         if !files.reload.is_empty() {
             run(&files.reload).await;
         }
-        if p.switch("once") == Some(true) {
-            return ExitCode::SUCCESS;
+        if p.is_on("once") {
+            return Ok(ExitCode::SUCCESS);
         }
         is_first = false;
     }
 }
 
 /// What the flags say.
-fn wanted(p: &Parsed) -> Result<CertificateFiles, String> {
+fn wanted(p: &Parsed) -> CommandResult<CertificateFiles> {
     let operands = p.operands();
     let (&[service], Some(dir)) = (&operands[..], p.one("out").filter(|dir| !dir.is_empty()))
     else {
         let what = "Name one service, and the directory for its files with -out.";
-        return Err(p.spec.wrong_usage(what));
+        return Err(p.spec.wrong_usage(what).into());
     };
-    let files = CertificateFiles::new(service, dir.into()).map_err(|e| format!("Error: {e}"))?;
+    let files = CertificateFiles::new(service, dir.into()).context("Error")?;
     let owner = p.one("owner").unwrap_or_default().to_owned();
     Owner::parse(&owner).map_err(|e| format!("Error: -{e}"))?;
     let password = p.one("password").map_or(files.password, Into::into);
@@ -250,14 +248,14 @@ pub(crate) async fn renew(
     files: &Arc<CertificateFiles>,
     client: &Client,
     state: &[u8],
-) -> Result<(), String> {
-    let leaf: Leaf = serde_json::from_slice(state).map_err(|e| e.to_string())?;
+) -> CommandResult<()> {
+    let leaf: Leaf = serde_json::from_slice(state)?;
     let roots = client.send(Method::GET, "/v1/connect/ca/roots", READ_TIMEOUT).await;
-    let roots = service_cas(&roots.map_err(|e| format!("no authorities: {e}"))?)?;
+    let roots = service_cas(&roots.context("no authorities")?)?;
     let files = Arc::clone(files);
     let write = move || files.write(&leaf, &roots);
     // An agent has other things to do in the meantime.
-    spawn_blocking(write).await.unwrap_or_else(|e| Err(e.to_string()))
+    spawn_blocking(write).await.unwrap_or_else(|e| Err(e.to_string().into()))
 }
 
 /// Time after which a program that is still running does not hold up the next certificate.

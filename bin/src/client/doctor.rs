@@ -1,7 +1,7 @@
 //! `doctor`: shows the findings of all agents, or why the local one does not answer.
 
 use std::{
-    io::ErrorKind::PermissionDenied,
+    io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied},
     process::{ExitCode, Stdio},
     time::Duration,
 };
@@ -11,12 +11,17 @@ use quorate_host::{fs, simulated::require_os};
 use tokio::{process::Command, time::timeout};
 
 use super::{
-    http::{Client, HttpError},
+    error::CommandResult,
+    http::{Client, HttpError, TransportError},
     request::{get_raw, with_query},
 };
 use crate::{
     cli::parse::Parsed,
-    config::{addr::Host, error::ConfigError, validate::validate},
+    config::{
+        addr::Host,
+        error::ConfigError,
+        validate::{Warning, validate},
+    },
     output,
     text::printable,
 };
@@ -47,10 +52,10 @@ pub(super) fn describe(f: &Finding) -> String {
 }
 
 /// Runs `doctor`.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let format = p.one("format").unwrap_or("pretty");
     if !["pretty", "json"].contains(&format) {
-        return output::fail(&p.spec.wrong_usage(&format!("Unknown format: {format}")));
+        return Err(p.spec.wrong_usage(&format!("Unknown format: {format}")).into());
     }
     let diagnosis = match examine(p, client, &[]).await {
         Ok(diagnosis) => diagnosis,
@@ -64,21 +69,25 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         let verdict = if findings.is_empty() { " Nothing found." } else { "" };
         text += &format!("Examined {answered} of {agents} agents.{verdict}\n");
     }
-    let printed = output::print(&text);
+    let printed = Ok(output::print(&text));
     match findings.iter().map(|f| f.severity).min() {
         None => printed,
-        Some(Severity::Fault) => ExitCode::FAILURE,
-        Some(Severity::Advice) => ExitCode::from(EXIT_ADVICE),
+        Some(Severity::Fault) => Ok(ExitCode::FAILURE),
+        Some(Severity::Advice) => Ok(ExitCode::from(EXIT_ADVICE)),
     }
 }
 
 async fn not_examined(p: &Parsed, e: HttpError) -> Finding {
-    let is_absent = |cause: &str| cause.contains("refused") || cause.contains("no such file");
     match e {
-        HttpError::Transport { url, cause, .. } if is_absent(&cause) => {
+        HttpError::Transport { url, cause: cause @ TransportError::Refused(..), .. } => {
             let hosts = ["//127.0.0.1:", "//localhost", "//[::1]:"];
-            let is_local = cause.starts_with("dial unix") || hosts.iter().any(|h| url.contains(h));
-            not_running(p.given("config-dir"), is_local, cause).await
+            let is_local = hosts.iter().any(|h| url.contains(h));
+            not_running(p.given("config-dir"), is_local, cause.to_string()).await
+        }
+        HttpError::Transport { cause: ref cause @ TransportError::Socket(_, ref why), .. }
+            if matches!(why.kind(), ConnectionRefused | NotFound) =>
+        {
+            not_running(p.given("config-dir"), true, cause.to_string()).await
         }
         HttpError::Status { code: 404, .. } => {
             let fix = "upgrade it, or name a newer one with -http-addr";
@@ -110,7 +119,10 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
         // This user may not be the agent's.
         Some(Err(ConfigError::Read { cause, .. })) if cause.kind() == PermissionDenied => None,
         Some(Err(e)) => Some(e.to_string()),
-        Some(Ok(warnings)) => warnings.into_iter().find(|w| w.starts_with("an agent cannot")),
+        Some(Ok(warnings)) => warnings.into_iter().find_map(|warning| match warning {
+            Warning::Obstacle(why) => Some(why),
+            Warning::Other(_) => None,
+        }),
         None => None,
     };
     match obstacle {

@@ -1,6 +1,6 @@
 //! `config`: what operators say about services in one document, such as all intentions for one.
 
-use std::{io, process::ExitCode};
+use std::io;
 
 use hyper::Method;
 use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited, read_text};
@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use store::{mesh::ENTRY_LISTS, text::hcl};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::Client,
     request::{CHANGE_TIMEOUT, get, get_raw, with_query},
 };
@@ -20,9 +21,9 @@ use crate::{
 const PATH: &str = "/v1/config";
 
 /// Runs one of the commands.
-pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> CommandResult {
     let changes = matches!(what, Document::Write | Document::Delete);
-    let has_cas = changes && p.switch("cas") == Some(true);
+    let has_cas = changes && p.is_on("cas");
     // As in Consul, 0 means that there is no such entry.
     let index = has_cas.then(|| p.one("modify-index").unwrap_or("0"));
     if what == Document::Write {
@@ -32,56 +33,46 @@ pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> Exit
         let missing = || format!("Must specify the -{name} parameter");
         p.one(name).filter(|text| !text.is_empty()).ok_or_else(missing)
     };
-    let names = match what {
-        Document::List => flag("kind").map(|kind| (kind, "")),
-        _ => flag("kind").and_then(|kind| Ok((kind, flag("name")?))),
-    };
-    let (kind, name) = match names {
-        Ok(names) => names,
-        Err(e) => return output::fail(&e),
-    };
+    let kind = flag("kind")?;
+    let name = if what == Document::List { "" } else { flag("name")? };
     let path = format!("{PATH}/{}/{}", escape(kind), escape(name));
     match what {
         Document::List => list(p, client, kind).await,
         Document::Delete => {
             let path = with_query(&path, p, &[("cas", index)]);
-            match client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await {
-                Ok(done) if done.starts_with(b"false") => {
-                    output::fail(&format!("Config entry not deleted: {kind}/{name}"))
+            let answer = client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await;
+            match answer.context(format!("Error deleting config entry {kind}/{name}"))? {
+                done if done.starts_with(b"false") => {
+                    Err(format!("Config entry not deleted: {kind}/{name}").into())
                 }
-                Ok(_) => output::print(&format!("Config entry deleted: {kind}/{name}\n")),
-                Err(e) => output::fail(&format!("Error deleting config entry {kind}/{name}: {e}")),
+                _ => Ok(output::print(&format!("Config entry deleted: {kind}/{name}\n"))),
             }
         }
-        _ => match get_raw::<Value>(client, &with_query(&path, p, &[])).await {
-            Ok(found) => output::print(&format!("{:#}\n", escape_all(found))),
-            Err(e) => output::fail(&format!("Error reading config entry {kind}/{name}: {e}")),
-        },
-    }
-}
-
-async fn list(p: &Parsed, client: &Client, kind: &str) -> ExitCode {
-    let path = with_query(&format!("{PATH}/{}", escape(kind)), p, &[]);
-    match get::<Vec<Value>>(client, &path).await {
-        Ok(all) => {
-            let names = all.iter().filter_map(|entry| entry["Name"].as_str());
-            output::print(&names.map(|name| format!("{name}\n")).collect::<String>())
+        _ => {
+            let answer = get_raw::<Value>(client, &with_query(&path, p, &[])).await;
+            let found = answer.context(format!("Error reading config entry {kind}/{name}"))?;
+            Ok(output::print(&format!("{:#}\n", escape_all(found))))
         }
-        Err(e) => output::fail(&format!("Error listing config entries for kind {kind:?}: {e}")),
     }
 }
 
-async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> ExitCode {
+async fn list(p: &Parsed, client: &Client, kind: &str) -> CommandResult {
+    let path = with_query(&format!("{PATH}/{}", escape(kind)), p, &[]);
+    let answer = get::<Vec<Value>>(client, &path).await;
+    let all = answer.context(format!("Error listing config entries for kind {kind:?}"))?;
+    let names = all.iter().filter_map(|entry| entry["Name"].as_str());
+    Ok(output::print(&names.map(|name| format!("{name}\n")).collect::<String>()))
+}
+
+async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> CommandResult {
     let operands = p.operands();
     let [file] = operands[..] else {
-        return output::fail(
-            "Must provide exactly one positional argument to specify the config entry to write",
+        return Err(
+            "Must provide exactly one positional argument to specify the config entry to write"
+                .into(),
         );
     };
-    let entry = match read(file) {
-        Ok(entry) => entry,
-        Err(e) => return output::fail(&format!("Failed to load data: {e}")),
-    };
+    let entry = read(file).context("Failed to load data")?;
     let named = |wanted: &str| {
         let found = entry.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
         found.and_then(|(_, value)| value.as_str()).unwrap_or_default()
@@ -89,29 +80,29 @@ async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> ExitCode {
     let shown = format!("{}/{}", named("kind"), named("name"));
     let path = with_query(PATH, p, &[("cas", index)]);
     let body = Value::Object(entry).to_string().into();
-    match client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await {
-        Ok(done) if done.starts_with(b"true") => {
-            output::print(&format!("Config entry written: {shown}\n"))
+    let answer = client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
+    match answer.context(format!("Error writing config entry {shown}"))? {
+        done if done.starts_with(b"true") => {
+            Ok(output::print(&format!("Config entry written: {shown}\n")))
         }
-        Ok(_) => output::fail(&format!("Config entry not updated: {shown}")),
-        Err(e) => output::fail(&format!("Error writing config entry {shown}: {e}")),
+        _ => Err(format!("Config entry not updated: {shown}").into()),
     }
 }
 
 /// The entry in a file, in HCL or JSON. `-` is standard input.
-fn read(file: &str) -> Result<Map<String, Value>, String> {
+fn read(file: &str) -> CommandResult<Map<String, Value>> {
     let text = match file {
         "-" => read_limited(io::stdin(), MAX_INPUT_BYTES).and_then(|b| io::read_to_string(&b[..])),
         file => read_text(file),
     }
-    .map_err(|e| format!("Failed to read file: {file}: {e}"))?;
+    .context(format!("Failed to read file: {file}"))?;
     let tree = hcl::parse(text.trim_start_matches('\u{feff}')).map_err(|e| {
         let line = 1 + text[..e.at.min(text.len())].matches('\n').count();
         format!("{file}, line {line}: {}", e.what)
     })?;
     match tree.json(ENTRY_LISTS) {
         Value::Object(entry) => Ok(entry),
-        _ => Err(format!("{file} has no config entry")),
+        _ => Err(format!("{file} has no config entry").into()),
     }
 }
 

@@ -8,16 +8,14 @@ mod bootstrap;
 mod tests;
 mod xds_endpoint;
 
-use std::{
-    io,
-    process::{Command, ExitCode},
-};
+use std::{io, process::Command};
 
 use net_tokio::{http::GRPC_ADDRESSES, services::missing_feature};
 use quorate_host::{fs::in_memory, process::replace_with};
 use serde_json::{Map, Value};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     options::{ENVOY_TOKEN_VARIABLE, variable},
     request::{READ_TIMEOUT, get_raw},
@@ -40,25 +38,24 @@ struct Proxy {
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Runs the command.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let env = |name: &str| variable(&|name| std::env::var(name).ok(), name);
     let file = find(p, client, &env).await.and_then(|proxy| {
         let way = xds_endpoint::XdsEndpoint::new(p, &env, proxy.ports.as_deref())?;
         bootstrap::file(p, &proxy, &way, client.token())
     });
-    match file {
-        Ok(file) if p.switch("bootstrap") == Some(true) => output::print(&format!("{file:#}\n")),
-        Ok(file) => output::fail(&start(p, file, client.token())),
-        Err(e) => output::fail(&format!("Error: {e}")),
+    match file.context("Error")? {
+        file if p.is_on("bootstrap") => Ok(output::print(&format!("{file:#}\n"))),
+        file => Err(start(p, file, client.token()).into()),
     }
 }
 
 /// Asks the agent for the proxy that the flags name.
-async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> Result<Proxy, String> {
-    let mesh = (p.switch("mesh-gateway") == Some(true)).then_some("mesh");
+async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> CommandResult<Proxy> {
+    let mesh = p.is_on("mesh-gateway").then_some("mesh");
     if let Some(kind) = p.given("gateway").or(mesh) {
         let kind = format!("{}-gateway", kind.trim_end_matches("-gateway"));
-        return Err(missing_feature(&kind, &Value::Null).unwrap_or_default());
+        return Err(missing_feature(&kind, &Value::Null).unwrap_or_default().into());
     }
     let given = |flag, name| p.given(flag).map(String::from).or_else(|| env(name));
     let id = match (given("proxy-id", "PROXY_ID"), given("sidecar-for", "SIDECAR_FOR")) {
@@ -66,19 +63,18 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> Result<Proxy, 
         (None, Some(service)) => sidecar(client, &service).await?,
         (None, None) => return Err("no proxy is named; set -sidecar-for or -proxy-id".into()),
     };
-    if p.switch("no-central-config") == Some(true) {
+    if p.is_on("no-central-config") {
         return Ok(Proxy { service: id.clone(), id, ..Proxy::default() });
     }
     let answer = client.read(&format!("/v1/agent/service/{}", escape(&id)), READ_TIMEOUT).await;
-    let (headers, body) = answer.map_err(|e| format!("cannot read the proxy {id}: {e}"))?;
-    let service: Value =
-        serde_json::from_slice(&body).map_err(|e| HttpError::Body(e.to_string()).to_string())?;
+    let (headers, body) = answer.context(format!("cannot read the proxy {id}"))?;
+    let service: Value = serde_json::from_slice(&body).map_err(HttpError::Body)?;
     let (kind, settings) = (service["Kind"].as_str().unwrap_or_default(), &service["Proxy"]);
     if let Some(why) = missing_feature(kind, settings) {
-        return Err(why);
+        return Err(why.into());
     }
     if kind != "connect-proxy" {
-        return Err(format!("the service {id} is not a proxy; use -sidecar-for={id}"));
+        return Err(format!("the service {id} is not a proxy; use -sidecar-for={id}").into());
     }
     let defaults = match get_raw(client, "/v1/config/proxy-defaults/global?stale").await {
         Ok(defaults) => defaults,
@@ -101,9 +97,9 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> Result<Proxy, 
 }
 
 /// The ID of the proxy that is registered for the service with this ID.
-async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
+async fn sidecar(client: &Client, service: &str) -> CommandResult<String> {
     let all = get_raw::<Map<String, Value>>(client, "/v1/agent/services").await;
-    let all = all.map_err(|e| format!("cannot read the services of the agent: {e}"))?;
+    let all = all.context("cannot read the services of the agent")?;
     let is_its = |one: &Value| {
         let destination = one["Proxy"]["DestinationServiceID"].as_str().unwrap_or_default();
         one["Kind"] == "connect-proxy" && destination.eq_ignore_ascii_case(service)
@@ -114,11 +110,13 @@ async fn sidecar(client: &Client, service: &str) -> Result<String, String> {
         [] => Err(format!(
             "No sidecar proxy registered for {service}; add connect {{ sidecar_service {{}} }} to \
              its definition, and check the token"
-        )),
+        )
+        .into()),
         _ => Err(format!(
             "More than one sidecar proxy registered for {service}; use -proxy-id with one of {}",
             found.join(", ")
-        )),
+        )
+        .into()),
     }
 }
 

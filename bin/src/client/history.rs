@@ -1,11 +1,10 @@
 //! `history`: shows what has changed in the cluster. Also reads the times that people type.
 
-use std::process::ExitCode;
-
 use jiff::{SignedDuration, Timestamp, ToSpan, Zoned, civil::DateTime, civil::Time};
 use serde::Deserialize;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::Client,
     request::{READ_TIMEOUT, with_query},
 };
@@ -80,39 +79,37 @@ pub(super) fn moment(text: &str, now: &Zoned) -> Option<i64> {
 ///
 /// # Errors
 /// What to print.
-pub(super) fn flag(p: &Parsed, name: &str) -> Result<Option<String>, String> {
+pub(super) fn flag(p: &Parsed, name: &str) -> CommandResult<Option<String>> {
     let Some(text) = p.given(name) else { return Ok(None) };
     let now = Zoned::now();
     let found = moment(text, &now);
     // The clock of the agent may be a little ahead.
     if name != "until" && found.is_some_and(|second| second > now.timestamp().as_second() + 60) {
-        return Err(format!("'{text}' in -{name} is in the future."));
+        return Err(format!("'{text}' in -{name} is in the future.").into());
     }
     found.map(|second| Some(second.to_string())).ok_or_else(|| {
         format!(
             "Invalid time '{text}' in -{name}; write it like 1h (an hour ago), 03:12, or \
              '2026-12-24 18:00'."
         )
+        .into()
     })
 }
 
 /// Prints the changes, the oldest first.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let operands = p.operands();
     let service = match operands.as_slice() {
         [] => None,
         [name] => Some(*name),
-        _ => return output::fail(&p.spec.wrong_usage("Only one service can be specified.")),
+        _ => return Err(p.spec.wrong_usage("Only one service can be specified.").into()),
     };
-    let (since, until) = match (flag(p, "since"), flag(p, "until")) {
-        (Ok(since), Ok(until)) => (since, until),
-        (Err(e), _) | (_, Err(e)) => return output::fail(&e),
-    };
+    let (since, until) = (flag(p, "since")?, flag(p, "until")?);
     let second = |time: &Option<String>| time.as_ref().and_then(|time| time.parse::<i64>().ok());
     if let (Some(from), Some(to)) = (second(&since), second(&until))
         && from > to
     {
-        return output::fail("-since is later than -until.");
+        return Err("-since is later than -until.".into());
     }
     let parameters = [
         ("service", service),
@@ -121,19 +118,13 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         ("until", until.as_deref()),
     ];
     let path = with_query("/v1/quorate/history", p, &parameters);
-    let answer = client.read(&path, READ_TIMEOUT).await.map_err(|e| e.to_string());
-    let all = answer.and_then(|(headers, body)| {
-        let all: Vec<Change> = serde_json::from_slice(&body).map_err(|e| e.to_string())?;
-        if headers.contains_key("x-quorate-history-truncated") {
-            eprintln!("These are the latest {} changes. -until shows earlier ones.", all.len());
-        }
-        let begin = headers.get("x-quorate-history-since").and_then(|time| time.to_str().ok());
-        Ok((all, begin.and_then(|time| time.parse::<Timestamp>().ok())))
-    });
-    let (all, begin) = match all {
-        Ok(all) => all,
-        Err(e) => return output::fail(&format!("Error querying agent: {e}")),
-    };
+    let (headers, body) = client.read(&path, READ_TIMEOUT).await.context("Error querying agent")?;
+    let all: Vec<Change> = serde_json::from_slice(&body).context("Error querying agent")?;
+    if headers.contains_key("x-quorate-history-truncated") {
+        eprintln!("These are the latest {} changes. -until shows earlier ones.", all.len());
+    }
+    let begin = headers.get("x-quorate-history-since").and_then(|time| time.to_str().ok());
+    let begin = begin.and_then(|time| time.parse::<Timestamp>().ok());
     let now = Zoned::now();
     if let Some(name) = service.filter(|_| all.iter().all(|c| c.kind == "event")) {
         eprintln!("No change of a service '{}' is known.", printable(name, &[]));
@@ -146,7 +137,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         // Not part of the list, which programs may read.
         eprintln!("This agent knows nothing of the time before {}.", local(begin, &now));
     }
-    output::print(&all.iter().map(|c| line(c, &now)).collect::<String>())
+    Ok(output::print(&all.iter().map(|c| line(c, &now)).collect::<String>()))
 }
 
 /// A time for people.

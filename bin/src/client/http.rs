@@ -5,7 +5,9 @@
 use std::{
     error::Error as _,
     io::{self, Read as _},
+    net::SocketAddr,
     ops::ControlFlow,
+    path::PathBuf,
     pin::Pin,
     sync::{
         Arc,
@@ -28,7 +30,7 @@ use net_tokio::{
         connect::{self, ConnectError},
         transport::Duplex,
     },
-    certificates::tls::Certificates,
+    certificates::tls::{Certificates, is_self_signed},
     http::HttpStreams,
     proxy::PortOwners,
 };
@@ -37,6 +39,7 @@ use tokio::{
     io::duplex,
     time::{Instant, timeout},
 };
+use tokio_rustls::rustls::{self, AlertDescription, CertificateError};
 
 use super::{addr::Endpoint, user_file::UserFile};
 use crate::text::printable;
@@ -57,8 +60,7 @@ pub(crate) enum HttpError {
         verb: String,
         /// The whole URL.
         url: String,
-        /// The cause, in Go's words, as Consul's client prints it.
-        cause: String,
+        cause: TransportError,
     },
     /// The agent answered with a status other than 200.
     #[error("Unexpected response code: {code} ({})", printable(body, &[]))]
@@ -70,7 +72,37 @@ pub(crate) enum HttpError {
     },
     /// The answer is not the expected JSON.
     #[error("unexpected answer: {0}; check that -http-addr is the address of an agent")]
-    Body(String),
+    Body(#[from] serde_json::Error),
+}
+
+/// Why a request has no answer, in Go's words, as Consul's client prints it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransportError {
+    #[error("dial tcp: lookup {0}: no such host")]
+    NoHost(String),
+    #[error("dial tcp {0}: i/o timeout")]
+    DialTimeout(SocketAddr),
+    #[error(
+        "dial tcp {}: connect: {}; is an agent running there? -http-addr names another one",
+        .0, reason(.1)
+    )]
+    Refused(SocketAddr, io::Error),
+    #[error("dial tcp {}: connect: {}", .0, reason(.1))]
+    Dial(SocketAddr, io::Error),
+    #[error("dial unix {}: connect: {}", .0.display(), reason(.1))]
+    Socket(PathBuf, io::Error),
+    #[error("{}", reason(.0))]
+    Io(#[from] io::Error),
+    #[error("{}", tls_reason(.0))]
+    Tls(io::Error),
+    #[error("{}", connection_error(.0))]
+    Connection(#[from] hyper::Error),
+    #[error("no answer within {} seconds", .0.as_secs())]
+    Timeout(Duration),
+    #[error("the answer has more than {0} bytes")]
+    TooLarge(usize),
+    #[error(transparent)]
+    Other(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// Where requests go.
@@ -191,7 +223,7 @@ impl Client {
         mut each: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, HttpError> {
         let failed = |cause| self.transport_error(method, path, cause);
-        let silent = || failed(format!("no answer within {} seconds", pause.as_secs()));
+        let silent = || failed(TransportError::Timeout(pause));
         let answer = timeout(pause, self.open(method, path, whole(Bytes::new())));
         let answer = answer.await.map_err(|_| silent())?.map_err(failed)?;
         if answer.status() != StatusCode::OK {
@@ -199,7 +231,7 @@ impl Client {
         }
         let mut body = answer.into_body();
         while let Some(frame) = timeout(pause, body.frame()).await.map_err(|_| silent())? {
-            let frame = frame.map_err(|e| failed(connection_error(&e)))?;
+            let frame = frame.map_err(|e| failed(e.into()))?;
             if frame.data_ref().is_some_and(|data| each(data).is_break()) {
                 return Ok(ControlFlow::Break(()));
             }
@@ -231,14 +263,14 @@ impl Client {
                 Ok(Ok((status, body))) => return Err(status_error(status, &body)),
                 Ok(Err(cause)) => return Err(failed(cause)),
                 Err(_) if sent.load(Ordering::Relaxed) == before => {
-                    return Err(failed(format!("no answer within {} seconds", pause.as_secs())));
+                    return Err(failed(TransportError::Timeout(pause)));
                 }
                 Err(_) => {}
             }
         }
     }
 
-    fn transport_error(&self, method: &Method, path: &str, cause: String) -> HttpError {
+    fn transport_error(&self, method: &Method, path: &str, cause: TransportError) -> HttpError {
         let (first, rest) = method.as_str().split_at(1);
         let verb = first.to_owned() + &rest.to_ascii_lowercase();
         HttpError::Transport { verb, url: self.url(path), cause }
@@ -297,9 +329,7 @@ impl Client {
             let (status, headers) = (answer.status(), answer.headers().clone());
             Ok((status, headers, collect(answer).await?))
         };
-        let answer = timeout(limit, answer)
-            .await
-            .unwrap_or_else(|_| Err(format!("no answer within {} seconds", limit.as_secs())));
+        let answer = timeout(limit, answer).await.unwrap_or(Err(TransportError::Timeout(limit)));
         answer.map_err(|cause| self.transport_error(method, path, cause))
     }
 
@@ -308,10 +338,10 @@ impl Client {
         &self,
         stream: impl Duplex + 'static,
         host: &str,
-    ) -> Result<Box<dyn Duplex>, String> {
+    ) -> Result<Box<dyn Duplex>, TransportError> {
         let Some((certificates, name)) = &self.tls else { return Ok(Box::new(stream)) };
         let name = name.as_deref().unwrap_or(host);
-        certificates.connect(stream, name).await.map_err(|e| tls_reason(&e))
+        certificates.connect(stream, name).await.map_err(TransportError::Tls)
     }
 
     /// Sends a request and waits for the head of the answer.
@@ -320,22 +350,21 @@ impl Client {
         method: &Method,
         path: &str,
         body: Content,
-    ) -> Result<Response<Incoming>, String> {
+    ) -> Result<Response<Incoming>, TransportError> {
         let mut authority = self.way.authority();
         let stream: Box<dyn Duplex> = match &self.way {
             AgentRoute::Endpoint(Endpoint::Tcp { host, port }) => {
                 let stream = connect(host, *port).await?;
                 if let (Some(owners), None) = (&self.port_owners, &self.tls) {
-                    let known = |end: io::Result<_>| end.map_err(|e| reason(&e));
-                    let (own, other) = (known(stream.local_addr())?, known(stream.peer_addr())?);
+                    let (own, other) = (stream.local_addr()?, stream.peer_addr()?);
                     owners
                         .confirm_agent(own, other, !self.token().is_empty())
-                        .map_err(|e| e.to_string())?;
+                        .map_err(|e| TransportError::Other(e.into()))?;
                 }
                 self.secure(stream, host).await?
             }
             AgentRoute::Endpoint(Endpoint::Unix(file)) => {
-                let failed = |e| format!("dial unix {}: connect: {}", file.display(), reason(&e));
+                let failed = |e| TransportError::Socket(file.clone(), e);
                 authority = "localhost".into();
                 let stream = unix::connect(file).await.map_err(failed)?;
                 self.secure(stream, &authority).await?
@@ -348,8 +377,7 @@ impl Client {
                 Box::new(stream)
             }
         };
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|e| connection_error(&e))?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         // It ends with the answer, too.
         tokio::spawn(connection);
         let mut request = Request::builder()
@@ -360,8 +388,8 @@ impl Client {
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
-        let request = request.body(body).map_err(|e| e.to_string())?;
-        sender.send_request(request).await.map_err(|e| connection_error(&e))
+        let request = request.body(body).map_err(|e| TransportError::Other(e.into()))?;
+        Ok(sender.send_request(request).await?)
     }
 }
 
@@ -419,17 +447,15 @@ impl Body for FileBody {
 }
 
 /// Receives the rest of an answer.
-async fn collect(answer: Response<Incoming>) -> Result<Bytes, String> {
+async fn collect(answer: Response<Incoming>) -> Result<Bytes, TransportError> {
     collect_up_to(answer, MAX_BODY_BYTES).await
 }
 
-async fn collect_up_to(answer: Response<Incoming>, limit: usize) -> Result<Bytes, String> {
+async fn collect_up_to(answer: Response<Incoming>, limit: usize) -> Result<Bytes, TransportError> {
     match Limited::new(answer.into_body(), limit).collect().await {
         Ok(body) => Ok(body.to_bytes()),
-        Err(e) if e.is::<LengthLimitError>() => {
-            Err(format!("the answer has more than {limit} bytes"))
-        }
-        Err(e) => Err(e.to_string()),
+        Err(e) if e.is::<LengthLimitError>() => Err(TransportError::TooLarge(limit)),
+        Err(e) => Err(TransportError::Other(e)),
     }
 }
 
@@ -438,22 +464,16 @@ fn status_error(status: StatusCode, body: &[u8]) -> HttpError {
     HttpError::Status { code: status.as_u16(), body }
 }
 
-/// Follows the system's error if nobody listens.
-pub(super) const REFUSED: &str = "; is an agent running there? -http-addr names another one";
-
-/// Connects to an agent. The errors are in Go's words.
-async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
+/// Connects to an agent.
+async fn connect(host: &str, port: u16) -> Result<TcpStream, TransportError> {
     let connected = connect::open(host, port, Instant::now() + CONNECT_TIMEOUT).await;
     connected.map_err(|e| match e {
-        ConnectError::Lookup { host, .. } => format!("dial tcp: lookup {host}: no such host"),
-        ConnectError::Address { to, cause } if cause.kind() == io::ErrorKind::TimedOut => {
-            format!("dial tcp {to}: i/o timeout")
-        }
-        ConnectError::Address { to, cause } => {
-            let is_refused = cause.kind() == io::ErrorKind::ConnectionRefused;
-            let advice = if is_refused { REFUSED } else { "" };
-            format!("dial tcp {to}: connect: {}{advice}", reason(&cause))
-        }
+        ConnectError::Lookup { host, .. } => TransportError::NoHost(host),
+        ConnectError::Address { to, cause } => match cause.kind() {
+            io::ErrorKind::TimedOut => TransportError::DialTimeout(to),
+            io::ErrorKind::ConnectionRefused => TransportError::Refused(to, cause),
+            _ => TransportError::Dial(to, cause),
+        },
     })
 }
 
@@ -472,24 +492,28 @@ fn connection_error(e: &hyper::Error) -> String {
 
 /// Why there is no TLS with the other side.
 fn tls_reason(e: &io::Error) -> String {
-    let text = e.to_string();
-    let advice = match &text {
-        t if t.contains("UnknownIssuer") || t.contains("CaUsedAsEndEntity") => {
-            "x509: certificate signed by unknown authority; -ca-file or CONSUL_CACERT must name \
-             the file of that authority"
+    const UNKNOWN_CA: &str = "x509: certificate signed by unknown authority; -ca-file or \
+                              CONSUL_CACERT must name the file of that authority";
+    const OTHER_NAME: &str =
+        "name one of its host names with -tls-server-name or CONSUL_TLS_SERVER_NAME";
+    match e.get_ref().and_then(|e| e.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(why)) => match why {
+            _ if *why == CertificateError::UnknownIssuer || is_self_signed(why) => {
+                UNKNOWN_CA.into()
+            }
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+                format!("{e}; {OTHER_NAME}")
+            }
+            _ => e.to_string(),
+        },
+        Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
+            "the agent requires a certificate; set -client-cert and -client-key".into()
         }
-        t if t.contains("NotValidForName") || t.contains("not valid for name") => {
-            "; name one of its host names with -tls-server-name or CONSUL_TLS_SERVER_NAME"
+        Some(rustls::Error::InvalidMessage(_)) => {
+            "the agent does not speak TLS on this port; use http://, or its HTTPS port".into()
         }
-        t if t.contains("CertificateRequired") => {
-            "the agent requires a certificate; set -client-cert and -client-key"
-        }
-        t if t.contains("corrupt message") => {
-            "the agent does not speak TLS on this port; use http://, or its HTTPS port"
-        }
-        _ => return text,
-    };
-    if advice.starts_with(';') { text + advice } else { advice.into() }
+        _ => e.to_string(),
+    }
 }
 
 /// The system's error in Go's words, which scripts look for.

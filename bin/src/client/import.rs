@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use store::text::fields::{take_field, unsigned};
 
 use super::{
+    error::{CommandError, CommandResult},
     http::{Client, HttpError},
     keys::Keys,
     kv::{data_up_to, decode},
@@ -34,16 +35,12 @@ pub(super) struct Import {
 }
 
 /// Writes the keys of a file. Nothing is written if one of them is not valid.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let all = match p.operands().as_slice() {
-        [] => Err("Error! Missing DATA argument".to_owned()),
+        [] => Err("Error! Missing DATA argument".into()),
         [argument] => load(argument, p.one("prefix").unwrap_or_default(), MAX_EXPORT_BYTES),
-        more => Err(format!("Error! Too many arguments (expected 1, got {})", more.len())),
-    };
-    let all = match all {
-        Ok(all) => all,
-        Err(what) => return output::fail(&what),
-    };
+        more => Err(format!("Error! Too many arguments (expected 1, got {})", more.len()).into()),
+    }?;
     let keys = Keys { client, flags: p };
     let mut rest = &all[..];
     while !rest.is_empty() {
@@ -54,20 +51,22 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         );
         if let Some(why) = failure {
             let written = all.len() - rest.len() + done;
-            return output::fail(&format!(
+            return Err(format!(
                 "{why}\n{written} of {} keys were imported before it; to import the rest, solve \
                  this and run the same command again",
                 all.len()
-            ));
+            )
+            .into());
         }
         rest = later;
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Reads the keys of the export that an argument names, which has up to `limit` bytes.
-fn load(argument: &str, prefix: &str, limit: u64) -> Result<Vec<Import>, String> {
-    read(&data_up_to(argument, limit)?, prefix).map_err(|e| format!("{e}{}", file_hint(argument)))
+fn load(argument: &str, prefix: &str, limit: u64) -> CommandResult<Vec<Import>> {
+    read(&data_up_to(argument, limit)?, prefix)
+        .map_err(|e| format!("{e}{}", file_hint(argument)).into())
 }
 
 /// Says what to do if the `@` before the name of a file is missing.
@@ -84,7 +83,7 @@ fn file_hint(argument: &str) -> String {
 ///
 /// # Errors
 /// The text is not JSON, or a key or a value is not valid.
-pub(super) fn read(bytes: &[u8], prefix: &str) -> Result<Vec<Import>, String> {
+pub(super) fn read(bytes: &[u8], prefix: &str) -> CommandResult<Vec<Import>> {
     let wrong = |e: String| format!("Cannot unmarshal data: {e}");
     let text = text::decode(bytes).map_err(|e| wrong(e.to_string()))?;
     if !text.trim_start().starts_with(['[', '{']) && !matches!(text.trim(), "" | "null") {
@@ -92,7 +91,8 @@ pub(super) fn read(bytes: &[u8], prefix: &str) -> Result<Vec<Import>, String> {
             "this is not JSON; it should look like the output of 'kv export': [{\"key\": \"a\", \
              \"value\": \"eA==\"}]"
                 .to_owned(),
-        ));
+        )
+        .into());
     }
     let mut items = Vec::new();
     // Some programs write an object on each line instead of a list.
@@ -100,7 +100,7 @@ pub(super) fn read(bytes: &[u8], prefix: &str) -> Result<Vec<Import>, String> {
         add_items(value.map_err(|e| wrong(e.to_string()))?, &mut items);
     }
     if text.trim().is_empty() {
-        return Err(wrong("the text is empty".to_owned()));
+        return Err(wrong("the text is empty".to_owned()).into());
     }
     items.into_iter().zip(1..).map(|(item, place)| import(item, place, prefix)).collect()
 }
@@ -121,8 +121,9 @@ fn add_items(mut value: Value, items: &mut Vec<Value>) {
 }
 
 /// Reads the entry at a place, counted from 1.
-fn import(item: Value, place: usize, prefix: &str) -> Result<Import, String> {
-    let wrong = |what: &str| format!("Cannot unmarshal data: entry {place}: {what}");
+fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
+    let wrong =
+        |what: &str| CommandError::from(format!("Cannot unmarshal data: entry {place}: {what}"));
     let Value::Object(mut fields) = item else { return Err(wrong("it is not an object")) };
     let Some(Value::String(key)) = take_field(&mut fields, "key") else {
         return Err(wrong("'key' must be a string"));
@@ -133,7 +134,7 @@ fn import(item: Value, place: usize, prefix: &str) -> Result<Import, String> {
     };
     // Unlike `kv put`, this accepts a slash in front: transactions can write such keys.
     if key.is_empty() {
-        return Err(format!("Error! Failed writing data: the key of entry {place} is empty"));
+        return Err(format!("Error! Failed writing data: the key of entry {place} is empty").into());
     }
     let flags = match take_field(&mut fields, "flags") {
         None => Some(0),
@@ -305,10 +306,12 @@ mod tests {
             (r#"[{"key": "b", "value": [1]}]"#, "Cannot unmarshal data: entry 1: 'value' of the"),
             ("[1]", "Cannot unmarshal data: entry 1: it is not an object"),
         ] {
-            let e = read(text.as_bytes(), "").unwrap_err();
+            let e = read(text.as_bytes(), "").unwrap_err().to_string();
             assert!(e.starts_with(want), "{e}");
         }
-        let e = read(br#"[{"key": "a"}, {"key": "b", "value": "hello world"}]"#, "").unwrap_err();
+        let e = read(br#"[{"key": "a"}, {"key": "b", "value": "hello world"}]"#, "")
+            .unwrap_err()
+            .to_string();
         assert!(e.contains("entry 2") && e.contains("write aGVsbG8gd29ybGQ= for"), "{e}");
     }
 
@@ -328,8 +331,8 @@ mod tests {
             std::fs::write(&file, format!("{:bytes$}", r#"[{"key": "a", "value": ""}]"#)).unwrap();
             load(&format!("@{}", file.path().display()), "", 100)
         };
-        assert_eq!(load_of(100), Ok(vec![import("a", 0, b"")]));
-        let refused = load_of(101).unwrap_err();
+        assert_eq!(load_of(100).unwrap(), [import("a", 0, b"")]);
+        let refused = load_of(101).unwrap_err().to_string();
         assert!(refused.contains("the limit is 100 bytes"), "{refused}");
     }
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     request::{CHANGE_TIMEOUT, get, get_raw, with_query},
 };
@@ -45,7 +46,7 @@ impl Intention {
 }
 
 /// Runs one of the commands.
-pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> CommandResult {
     match rule {
         Rule::Check => check(p, client).await,
         Rule::Create => create(p, client).await,
@@ -57,35 +58,34 @@ pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> ExitCode
     }
 }
 
-async fn check(p: &Parsed, client: &Client) -> ExitCode {
+async fn check(p: &Parsed, client: &Client) -> CommandResult {
     let operands = p.operands();
     let [source, destination] = operands[..] else {
         output::fail("Error: command requires exactly two arguments: src and dst");
-        return ExitCode::from(2);
+        return Ok(ExitCode::from(2));
     };
     let names = [("source", Some(source)), ("destination", Some(destination))];
     match get_raw::<Value>(client, &with_query(&format!("{PATH}/check"), p, &names)).await {
-        Ok(found) if found["Allowed"] == true => output::print("Allowed\n"),
+        Ok(found) if found["Allowed"] == true => Ok(output::print("Allowed\n")),
         Ok(_) => {
             output::print("Denied\n");
-            ExitCode::FAILURE
+            Ok(ExitCode::FAILURE)
         }
         Err(e) => {
             output::fail(&format!("Error checking the connection: {e}"));
-            ExitCode::from(2)
+            Ok(ExitCode::from(2))
         }
     }
 }
 
 /// What the flags and files of `create` say.
-fn wanted(p: &Parsed) -> Result<Vec<Intention>, String> {
+fn wanted(p: &Parsed) -> CommandResult<Vec<Intention>> {
     let operands = p.operands();
-    if p.switch("file") == Some(true) {
+    if p.is_on("file") {
         let read = |path: &&str| {
-            let text =
-                net_tokio::base::input::read_file(path).map_err(|e| format!("{path}: {e}"))?;
+            let text = net_tokio::base::input::read_file(path).context(*path)?;
             let rule = serde_json::from_slice(&text);
-            rule.map_err(|e| format!("{path}: no intention in JSON: {e}"))
+            rule.context(format!("{path}: no intention in JSON"))
         };
         return operands.iter().map(read).collect();
     }
@@ -99,57 +99,51 @@ fn wanted(p: &Parsed) -> Result<Vec<Intention>, String> {
     Ok(vec![Intention {
         source_name: source_name.into(),
         destination_name: destination_name.into(),
-        action: if p.switch("deny") == Some(true) { "deny" } else { "allow" }.into(),
+        action: if p.is_on("deny") { "deny" } else { "allow" }.into(),
         meta: p.many("meta").into_iter().map(pair).collect(),
         ..Intention::default()
     }])
 }
 
-async fn create(p: &Parsed, client: &Client) -> ExitCode {
-    if p.switch("allow") == Some(true) && p.switch("deny") == Some(true) {
-        return output::fail("Only one of -allow or -deny may be specified.");
+async fn create(p: &Parsed, client: &Client) -> CommandResult {
+    if p.is_on("allow") && p.is_on("deny") {
+        return Err("Only one of -allow or -deny may be specified.".into());
     }
-    let rules = match wanted(p) {
-        Ok(rules) => rules,
-        Err(e) => return output::fail(&format!("Error: {e}")),
-    };
+    let rules = wanted(p).context("Error")?;
     for rule in rules {
         let old = match p.switch("replace") {
             Some(true) => find(p, client, &[&rule.source_name, &rule.destination_name]).await,
             _ => Ok(None),
         };
-        let (method, path) = match old {
-            Ok(Some(old)) => (Method::PUT, format!("{PATH}/{}", escape(&old.id))),
-            Ok(None) => (Method::POST, PATH.to_owned()),
-            Err(e) => return output::fail(&e),
+        let (method, path) = match old? {
+            Some(old) => (Method::PUT, format!("{PATH}/{}", escape(&old.id))),
+            None => (Method::POST, PATH.to_owned()),
         };
         let is_new = method == Method::POST;
         let body = serde_json::to_vec(&rule).unwrap_or_default().into();
         let path = with_query(&path, p, &[]);
-        if let Err(e) = client.send_body(method, &path, body, CHANGE_TIMEOUT).await {
-            return output::fail(&format!("Error creating intention {:?}: {e}", rule.line()));
-        }
+        let answer = client.send_body(method, &path, body, CHANGE_TIMEOUT).await;
+        answer.context(format!("Error creating intention {:?}", rule.line()))?;
         if is_new {
             output::print(&format!("Created: {}\n", rule.line()));
         }
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The intention with an ID, or with two names. `None`: there is none with these names.
-async fn find(p: &Parsed, client: &Client, operands: &[&str]) -> Result<Option<Intention>, String> {
+async fn find(p: &Parsed, client: &Client, operands: &[&str]) -> CommandResult<Option<Intention>> {
     match operands {
         [id] => {
             let found =
                 get_raw(client, &with_query(&format!("{PATH}/{}", escape(id)), p, &[])).await;
-            found.map(Some).map_err(|e| format!("Error reading the intention: {e}"))
+            found.map(Some).context("Error reading the intention")
         }
         [source, destination] => {
             let names = [("source", Some(*source)), ("destination", Some(*destination))];
             match get_raw(client, &with_query(&format!("{PATH}/exact"), p, &names)).await {
-                Ok(found) => Ok(Some(found)),
                 Err(HttpError::Status { code: 404, .. }) => Ok(None),
-                Err(e) => Err(format!("Error reading the intention: {e}")),
+                found => found.map(Some).context("Error reading the intention"),
             }
         }
         _ => Err("Error: command requires exactly 1 or 2 arguments".into()),
@@ -157,7 +151,7 @@ async fn find(p: &Parsed, client: &Client, operands: &[&str]) -> Result<Option<I
 }
 
 /// The same, or an error that says which one is missing.
-async fn needed(p: &Parsed, client: &Client) -> Result<Intention, String> {
+async fn needed(p: &Parsed, client: &Client) -> CommandResult<Intention> {
     let operands = &p.operands()[..];
     let none = || {
         let (source, destination) = (operands[0], operands[1]);
@@ -165,26 +159,20 @@ async fn needed(p: &Parsed, client: &Client) -> Result<Intention, String> {
             "Error: Intention with source {source:?} and destination {destination:?} not found."
         )
     };
-    find(p, client, operands).await?.ok_or_else(none)
+    Ok(find(p, client, operands).await?.ok_or_else(none)?)
 }
 
-async fn delete(p: &Parsed, client: &Client) -> ExitCode {
-    let rule = match needed(p, client).await {
-        Ok(rule) => rule,
-        Err(e) => return output::fail(&e),
-    };
+async fn delete(p: &Parsed, client: &Client) -> CommandResult {
+    let rule = needed(p, client).await?;
     let path = with_query(&format!("{PATH}/{}", escape(&rule.id)), p, &[]);
-    match client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await {
-        Ok(_) => output::print("Intention deleted.\n"),
-        Err(e) => output::fail(&format!("Error deleting the intention: {e}")),
-    }
+    let answer = client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await;
+    answer.context("Error deleting the intention")?;
+    Ok(output::print("Intention deleted.\n"))
 }
 
-async fn show(p: &Parsed, client: &Client) -> ExitCode {
-    match needed(p, client).await {
-        Ok(rule) => output::print(&details(&rule)),
-        Err(e) => output::fail(&e),
-    }
+async fn show(p: &Parsed, client: &Client) -> CommandResult {
+    let rule = needed(p, client).await?;
+    Ok(output::print(&details(&rule)))
 }
 
 fn details(rule: &Intention) -> String {
@@ -205,14 +193,12 @@ fn details(rule: &Intention) -> String {
     table(&rows)
 }
 
-async fn list(p: &Parsed, client: &Client) -> ExitCode {
-    let all = match get::<Vec<Intention>>(client, &with_query(PATH, p, &[])).await {
-        Ok(all) => all,
-        Err(e) => return output::fail(&format!("Error reading the intentions: {e}")),
-    };
+async fn list(p: &Parsed, client: &Client) -> CommandResult {
+    let answer = get::<Vec<Intention>>(client, &with_query(PATH, p, &[])).await;
+    let all = answer.context("Error reading the intentions")?;
     if all.is_empty() {
         eprintln!("There are no intentions.");
-        return ExitCode::SUCCESS;
+        return Ok(ExitCode::SUCCESS);
     }
     let head = ["ID", "Source", "Action", "Destination", "Precedence"].map(str::to_owned);
     let row = |rule: Intention| {
@@ -220,27 +206,24 @@ async fn list(p: &Parsed, client: &Client) -> ExitCode {
         vec![rule.id, rule.source_name, rule.action, rule.destination_name, precedence]
     };
     let rows: Vec<_> = std::iter::once(head.to_vec()).chain(all.into_iter().map(row)).collect();
-    output::print(&table(&rows))
+    Ok(output::print(&table(&rows)))
 }
 
-async fn matching(p: &Parsed, client: &Client) -> ExitCode {
+async fn matching(p: &Parsed, client: &Client) -> CommandResult {
     let operands = p.operands();
     let [name] = operands[..] else {
-        return output::fail("Error: command requires exactly one argument: src or dst");
+        return Err("Error: command requires exactly one argument: src or dst".into());
     };
     let by = match (p.switch("source"), p.switch("destination")) {
         (Some(true), Some(true)) => {
-            return output::fail("Error: only one of -source or -destination may be specified");
+            return Err("Error: only one of -source or -destination may be specified".into());
         }
         (Some(true), _) => "source",
         _ => "destination",
     };
     let path = with_query(&format!("{PATH}/match"), p, &[("by", Some(by)), ("name", Some(name))]);
-    match get_raw::<BTreeMap<String, Option<Vec<Intention>>>>(client, &path).await {
-        Ok(mut found) => {
-            let rules = found.remove(name).flatten().unwrap_or_default();
-            output::print(&rules.iter().map(|rule| rule.line() + "\n").collect::<String>())
-        }
-        Err(e) => output::fail(&format!("Error matching the connection: {e}")),
-    }
+    let answer = get_raw::<BTreeMap<String, Option<Vec<Intention>>>>(client, &path).await;
+    let mut found = answer.context("Error matching the connection")?;
+    let rules = found.remove(name).flatten().unwrap_or_default();
+    Ok(output::print(&rules.iter().map(|rule| rule.line() + "\n").collect::<String>()))
 }

@@ -1,13 +1,12 @@
 //! `invite`: creates, lists and revokes invitations.
 
-use std::process::ExitCode;
-
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
-    request::{CHANGE_TIMEOUT, get},
+    request::{CHANGE_TIMEOUT, get, put},
 };
 use crate::{
     cli::parse::Parsed,
@@ -17,15 +16,15 @@ use crate::{
 
 const PATH: &str = "/v1/quorate/invitation";
 
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
-    let wrong = |what: &str| output::fail(&p.spec.wrong_usage(what));
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let wrong = |what: &str| Err(p.spec.wrong_usage(what).into());
     let format = p.one("format").unwrap_or("pretty");
     let has_terms = p.switch("server").is_some()
         || ["uses", "ttl", "service", "address"].iter().any(|flag| !p.many(flag).is_empty());
-    let done = match (p.switch("list") == Some(true), p.one("revoke"), format) {
+    let done = match (p.is_on("list"), p.one("revoke"), format) {
         (false, None, "pretty" | "json" | "token") => match terms(p) {
             Ok(terms) => create(client, &terms, format).await,
-            Err(what) => return wrong(&what),
+            Err(what) => return wrong(&what.to_string()),
         },
         (true, None, "pretty" | "json") if !has_terms => list(client, format).await,
         (false, Some(id), "pretty") if !has_terms && !id.is_empty() => {
@@ -37,22 +36,22 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         _ => return wrong("-revoke takes an ID and no other flag, and -list only -format=json."),
     };
     match done {
-        Ok(text) => output::print(&text),
+        Ok(text) => Ok(output::print(&text)),
         Err(e @ HttpError::Status { code: 403, .. }) => {
-            output::fail(&format!("Error: {e}; run this command with sudo on a server"))
+            Err(format!("Error: {e}; run this command with sudo on a server").into())
         }
-        Err(e) => output::fail(&format!("Error: {e}")),
+        Err(e) => Err(format!("Error: {e}").into()),
     }
 }
 
-fn terms(p: &Parsed) -> Result<Value, String> {
+fn terms(p: &Parsed) -> CommandResult<Value> {
     let uses = match p.one("uses").unwrap_or("1") {
         "unlimited" => Ok(-1),
         count => count.parse::<u32>().map(i64::from),
     };
-    let ttl = p.one("ttl").map(text::duration).transpose().map_err(|e| format!("-ttl: {e}"))?;
+    let ttl = p.one("ttl").map(text::duration).transpose().context("-ttl")?;
     Ok(json!({
-        "Server": p.switch("server") == Some(true),
+        "Server": p.is_on("server"),
         "Uses": uses.map_err(|_| "-uses must be a number, or unlimited.")?,
         "TTL": ttl.map(|ttl| format!("{}ms", ttl.as_millis())),
         "Services": p.many("service"),
@@ -72,9 +71,7 @@ fn row(invitation: &Value) -> [String; 6] {
 }
 
 async fn create(client: &Client, terms: &Value, format: &str) -> Result<String, HttpError> {
-    let body =
-        client.send_body(Method::PUT, PATH, terms.to_string().into(), CHANGE_TIMEOUT).await?;
-    let new: Value = serde_json::from_slice(&body).map_err(|e| HttpError::Body(e.to_string()))?;
+    let new: Value = put(client, PATH, terms.to_string()).await?;
     let ([id, role, _, uses, expiry, _], token) = (row(&new), new["Token"].as_str().unwrap_or(""));
     let (plural, each) = if uses == "1" { ("", "the") } else { ("s", "each") };
     Ok(match format {

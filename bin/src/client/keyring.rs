@@ -6,6 +6,7 @@ use hyper::Method;
 use serde::Deserialize;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     request::CHANGE_TIMEOUT,
 };
@@ -32,12 +33,12 @@ struct Pool {
 }
 
 /// Runs the operation that the flags name.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if let Some(n) = p.one("relay-factor")
         && n.parse::<u8>().ok().is_none_or(|n| n > RELAY_MAX)
     {
         let what = format!("-relay-factor must be a number from 0 to {RELAY_MAX}.");
-        return output::fail(&p.spec.wrong_usage(&what));
+        return Err(p.spec.wrong_usage(&what).into());
     }
     let changes = [
         ("install", Method::POST, "Installing new gossip encryption key..."),
@@ -46,7 +47,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     ];
     let mut given: Vec<_> =
         changes.into_iter().filter_map(|(flag, m, say)| Some((m, say, p.one(flag)?))).collect();
-    let is_set = |flag| p.switch(flag) == Some(true);
+    let is_set = |flag| p.is_on(flag);
     let is_local = is_set("local-only");
     let what = match (is_set("list"), is_set("list-primary"), given.pop(), given.is_empty()) {
         (false, false, None, _) if is_set("rotate") && !is_local => return rotate(client).await,
@@ -61,55 +62,39 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         }
         _ => "Exactly one of -list, -list-primary, -install, -use and -remove must be specified.",
     };
-    output::fail(&p.spec.wrong_usage(what))
+    Err(p.spec.wrong_usage(what).into())
 }
 
-async fn rotate(client: &Client) -> ExitCode {
+async fn rotate(client: &Client) -> CommandResult {
     output::print("==> Rotating the gossip encryption key...\n");
     let answer = match client.send(Method::PUT, &format!("{PATH}/rotate"), ROTATE_TIMEOUT).await {
         Ok(body) => serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default(),
-        Err(e @ HttpError::Status { code: ..500, .. }) => {
-            return output::fail(&format!("Error: {e}"));
-        }
-        Err(e) => return output::fail(&format!("Error: {e}; it is safe to repeat this command")),
+        Err(e @ HttpError::Status { code: ..500, .. }) => return Err(e).context("Error"),
+        Err(e) => return Err(format!("Error: {e}; it is safe to repeat this command").into()),
     };
     let advice = format!("Put it into the configuration files: encrypt = {}\n", answer["Key"]);
     let advice = if answer["Enrolled"] == true { "" } else { &advice };
-    output::print(&format!("All live members use a new key.\n{advice}"))
+    Ok(output::print(&format!("All live members use a new key.\n{advice}")))
 }
 
-async fn change(client: &Client, method: Method, say: &str, key: &str) -> ExitCode {
+async fn change(client: &Client, method: Method, say: &str, key: &str) -> CommandResult {
     output::print(&format!("==> {say}\n"));
     let body = serde_json::json!({ "Key": key }).to_string();
-    match client.send_body(method, PATH, body.into(), CHANGE_TIMEOUT).await {
-        Ok(_) => ExitCode::SUCCESS,
-        Err(e) => output::fail(&format!("Error: {e}")),
-    }
+    client.send_body(method, PATH, body.into(), CHANGE_TIMEOUT).await.context("Error")?;
+    Ok(ExitCode::SUCCESS)
 }
 
-async fn show(client: &Client, is_local: bool, is_primary: bool) -> ExitCode {
+async fn show(client: &Client, is_local: bool, is_primary: bool) -> CommandResult {
     let which = if is_primary { "primary encryption" } else { "encryption" };
     output::print(&format!("==> Gathering installed {which} keys...\n"));
     let path = if is_local { &format!("{PATH}?local-only=true") } else { PATH };
-    let answer = client.send(Method::GET, path, CHANGE_TIMEOUT).await;
-    let parsed = answer.and_then(|body| {
-        serde_json::from_slice::<Vec<Pool>>(&body).map_err(|e| HttpError::Body(e.to_string()))
-    });
-    match parsed {
-        Ok(pools) => {
-            let code = output::print(&text(&pools, is_primary));
-            let failures: Vec<String> = pools
-                .iter()
-                .flat_map(|p| p.messages.iter().map(|(name, why)| format!("{name}: {why}")))
-                .collect();
-            if failures.is_empty() {
-                code
-            } else {
-                output::fail(&format!("Error: {}", failures.join("; ")))
-            }
-        }
-        Err(e) => output::fail(&format!("Error: {e}")),
-    }
+    let body = client.send(Method::GET, path, CHANGE_TIMEOUT).await.context("Error")?;
+    let pools: Vec<Pool> =
+        serde_json::from_slice(&body).map_err(HttpError::Body).context("Error")?;
+    let code = Ok(output::print(&text(&pools, is_primary)));
+    let failures = pools.iter().flat_map(|pool| &pool.messages);
+    let failures: Vec<_> = failures.map(|(name, why)| format!("{name}: {why}")).collect();
+    if failures.is_empty() { code } else { Err(failures.join("; ")).context("Error") }
 }
 
 fn text(pools: &[Pool], is_primary: bool) -> String {

@@ -3,7 +3,7 @@
 use std::{io, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use hyper::{Method, body::Bytes};
+use hyper::Method;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{
@@ -113,8 +113,7 @@ impl Keys<'_> {
             Ok((headers, body)) => {
                 let index =
                     headers.get("x-consul-index").and_then(|i| i.to_str().ok()?.parse().ok());
-                let found = serde_json::from_slice(&body);
-                Ok((index.unwrap_or(0), found.map_err(|e| HttpError::Body(e.to_string()))?))
+                Ok((index.unwrap_or(0), serde_json::from_slice(&body)?))
             }
             Err(HttpError::Status { code: 404, body }) if body.is_empty() => Ok((0, Vec::new())),
             Err(e) => Err(e),
@@ -133,7 +132,7 @@ impl Keys<'_> {
     ) -> Result<bool, HttpError> {
         let path = self.path(key, parameters);
         let answer = self.client.send_body(Method::PUT, &path, value.into(), CHANGE_TIMEOUT).await;
-        is_done(&answer?)
+        Ok(serde_json::from_slice(&answer?)?)
     }
 
     /// Whether the agent lets keys expire. Others ignore `?ttl`, and would keep a key for ever.
@@ -158,12 +157,8 @@ impl Keys<'_> {
         parameters: Parameters<'_>,
     ) -> Result<bool, HttpError> {
         let path = self.path(key, parameters);
-        is_done(&self.client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await?)
+        Ok(serde_json::from_slice(&self.client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await?)?)
     }
-}
-
-fn is_done(answer: &Bytes) -> Result<bool, HttpError> {
-    serde_json::from_slice(answer).map_err(|e| HttpError::Body(e.to_string()))
 }
 
 /// Says why a file cannot be used, in Go's words.

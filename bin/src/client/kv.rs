@@ -1,12 +1,14 @@
 //! `kv delete`, `kv export`, `kv get` and `kv put`: the key/value store.
 
-use std::{fmt::Write as _, io, process::ExitCode};
+use std::{fmt::Write as _, io};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited};
-use serde::Serialize;
+use serde::Serialize as _;
+use serde_json::{Serializer, Value, json, ser::PrettyFormatter};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::Client,
     keys::{Entry, Keys, ON, cannot_open},
     request::CHANGE_TIMEOUT,
@@ -20,29 +22,18 @@ const NO_TTL: &str = "this agent would keep the key for ever; upgrade it, or lea
 /// Maximum size of the input of `kv put`: the largest value fits in Base64.
 const MAX_VALUE_INPUT_BYTES: u64 = 2 * MAX_INPUT_BYTES;
 
-/// An entry in the format of `kv export`.
-#[derive(Debug, Serialize)]
-struct Exported {
-    key: String,
-    flags: u64,
-    /// In Base64.
-    value: String,
-}
-
 /// The only argument: a key, or a prefix if `is_tree`. As in Consul, it can have a slash in front
 /// of the key's name. The slash belongs to the name if there is such a key.
-async fn key(keys: Keys<'_>, is_tree: bool) -> Result<String, String> {
+async fn key(keys: Keys<'_>, is_tree: bool) -> CommandResult<String> {
     let operands = keys.flags.operands();
     let given = match operands.as_slice() {
         [] => "",
         [key] => *key,
-        more => return Err(format!("Too many arguments (expected 1, got {})", more.len())),
+        more => return Err(format!("Too many arguments (expected 1, got {})", more.len()).into()),
     };
-    let failed = |e| format!("Error querying Consul agent: {e}");
+    let step = "Error querying Consul agent";
     let name = match given.strip_prefix('/') {
-        Some(name) if !name.is_empty() && !keys.exists(given, is_tree).await.map_err(failed)? => {
-            name
-        }
+        Some(name) if !name.is_empty() && !keys.exists(given, is_tree).await.context(step)? => name,
         Some("") => "",
         _ => given,
     };
@@ -50,19 +41,24 @@ async fn key(keys: Keys<'_>, is_tree: bool) -> Result<String, String> {
 }
 
 /// The data of an argument: a text, `@` and the name of a file, or `-` for the standard input.
-pub(super) fn data(argument: &str) -> Result<Vec<u8>, String> {
+pub(super) fn data(argument: &str) -> CommandResult<Vec<u8>> {
     data_up_to(argument, MAX_INPUT_BYTES)
 }
 
 /// The same with another limit, in bytes.
-pub(super) fn data_up_to(argument: &str, limit: u64) -> Result<Vec<u8>, String> {
+pub(super) fn data_up_to(argument: &str, limit: u64) -> CommandResult<Vec<u8>> {
     if argument == "-" {
         let read = read_limited(io::stdin(), limit);
-        return read.map_err(|e| format!("Error! Failed to read stdin: {e}"));
+        return read.context("Error! Failed to read stdin");
     }
     let Some(path) = argument.strip_prefix('@') else { return Ok(argument.into()) };
     let read = UserFile::open(path).and_then(|file| read_limited(file, limit));
-    read.map_err(|e| format!("Error! Failed to read file: {}", cannot_open(path, &e)))
+    read.map_err(|e| cannot_open(path, &e)).context("Error! Failed to read file")
+}
+
+/// The data of an argument as a text.
+pub(super) fn text(argument: &str) -> CommandResult<String> {
+    Ok(net_tokio::base::text::decode(&data(argument)?).map_err(|e| e.to_string())?.into_owned())
 }
 
 /// Decodes Base64, which can have line breaks.
@@ -72,58 +68,54 @@ pub(super) fn decode(text: &[u8]) -> Result<Vec<u8>, base64::DecodeError> {
 }
 
 /// As Go's client does, because `get` and `delete` take such a slash for a part of the path.
-fn check_key(key: &str) -> Result<(), String> {
+fn check_key(key: &str) -> CommandResult<()> {
     match key {
-        "" => Err("the key is empty".to_owned()),
+        "" => Err("the key is empty".into()),
         _ if key.starts_with('/') => {
-            Err(format!("Invalid key. Key must not begin with a '/': {key}"))
+            Err(format!("Invalid key. Key must not begin with a '/': {key}").into())
         }
         _ => Ok(()),
     }
 }
 
 /// The value of a flag that takes a number, also in hexadecimal digits after `0x`.
-fn number(p: &Parsed, name: &str) -> Result<Option<u64>, String> {
+fn number(p: &Parsed, name: &str) -> CommandResult<Option<u64>> {
     let parse = |text: &str| match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse(),
     };
     let wrong = |text: &str| p.spec.wrong_usage(&format!("-{name}: '{text}' is not a number"));
-    p.one(name).map(|text| parse(text).map_err(|_| wrong(text))).transpose()
+    p.one(name).map(|text| parse(text).map_err(|_| wrong(text).into())).transpose()
 }
 
 /// Prints a value, or lists keys.
-pub(super) async fn get(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     let keys = Keys { client, flags: p };
-    let [is_list, is_tree] = ["keys", "recurse"].map(|name| p.switch(name) == Some(true));
-    let key = match key(keys, is_list || is_tree).await {
-        Ok(key) if key.is_empty() && !is_list && !is_tree => return output::fail(NO_KEY),
-        Ok(key) => key,
-        Err(what) => return output::fail(&what),
-    };
-    let key = key.as_str();
+    let [is_list, is_tree] = ["keys", "recurse"].map(|name| p.is_on(name));
+    let key = &key(keys, is_list || is_tree).await?;
+    if key.is_empty() && !is_list && !is_tree {
+        return Err(NO_KEY.into());
+    }
     let answer = if is_list {
         let names = keys.names(key, p.one("separator").unwrap_or("/")).await;
         names.map(|names| names.iter().flat_map(|name| [name, "\n"]).collect::<String>().into())
     } else {
-        let is_detailed = p.switch("detailed") == Some(true);
+        let is_detailed = p.is_on("detailed");
         let parameters = [("recurse", ON.filter(|_| is_tree)), ("ttl", ON.filter(|_| is_detailed))];
         let found = keys.read(key, &parameters, CHANGE_TIMEOUT).await;
         match found {
             Ok((_, found)) if found.is_empty() && !is_tree => {
-                return output::fail(&format!("Error! No key exists at: {key}"));
+                return Err(format!("Error! No key exists at: {key}").into());
             }
             found => found.map(|(_, found)| format(&found, is_tree, p)),
         }
     };
-    match answer {
-        Ok(text) => output::print_data(&text),
-        Err(e) => output::fail(&format!("Error querying Consul agent: {e}")),
-    }
+    let text = answer.context("Error querying Consul agent")?;
+    Ok(output::print_data(&text))
 }
 
 fn format(entries: &[Entry], is_tree: bool, p: &Parsed) -> Vec<u8> {
-    let [is_base64, is_detailed] = ["base64", "detailed"].map(|name| p.switch(name) == Some(true));
+    let [is_base64, is_detailed] = ["base64", "detailed"].map(|name| p.is_on(name));
     let mut out = Vec::new();
     for (i, e) in entries.iter().enumerate() {
         if is_detailed {
@@ -173,38 +165,37 @@ struct Write<'a> {
 }
 
 impl<'a> Write<'a> {
-    fn new(p: &'a Parsed) -> Result<Self, String> {
+    fn new(p: &'a Parsed) -> CommandResult<Self> {
         let operands = p.operands();
         let (key, value) = match operands.as_slice() {
-            [] => return Err(NO_KEY.to_owned()),
+            [] => return Err(NO_KEY.into()),
             [key] => (*key, Vec::new()),
             [key, argument] => (*key, data_up_to(argument, MAX_VALUE_INPUT_BYTES)?),
             more => {
                 let count = more.len();
-                return Err(format!("Error! Too many arguments (expected 1 or 2, got {count})"));
+                return Err(
+                    format!("Error! Too many arguments (expected 1 or 2, got {count})").into()
+                );
             }
         };
         let value = match p.switch("base64") {
-            Some(true) => {
-                decode(&value).map_err(|e| format!("Error! Cannot base 64 decode data: {e}"))?
-            }
+            Some(true) => decode(&value).context("Error! Cannot base 64 decode data")?,
             _ => value,
         };
-        let [cas, acquire, release] =
-            ["cas", "acquire", "release"].map(|name| p.switch(name) == Some(true));
+        let [cas, acquire, release] = ["cas", "acquire", "release"].map(|name| p.is_on(name));
         if [cas, acquire, release].iter().filter(|is_on| **is_on).count() > 1 {
-            return Err("Error! Use only one of -cas, -acquire and -release".to_owned());
+            return Err("Error! Use only one of -cas, -acquire and -release".into());
         }
         let session = p.given("session").map(String::from);
         if (acquire || release) && session.is_none() {
-            return Err("Error! Missing -session (required with -acquire and -release)".to_owned());
+            return Err("Error! Missing -session (required with -acquire and -release)".into());
         }
         let index = match (cas, number(p, "modify-index")?) {
-            (true, None) => return Err("Must specify -modify-index with -cas!".to_owned()),
-            (false, Some(_)) => return Err("Cannot specify -modify-index without -cas!".to_owned()),
+            (true, None) => return Err("Must specify -modify-index with -cas!".into()),
+            (false, Some(_)) => return Err("Cannot specify -modify-index without -cas!".into()),
             (_, index) => index,
         };
-        check_key(key).map_err(|e| format!("Error! Failed writing data: {e}"))?;
+        check_key(key).context("Error! Failed writing data")?;
         let (condition, done, refused) = match (cas, acquire, release) {
             (true, ..) => {
                 let refused = format!("Error! Did not write to {key}: CAS failed");
@@ -224,7 +215,7 @@ impl<'a> Write<'a> {
         };
         let flags = ("flags", number(p, "flags")?.map(|flags| flags.to_string()));
         if p.one("ttl") == Some("") {
-            return Err("Error! -ttl is empty; use a time such as 30s".to_owned());
+            return Err("Error! -ttl is empty; use a time such as 30s".into());
         }
         let ttl = ("ttl", p.one("ttl").map(String::from));
         Ok(Self { key, value, parameters: vec![flags, condition, ttl], done, refused, failed })
@@ -232,80 +223,64 @@ impl<'a> Write<'a> {
 }
 
 /// Writes a key.
-pub(super) async fn put(p: &Parsed, client: &Client) -> ExitCode {
-    let write = match Write::new(p) {
-        Ok(write) => write,
-        Err(what) => return output::fail(&what),
-    };
+pub(super) async fn put(p: &Parsed, client: &Client) -> CommandResult {
+    let write = Write::new(p)?;
     let keys = Keys { client, flags: p };
-    if p.one("ttl").is_some() {
-        match keys.can_expire().await {
-            Ok(true) => {}
-            Ok(false) => return output::fail(&format!("{}: {NO_TTL}", write.failed)),
-            Err(e) => return output::fail(&format!("{}: {e}", write.failed)),
-        }
+    if p.one("ttl").is_some() && !keys.can_expire().await.context(&write.failed)? {
+        return Err(NO_TTL).context(&write.failed);
     }
     let parameters: Vec<_> = write.parameters.iter().map(|(n, v)| (*n, v.as_deref())).collect();
-    match keys.put(write.key, &parameters, write.value).await {
-        Ok(true) => output::print(&format!("Success! {}: {}\n", write.done, write.key)),
-        Ok(false) => output::fail(&write.refused),
-        Err(e) => output::fail(&format!("{}: {e}", write.failed)),
+    match keys.put(write.key, &parameters, write.value).await.context(&write.failed)? {
+        true => Ok(output::print(&format!("Success! {}: {}\n", write.done, write.key))),
+        false => Err(write.refused.into()),
     }
 }
 
 /// Deletes a key, or all keys that begin with a prefix.
-pub(super) async fn delete(p: &Parsed, client: &Client) -> ExitCode {
-    let [is_tree, cas] = ["recurse", "cas"].map(|name| p.switch(name) == Some(true));
-    let index = match number(p, "modify-index") {
-        Ok(index) => index.filter(|index| *index != 0),
-        Err(what) => return output::fail(&what),
-    };
+pub(super) async fn delete(p: &Parsed, client: &Client) -> CommandResult {
+    let [is_tree, cas] = ["recurse", "cas"].map(|name| p.is_on(name));
+    let index = number(p, "modify-index")?.filter(|index| *index != 0);
     let keys = Keys { client, flags: p };
-    let key = match (key(keys, is_tree).await, cas, index) {
-        (Err(what), ..) => return output::fail(&what),
-        (Ok(key), ..) if key.is_empty() && !is_tree => return output::fail(NO_KEY),
-        (_, true, None) => return output::fail("Must specify -modify-index with -cas!"),
-        (_, false, Some(_)) => return output::fail("Cannot specify -modify-index without -cas!"),
-        (_, true, _) if is_tree => return output::fail("Cannot specify both -cas and -recurse!"),
-        (Ok(key), ..) => key,
+    let key = match (key(keys, is_tree).await?, cas, index) {
+        (key, ..) if key.is_empty() && !is_tree => return Err(NO_KEY.into()),
+        (_, true, None) => return Err("Must specify -modify-index with -cas!".into()),
+        (_, false, Some(_)) => return Err("Cannot specify -modify-index without -cas!".into()),
+        (_, true, _) if is_tree => return Err("Cannot specify both -cas and -recurse!".into()),
+        (key, ..) => key,
     };
     let index = index.map(|index| index.to_string());
     let parameters = [("recurse", ON.filter(|_| is_tree)), ("cas", index.as_deref())];
-    match keys.delete(&key, &parameters).await {
-        Ok(true) if is_tree => {
-            output::print(&format!("Success! Deleted keys with prefix: {key}\n"))
+    let answer = keys.delete(&key, &parameters).await;
+    match answer.context(format!("Error! Did not delete key {key}"))? {
+        true if is_tree => {
+            Ok(output::print(&format!("Success! Deleted keys with prefix: {key}\n")))
         }
-        Ok(true) => output::print(&format!("Success! Deleted key: {key}\n")),
-        Ok(false) => output::fail(&format!("Error! Did not delete key {key}: CAS failed")),
-        Err(e) => output::fail(&format!("Error! Did not delete key {key}: {e}")),
+        true => Ok(output::print(&format!("Success! Deleted key: {key}\n"))),
+        false => Err(format!("Error! Did not delete key {key}: CAS failed").into()),
     }
 }
 
 /// Prints all keys that begin with a prefix as JSON.
-pub(super) async fn export(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn export(p: &Parsed, client: &Client) -> CommandResult {
     let keys = Keys { client, flags: p };
-    let prefix = match key(keys, true).await {
-        Ok(prefix) => prefix,
-        Err(what) => return output::fail(&what),
-    };
-    match keys.read(&prefix, &[("recurse", ON)], CHANGE_TIMEOUT).await {
-        Ok((_, found)) => output::print_data(&to_json(found)),
-        Err(e) => output::fail(&format!("Error querying Consul agent: {e}")),
-    }
+    let prefix = key(keys, true).await?;
+    let answer = keys.read(&prefix, &[("recurse", ON)], CHANGE_TIMEOUT).await;
+    let (_, found) = answer.context("Error querying Consul agent")?;
+    Ok(output::print_data(&to_json(found)))
 }
 
 fn to_json(entries: Vec<Entry>) -> Vec<u8> {
-    let entries = entries.into_iter().map(|e| {
-        let value = STANDARD.encode(&e.value);
-        Exported { key: e.key, flags: e.flags, value }
-    });
-    let mut out = Vec::new();
-    let tabs = serde_json::ser::PrettyFormatter::with_indent(b"\t");
-    let mut json = serde_json::Serializer::with_formatter(&mut out, tabs);
-    // Writing texts and numbers to memory cannot fail.
-    let _ = entries.collect::<Vec<_>>().serialize(&mut json);
-    out.push(b'\n');
-    out
+    let entry =
+        |e: Entry| json!({"key": e.key, "flags": e.flags, "value": STANDARD.encode(e.value)});
+    indented(&entries.into_iter().map(entry).collect(), "\t").into_bytes()
+}
+
+/// JSON with this indentation.
+pub(super) fn indented(value: &Value, indent: &str) -> String {
+    let (mut out, format) = (Vec::new(), PrettyFormatter::with_indent(indent.as_bytes()));
+    // Writing to memory cannot fail.
+    let _ = value.serialize(&mut Serializer::with_formatter(&mut out, format));
+    String::from_utf8_lossy(&out).into_owned() + "\n"
 }
 
 #[cfg(test)]
@@ -334,7 +309,7 @@ mod tests {
             let write = Write::new(&p)?;
             let all =
                 write.parameters.iter().filter_map(|(n, v)| Some(format!("{n}={}", v.clone()?)));
-            Ok::<_, String>((all.collect::<Vec<_>>().join("&"), write.value))
+            CommandResult::Ok((all.collect::<Vec<_>>().join("&"), write.value))
         };
         for (line, parameters, value) in [
             ("a", "", ""),

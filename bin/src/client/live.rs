@@ -6,7 +6,6 @@ mod screen;
 
 use std::{cell::RefCell, ops::ControlFlow, process::ExitCode, time::Duration};
 
-use hyper::body::Bytes;
 use jiff::Zoned;
 use quorate_host::{
     process::{Signal, Signals},
@@ -16,7 +15,7 @@ use tokio::time::sleep;
 
 use super::{
     http::{Client, HttpError},
-    watch::follow,
+    watch::States,
 };
 use crate::{output, text::table};
 use history::History;
@@ -75,27 +74,31 @@ struct Live {
 /// Shows the table that `read` finds in the answers to `path`, which has a `?`, until Ctrl-C. The
 /// first failure ends the command with a message that begins with `failure`. Later ones are shown,
 /// and the command goes on when the agent answers again.
-pub(super) async fn run(
+pub(super) async fn run<E: ToString>(
     client: &Client,
     path: &str,
     failure: &str,
-    read: impl Fn(&[u8]) -> Result<Table, String>,
+    read: impl Fn(&[u8]) -> Result<Table, E>,
 ) -> ExitCode {
     let live = RefCell::new(Live { output: Output::new(), answered: None, problem: None });
     let path = format!("{path}{}", WAIT.0);
-    let shown = follow(client, &path, WAIT.1, async |answer: Result<(u64, Bytes), HttpError>| {
-        let (index, answer) = match answer {
-            Ok((index, body)) => (index, read(&body)),
-            Err(HttpError::Transport { cause, .. }) if live.borrow().answered.is_some() => {
-                (0, Err(cause))
+    let mut states = States::new(client, &path, WAIT.1);
+    let shown = async {
+        loop {
+            let (index, answer) = match states.next().await {
+                Ok((index, body)) => (index, read(&body).map_err(|e| e.to_string())),
+                Err(HttpError::Transport { cause, .. }) if live.borrow().answered.is_some() => {
+                    (0, Err(cause.to_string()))
+                }
+                Err(e) => (0, Err(e.to_string())),
+            };
+            if let ControlFlow::Break(code) = live.borrow_mut().take(answer, failure) {
+                return code;
             }
-            Err(e) => (0, Err(e.to_string())),
-        };
-        live.borrow_mut().take(answer, failure)?;
-        // Without an index, the next answer comes at once.
-        sleep(if index == 0 { RETRY_INTERVAL } else { MIN_REQUEST_INTERVAL }).await;
-        ControlFlow::Continue(())
-    });
+            // Without an index, the next answer comes at once.
+            sleep(if index == 0 { RETRY_INTERVAL } else { MIN_REQUEST_INTERVAL }).await;
+        }
+    };
     let is_terminal = matches!(live.borrow().output, Output::Terminal(..));
     tokio::select! {
         code = shown => code,

@@ -15,7 +15,11 @@ use std::{
 use quorate_host::{process::Stop, terminal::has_terminal};
 use tokio::time::{Instant, sleep_until};
 
-use super::{http::Client, keys::Keys};
+use super::{
+    error::{CommandResult, Context as _},
+    http::Client,
+    keys::Keys,
+};
 use crate::{
     cli::parse::Parsed,
     output,
@@ -37,7 +41,7 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn new(p: &'a Parsed) -> Result<Self, String> {
+    fn new(p: &'a Parsed) -> CommandResult<Self> {
         let wrong = |what: &str| p.spec.wrong_usage(what);
         let number = |name: &str, default: u32| match p.one(name) {
             None => Ok(default),
@@ -47,27 +51,24 @@ impl<'a> Options<'a> {
             }
         };
         let limit = match number("n", 1)? {
-            0 => return Err("Lock holder limit must be positive".to_owned()),
+            0 => return Err("Lock holder limit must be positive".into()),
             limit => limit,
         };
         let operands = p.operands();
-        let [prefix, program @ ..] = operands.as_slice() else {
-            return Err(wrong("Key prefix and child command must be specified"));
+        let Some((prefix, program @ [_, ..])) = operands.split_first() else {
+            return Err(wrong("Key prefix and child command must be specified").into());
         };
-        if program.is_empty() {
-            return Err(wrong("Key prefix and child command must be specified"));
-        }
         let timeout = p.one("timeout").or(p.one("try"));
         if timeout.is_some_and(|text| text.starts_with('-')) {
-            return Err("Timeout must be positive".to_owned());
+            return Err("Timeout must be positive".into());
         }
         let timeout = timeout.map(|text| duration(text).map_err(|e| format!("'{text}': use {e}")));
         if p.one("monitor-retry").is_some_and(|text| text.starts_with('-')) {
-            return Err("Number for 'monitor-retry' must be >= 0".to_owned());
+            return Err("Number for 'monitor-retry' must be >= 0".into());
         }
         let prefix = clean(prefix);
         if prefix.is_empty() {
-            return Err(wrong("The key prefix is empty"));
+            return Err(wrong("The key prefix is empty").into());
         }
         let name = p.given("name").map(String::from);
         let name = name
@@ -105,45 +106,34 @@ enum End {
 }
 
 /// Runs the program with the lock.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
-    let options = match Options::new(p) {
-        Ok(options) => options,
-        Err(what) => return output::fail(&what),
-    };
-    let is_verbose = p.switch("verbose") == Some(true);
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let options = Options::new(p)?;
+    let is_verbose = p.is_on("verbose");
     let say = |text: &str| {
         if is_verbose {
             output::print(&format!("{text}\n"));
         }
     };
-    let mut signals = match Signals::new() {
-        Ok(signals) => signals,
-        Err(e) => return output::fail(&format!("Error: cannot wait for signals: {e}")),
-    };
+    let mut signals = Signals::new().context("Error: cannot wait for signals")?;
     say(&options.settings.to_string());
-    let slot = match Slot::new(Keys { client, flags: p }, options.settings).await {
-        Ok(slot) => slot,
-        Err(e) => return output::fail(&format!("Lock acquisition failed: {e}")),
-    };
+    let answer = Slot::new(Keys { client, flags: p }, options.settings).await;
+    let slot = answer.context("Lock acquisition failed")?;
     let mut expired = pin!(slot.keep_session());
     say("Attempting lock acquisition");
     if let Err(why) = acquire(&slot, options.timeout, &mut signals, expired.as_mut()).await {
         slot.end_session().await;
-        return output::fail(&why);
+        return Err(why);
     }
     say("Starting handler");
     let lost = async {
         tokio::select! { () = slot.lost() => {}, () = expired => {} }
     };
     let end = run(p, &options.program, lost, &mut signals, &say).await;
-    match give_back(&slot).await {
-        Ok(text) => say(text),
-        Err(why) => return output::fail(&why),
-    }
+    say(give_back(&slot).await?);
     match end {
-        End::Child(false) if p.switch("child-exit-code") == Some(true) => EXIT_CHILD.into(),
-        End::Lost => ExitCode::FAILURE,
-        End::Child(_) | End::Signal => ExitCode::SUCCESS,
+        End::Child(false) if p.is_on("child-exit-code") => Ok(ExitCode::from(EXIT_CHILD)),
+        End::Lost => Ok(ExitCode::FAILURE),
+        End::Child(_) | End::Signal => Ok(ExitCode::SUCCESS),
     }
 }
 
@@ -156,7 +146,7 @@ async fn acquire(
     timeout: Option<Duration>,
     signals: &mut Signals,
     expired: impl Future<Output = ()>,
-) -> Result<(), String> {
+) -> CommandResult<()> {
     let end = timeout.and_then(|time| Instant::now().checked_add(time));
     let timeout = async {
         match end {
@@ -169,25 +159,21 @@ async fn acquire(
     };
     let acquired = tokio::select! {
         acquired = slot.acquire(is_over) => acquired,
-        () = expired => Err("the session has expired".to_owned()),
+        () = expired => Err("the session has expired".into()),
     };
-    match acquired {
-        Ok(true) => Ok(()),
-        Ok(false) => Err("Shutdown triggered or timeout during lock acquisition".to_owned()),
-        Err(e) => Err(format!("Lock acquisition failed: {e}")),
+    match acquired.context("Lock acquisition failed")? {
+        true => Ok(()),
+        false => Err("Shutdown triggered or timeout during lock acquisition".into()),
     }
 }
 
 /// Releases the lock, and deletes its keys if nobody else has it. Returns what happened to them.
-async fn give_back(slot: &Slot<'_>) -> Result<&'static str, String> {
+async fn give_back(slot: &Slot<'_>) -> CommandResult<&'static str> {
     let released = slot.release().await;
     slot.end_session().await;
-    released.map_err(|e| format!("Lock release failed: {e}"))?;
-    match slot.clean_up().await {
-        Ok(true) => Ok("Cleanup succeeded"),
-        Ok(false) => Ok("Cleanup aborted, lock in use"),
-        Err(e) => Err(format!("Lock cleanup failed: {e}")),
-    }
+    released.context("Lock release failed")?;
+    let is_removed = slot.clean_up().await.context("Lock cleanup failed")?;
+    Ok(if is_removed { "Cleanup succeeded" } else { "Cleanup aborted, lock in use" })
 }
 
 /// Runs the program until it ends or has to be stopped.
@@ -198,8 +184,7 @@ async fn run(
     signals: &mut Signals,
     say: &impl Fn(&str),
 ) -> End {
-    let [is_shell, has_input] =
-        [p.switch("shell") != Some(false), p.switch("pass-stdin") == Some(true)];
+    let [is_shell, has_input] = [p.switch("shell") != Some(false), p.is_on("pass-stdin")];
     let mut command = program::command(program, is_shell);
     command.env("CONSUL_LOCK_HELD", "true");
     if !has_input {
@@ -243,7 +228,8 @@ mod tests {
         let options = |line: &str| {
             let words: Vec<_> = line.split_whitespace().map(String::from).collect();
             let p = parse(find("lock").unwrap(), &words).unwrap();
-            Options::new(&p).map(|o| (o.settings.name.clone(), o.settings.limit, o.timeout))
+            let options = Options::new(&p).map_err(|e| e.to_string());
+            options.map(|o| (o.settings.name.clone(), o.settings.limit, o.timeout))
         };
         let name = |program| format!("Consul lock for '{program}' at 'a/b'");
         assert_eq!(options("/a//b/ ls -l"), Ok((name("ls -l"), 1, None)));

@@ -1,11 +1,12 @@
 //! `maint`: takes a node or a service instance out of DNS for a while.
 
-use std::{collections::BTreeMap, fmt::Write as _, process::ExitCode};
+use std::{collections::BTreeMap, fmt::Write as _};
 
 use hyper::Method;
 use serde::Deserialize;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::Client,
     request::{AgentSelf, CHANGE_TIMEOUT, get},
 };
@@ -21,8 +22,8 @@ struct Check {
 }
 
 /// Changes the maintenance mode. Without flags, it is shown.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
-    let (enable, disable) = (p.switch("enable") == Some(true), p.switch("disable") == Some(true));
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let (enable, disable) = (p.is_on("enable"), p.is_on("disable"));
     let (service, reason) = (p.given("service"), p.given("reason"));
     let what = match (enable, disable) {
         (true, true) => "Only one of -enable or -disable may be provided",
@@ -33,34 +34,29 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         (false, false) => return show(client).await,
         _ => return set(client, enable, service, reason.unwrap_or_default()).await,
     };
-    output::fail(what)
+    Err(what.into())
 }
 
-async fn set(client: &Client, enable: bool, service: Option<&str>, reason: &str) -> ExitCode {
+async fn set(client: &Client, enable: bool, service: Option<&str>, reason: &str) -> CommandResult {
     let path = match service {
         Some(id) => format!("/v1/agent/service/maintenance/{}", escape(id)),
         None => "/v1/agent/maintenance".to_owned(),
     };
     let path = format!("{path}?enable={enable}&reason={}", escape(reason));
     let (doing, done) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
-    match (client.send(Method::PUT, &path, CHANGE_TIMEOUT).await, service) {
-        (Ok(_), Some(id)) => {
-            output::print(&format!("Service maintenance is now {done} for \"{id}\"\n"))
-        }
-        (Ok(_), None) => output::print(&format!("Node maintenance is now {done}\n")),
-        (Err(e), Some(_)) => output::fail(&format!("Error {doing} service maintenance: {e}")),
-        (Err(e), None) => output::fail(&format!("Error {doing} node maintenance: {e}")),
-    }
+    let step = format!("Error {doing} {} maintenance", service.map_or("node", |_| "service"));
+    client.send(Method::PUT, &path, CHANGE_TIMEOUT).await.context(step)?;
+    Ok(output::print(&match service {
+        Some(id) => format!("Service maintenance is now {done} for \"{id}\"\n"),
+        None => format!("Node maintenance is now {done}\n"),
+    }))
 }
 
-async fn show(client: &Client) -> ExitCode {
+async fn show(client: &Client) -> CommandResult {
     let agent = get::<AgentSelf>(client, "/v1/agent/self").await;
     let checks = get::<BTreeMap<String, Check>>(client, "/v1/agent/checks").await;
-    match (agent, checks) {
-        (Ok(agent), Ok(checks)) => output::print(&text(&agent.config.node_name, &checks)),
-        (Err(e), _) => output::fail(&format!("Error querying Consul agent: {e}")),
-        (_, Err(e)) => output::fail(&format!("Error getting checks: {e}")),
-    }
+    let node = agent.context("Error querying Consul agent")?.config.node_name;
+    Ok(output::print(&text(&node, &checks.context("Error getting checks")?)))
 }
 
 fn text(node: &str, checks: &BTreeMap<String, Check>) -> String {

@@ -3,11 +3,12 @@
 use std::{collections::BTreeMap, process::ExitCode};
 
 use hyper::Method;
-use net_tokio::catalog::view::Status;
+use net_tokio::{catalog::view::Status, proxy::plan::join};
 use serde::Deserialize;
 use store::text::filter::regular_expression;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     live::{self, Row, Table},
     request::{READ_TIMEOUT, warn_if_hidden},
@@ -63,11 +64,7 @@ impl Member {
     }
 
     fn address(&self) -> String {
-        if self.addr.contains(':') {
-            format!("[{}]:{}", self.addr, self.port)
-        } else {
-            format!("{}:{}", self.addr, self.port)
-        }
+        join(&self.addr, self.port)
     }
 
     /// The network segment, or a word for a member that belongs to none.
@@ -156,16 +153,12 @@ fn table(members: &[Member], is_detailed: bool) -> Table {
 }
 
 /// Runs `members`.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
-    let wanted = match regular_expression(p.one("status").unwrap_or(".*")) {
-        Ok(regex) => regex,
-        Err(why) => {
-            return output::fail(&format!("Error: -status is not a regular expression: {why}"));
-        }
-    };
-    let is_detailed = p.switch("detailed") == Some(true);
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let wanted = regular_expression(p.one("status").unwrap_or(".*"))
+        .context("Error: -status is not a regular expression")?;
+    let is_detailed = p.is_on("detailed");
     let mut path = format!("{MEMBERS}{}", if is_detailed { "&degraded" } else { "" });
-    if p.switch("wan") == Some(true) {
+    if p.is_on("wan") {
         path.push_str("&wan=1");
     }
     if let Some(filter) = p.given("filter") {
@@ -175,17 +168,16 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
         members.retain(|m| wanted.is_match(m.status().as_bytes()));
         table(&members, is_detailed)
     };
-    if p.switch("watch") == Some(true) {
-        let read = |body: &[u8]| sorted(body).map(matching).map_err(|e| e.to_string());
-        return live::run(client, &path, FAILED, read).await;
+    if p.is_on("watch") {
+        let read = |body: &[u8]| sorted(body).map(matching);
+        return Ok(live::run(client, &path, FAILED, read).await);
     }
-    match client.members_at(&path).await.map(matching) {
-        Ok(table) if table.rows.is_empty() => {
+    match client.members_at(&path).await.map(matching).context(FAILED)? {
+        table if table.rows.is_empty() => {
             warn_if_hidden(p, client).await;
-            ExitCode::from(EXIT_NO_MATCH)
+            Ok(ExitCode::from(EXIT_NO_MATCH))
         }
-        Ok(table) => output::print(&table.text()),
-        Err(e) => output::fail(&format!("{FAILED}: {e}")),
+        table => Ok(output::print(&table.text())),
     }
 }
 

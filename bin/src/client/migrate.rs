@@ -2,7 +2,7 @@
 
 mod redirect;
 
-use std::{collections::BTreeSet, fmt::Write as _, io, process::ExitCode, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, io, time::Duration};
 
 use hyper::Method;
 use net_tokio::http::Redirect;
@@ -10,7 +10,8 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    http::{Client, HttpError, REFUSED},
+    error::{CommandResult, Context as _},
+    http::{Client, HttpError, TransportError},
     request::CHANGE_TIMEOUT,
 };
 use crate::{
@@ -91,15 +92,15 @@ struct LastSnapshot {
     note_count: usize,
 }
 
-pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> CommandResult {
     let [undoes, cleans, is_forced] =
-        ["undo", "clean", "force"].map(|name| step == Step::Host && p.switch(name) == Some(true));
+        ["undo", "clean", "force"].map(|name| step == Step::Host && p.is_on(name));
     let result = match step {
         Step::Status => status(client).await,
         Step::Start => change(client, step, &format!("{PATH}/start")).await,
         Step::Finish => {
             let time = p.one("timeout").map(|time| ("timeout", time));
-            let force = (p.switch("force") == Some(true)).then_some(("force", "true"));
+            let force = p.is_on("force").then_some(("force", "true"));
             change(client, step, &query(&format!("{PATH}/finish"), time.into_iter().chain(force)))
                 .await
         }
@@ -108,14 +109,14 @@ pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> ExitCode
         Step::Host if undoes => undo(client, is_forced).await,
         Step::Host => move_host(client, p, is_forced).await,
     };
-    result.map_or_else(|e| output::fail(&format!("Error: {e}")), |text| output::print(&text))
+    Ok(output::print(&result.context("Error")?))
 }
 
 async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {
     let time = if path.ends_with("/preview") { SNAPSHOT_TIMEOUT } else { CHANGE_TIMEOUT };
     let body = client.send(Method::GET, path, time).await?;
     let read = serde_json::from_slice(&body).map(text::escape_all).and_then(serde_json::from_value);
-    read.map_err(|e| HttpError::Body(e.to_string()).into())
+    read.map_err(|e| HttpError::Body(e).into())
 }
 
 /// The number of lasting differences between the catalogs, and a line for each.
@@ -217,7 +218,7 @@ async fn undo(client: &Client, is_forced: bool) -> Result {
             redirect::reconnect(&ports, Redirect::target).await?;
         }
         Err(MigrateError::Http(HttpError::Transport { cause, .. }))
-            if is_forced && cause.contains(REFUSED) =>
+            if is_forced && matches!(cause, TransportError::Refused(..)) =>
         {
             redirect::check().await?;
             redirect::remove(None).await?;

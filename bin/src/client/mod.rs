@@ -11,8 +11,8 @@
 //! - `ca_files` reads the files of a CA, and `consul_snapshot` reports on Consul's snapshots.
 //! - `watch` waits for changes.
 //! - `options` has the flags that say how to reach the agent.
-//! - `request` has what many requests share.
-//! - `http` sends them.
+//! - `request` has what many requests share, and `error` says why a command fails.
+//! - `http` sends the requests.
 //! - `addr` parses addresses of agents, and `user_file` opens the files that a user names.
 
 mod acl;
@@ -27,6 +27,7 @@ mod consul_snapshot;
 mod doctor;
 mod entries;
 mod envoy;
+mod error;
 mod event;
 mod history;
 pub(crate) mod http;
@@ -67,27 +68,18 @@ use crate::{
     output,
     text::{escape, printable},
 };
+use error::{CommandResult, Context as _};
 use http::Client;
 use request::{AgentSelf, CHANGE_TIMEOUT, READ_TIMEOUT, get};
 
 /// Runs one of the commands.
-pub(crate) fn command(ask: Ask, p: &Parsed) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime {
-        Ok(runtime) => runtime.block_on(serve(ask, p)),
-        Err(e) => output::fail(&format!("Error: cannot start the event loop: {e}")),
-    }
-}
-
-/// The same on the current event loop.
 pub(crate) async fn serve(ask: Ask, p: &Parsed) -> ExitCode {
-    match options::client(p, quorate_host::process::variable) {
-        Ok(client) => dispatch(ask, p, &client).await,
-        Err(e) => output::fail(&format!("Error connecting to the agent: {e}")),
-    }
+    dispatch(ask, p).await.unwrap_or_else(|e| output::fail(&e.to_string()))
 }
 
-async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> ExitCode {
+async fn dispatch(ask: Ask, p: &Parsed) -> CommandResult {
+    let client = options::client(p, quorate_host::process::variable);
+    let client = &client.context("Error connecting to the agent")?;
     match ask {
         Ask::CatalogDatacenters => catalog::datacenters(p, client).await,
         Ask::CatalogNodes => catalog::nodes(p, client).await,
@@ -138,22 +130,22 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> ExitCode {
     }
 }
 
-async fn join(p: &Parsed, client: &Client) -> ExitCode {
+async fn join(p: &Parsed, client: &Client) -> CommandResult {
     let addrs = p.operands();
     if addrs.is_empty() {
         let what = "At least one address to join must be specified.";
-        return output::fail(&p.spec.wrong_usage(what));
+        return Err(p.spec.wrong_usage(what).into());
     }
     let is_given = |flag: &&Flag| match flag.takes {
         Takes::Switch => p.switch(flag.name).is_some(),
         _ => p.one(flag.name).is_some(),
     };
     if let Some(flag) = setup::HOST.iter().find(is_given) {
-        return output::fail(&p.spec.wrong_usage(&format!("-{} needs an invitation.", flag.name)));
+        return Err(p.spec.wrong_usage(&format!("-{} needs an invitation.", flag.name)).into());
     }
     let mut joined = 0;
     for addr in addrs {
-        let wan = if p.switch("wan") == Some(true) { "?wan=1" } else { "" };
+        let wan = if p.is_on("wan") { "?wan=1" } else { "" };
         let path = format!("/v1/agent/join/{}{wan}", escape(addr));
         match client.send(Method::PUT, &path, CHANGE_TIMEOUT).await {
             Ok(_) => joined += 1,
@@ -163,62 +155,54 @@ async fn join(p: &Parsed, client: &Client) -> ExitCode {
         }
     }
     if joined == 0 {
-        return output::fail("Failed to join any nodes.");
+        return Err("Failed to join any nodes.".into());
     }
-    output::print(&format!("Successfully joined cluster by contacting {joined} nodes.\n"))
+    Ok(output::print(&format!("Successfully joined cluster by contacting {joined} nodes.\n")))
 }
 
-async fn leave(client: &Client) -> ExitCode {
-    match client.send(Method::PUT, "/v1/agent/leave", CHANGE_TIMEOUT).await {
-        Ok(_) => output::print("Graceful leave complete\n"),
-        Err(e) => output::fail(&format!("Error leaving: {e}")),
-    }
+async fn leave(client: &Client) -> CommandResult {
+    client.send(Method::PUT, "/v1/agent/leave", CHANGE_TIMEOUT).await.context("Error leaving")?;
+    Ok(output::print("Graceful leave complete\n"))
 }
 
-async fn reload(client: &Client) -> ExitCode {
-    match client.exchange(Method::PUT, "/v1/agent/reload", Bytes::new(), READ_TIMEOUT).await {
-        Ok((headers, _)) => {
-            if let Some(Ok(names)) = headers.get(RESTART_REQUIRED).map(|names| names.to_str()) {
-                output::note(&format!("Warning: restart required: {names}\n"));
-            }
-            output::print("Configuration reload triggered\n")
-        }
-        Err(e) => output::fail(&format!("Error reloading: {e}")),
+async fn reload(client: &Client) -> CommandResult {
+    let answer = client.exchange(Method::PUT, "/v1/agent/reload", Bytes::new(), READ_TIMEOUT).await;
+    let (headers, _) = answer.context("Error reloading")?;
+    if let Some(Ok(names)) = headers.get(RESTART_REQUIRED).map(|names| names.to_str()) {
+        output::note(&format!("Warning: restart required: {names}\n"));
     }
+    Ok(output::print("Configuration reload triggered\n"))
 }
 
-async fn force_leave(p: &Parsed, client: &Client) -> ExitCode {
+async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
     let operands = p.operands();
     let [name] = operands.as_slice() else {
-        return output::fail(&p.spec.wrong_usage("The name of one member must be specified."));
+        return Err(p.spec.wrong_usage("The name of one member must be specified.").into());
     };
-    let prune = if p.switch("prune") == Some(true) { "?prune" } else { "" };
+    let prune = if p.is_on("prune") { "?prune" } else { "" };
     let path = format!("/v1/agent/force-leave/{}{prune}", escape(name));
     let still_votes = raft::stays_voter(client, name).await;
-    match client.send(Method::PUT, &path, CHANGE_TIMEOUT).await {
+    match client.send(Method::PUT, &path, CHANGE_TIMEOUT).await.context("Error force leaving")? {
         // Another member is alive. Scripts remove a name before they use it again, so this is
         // no error.
-        Ok(said) if said.starts_with(b"Warning: ") => {
+        said if said.starts_with(b"Warning: ") => {
             output::note(&format!("{}\n", String::from_utf8_lossy(&said)));
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
         // Only an agent that was told to remove itself has something else to say.
-        Ok(said) if !said.is_empty() => {
-            output::fail(&format!("Error force leaving: {}", String::from_utf8_lossy(&said)))
+        said if !said.is_empty() => {
+            Err(format!("Error force leaving: {}", String::from_utf8_lossy(&said)).into())
         }
-        Ok(_) => {
+        _ => {
             still_votes.inspect(|warning| output::note(&format!("{warning}\n")));
-            ExitCode::SUCCESS
+            Ok(ExitCode::SUCCESS)
         }
-        Err(e) => output::fail(&format!("Error force leaving: {e}")),
     }
 }
 
-async fn info(client: &Client) -> ExitCode {
-    match get::<AgentSelf>(client, "/v1/agent/self").await {
-        Ok(agent) => output::print(&sections(&agent.stats)),
-        Err(e) => output::fail(&format!("Error querying agent: {e}")),
-    }
+async fn info(client: &Client) -> CommandResult {
+    let agent = get::<AgentSelf>(client, "/v1/agent/self").await.context("Error querying agent")?;
+    Ok(output::print(&sections(&agent.stats)))
 }
 
 fn sections(stats: &BTreeMap<String, BTreeMap<String, String>>) -> String {

@@ -2,13 +2,16 @@
 
 use std::{ops::ControlFlow, process::ExitCode, time::Duration};
 
-use super::http::Client;
+use super::{
+    error::{CommandResult, Context as _},
+    http::Client,
+};
 use crate::{cli::parse::Parsed, output, text::escape};
 
 /// Prints lines until the agent stops or the output is closed.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let level = p.one("log-level").unwrap_or("INFO");
-    let json = if p.switch("log-json") == Some(true) { "&logjson=true" } else { "" };
+    let json = if p.is_on("log-json") { "&logjson=true" } else { "" };
     let path = format!("/v1/agent/monitor?loglevel={}{json}", escape(level));
     let mut unfinished = Vec::new();
     let print = |data: &[u8]| {
@@ -20,9 +23,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
             Err(_) => ControlFlow::Break(()),
         }
     };
-    match client.follow((&hyper::Method::GET, &path), Duration::MAX, print).await {
-        Ok(ControlFlow::Break(())) => ExitCode::SUCCESS,
-        Ok(ControlFlow::Continue(())) => output::fail("The log has ended: the agent has stopped."),
-        Err(e) => output::fail(&format!("Error starting monitor: {e}")),
+    let answer = client.follow((&hyper::Method::GET, &path), Duration::MAX, print).await;
+    match answer.context("Error starting monitor")? {
+        ControlFlow::Break(()) => Ok(ExitCode::SUCCESS),
+        ControlFlow::Continue(()) => Err("The log has ended: the agent has stopped.".into()),
     }
 }

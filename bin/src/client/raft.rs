@@ -3,7 +3,6 @@
 use std::{
     fmt::Write as _,
     io::{self, IsTerminal as _, Write as _},
-    process::ExitCode,
     time::Duration,
 };
 
@@ -12,6 +11,7 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     members::Member,
     request::{CHANGE_TIMEOUT, get, with_query},
@@ -39,13 +39,10 @@ struct Configuration {
 }
 
 /// Lists the servers.
-pub(super) async fn list(p: &Parsed, client: &Client) -> ExitCode {
-    match get::<Configuration>(client, &with_query(CONFIGURATION, p, &[])).await {
-        Ok(found) => output::print(&servers(&found.servers)),
-        Err(e) => output::fail(&format!(
-            "Error getting peers: Failed to retrieve raft configuration: {e}"
-        )),
-    }
+pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
+    let answer = get::<Configuration>(client, &with_query(CONFIGURATION, p, &[])).await;
+    let found = answer.context("Error getting peers: Failed to retrieve raft configuration")?;
+    Ok(output::print(&servers(&found.servers)))
 }
 
 fn servers(all: &[Server]) -> String {
@@ -61,30 +58,27 @@ fn servers(all: &[Server]) -> String {
 }
 
 /// Removes a server.
-pub(super) async fn remove(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn remove(p: &Parsed, client: &Client) -> CommandResult {
     let (name, value) = match (p.given("address"), p.given("id")) {
         (Some(address), None) => ("address", address),
         (None, Some(id)) => ("id", id),
         (None, None) => {
             let what = "an address or id is required for the peer to remove";
-            return output::fail(&format!("Error removing peer: {what}"));
+            return Err(format!("Error removing peer: {what}").into());
         }
-        _ => return output::fail("Error removing peer: cannot give both an address and id"),
+        _ => return Err("Error removing peer: cannot give both an address and id".into()),
     };
     let path = with_query("/v1/operator/raft/peer", p, &[(name, Some(value))]);
-    match client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await {
-        Ok(_) => output::print(&format!("Removed peer with {name} \"{value}\"\n")),
-        Err(e) => output::fail(&format!("Error removing peer: {e}")),
-    }
+    client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await.context("Error removing peer")?;
+    Ok(output::print(&format!("Removed peer with {name} \"{value}\"\n")))
 }
 
 /// Lets another server lead.
-pub(super) async fn transfer(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn transfer(p: &Parsed, client: &Client) -> CommandResult {
     let path = with_query("/v1/operator/raft/transfer-leader", p, &[("id", p.one("id"))]);
-    match client.send(Method::POST, &path, CHANGE_TIMEOUT).await {
-        Ok(_) => output::print("Success\n"),
-        Err(e) => output::fail(&format!("Error transferring leadership: {e}")),
-    }
+    let answer = client.send(Method::POST, &path, CHANGE_TIMEOUT).await;
+    answer.context("Error transferring leadership")?;
+    Ok(output::print("Success\n"))
 }
 
 /// Before a forced leave: what to say if this member is a server that nobody can take out of the
@@ -104,15 +98,16 @@ pub(super) async fn stays_voter(client: &Client, name: &str) -> Option<String> {
 }
 
 /// Lets the server that is asked continue without the others.
-pub(super) async fn recover(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
     // This waits for an election that is in progress.
     let reason = match get::<Configuration>(client, CONFIGURATION).await {
         Ok(found) => match found.servers.iter().find(|s| s.leader) {
             Some(leader) => {
                 let name = &leader.node;
-                return output::fail(&format!(
+                return Err(format!(
                     "Error: {name} leads the servers, so there is nothing to recover"
-                ));
+                )
+                .into());
             }
             None => None,
         },
@@ -120,30 +115,22 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> ExitCode {
         Err(_) => None,
     };
     let found = get::<Configuration>(client, &format!("{CONFIGURATION}?stale")).await;
-    let (found, members) = match (found, client.members().await) {
-        (Ok(found), Ok(members)) => (found, members),
-        (Err(e), _) => return output::fail(&format!("Error listing the servers: {e}")),
-        (_, Err(e)) => return output::fail(&format!("Error retrieving members: {e}")),
-    };
+    let found = found.context("Error listing the servers")?;
+    let members = client.members().await.context("Error retrieving members")?;
     output::print(&plan(reason.as_deref(), &found.servers, &members));
-    if p.switch("yes") != Some(true)
-        && let Err(why) = confirm()
-    {
-        return output::fail(&why);
+    if !p.is_on("yes") {
+        confirm()?;
     }
-    match client.send(Method::PUT, "/v1/operator/raft/recover", CHANGE_TIMEOUT).await {
-        Ok(_) => {
-            // Until it leads, the answers to other commands still say that data is lost.
-            for _ in 0..50 {
-                if has_leader(client).await != Some(false) {
-                    break;
-                }
-                sleep(Duration::from_millis(200)).await;
-            }
-            output::print("This server continues with its data.\n")
+    let answer = client.send(Method::PUT, "/v1/operator/raft/recover", CHANGE_TIMEOUT).await;
+    answer.context("Error recovering")?;
+    // Until it leads, the answers to other commands still say that data is lost.
+    for _ in 0..50 {
+        if has_leader(client).await != Some(false) {
+            break;
         }
-        Err(e) => output::fail(&format!("Error recovering: {e}")),
+        sleep(Duration::from_millis(200)).await;
     }
+    Ok(output::print("This server continues with its data.\n"))
 }
 
 /// Whether the servers have a leader. `None` if the agent does not answer.
@@ -195,16 +182,16 @@ fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String 
 ///
 /// # Errors
 /// The answer is not yes, or nobody can answer.
-fn confirm() -> Result<(), String> {
+fn confirm() -> CommandResult<()> {
     if !io::stdin().is_terminal() {
-        return Err("Error: nobody can confirm this without a terminal; add -yes".to_owned());
+        return Err("Error: nobody can confirm this without a terminal; add -yes".into());
     }
     print!("Continue with the data of this server? Type 'yes': ");
     let mut answer = String::new();
     let read = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
     match read {
         Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err("Nothing was changed.".to_owned()),
+        _ => Err("Nothing was changed.".into()),
     }
 }
 

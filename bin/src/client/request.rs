@@ -20,7 +20,7 @@ pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Reads JSON from the agent, to print it. Hidden characters in names and other texts are escaped.
 pub(super) async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, HttpError> {
     let value = text::escape_all(get_raw(client, path).await?);
-    serde_json::from_value(value).map_err(|e| HttpError::Body(e.to_string()))
+    serde_json::from_value(value).map_err(HttpError::Body)
 }
 
 /// Reads JSON from the agent as it is.
@@ -29,7 +29,24 @@ pub(super) async fn get_raw<T: DeserializeOwned>(
     path: &str,
 ) -> Result<T, HttpError> {
     let body = client.send(Method::GET, path, READ_TIMEOUT).await?;
-    serde_json::from_slice(&body).map_err(|e| HttpError::Body(e.to_string()))
+    serde_json::from_slice(&body).map_err(HttpError::Body)
+}
+
+/// Sends a change with a PUT request, and reads the JSON in the answer.
+pub(super) async fn put<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    body: String,
+) -> Result<T, HttpError> {
+    let answer = client.send_body(Method::PUT, path, body.into(), CHANGE_TIMEOUT).await?;
+    Ok(serde_json::from_slice(&answer)?)
+}
+
+/// The answer to a request that creates something.
+#[derive(Deserialize)]
+pub(super) struct Created {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
 }
 
 /// Adds the parameters that have a value, and those of `-datacenter` and `-stale`.

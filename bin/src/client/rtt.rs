@@ -1,13 +1,12 @@
 //! `rtt`: estimates the round-trip time between two nodes from their network coordinates.
 //! Output and exit codes are Consul's.
 
-use std::process::ExitCode;
-
 use serde::Deserialize;
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
-    request::{AgentSelf, get},
+    request::{AgentConfig, AgentSelf, get},
 };
 use crate::{cli::parse::Parsed, output};
 
@@ -59,36 +58,29 @@ async fn entries(client: &Client, is_wan: bool) -> Result<Vec<Entry>, HttpError>
 }
 
 /// Runs `rtt`.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
-    let is_wan = p.switch("wan") == Some(true);
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let is_wan = p.is_on("wan");
     let (one, other) = match p.operands()[..] {
-        [one] => match get::<AgentSelf>(client, "/v1/agent/self").await {
-            Ok(AgentSelf { config, .. }) if is_wan => {
-                (one.to_owned(), format!("{}.{}", config.node_name, config.datacenter))
-            }
-            Ok(agent) => (one.to_owned(), agent.config.node_name),
-            Err(e) => return output::fail(&format!("Unable to look up agent info: {e}")),
-        },
+        [one] => {
+            let agent = get::<AgentSelf>(client, "/v1/agent/self").await;
+            let AgentConfig { node_name, datacenter } =
+                agent.context("Unable to look up agent info")?.config;
+            (one.to_owned(), if is_wan { format!("{node_name}.{datacenter}") } else { node_name })
+        }
         [one, other] => (one.to_owned(), other.to_owned()),
         _ => {
             let what = "One or two node names must be specified";
-            return output::fail(&p.spec.wrong_usage(what));
+            return Err(p.spec.wrong_usage(what).into());
         }
     };
     if is_wan && !(one.contains('.') && other.contains('.')) {
         let what = "Node names must be specified as <node name>.<datacenter> with -wan";
-        return output::fail(&p.spec.wrong_usage(what));
+        return Err(p.spec.wrong_usage(what).into());
     }
-    let entries = match entries(client, is_wan).await {
-        Ok(entries) => entries,
-        Err(e) => return output::fail(&format!("Error getting coordinates: {e}")),
-    };
-    match estimate(&entries, &one, &other, if is_wan { "WAN" } else { "LAN" }) {
-        Ok(text) => output::print(&text),
-        Err(missing) => {
-            output::fail(&format!("Could not find a coordinate for node \"{missing}\""))
-        }
-    }
+    let entries = entries(client, is_wan).await.context("Error getting coordinates")?;
+    let text = estimate(&entries, &one, &other, if is_wan { "WAN" } else { "LAN" });
+    let missing = |name| format!("Could not find a coordinate for node \"{name}\"");
+    Ok(output::print(&text.map_err(missing)?))
 }
 
 /// Returns the line to print.

@@ -8,78 +8,65 @@ use net_tokio::services::{AddressFields, Fields, ServiceFields, Slot};
 use serde_json::{Map, Value, json};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::Client,
     request::{CHANGE_TIMEOUT, with_query},
 };
 use crate::{cli::parse::Parsed, config::settings::Settings, output, text::escape};
 
 /// Registers services.
-pub(super) async fn register(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
     let files = p.operands();
     let has_flags = ["name", "id", "user", "unit"].iter().any(|flag| p.one(flag).is_some());
     let all = match (files.is_empty(), has_flags) {
         (true, false) => {
-            Err("Service registration requires at least one argument or flags.".to_owned())
+            Err("Service registration requires at least one argument or flags.".into())
         }
-        (false, true) => {
-            Err("Service registration requires arguments or -id, not both.".to_owned())
-        }
+        (false, true) => Err("Service registration requires arguments or -id, not both.".into()),
         (true, true) => from_flags(p).map(|service| vec![service]),
         (false, false) => from_files(&files).map(|settings| settings.given_services),
-    };
-    let all = match all {
-        Ok(all) => all,
-        Err(what) => return output::fail(&what),
-    };
+    }?;
     let path = with_query("/v1/agent/service/register", p, &[]);
     for service in all {
         let name = service.name.clone().unwrap_or_default();
         let body = Bytes::from(body(service).to_string());
-        if let Err(e) = client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await {
-            return output::fail(&format!("Error registering service \"{name}\": {e}"));
-        }
+        let answer = client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
+        answer.context(format!("Error registering service \"{name}\""))?;
         output::print(&format!("Registered service: {name}\n"));
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Deregisters services.
-pub(super) async fn deregister(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
     let (files, id) = (p.operands(), p.given("id"));
     let ids = match (files.is_empty(), id) {
-        (true, None) => {
-            Err("Service deregistration requires at least one argument or -id.".to_owned())
-        }
+        (true, None) => Err("Service deregistration requires at least one argument or -id.".into()),
         (false, Some(_)) => {
-            Err("Service deregistration requires arguments or -id, not both.".to_owned())
+            Err("Service deregistration requires arguments or -id, not both.".into())
         }
         (true, Some(id)) => Ok(vec![id.to_owned()]),
         (false, None) => from_files(&files)
             .map(|settings| settings.services.into_iter().map(|s| s.id).collect())
-            .map_err(|e| e + &advice(&files)),
-    };
-    let ids = match ids {
-        Ok(ids) => ids,
-        Err(what) => return output::fail(&what),
-    };
+            .map_err(|e| format!("{e}{}", advice(&files))),
+    }?;
     for id in ids {
         let path = with_query(&format!("/v1/agent/service/deregister/{}", escape(&id)), p, &[]);
-        if let Err(e) = client.send(Method::PUT, &path, CHANGE_TIMEOUT).await {
-            return output::fail(&format!("Error deregistering service \"{id}\": {e}"));
-        }
+        let answer = client.send(Method::PUT, &path, CHANGE_TIMEOUT).await;
+        answer.context(format!("Error deregistering service \"{id}\""))?;
         output::print(&format!("Deregistered service: {id}\n"));
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The services that configuration files define.
-fn from_files(files: &[&str]) -> Result<Settings, String> {
+fn from_files(files: &[&str]) -> CommandResult<Settings> {
     let mut settings = Settings::default();
     for file in files {
-        settings.add_path(Path::new(file), None).map_err(|e| format!("Error: {e}"))?;
+        settings.add_path(Path::new(file), None).context("Error")?;
     }
     if settings.services.is_empty() {
-        return Err(format!("Error: no service is defined in {}", files.join(" ")));
+        return Err(format!("Error: no service is defined in {}", files.join(" ")).into());
     }
     Ok(settings)
 }
@@ -91,10 +78,10 @@ fn advice(files: &[&str]) -> String {
 }
 
 /// The service that the flags describe.
-fn from_flags(p: &Parsed) -> Result<ServiceFields, String> {
+fn from_flags(p: &Parsed) -> CommandResult<ServiceFields> {
     let text = |flag: &str| p.given(flag).map(str::to_owned);
     let name = text("name").ok_or("Service name is required: set -name")?;
-    let pairs = |flag: &str| -> Result<Vec<(String, String)>, String> {
+    let pairs = |flag: &str| -> CommandResult<Vec<(String, String)>> {
         let each = p.many(flag).into_iter().map(|pair| {
             let (key, value) = pair
                 .split_once('=')
@@ -105,7 +92,7 @@ fn from_flags(p: &Parsed) -> Result<ServiceFields, String> {
     };
     let port = |text: &str| match text.parse::<u16>() {
         Ok(port) => Ok(Some(port.into())),
-        Err(_) => Err(format!("'{text}' is not a port; use 0 to 65535")),
+        Err(_) => CommandResult::Err(format!("'{text}' is not a port; use 0 to 65535").into()),
     };
     let tagged = pairs("tagged-address")?.into_iter().map(|(key, address)| {
         // The port can be left out, and an IPv6 address has colons of its own.
@@ -126,7 +113,7 @@ fn from_flags(p: &Parsed) -> Result<ServiceFields, String> {
         port: p.one("port").map_or(Ok(None), port)?,
         tags: p.many("tag").into_iter().map(str::to_owned).collect(),
         meta: pairs("meta")?,
-        tagged_addresses: tagged.collect::<Result<_, String>>()?,
+        tagged_addresses: tagged.collect::<CommandResult<_>>()?,
         ..ServiceFields::default()
     })
 }

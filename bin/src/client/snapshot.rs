@@ -6,7 +6,6 @@ use std::{
     io::{self, BufReader, Read},
     ops::ControlFlow,
     path::{Path, PathBuf},
-    process::ExitCode,
     sync::mpsc::sync_channel,
     thread,
     time::Duration,
@@ -24,6 +23,7 @@ use store::{
 
 use super::{
     consul_snapshot::differences,
+    error::{CommandResult, Context as _},
     http::{Client, FileBody, HttpError},
     keys::cannot_open,
     request::{READ_TIMEOUT, with_query},
@@ -86,23 +86,22 @@ impl Inventory {
 }
 
 /// The only argument.
-fn file(p: &Parsed) -> Result<&str, String> {
+fn file(p: &Parsed) -> CommandResult<&str> {
     match p.operands().as_slice() {
-        [] => Err("Missing FILE argument".to_owned()),
+        [] => Err("Missing FILE argument".into()),
         [path] => Ok(path),
-        more => Err(format!("Too many arguments (expected 1, got {})", more.len())),
+        more => Err(format!("Too many arguments (expected 1, got {})", more.len()).into()),
     }
 }
 
 /// Opens the file in the only argument.
-fn open(p: &Parsed) -> Result<UserFile, String> {
+fn open(p: &Parsed) -> CommandResult<UserFile> {
     let path = file(p)?;
-    UserFile::open(path)
-        .map_err(|e| format!("Error opening snapshot file: {}", cannot_open(path, &e)))
+    UserFile::open(path).map_err(|e| cannot_open(path, &e)).context("Error opening snapshot file")
 }
 
 /// What a snapshot contains. Reads it to its end.
-fn verified(input: impl Read + Send) -> Result<Inventory, String> {
+fn verified(input: impl Read + Send) -> CommandResult<Inventory> {
     let mut origin = None;
     let keep = |found| origin = Some(found);
     let (parts, unpacked) = sync_channel(MAX_QUEUED_CHUNKS);
@@ -114,9 +113,8 @@ fn verified(input: impl Read + Send) -> Result<Inventory, String> {
         unpacked.iter().for_each(drop);
         (reading.join(), found)
     });
-    let failed = |why: String| format!("Error verifying snapshot: {why}");
-    let read = read.map_err(|_| failed("reading it has failed".to_owned()))?;
-    let index = read.map_err(|e| failed(e.to_string()))?;
+    let step = "Error verifying snapshot";
+    let index = read.map_err(|_| "reading it has failed").context(step)?.context(step)?;
     let (found, extras, notes) = match origin {
         Some(Origin::Consul(mut report)) => {
             let extras = net_tokio::http::consul_extras(&mut report);
@@ -126,7 +124,7 @@ fn verified(input: impl Read + Send) -> Result<Inventory, String> {
         Some(Origin::Quorate(extras)) => (found, Some(extras), Vec::new()),
         None => (found, None, Vec::new()),
     };
-    let (contents, kinds) = found.ok_or_else(|| failed("its content cannot be read".to_owned()))?;
+    let (contents, kinds) = found.ok_or("its content cannot be read").context(step)?;
     Ok(Inventory { index, contents, kinds, extras, notes })
 }
 
@@ -142,38 +140,30 @@ impl<R: Read> Read for CountingReader<R> {
 }
 
 /// Shows what a file contains. No agent is needed.
-pub(crate) fn inspect(p: &Parsed) -> ExitCode {
-    let found = open(p).and_then(|file| {
-        let mut input = CountingReader(BufReader::new(file), 0);
-        let found = verified(&mut input)?;
-        let rest = io::copy(&mut input.0, &mut io::sink()).unwrap_or(0);
-        Ok((input.1 + rest, found))
-    });
-    let (size, found) = match found {
-        Ok(found) => found,
-        Err(what) => return output::fail(&what),
-    };
+pub(crate) fn inspect(p: &Parsed) -> CommandResult {
+    let mut input = CountingReader(BufReader::new(open(p)?), 0);
+    let found = verified(&mut input)?;
+    let size = input.1 + io::copy(&mut input.0, &mut io::sink()).unwrap_or(0);
     let (index, Contents { keys, sessions }) = (found.index, found.contents);
-    output::print(&format!(
+    Ok(output::print(&format!(
         "Size          {size}\nIndex         {index}\nKeys          {keys}\n\
          Sessions      {sessions}\n\n{}",
         found.details()
-    ))
+    )))
 }
 
 /// Replaces everything that servers keep.
-pub(super) async fn restore(p: &Parsed, client: &Client) -> ExitCode {
-    let restored = match open(p) {
-        Ok(file) if p.switch("bootstrap") == Some(true) => restore_new(p, client, file).await,
-        Ok(file) => restore_with_token(p, client, file).await,
-        Err(what) => Err(what),
-    };
-    restored.map_or_else(|what| output::fail(&what), |()| output::print("Restored snapshot\n"))
+pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
+    match p.is_on("bootstrap") {
+        true => restore_new(p, client, open(p)?).await?,
+        false => restore_with_token(p, client, open(p)?).await?,
+    }
+    Ok(output::print("Restored snapshot\n"))
 }
 
-async fn upload(p: &Parsed, client: &Client, file: UserFile) -> Result<(), String> {
+async fn upload(p: &Parsed, client: &Client, file: UserFile) -> CommandResult<()> {
     let sent = client.upload(&with_query(PATH, p, &[]), FileBody::new(file), TIMEOUT).await;
-    let notes = sent.map_err(|e| format!("Error restoring snapshot: {e}"))?;
+    let notes = sent.context("Error restoring snapshot")?;
     output::note(differences(String::from_utf8_lossy(&notes).lines()).trim_start());
     Ok(())
 }
@@ -183,7 +173,7 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
     matches!(own, Err(HttpError::Status { code: 403, .. }))
 }
 
-async fn restore_with_token(p: &Parsed, client: &Client, file: UserFile) -> Result<(), String> {
+async fn restore_with_token(p: &Parsed, client: &Client, file: UserFile) -> CommandResult<()> {
     upload(p, client, file).await?;
     // The leader creates an initial management token again.
     let stays_gone = async {
@@ -202,11 +192,11 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: UserFile) -> Resu
 
 /// Restores with the first token of new servers. It can be created only once, so it is shown
 /// unless the tokens of the snapshot have replaced it.
-async fn restore_new(p: &Parsed, client: &Client, mut file: UserFile) -> Result<(), String> {
+async fn restore_new(p: &Parsed, client: &Client, mut file: UserFile) -> CommandResult<()> {
     // A pipe can be read only once.
     if file.size().is_some() {
         verified(BufReader::new(&mut file))?;
-        file.rewind().map_err(|e| format!("Error reading snapshot file: {e}"))?;
+        file.rewind().context("Error reading snapshot file")?;
     }
     let first = bootstrap(p, client).await.map_err(|e| match e {
         HttpError::Status { code: 401 | 403, .. } => {
@@ -234,11 +224,8 @@ async fn bootstrap(p: &Parsed, client: &Client) -> Result<Client, HttpError> {
 }
 
 /// Saves everything that servers keep. It is checked while it is written.
-pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
-    let path = match file(p) {
-        Ok(path) => path,
-        Err(what) => return output::fail(&what),
-    };
+pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
+    let path = file(p)?;
     let (parts, received) = sync_channel(MAX_QUEUED_CHUNKS);
     let checking = thread::spawn(move || verified(Joined::new(received.into_iter().map(Ok))));
     let (mut target, mut written) = (None, Ok(()));
@@ -251,21 +238,13 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> ExitCode {
     });
     let saved = saved.await;
     drop(parts);
-    let checked = checking.join().unwrap_or_else(|_| Err("Error verifying snapshot".to_owned()));
+    let checked = checking.join().unwrap_or_else(|_| Err("Error verifying snapshot".into()));
     let cannot_write = |e| format!("Error writing snapshot file: {}", cannot_open(path, &e));
-    let index = match (saved, written, checked) {
-        (Err(e), ..) => Err(format!("Error saving snapshot: {e}")),
-        (_, Err(e), _) => Err(cannot_write(e)),
-        (.., checked) => checked.map(|found| found.index),
-    };
-    let finished = index.and_then(|index| {
-        target.take().map_or(Ok(()), SnapshotFile::finish).map_err(cannot_write)?;
-        Ok(index)
-    });
-    match finished {
-        Ok(index) => output::print(&format!("Saved and verified snapshot to index {index}\n")),
-        Err(what) => output::fail(&what),
-    }
+    let _ = saved.context("Error saving snapshot")?;
+    written.map_err(cannot_write)?;
+    let index = checked?.index;
+    target.map_or(Ok(()), SnapshotFile::finish).map_err(cannot_write)?;
+    Ok(output::print(&format!("Saved and verified snapshot to index {index}\n")))
 }
 
 /// A file that only its owner can read. The old one stays as it is until [`SnapshotFile::finish`].
@@ -372,7 +351,9 @@ mod tests {
         let mut bad = good.clone();
         bad[30] ^= 1;
         for bad in [&bad[..], &good[..good.len() / 2], b"text"] {
-            assert!(verified(bad).unwrap_err().starts_with("Error verifying snapshot: "));
+            assert!(
+                verified(bad).unwrap_err().to_string().starts_with("Error verifying snapshot: ")
+            );
         }
     }
 }

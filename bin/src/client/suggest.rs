@@ -17,31 +17,30 @@ mod probe;
 mod programs;
 mod registered;
 
-use std::{collections::BTreeSet, process::ExitCode};
+use std::collections::BTreeSet;
 
 use quorate_host::{
     system::{Feature, lacks},
     user::is_privileged,
 };
 
-use super::http::Client;
+use super::{
+    error::{CommandResult, Context as _},
+    http::Client,
+};
 use crate::{cli::parse::Parsed, output, text::printable};
 use registered::Registered;
 
 /// Prints the definitions. What it cannot see goes to standard error.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if let Some(why) = lacks(Feature::PortOwners) {
-        return output::fail(&format!("Error: {why}"));
+        return Err(format!("Error: {why}").into());
     }
     let mut warnings = Vec::new();
-    let mut ports = match host::ports() {
-        Ok(ports) => ports,
-        Err(e) => return output::fail(&format!("Error: {e}; this command needs Linux and /proc")),
-    };
+    let mut ports =
+        host::ports().map_err(|e| format!("Error: {e}; this command needs Linux and /proc"))?;
     let mut registered = Registered::default();
-    if let Err(e) = registered.add_files(&p.many("config-dir"), &mut warnings) {
-        return output::fail(&format!("Error: {e}"));
-    }
+    registered.add_files(&p.many("config-dir"), &mut warnings).context("Error")?;
     registered.add_agent(client, &mut warnings).await;
     containers::add(&mut ports, &mut warnings).await;
     let unseen = ports.iter().filter(|port| port.owner.program.is_none());
@@ -53,9 +52,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
             unseen.len()
         ));
     }
-    let plan = plan::make(ports, &registered, p.switch("loopback") == Some(true)).await;
+    let plan = plan::make(ports, &registered, p.is_on("loopback")).await;
     for warning in warnings {
         eprintln!("Warning: {}", printable(&warning, &[]));
     }
-    output::print(&print::file(&plan))
+    Ok(output::print(&print::file(&plan)))
 }

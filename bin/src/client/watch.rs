@@ -15,6 +15,7 @@ use serde_json::Value;
 use tokio::{io::AsyncWriteExt, process::Command, time::sleep};
 
 use super::{
+    error::{CommandResult, Context as _},
     http::{Client, HttpError},
     request::READ_TIMEOUT,
 };
@@ -33,32 +34,25 @@ pub(crate) const WAIT: Duration = Duration::from_secs(330);
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// Prints the current state, or waits for changes if a program is given.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if p.one("type").is_none_or(str::is_empty) {
-        return output::fail(&p.spec.wrong_usage("Watch type must be specified"));
+        return Err(p.spec.wrong_usage("Watch type must be specified").into());
     }
-    let path = match subject(p).and_then(|subject| subject.path().map_err(|e| e.to_string())) {
-        Ok(path) => path,
-        Err(what) => return output::fail(&what),
-    };
+    let path = subject(p)?.path().map_err(|e| e.to_string())?;
     let program = p.operands();
     if program.is_empty() {
         let path = format!("{path}&pretty");
-        return match client.read_if_any(&path, READ_TIMEOUT).await {
-            Ok((_, body)) => output::print_data(&shown(&path, body)),
-            Err(e) => output::fail(&format!("Error querying Consul agent: {e}")),
-        };
+        let (_, body) =
+            client.read_if_any(&path, READ_TIMEOUT).await.context("Error querying Consul agent")?;
+        return Ok(output::print_data(&shown(&path, body)));
     }
     // As in Consul, the agent must be there when the command starts. Later, it may be away.
     if let Err(e @ HttpError::Transport { .. }) =
         client.send(Method::GET, "/v1/agent/self", READ_TIMEOUT).await
     {
-        return output::fail(&format!("Error querying Consul agent: {e}"));
+        return Err(format!("Error querying Consul agent: {e}").into());
     }
-    let mut signals = match Signals::new() {
-        Ok(signals) => signals,
-        Err(e) => return output::fail(&format!("Error: cannot wait for signals: {e}")),
-    };
+    let mut signals = Signals::new().context("Error: cannot wait for signals")?;
     let is_shell = p.switch("shell") != Some(false);
     let failed = |e: &HttpError| {
         output::fail(&format!("Error querying Consul agent: {e}"));
@@ -70,13 +64,13 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
     loop {
         let next = tokio::select! {
             next = states.changed(failed) => next,
-            _ = signals.next() => return ExitCode::SUCCESS,
+            _ = signals.next() => return Ok(ExitCode::SUCCESS),
         };
-        let Some((index, state)) = next else { return ExitCode::FAILURE };
+        let Some((index, state)) = next else { return Ok(ExitCode::FAILURE) };
         let Some(state) = news.of(state) else { continue };
         match run(&program, is_shell, index, &state, &mut signals).await {
             Ok(ControlFlow::Continue(())) => {}
-            Ok(ControlFlow::Break(())) => return ExitCode::SUCCESS,
+            Ok(ControlFlow::Break(())) => return Ok(ExitCode::SUCCESS),
             Err(e) => drop(output::fail(&format!("Error executing handler: {e}"))),
         }
     }
@@ -86,7 +80,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
 ///
 /// # Errors
 /// `-passingonly` is neither `true` nor `false`.
-fn subject(p: &Parsed) -> Result<Subject, String> {
+fn subject(p: &Parsed) -> CommandResult<Subject> {
     let text = |name| p.given(name).map(String::from);
     let passing_only = match p.given("passingonly") {
         None => None,
@@ -132,7 +126,7 @@ impl<'a> States<'a> {
     }
 
     /// The next answer and its index. It can be the same again.
-    async fn next(&mut self) -> Result<(u64, Bytes), HttpError> {
+    pub(super) async fn next(&mut self) -> Result<(u64, Bytes), HttpError> {
         let path = format!("{}&{}", self.path, self.known);
         let (headers, state) = self.client.read_if_any(&path, self.limit).await?;
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
@@ -170,22 +164,6 @@ impl<'a> States<'a> {
                     sleep((RETRY.0 * self.failures).min(RETRY.1)).await;
                 }
             }
-        }
-    }
-}
-
-/// Calls `each` with every answer and its index, until it breaks. If a request has failed, `each`
-/// has to wait before the next one.
-pub(super) async fn follow(
-    client: &Client,
-    path: &str,
-    limit: Duration,
-    mut each: impl AsyncFnMut(Result<(u64, Bytes), HttpError>) -> ControlFlow<ExitCode>,
-) -> ExitCode {
-    let mut states = States::new(client, path, limit);
-    loop {
-        if let ControlFlow::Break(code) = each(states.next().await).await {
-            return code;
         }
     }
 }
@@ -271,7 +249,8 @@ mod tests {
     fn flags_become_requests() {
         let path = |line: &str| -> Result<String, String> {
             let words: Vec<_> = line.split_whitespace().map(String::from).collect();
-            subject(&parse(find("watch").unwrap(), &words).unwrap())?
+            subject(&parse(find("watch").unwrap(), &words).unwrap())
+                .map_err(|e| e.to_string())?
                 .path()
                 .map_err(|e| e.to_string())
         };

@@ -6,7 +6,6 @@ mod dns_name;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    process::ExitCode,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -18,13 +17,16 @@ use net_tokio::{
         doctor::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed},
     },
 };
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use self::dns_name::DnsName;
 use super::{
-    doctor, history,
+    doctor,
+    error::{CommandResult, Context as _},
+    history,
     http::{Client, HttpError},
+    keys::Parameters,
     members::{MEMBERS, Member},
     request::{get_raw, with_query},
 };
@@ -118,64 +120,66 @@ struct Reason {
 
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the
 /// agent does not know the service.
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let operands = p.operands();
     let name = match operands.as_slice() {
         [] => "",
         [name] => *name,
-        _ => return output::fail(&p.spec.wrong_usage("Only one service can be specified.")),
+        _ => return Err(p.spec.wrong_usage("Only one service can be specified.").into()),
     };
-    let at = match history::flag(p, "at") {
-        Ok(at) => at,
-        Err(e) => return output::fail(&e),
-    };
+    let at = history::flag(p, "at")?;
     let parameters = Vec::from_iter(at.as_deref().map(|at| ("at", Some(at))));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = at.as_deref().and_then(|at| at.parse().ok()).map_or(now, Duration::from_secs);
-    let shown = match answer(p, client, name, &parameters, now).await {
-        Ok(shown) => shown,
-        Err(e) => return output::fail(&e),
-    };
+    let shown = answer(Inquiry { p, client, parameters: &parameters, now }, name).await?;
     if let Some(at) = at.as_deref().and_then(|at| Timestamp::from_second(at.parse().ok()?).ok()) {
         // Not part of the answer, which programs may read.
         eprintln!("As it was at {}:", history::local(at, &Zoned::now()));
     }
-    output::print(&shown)
+    Ok(output::print(&shown))
 }
 
-/// What selects another time or datacenter.
-type Parameters<'a> = [(&'a str, Option<&'a str>)];
-
-async fn answer(
-    p: &Parsed,
-    client: &Client,
-    name: &str,
-    parameters: &Parameters<'_>,
+/// The agent, and the time and datacenter that it is asked about.
+#[derive(Clone, Copy)]
+struct Inquiry<'a> {
+    p: &'a Parsed,
+    client: &'a Client,
+    parameters: Parameters<'a>,
     now: Duration,
-) -> Result<String, String> {
+}
+
+impl Inquiry<'_> {
+    async fn list<T: DeserializeOwned>(self, path: &str) -> CommandResult<Vec<T>> {
+        let path = with_query(path, self.p, self.parameters);
+        get_raw(self.client, &path).await.context("Error querying agent")
+    }
+}
+
+async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     if name.is_empty() {
-        return problems(p, client, parameters, now).await;
+        return problems(cx).await;
     }
     let literal = DnsName { name, ..DnsName::default() };
     // The name of a service or a node may look like one in DNS.
-    let answer = of_service(p, client, &literal, parameters, now).await;
+    let answer = of_service(cx, &literal).await;
     if answer.is_ok() || !name.contains('.') {
         return answer;
     }
-    let known: Vec<String> = get_raw(client, "/v1/catalog/datacenters").await.unwrap_or_default();
+    let known: Vec<String> =
+        get_raw(cx.client, "/v1/catalog/datacenters").await.unwrap_or_default();
     let Some(wanted) = DnsName::parse(name, &known) else { return answer };
-    let parameters = [parameters, &[("dc", wanted.datacenter)]].concat();
-    of_service(p, client, &wanted, &parameters, now).await
+    let parameters = [cx.parameters, &[("dc", wanted.datacenter)]].concat();
+    of_service(Inquiry { parameters: &parameters, ..cx }, &wanted).await
 }
 
 /// The findings of `doctor`, without those that `why` has its own lines for. What keeps it from
 /// examining goes to standard error, so that the answer stays the same for scripts.
-async fn findings(p: &Parsed, client: &Client, parameters: &Parameters<'_>) -> Diagnosis {
-    if parameters.iter().any(|(name, _)| *name == "at") {
+async fn findings(cx: Inquiry<'_>) -> Diagnosis {
+    if cx.parameters.iter().any(|(name, _)| *name == "at") {
         return Diagnosis::default();
     }
     let note = |why: &str| _ = output::fail(&format!("The cluster was not fully examined: {why}"));
-    let mut found = match doctor::examine(p, client, parameters).await {
+    let mut found = match doctor::examine(cx.p, cx.client, cx.parameters).await {
         Ok(found) => found,
         // An older agent.
         Err(HttpError::Status { code: 404, .. }) => Diagnosis::default(),
@@ -194,8 +198,9 @@ async fn findings(p: &Parsed, client: &Client, parameters: &Parameters<'_>) -> D
 }
 
 /// The same without a wait for silent agents.
-async fn quick_findings(p: &Parsed, client: &Client, parameters: &Parameters<'_>) -> Diagnosis {
-    let found = findings(p, client, &[parameters, &[("quick", Some("1"))]].concat()).await;
+async fn quick_findings(cx: Inquiry<'_>) -> Diagnosis {
+    let parameters = &[cx.parameters, &[("quick", Some("1"))]].concat();
+    let found = findings(Inquiry { parameters, ..cx }).await;
     if found.is_partial {
         output::fail("Other agents have not reported yet; 'quorate doctor' waits for them.");
     }
@@ -210,29 +215,21 @@ fn faults_and_advice(found: &[Finding]) -> (String, Option<String>) {
     (of(Severity::Fault).map(doctor::describe).collect(), advice)
 }
 
-async fn of_service(
-    p: &Parsed,
-    client: &Client,
-    wanted: &DnsName<'_>,
-    parameters: &Parameters<'_>,
-    now: Duration,
-) -> Result<String, String> {
+async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<String> {
     let name = wanted.name;
-    let path = with_query(&format!("/v1/health/service/{}", escape(name)), p, parameters);
-    let mut all: Vec<Instance> =
-        get_raw(client, &path).await.map_err(|e| format!("Error querying agent: {e}"))?;
+    let mut all: Vec<Instance> = cx.list(&format!("/v1/health/service/{}", escape(name))).await?;
     // Nobody remembers the rules and connections of an earlier time.
-    let more = match parameters.iter().all(|(_, value)| value.is_none()) {
-        true => connections::explain(p, client, name, &all, now).await,
+    let more = match cx.parameters.iter().all(|(_, value)| value.is_none()) {
+        true => connections::explain(cx.p, cx.client, name, &all, cx.now).await,
         false => String::new(),
     };
     if all.is_empty() {
-        return match of_node(p, client, name, parameters, now).await {
+        return match of_node(cx, name).await {
             Ok(shown) => Ok(shown + &more),
-            Err(e) => Err(format!("{e}\n{more}").trim_end().to_owned()),
+            Err(e) => Err(format!("{e}\n{more}").trim_end().into()),
         };
     }
-    let Diagnosis { node, mut findings, .. } = quick_findings(p, client, parameters).await;
+    let Diagnosis { node, mut findings, .. } = quick_findings(cx).await;
     findings.retain(|f| f.services.iter().any(|service| service.eq_ignore_ascii_case(name)));
     let is_denied = findings.iter().any(|f| f.id == DNS_DENIED && f.nodes.contains(&node));
     for i in &mut all {
@@ -242,29 +239,22 @@ async fn of_service(
             i.left_out = Some(format!("the DNS token of {node} may not read it"));
         }
     }
-    let shown: String = all.iter().map(|i| explain(i, now)).collect();
+    let shown: String = all.iter().map(|i| explain(i, cx.now)).collect();
     let found: String = findings.iter().map(doctor::describe).collect();
-    Ok(shown + &certificates(p, client, name, parameters, now).await + &more + &found)
+    Ok(shown + &certificates(cx, name).await + &more + &found)
 }
 
 /// All problems, each in a line, and the faults that `doctor` finds.
-async fn problems(
-    p: &Parsed,
-    client: &Client,
-    parameters: &Parameters<'_>,
-    now: Duration,
-) -> Result<String, String> {
-    let path = with_query("/v1/quorate/problems", p, parameters);
-    let all: Vec<Problem> =
-        get_raw(client, &path).await.map_err(|e| format!("Error querying agent: {e}"))?;
-    let mut shown: String = all.iter().map(|problem| summary(problem, now)).collect();
-    if parameters.is_empty() && all.iter().any(|problem| problem.kind != "hidden") {
+async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
+    let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
+    let mut shown: String = all.iter().map(|problem| summary(problem, cx.now)).collect();
+    if cx.parameters.is_empty() && all.iter().any(|problem| problem.kind != "hidden") {
         // Hosts that are down delay the rest by seconds.
         if output::write_out(&shown).is_ok() {
             shown.clear();
         }
     }
-    let (faults, advice) = faults_and_advice(&findings(p, client, parameters).await.findings);
+    let (faults, advice) = faults_and_advice(&findings(cx).await.findings);
     if let Some(advice) = advice {
         if all.is_empty() && faults.is_empty() {
             return Ok(format!("No faults, but {advice}\n"));
@@ -282,41 +272,25 @@ async fn problems(
 }
 
 /// The certificates of a service that cannot be renewed. Older agents do not know that.
-async fn certificates(
-    p: &Parsed,
-    client: &Client,
-    name: &str,
-    parameters: &Parameters<'_>,
-    now: Duration,
-) -> String {
-    let path = with_query("/v1/quorate/problems", p, parameters);
-    let all: Vec<Problem> = get_raw(client, &path).await.unwrap_or_default();
+async fn certificates(cx: Inquiry<'_>, name: &str) -> String {
+    let all: Vec<Problem> = cx.list("/v1/quorate/problems").await.unwrap_or_default();
     let is_meant = |p: &&Problem| p.kind == "certificate" && p.service.eq_ignore_ascii_case(name);
-    all.iter().filter(is_meant).map(|p| summary(p, now)).collect()
+    all.iter().filter(is_meant).map(|p| summary(p, cx.now)).collect()
 }
 
 /// What is wrong with a node. People may look for it in the same way as for a service.
-async fn of_node(
-    p: &Parsed,
-    client: &Client,
-    name: &str,
-    parameters: &Parameters<'_>,
-    now: Duration,
-) -> Result<String, String> {
-    let failed = |e| format!("Error querying agent: {e}");
-    let path = with_query(&format!("/v1/health/node/{}", escape(name)), p, parameters);
-    let checks: Vec<Value> = get_raw(client, &path).await.map_err(failed)?;
-    let path = with_query("/v1/quorate/problems", p, parameters);
-    let all: Vec<Problem> = get_raw(client, &path).await.map_err(failed)?;
+async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
+    let checks: Vec<Value> = cx.list(&format!("/v1/health/node/{}", escape(name))).await?;
+    let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
     if checks.is_empty() {
         let hidden = all.iter().find(|problem| problem.kind == "hidden");
         if let Some(seen) = hidden.and_then(|problem| problem.reasons.first()) {
-            return Err(format!("No service '{name}' found, but {}.", seen.text));
+            return Err(format!("No service '{name}' found, but {}.", seen.text).into());
         }
         let is_meant = |p: &&Problem| p.kind == "gone" && p.service.eq_ignore_ascii_case(name);
         return match all.iter().find(is_meant) {
-            Some(gone) => Ok(summary(gone, now)),
-            None => without_trace(client, name).await,
+            Some(gone) => Ok(summary(gone, cx.now)),
+            None => without_trace(cx.client, name).await,
         };
     }
     // A problem of all instances of a service is one of this node, too.
@@ -324,7 +298,7 @@ async fn of_node(
         let is_of = |check: &&Value| check["ServiceName"].as_str() == Some(&problem.service);
         checks.iter().filter(is_of).any(|check| check["Status"] == "critical")
     };
-    let Diagnosis { mut findings, is_partial, .. } = quick_findings(p, client, parameters).await;
+    let Diagnosis { mut findings, is_partial, .. } = quick_findings(cx).await;
     findings.retain(|f| f.nodes.iter().any(|n| n.eq_ignore_ascii_case(name)));
     let (faults, advice) = faults_and_advice(&findings);
     let shown: String = all
@@ -333,7 +307,7 @@ async fn of_node(
             "" => !problem.service.is_empty() && is_bad(problem),
             node => node.eq_ignore_ascii_case(name),
         })
-        .map(|problem| summary(problem, now))
+        .map(|problem| summary(problem, cx.now))
         .chain([faults])
         .collect();
     Ok(match advice {
@@ -346,7 +320,7 @@ async fn of_node(
 
 /// What is known of a name that no agent uses now: the host may have left, or the name may have a
 /// typing error.
-async fn without_trace(client: &Client, name: &str) -> Result<String, String> {
+async fn without_trace(client: &Client, name: &str) -> CommandResult<String> {
     // They only help to find out what was meant.
     let members: Vec<Member> = get_raw(client, MEMBERS).await.unwrap_or_default();
     let services: BTreeMap<String, Value> =
@@ -365,7 +339,8 @@ async fn without_trace(client: &Client, name: &str) -> Result<String, String> {
         "No agent has a service '{name}'.{} 'quorate catalog services' lists all services, and \
          'quorate history {name}' shows what was before.",
         near.unwrap_or_default()
-    ))
+    )
+    .into())
 }
 
 /// A time span for people.
@@ -405,11 +380,8 @@ fn summary(p: &Problem, now: Duration) -> String {
         ("service", ..) | (_, _, "") if *instances == 1 => "its only instance is not in DNS".into(),
         ("service", ..) | (_, _, "") => format!("none of {instances} instances is in DNS"),
         (_, "", _) if p.status == "critical" && !p.services.is_empty() => {
-            let names: Vec<&str> =
-                p.services.iter().take(MAX_LISTED_SERVICES).map(String::as_str).collect();
-            let more = p.services.len() - names.len();
-            let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            format!("not in DNS, with {}{more}", names.join(", "))
+            let names = connections::listed(p.services.iter().cloned(), MAX_LISTED_SERVICES);
+            format!("not in DNS, with {names}")
         }
         _ if p.status == "critical" => "not in DNS".into(),
         _ => "in DNS, with a warning".into(),
@@ -439,13 +411,8 @@ fn summary(p: &Problem, now: Duration) -> String {
 
 /// Describes an instance in a line, and each of its problems in another one.
 fn explain(i: &Instance, now: Duration) -> String {
-    let mut out = String::new();
-    for line in lines(i, now) {
-        // Names and outputs come from other members.
-        out.push_str(&printable(&line, &[]));
-        out.push('\n');
-    }
-    out
+    // Names and outputs come from other members.
+    lines(i, now).iter().map(|line| printable(line, &[]).into_owned() + "\n").collect()
 }
 
 fn lines(i: &Instance, now: Duration) -> Vec<String> {

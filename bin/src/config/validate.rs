@@ -17,6 +17,13 @@ use super::{
     settings::{Handler, Settings},
 };
 
+/// A problem of a valid configuration.
+pub(crate) enum Warning {
+    /// No user can start an agent with it on this host.
+    Obstacle(String),
+    Other(String),
+}
+
 /// Checks configuration files and directories together. Returns warnings. Some of them are about
 /// this host and this user: the files may be for others.
 ///
@@ -26,7 +33,7 @@ pub(crate) fn validate(
     paths: &[&str],
     format: Option<&str>,
     host: &Host,
-) -> Result<Vec<String>, ConfigError> {
+) -> Result<Vec<Warning>, ConfigError> {
     let format = Format::of_flag(format)?;
     let mut settings = Settings::default();
     for path in paths {
@@ -55,15 +62,17 @@ pub(crate) fn validate(
             e => return Err(ConfigError::Local(e)),
         }
     }
-    let mut warnings = std::mem::take(&mut plan.warnings);
+    let warnings = std::mem::take(&mut plan.warnings);
     let told = check_certificates(&plan, |e| match e {
         // The files may be on another host, or belong to another user.
         TlsError::Read { .. } => Ok(e.to_string()),
         e => Err(ConfigError::Tls(e)),
     })?;
-    warnings.extend(told);
+    let mut warnings = Vec::from_iter(warnings.into_iter().chain(told).map(Warning::Other));
     match addresses {
-        Some(e) => warnings.push(format!("an agent cannot start on this host: {e}")),
+        Some(e) => {
+            warnings.push(Warning::Obstacle(format!("an agent cannot start on this host: {e}")))
+        }
         None => warnings.extend(obstacles(&plan)),
     }
     Ok(warnings)
@@ -128,7 +137,7 @@ fn depends_on_host(e: &ConfigError) -> bool {
 }
 
 /// Why an agent could not start with this plan on this host, as this user.
-fn obstacles(plan: &Plan) -> Vec<String> {
+fn obstacles(plan: &Plan) -> Vec<Warning> {
     let mut found = Vec::new();
     let http = plan.agent.http.addrs.iter().map(|a| ("addresses.http", a.ip()));
     let dns = plan.agent.dns.addrs.iter().map(|a| ("addresses.dns", a.ip()));
@@ -138,7 +147,8 @@ fn obstacles(plan: &Plan) -> Vec<String> {
         if !seen.contains(&ip)
             && let Err(e) = check_local(ip)
         {
-            found.push(format!("an agent cannot listen on {ip} on this host: {e} ({key})"));
+            let why = format!("an agent cannot listen on {ip} on this host: {e} ({key})");
+            found.push(Warning::Obstacle(why));
         }
         seen.push(ip);
     }
@@ -151,7 +161,8 @@ fn obstacles(plan: &Plan) -> Vec<String> {
     });
     for (key, path) in files.chain(certificates) {
         if let Some((at, e)) = unwritable(path) {
-            found.push(format!("this user cannot write to {}: {e} ({key})", at.display()));
+            let why = format!("this user cannot write to {}: {e} ({key})", at.display());
+            found.push(Warning::Other(why));
         }
     }
     found

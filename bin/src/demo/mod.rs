@@ -61,17 +61,12 @@ enum DemoError {
 }
 
 /// Runs the demo.
-pub(crate) fn command(p: &Parsed) -> ExitCode {
+pub(crate) async fn serve(p: &Parsed) -> ExitCode {
     let limit = match p.one("for").map(text::duration).transpose() {
         Ok(limit) => limit,
         Err(e) => return output::fail(&format!("Error: -for needs {e}")),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = match runtime {
-        Ok(runtime) => runtime,
-        Err(e) => return output::fail(&format!("Error: cannot start the event loop: {e}")),
-    };
-    match runtime.block_on(run(limit)) {
+    match run(limit).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => output::fail(&format!("Error: {e}")),
     }
@@ -176,7 +171,7 @@ async fn members(all: &[AgentAddrs]) -> Result<(String, Vec<Member>), MembersErr
             Err(e) => last = Some(e),
         }
     }
-    let none = || MembersError::Http(HttpError::Body("there are no agents".into()));
+    let none = || HttpError::Body(serde::de::Error::custom("there are no agents")).into();
     Err(last.unwrap_or_else(none))
 }
 

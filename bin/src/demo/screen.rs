@@ -1,6 +1,6 @@
 //! Shows a table that changes: redrawn in place on a terminal, else printed again at each change.
 
-use std::io::{self, Write};
+use crate::output::put;
 
 /// Standard output, with the table that was shown last.
 pub(super) struct Screen {
@@ -39,12 +39,6 @@ fn frame(is_terminal: bool, last: &str, next: &str) -> String {
     } else {
         next.to_owned()
     }
-}
-
-/// Writes to standard output. Errors are ignored: a closed pipe must not stop the demo.
-fn put(text: &str) {
-    let mut out = io::stdout().lock();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
 #[cfg(test)]

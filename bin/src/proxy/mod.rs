@@ -35,7 +35,7 @@ use purpose::Options;
 pub(crate) fn command(p: &Parsed) -> ExitCode {
     let level = p.one("log-level").unwrap_or("info");
     match client(p) {
-        Ok(client) => start(level, p.switch("log-json") == Some(true), Options::of(p, client)),
+        Ok(client) => start(level, p.is_on("log-json"), Options::of(p, client)),
         Err(code) => code,
     }
 }

@@ -91,9 +91,9 @@ impl Options {
         let network = |text: &&str| text.parse().map_err(|_| ProxyError::Network((*text).into()));
         Ok(Self {
             is_virtual: matches!(purpose, Purpose::Host(_)) && p.switch("virtual") != Some(false),
-            allows_plain_text: p.switch("plain-text") == Some(true),
+            allows_plain_text: p.is_on("plain-text"),
             containers: p.many("containers").iter().map(network).collect::<Result<_, _>>()?,
-            follows_input: p.switch(UNTIL_STDIN_ENDS) == Some(true),
+            follows_input: p.is_on(UNTIL_STDIN_ENDS),
             ..Self::new(client, purpose)
         })
     }
@@ -141,7 +141,7 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
         settings: Value::Null,
     };
     let more = p.given("register-id").map(|more| format!("-{more}")).unwrap_or_default();
-    let id = (p.switch("register") == Some(true)).then(|| format!("{service}-proxy{more}"));
+    let id = p.is_on("register").then(|| format!("{service}-proxy{more}"));
     if id.is_some() && sidecar.listen.is_none() {
         return Err(ProxyError::NoListen);
     }

@@ -61,7 +61,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
 
 /// The invitation in the arguments, in the file `@FILE`, or on standard input.
 fn read_invitation(p: &Parsed) -> Result<Invitation> {
-    if p.switch("wan") == Some(true) || p.given("http-addr").is_some() {
+    if p.is_on("wan") || p.given("http-addr").is_some() {
         let why = "an invitation sets up this host, so it takes neither -wan nor -http-addr";
         return Err(SetupError::Invalid(why.into()));
     }

@@ -42,14 +42,7 @@ pub(crate) fn is_meant(p: &Parsed) -> bool {
     }
 }
 
-pub(crate) fn command(p: &Parsed) -> ExitCode {
-    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(serve(p)),
-        Err(e) => output::fail(&format!("Error: cannot start the event loop: {e}")),
-    }
-}
-
-/// The same on the current event loop.
+/// Runs one of the two commands.
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
     let done = if p.spec.action == Action::Init { init::run(p).await } else { join::run(p).await };
     done.map_or_else(|e| output::fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)

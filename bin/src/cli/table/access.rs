@@ -1,7 +1,9 @@
 //! The commands for tokens, policies and roles.
 
 use super::{
-    Action, Ask, Operands, Spec,
+    Ask,
+    Operands::Any,
+    Spec, ask,
     client::{CLIENT, READ},
 };
 use crate::flag::{Flag, many, one, switch};
@@ -72,7 +74,7 @@ pub(crate) enum Act {
     Update,
 }
 
-const FORMAT: &[Flag] =
+pub(super) const FORMAT: &[Flag] =
     &[one("format", "format", "Output format: pretty or json. Default pretty.")];
 const META: &[Flag] = &[switch("meta", "Also show the hash and the Raft indexes.")];
 const ID: &[Flag] = &[one("id", "id", "The ID, or a unique prefix of it.")];
@@ -204,126 +206,103 @@ const TRANSLATE: &[Flag] = &[
 ];
 
 const fn acl(name: &'static str, action: Acl, flags: &'static [&'static [Flag]]) -> Spec {
-    Spec { name, action: Action::Ask(Ask::Acl(action)), operands: Operands::None, flags }
+    ask(name, Ask::Acl(action), flags)
 }
 
-pub(super) const BOOTSTRAP: Spec = Spec {
-    operands: Operands::Any("[file|-]"),
-    ..acl("acl bootstrap", Acl::Bootstrap, &[FORMAT, READ, CLIENT])
-};
-pub(super) const METHOD_CREATE: Spec = acl(
-    "acl auth-method create",
-    Acl::Part(Part::Method, Act::Create),
-    &[METHOD_TYPE, METHOD, DESCRIPTION, META, FORMAT, READ, CLIENT],
-);
-pub(super) const METHOD_DELETE: Spec = acl(
-    "acl auth-method delete",
-    Acl::Part(Part::Method, Act::Delete),
-    &[METHOD_NAME, READ, CLIENT],
-);
-pub(super) const METHOD_LIST: Spec =
-    acl("acl auth-method list", Acl::Part(Part::Method, Act::List), &[META, FORMAT, READ, CLIENT]);
-pub(super) const METHOD_READ: Spec = acl(
-    "acl auth-method read",
-    Acl::Part(Part::Method, Act::Read),
-    &[METHOD_NAME, META, FORMAT, READ, CLIENT],
-);
-pub(super) const METHOD_UPDATE: Spec = acl(
-    "acl auth-method update",
-    Acl::Part(Part::Method, Act::Update),
-    &[METHOD, DESCRIPTION, NO_MERGE, META, FORMAT, READ, CLIENT],
-);
-pub(super) const RULE_CREATE: Spec = acl(
-    "acl binding-rule create",
-    Acl::Part(Part::Rule, Act::Create),
-    &[RULE_METHOD, RULE, DESCRIPTION, META, FORMAT, READ, CLIENT],
-);
-pub(super) const RULE_DELETE: Spec =
-    acl("acl binding-rule delete", Acl::Part(Part::Rule, Act::Delete), &[ID, READ, CLIENT]);
-pub(super) const RULE_LIST: Spec = acl(
-    "acl binding-rule list",
-    Acl::Part(Part::Rule, Act::List),
-    &[RULE_METHOD, META, FORMAT, READ, CLIENT],
-);
-pub(super) const RULE_READ: Spec = acl(
-    "acl binding-rule read",
-    Acl::Part(Part::Rule, Act::Read),
-    &[ID, META, FORMAT, READ, CLIENT],
-);
-pub(super) const RULE_UPDATE: Spec = acl(
-    "acl binding-rule update",
-    Acl::Part(Part::Rule, Act::Update),
-    &[ID, RULE, DESCRIPTION, NO_MERGE, META, FORMAT, READ, CLIENT],
-);
-pub(super) const SUGGEST: Spec =
-    acl("acl suggest", Acl::Suggest, &[SUGGEST_DIR, FORMAT, READ, CLIENT]);
-pub(super) const TRANSLATE_RULES: Spec = Spec {
-    operands: Operands::Any("<rules|@file|->"),
-    ..acl("acl translate-rules", Acl::Translate, &[TRANSLATE, READ, CLIENT])
-};
-pub(super) const LOG_IN: Spec = acl("login", Acl::Login, &[LOGIN, READ, CLIENT]);
-pub(super) const LOG_OUT: Spec = acl("logout", Acl::Logout, &[READ, CLIENT]);
-pub(super) const POLICY_CREATE: Spec = acl(
-    "acl policy create",
-    Acl::Create(Thing::Policy),
-    &[NAME, DESCRIPTION, RULES, META, FORMAT, READ, CLIENT],
-);
-pub(super) const POLICY_DELETE: Spec =
-    acl("acl policy delete", Acl::Delete(Thing::Policy), &[ID, NAME, READ, CLIENT]);
-pub(super) const POLICY_LIST: Spec =
-    acl("acl policy list", Acl::List(Thing::Policy), &[META, FORMAT, READ, CLIENT]);
-pub(super) const POLICY_READ: Spec =
-    acl("acl policy read", Acl::Read(Thing::Policy), &[ID, NAME, META, FORMAT, READ, CLIENT]);
-pub(super) const POLICY_UPDATE: Spec = acl(
-    "acl policy update",
-    Acl::Update(Thing::Policy),
-    &[ID, NAME, DESCRIPTION, RULES, NO_MERGE, META, FORMAT, READ, CLIENT],
-);
-pub(super) const ROLE_CREATE: Spec = acl(
-    "acl role create",
-    Acl::Create(Thing::Role),
-    &[NAME, DESCRIPTION, GRANTS, META, FORMAT, READ, CLIENT],
-);
-pub(super) const ROLE_DELETE: Spec =
-    acl("acl role delete", Acl::Delete(Thing::Role), &[ID, NAME, READ, CLIENT]);
-pub(super) const ROLE_LIST: Spec =
-    acl("acl role list", Acl::List(Thing::Role), &[META, FORMAT, READ, CLIENT]);
-pub(super) const ROLE_READ: Spec =
-    acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME, META, FORMAT, READ, CLIENT]);
-pub(super) const ROLE_UPDATE: Spec = acl(
-    "acl role update",
-    Acl::Update(Thing::Role),
-    &[ID, NAME, DESCRIPTION, GRANTS, NO_MERGE, META, FORMAT, READ, CLIENT],
-);
-pub(super) const SET_AGENT_TOKEN: Spec = Spec {
-    operands: Operands::Any("<kind> <token>"),
-    ..acl("acl set-agent-token", Acl::SetAgentToken, &[READ, CLIENT])
-};
-pub(super) const TOKEN_CLONE: Spec =
-    acl("acl token clone", Acl::Clone, &[ACCESSOR, DESCRIPTION, FORMAT, READ, CLIENT]);
-pub(super) const TOKEN_CREATE: Spec = acl(
-    "acl token create",
-    Acl::Create(Thing::Token),
-    &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN, META, FORMAT, READ, CLIENT],
-);
-pub(super) const TOKEN_DELETE: Spec =
-    acl("acl token delete", Acl::Delete(Thing::Token), &[ACCESSOR, READ, CLIENT]);
-pub(super) const TOKEN_LIST: Spec =
-    acl("acl token list", Acl::List(Thing::Token), &[META, FORMAT, READ, CLIENT]);
-pub(super) const TOKEN_READ: Spec = acl(
-    "acl token read",
-    Acl::Read(Thing::Token),
-    &[
-        ACCESSOR,
-        &[switch("self", "Show the token that this command uses.")],
-        META,
-        FORMAT,
-        READ,
-        CLIENT,
-    ],
-);
-pub(super) const TOKEN_UPDATE: Spec = acl(
-    "acl token update",
-    Acl::Update(Thing::Token),
-    &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE, META, FORMAT, READ, CLIENT],
-);
+const OWN_TOKEN: &[Flag] = &[switch("self", "Show the token that this command uses.")];
+
+pub(super) const ROWS: &[Spec] = &[
+    acl(
+        "acl auth-method create",
+        Acl::Part(Part::Method, Act::Create),
+        &[METHOD_TYPE, METHOD, DESCRIPTION, META, FORMAT, READ, CLIENT],
+    ),
+    acl(
+        "acl auth-method delete",
+        Acl::Part(Part::Method, Act::Delete),
+        &[METHOD_NAME, READ, CLIENT],
+    ),
+    acl("acl auth-method list", Acl::Part(Part::Method, Act::List), &[META, FORMAT, READ, CLIENT]),
+    acl(
+        "acl auth-method read",
+        Acl::Part(Part::Method, Act::Read),
+        &[METHOD_NAME, META, FORMAT, READ, CLIENT],
+    ),
+    acl(
+        "acl auth-method update",
+        Acl::Part(Part::Method, Act::Update),
+        &[METHOD, DESCRIPTION, NO_MERGE, META, FORMAT, READ, CLIENT],
+    ),
+    acl(
+        "acl binding-rule create",
+        Acl::Part(Part::Rule, Act::Create),
+        &[RULE_METHOD, RULE, DESCRIPTION, META, FORMAT, READ, CLIENT],
+    ),
+    acl("acl binding-rule delete", Acl::Part(Part::Rule, Act::Delete), &[ID, READ, CLIENT]),
+    acl(
+        "acl binding-rule list",
+        Acl::Part(Part::Rule, Act::List),
+        &[RULE_METHOD, META, FORMAT, READ, CLIENT],
+    ),
+    acl(
+        "acl binding-rule read",
+        Acl::Part(Part::Rule, Act::Read),
+        &[ID, META, FORMAT, READ, CLIENT],
+    ),
+    acl(
+        "acl binding-rule update",
+        Acl::Part(Part::Rule, Act::Update),
+        &[ID, RULE, DESCRIPTION, NO_MERGE, META, FORMAT, READ, CLIENT],
+    ),
+    acl("acl bootstrap", Acl::Bootstrap, &[FORMAT, READ, CLIENT]).takes(Any("[file|-]")),
+    acl(
+        "acl policy create",
+        Acl::Create(Thing::Policy),
+        &[NAME, DESCRIPTION, RULES, META, FORMAT, READ, CLIENT],
+    ),
+    acl("acl policy delete", Acl::Delete(Thing::Policy), &[ID, NAME, READ, CLIENT]),
+    acl("acl policy list", Acl::List(Thing::Policy), &[META, FORMAT, READ, CLIENT]),
+    acl("acl policy read", Acl::Read(Thing::Policy), &[ID, NAME, META, FORMAT, READ, CLIENT]),
+    acl(
+        "acl policy update",
+        Acl::Update(Thing::Policy),
+        &[ID, NAME, DESCRIPTION, RULES, NO_MERGE, META, FORMAT, READ, CLIENT],
+    ),
+    acl(
+        "acl role create",
+        Acl::Create(Thing::Role),
+        &[NAME, DESCRIPTION, GRANTS, META, FORMAT, READ, CLIENT],
+    ),
+    acl("acl role delete", Acl::Delete(Thing::Role), &[ID, NAME, READ, CLIENT]),
+    acl("acl role list", Acl::List(Thing::Role), &[META, FORMAT, READ, CLIENT]),
+    acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME, META, FORMAT, READ, CLIENT]),
+    acl(
+        "acl role update",
+        Acl::Update(Thing::Role),
+        &[ID, NAME, DESCRIPTION, GRANTS, NO_MERGE, META, FORMAT, READ, CLIENT],
+    ),
+    acl("acl set-agent-token", Acl::SetAgentToken, &[READ, CLIENT]).takes(Any("<kind> <token>")),
+    acl("acl suggest", Acl::Suggest, &[SUGGEST_DIR, FORMAT, READ, CLIENT]),
+    acl("acl token clone", Acl::Clone, &[ACCESSOR, DESCRIPTION, FORMAT, READ, CLIENT]),
+    acl(
+        "acl token create",
+        Acl::Create(Thing::Token),
+        &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN, META, FORMAT, READ, CLIENT],
+    ),
+    acl("acl token delete", Acl::Delete(Thing::Token), &[ACCESSOR, READ, CLIENT]),
+    acl("acl token list", Acl::List(Thing::Token), &[META, FORMAT, READ, CLIENT]),
+    acl(
+        "acl token read",
+        Acl::Read(Thing::Token),
+        &[ACCESSOR, OWN_TOKEN, META, FORMAT, READ, CLIENT],
+    ),
+    acl(
+        "acl token update",
+        Acl::Update(Thing::Token),
+        &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE, META, FORMAT, READ, CLIENT],
+    ),
+    acl("acl translate-rules", Acl::Translate, &[TRANSLATE, READ, CLIENT])
+        .takes(Any("<rules|@file|->")),
+    acl("login", Acl::Login, &[LOGIN, READ, CLIENT]),
+    acl("logout", Acl::Logout, &[READ, CLIENT]),
+];

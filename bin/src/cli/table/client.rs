@@ -1,5 +1,10 @@
-//! The flags of the commands that ask an agent, and of the small ones that do not.
+//! The commands that ask an agent, and the small ones that do not.
 
+use super::{
+    Action, Ask,
+    Operands::{Any, Verbatim},
+    Spec, ask, run,
+};
 use crate::flag::{Flag, many, one, switch};
 
 pub(super) const CLIENT: &[Flag] = &[
@@ -40,7 +45,7 @@ pub(super) const READ: &[Flag] = &[
     one("partition", "name", ""),
 ];
 
-pub(super) const CATALOG_NODES: &[Flag] = &[
+const CATALOG_NODES: &[Flag] = &[
     switch("detailed", "Show full node IDs, tagged addresses and node metadata."),
     one("filter", "expression", "Filter expression, such as 'Meta.rack == a1'."),
     one("near", "node", "Sort by round-trip time from this node. _agent is the local node."),
@@ -48,7 +53,7 @@ pub(super) const CATALOG_NODES: &[Flag] = &[
     one("service", "name", "List the nodes that provide this service."),
 ];
 
-pub(super) const CATALOG_SERVICES: &[Flag] = &[
+const CATALOG_SERVICES: &[Flag] = &[
     one("node", "name", "List the services of this node."),
     many(
         "node-meta",
@@ -62,7 +67,7 @@ pub(super) const CATALOG_SERVICES: &[Flag] = &[
     ),
 ];
 
-pub(super) const REGISTER: &[Flag] = &[
+const REGISTER: &[Flag] = &[
     one("name", "name", "Name of the service. Required unless files are given."),
     one("id", "id", "Service ID, unique on its node. Default: the name."),
     one("address", "address", "Address of the instance. Default: that of the node."),
@@ -79,21 +84,21 @@ pub(super) const REGISTER: &[Flag] = &[
     one("kind", "kind", ""),
 ];
 
-pub(super) const DEREGISTER: &[Flag] = &[one("id", "id", "Service ID of the instance.")];
+const DEREGISTER: &[Flag] = &[one("id", "id", "Service ID of the instance.")];
 
-pub(super) const MAINT: &[Flag] = &[
+const MAINT: &[Flag] = &[
     switch("enable", "Enable maintenance mode. DNS and health queries omit the node or service."),
     switch("disable", "Disable maintenance mode."),
     one("service", "id", "ID of a service instance. Default: the whole node."),
     one("reason", "text", "Reason for the maintenance. Only with -enable."),
 ];
 
-pub(super) const MONITOR: &[Flag] = &[
+const MONITOR: &[Flag] = &[
     one("log-level", "level", "Log level: trace, debug, info, warn or err. Default info."),
     switch("log-json", "Print each line as a JSON object."),
 ];
 
-pub(super) const WATCH: &[Flag] = &[
+const WATCH: &[Flag] = &[
     one(
         "type",
         "type",
@@ -122,7 +127,7 @@ pub(super) const CONFIG_FORMAT: Flag = one(
     "Format of all configuration files, json or hcl. Default: the extension of each file.",
 );
 
-pub(super) const MEMBERS: &[Flag] = &[
+const MEMBERS: &[Flag] = &[
     switch(
         "detailed",
         "Show all tags. Members that this agent cannot reach directly over UDP have the tag \
@@ -134,19 +139,19 @@ pub(super) const MEMBERS: &[Flag] = &[
     switch("watch", "Show the list again after each change."),
 ];
 
-pub(super) const DEMO: &[Flag] = &[one("for", "duration", "Exit after this time, such as 20s.")];
+const DEMO: &[Flag] = &[one("for", "duration", "Exit after this time, such as 20s.")];
 
-pub(super) const VALIDATE: &[Flag] =
+const VALIDATE: &[Flag] =
     &[CONFIG_FORMAT, switch("quiet", "Print nothing if the configuration is valid.")];
 
-pub(super) const EVENT: &[Flag] = &[
+const EVENT: &[Flag] = &[
     one("name", "name", "Name of the event. Required."),
     one("node", "regexp", "Limit the event to nodes whose name matches."),
     one("service", "regexp", "Limit the event to nodes that have a matching service."),
     one("tag", "regexp", "Limit the event to nodes whose matching service has a matching tag."),
 ];
 
-pub(super) const HISTORY: &[Flag] = &[
+const HISTORY: &[Flag] = &[
     one(
         "since",
         "time",
@@ -157,22 +162,21 @@ pub(super) const HISTORY: &[Flag] = &[
     one("node", "name", "Show only the changes on this node."),
 ];
 
-pub(super) const DOCTOR: &[Flag] = &[
+const DOCTOR: &[Flag] = &[
     one("config-dir", "path", "Configuration to check if no agent runs. Default /etc/quorate.d."),
     one("format", "format", "Output format: pretty or json. Default pretty."),
 ];
 
-pub(super) const WHY: &[Flag] = &[one(
+const WHY: &[Flag] = &[one(
     "at",
     "time",
     "Show the state at this time, such as 10m (ten minutes ago), 03:12, or '2026-12-24 \
          18:00'.",
 )];
 
-pub(super) const PRUNE: &[Flag] =
-    &[switch("prune", "Remove the member from the member list at once.")];
+const PRUNE: &[Flag] = &[switch("prune", "Remove the member from the member list at once.")];
 
-pub(super) const KEYRING: &[Flag] = &[
+const KEYRING: &[Flag] = &[
     switch("list", "List the gossip keys, with the number of members that have each."),
     switch("list-primary", "List only the primary keys, which encrypt gossip."),
     one(
@@ -191,16 +195,16 @@ pub(super) const KEYRING: &[Flag] = &[
     switch("local-only", "With -list or -list-primary: show only the keys of this datacenter."),
 ];
 
-pub(super) const VERSION: &[Flag] =
+const VERSION: &[Flag] =
     &[one("format", "format", "Output format: pretty or json. Default pretty.")];
 
-pub(super) const KV_DELETE: &[Flag] = &[
+const KV_DELETE: &[Flag] = &[
     switch("recurse", "Delete all keys with this prefix."),
     switch("cas", "Check-and-set: delete only if the key's ModifyIndex is -modify-index."),
     one("modify-index", "index", "The ModifyIndex of the key, for -cas."),
 ];
 
-pub(super) const KV_GET: &[Flag] = &[
+const KV_GET: &[Flag] = &[
     switch("base64", "Print values in Base64."),
     switch("detailed", "Also show the flags, Raft indexes and session."),
     switch("keys", "List the keys with this prefix, without values."),
@@ -212,7 +216,7 @@ pub(super) const KV_GET: &[Flag] = &[
     ),
 ];
 
-pub(super) const KV_PUT: &[Flag] = &[
+const KV_PUT: &[Flag] = &[
     switch("base64", "The data is in Base64: decode it first."),
     one("flags", "number", "A number to store with the value. Its meaning is up to you."),
     switch("cas", "Check-and-set: write only if the key's ModifyIndex is -modify-index."),
@@ -227,10 +231,10 @@ pub(super) const KV_PUT: &[Flag] = &[
     one("ttl", "duration", "TTL after which the key is deleted, such as 30s. Default: none."),
 ];
 
-pub(super) const KV_IMPORT: &[Flag] =
+const KV_IMPORT: &[Flag] =
     &[one("prefix", "text", "Import the keys under this prefix, such as copies/web.")];
 
-pub(super) const LOCK: &[Flag] = &[
+const LOCK: &[Flag] = &[
     one("n", "count", "Number of concurrent holders. Above 1, the lock is a semaphore. Default 1."),
     one("timeout", "duration", "Maximum time to wait for the lock, such as 30s."),
     one("try", "duration", "Alias of -timeout."),
@@ -247,15 +251,15 @@ pub(super) const LOCK: &[Flag] = &[
     switch("verbose", "Print what happens to the lock."),
 ];
 
-pub(super) const REMOVE_PEER: &[Flag] = &[
+const REMOVE_PEER: &[Flag] = &[
     one("address", "address", "Raft address of the server, as in 'operator raft list-peers'."),
     one("id", "id", "Raft ID of the server."),
 ];
 
-pub(super) const TRANSFER: &[Flag] =
+const TRANSFER: &[Flag] =
     &[one("id", "id", "Raft ID of the new leader. Default: the next server.")];
 
-pub(super) const AUTOPILOT: &[Flag] = &[
+const AUTOPILOT: &[Flag] = &[
     switch("cleanup-dead-servers", "Remove a failed server once another server has replaced it."),
     one(
         "last-contact-threshold",
@@ -283,9 +287,9 @@ pub(super) const AUTOPILOT: &[Flag] = &[
     one("upgrade-version-tag", "name", ""),
 ];
 
-pub(super) const RECOVER: &[Flag] = &[switch("yes", "Do not ask for confirmation.")];
+const RECOVER: &[Flag] = &[switch("yes", "Do not ask for confirmation.")];
 
-pub(super) const CA: &[Flag] = &[
+const CA: &[Flag] = &[
     one("days", "days", "Lifetime of the CA certificate. Default 1825 (5 years)."),
     one("domain", "name", "Domain of the cluster, for the names of the files. Default consul."),
     switch(
@@ -296,7 +300,7 @@ pub(super) const CA: &[Flag] = &[
     many("additional-name-constraint", "name", "Another domain for -name-constraint."),
 ];
 
-pub(super) const CERTIFICATE: &[Flag] = &[
+const CERTIFICATE: &[Flag] = &[
     switch("server", "Create a server certificate, for server.DATACENTER.DOMAIN."),
     switch("client", "Create a certificate for a client agent."),
     switch("cli", "Create a certificate for the CLI."),
@@ -308,4 +312,65 @@ pub(super) const CERTIFICATE: &[Flag] = &[
     one("node", "name", "With -server: also the name NODE.server.DATACENTER.DOMAIN."),
     many("additional-dnsname", "name", "Additional DNS SAN. localhost is always included."),
     many("additional-ipaddress", "address", "Additional IP SAN. 127.0.0.1 is always included."),
+];
+
+const SUGGEST: &[Flag] = &[
+    many(
+        "config-dir",
+        "path",
+        "Skip the services that this directory or file defines. May be repeated. Default \
+         /etc/quorate.d, if it exists.",
+    ),
+    switch("loopback", "Include ports on the loopback address, for the host proxy."),
+];
+
+const RESTORE: &[Flag] =
+    &[switch("bootstrap", "Restore onto new servers with ACLs that have no token yet.")];
+
+pub(super) const ROWS: &[Spec] = &[
+    ask("catalog datacenters", Ask::CatalogDatacenters, &[READ, CLIENT]),
+    ask("catalog nodes", Ask::CatalogNodes, &[CATALOG_NODES, READ, CLIENT]),
+    ask("catalog services", Ask::CatalogServices, &[CATALOG_SERVICES, READ, CLIENT]),
+    run("completion", Action::Completion, &[]).takes(Verbatim("<bash|zsh|fish>")),
+    run("demo", Action::Demo, &[DEMO]),
+    ask("doctor", Ask::Doctor, &[DOCTOR, READ, CLIENT]),
+    ask("event", Ask::Event, &[EVENT, CLIENT]).takes(Any("[payload]")),
+    ask("force-leave", Ask::ForceLeave, &[PRUNE, CLIENT]).takes(Any("<name>")),
+    ask("history", Ask::History, &[HISTORY, READ, CLIENT]).takes(Any("[service]")),
+    ask("info", Ask::Info, &[CLIENT]),
+    run("keygen", Action::Keygen, &[]),
+    ask("keyring", Ask::Keyring, &[KEYRING, CLIENT]),
+    ask("kv delete", Ask::KvDelete, &[KV_DELETE, READ, CLIENT]).takes(Any("<key>")),
+    ask("kv export", Ask::KvExport, &[READ, CLIENT]).takes(Any("[prefix]")),
+    ask("kv get", Ask::KvGet, &[KV_GET, READ, CLIENT]).takes(Any("[key]")),
+    ask("kv import", Ask::KvImport, &[KV_IMPORT, READ, CLIENT]).takes(Verbatim("<json|@file|->")),
+    ask("kv put", Ask::KvPut, &[KV_PUT, READ, CLIENT]).takes(Verbatim("<key> [data|@file|-]")),
+    ask("leave", Ask::Leave, &[CLIENT]),
+    ask("lock", Ask::Lock, &[LOCK, READ, CLIENT]).takes(Verbatim("<prefix> <program...>")),
+    ask("maint", Ask::Maint, &[MAINT, CLIENT]),
+    run("man", Action::Man, &[]),
+    ask("members", Ask::Members, &[MEMBERS, CLIENT]),
+    ask("monitor", Ask::Monitor, &[MONITOR, CLIENT]),
+    ask("operator autopilot get-config", Ask::AutopilotShow, &[READ, CLIENT]),
+    ask("operator autopilot set-config", Ask::AutopilotChange, &[AUTOPILOT, READ, CLIENT]),
+    ask("operator bootstrap status", Ask::Operator, &[CLIENT]),
+    ask("operator raft list-peers", Ask::RaftPeers, &[READ, CLIENT]),
+    ask("operator raft recover", Ask::RaftRecover, &[RECOVER, CLIENT]),
+    ask("operator raft remove-peer", Ask::RaftRemove, &[REMOVE_PEER, READ, CLIENT]),
+    ask("operator raft transfer-leader", Ask::RaftTransfer, &[TRANSFER, READ, CLIENT]),
+    ask("reload", Ask::Reload, &[CLIENT]),
+    ask("rtt", Ask::Rtt, &[&[WAN], CLIENT]).takes(Any("<node1> [node2]")),
+    ask("services deregister", Ask::Deregister, &[DEREGISTER, READ, CLIENT])
+        .takes(Any("[file...]")),
+    ask("services register", Ask::Register, &[REGISTER, READ, CLIENT]).takes(Any("[file...]")),
+    ask("services suggest", Ask::Suggest, &[SUGGEST, CLIENT]),
+    run("snapshot inspect", Action::SnapshotInspect, &[]).takes(Any("<file>")),
+    ask("snapshot restore", Ask::SnapshotRestore, &[RESTORE, READ, CLIENT]).takes(Any("<file>")),
+    ask("snapshot save", Ask::SnapshotSave, &[READ, CLIENT]).takes(Any("<file>")),
+    run("tls ca create", Action::CreateCa, &[CA]),
+    run("tls cert create", Action::CreateCertificate, &[CERTIFICATE]),
+    run("validate", Action::Validate, &[VALIDATE]).takes(Any("<path...>")),
+    run("version", Action::Version, &[VERSION]),
+    ask("watch", Ask::Watch, &[WATCH, READ, CLIENT]).takes(Verbatim("[program...]")),
+    ask("why", Ask::Why, &[WHY, READ, CLIENT]).takes(Any("[service]")),
 ];

@@ -1,8 +1,13 @@
 //! The commands for the service mesh: intentions, config entries, the CA and proxies.
 
 use super::{
-    Action, Ask, Operands, Spec,
+    Action, Ask,
+    Operands::Any,
+    Spec,
+    access::FORMAT,
+    ask,
     client::{CLIENT, READ},
+    run,
 };
 use crate::flag::{Flag, many, one, switch};
 
@@ -38,16 +43,6 @@ const MATCH: &[Flag] = &[
     switch("source", "Match intentions by source."),
 ];
 
-const fn spec(
-    name: &'static str,
-    rule: Rule,
-    operands: &'static str,
-    flags: &'static [&'static [Flag]],
-) -> Spec {
-    let operands = if operands.is_empty() { Operands::None } else { Operands::Any(operands) };
-    Spec { name, action: Action::Ask(Ask::Intention(rule)), operands, flags }
-}
-
 /// What a command does with config entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Document {
@@ -72,24 +67,6 @@ const CAS: &[Flag] = &[
     one("modify-index", "index", "The ModifyIndex of the entry, for -cas."),
 ];
 
-const fn document(
-    name: &'static str,
-    what: Document,
-    operands: Operands,
-    flags: &'static [&'static [Flag]],
-) -> Spec {
-    Spec { name, action: Action::Ask(Ask::Config(what)), operands, flags }
-}
-
-pub(super) const CONFIG_DELETE: Spec =
-    document("config delete", Document::Delete, Operands::None, &[KIND, NAME, CAS, READ, CLIENT]);
-pub(super) const CONFIG_LIST: Spec =
-    document("config list", Document::List, Operands::None, &[KIND, READ, CLIENT]);
-pub(super) const CONFIG_READ: Spec =
-    document("config read", Document::Read, Operands::None, &[KIND, NAME, READ, CLIENT]);
-pub(super) const CONFIG_WRITE: Spec =
-    document("config write", Document::Write, Operands::Any("<file|->"), &[CAS, READ, CLIENT]);
-
 const FILES: &[Flag] = &[
     one("out", "directory", "Directory for the certificate, private key and CA files."),
     one("owner", "user[:group]", "Owner of the files. Default: the current user."),
@@ -98,38 +75,6 @@ const FILES: &[Flag] = &[
     switch("once", "Write the files once and exit, without renewal."),
 ];
 
-pub(super) const ACME: Spec = Spec {
-    name: "acme",
-    action: Action::Ask(Ask::Acme),
-    operands: Operands::None,
-    flags: &[CLIENT],
-};
-pub(super) const CERTIFICATE: Spec = Spec {
-    name: "certificate",
-    action: Action::Ask(Ask::Certificate),
-    operands: Operands::Any("<service>"),
-    flags: &[FILES, CLIENT],
-};
-pub(super) const CA_SHOW: Spec = Spec {
-    name: "connect ca get-config",
-    action: Action::Ask(Ask::CaShow),
-    operands: Operands::None,
-    flags: &[READ, CLIENT],
-};
-pub(super) const CA_CHANGE: Spec = Spec {
-    name: "connect ca set-config",
-    action: Action::Ask(Ask::CaChange),
-    operands: Operands::None,
-    flags: &[
-        &[
-            one("config-file", "file", "The new CA configuration, in JSON."),
-            one("private-key", "file", "The private key of your own CA: PEM, DER or PKCS#12."),
-            one("root-cert", "file", "Its certificates, if they are not in the same file."),
-            one("password-file", "file", "The password of a PKCS#12 file."),
-        ],
-        CLIENT,
-    ],
-};
 const PROXY_FLAGS: &[Flag] = &[
     one("sidecar-for", "id", "Run as the registered sidecar proxy of this service instance."),
     one("proxy-id", "id", "Service ID of this proxy on the local agent."),
@@ -167,35 +112,39 @@ const PROXY_FLAGS: &[Flag] = &[
     switch("log-json", "Write each log line as a JSON object."),
 ];
 
-pub(super) const PROXY: Spec = Spec {
-    name: "connect proxy",
-    action: Action::Proxy,
-    operands: Operands::None,
-    flags: &[PROXY_FLAGS, CLIENT],
-};
-pub(super) const PREPARE: Spec = Spec {
-    name: "connect prepare",
-    action: Action::Prepare,
-    operands: Operands::None,
-    flags: &[&[
-        one("user", "name", "User that runs the proxy."),
-        switch("remove", "Undo the setup. A reboot undoes it, too."),
-    ]],
-};
-pub(super) const CHECK: Spec =
-    spec("intention check", Rule::Check, "<source> <destination>", &[READ, CLIENT]);
-pub(super) const CREATE_SPEC: Spec =
-    spec("intention create", Rule::Create, "<source> <destination>", &[CREATE, READ, CLIENT]);
-pub(super) const DELETE: Spec =
-    spec("intention delete", Rule::Delete, "<source> <destination>", &[READ, CLIENT]);
-pub(super) const GET: Spec =
-    spec("intention get", Rule::Get, "<source> <destination>", &[READ, CLIENT]);
-pub(super) const LIST: Spec = spec("intention list", Rule::List, "", &[READ, CLIENT]);
-pub(super) const MATCH_SPEC: Spec =
-    spec("intention match", Rule::Match, "<service>", &[MATCH, READ, CLIENT]);
-pub(super) const SUGGEST: Spec = spec(
-    "intention suggest",
-    Rule::Suggest,
-    "",
-    &[&[one("format", "format", "Output format: pretty or json. Default pretty.")], READ, CLIENT],
-);
+const CA_FLAGS: &[Flag] = &[
+    one("config-file", "file", "The new CA configuration, in JSON."),
+    one("private-key", "file", "The private key of your own CA: PEM, DER or PKCS#12."),
+    one("root-cert", "file", "Its certificates, if they are not in the same file."),
+    one("password-file", "file", "The password of a PKCS#12 file."),
+];
+
+const PREPARE: &[Flag] = &[
+    one("user", "name", "User that runs the proxy."),
+    switch("remove", "Undo the setup. A reboot undoes it, too."),
+];
+
+pub(super) const ROWS: &[Spec] = &[
+    ask("acme", Ask::Acme, &[CLIENT]),
+    ask("certificate", Ask::Certificate, &[FILES, CLIENT]).takes(Any("<service>")),
+    ask("config delete", Ask::Config(Document::Delete), &[KIND, NAME, CAS, READ, CLIENT]),
+    ask("config list", Ask::Config(Document::List), &[KIND, READ, CLIENT]),
+    ask("config read", Ask::Config(Document::Read), &[KIND, NAME, READ, CLIENT]),
+    ask("config write", Ask::Config(Document::Write), &[CAS, READ, CLIENT]).takes(Any("<file|->")),
+    ask("connect ca get-config", Ask::CaShow, &[READ, CLIENT]),
+    ask("connect ca set-config", Ask::CaChange, &[CA_FLAGS, CLIENT]),
+    run("connect prepare", Action::Prepare, &[PREPARE]),
+    run("connect proxy", Action::Proxy, &[PROXY_FLAGS, CLIENT]),
+    ask("intention check", Ask::Intention(Rule::Check), &[READ, CLIENT])
+        .takes(Any("<source> <destination>")),
+    ask("intention create", Ask::Intention(Rule::Create), &[CREATE, READ, CLIENT])
+        .takes(Any("<source> <destination>")),
+    ask("intention delete", Ask::Intention(Rule::Delete), &[READ, CLIENT])
+        .takes(Any("<source> <destination>")),
+    ask("intention get", Ask::Intention(Rule::Get), &[READ, CLIENT])
+        .takes(Any("<source> <destination>")),
+    ask("intention list", Ask::Intention(Rule::List), &[READ, CLIENT]),
+    ask("intention match", Ask::Intention(Rule::Match), &[MATCH, READ, CLIENT])
+        .takes(Any("<service>")),
+    ask("intention suggest", Ask::Intention(Rule::Suggest), &[FORMAT, READ, CLIENT]),
+];

@@ -1,6 +1,6 @@
 //! The command that starts Envoy.
 
-use super::{Action, Ask, Operands, Spec, client::CLIENT};
+use super::{Ask, Operands::Any, Spec, ask, client::CLIENT};
 use crate::flag::{Flag, many, one, switch};
 
 const FLAGS: &[Flag] = &[
@@ -63,9 +63,5 @@ const FLAGS: &[Flag] = &[
     one("partition", "name", ""),
 ];
 
-pub(super) const ENVOY: Spec = Spec {
-    name: "connect envoy",
-    action: Action::Ask(Ask::Envoy),
-    operands: Operands::Any("[-- arguments of Envoy]"),
-    flags: &[FLAGS, CLIENT],
-};
+pub(super) const ROWS: &[Spec] =
+    &[ask("connect envoy", Ask::Envoy, &[FLAGS, CLIENT]).takes(Any("[-- arguments of Envoy]"))];

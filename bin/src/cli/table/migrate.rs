@@ -1,6 +1,6 @@
 //! The commands of a live migration from Consul.
 
-use super::{Action, Ask, Operands, Spec, client::CLIENT};
+use super::{Ask, Spec, ask, client::CLIENT};
 use crate::flag::{Flag, many, one, switch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,10 +9,6 @@ pub(crate) enum Step {
     Host,
     Status,
     Finish,
-}
-
-const fn spec(name: &'static str, step: Step, flags: &'static [&'static [Flag]]) -> Spec {
-    Spec { name, action: Action::Ask(Ask::Migrate(step)), operands: Operands::None, flags }
 }
 
 const ALLOW_FROM: Flag =
@@ -25,9 +21,9 @@ const ACCEPT_LOSSES: Flag = switch("force", "Finish although records are left ou
 const TIMEOUT: Flag =
     one("timeout", "duration", "Abort if writes have waited this long. Default 20s.");
 
-pub(super) const START: Spec = spec("migrate start", Step::Start, &[CLIENT]);
-pub(super) const HOST: Spec =
-    spec("migrate host", Step::Host, &[&[ALLOW_FROM, CLEAN, FORCE, UNDO], CLIENT]);
-pub(super) const STATUS: Spec = spec("migrate status", Step::Status, &[CLIENT]);
-pub(super) const FINISH: Spec =
-    spec("migrate finish", Step::Finish, &[&[ACCEPT_LOSSES, TIMEOUT], CLIENT]);
+pub(super) const ROWS: &[Spec] = &[
+    ask("migrate finish", Ask::Migrate(Step::Finish), &[&[ACCEPT_LOSSES, TIMEOUT], CLIENT]),
+    ask("migrate host", Ask::Migrate(Step::Host), &[&[ALLOW_FROM, CLEAN, FORCE, UNDO], CLIENT]),
+    ask("migrate start", Ask::Migrate(Step::Start), &[CLIENT]),
+    ask("migrate status", Ask::Migrate(Step::Status), &[CLIENT]),
+];

@@ -1,8 +1,11 @@
 //! The commands that create a cluster and add hosts.
 
 use super::{
-    Action, Ask, Operands, Spec,
+    Action, Ask,
+    Operands::Any,
+    Spec, ask,
     client::{CLIENT, WAN},
+    run,
 };
 use crate::flag::{Flag, many, one, switch};
 
@@ -21,13 +24,6 @@ const INIT_FLAGS: &[Flag] = &[
     one("restore", "file", "Continue the cluster of this snapshot, after the loss of all servers."),
 ];
 
-pub(super) const INIT: Spec = Spec {
-    name: "init",
-    action: Action::Init,
-    operands: Operands::None,
-    flags: &[HOST, INIT_FLAGS],
-};
-
 const INVITE_FLAGS: &[Flag] = &[
     switch("server", "Invite servers. A server gets all secrets of the cluster."),
     one("uses", "count", "Number of hosts that may join, or unlimited. Default 1."),
@@ -43,16 +39,8 @@ const INVITE_FLAGS: &[Flag] = &[
     one("format", "format", "Output format: pretty, json or token. Default pretty."),
 ];
 
-pub(super) const INVITE: Spec = Spec {
-    name: "invite",
-    action: Action::Ask(Ask::Invite),
-    operands: Operands::None,
-    flags: &[INVITE_FLAGS, CLIENT],
-};
-
-pub(super) const JOIN: Spec = Spec {
-    name: "join",
-    action: Action::Ask(Ask::Join),
-    operands: Operands::Any("<address...|invitation|@file|->"),
-    flags: &[&[WAN], HOST, CLIENT],
-};
+pub(super) const ROWS: &[Spec] = &[
+    run("init", Action::Init, &[HOST, INIT_FLAGS]),
+    ask("invite", Ask::Invite, &[INVITE_FLAGS, CLIENT]),
+    ask("join", Ask::Join, &[&[WAN], HOST, CLIENT]).takes(Any("<address...|invitation|@file|->")),
+];

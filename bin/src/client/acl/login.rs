@@ -6,13 +6,14 @@ use std::{
     path::Path,
 };
 
-use hyper::{Method, body::Bytes};
+use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{Object, Requests, show};
 use crate::{
     cli::table::access::{Act, Part, Thing},
     client::{
+        error::{CommandResult, Context as _},
         http::{HttpError, reason},
         kv,
         request::{CHANGE_TIMEOUT, get_raw, with_query},
@@ -64,33 +65,32 @@ fn capital(text: &str) -> String {
 }
 
 impl Requests<'_> {
-    pub(super) async fn part(&self, part: Part, act: Act) -> Result<String, String> {
+    pub(super) async fn part(&self, part: Part, act: Act) -> CommandResult<String> {
         let (name, one, all) = part.words();
         match act {
             Act::Create => {
                 let mut new = Object::new();
                 self.fill_part(part, &mut new, true)?;
                 let made = self.put(one, new).await;
-                let made = made.map_err(|e| format!("Failed to create new {name}: {e}"))?;
+                let made = made.context(format!("Failed to create new {name}"))?;
                 Ok(self.shown_part(part, made))
             }
             Act::Delete => {
                 let key = self.part_key(part, "Must specify the").await?;
                 let path = with_query(&format!("{one}/{}", escape(&key)), self.p, &[]);
                 let done = self.client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await;
-                done.map_err(|e| format!("Error deleting {name} {key:?}: {e}"))?;
+                done.context(format!("Error deleting {name} {key:?}"))?;
                 Ok(format!("{} {key:?} deleted successfully\n", capital(name)))
             }
             Act::List => {
                 let method = self.p.given("method");
                 let path = with_query(all, self.p, &[("authmethod", method)]);
                 let found: Result<Vec<Object>, HttpError> = get_raw(self.client, &path).await;
-                let found =
-                    found.map_err(|e| format!("Failed to retrieve the {name} list: {e}"))?;
+                let found = found.context(format!("Failed to retrieve the {name} list"))?;
                 if self.p.given("format") == Some("json") {
                     return Ok(show::json(&found.into()));
                 }
-                let with_meta = self.p.switch("meta") == Some(true);
+                let with_meta = self.p.is_on("meta");
                 Ok(found.iter().map(|one| show::listed(part, one, with_meta)).collect())
             }
             Act::Read => {
@@ -116,7 +116,7 @@ impl Requests<'_> {
                 };
                 self.fill_part(part, &mut changed, false)?;
                 let made = self.put(&format!("{one}/{}", escape(&key)), changed).await;
-                let made = made.map_err(|e| format!("Error updating {name} {key:?}: {e}"))?;
+                let made = made.context(format!("Error updating {name} {key:?}"))?;
                 Ok(self.shown_part(part, made))
             }
         }
@@ -125,43 +125,43 @@ impl Requests<'_> {
     fn shown_part(&self, part: Part, found: Object) -> String {
         match self.p.given("format") {
             Some("json") => show::json(&Value::Object(found)),
-            _ => show::part(part, &found, self.p.switch("meta") == Some(true)),
+            _ => show::part(part, &found, self.p.is_on("meta")),
         }
     }
 
     /// The name of the method, or the whole ID of the rule, that the flags mean.
-    async fn part_key(&self, part: Part, missing: &str) -> Result<String, String> {
+    async fn part_key(&self, part: Part, missing: &str) -> CommandResult<String> {
         let flag = part.key().0;
         let given = self.p.given(flag).ok_or_else(|| format!("{missing} -{flag} parameter"))?;
         if part == Part::Method || given.len() == super::ID_CHARS {
             return Ok(given.to_owned());
         }
-        let failed = |e| format!("Error determining binding rule ID: {e}");
-        let all: Vec<Object> = self.get(part.words().2).await.map_err(failed)?;
+        let step = "Error determining binding rule ID";
+        let all: Vec<Object> = self.get(part.words().2).await.context(step)?;
         super::whole(given, "rule", all.iter().filter_map(|one| one.get("ID")?.as_str()))
-            .map_err(failed)
+            .context(step)
     }
 
-    async fn find_part(&self, part: Part, key: &str) -> Result<Object, String> {
+    async fn find_part(&self, part: Part, key: &str) -> CommandResult<Object> {
         let (name, one, _) = part.words();
-        let path = with_query(&format!("{one}/{}", escape(key)), self.p, &[]);
-        get_raw(self.client, &path).await.map_err(|e| match e {
-            HttpError::Status { code: 404, .. } => {
+        match self.get(&format!("{one}/{}", escape(key))).await {
+            Err(HttpError::Status { code: 404, .. }) => {
                 let field = part.key().1.replace("Name", "name");
-                format!("{} not found with {field} {key:?}", capital(name))
+                Err(format!("{} not found with {field} {key:?}", capital(name)).into())
             }
-            e => format!("Error reading {name} {key:?}: {e}"),
-        })
+            found => found.context(format!("Error reading {name} {key:?}")),
+        }
     }
 
     /// Sets the fields that have a flag. `is_new`: some flags are required.
-    fn fill_part(&self, part: Part, object: &mut Object, is_new: bool) -> Result<(), String> {
+    fn fill_part(&self, part: Part, object: &mut Object, is_new: bool) -> CommandResult<()> {
         let (fields, required): (_, &[&str]) = match part {
             Part::Method => (METHOD, &["type", "name"]),
             Part::Rule => (RULE, &["method", "bind-name"]),
         };
         if let Some(flag) = required.iter().find(|flag| is_new && self.p.given(flag).is_none()) {
-            return Err(self.p.spec.wrong_usage(&format!("Missing required '-{flag}' flag")));
+            let what = format!("Missing required '-{flag}' flag");
+            return Err(self.p.spec.wrong_usage(&what).into());
         }
         for (flag, name) in fields {
             if let Some(value) = self.p.one(flag) {
@@ -174,11 +174,9 @@ impl Requests<'_> {
             return Ok(());
         }
         if let Some(argument) = self.p.given("config") {
-            let failed = |e: String| format!("Error loading configuration file: {e}");
-            let text = kv::data(argument).map_err(failed)?;
-            let text = net_tokio::base::text::decode(&text).map_err(|e| failed(e.to_string()))?;
-            let config: Value = serde_json::from_str(&text)
-                .map_err(|e| format!("Error parsing JSON for auth method config: {e}"))?;
+            let text = kv::text(argument).context("Error loading configuration file")?;
+            let config: Value =
+                serde_json::from_str(&text).context("Error parsing JSON for auth method config")?;
             object.insert("Config".into(), config);
         }
         let is_kubernetes = object.get("Type").and_then(Value::as_str) == Some("kubernetes");
@@ -193,7 +191,7 @@ impl Requests<'_> {
                     config[*name] = value.into();
                 }
                 None if is_new && is_kubernetes && self.p.given("config").is_none() => {
-                    return Err(format!("Missing required '-{flag}' flag"));
+                    return Err(format!("Missing required '-{flag}' flag").into());
                 }
                 None => {}
             }
@@ -201,7 +199,7 @@ impl Requests<'_> {
         Ok(())
     }
 
-    pub(super) async fn login(&self) -> Result<String, String> {
+    pub(super) async fn login(&self) -> CommandResult<String> {
         let needed =
             |flag| self.p.given(flag).ok_or_else(|| format!("Missing required '-{flag}' flag"));
         let method = needed("method")?;
@@ -209,7 +207,7 @@ impl Requests<'_> {
         let bearer = net_tokio::base::input::read_text(from)
             .map_err(|e| format!("open {}: {}", printable(from, &[]), reason(&e)))?;
         if bearer.trim().is_empty() {
-            return Err(format!("No bearer token found in {}", printable(from, &[])));
+            return Err(format!("No bearer token found in {}", printable(from, &[])).into());
         }
         let unwritable = |e: io::Error| {
             format!("Error writing token to {}: {}", printable(sink, &[]), reason(&e))
@@ -223,39 +221,33 @@ impl Requests<'_> {
         }
         let body = json!({ "AuthMethod": method, "BearerToken": bearer.trim(), "Meta": meta });
         let path = with_query("/v1/acl/login", self.p, &[]);
-        let sent = self.client.send_body(
-            Method::POST,
-            &path,
-            Bytes::from(body.to_string()),
-            CHANGE_TIMEOUT,
-        );
+        let sent =
+            self.client.send_body(Method::POST, &path, body.to_string().into(), CHANGE_TIMEOUT);
         let answer = sent.await.map_err(|e| {
             // Nothing was written to it.
             let _ = fs::remove_file(format!("{sink}.new"));
             format!("Error logging in: {e}")
         })?;
-        let token: Value = serde_json::from_slice(&answer).map_err(|e| e.to_string())?;
+        let token: Value = serde_json::from_slice(&answer)?;
         let secret = token["SecretID"].as_str().ok_or("the answer has no SecretID")?;
         file.keep(secret).map_err(unwritable)?;
         Ok(String::new())
     }
 
-    pub(super) async fn logout(&self) -> Result<String, String> {
+    pub(super) async fn logout(&self) -> CommandResult<String> {
         let path = with_query("/v1/acl/logout", self.p, &[]);
         let done = self.client.send(Method::POST, &path, CHANGE_TIMEOUT).await;
-        done.map(|_| String::new()).map_err(|e| format!("Error destroying token: {e}"))
+        done.map(|_| String::new()).context("Error destroying token")
     }
 
-    pub(super) async fn translate(&self) -> Result<String, String> {
+    pub(super) async fn translate(&self) -> CommandResult<String> {
         let operands = self.p.operands();
         let [rules] = operands.as_slice() else {
-            return Err(self.p.spec.wrong_usage("Error! Missing TRANSLATE argument"));
+            return Err(self.p.spec.wrong_usage("Error! Missing TRANSLATE argument").into());
         };
-        let text = kv::data(rules)?;
-        let text = net_tokio::base::text::decode(&text).map_err(|e| e.to_string())?;
-        let text = match ["token-accessor", "token-secret"].map(|f| self.p.switch(f) == Some(true))
-        {
-            [false, false] => text.into_owned(),
+        let text = kv::text(rules)?;
+        let text = match ["token-accessor", "token-secret"].map(|f| self.p.is_on(f)) {
+            [false, false] => text,
             [_, is_secret] => self.rules_of(text.trim(), is_secret).await?,
         };
         let new = store::access::translate(&text).map_err(|e| {
@@ -266,18 +258,18 @@ impl Requests<'_> {
     }
 
     /// The rules of a token that has its own.
-    async fn rules_of(&self, id: &str, is_secret: bool) -> Result<String, String> {
-        let failed = |e| format!("Error reading token: {e}");
+    async fn rules_of(&self, id: &str, is_secret: bool) -> CommandResult<String> {
+        let step = "Error reading token";
         let token: Value = match is_secret {
             true => {
                 let secret = escape(id);
                 let found = self.get(&format!("/v1/acl/info/{secret}")).await;
                 // Errors contain the address.
-                found.map_err(|e| failed(e.replace(&*secret, "<hidden>")))?
+                found.map_err(|e| e.to_string().replace(&*secret, "<hidden>")).context(step)?
             }
             false => {
-                let id = self.whole_id(Thing::Token, id).await.map_err(failed)?;
-                self.get(&Thing::Token.path(&id)).await.map_err(failed)?
+                let id = self.whole_id(Thing::Token, id).await.context(step)?;
+                self.get(&Thing::Token.path(&id)).await.context(step)?
             }
         };
         let rules = token.get("Rules").or_else(|| token.get(0)?.get("Rules"));

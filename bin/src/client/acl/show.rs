@@ -3,23 +3,18 @@
 use std::fmt::Write as _;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde::Serialize as _;
-use serde_json::{Serializer, Value, ser::PrettyFormatter};
+use serde_json::Value;
 
 use super::Object;
 use crate::{
     cli::table::access::{Part, Thing},
+    client::kv::indented,
     text::printable,
 };
 
 /// JSON, indented by four spaces.
 pub(super) fn json(value: &Value) -> String {
-    let mut out = Vec::new();
-    let format = PrettyFormatter::with_indent(b"    ");
-    // Writing to memory cannot fail.
-    let _ = value.serialize(&mut Serializer::with_formatter(&mut out, format));
-    out.push(b'\n');
-    String::from_utf8_lossy(&out).into_owned()
+    indented(value, "    ")
 }
 
 fn text(object: &Object, name: &str) -> String {
@@ -116,12 +111,20 @@ fn grants(object: &Object, indent: &str, out: &mut String) {
     }
 }
 
+/// A line for each field. `width`: that of the titles.
+fn aligned(
+    all: impl IntoIterator<Item = (&'static str, String)>,
+    indent: &str,
+    width: usize,
+) -> String {
+    let line = |(title, value)| format!("{indent}{:width$}{value}\n", format!("{title}:"));
+    all.into_iter().map(line).collect()
+}
+
 /// One token, policy or role.
 pub(super) fn one(thing: Thing, object: &Object, with_meta: bool) -> String {
-    let (mut out, width) = (String::new(), if thing == Thing::Token { 18 } else { 14 });
-    for (title, value) in fields(thing, object, with_meta) {
-        let _ = writeln!(out, "{:width$}{value}", format!("{title}:"));
-    }
+    let width = if thing == Thing::Token { 18 } else { 14 };
+    let mut out = aligned(fields(thing, object, with_meta), "", width);
     let rules = text(object, "Rules");
     if thing == Thing::Policy || !rules.is_empty() {
         let _ = writeln!(out, "Rules:\n{rules}");
@@ -160,10 +163,7 @@ fn part_fields(
 /// A login method or a binding rule.
 pub(super) fn part(part: Part, object: &Object, with_meta: bool) -> String {
     let (width, fields) = part_fields(part, object, with_meta);
-    let mut out = String::new();
-    for (title, value) in fields {
-        let _ = writeln!(out, "{:width$}{value}", format!("{title}:"));
-    }
+    let mut out = aligned(fields, "", width);
     if part == Part::Method {
         let config = object.get("Config").cloned().unwrap_or_default();
         // Writing JSON to memory cannot fail.
@@ -177,11 +177,7 @@ pub(super) fn part(part: Part, object: &Object, with_meta: bool) -> String {
 pub(super) fn listed(part: Part, object: &Object, with_meta: bool) -> String {
     let (_, fields) = part_fields(part, object, with_meta);
     let mut fields = fields.into_iter();
-    let mut out = format!("{}:\n", fields.next().unwrap_or_default().1);
-    for (title, value) in fields {
-        let _ = writeln!(out, "   {:14}{value}", format!("{title}:"));
-    }
-    out
+    format!("{}:\n", fields.next().unwrap_or_default().1) + &aligned(fields, "   ", 14)
 }
 
 /// All of a kind.
@@ -193,11 +189,8 @@ pub(super) fn all(thing: Thing, all: &[Object], with_meta: bool) -> String {
             out = one(thing, object, with_meta);
         } else {
             let _ = writeln!(out, "{}:", text(object, "Name"));
-            for (title, value) in fields(thing, object, with_meta) {
-                if title != "Name" {
-                    let _ = writeln!(out, "   {:14}{value}", format!("{title}:"));
-                }
-            }
+            let fields = fields(thing, object, with_meta).into_iter();
+            out += &aligned(fields.filter(|(title, _)| *title != "Name"), "   ", 14);
             grants(object, "   ", &mut out);
         }
         parts.push(out);

@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Requests, show};
-use crate::{client::http::reason, text::printable};
+use crate::{
+    client::{error::CommandResult, http::reason},
+    text::printable,
+};
 
 /// The accessor of those who have no token.
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
@@ -42,7 +45,7 @@ impl Suggestion {
 }
 
 impl Requests<'_> {
-    pub(super) async fn suggest(&self) -> Result<String, String> {
+    pub(super) async fn suggest(&self) -> CommandResult<String> {
         let all: Vec<Suggestion> = self.get("/v1/acl/suggestions").await?;
         if self.p.given("format") == Some("json") {
             return Ok(show::json(&json!(all)));

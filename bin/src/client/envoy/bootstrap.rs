@@ -9,7 +9,11 @@ use serde_json::{Value, json};
 use super::{Proxy, xds_endpoint::XdsEndpoint};
 use crate::{
     cli::parse::Parsed,
-    client::{addr::Endpoint, options::ENVOY_TOKEN_VARIABLE},
+    client::{
+        addr::Endpoint,
+        error::{CommandResult, Context as _},
+        options::ENVOY_TOKEN_VARIABLE,
+    },
 };
 
 const AGENT: &str = "local_agent";
@@ -34,7 +38,7 @@ pub(super) fn file(
     proxy: &Proxy,
     way: &XdsEndpoint,
     token: &str,
-) -> Result<Value, String> {
+) -> CommandResult<Value> {
     if proxy.text("envoy_bootstrap_json_tpl").is_some() {
         return Err("quorate has no templates for the bootstrap file; remove \
                     envoy_bootstrap_json_tpl, or change the output of -bootstrap"
@@ -92,7 +96,7 @@ pub(super) fn file(
 }
 
 /// Where the admin interface listens, and where Envoy itself reaches it.
-fn admin_addresses(text: &str) -> Result<(Value, Value), String> {
+fn admin_addresses(text: &str) -> CommandResult<(Value, Value)> {
     if let Some(path) = text.strip_prefix("unix://").filter(|path| !path.is_empty()) {
         let only_for_owner = json!({ "pipe": { "path": path, "mode": 0o600 } });
         return Ok((only_for_owner, json!({ "pipe": { "path": path } })));
@@ -130,9 +134,9 @@ impl Proxy {
     }
 
     /// The objects in a setting that has JSON as text, separated by commas.
-    fn objects(&self, name: &str) -> Result<Vec<Value>, String> {
+    fn objects(&self, name: &str) -> CommandResult<Vec<Value>> {
         let text = self.text(name).unwrap_or_default().trim().trim_end_matches(',');
-        serde_json::from_str(&format!("[{text}]")).map_err(|e| format!("{name} is not JSON: {e}"))
+        serde_json::from_str(&format!("[{text}]")).context(format!("{name} is not JSON"))
     }
 }
 
@@ -142,12 +146,12 @@ fn typed(name: &str, mut fields: Value) -> Value {
 }
 
 /// Looks a host up, because Envoy needs IP addresses here. IPv4 comes first.
-fn resolve(setting: &str, text: &str) -> Result<SocketAddr, String> {
+fn resolve(setting: &str, text: &str) -> CommandResult<SocketAddr> {
     let whole = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
     let found = whole.to_socket_addrs().map(|all| all.min_by_key(SocketAddr::is_ipv6));
     let why =
         |cause: String| format!("{setting}: cannot use '{text}' ({cause}); write address:port");
-    found.map_err(|e| why(e.to_string()))?.ok_or_else(|| why("it has no address".into()))
+    Ok(found.map_err(|e| why(e.to_string()))?.ok_or_else(|| why("it has no address".into()))?)
 }
 
 fn socket(at: SocketAddr) -> Value {
@@ -164,7 +168,7 @@ fn cluster(name: &str, address: &Value) -> Value {
 }
 
 /// The cluster of the agent. It is the first one: quorate's own proxy reads it, too.
-fn agent(way: &XdsEndpoint) -> Result<Value, String> {
+fn agent(way: &XdsEndpoint) -> CommandResult<Value> {
     let address = match &way.endpoint {
         Endpoint::Unix(path) => json!({ "pipe": { "path": path.to_string_lossy() } }),
         Endpoint::Tcp { host, port } => socket(match host.parse::<IpAddr>() {
@@ -194,7 +198,7 @@ fn agent(way: &XdsEndpoint) -> Result<Value, String> {
 }
 
 /// The listeners that show single pages of the admin interface.
-fn admin_listeners(p: &Parsed, proxy: &Proxy) -> Result<Vec<Value>, String> {
+fn admin_listeners(p: &Parsed, proxy: &Proxy) -> CommandResult<Vec<Value>> {
     let ready = p.given("envoy-ready-bind-port").map(|port| {
         let host = p.given("envoy-ready-bind-address").unwrap_or("127.0.0.1");
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -240,7 +244,7 @@ fn admin_listeners(p: &Parsed, proxy: &Proxy) -> Result<Vec<Value>, String> {
 }
 
 /// Where Envoy sends its metrics.
-fn sinks(proxy: &Proxy) -> Result<Vec<Value>, String> {
+fn sinks(proxy: &Proxy) -> CommandResult<Vec<Value>> {
     let mut sinks = proxy.objects("envoy_extra_stats_sinks_json")?;
     for (name, kind) in
         [("envoy_statsd_url", "StatsdSink"), ("envoy_dogstatsd_url", "DogStatsdSink")]
@@ -254,7 +258,11 @@ fn sinks(proxy: &Proxy) -> Result<Vec<Value>, String> {
         let address = match url.split_once("://") {
             Some(("udp", address)) => socket(resolve(name, address)?),
             Some(("unix", path)) => json!({ "pipe": { "path": path } }),
-            _ => return Err(format!("{name} is '{url}'; use udp://address:port or unix:///path")),
+            _ => {
+                return Err(
+                    format!("{name} is '{url}'; use udp://address:port or unix:///path").into()
+                );
+            }
         };
         let sink = typed(&format!("config.metrics.v3.{kind}"), json!({ "address": address }));
         sinks.push(json!({ "name": name, "typed_config": sink }));

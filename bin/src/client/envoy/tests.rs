@@ -22,8 +22,8 @@ fn made(line: &str, ports: &[&str], config: &Value) -> Result<Value, String> {
         config: config.as_object().cloned().unwrap_or_default(),
         ports: Some(ports.iter().map(ToString::to_string).collect()),
     };
-    let way = xds_endpoint::XdsEndpoint::new(&p, &|_| None, proxy.ports.as_deref())?;
-    bootstrap::file(&p, &proxy, &way, "secret")
+    let way = xds_endpoint::XdsEndpoint::new(&p, &|_| None, proxy.ports.as_deref());
+    way.and_then(|way| bootstrap::file(&p, &proxy, &way, "secret")).map_err(|e| e.to_string())
 }
 
 /// The port or path of the agent in the file, and its settings for TLS.

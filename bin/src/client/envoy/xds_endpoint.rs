@@ -3,7 +3,13 @@
 use std::{fs, io, path::Path};
 
 use super::Variables;
-use crate::{cli::parse::Parsed, client::addr::Endpoint};
+use crate::{
+    cli::parse::Parsed,
+    client::{
+        addr::Endpoint,
+        error::{CommandResult, Context as _},
+    },
+};
 use net_tokio::base::input::{read_file, read_text};
 
 /// The address if the agent was not asked.
@@ -29,7 +35,7 @@ impl XdsEndpoint {
         p: &Parsed,
         env: Variables<'_>,
         ports: Option<&[String]>,
-    ) -> Result<Self, String> {
+    ) -> CommandResult<Self> {
         let given = |flag, name| p.given(flag).map(String::from).or_else(|| env(name));
         let of_grpc = given("grpc-ca-file", "GRPC_CACERT").or(given("grpc-ca-path", "GRPC_CAPATH"));
         let of_http = given("ca-file", "CACERT").or(given("ca-path", "CAPATH"));
@@ -44,7 +50,7 @@ impl XdsEndpoint {
             let first = if of_grpc.is_some() { secure.first() } else { plain.first() };
             first.or(secure.first()).or(plain.first()).map_or(DEFAULT, |url| url).to_owned()
         });
-        let endpoint = Endpoint::parse(&address).map_err(|e| format!("-grpc-addr: {e}"))?;
+        let endpoint = Endpoint::parse(&address).context("-grpc-addr")?;
         let has = |urls: &[&String]| {
             let end = address.rsplit_once(':').map(|(_, port)| format!(":{port}"));
             urls.iter().any(|url| end.as_ref().is_some_and(|end| url.ends_with(end)))
@@ -71,12 +77,12 @@ impl XdsEndpoint {
     }
 }
 
-fn pem(path: &str) -> Result<String, String> {
-    read_text(path).map_err(|e| format!("cannot read {path}: {e}"))
+fn pem(path: &str) -> CommandResult<String> {
+    read_text(path).context(format!("cannot read {path}"))
 }
 
 /// The certificates in a file, or in the files of a directory. Keys in them are left out.
-fn cas(path: &str) -> Result<String, String> {
+fn cas(path: &str) -> CommandResult<String> {
     let files = || -> io::Result<Vec<Vec<u8>>> {
         if !Path::new(path).is_dir() {
             return Ok(vec![read_file(path)?]);
@@ -86,11 +92,11 @@ fn cas(path: &str) -> Result<String, String> {
         paths.sort();
         paths.iter().filter(|path| path.is_file()).map(read_file).collect()
     };
-    let files = files().map_err(|e| format!("cannot read {path}: {e}"))?;
+    let files = files().context(format!("cannot read {path}"))?;
     let all = files.iter().flat_map(|bytes| ::pem::parse_many(bytes).unwrap_or_default());
     let all: Vec<_> = all.filter(|one| one.tag() == "CERTIFICATE").collect();
     if all.is_empty() {
-        return Err(format!("{path} contains no certificate in PEM"));
+        return Err(format!("{path} contains no certificate in PEM").into());
     }
     let lines = ::pem::EncodeConfig::new().set_line_ending(::pem::LineEnding::LF);
     Ok(::pem::encode_many_config(&all, lines))

@@ -67,7 +67,7 @@ fn timeouts_and_refused_connections() {
             e.unwrap_err().to_string(),
             format!(
                 "Get \"http://127.0.0.1:{port}/x\": dial tcp 127.0.0.1:{port}: connect: \
-                 connection refused{REFUSED}"
+                 connection refused; is an agent running there? -http-addr names another one"
             )
         );
     });
@@ -105,7 +105,7 @@ async fn an_answer_above_the_limit_is_refused() {
         let c = client(listener.local_addr().unwrap().port());
         let ask = async {
             let answer = c.open(&Method::GET, "/x", whole(Bytes::new())).await.unwrap();
-            collect_up_to(answer, limit).await
+            collect_up_to(answer, limit).await.map_err(|e| e.to_string())
         };
         let answer = "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n12345";
         assert_eq!(tokio::join!(ask, serve(listener, answer)).0, want);

@@ -1,7 +1,5 @@
 //! `intention suggest`: rules that allow what proxies have seen, as a script for a shell.
 
-use std::process::ExitCode;
-
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -9,6 +7,7 @@ use super::Intention;
 use crate::{
     cli::parse::Parsed,
     client::{
+        error::{CommandResult, Context as _},
         http::Client,
         request::{get_raw, with_query},
     },
@@ -36,29 +35,21 @@ struct LeftOut {
     was_allowed: bool,
 }
 
-pub(super) async fn command(p: &Parsed, client: &Client) -> ExitCode {
-    let failed = |e: &dyn std::fmt::Display| {
-        output::fail(&format!("Error reading what proxies have seen: {e}"))
-    };
-    let found: Value = match get_raw(client, &with_query("/v1/quorate/suggestions", p, &[])).await {
-        Ok(found) => found,
-        Err(e) => return failed(&e),
-    };
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let step = "Error reading what proxies have seen";
+    let found: Value =
+        get_raw(client, &with_query("/v1/quorate/suggestions", p, &[])).await.context(step)?;
     match p.given("format") {
-        Some("json") => return output::print(&format!("{:#}\n", escape_all(found))),
+        Some("json") => return Ok(output::print(&format!("{:#}\n", escape_all(found)))),
         None | Some("pretty") => {}
         Some(other) => {
-            return output::fail(&format!("Unknown format {other:?}; use pretty or json"));
+            return Err(format!("Unknown format {other:?}; use pretty or json").into());
         }
     }
-    let datacenters: Vec<String> = match get_raw(client, "/v1/catalog/datacenters").await {
-        Ok(all) => all,
-        Err(e) => return failed(&e),
-    };
-    match Suggestion::deserialize(found) {
-        Ok(found) => output::print(&script(&found, p.given("datacenter"), datacenters.len() > 1)),
-        Err(e) => failed(&e),
-    }
+    let datacenters: Vec<String> =
+        get_raw(client, "/v1/catalog/datacenters").await.context(step)?;
+    let found = Suggestion::deserialize(found).context(step)?;
+    Ok(output::print(&script(&found, p.given("datacenter"), datacenters.len() > 1)))
 }
 
 /// A word for a shell.

@@ -1,12 +1,13 @@
 //! A terminal that a table fills. What was on it before comes back at the end.
 
-use std::io::{self, Write};
-
 use jiff::Zoned;
 use quorate_host::terminal::Terminal;
 
 use super::history::History;
-use crate::text::{printable, table};
+use crate::{
+    output::put,
+    text::{printable, table},
+};
 
 /// Opens the alternate screen, and hides the cursor.
 const OPEN: &str = "\x1b[?1049h\x1b[?25l";
@@ -70,10 +71,4 @@ fn frame(title: &str, history: &History, now: &Zoned, (columns, lines): (usize, 
         if *is_bold { format!("\x1b[1m{line}\x1b[0m\x1b[K") } else { format!("{line}\x1b[K") }
     });
     format!("\x1b[H{}\x1b[J", shown.collect::<Vec<_>>().join("\r\n"))
-}
-
-/// Writes to the terminal. If this fails, it is gone, and a signal ends the command.
-fn put(text: &str) {
-    let mut out = io::stdout().lock();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }

@@ -9,7 +9,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::slot::{Attempt, Slot};
-use crate::client::{http::HttpError, keys::Entry};
+use crate::client::{
+    error::{CommandResult, Context as _},
+    http::HttpError,
+    keys::Entry,
+};
 
 /// The flags of both kinds of keys.
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
@@ -26,16 +30,16 @@ struct Holders {
 impl Holders {
     /// Reads the list from the keys. Returns the index of its last change, too, which is 0 if there
     /// is no list yet. Holders without a session are left out.
-    fn find(slot: &Slot<'_>, entries: &[Entry]) -> Result<(Self, u64), String> {
+    fn find(slot: &Slot<'_>, entries: &[Entry]) -> CommandResult<(Self, u64)> {
         let lock_key = slot.lock_key();
         let Some(entry) = entries.iter().find(|e| e.key == lock_key) else {
             return Ok((Self { limit: slot.settings.limit, holders: BTreeMap::new() }, 0));
         };
         if entry.flags != SEMAPHORE_FLAGS {
-            return Err("Existing key does not match semaphore use".to_owned());
+            return Err("Existing key does not match semaphore use".into());
         }
-        let mut found: Self = serde_json::from_slice(&entry.value)
-            .map_err(|e| format!("lock decoding failed: {e}"))?;
+        let mut found: Self =
+            serde_json::from_slice(&entry.value).context("lock decoding failed")?;
         found.holders.retain(|id, _| entries.iter().any(|e| e.session.as_ref() == Some(id)));
         Ok((found, entry.modify_index))
     }
@@ -47,37 +51,38 @@ impl Slot<'_> {
     }
 
     /// Begins to wait for a slot.
-    pub(super) async fn enter(&self) -> Result<(), String> {
+    pub(super) async fn enter(&self) -> CommandResult<()> {
         let flags = SEMAPHORE_FLAGS.to_string();
         let parameters = [("acquire", Some(&*self.session)), ("flags", Some(&*flags))];
-        match self.keys.put(&self.own_key(), &parameters, Vec::new()).await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err("failed to make contender entry".to_owned()),
-            Err(e) => Err(format!("failed to make contender entry: {e}")),
+        let answer = self.keys.put(&self.own_key(), &parameters, Vec::new()).await;
+        match answer.context("failed to make contender entry")? {
+            true => Ok(()),
+            false => Err("failed to make contender entry".into()),
         }
     }
 
     /// Takes a slot if one is free.
-    pub(super) async fn take_slot(&self, entries: &[Entry]) -> Result<Attempt, String> {
+    pub(super) async fn take_slot(&self, entries: &[Entry]) -> CommandResult<Attempt> {
         let (mut list, index) = Holders::find(self, entries)?;
         let limit = self.settings.limit;
         if list.limit != limit {
-            return Err(format!("semaphore limit conflict (lock: {}, local: {limit})", list.limit));
+            return Err(
+                format!("semaphore limit conflict (lock: {}, local: {limit})", list.limit).into()
+            );
         }
         if list.holders.len() >= limit as usize {
             return Ok(Attempt::Busy);
         }
         list.holders.insert(self.session.clone(), true);
-        match self.write(&list, index).await {
-            Ok(true) => Ok(Attempt::Held),
-            Ok(false) => Ok(Attempt::Raced),
-            Err(e) => Err(format!("failed to update lock: {e}")),
+        match self.write(&list, index).await.context("failed to update lock")? {
+            true => Ok(Attempt::Held),
+            false => Ok(Attempt::Raced),
         }
     }
 
     /// Writes the list if it has not changed since the index.
     async fn write(&self, list: &Holders, index: u64) -> Result<bool, HttpError> {
-        let value = serde_json::to_vec(list).map_err(|e| HttpError::Body(e.to_string()))?;
+        let value = serde_json::to_vec(list)?;
         let (index, flags) = (index.to_string(), SEMAPHORE_FLAGS.to_string());
         let parameters = [("cas", Some(&*index)), ("flags", Some(&*flags))];
         self.keys.put(&self.lock_key(), &parameters, value).await
@@ -89,7 +94,7 @@ impl Slot<'_> {
     }
 
     /// Whether there are no holders.
-    pub(super) fn is_free(&self, entries: &[Entry]) -> Result<bool, String> {
+    pub(super) fn is_free(&self, entries: &[Entry]) -> CommandResult<bool> {
         Holders::find(self, entries).map(|(list, _)| list.holders.is_empty())
     }
 

@@ -7,15 +7,15 @@
 use std::{fmt, pin::pin, time::Duration};
 
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     client::{
+        error::{CommandResult, Context as _},
         http::HttpError,
         keys::{Entry, Keys, ON},
-        request::{CHANGE_TIMEOUT, with_query},
+        request::{Created, put, with_query},
         watch::WAIT,
     },
     text::escape,
@@ -106,22 +106,13 @@ impl<'a> Slot<'a> {
     ///
     /// # Errors
     /// The agent does not answer, or refuses it.
-    pub(super) async fn new(keys: Keys<'a>, settings: Settings) -> Result<Self, String> {
-        #[derive(Deserialize)]
-        struct Created {
-            #[serde(rename = "ID")]
-            id: String,
-        }
+    pub(super) async fn new(keys: Keys<'a>, settings: Settings) -> CommandResult<Self> {
         let behavior = if settings.limit == 1 { "release" } else { "delete" };
         let ttl = format!("{}s", SESSION_TTL.as_secs());
         let body = json!({"Name": settings.name, "TTL": ttl, "Behavior": behavior});
         let path = with_query("/v1/session/create", keys.flags, &[]);
-        let body = body.to_string().into();
-        let answer = keys.client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
-        let created = answer.and_then(|body| {
-            serde_json::from_slice::<Created>(&body).map_err(|e| HttpError::Body(e.to_string()))
-        });
-        let created = created.map_err(|e| format!("failed to create session: {e}"))?;
+        let created: Created =
+            put(keys.client, &path, body.to_string()).await.context("failed to create session")?;
         Ok(Self { keys, settings, session: created.id })
     }
 
@@ -178,7 +169,7 @@ impl<'a> Slot<'a> {
     ///
     /// # Errors
     /// The agent does not answer, or the keys are used for something else.
-    pub(super) async fn acquire(&self, is_over: impl Future<Output = ()>) -> Result<bool, String> {
+    pub(super) async fn acquire(&self, is_over: impl Future<Output = ()>) -> CommandResult<bool> {
         let mut is_over = pin!(is_over);
         if self.is_semaphore() {
             self.enter().await?;
@@ -189,7 +180,7 @@ impl<'a> Slot<'a> {
                 () = &mut is_over => return Ok(false),
                 entries = watch.next() => entries,
             };
-            let entries = entries.map_err(|e| format!("failed to read lock: {e}"))?;
+            let entries = entries.context("failed to read lock")?;
             let attempt = match self.is_semaphore() {
                 true => self.take_slot(&entries).await?,
                 false => self.take_lock(entries.first()).await?,
@@ -207,20 +198,20 @@ impl<'a> Slot<'a> {
         }
     }
 
-    async fn take_lock(&self, entry: Option<&Entry>) -> Result<Attempt, String> {
+    async fn take_lock(&self, entry: Option<&Entry>) -> CommandResult<Attempt> {
         if entry.is_some_and(|e| e.flags != LOCK_FLAGS) {
-            return Err("Existing key does not match lock use".to_owned());
+            return Err("Existing key does not match lock use".into());
         }
         match entry.and_then(|e| e.session.as_ref()) {
             Some(session) if *session == self.session => return Ok(Attempt::Held),
             Some(_) => return Ok(Attempt::Busy),
             None => {}
         }
-        let failed = |e| format!("failed to acquire lock: {e}");
-        if self.put_lock("acquire").await.map_err(failed)? {
+        let step = "failed to acquire lock";
+        if self.put_lock("acquire").await.context(step)? {
             return Ok(Attempt::Held);
         }
-        let (_, now) = self.read(0).await.map_err(failed)?;
+        let (_, now) = self.read(0).await.context(step)?;
         let is_held = now.iter().any(|e| e.session.is_some());
         Ok(if is_held { Attempt::Raced } else { Attempt::Delayed })
     }
@@ -260,9 +251,9 @@ impl<'a> Slot<'a> {
     ///
     /// # Errors
     /// The agent does not answer, or the keys are used for something else.
-    pub(super) async fn clean_up(&self) -> Result<bool, String> {
-        let failed = |e| format!("failed to remove lock: {e}");
-        let (_, entries) = self.read(0).await.map_err(failed)?;
+    pub(super) async fn clean_up(&self) -> CommandResult<bool> {
+        let step = "failed to remove lock";
+        let (_, entries) = self.read(0).await.context(step)?;
         let lock_key = self.lock_key();
         let Some(lock) = entries.iter().find(|e| e.key == lock_key) else { return Ok(true) };
         let is_free = match self.is_semaphore() {
@@ -273,6 +264,6 @@ impl<'a> Slot<'a> {
             return Ok(false);
         }
         let index = lock.modify_index.to_string();
-        self.keys.delete(&lock_key, &[("cas", Some(&index))]).await.map_err(failed)
+        self.keys.delete(&lock_key, &[("cas", Some(&index))]).await.context(step)
     }
 }

@@ -149,7 +149,7 @@ impl Registered {
         let (headers, body) = client.read(path, READ_TIMEOUT).await?;
         let filtered = headers.get("x-consul-results-filtered-by-acls");
         self.is_filtered |= filtered.is_some_and(|value| value == "true");
-        serde_json::from_slice(&body).map_err(|e| HttpError::Body(e.to_string()))
+        serde_json::from_slice(&body).map_err(HttpError::Body)
     }
 
     fn add(&mut self, service: Service) {

@@ -93,7 +93,7 @@ pub(super) async fn explain(
 }
 
 /// The first of these texts, and how many more there are.
-fn listed(all: impl ExactSizeIterator<Item = String>, most: usize) -> String {
+pub(super) fn listed(all: impl ExactSizeIterator<Item = String>, most: usize) -> String {
     let more = all.len().saturating_sub(most);
     let first = all.take(most).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{first} and {more} more") } else { first }

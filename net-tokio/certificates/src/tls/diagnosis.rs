@@ -34,6 +34,21 @@ pub fn words(e: &io::Error) -> String {
 /// What is wrong with a certificate whose CA this agent does not trust.
 pub const UNKNOWN_CA: &str = "is not from an authority in ca_file, or one between them is missing";
 
+/// Whether a certificate was refused because it is one of a CA.
+pub fn is_self_signed(e: &CertificateError) -> bool {
+    is_other(e, "CaUsedAsEndEntity")
+}
+
+/// Whether it was refused because its format is older than version 3.
+pub fn has_old_version(e: &CertificateError) -> bool {
+    is_other(e, "UnsupportedCertVersion")
+}
+
+/// Whether it is an error that the library knows only by its name.
+fn is_other(e: &CertificateError, name: &str) -> bool {
+    matches!(e, CertificateError::Other(OtherError(e)) if e.to_string().contains(name))
+}
+
 /// What is wrong with a certificate.
 pub(super) fn about(e: &CertificateError) -> String {
     match e {
@@ -54,14 +69,12 @@ pub(super) fn about(e: &CertificateError) -> String {
              'openssl x509 -req -sha256', or make one with 'tls cert create'"
                 .into()
         }
-        CertificateError::Other(OtherError(e)) if e.to_string().contains("CaUsedAsEndEntity") => {
+        e if is_self_signed(e) => {
             "is that of an authority, and not in ca_file; add it there, or make one with 'tls cert \
              create'"
                 .into()
         }
-        CertificateError::Other(OtherError(e))
-            if e.to_string().contains("UnsupportedCertVersion") =>
-        {
+        e if has_old_version(e) => {
             "has version 1, so an authority in ca_file must have signed it itself, with SHA-256 or \
              better; make one of version 3 with 'tls cert create'"
                 .into()

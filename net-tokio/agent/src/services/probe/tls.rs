@@ -13,12 +13,14 @@ use quorate_base::{
     request::{HandshakeError, Secure, Secured},
 };
 use quorate_catalog::services::definition::Tls;
-use quorate_certificates::tls::{Anybody, client_builder, lenient, provider, trusted_by_host};
+use quorate_certificates::tls::{
+    Anybody, client_builder, has_old_version, is_self_signed, lenient, provider, trusted_by_host,
+};
 use quorate_host::thread::spawn_blocking;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig, Error, OtherError, RootCertStore,
+    AlertDescription, CertificateError, ClientConfig, Error, RootCertStore,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier, verify_server_name},
     crypto::CryptoProvider,
     pki_types::{CertificateDer, UnixTime},
@@ -139,7 +141,7 @@ fn about_certificate(e: &CertificateError) -> String {
                 .into()
         }
         // They cannot say for which hosts they are.
-        e if is_other(e, "UnsupportedCertVersion") => {
+        e if has_old_version(e) => {
             "the certificate has an old version of the format; make one of version 3, which has \
              host names in subjectAltName"
                 .into()
@@ -179,16 +181,6 @@ fn about_certificate(e: &CertificateError) -> String {
         }
         other => format!("invalid certificate: {other}"),
     }
-}
-
-/// Whether a certificate was refused because it is one of a CA.
-fn is_self_signed(e: &CertificateError) -> bool {
-    is_other(e, "CaUsedAsEndEntity")
-}
-
-/// Whether it is an error that the library knows only by its name.
-fn is_other(e: &CertificateError, name: &str) -> bool {
-    matches!(e, CertificateError::Other(OtherError(e)) if e.to_string().contains(name))
 }
 
 /// The verifier with the certificates of this host. Reads files.
