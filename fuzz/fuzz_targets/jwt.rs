@@ -28,7 +28,7 @@ static METHOD: LazyLock<Config> = LazyLock::new(|| {
         "ListClaimMappings": { "groups": "groups" },
     }});
     let method: Method = serde_json::from_value(method).expect("a method");
-    method.config().expect("a configuration")
+    method.parse_config().expect("a configuration")
 });
 
 fuzz_target!(|data: &[u8]| {
@@ -40,6 +40,6 @@ fuzz_target!(|data: &[u8]| {
         assert!(signed.verify(&keys).is_none(), "a key is no token");
     }
     if let Config::Jwt(method) = &*METHOD {
-        let _ = method.identify(&value, 1_800_000_000);
+        let _ = method.identity(&value, 1_800_000_000);
     }
 });

@@ -8,12 +8,13 @@ pub use quorate_certificates::{fuzzing::Parser, tls::fuzz_tests::X509};
 pub use quorate_http::ACME;
 
 pub use crate::envoy::fuzz_tests::XDS;
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
 use quorate_agent::{
     rpc::message::{Asked, Replied},
     servers::Answers,
 };
+use quorate_base::task::BoxFuture;
 use quorate_http::HttpStreams;
 use store::access::Caller;
 use tokio::io::DuplexStream;
@@ -28,19 +29,11 @@ pub const REGISTRATION: [Parser; 2] =
 struct Snapshots(HttpStreams);
 
 impl Answers for Snapshots {
-    fn answer<'a>(
-        &'a self,
-        _: &'a Caller,
-        _: Asked,
-    ) -> Pin<Box<dyn Future<Output = Replied> + Send + 'a>> {
+    fn answer<'a>(&'a self, _: &'a Caller, _: Asked) -> BoxFuture<'a, Replied> {
         unreachable!("a stream has no such requests")
     }
 
-    fn serve(
-        &self,
-        stream: DuplexStream,
-        is_near: bool,
-    ) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+    fn serve(&self, stream: DuplexStream, is_near: bool) -> BoxFuture<'_, ()> {
         Box::pin(self.0.serve_snapshots(stream, is_near))
     }
 }

@@ -54,12 +54,8 @@ pub struct Extras {
     pub external: Vec<(u8, String, Bytes)>,
 }
 
-/// Without the private keys.
-impl std::fmt::Debug for Extras {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Extras").field("external", &self.external).finish_non_exhaustive()
-    }
-}
+// Without the private keys.
+crate::debug::shows!(Extras { external });
 
 /// Why a file is no snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -33,6 +33,8 @@ use crate::{
     state::migration::Fence,
 };
 
+#[doc(hidden)]
+pub use output::NoteTopic;
 pub use output::Report;
 pub use records::convert;
 

@@ -1,6 +1,8 @@
 //! Debug output that leaves out what is secret or long.
 
 /// Shows only these fields of a type.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! shows {
     ($type:ident { $($field:ident),* }) => {
         impl std::fmt::Debug for $type {

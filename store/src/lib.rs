@@ -61,3 +61,6 @@ pub mod server;
 pub mod state;
 pub mod text;
 pub mod versions;
+
+#[doc(hidden)]
+pub use encoding::hex;

@@ -8,11 +8,16 @@ mod config;
 
 use crate::{
     debug::shows,
-    text::filter::{Field, Kind},
+    text::{
+        filter::{Field, Kind},
+        reader::BodyError,
+    },
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+#[doc(hidden)]
+pub use config::ClaimError;
 pub use config::{Config, Jwt, KeySource, Kubernetes};
 
 /// A way to log in.
@@ -85,7 +90,13 @@ impl Method {
     ///
     /// # Errors
     /// What is wrong with it.
+    #[deprecated(note = "only quorate's own crates need it")]
     pub fn config(&self) -> Result<Config, String> {
+        Ok(self.parse_config()?)
+    }
+
+    #[doc(hidden)]
+    pub fn parse_config(&self) -> Result<Config, BodyError> {
         Config::parse(&self.kind, &self.config)
     }
 
@@ -96,7 +107,7 @@ impl Method {
 
     /// Somebody about whom nothing is known but that all his properties have a value.
     pub(crate) fn anybody(&self) -> Identity {
-        match self.config() {
+        match self.parse_config() {
             Ok(Config::Jwt(jwt)) => jwt.anybody(),
             _ => Identity::of_account("x", "x", "x"),
         }

@@ -70,6 +70,8 @@ mod token;
 pub use config::check_entry;
 pub use host::{EnrolledHost, HOSTS, HostRequest};
 pub use invitation::{InvitationTerms, check_name};
+#[doc(hidden)]
+pub use request::UNKNOWN_TOKEN;
 pub use request::{Manage, Managed, News, Proof, Question};
 pub(crate) use request::{Plan, PlanContext, ReplicationStatus, Then, delete, put};
 pub use route::{Right, Route};

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::text::fields::{Fault, Field, is_empty, plain_name, unsigned};
+use crate::text::reader::{BodyError, Field, is_empty, plain_name, unsigned};
 
 /// A feature of Consul's service mesh that quorate lacks. Its text says what to do instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -190,7 +190,17 @@ impl Settings {
     ///
     /// # Errors
     /// The first setting that is unknown, has a wrong value, or needs a missing feature.
-    pub fn read(self, path: &str, given: Map<String, Value>) -> Result<Map<String, Value>, Fault> {
+    #[deprecated(note = "only quorate's own crates need it")]
+    pub fn read(self, path: &str, given: Map<String, Value>) -> Result<Map<String, Value>, String> {
+        Ok(self.decode(path, given)?)
+    }
+
+    #[doc(hidden)]
+    pub fn decode(
+        self,
+        path: &str,
+        given: Map<String, Value>,
+    ) -> Result<Map<String, Value>, BodyError> {
         let mut read = Map::new();
         for (name, value) in given.into_iter().filter(|(_, value)| !value.is_null()) {
             let plain = plain_name(&name);
@@ -201,12 +211,12 @@ impl Settings {
                 Some((known, shape)) => {
                     let value = shape.read(Field { name: &place, value })?;
                     if read.insert((*known).to_owned(), value).is_some() {
-                        return Err(format!("{place} is set twice"));
+                        return Err(format!("{place} is set twice").into());
                     }
                 }
                 // Clients send all fields that they know.
                 None if is_empty(&value) => {}
-                None => return Err(format!("invalid config key {place:?}: no such setting")),
+                None => return Err(format!("invalid config key {place:?}: no such setting").into()),
             }
         }
         Ok(read)
@@ -223,9 +233,9 @@ fn block(field: Field<'_>) -> Field<'_> {
 }
 
 impl Shape {
-    fn read(self, field: Field<'_>) -> Result<Value, Fault> {
+    fn read(self, field: Field<'_>) -> Result<Value, BodyError> {
         let name = field.name;
-        let lacks = |feature: Unsupported| Err(format!("{name}: {feature}"));
+        let lacks = |feature: Unsupported| Err(format!("{name}: {feature}").into());
         match self {
             Opaque => Ok(field.value),
             Flag => {
@@ -237,7 +247,8 @@ impl Shape {
                 let written = field.value.as_str().and_then(|text| text.parse().ok());
                 let number = written.or_else(|| unsigned(field.value.as_number()?));
                 let number = number.filter(|number| *number <= max).map(Value::from);
-                number.ok_or_else(|| format!("{name} must be a whole number from 0 to {max}"))
+                number
+                    .ok_or_else(|| format!("{name} must be a whole number from 0 to {max}").into())
             }
             Pairs => {
                 let mut pairs = block(field).object()?;
@@ -257,21 +268,25 @@ impl Shape {
             }
             Needs(_) if is_empty(&field.value) => Ok(field.value),
             Needs(feature) => lacks(feature),
-            Object(settings) => Ok(settings.read(name, block(field).object()?)?.into()),
+            Object(settings) => Ok(settings.decode(name, block(field).object()?)?.into()),
             List(settings) => {
                 let items = match field.value {
                     Value::Object(only) => vec![only],
                     _ => field.objects()?,
                 };
-                items.into_iter().map(|item| Ok(Value::from(settings.read(name, item)?))).collect()
+                items
+                    .into_iter()
+                    .map(|item| Ok(Value::from(settings.decode(name, item)?)))
+                    .collect()
             }
             Text | FileMode | Choice(_) | Either(..) | Namespace => {
                 let text = field.text()?.unwrap_or_default();
-                let choose = |words: &[&str]| format!("{name} must be {}", words.join(" or "));
+                let choose =
+                    |words: &[&str]| format!("{name} must be {}", words.join(" or ")).into();
                 match self {
                     _ if text.is_empty() => {}
                     FileMode if u32::from_str_radix(&text, 8).is_err() => {
-                        return Err(format!("{name} must be octal, such as \"0660\""));
+                        return Err(format!("{name} must be octal, such as \"0660\"").into());
                     }
                     Choice(words) if !words.contains(&&*text) => return Err(choose(words)),
                     Either(_, missing, feature) if text == missing => return lacks(feature),

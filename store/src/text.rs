@@ -2,7 +2,7 @@
 //!
 //! - [`hcl`] and [`json`] read configuration files and policies. Both return a [`Tree`], and share
 //!   the scanner.
-//! - [`fields`] reads what programs send.
+//! - `reader` reads what programs send, and [`fields`] is its public part.
 //! - [`filter`] is the language of their `?filter=`, and [`pattern`] compiles regular expressions.
 //! - [`duration`] reads and writes times such as `1m30s`.
 //!
@@ -14,6 +14,8 @@ pub mod filter;
 pub mod hcl;
 pub mod json;
 pub mod pattern;
+#[doc(hidden)]
+pub mod reader;
 
 use serde_json::{Map, Value};
 

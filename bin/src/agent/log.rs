@@ -4,11 +4,11 @@
 
 use std::{
     io::{self, Write},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use net_tokio::http::LogSource;
-use quorate_host::clock;
+use quorate_host::{clock, sync::Lock as _};
 use tracing::{level_filters::LevelFilter, warn};
 use tracing_subscriber::{
     Layer, Registry, filter::Targets, fmt::MakeWriter, layer::SubscriberExt, reload,
@@ -42,7 +42,7 @@ impl Sink {
     /// The file cannot be opened. The old one stays in use.
     pub(super) fn reopen(&self) -> io::Result<bool> {
         let Some(file) = &self.file else { return Ok(false) };
-        file.lock().unwrap_or_else(PoisonError::into_inner).reopen().map(|()| true)
+        file.locked().reopen().map(|()| true)
     }
 
     /// Changes the log level of the running agent.
@@ -66,7 +66,7 @@ impl Sink {
 /// not stop the agent.
 fn write(text: &[u8], file: Option<&Mutex<LogFile>>) {
     if let Some(file) = file {
-        let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = file.locked();
         file.write(text, clock::now());
     }
     let mut out = io::stdout().lock();

@@ -1,10 +1,11 @@
 //! The log for clients of `agent/monitor`. Each of them chooses its level, whatever the level of
 //! the agent's own log is.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use hyper::body::Bytes;
 use net_tokio::http::{LogRequest, LogSource};
+use quorate_host::sync::Lock as _;
 use tokio::sync::{mpsc, watch};
 use tracing::{Event, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{Layer, Registry, filter::Targets, layer::Context, reload};
@@ -40,7 +41,7 @@ impl Monitor {
     /// Changes the list of clients, and the filter with it.
     fn change(&self, change: impl FnOnce(&mut Vec<Listener>)) {
         let level = {
-            let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut listeners = self.listeners.locked();
             change(&mut listeners);
             let levels = listeners.iter().map(|l| LevelFilter::from_level(l.request.level));
             levels.max()
@@ -85,7 +86,7 @@ async fn report_gaps(lines: &mpsc::Sender<Bytes>, mut missed: watch::Receiver<u6
 impl<S: Subscriber> Layer<S> for Monitor {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let meta = event.metadata();
-        let listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        let listeners = self.listeners.locked();
         for l in listeners.iter().filter(|l| l.filter.would_enable(meta.target(), meta.level())) {
             if l.lines.try_send(line(event, l.request.json).into()).is_err() {
                 l.missed.send_modify(|count| *count += 1);

@@ -4,10 +4,13 @@ use std::{
     io,
     path::{Path, PathBuf},
     process,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
-use quorate_host::net::unix::{UnixDatagram, connect_datagram as connect};
+use quorate_host::{
+    net::unix::{UnixDatagram, connect_datagram as connect},
+    sync::Lock as _,
+};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::{Layer, layer::Context};
 
@@ -44,11 +47,11 @@ impl Syslog {
 
     /// Whether a daemon has listened.
     pub(super) fn is_connected(&self) -> bool {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).socket.is_some()
+        self.state.locked().socket.is_some()
     }
 
     fn send(&self, level: Level, text: &str) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.locked();
         if state.lost > 0 {
             let note = format!("agent: log lines missing here: count={}", state.lost);
             if self.send_line(&mut state, Level::WARN, &note).is_ok() {

@@ -82,8 +82,7 @@ impl Endpoint {
     /// in Consul's messages.
     pub(crate) fn authority(&self) -> String {
         match self {
-            Self::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),
-            Self::Tcp { host, port } => format!("{host}:{port}"),
+            Self::Tcp { host, port } => net_tokio::proxy::plan::join(host, *port),
             Self::Unix(path) => escape(&path.to_string_lossy()),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, process::ExitCode};
 
-use serde::Deserialize;
+use net_tokio::http::responses::Bootstrap;
 
 use super::{
     error::{CommandResult, Context as _},
@@ -14,33 +14,12 @@ use crate::{output, text::table};
 /// Exit code while there is no quorum.
 const EXIT_NO_QUORUM: u8 = 2;
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Voter {
-    #[serde(rename = "ID")]
-    id: String,
-    node: String,
-    address: String,
-    status: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Status {
-    state: String,
-    expect: u8,
-    in_contact: Vec<String>,
-    missing: usize,
-    awaited: Vec<String>,
-    #[serde(rename = "ClusterID")]
-    cluster_id: String,
-    voter: bool,
-    voters: Vec<Voter>,
-}
-
 /// Prints the status. The exit code is 2 while there is no quorum.
 pub(super) async fn command(client: &Client) -> CommandResult {
-    match get::<Status>(client, "/v1/operator/bootstrap").await.context("Error querying agent")? {
+    match get::<Bootstrap>(client, "/v1/operator/bootstrap")
+        .await
+        .context("Error querying agent")?
+    {
         s if s.cluster_id.is_empty() => {
             output::print(&text(&s));
             Ok(ExitCode::from(EXIT_NO_QUORUM))
@@ -49,7 +28,7 @@ pub(super) async fn command(client: &Client) -> CommandResult {
     }
 }
 
-fn text(s: &Status) -> String {
+fn text(s: &Bootstrap) -> String {
     let mut out = String::new();
     let mut row = |name: &str, value: &str| {
         let _ = writeln!(out, "{name:<12} {value}");
@@ -88,7 +67,7 @@ fn text(s: &Status) -> String {
 mod tests {
     use super::*;
 
-    fn status(json: &str) -> Status {
+    fn status(json: &str) -> Bootstrap {
         serde_json::from_str(json).unwrap()
     }
 

@@ -34,14 +34,17 @@ use net_tokio::{
     http::HttpStreams,
     proxy::PortOwners,
 };
-use quorate_host::net::{TcpStream, unix};
+use quorate_host::{
+    fs::File,
+    net::{TcpStream, unix},
+};
 use tokio::{
     io::duplex,
     time::{Instant, timeout},
 };
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError};
 
-use super::{addr::Endpoint, user_file::UserFile};
+use super::{addr::Endpoint, user_file};
 use crate::text::printable;
 
 /// Largest accepted answer. Snapshots are not limited.
@@ -403,7 +406,7 @@ fn whole(body: Bytes) -> Content {
 /// A file as the body of a request.
 #[derive(Debug)]
 pub(crate) struct FileBody {
-    file: UserFile,
+    file: File,
     /// Its size in bytes. `None`: it is a pipe.
     size: Option<u64>,
     /// Number of bytes that were read.
@@ -412,8 +415,8 @@ pub(crate) struct FileBody {
 
 impl FileBody {
     /// Begins at the current place.
-    pub(crate) fn new(file: UserFile) -> Self {
-        let size = file.size();
+    pub(crate) fn new(file: File) -> Self {
+        let size = user_file::size(&file);
         Self { file, size, sent: Arc::default() }
     }
 }

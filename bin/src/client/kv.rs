@@ -12,7 +12,7 @@ use super::{
     http::Client,
     keys::{Entry, Keys, ON, cannot_open},
     request::CHANGE_TIMEOUT,
-    user_file::UserFile,
+    user_file,
 };
 use crate::{cli::parse::Parsed, output};
 
@@ -52,7 +52,7 @@ pub(super) fn data_up_to(argument: &str, limit: u64) -> CommandResult<Vec<u8>> {
         return read.context("Error! Failed to read stdin");
     }
     let Some(path) = argument.strip_prefix('@') else { return Ok(argument.into()) };
-    let read = UserFile::open(path).and_then(|file| read_limited(file, limit));
+    let read = user_file::open(path).and_then(|file| read_limited(file, limit));
     read.map_err(|e| cannot_open(path, &e)).context("Error! Failed to read file")
 }
 

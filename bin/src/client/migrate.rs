@@ -258,7 +258,7 @@ async fn change(client: &Client, step: Step, path: &str) -> Result {
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
             // While copies stall, only a start makes a new token known.
             Err(MigrateError::Http(HttpError::Status { code: 403, body }))
-                if body.contains("ACL not found") => {}
+                if body.contains(store::manage::UNKNOWN_TOKEN) => {}
             other => drop(other?),
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use hyper::Method;
-use serde::Deserialize;
+use net_tokio::http::responses::{Configuration, Server};
 use tokio::time::sleep;
 
 use super::{
@@ -19,24 +19,6 @@ use super::{
 use crate::{cli::parse::Parsed, output, text::table};
 
 const CONFIGURATION: &str = "/v1/operator/raft/configuration";
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Server {
-    #[serde(rename = "ID")]
-    id: String,
-    node: String,
-    address: String,
-    leader: bool,
-    voter: bool,
-    protocol_version: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Configuration {
-    servers: Vec<Server>,
-}
 
 /// Lists the servers.
 pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {

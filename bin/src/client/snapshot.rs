@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{self, BufReader, Read},
+    io::{self, BufReader, Read, Write as _},
     ops::ControlFlow,
     path::{Path, PathBuf},
     sync::mpsc::sync_channel,
@@ -13,7 +13,7 @@ use std::{
 
 use hyper::{Method, body::Bytes};
 use quorate_core::catalog::RecordKind;
-use quorate_host::fs;
+use quorate_host::fs::{self, File};
 use store::{
     access::NOBODY,
     archive::{Extras, Joined},
@@ -27,7 +27,7 @@ use super::{
     http::{Client, FileBody, HttpError},
     keys::cannot_open,
     request::{READ_TIMEOUT, with_query},
-    user_file::UserFile,
+    user_file,
 };
 use crate::{cli::parse::Parsed, output};
 
@@ -95,9 +95,9 @@ fn file(p: &Parsed) -> CommandResult<&str> {
 }
 
 /// Opens the file in the only argument.
-fn open(p: &Parsed) -> CommandResult<UserFile> {
+fn open(p: &Parsed) -> CommandResult<File> {
     let path = file(p)?;
-    UserFile::open(path).map_err(|e| cannot_open(path, &e)).context("Error opening snapshot file")
+    user_file::open(path).map_err(|e| cannot_open(path, &e)).context("Error opening snapshot file")
 }
 
 /// What a snapshot contains. Reads it to its end.
@@ -161,7 +161,7 @@ pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print("Restored snapshot\n"))
 }
 
-async fn upload(p: &Parsed, client: &Client, file: UserFile) -> CommandResult<()> {
+async fn upload(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
     let sent = client.upload(&with_query(PATH, p, &[]), FileBody::new(file), TIMEOUT).await;
     let notes = sent.context("Error restoring snapshot")?;
     output::note(differences(String::from_utf8_lossy(&notes).lines()).trim_start());
@@ -173,7 +173,7 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
     matches!(own, Err(HttpError::Status { code: 403, .. }))
 }
 
-async fn restore_with_token(p: &Parsed, client: &Client, file: UserFile) -> CommandResult<()> {
+async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
     upload(p, client, file).await?;
     // The leader creates an initial management token again.
     let stays_gone = async {
@@ -192,9 +192,9 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: UserFile) -> Comm
 
 /// Restores with the first token of new servers. It can be created only once, so it is shown
 /// unless the tokens of the snapshot have replaced it.
-async fn restore_new(p: &Parsed, client: &Client, mut file: UserFile) -> CommandResult<()> {
+async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResult<()> {
     // A pipe can be read only once.
-    if file.size().is_some() {
+    if user_file::size(&file).is_some() {
         verified(BufReader::new(&mut file))?;
         file.rewind().context("Error reading snapshot file")?;
     }
@@ -249,7 +249,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
 
 /// A file that only its owner can read. The old one stays as it is until [`SnapshotFile::finish`].
 struct SnapshotFile {
-    file: UserFile,
+    file: File,
     /// The name until it is complete, and the one after that. `None`: it is a pipe or a device,
     /// such as /dev/stdout.
     names: Option<(PathBuf, PathBuf)>,
@@ -258,11 +258,11 @@ struct SnapshotFile {
 impl SnapshotFile {
     fn create(path: &Path) -> io::Result<Self> {
         if fs::metadata(path).is_ok_and(|m| !m.is_file && !m.is_dir) {
-            return Ok(Self { file: UserFile::open_device(path)?, names: None });
+            return Ok(Self { file: user_file::open_device(path)?, names: None });
         }
         let mut new = path.as_os_str().to_owned();
         new.push(format!(".{}.tmp", std::process::id()));
-        let file = UserFile::create_private(new.as_ref())?;
+        let file = user_file::create_private(new.as_ref())?;
         Ok(Self { file, names: Some((new.into(), path.to_owned())) })
     }
 
@@ -271,7 +271,7 @@ impl SnapshotFile {
         self.file.sync_all()?;
         fs::rename(new, path)?;
         let directory = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        fs::File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
         self.names = None;
         Ok(())
     }

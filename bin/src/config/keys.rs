@@ -31,7 +31,7 @@ pub(crate) fn find(path: &str) -> Option<Key<Settings>> {
     };
     let protected = || named(PROTECTION, KeyBinding::Protection);
     let idle = || IGNORED.iter().find_map(|idle| named(idle.keys, KeyBinding::Idle(idle)));
-    used.or_else(|| named(SECTIONS, KeyBinding::Section)).or_else(protected).or_else(idle)
+    used.or_else(|| named(&SECTIONS, KeyBinding::Section)).or_else(protected).or_else(idle)
 }
 
 /// The full names of all keys.

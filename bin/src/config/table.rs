@@ -5,6 +5,8 @@
 //! A setting that needs no further check goes to the part that uses it, through
 //! [`Settings::agent`](super::settings::Settings::agent). `plan` computes the others.
 
+use std::{collections::BTreeSet, sync::LazyLock};
+
 use super::{
     ca, certificate, entries,
     key::{
@@ -522,34 +524,13 @@ pub(super) const OTHER_NAMES: &[(&str, &str)] = &[
 ];
 
 /// Objects whose keys are in these tables.
-pub(super) const SECTIONS: &[&str] = &[
-    "acl",
-    "acl.tokens",
-    "addresses",
-    "auto_config",
-    "auto_encrypt",
-    "autopilot",
-    "config_entries",
-    "connect",
-    "dns_config",
-    "dns_config.soa",
-    "docker",
-    "enrollment",
-    "gossip_wan",
-    "http_config",
-    "limits",
-    "nomad",
-    "ports",
-    "snapshots",
-    "telemetry",
-    "tls",
-    "tls.defaults",
-    "tls.grpc",
-    "tls.https",
-    "tls.internal_rpc",
-    "ui_config",
-    "unix_sockets",
-];
+pub(super) static SECTIONS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    let keys = SETTINGS.iter().chain(TLS.as_flattened()).map(|key| key.path);
+    let keys =
+        keys.chain(OTHER_NAMES.iter().map(|(name, _)| *name)).chain(PROTECTION.iter().copied());
+    let all = keys.flat_map(|key| key.match_indices('.').map(|(at, _)| &key[..at]));
+    BTreeSet::from_iter(all).into_iter().collect()
+});
 
 /// Settings that restrict access or protect data in Consul, and that quorate does not have. The
 /// agent refuses to start with one of them, unless its value turns it off.

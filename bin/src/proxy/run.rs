@@ -2,13 +2,7 @@
 //! has ended.
 
 use std::{
-    collections::BTreeMap,
-    future::pending,
-    io,
-    path::Path,
-    pin::Pin,
-    sync::{Arc, PoisonError},
-    time::Duration,
+    collections::BTreeMap, future::pending, io, path::Path, pin::Pin, sync::Arc, time::Duration,
 };
 
 use hyper::Method;
@@ -24,6 +18,7 @@ use quorate_host::{
     net::unix::UnixStream,
     process::{Signal, Signals},
     service::NotifyState,
+    sync::Lock as _,
     system::{Feature, lacks},
 };
 use tokio::{
@@ -235,7 +230,7 @@ impl RunningProxy<'_> {
 
     fn update(&mut self) {
         self.shared.destinations.tidy();
-        let mut callers = self.shared.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut callers = self.shared.callers.locked();
         let Some(wanted) = &*self.changes.borrow_and_update() else { return };
         for line in callers.learn(&self.shared.proxy.setup()) {
             self.shared.proxy.warn(line);
@@ -253,8 +248,7 @@ impl RunningProxy<'_> {
             Ok(copies) => copies,
             Err(e) => return Box::pin(async { Err(e) }),
         };
-        let holders =
-            self.shared.callers.lock().unwrap_or_else(PoisonError::into_inner).holders.clone();
+        let holders = self.shared.callers.locked().holders.clone();
         let (destinations, has_prepared) =
             (self.shared.destinations.known(), self.listeners.has_prepared);
         let port_owners = self.shared.proxy.port_owners().all().clone();

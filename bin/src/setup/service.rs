@@ -19,7 +19,7 @@ use crate::{
     client::{
         addr::Endpoint,
         http::{Client, FileBody},
-        user_file::UserFile,
+        user_file,
     },
     config::{
         layout::{self, CONFIG_DIR, DIR_VARIABLE, MANAGEMENT_TOKEN},
@@ -141,7 +141,7 @@ impl Service {
     /// Replaces the data of a new cluster. The agent then creates its own tokens again.
     pub(super) async fn restore(&self, snapshot: &Path) -> Result {
         let client = self.management.as_ref().unwrap_or(&self.host);
-        let file = UserFile::open(snapshot).map_err(file_error(snapshot))?;
+        let file = user_file::open(snapshot).map_err(file_error(snapshot))?;
         let sent = client.upload("/v1/snapshot", FileBody::new(file), UPLOAD_TIMEOUT).await;
         let failed =
             |e| format!("the snapshot is not restored: {e}; run 'quorate snapshot restore'");

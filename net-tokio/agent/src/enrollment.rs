@@ -8,7 +8,7 @@
 mod client;
 mod token;
 
-use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_base::{task::Task, text::key_bytes};
 use quorate_catalog::view::View;
@@ -62,12 +62,8 @@ impl EnrollmentConfig {
     }
 }
 
-/// Without the secret.
-impl fmt::Debug for EnrollmentConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EnrollmentConfig").field("servers", &self.servers).finish_non_exhaustive()
-    }
-}
+// Without the secret.
+store::shows!(EnrollmentConfig { servers });
 
 /// Starts the tasks of an enrolled agent. The first server enrolls itself, with the initial
 /// management token.

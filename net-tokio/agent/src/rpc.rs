@@ -10,7 +10,7 @@
 //! - `failures` remembers why connections fail.
 
 pub(crate) mod enroll;
-mod failures;
+pub(crate) mod failures;
 pub mod keys;
 pub(crate) mod link;
 pub mod message;

@@ -40,25 +40,24 @@ mod tests;
 mod trust;
 
 use std::{
-    fmt,
-    pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
+use quorate_base::task::BoxFuture;
 use quorate_catalog::view::View;
 use quorate_certificates::service;
 use quorate_core::{ClusterId, NodeId};
-use quorate_host::random;
+use quorate_host::{random, sync::Lock as _};
 use store::{
     access::Caller,
     client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
     manage::{
-        Manage, Managed, Proof, Question,
+        Manage, Managed, Proof, Question, UNKNOWN_TOKEN,
         ops::{Operation, Refusal},
     },
     replica::{Ack, Position},
@@ -75,7 +74,7 @@ use crate::{
     rpc::{keys::Keys, remote::Links},
 };
 use login::Logins;
-use replication::{PrimaryState, UNKNOWN_TOKEN};
+use replication::PrimaryState;
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
 pub use server::{NODE_CHECK, StoreParts, StoreServer};
@@ -161,11 +160,7 @@ pub struct Store {
     pub stats: Arc<StoreStats>,
 }
 
-impl fmt::Debug for Store {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store").finish_non_exhaustive()
-    }
-}
+store::shows!(Store {});
 
 impl Store {
     /// `server`: the way to the one in this process, for which [`start`] gets the other side.
@@ -203,14 +198,14 @@ impl Store {
     /// Sets what the server in this process can confirm. It must be set before a packet leaves that
     /// says something else.
     fn set_ack(&self, ack: Option<Ack>) {
-        *self.ack.lock().unwrap_or_else(PoisonError::into_inner) = ack;
+        *self.ack.locked() = ack;
     }
 
     /// Copies the replica of the server in this process, once it has caught up with a leader. No
     /// ACL applies, so this is no request that a client could send. `None`: a later call waits.
     pub(crate) async fn copy_replica(&self) -> Option<ReplicaCopy> {
         let (request, copy) = oneshot::channel();
-        *self.copy_request.lock().unwrap_or_else(PoisonError::into_inner) = Some(request);
+        *self.copy_request.locked() = Some(request);
         copy.await.ok()
     }
 
@@ -330,7 +325,7 @@ impl Store {
         asked: Box<Manage>,
         caller: Caller,
         attempt: Option<Attempt>,
-    ) -> Pin<Box<dyn Future<Output = Option<Response>> + Send + '_>> {
+    ) -> BoxFuture<'_, Option<Response>> {
         Box::pin(async move {
             if let Some(primary) = self.primary_for(&asked) {
                 return Some(self.forward_change(&caller, &primary, &asked).await);

@@ -24,7 +24,7 @@ mod tests;
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -34,6 +34,7 @@ use arc_swap::ArcSwap;
 use quorate_base::{persist::set_aside, task::Task};
 use quorate_catalog::{services::output::shorten, view::View};
 use quorate_certificates::tls::Certificates;
+use quorate_host::sync::Lock as _;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -146,7 +147,7 @@ impl Local {
     /// The services and checks. Keep the guard only for a moment.
     pub fn registry(&self) -> MutexGuard<'_, Registry> {
         // Each change of the registry is complete before code runs that may panic.
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.locked()
     }
 
     /// Signals each change.

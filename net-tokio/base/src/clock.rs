@@ -12,6 +12,13 @@ pub fn date_and_time(since_epoch: Duration) -> (String, String) {
     (time.strftime("%Y-%m-%d").to_string(), time.strftime("%H:%M:%S").to_string())
 }
 
+/// Formats seconds since 1970 as `2020-11-23T22:05:09Z`.
+#[doc(hidden)]
+pub fn timestamp(seconds: u64) -> String {
+    let (date, time) = date_and_time(Duration::from_secs(seconds));
+    format!("{date}T{time}Z")
+}
+
 /// A monotonic clock.
 pub trait Clock: Clone + Send + Sync + 'static {
     /// The current time. It never goes back.

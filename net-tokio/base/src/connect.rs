@@ -4,12 +4,14 @@
 //! next address is tried after [`HEAD_START`], while the first one can still answer (RFC 8305).
 //! Everything that connects by name does it here.
 
-use std::{collections::VecDeque, error::Error, io, net::SocketAddr, pin::Pin, time::Duration};
+use std::{collections::VecDeque, error::Error, io, net::SocketAddr, time::Duration};
 
 use quorate_catalog::url::{UrlError, host_and_port};
 use quorate_host::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::rustls;
+
+use crate::task::BoxFuture;
 
 /// Time for which an address is tried alone.
 pub const HEAD_START: Duration = Duration::from_millis(250);
@@ -93,7 +95,7 @@ fn taking_turns(addrs: Vec<SocketAddr>) -> Vec<SocketAddr> {
 }
 
 /// The result of the first attempt that succeeds, or the errors in the order of the addresses.
-type First<'a, T, E> = Pin<Box<dyn Future<Output = Result<T, Vec<E>>> + Send + 'a>>;
+type First<'a, T, E> = BoxFuture<'a, Result<T, Vec<E>>>;
 
 /// Tries the addresses: the next one when the one before has failed, or after [`HEAD_START`].
 pub fn first<'a, T, E, F>(

@@ -5,10 +5,12 @@ use std::{
     collections::HashMap,
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
 };
+
+use quorate_host::sync::Lock as _;
 
 /// Maximum number of connections from one remote address, as in Consul. Loopback addresses have no
 /// limit of their own, because all programs on this host share them.
@@ -53,7 +55,7 @@ impl ConnectionLimit {
     /// be closed at once.
     pub fn admit(&self, from: IpAddr) -> Option<Permit> {
         let from = from.to_canonical();
-        let mut open = lock(&self.open);
+        let mut open = self.open.locked();
         let here = open.by_address.get(&from).copied().unwrap_or(0);
         if open.total >= self.total || (here >= self.per_address && !from.is_loopback()) {
             return None;
@@ -67,7 +69,7 @@ impl ConnectionLimit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut open = lock(&self.open);
+        let mut open = self.open.locked();
         open.total -= 1;
         if let Some(here) = open.by_address.get_mut(&self.from) {
             *here -= 1;
@@ -76,10 +78,6 @@ impl Drop for Permit {
             }
         }
     }
-}
-
-fn lock(open: &Mutex<Open>) -> MutexGuard<'_, Open> {
-    open.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The number of open connections, wherever they come from. Clones share it.
@@ -132,8 +130,8 @@ mod tests {
         held.pop();
         assert!(limit.admit(greedy).is_some());
         drop((held, others));
-        assert!(lock(&limit.open).by_address.is_empty());
-        assert_eq!(lock(&limit.open).total, 0);
+        assert!(limit.open.locked().by_address.is_empty());
+        assert_eq!(limit.open.locked().total, 0);
     }
 
     #[test]

@@ -10,7 +10,7 @@ mod proxy;
 mod tests;
 mod write_first;
 
-use std::{io, pin::Pin, sync::Arc};
+use std::{io, sync::Arc};
 
 use http_body_util::Full;
 use hyper::{
@@ -32,7 +32,7 @@ use self::{
 };
 use crate::{
     connect::{Limit, is_closed, words},
-    task::Task,
+    task::{BoxFuture, Task},
     transport::Duplex,
 };
 
@@ -113,8 +113,7 @@ pub trait Secure: Sync {
 
 /// Becomes the answer to a request. The type of the future is hidden, because the compiler limits
 /// how deeply types are nested.
-type Sending<'a> =
-    Pin<Box<dyn Future<Output = Result<(Response<Incoming>, Task), SendError>> + Send + 'a>>;
+type Sending<'a> = BoxFuture<'a, Result<(Response<Incoming>, Task), SendError>>;
 
 /// Sends a request, and follows redirects. The body arrives while the task runs.
 ///

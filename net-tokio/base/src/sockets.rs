@@ -1,13 +1,8 @@
 //! Waits for ports that other programs use. The sockets themselves are in [`quorate_host::net`].
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, sync::Mutex, time::Duration};
 
-use quorate_host::process::ProcessLocal;
+use quorate_host::{process::ProcessLocal, sync::Lock as _};
 use tokio::time::sleep;
 
 pub use quorate_host::net::{DatagramSocket, Received, bind_tcp};
@@ -21,12 +16,12 @@ static RESERVED: ProcessLocal<Mutex<Vec<SocketAddr>>> = ProcessLocal::new();
 /// Leaves these addresses to another program, even while it restarts. Until the list is empty
 /// again, [`bind_when_free`] waits.
 pub fn reserve(addrs: Vec<SocketAddr>) {
-    *RESERVED.get().lock().unwrap_or_else(PoisonError::into_inner) = addrs;
+    *RESERVED.get().locked() = addrs;
 }
 
 /// What [`reserve`] has got.
 pub fn reserved() -> Vec<SocketAddr> {
-    RESERVED.get().lock().unwrap_or_else(PoisonError::into_inner).clone()
+    RESERVED.get().locked().clone()
 }
 
 /// Waits until no other program uses the port, and binds a socket.

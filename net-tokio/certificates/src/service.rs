@@ -19,10 +19,6 @@ use crate::tls::{
     signer::{is_self_issued, key_id, parse},
 };
 
-const fn life(ms: u64) -> Duration {
-    Duration::from_millis(ms)
-}
-
 /// The name of a service in its certificate, as in Consul.
 pub fn uri(trust_domain: &str, datacenter: &str, service: &str) -> String {
     format!("spiffe://{trust_domain}/ns/default/dc/{datacenter}/svc/{service}")
@@ -49,7 +45,7 @@ fn new_root(order: &Order, domain: &str) -> Result<Root, CaError> {
         None => format!("{}.consul", order.id),
     };
     let (certificate, key) = match given.0.as_str() {
-        "" => create(&order.id, &trust_domain, life(order.lifetimes.0))?,
+        "" => create(&order.id, &trust_domain, Duration::from_millis(order.lifetimes.0))?,
         _ => given.clone(),
     };
     let signer = CaSigner::from_pem(&certificate, &key)?;
@@ -148,7 +144,11 @@ fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String,
     let signer = CaSigner::from_pem(&root.certificate, &root.key)?;
     let (now, mut chain) = (clock::now(), intermediates(root, &signer));
     let is_acme = !leaf.names.is_empty();
-    let wanted = life(if is_acme { acme_life(order.lifetimes.1) } else { order.lifetimes.1 });
+    let wanted = Duration::from_millis(if is_acme {
+        acme_life(order.lifetimes.1)
+    } else {
+        order.lifetimes.1
+    });
     let life = wanted.min(end_of(&signer)?.duration_since(now).unwrap_or_default());
     let params = match is_acme {
         true => for_acme(leaf, order, life),

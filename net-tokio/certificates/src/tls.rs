@@ -21,13 +21,15 @@ use std::{
     fmt,
     net::IpAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use quorate_base::transport::Duplex;
-use quorate_host::{clock, net::TcpStream, process::ProcessLocal, thread::spawn_blocking};
+use quorate_host::{
+    clock, net::TcpStream, process::ProcessLocal, sync::Lock as _, thread::spawn_blocking,
+};
 use tokio::{sync::Notify, time::timeout};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector,
@@ -228,20 +230,16 @@ impl Certificates {
 
     /// Also accepts what these CAs of another datacenter have signed.
     pub async fn trust(self: &Arc<Self>, datacenter: &str, cas: String) {
-        if self.others().get(datacenter) == Some(&cas) {
+        if self.others.locked().get(datacenter) == Some(&cas) {
             return;
         }
-        self.others().insert(datacenter.to_owned(), cas);
-        let (same, others) = (Arc::clone(self), self.others().clone());
+        self.others.locked().insert(datacenter.to_owned(), cas);
+        let (same, others) = (Arc::clone(self), self.others.locked().clone());
         let new = spawn_blocking(move || Loaded::new(&same.settings, &others));
         // If the files do not fit together now, they are read again later.
         if let Ok(Ok(new)) = new.await {
             self.loaded.store(Arc::new(new));
         }
-    }
-
-    fn others(&self) -> MutexGuard<'_, Others> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What the operator wants.
@@ -286,7 +284,7 @@ impl Certificates {
             let _ = timeout(FILE_POLL_INTERVAL, requested).await;
             requested = Box::pin(reread.notified());
             let same = Arc::clone(&self);
-            let others = self.others().clone();
+            let others = self.others.locked().clone();
             let known = others.clone();
             let read = move || Files::read(&same.settings, &known).map(|files| files.bytes);
             let Ok(read) = spawn_blocking(read).await else { continue };

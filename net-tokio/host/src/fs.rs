@@ -53,6 +53,13 @@ enum Inner {
     Simulated(Box<dyn simulated::File>, AtomicU64),
 }
 
+#[doc(hidden)]
+impl From<std::fs::File> for File {
+    fn from(file: std::fs::File) -> Self {
+        Self(Inner::Os(file))
+    }
+}
+
 impl File {
     /// Opens a file for reading, or a directory for [`File::sync_all`].
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {

@@ -11,7 +11,7 @@
 //! - [`system`] describes the operating system, and [`user`] has its accounts.
 //! - [`clock`] is the wall clock, and [`random`] has random bytes.
 //! - `sys` has a module for each operating system. No other code knows which one it runs on.
-//! - `types` has what all of them take and return.
+//! - `types` has what all of them take and return, and `sync` locks mutexes.
 //! - [`simulated`] is what a simulator implements.
 #![deny(unsafe_code)]
 
@@ -22,6 +22,8 @@ pub mod process;
 pub mod random;
 pub mod service;
 pub mod simulated;
+#[doc(hidden)]
+pub mod sync;
 #[allow(unsafe_code, reason = "system calls")]
 mod sys;
 pub mod system;

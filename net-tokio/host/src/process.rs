@@ -4,7 +4,7 @@
 use std::{
     ffi::OsString,
     io::{self, Write as _},
-    sync::{Arc, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use tokio::{
@@ -22,6 +22,7 @@ pub use crate::{
 };
 use crate::{
     simulated::{current, require_os},
+    sync::Lock as _,
     sys, user,
 };
 
@@ -142,7 +143,7 @@ impl<T: Default + Send + Sync + 'static> ProcessLocal<T> {
     /// The value of this process.
     pub fn get(&'static self) -> Arc<T> {
         let Some(host) = current() else { return Arc::clone(self.0.get_or_init(Arc::default)) };
-        let mut locals = host.locals().lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locals = host.locals().locked();
         let key = std::ptr::from_ref(self).addr();
         let value = locals.entry(key).or_insert_with(|| Arc::new(T::default()));
         Arc::clone(value).downcast().expect("each static has one type")

@@ -4,7 +4,7 @@
 use std::{
     io,
     pin::{Pin, pin},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll, Wake, Waker, ready},
     thread::{self, Builder, Thread},
     time::Duration,
@@ -16,8 +16,11 @@ use tokio::{
     task::{JoinError, JoinHandle},
 };
 
-use crate::simulated::{current, require_os};
 pub use crate::sys::BLOCKING_THREADS;
+use crate::{
+    simulated::{current, require_os},
+    sync::Lock as _,
+};
 
 /// A task whose type is erased, so that the code that spawns it is compiled only once.
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -41,7 +44,7 @@ impl<T> Future for Blocking<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         ready!(Pin::new(&mut self.task).poll(cx))?;
-        let result = self.result.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let result = self.result.locked().take();
         Poll::Ready(Ok(result.expect("finished work has left its result")))
     }
 }
@@ -77,7 +80,7 @@ fn keeping_result<T: Send + 'static>(
     let slot = Arc::clone(&result);
     let work = move || {
         let done = work();
-        *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(done);
+        *slot.locked() = Some(done);
     };
     (Box::new(work), result)
 }

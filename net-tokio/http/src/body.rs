@@ -1,24 +1,24 @@
 //! Reads the fields of JSON in request bodies.
 
 use serde_json::{Map, Value};
-use store::text::fields;
+use store::text::reader;
 
 use crate::error::ApiError;
 
-pub(super) use store::text::fields::{Fault, Field, each, is_empty};
+pub(super) use store::text::reader::{BodyError, Field, each, is_empty};
 
 /// The object in a body.
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
-    fields::object(body).map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))
+    reader::object(body).map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))
 }
 
 /// Reads the fields of a body. `take` gets the names in lower case without underscores, and returns
 /// whether it knows the field.
 pub(super) fn read(
     body: &[u8],
-    take: impl FnMut(&str, Field<'_>) -> Result<bool, Fault>,
+    take: impl FnMut(&str, Field<'_>) -> Result<bool, BodyError>,
 ) -> Result<(), ApiError> {
-    each(object(body)?, take).map_err(ApiError::Body)
+    Ok(each(object(body)?, take)?)
 }
 
 /// Reads the fields of a service, node or check. Clients of newer versions of Consul send more of
@@ -26,8 +26,8 @@ pub(super) fn read(
 pub(super) fn registered(
     what: &str,
     fields: Map<String, Value>,
-    mut take: impl FnMut(&str, Field<'_>) -> Result<bool, Fault>,
-) -> Result<(), Fault> {
+    mut take: impl FnMut(&str, Field<'_>) -> Result<bool, BodyError>,
+) -> Result<(), BodyError> {
     each(fields, |name, field| {
         let (given, is_empty) = (field.name, is_empty(&field.value));
         let is_default = field.value.as_str().is_some_and(|v| v.eq_ignore_ascii_case("default"));
@@ -38,7 +38,8 @@ pub(super) fn registered(
                 return Err(format!(
                     "Invalid field {given:?} - {feature} are a Consul Enterprise feature; \
                      quorate has none, so remove the field"
-                ));
+                )
+                .into());
             }
             _ if take(name, field)? || is_empty => {}
             _ => tracing::warn!(
@@ -48,4 +49,10 @@ pub(super) fn registered(
         }
         Ok(true)
     })
+}
+
+impl From<BodyError> for ApiError {
+    fn from(e: BodyError) -> Self {
+        Self::Body(e.to_string())
+    }
 }

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -27,6 +27,7 @@ use quorate_base::{
     transport::Duplex,
 };
 use quorate_catalog::url::{self, Origin};
+use quorate_host::sync::Lock as _;
 use serde::{Deserialize, Serialize};
 use store::{
     access::Caller,
@@ -120,6 +121,8 @@ pub(crate) struct ConsulRequest<'a> {
 
 /// A response of Consul. Its body arrives while the task runs.
 pub(crate) type ConsulResponse = (Response<Incoming>, Arc<Task>);
+/// Why there is none.
+type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Debug)]
 struct Connection {
@@ -226,7 +229,7 @@ impl Bridge {
     }
 
     fn take_idle(&self, url: &str) -> Option<Connection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.locked();
         idle.retain(|c| {
             c.url == url && !c.sender.is_closed() && c.last_used.elapsed() < IDLE_TIMEOUT
         });
@@ -236,30 +239,29 @@ impl Bridge {
     }
 
     fn keep(&self, connection: Connection) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.locked();
         if idle.len() < MAX_IDLE_CONNECTIONS {
             idle.push(Connection { last_used: Instant::now(), ..connection });
         }
     }
 
-    async fn connect(&self, url: &str, limit: Limit) -> Result<Connection, String> {
-        let to = url::parse(url).and_then(|url| Origin::of(&url)).map_err(|e| e.to_string())?;
-        let stream = dial(&to.address(), limit).await.map_err(|e| e.to_string())?;
-        stream.set_nodelay().map_err(|e| e.to_string())?;
+    async fn connect(&self, url: &str, limit: Limit) -> Result<Connection, Cause> {
+        let to = url::parse(url).and_then(|url| Origin::of(&url))?;
+        let stream = dial(&to.address(), limit).await?;
+        stream.set_nodelay()?;
         let mut stream: Box<dyn Duplex> = Box::new(stream);
         if to.is_tls {
             let settings = Tls::default();
             let tls = client_tls(&settings, self.tls.as_ref());
-            let secured = tls.start(stream, &to.host, &["http/1.1"], limit).await;
-            stream = secured.map_err(|e| e.to_string())?.stream;
+            stream = tls.start(stream, &to.host, &["http/1.1"], limit).await?.stream;
         }
-        let (sender, task) = begin_http1(stream).await.map_err(|e| e.to_string())?;
+        let (sender, task) = begin_http1(stream).await?;
         Ok(Connection { url: url.into(), sender, task: task.into(), last_used: Instant::now() })
     }
 }
 
 impl Connection {
-    async fn exchange(&mut self, request: ConsulRequest<'_>) -> Result<ConsulResponse, String> {
+    async fn exchange(&mut self, request: ConsulRequest<'_>) -> Result<ConsulResponse, Cause> {
         let built = Request::builder()
             .method(request.method)
             .uri(request.target)
@@ -267,9 +269,8 @@ impl Connection {
             .header(FOR_CONSUL, "1")
             .header("x-consul-token", request.token)
             .body(Bytes::copy_from_slice(request.body).into());
-        let sending = self.sender.send_request(built.map_err(|e| e.to_string())?);
-        let sent = Limit::new(request.timeout).wait("no answer", sending).await;
-        let response = sent.map_err(|e| e.to_string())?;
+        let sending = self.sender.send_request(built?);
+        let response = Limit::new(request.timeout).wait("no answer", sending).await?;
         Ok((response.map_err(|e| words(&e, ToString::to_string))?, Arc::clone(&self.task)))
     }
 }
@@ -278,7 +279,7 @@ fn is_from_quorate((response, _): &ConsulResponse) -> bool {
     response.status() == StatusCode::MISDIRECTED_REQUEST
 }
 
-fn no_answer(url: &str, why: &str) -> ApiError {
+fn no_answer(url: &str, why: &Cause) -> ApiError {
     failed(format!("no answer from Consul at {url}: {why}"))
 }
 

@@ -2,13 +2,11 @@
 //!
 //! Invariant: a cached reply is used only while its [`Version`] is the current one.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
 use quorate_base::cache::{BoundedCache, Capacity};
 use quorate_catalog::view::MembersVersion;
+use quorate_host::sync::Lock as _;
 
 use crate::reply::Reply;
 
@@ -56,7 +54,7 @@ impl Cache {
     }
 
     fn get(&self, key: &Key, version: &Version) -> Option<Reply> {
-        let mut replies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replies = self.0.locked();
         let (at, reply) = replies.get(key)?;
         (at == version).then(|| reply.clone())
     }
@@ -64,7 +62,7 @@ impl Cache {
     fn put(&self, key: Key, version: Version, reply: &Reply) {
         if reply.status.is_success() {
             let bytes = key.1.len() + reply.body.len();
-            let mut replies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut replies = self.0.locked();
             replies.insert(key, (version, reply.clone()), bytes);
         }
     }

@@ -9,6 +9,7 @@ use hyper::{HeaderMap, StatusCode, body::Bytes};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use store::{
+    consul::{NoteTopic, Report},
     live_acls::{self, AclKind},
     state::{Key, migration::is_for_logins},
 };
@@ -37,9 +38,21 @@ pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Whether a note is about what [`ConsulApi::logins`] reads.
-pub(crate) fn is_about_logins(note: &str) -> bool {
-    note.starts_with("auth method") || note.starts_with("binding rule")
+/// Why a step of a live migration has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MigrationError {
+    #[error("Consul answers /v1/{path} with {status}: {why}")]
+    Refused { path: String, status: StatusCode, why: String },
+    #[error("the leader has changed, or an operator has interrupted it")]
+    Interrupted,
+    #[error(transparent)]
+    Api(#[from] ApiError),
+}
+
+impl From<MigrationError> for ApiError {
+    fn from(e: MigrationError) -> Self {
+        if let MigrationError::Api(e) = e { e } else { failed(e) }
+    }
 }
 
 /// The Consul agent of this host, and a token. All reads are linearizable.
@@ -47,23 +60,23 @@ pub(crate) fn is_about_logins(note: &str) -> bool {
 pub(crate) struct ConsulApi<'a>(pub(crate) &'a Bridge, pub(crate) &'a str);
 
 impl ConsulApi<'_> {
-    async fn send(self, path: &str) -> Result<ConsulResponse, ApiError> {
+    async fn send(self, path: &str) -> Result<ConsulResponse, MigrationError> {
         let target = &format!("/v1/{path}{}consistent", if path.contains('?') { '&' } else { '?' });
         let timeout = if path == "snapshot" { SNAPSHOT_TIMEOUT } else { REQUEST_TIMEOUT };
         let request = ConsulRequest { method: "GET", target, token: self.1, body: &[], timeout };
-        Box::pin(self.0.send(request)).await
+        Ok(Box::pin(self.0.send(request)).await?)
     }
 
-    pub(crate) async fn get(self, path: &str) -> Result<ConsulResponse, ApiError> {
+    pub(crate) async fn get(self, path: &str) -> Result<ConsulResponse, MigrationError> {
         successful(path, self.send(path).await?).await
     }
 
-    pub(crate) async fn read<T: DeserializeOwned>(self, path: &str) -> Result<T, ApiError> {
+    pub(crate) async fn read<T: DeserializeOwned>(self, path: &str) -> Result<T, MigrationError> {
         parse(path, self.send(path).await?).await
     }
 
     /// `None`: there is no such token, or ACLs are off.
-    pub(crate) async fn token(self, accessor: &str) -> Result<Option<Value>, ApiError> {
+    pub(crate) async fn token(self, accessor: &str) -> Result<Option<Value>, MigrationError> {
         let path = &format!("acl/token/{accessor}");
         match self.send(path).await? {
             sent if matches!(sent.0.status().as_u16(), 401 | 403 | 404) => Ok(None),
@@ -72,13 +85,13 @@ impl ConsulApi<'_> {
     }
 
     /// Whether the token has `acl:write`, without which Consul hides secrets. `own`: its record.
-    pub(crate) async fn is_management(self, own: &Value) -> Result<bool, ApiError> {
+    pub(crate) async fn is_management(self, own: &Value) -> Result<bool, MigrationError> {
         let shown = self.token(text(&own["AccessorID"])).await?;
         Ok(shown.is_some_and(|token| token["SecretID"] == self.1))
     }
 
     /// Tries a write that has no effect.
-    pub(crate) async fn refuses_writes(self) -> Result<bool, ApiError> {
+    pub(crate) async fn refuses_writes(self) -> Result<bool, MigrationError> {
         let (target, timeout) =
             ("/v1/session/renew/00000000-0000-0000-0000-000000000000", REQUEST_TIMEOUT);
         let request = ConsulRequest { method: "PUT", target, token: self.1, body: &[], timeout };
@@ -86,7 +99,7 @@ impl ConsulApi<'_> {
     }
 
     /// A list below `acl/`. It is empty if ACLs are off.
-    pub(crate) async fn acl_list(self, name: &str) -> Result<Vec<Value>, ApiError> {
+    pub(crate) async fn acl_list(self, name: &str) -> Result<Vec<Value>, MigrationError> {
         let path = &format!("acl/{name}");
         match self.send(path).await? {
             sent if sent.0.status() == StatusCode::UNAUTHORIZED => Ok(Vec::new()),
@@ -95,7 +108,7 @@ impl ConsulApi<'_> {
     }
 
     /// The index of the last change in any of these lists.
-    pub(crate) async fn last_index(self, paths: &[&str]) -> Result<u64, ApiError> {
+    pub(crate) async fn last_index(self, paths: &[&str]) -> Result<u64, MigrationError> {
         let mut last = 0;
         for path in paths {
             let sent = self.send(path).await?;
@@ -109,10 +122,12 @@ impl ConsulApi<'_> {
     }
 
     /// The members that have not left, in lower case.
-    pub(crate) async fn hosts(self) -> Result<BTreeSet<String>, ApiError> {
+    pub(crate) async fn hosts(self) -> Result<BTreeSet<String>, MigrationError> {
         let all: Vec<Value> = self.read("agent/members").await?;
         if all.is_empty() {
-            return Err(failed("the token sees no members in Consul; use a management token"));
+            return Err(
+                failed("the token sees no members in Consul; use a management token").into()
+            );
         }
         let present = all.iter().filter(|member| member["Status"] != LEFT);
         Ok(present.map(|member| text(&member["Name"]).to_lowercase()).collect())
@@ -124,7 +139,7 @@ impl ConsulApi<'_> {
         path: String,
         stub: &Value,
         cache: &mut RecordCache,
-    ) -> Result<Value, ApiError> {
+    ) -> Result<Value, MigrationError> {
         if cache.get(&path).is_none_or(|known| known["ModifyIndex"] != stub["ModifyIndex"]) {
             cache.insert(path.clone(), self.read(&path).await?);
         }
@@ -136,7 +151,7 @@ impl ConsulApi<'_> {
         self,
         mut records: Vec<(AclKind, Value)>,
         cache: &mut RecordCache,
-    ) -> Result<(Entries, Vec<String>), ApiError> {
+    ) -> Result<(Entries, Report), MigrationError> {
         if records.is_empty() {
             return Ok(Default::default());
         }
@@ -146,41 +161,39 @@ impl ConsulApi<'_> {
             records.push((AclKind::Policy, self.complete(path, &stub, cache).await?));
         }
         let converted = quorate_host::thread::spawn_blocking(move || live_acls::convert(&records));
-        let (entries, report) = converted.await.map_err(failed)?.map_err(failed)?;
-        Ok((entries, report.notes().collect()))
+        Ok(converted.await.map_err(failed)?.map_err(failed)?)
     }
 
     /// The entries and notes for all auth methods and binding rules.
     pub(crate) async fn logins(
         self,
         cache: &mut RecordCache,
-    ) -> Result<(Entries, Vec<String>), ApiError> {
+    ) -> Result<(Entries, Vec<String>), MigrationError> {
         let rules = self.acl_list("binding-rules").await?.into_iter();
         let mut records = Vec::from_iter(rules.map(|rule| (AclKind::BindingRule, rule)));
         for stub in self.acl_list("auth-methods").await? {
             let path = format!("acl/auth-method/{}", text(&stub["Name"]));
             records.push((AclKind::AuthMethod, self.complete(path, &stub, cache).await?));
         }
-        let (mut entries, mut notes) = self.convert(records, cache).await?;
+        let (mut entries, report) = self.convert(records, cache).await?;
         entries.retain(|key, _| is_for_logins(key));
-        notes.retain(|note| is_about_logins(note));
-        Ok((entries, notes))
+        Ok((entries, report.notes_about(|topic| topic == NoteTopic::Login).collect()))
     }
 }
 
-async fn successful(path: &str, sent: ConsulResponse) -> Result<ConsulResponse, ApiError> {
+async fn successful(path: &str, sent: ConsulResponse) -> Result<ConsulResponse, MigrationError> {
     let (response, connection) = sent;
     let status = response.status();
     if status.is_success() {
         return Ok((response, connection));
     }
     let why = collect(response.into_body(), 1024, REQUEST_TIMEOUT).await.unwrap_or_default();
-    let why = String::from_utf8_lossy(&why);
-    Err(failed(format!("Consul answers /v1/{path} with {status}: {}", why.trim())))
+    let why = String::from_utf8_lossy(&why).trim().to_owned();
+    Err(MigrationError::Refused { path: path.into(), status, why })
 }
 
-async fn parse<T: DeserializeOwned>(path: &str, sent: ConsulResponse) -> Result<T, ApiError> {
+async fn parse<T: DeserializeOwned>(path: &str, sent: ConsulResponse) -> Result<T, MigrationError> {
     let (response, _connection) = successful(path, sent).await?;
     let body = collect(response.into_body(), MAX_RESPONSE_BYTES, REQUEST_TIMEOUT).await?;
-    serde_json::from_slice(&body).map_err(|e| failed(format!("Consul's /v1/{path}: {e}")))
+    serde_json::from_slice(&body).map_err(|e| failed(format!("Consul's /v1/{path}: {e}")).into())
 }

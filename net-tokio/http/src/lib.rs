@@ -27,6 +27,7 @@
 //! - `socket` and `io` are its listeners and connections.
 //! - `memory` limits what open requests hold.
 //! - `error` has the errors, with their status codes.
+//! - `responses` has the JSON that the CLI reads, too.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]
 
@@ -53,6 +54,8 @@ mod path;
 mod permit;
 mod query;
 mod reply;
+#[doc(hidden)]
+pub mod responses;
 mod router;
 mod routes;
 mod server;

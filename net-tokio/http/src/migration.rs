@@ -16,7 +16,7 @@
 mod leader;
 
 use std::{
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -25,6 +25,7 @@ use quorate_agent::{
     handle::AgentHandle,
     servers::{StoreError, access::AccessError},
 };
+use quorate_host::sync::Lock as _;
 use store::{
     access::Caller,
     manage::ops::{
@@ -292,15 +293,16 @@ impl Bridge {
 
     /// Asks Consul about a token of the copy, if that may be outdated.
     async fn is_deleted(&self, secret: &str) -> bool {
-        let deleted = || self.deleted_tokens.lock().unwrap_or_else(PoisonError::into_inner);
-        if !self.is_behind.load(Ordering::Relaxed) && !deleted().contains(secret) {
+        if !self.is_behind.load(Ordering::Relaxed) && !self.deleted_tokens.locked().contains(secret)
+        {
             return false;
         }
         let asking = async {
             let _slot = self.request_slots.acquire().await;
             ConsulApi(self, secret).token("self").await
         };
-        let (answer, mut deleted) = (timeout(TOKEN_TIMEOUT, asking).await, deleted());
+        let (answer, mut deleted) =
+            (timeout(TOKEN_TIMEOUT, asking).await, self.deleted_tokens.locked());
         match answer {
             Ok(Ok(Some(_))) => _ = deleted.remove(secret),
             Ok(Ok(None)) => {

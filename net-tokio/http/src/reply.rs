@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, Write as _},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use http_body_util::Full;
@@ -14,6 +14,7 @@ use hyper::{
         HeaderValue, X_CONTENT_TYPE_OPTIONS,
     },
 };
+use quorate_host::sync::Lock as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, ser::PrettyFormatter};
 use store::manage::ops::Refusal;
@@ -97,7 +98,7 @@ pub(crate) struct Stream {
 impl Stream {
     /// The parts, for the first caller.
     pub(crate) fn take(&self) -> Option<mpsc::Receiver<Bytes>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.parts.locked().take()
     }
 }
 

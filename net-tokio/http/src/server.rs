@@ -1,6 +1,6 @@
 //! The HTTP server: accepts connections, reads requests and sends replies, all with limits.
 
-use std::{convert::Infallible, fmt, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
 
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::{
@@ -120,11 +120,7 @@ pub struct HttpStreams {
     stopped: watch::Receiver<bool>,
 }
 
-impl fmt::Debug for HttpStreams {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpStreams").finish_non_exhaustive()
-    }
-}
+store::shows!(HttpStreams {});
 
 impl HttpStreams {
     /// Creates a server without sockets. The caller has to limit the number of streams.

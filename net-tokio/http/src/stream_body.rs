@@ -6,6 +6,7 @@ use std::{
 };
 
 use hyper::body::{Body, Bytes, Frame};
+use quorate_base::task::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use crate::state::until_stopped;
@@ -15,7 +16,7 @@ pub(super) struct StreamBody {
     parts: mpsc::Receiver<Bytes>,
     /// See [`Stream`](super::reply::Stream).
     is_file: bool,
-    stopped: Pin<Box<dyn Future<Output = ()> + Send>>,
+    stopped: BoxFuture<'static, ()>,
 }
 
 /// The rest of a file is missing.

@@ -1,13 +1,10 @@
 //! Request bodies: read as a whole within limits, or streamed for a snapshot.
 
-use std::{
-    net::IpAddr,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{net::IpAddr, sync::Mutex, time::Duration};
 
 use http_body_util::BodyExt;
 use hyper::body::{Body, Bytes, Incoming};
+use quorate_host::sync::Lock as _;
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::ApiError;
@@ -50,7 +47,7 @@ impl Upload {
 
     /// The body, for the first caller.
     pub(super) fn take(&self) -> Option<Incoming> {
-        self.body.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.body.locked().take()
     }
 
     /// Reads what nobody has taken.

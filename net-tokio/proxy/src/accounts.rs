@@ -4,11 +4,14 @@ use std::{
     collections::BTreeMap,
     fs,
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
-use quorate_host::fs::{inode_of_entry, metadata};
+use quorate_host::{
+    fs::{inode_of_entry, metadata},
+    sync::Lock as _,
+};
 
 /// Where the control groups of version 2 may be.
 const GROUPS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
@@ -34,7 +37,7 @@ pub(super) fn unit(group: u64) -> Option<String> {
     if group <= 1 {
         return Some(String::new());
     }
-    unit_in(&mut UNITS.lock().unwrap_or_else(PoisonError::into_inner), &GROUPS, group)
+    unit_in(&mut UNITS.locked(), &GROUPS, group)
 }
 
 fn unit_in(units: &mut Units, roots: &[&str], group: u64) -> Option<String> {
@@ -93,7 +96,7 @@ pub(super) fn user(name: &str) -> Option<u32> {
     if name.is_empty() || name.parse::<u32>().is_ok() {
         return name.parse().ok();
     }
-    user_in(&mut USERS.lock().unwrap_or_else(PoisonError::into_inner), name)
+    user_in(&mut USERS.locked(), name)
 }
 
 fn user_in(users: &mut Users, name: &str) -> Option<u32> {

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
+use quorate_host::sync::Lock as _;
 use tokio::{task::AbortHandle, time::Instant};
 
 use super::{
@@ -58,10 +59,6 @@ impl Destinations {
         Self { subscribe, proxy, all: Mutex::default() }
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<Destination, Subscription>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The instances of a destination. They are followed from now on.
     pub fn get(&self, to: &Destination) -> Arc<Targets> {
         self.follow(to, None)
@@ -76,7 +73,7 @@ impl Destinations {
         to: &Destination,
         who: &Caller,
     ) -> Result<Arc<Targets>, CallerError> {
-        let all = self.all();
+        let all = self.all.locked();
         if !all.contains_key(to) {
             let unknown = all.values().filter(|one| !one.targets.is_known());
             let callers = unknown.filter_map(|one| one.caller.as_ref());
@@ -91,7 +88,7 @@ impl Destinations {
     }
 
     fn follow(&self, to: &Destination, caller: Option<&Caller>) -> Arc<Targets> {
-        let mut all = self.all();
+        let mut all = self.all.locked();
         if let Some(known) = all.get_mut(to) {
             known.used = Instant::now();
             return Arc::clone(&known.targets);
@@ -105,7 +102,8 @@ impl Destinations {
 
     /// Those that are known.
     pub fn known(&self) -> Vec<Destination> {
-        self.all()
+        self.all
+            .locked()
             .iter()
             .filter(|(_, one)| one.targets.is_known())
             .map(|(to, _)| to.clone())
@@ -114,7 +112,7 @@ impl Destinations {
 
     /// Forgets those that nobody uses.
     pub fn tidy(&self) {
-        let mut all = self.all();
+        let mut all = self.all.locked();
         let is_used = |one: &Subscription| Arc::strong_count(&one.targets) > 1;
         all.retain(|_, one| {
             if is_used(one) {
@@ -164,7 +162,7 @@ mod tests {
         (0..2000).for_each(add);
         let _in_use = all.get(&to(7));
         for (n, seconds) in [(7, 3), (8, 2), (9, 1)] {
-            all.all().get_mut(&to(n)).unwrap().used -= Duration::from_secs(seconds);
+            all.all.locked().get_mut(&to(n)).unwrap().used -= Duration::from_secs(seconds);
         }
         all.tidy();
         assert_eq!((all.known().len(), is_told()), (2000, false));
@@ -188,7 +186,7 @@ mod tests {
         assert!(ask(1024, "web", 99).is_err());
         assert!(ask(0, "web", 99).is_ok(), "it is no new address");
         assert!(ask(2000, "db", 0).is_ok(), "it is another service");
-        all.all().values_mut().for_each(|one| one.used -= UNKNOWN_TTL);
+        all.all.locked().values_mut().for_each(|one| one.used -= UNKNOWN_TTL);
         all.tidy();
         assert!(ask(1024, "web", 0).is_ok());
     }

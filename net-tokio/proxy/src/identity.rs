@@ -5,11 +5,11 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use quorate_certificates::tls::{client_builder, is_valid_now, provider, server_builder};
+use quorate_host::sync::Lock as _;
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, NamedGroup, RootCertStore,
     ServerConfig, SignatureScheme,
@@ -69,11 +69,7 @@ pub(super) struct Identity {
     clients: Mutex<BTreeMap<(String, Address, Transport), Arc<ClientConfig>>>,
 }
 
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").finish_non_exhaustive()
-    }
-}
+store::shows!(Identity {});
 
 /// The fastest ciphers first. Both sides of most connections have this list.
 fn algorithms() -> Arc<CryptoProvider> {
@@ -140,7 +136,7 @@ impl Identity {
         name: String,
         selectors: &[String],
     ) -> Result<Tls, Error> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.locked();
         let key = (service.to_owned(), address.clone(), way);
         let config = match clients.get(&key) {
             Some(known) => Arc::clone(known),
@@ -178,15 +174,9 @@ impl Identity {
 #[derive(Debug, Default)]
 struct Sessions(Mutex<Vec<Tls13ClientSessionValue>>);
 
-impl Sessions {
-    fn all(&self) -> MutexGuard<'_, Vec<Tls13ClientSessionValue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl ClientSessionStore for Sessions {
     fn insert_tls13_ticket(&self, _: ServerName<'static>, ticket: Tls13ClientSessionValue) {
-        let mut all = self.all();
+        let mut all = self.0.locked();
         if all.len() == MAX_SESSIONS_PER_PEER {
             all.remove(0);
         }
@@ -194,7 +184,7 @@ impl ClientSessionStore for Sessions {
     }
 
     fn take_tls13_ticket(&self, _: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
-        self.all().pop()
+        self.0.locked().pop()
     }
 
     fn set_kx_hint(&self, _: ServerName<'static>, _: NamedGroup) {}

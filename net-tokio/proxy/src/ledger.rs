@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use quorate_host::sync::Lock as _;
 use tokio::{task::AbortHandle, time::Instant};
 
 use super::{
@@ -53,10 +54,6 @@ struct Open {
 }
 
 impl Pair {
-    fn open(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Carries a connection in a task of its own, which needs less memory than the one that has
     /// opened it. `kept` lives as long as the connection.
     pub(super) fn carry(
@@ -64,13 +61,13 @@ impl Pair {
         mut pipe: Pipe<impl Socket, impl Socket>,
         kept: impl Send + 'static,
     ) {
-        let (pair, mut open) = (Arc::clone(self), self.open());
+        let (pair, mut open) = (Arc::clone(self), self.open.locked());
         open.count.0 += 1;
         let id = open.count.0;
         let task = tokio::spawn(async move {
             // Both ends see how it has ended.
             let _ = pipe.run(&pair.bytes).await;
-            pair.open().tasks.remove(&id);
+            pair.open.locked().tasks.remove(&id);
             drop(kept);
         });
         open.tasks.insert(id, task.abort_handle());
@@ -78,7 +75,7 @@ impl Pair {
 
     /// Ends all connections. Returns their number.
     pub(super) fn end(&self) -> usize {
-        let all = std::mem::take(&mut self.open().tasks);
+        let all = std::mem::take(&mut self.open.locked().tasks);
         all.values().for_each(AbortHandle::abort);
         self.refused.fetch_add(all.len() as u64, Relaxed);
         all.len()
@@ -97,17 +94,15 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    fn pairs(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Pair>>> {
-        self.pairs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn pair(&self, side: Side, source: &str, destination: &str) -> Arc<Pair> {
-        Arc::clone(self.pairs().entry((side, destination.into(), source.into())).or_default())
+        Arc::clone(
+            self.pairs.locked().entry((side, destination.into(), source.into())).or_default(),
+        )
     }
 
     /// Ends the connections to a service that a rule forbids.
     pub(super) fn enforce(&self, side: Side, destination: &str, allow: impl Fn(&str) -> bool) {
-        let pairs = self.pairs();
+        let pairs = self.pairs.locked();
         let later = pairs.range((side, destination.to_owned(), String::new())..);
         for ((_, _, source), pair) in
             later.take_while(|((s, d, _), _)| *s == side && d == destination)
@@ -126,7 +121,7 @@ impl Ledger {
 
     /// Ends the connections from and to those services of this proxy that its token does not cover.
     pub(super) fn revoke(&self, is_denied: impl Fn(&str) -> bool) {
-        for ((side, destination, source), pair) in self.pairs().iter() {
+        for ((side, destination, source), pair) in self.pairs.locked().iter() {
             if is_denied(if *side == Side::Here { destination } else { source })
                 && let count @ 1.. = pair.end()
             {
@@ -142,9 +137,9 @@ impl Ledger {
     /// What has happened since the last call. Forgets the pairs without connections.
     pub(super) fn take(&self) -> Vec<Count> {
         let mut all = Vec::new();
-        self.pairs().retain(|(side, destination, source), pair| {
+        self.pairs.locked().retain(|(side, destination, source), pair| {
             let is_used = Arc::strong_count(pair) > 1;
-            let mut open = pair.open();
+            let mut open = pair.open.locked();
             let [plain, secure] = pair.bytes.each_ref().map(|bytes| bytes.swap(0, Relaxed));
             let is_incoming = *side == Side::Here;
             let (sent, received) = if is_incoming { (secure, plain) } else { (plain, secure) };
@@ -180,7 +175,7 @@ impl Ledger {
 
     /// Whether to write this warning now. If so, it counts as written.
     pub(super) fn admit_warning(&self, line: &str) -> bool {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.told.locked();
         told.retain(|_, at| at.elapsed() < WARNING_INTERVAL);
         let is_new = told.len() < MAX_WARNINGS && !told.contains_key(line);
         if is_new {

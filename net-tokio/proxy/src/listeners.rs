@@ -5,17 +5,17 @@ use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use quorate_host::thread;
 use quorate_host::{
     net::proxy::{OwnedSocket, borrow},
     user::is_privileged,
 };
+use quorate_host::{sync::Lock as _, thread};
 use tokio::{
     runtime::Handle,
     task::AbortHandle,
@@ -129,7 +129,7 @@ impl Dispatcher {
         let (Accepted::Os(socket, _), Some(SocketAddr::V4(from))) = (socket, from) else { return };
         let to = socket.local_addr().ok().and_then(|to| to.as_socket_ipv4());
         let Some(to) = to.filter(|to| !to.ip().is_loopback()) else { return };
-        let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut callers = self.callers.locked();
         let destination = Destination { name: to.ip().to_string(), ..Destination::default() };
         let found = callers.identify(&self.proxy.setup(), from, to).and_then(|caller| {
             self.destinations.get_for(&destination, &caller).map(|targets| (caller, targets))

@@ -48,24 +48,47 @@ pub struct Setup {
 impl Setup {
     /// Whether a service is left out because of the proxy's token.
     pub(crate) fn is_denied(&self, service: &str) -> bool {
-        self.problems.get(service).is_some_and(|why| is_denial(why))
+        self.problems.get(service).is_some_and(|why| Problem::decode(why).is_denial())
     }
 }
 
-/// Whether a problem is that the token does not exist, or lacks a permission. Agents of all
-/// versions say so in Consul's words.
-pub fn is_denial(why: &str) -> bool {
-    why.contains("ACL not found") || is_permission_denied(why)
+/// Why an agent sends no plan. Agents of all versions send only the text of a `ProxyConfigError`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Problem {
+    UnknownToken,
+    PermissionDenied,
+    Unregistered,
+    Other,
 }
 
-/// Whether it is the latter. With other words behind it, the operating system has said it.
-pub(crate) fn is_permission_denied(why: &str) -> bool {
-    why.contains("Permission denied: ")
+impl Problem {
+    pub fn decode(why: &str) -> Self {
+        match why {
+            _ if why.starts_with("no service has the ID ") => Self::Unregistered,
+            _ if why.ends_with(" is not a proxy") => Self::Unregistered,
+            // With other words behind it, the operating system has said it.
+            _ if why.contains("Permission denied: ") => Self::PermissionDenied,
+            _ if why.contains("ACL not found") => Self::UnknownToken,
+            _ => Self::Other,
+        }
+    }
+
+    pub(crate) const fn is_denial(self) -> bool {
+        matches!(self, Self::UnknownToken | Self::PermissionDenied)
+    }
+}
+
+/// Whether a problem is that the token does not exist, or lacks a permission.
+#[deprecated(note = "only quorate's own crates need it")]
+pub fn is_denial(why: &str) -> bool {
+    Problem::decode(why).is_denial()
 }
 
 /// Whether a problem is that the agent does not know the registration of a sidecar.
+#[deprecated(note = "only quorate's own crates need it")]
 pub fn is_unregistered(why: &str) -> bool {
-    why.starts_with("no service has the ID ") || why.ends_with(" is not a proxy")
+    Problem::decode(why) == Problem::Unregistered
 }
 
 /// A service on this host.
@@ -88,12 +111,8 @@ pub struct Service {
     pub instances: BTreeMap<String, Instance>,
 }
 
-/// Without the key.
-impl std::fmt::Debug for Service {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Service").field("rules", &self.rules).finish_non_exhaustive()
-    }
-}
+// Without the key.
+store::shows!(Service { rules });
 
 /// An instance on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,10 +8,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     ops::RangeInclusive,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
-use quorate_host::process;
+use quorate_host::{process, sync::Lock as _};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -166,7 +166,7 @@ pub struct PortOwners(Mutex<BTreeMap<String, PortOwner>>);
 impl PortOwners {
     /// All of them.
     pub fn all(&self) -> MutexGuard<'_, BTreeMap<String, PortOwner>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 
     /// Forgets the ports of services, except those with these keys.

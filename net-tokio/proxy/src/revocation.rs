@@ -5,7 +5,7 @@ use std::{mem::take, time::Duration};
 
 use super::{
     callers::Caller,
-    plan::{Endpoints, Rules, Setup, is_denial, is_permission_denied, is_unregistered},
+    plan::{Endpoints, Problem, Rules, Setup},
     state::Proxy,
     targets::{Targets, TargetsError},
 };
@@ -30,13 +30,14 @@ impl Proxy {
     /// If it does not know this sidecar, the same holds for incoming connections.
     pub fn set_problem(&self, why: &str) {
         let mut setup = Setup::clone(&self.setup());
-        if is_unregistered(why) && !setup.services.is_empty() {
+        let problem = Problem::decode(why);
+        if problem == Problem::Unregistered && !setup.services.is_empty() {
             tracing::error!("incoming connections are refused until this proxy is registered");
             setup.services.values_mut().for_each(|service| service.rules = Rules::default());
             self.set(setup);
             return;
         }
-        if !is_denial(why) || setup.services.is_empty() {
+        if !problem.is_denial() || setup.services.is_empty() {
             return;
         }
         tracing::error!("all connections are refused until the token of this proxy is valid");
@@ -52,7 +53,8 @@ impl Proxy {
     /// none of its intentions, either.
     pub fn set_reach_problem(&self, targets: &Targets, why: &str) {
         targets.set_problem(why);
-        if let Some(known) = targets.latest().ok().filter(|_| is_permission_denied(why)) {
+        let is_denied = Problem::decode(why) == Problem::PermissionDenied;
+        if let Some(known) = targets.latest().ok().filter(|_| is_denied) {
             let service = known.reach.service.clone();
             self.set_reach(targets, Endpoints { service, ..Endpoints::default() });
         }

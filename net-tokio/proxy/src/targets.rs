@@ -3,13 +3,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use quorate_host::random;
+use quorate_host::{random, sync::Lock as _};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -126,7 +126,7 @@ impl Targets {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let all = known.secure.iter().chain(known.plain.iter().filter(|_| with_plain));
         let all = all.map(|target| (target, target.weight));
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.locked();
         failed.retain(|_, at| at.elapsed() < FAILURE_PENALTY);
         let (late, good) = all.partition(|(target, _)| failed.contains_key(&target.address));
         by_weight(good, turn).chain(by_weight(late, turn))
@@ -134,7 +134,7 @@ impl Targets {
 
     /// Notes whether an instance has answered.
     pub(super) fn note(&self, target: &Address, is_there: bool) {
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.locked();
         if is_there {
             failed.remove(target);
         } else {

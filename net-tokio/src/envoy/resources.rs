@@ -147,7 +147,7 @@ impl Resources {
         let Some(kind) = Kind::of(T::URL) else { return };
         let body = message.any();
         let hash = digest(&SHA256, &body.value);
-        let version = hash.as_ref().iter().take(12).map(|byte| format!("{byte:02x}")).collect();
+        let version = store::hex(&hash.as_ref()[..12]);
         self.0[kind as usize].insert(name.to_owned(), Item { version, body, is_guess });
     }
 

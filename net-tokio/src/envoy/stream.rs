@@ -18,7 +18,7 @@ use quorate_agent::{
     proxy_config as feed,
     proxy_config::{News, ProxyConfigError, Wanted},
 };
-use quorate_proxy::plan::{Destination, Endpoints, Setup, is_denial, is_unregistered};
+use quorate_proxy::plan::{Destination, Endpoints, Problem, Setup};
 use store::access::Caller;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -114,7 +114,7 @@ pub(super) async fn serve(
             for answer in stream.delta.answers(&stream.resources) {
                 call.write(&answer).await?;
             }
-        } else if (is_denial(&stream.told) || is_unregistered(&stream.told))
+        } else if Problem::decode(&stream.told) != Problem::Other
             && let Some(answer) = stream.delta.withdraw_listeners()
         {
             call.write(&answer).await?;

@@ -9,11 +9,11 @@ use hyper::{
     header::{HOST, HeaderValue},
 };
 use quorate_base::{
-    connect::{Limit, dial, words},
+    connect::{DialError, Limit, TimedOut, dial, words},
     request::{Sender, begin_http1},
     transport::Duplex,
 };
-use quorate_catalog::url::host_and_port;
+use quorate_catalog::url::{UrlError, host_and_port};
 use quorate_certificates::tls::{self, Certificates};
 use quorate_host::net::unix;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
@@ -40,32 +40,34 @@ pub(super) struct ApiEndpoint {
 }
 
 /// Why a request has failed.
-#[derive(Debug)]
-pub(super) struct FetchError {
-    /// `None`: there is no usable answer.
-    pub(super) status: Option<StatusCode>,
-    pub(super) text: String,
-}
-
-impl From<String> for FetchError {
-    fn from(text: String) -> Self {
-        Self { status: None, text }
-    }
-}
-
-/// Why a response has not arrived on an open connection.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TransferError {
+pub(super) enum FetchError {
+    #[error("{path} answers {}: {said}", status.as_u16())]
+    Status { path: String, status: StatusCode, said: String },
+    #[error("{0}")]
+    Config(String),
+    #[error("{}", no_socket(.0))]
+    Socket(io::Error),
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error("TLS: {}", tls::words(.0))]
+    Tls(io::Error),
+    #[error(transparent)]
+    Timeout(#[from] TimedOut),
+    #[error("invalid request {0}: {1}")]
+    Request(String, hyper::http::Error),
+    #[error("the client has no answer from Nomad's servers")]
+    NoLeader,
+    #[error("the engine has ended its events")]
+    EventsEnded,
+    #[error("unexpected answer to {0}: {1}; check the address")]
+    Json(String, serde_json::Error),
     #[error("the connection broke: {}", words(.0, ToString::to_string))]
-    Broken(hyper::Error),
+    Broken(#[from] hyper::Error),
     #[error("the answer has more than {MAX_RESPONSE_BYTES} bytes")]
     TooLarge,
-}
-
-impl From<TransferError> for FetchError {
-    fn from(e: TransferError) -> Self {
-        e.to_string().into()
-    }
 }
 
 /// Sends one request after the other, on the same connection while that works.
@@ -95,12 +97,12 @@ impl Client {
         // A Nomad client that shuts down ends its requests with success and an empty list.
         if response.headers().get("x-nomad-knownleader").is_some_and(|known| known == "false") {
             self.open = None;
-            return Err("the client has no answer from Nomad's servers".to_owned().into());
+            return Err(FetchError::NoLeader);
         }
         let index = response.headers().get("x-nomad-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok()).unwrap_or(0);
         let bytes = self.body(response, limit).await?;
-        let unknown = |e| format!("unexpected answer to {path}: {e}; check the address");
+        let unknown = |e| FetchError::Json(path.into(), e);
         Ok((serde_json::from_slice(&bytes).map_err(unknown)?, index))
     }
 
@@ -110,8 +112,7 @@ impl Client {
         path: &str,
         limit: Limit,
     ) -> Result<Response<Incoming>, FetchError> {
-        let response =
-            limit.wait("no answer", self.send(path, limit)).await.map_err(|e| e.to_string())??;
+        let response = limit.wait("no answer", self.send(path, limit)).await??;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
@@ -120,8 +121,7 @@ impl Client {
         let said: String =
             String::from_utf8_lossy(&body).trim().chars().take(MAX_ERROR_CHARS).collect();
         let path = path.split('?').next().unwrap_or(path);
-        let text = format!("{path} answers {}: {said}", status.as_u16());
-        Err(FetchError { status: Some(status), text })
+        Err(FetchError::Status { path: path.into(), status, said })
     }
 
     async fn send(&mut self, path: &str, limit: Limit) -> Result<Response<Incoming>, FetchError> {
@@ -134,7 +134,7 @@ impl Client {
             if let Some(token) = &self.api.token {
                 request = request.header("x-nomad-token", token);
             }
-            request.body(Full::default()).map_err(|e| format!("invalid request {path}: {e}"))
+            request.body(Full::default()).map_err(|e| FetchError::Request(path.into(), e))
         };
         // The program may have closed the last connection. Then a new one is worth a try.
         if let Some(mut open) = self.open.take()
@@ -144,9 +144,8 @@ impl Client {
             self.open = Some(open);
             return Ok(response);
         }
-        let mut open =
-            begin_http1(self.api.connect(limit).await?).await.map_err(TransferError::Broken)?;
-        let response = open.0.send_request(request()?).await.map_err(TransferError::Broken)?;
+        let mut open = begin_http1(self.api.connect(limit).await?).await?;
+        let response = open.0.send_request(request()?).await?;
         self.open = Some(open);
         Ok(response)
     }
@@ -159,11 +158,7 @@ impl Client {
         // A connection with half an answer is of no use.
         let open = self.open.take();
         let (mut body, mut bytes) = (answer.into_body(), Vec::new());
-        while limit
-            .wait("no complete answer", read_more(&mut body, &mut bytes))
-            .await
-            .map_err(|e| e.to_string())??
-        {}
+        while limit.wait("no complete answer", read_more(&mut body, &mut bytes)).await?? {}
         self.open = open;
         Ok(bytes)
     }
@@ -173,36 +168,36 @@ impl Client {
 pub(super) async fn read_more(
     body: &mut Incoming,
     bytes: &mut Vec<u8>,
-) -> Result<bool, TransferError> {
+) -> Result<bool, FetchError> {
     let Some(frame) = body.frame().await else { return Ok(false) };
-    bytes.extend_from_slice(&frame.map_err(TransferError::Broken)?.into_data().unwrap_or_default());
+    bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
     if bytes.len() > MAX_RESPONSE_BYTES {
-        return Err(TransferError::TooLarge);
+        return Err(FetchError::TooLarge);
     }
     Ok(true)
 }
 
 impl ApiEndpoint {
-    async fn connect(&self, limit: Limit) -> Result<Box<dyn Duplex>, String> {
+    async fn connect(&self, limit: Limit) -> Result<Box<dyn Duplex>, FetchError> {
         let target = match &self.address {
             // A slow engine can have a full accept queue. The caller limits the time.
             Address::Unix(path) => loop {
                 match unix::connect(path).await {
                     Ok(stream) => return Ok(Box::new(stream)),
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY).await,
-                    Err(e) => return Err(no_socket(e)),
+                    Err(e) => return Err(FetchError::Socket(e)),
                 }
             },
             Address::Tcp(target) | Address::Tls(target) => target,
         };
-        let stream = dial(target, limit).await.map_err(|e| e.to_string())?;
+        let stream = dial(target, limit).await?;
         let Some((certificates, name)) = &self.tls else { return Ok(Box::new(stream)) };
-        let name = name.as_deref().unwrap_or(host_and_port(target).map_err(|e| e.to_string())?.0);
-        certificates.connect(stream, name).await.map_err(|e| format!("TLS: {}", tls::words(&e)))
+        let name = name.as_deref().unwrap_or(host_and_port(target)?.0);
+        certificates.connect(stream, name).await.map_err(FetchError::Tls)
     }
 }
 
-fn no_socket(e: io::Error) -> String {
+fn no_socket(e: &io::Error) -> String {
     match e.kind() {
         io::ErrorKind::PermissionDenied => {
             "permission denied; the agent's user needs the right to write to the socket, and to \
@@ -212,7 +207,7 @@ fn no_socket(e: io::Error) -> String {
         io::ErrorKind::NotFound => {
             "there is no such socket; start the program, or set address".into()
         }
-        _ => words(&e, ToString::to_string),
+        _ => words(e, ToString::to_string),
     }
 }
 
@@ -261,7 +256,7 @@ mod tests {
             let mut client = Client::new(Arc::clone(&api));
             let ask = client.get_indexed::<()>("/", Duration::from_secs(600));
             let (got, ()) = tokio::join!(ask, answer(&listener, bytes));
-            let said = got.unwrap_err().text;
+            let said = got.unwrap_err().to_string();
             assert!(said.starts_with(want), "{said}");
         }
     }

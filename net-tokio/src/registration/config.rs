@@ -70,13 +70,8 @@ impl NomadConfig {
     }
 }
 
-/// The text does not contain the token.
-impl fmt::Debug for NomadConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut all = f.debug_struct("NomadConfig");
-        all.field("enabled", &self.enabled).field("address", &self.address).finish_non_exhaustive()
-    }
-}
+// The text does not contain the token.
+store::shows!(NomadConfig { enabled, address });
 
 /// Where a program answers HTTP.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -124,7 +124,7 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut regis
             signals: BTreeMap::new(),
         };
         let Err(failure) = session.run().await;
-        registrar.lost(&format!("{address}: {}", failure.text)).await;
+        registrar.lost(&format!("{address}: {failure}")).await;
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -175,7 +175,7 @@ impl EngineSession<'_> {
             tokio::select! {
                 more = read_more(&mut events, &mut bytes) => {
                     if !more? {
-                        return Err("the engine has ended its events".to_owned().into());
+                        return Err(FetchError::EventsEnded);
                     }
                     let end = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
                     let lines = bytes[..end].split(|b| *b == b'\n');
@@ -294,9 +294,11 @@ impl EngineSession<'_> {
             Ok(container) if container.is_alive() && !is_stopping(&container) => {
                 self.update(id, &container);
             }
-            Ok(_) | Err(FetchError { status: Some(StatusCode::NOT_FOUND), .. }) => self.remove(id),
-            Err(FetchError { text, .. }) => {
-                let line = format!("cannot inspect container {id}: {text} (trying again later)");
+            Ok(_) | Err(FetchError::Status { status: StatusCode::NOT_FOUND, .. }) => {
+                self.remove(id)
+            }
+            Err(e) => {
+                let line = format!("cannot inspect container {id}: {e} (trying again later)");
                 let services = self.registrar.services(id).to_vec();
                 self.registrar.set(id, Group { services, warnings: [line].into() });
             }
@@ -341,7 +343,7 @@ async fn fetch(mut client: Client, id: &str) -> Result<Box<Container>, FetchErro
     if let Some(owner) = container.network_owner().filter(|_| container.lacks_network()).map(path) {
         match client.get(&owner).await {
             Ok(owner) => container.share_network(owner),
-            Err(FetchError { status: Some(StatusCode::NOT_FOUND), .. }) => {}
+            Err(FetchError::Status { status: StatusCode::NOT_FOUND, .. }) => {}
             Err(failure) => return Err(failure),
         }
     }

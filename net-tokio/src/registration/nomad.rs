@@ -96,15 +96,17 @@ pub(super) async fn follow(config: NomadConfig, registrar: Registrar) {
     }
 }
 
-fn explain(FetchError { status, text }: FetchError) -> String {
-    match status {
-        Some(StatusCode::FORBIDDEN) => format!(
-            "{text}; set nomad.token to a token that may read the agent, the node and the jobs"
+fn explain(e: FetchError) -> String {
+    match &e {
+        FetchError::Status { status: StatusCode::FORBIDDEN, .. } => format!(
+            "{e}; set nomad.token to a token that may read the agent, the node and the jobs"
         ),
-        Some(StatusCode::BAD_REQUEST) if text.contains("HTTPS") => {
-            format!("{text}; set nomad.ca_file, and use https:// in nomad.address")
+        FetchError::Status { status: StatusCode::BAD_REQUEST, said, .. }
+            if said.contains("HTTPS") =>
+        {
+            format!("{e}; set nomad.ca_file, and use https:// in nomad.address")
         }
-        _ => text,
+        _ => e.to_string(),
     }
 }
 
@@ -147,13 +149,13 @@ async fn list(
 ) -> Result<Infallible, FetchError> {
     let (settings, address) = (config.clone(), address.clone());
     let api = spawn_blocking(move || open(&settings, address)).await.map_err(|e| e.to_string());
-    let api = Arc::new(api??);
+    let api = Arc::new(api.flatten().map_err(FetchError::Config)?);
     let mut client = Client::new(Arc::clone(&api));
     let own: Value = client.get("/v1/agent/self").await?;
     let Some(node) = own["stats"]["client"]["node_id"].as_str().map(escape) else {
         let why = "this Nomad agent is no client and runs no services; use nomad { } on the hosts \
                    of Nomad's clients";
-        return Err(why.to_owned().into());
+        return Err(FetchError::Config(why.into()));
     };
     drop(own);
     let mut index = 0;
@@ -219,7 +221,7 @@ impl CheckPoller<'_> {
                 match client.get::<Option<_>>(&path).await {
                     Ok(list) => known.entries = Some((list.unwrap_or_default(), Instant::now())),
                     // The next list will not have it.
-                    Err(e) if e.status == Some(StatusCode::NOT_FOUND) => {}
+                    Err(FetchError::Status { status: StatusCode::NOT_FOUND, .. }) => {}
                     Err(e) => (has_servers, *failure) = (false, Some(explain(e))),
                 }
             }
@@ -230,7 +232,7 @@ impl CheckPoller<'_> {
                 match client.get::<Option<_>>(&path).await {
                     Ok(new) => results = new.unwrap_or_default(),
                     Err(e) => {
-                        let is_down = e.status.is_none();
+                        let is_down = !matches!(e, FetchError::Status { .. });
                         failure.get_or_insert(explain(e));
                         if is_down {
                             return;

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io::ErrorKind::ConnectionRefused,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -12,7 +13,7 @@ use std::{
 
 use quorate_agent::services::{CheckSettings, Found, Local, Outcome, Probe, Source};
 use quorate_base::{
-    connect::{Limit, dial},
+    connect::{DialError, Limit, dial},
     persist::{checksum, read_file, replace_file, write_until_saved},
     task::Task,
 };
@@ -253,9 +254,9 @@ impl Registrar {
                 sleep(RETRY_INTERVAL).await;
                 error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
             }
-            let error = error.map(|e| e.to_string());
-            let is_refused = error.as_ref().is_some_and(|e| e.ends_with("connection refused"));
-            (id, is_tcp && (is_reachable || is_refused), error)
+            let is_refused =
+                matches!(&error, Some(DialError::Connect(_, e)) if e.kind() == ConnectionRefused);
+            (id, is_tcp && (is_reachable || is_refused), error.map(|e| e.to_string()))
         };
         let mut closed = BTreeMap::new();
         for some in ports.chunks(MAX_CONCURRENT_PROBES) {

@@ -1,6 +1,6 @@
 //! What only servers have: keys and values, sessions and locks, and answers for other agents.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use quorate_agent::{
     dns::{self, Zone},
@@ -9,7 +9,7 @@ use quorate_agent::{
     servers::{self, Answers, LocalRequest, StoreParts, StoreServer},
     snapshots,
 };
-use quorate_base::task::Task;
+use quorate_base::task::{BoxFuture, Task};
 use quorate_host::{net::TcpListener, random};
 use quorate_http::{HttpConfig, HttpStreams};
 use store::{access::Caller, server::Control};
@@ -90,11 +90,7 @@ fn answers(config: &AgentConfig, handle: &AgentHandle) -> Result<Arc<dyn Answers
 }
 
 impl Answers for ForwardedRequests {
-    fn answer<'a>(
-        &'a self,
-        caller: &'a Caller,
-        asked: Asked,
-    ) -> Pin<Box<dyn Future<Output = Replied> + Send + 'a>> {
+    fn answer<'a>(&'a self, caller: &'a Caller, asked: Asked) -> BoxFuture<'a, Replied> {
         Box::pin(async move {
             match asked {
                 Asked::Ping => Replied::Pong,
@@ -110,11 +106,7 @@ impl Answers for ForwardedRequests {
         })
     }
 
-    fn serve(
-        &self,
-        stream: DuplexStream,
-        is_near: bool,
-    ) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+    fn serve(&self, stream: DuplexStream, is_near: bool) -> BoxFuture<'_, ()> {
         Box::pin(self.http.serve_snapshots(stream, is_near))
     }
 }

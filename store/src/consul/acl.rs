@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     msgpack::{field, strip, text},
-    output::{Output, derived_id},
+    output::{NoteTopic, Output, derived_id},
     rules,
 };
 use crate::{
@@ -159,7 +159,8 @@ impl Acls {
         match method::imported(record.to_string().as_bytes()) {
             Ok(method) => drop(self.methods.insert(method.name.clone(), method)),
             Err(why) => {
-                out.note(format!("auth method {:?}: left out: {why}", text(&record, "Name")))
+                let note = format!("auth method {:?}: left out: {why}", text(&record, "Name"));
+                out.report.note_about(NoteTopic::Login, &note);
             }
         }
     }
@@ -248,7 +249,7 @@ impl Acls {
             if is_unusable && matches!(text(record, "BindType"), "role" | "policy") {
                 return Err(format!("{name:?} can name rules that cannot be taken over"));
             }
-            binding::imported(method, record.to_string().as_bytes())
+            binding::imported(method, record.to_string().as_bytes()).map_err(|e| e.to_string())
         };
         match all.iter().map(convert).collect::<Result<Vec<_>, String>>() {
             Ok(rules) => {
@@ -257,7 +258,8 @@ impl Acls {
                 }
             }
             Err(why) => {
-                out.note(format!("binding rules of the auth method {method:?}: left out: {why}"))
+                let note = format!("binding rules of the auth method {method:?}: left out: {why}");
+                out.report.note_about(NoteTopic::Login, &note);
             }
         }
         Ok(())

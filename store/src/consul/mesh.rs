@@ -154,7 +154,7 @@ impl Mesh {
         let mut kept = Map::new();
         let all = entry.as_object().into_iter().flatten();
         for (name, value) in all.filter(|(name, _)| !matches!(name.as_str(), "Kind" | "Name")) {
-            match settings.read("", Map::from_iter([(name.clone(), value.clone())])) {
+            match settings.decode("", Map::from_iter([(name.clone(), value.clone())])) {
                 Ok(setting) => kept.extend(setting),
                 Err(why) => out.note(format!("config entry {id:?}: {name} is left out: {why}")),
             }

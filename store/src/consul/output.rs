@@ -22,6 +22,16 @@ const MAX_NOTES: usize = 10_000;
 const AGENTS_PER_NOTE: usize = 10;
 const MAX_NOTE_CHARS: usize = 400;
 
+/// What a note is about, as far as a live migration treats it differently.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoteTopic {
+    /// An auth method or a binding rule.
+    Login,
+    Autopilot,
+    Other,
+}
+
 /// What a snapshot of Consul contains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
@@ -37,30 +47,41 @@ pub struct Report {
     /// The nodes that have an agent. They are left out.
     pub agents: Vec<String>,
     /// With the number of records that each is about.
-    notes: BTreeMap<String, u64>,
+    notes: BTreeMap<String, (NoteTopic, u64)>,
 }
 
 impl Report {
     /// Names something that is left out or changed.
     pub fn note(&mut self, note: &str) {
+        self.note_about(NoteTopic::Other, note);
+    }
+
+    pub(super) fn note_about(&mut self, mut topic: NoteTopic, note: &str) {
         let printable = note.chars().map(|c| if c.is_control() { ' ' } else { c });
         let mut note: String = printable.take(MAX_NOTE_CHARS).collect();
         if self.notes.len() >= MAX_NOTES && !self.notes.contains_key(&note) {
             note = format!("further records: left out or changed; only {MAX_NOTES} are named");
+            topic = NoteTopic::Other;
         }
-        *self.notes.entry(note).or_default() += 1;
+        self.notes.entry(note).or_insert((topic, 0)).1 += 1;
     }
 
     /// A line for everything that is left out or changed. None has a secret.
     pub fn notes(&self) -> impl Iterator<Item = String> {
+        self.notes_about(|_| true)
+    }
+
+    #[doc(hidden)]
+    pub fn notes_about(&self, is_wanted: fn(NoteTopic) -> bool) -> impl Iterator<Item = String> {
         let agents = self.agents.chunks(AGENTS_PER_NOTE).map(|names| {
             format!("nodes with an agent: left out; use -consul-data-dir on {names:?}")
         });
-        let others = self.notes.iter().map(|(note, count)| match count {
+        let others = self.notes.iter().filter(move |(_, (topic, _))| is_wanted(*topic));
+        let others = others.map(|(note, (_, count))| match count {
             1 => note.clone(),
             _ => format!("{note} ({count} times)"),
         });
-        others.chain(agents)
+        others.chain(agents.filter(move |_| is_wanted(NoteTopic::Other)))
     }
 }
 

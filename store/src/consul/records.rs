@@ -14,7 +14,7 @@ use super::{
     mesh::Mesh,
     msgpack::{self, Packed, field, strip, tenant, text},
     nodes::Nodes,
-    output::{Output, Report},
+    output::{NoteTopic, Output, Report},
 };
 use crate::{
     manage::query,
@@ -164,7 +164,9 @@ impl Conversion {
         }
         // Intentions for all namespaces count in the default one, too.
         if let Some(tenant) = tenant(&record).filter(|_| record["Kind"] != "service-intentions") {
-            out.note(format!("{title} with {tenant}: left out"));
+            let is_login = matches!(kind, AUTH_METHOD | BINDING_RULE);
+            let topic = if is_login { NoteTopic::Login } else { NoteTopic::Other };
+            out.report.note_about(topic, &format!("{title} with {tenant}: left out"));
             return Ok(());
         }
         if !matches!(kind, NODE | SESSION | QUERY | INDEX | INTENTION | CONFIG_ENTRY) {
@@ -185,7 +187,10 @@ impl Conversion {
             ROLE => self.acls.role(&record)?,
             BINDING_RULE => self.acls.binding_rule(record),
             AUTH_METHOD => self.acls.auth_method(record, out),
-            AUTOPILOT => out.note("Autopilot configuration: left out; the servers keep their own"),
+            AUTOPILOT => out.report.note_about(
+                NoteTopic::Autopilot,
+                "Autopilot configuration: left out; the servers keep their own",
+            ),
             _ => self.acls.is_bootstrapped |= record["Key"] == "acl-token-bootstrap",
         }
         Ok(())
@@ -281,7 +286,7 @@ fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
     strip(&mut record);
     strip(&mut record["Service"]);
     let query = match other {
-        Some(tenant) => Err(format!("its service has {tenant}")),
+        Some(tenant) => Err(format!("its service has {tenant}").into()),
         None => query::imported(record.to_string().as_bytes()),
     };
     match query {

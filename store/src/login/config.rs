@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     debug::shows,
-    text::fields::{self, Fault, Field, FromField, from_object},
+    text::reader::{self, BodyError, Field, FromField, from_object},
 };
 use serde_json::{Map, Value, json};
 
@@ -73,7 +73,7 @@ pub struct Kubernetes {
 shows!(Kubernetes { host });
 
 impl Config {
-    pub(super) fn parse(kind: &str, config: &Value) -> Result<Self, Fault> {
+    pub(super) fn parse(kind: &str, config: &Value) -> Result<Self, BodyError> {
         let object = Field { name: "Config", value: config.clone() }.object()?;
         match kind {
             "jwt" => jwt(object).map(|jwt| Self::Jwt(Box::new(jwt))),
@@ -84,7 +84,7 @@ impl Config {
 }
 
 /// A duration that can be negative, in whole seconds.
-fn seconds(field: Field<'_>) -> Result<i64, Fault> {
+fn seconds(field: Field<'_>) -> Result<i64, BodyError> {
     let is_negative = match &field.value {
         Value::Number(n) => n.as_f64().is_some_and(|n| n < 0.0),
         Value::String(text) => text.starts_with('-'),
@@ -97,9 +97,9 @@ fn seconds(field: Field<'_>) -> Result<i64, Fault> {
     Ok(i64::try_from(time.max(Duration::ZERO).as_secs()).unwrap_or(i64::MAX / 4))
 }
 
-fn jwt(object: Map<String, Value>) -> Result<Jwt, Fault> {
+fn jwt(object: Map<String, Value>) -> Result<Jwt, BodyError> {
     let (mut jwt, mut jwks_ca, mut oidc_ca) = (Jwt::default(), String::new(), String::new());
-    fields::each(object, |name, field| {
+    reader::each(object, |name, field| {
         let text =
             |field: Field<'_>| field.text().map(|text| text.unwrap_or_default().trim().to_owned());
         match name {
@@ -116,7 +116,7 @@ fn jwt(object: Map<String, Value>) -> Result<Jwt, Fault> {
             "expirationleeway" => jwt.leeway_end = seconds(field)?,
             "notbeforeleeway" => jwt.leeway_start = seconds(field)?,
             "clockskewleeway" => jwt.skew = seconds(field)?,
-            _ => return Ok(fields::is_empty(&field.value)),
+            _ => return Ok(reader::is_empty(&field.value)),
         }
         Ok(true)
     })?;
@@ -134,17 +134,19 @@ fn jwt(object: Map<String, Value>) -> Result<Jwt, Fault> {
         (&keys.provider, &oidc_ca, ("OIDCDiscoveryCACert", "OIDCDiscoveryURL")),
     ] {
         if url.is_empty() && !ca.is_empty() {
-            return Err(format!("'{}' should not be set unless '{}' is set", names.0, names.1));
+            return Err(
+                format!("'{}' should not be set unless '{}' is set", names.0, names.1).into()
+            );
         }
     }
     keys.authorities = jwks_ca + &oidc_ca;
     if let Some(unknown) = jwt.algorithms.iter().find(|a| !ALGORITHMS.contains(&a.as_str())) {
-        return Err(format!("Invalid supported algorithm: {unknown}"));
+        return Err(format!("Invalid supported algorithm: {unknown}").into());
     }
     for (mappings, what) in [(&jwt.values, "ClaimMappings"), (&jwt.lists, "ListClaimMappings")] {
         let mut names = BTreeSet::new();
         if let Some((_, name)) = mappings.iter().find(|(_, name)| !names.insert(name)) {
-            return Err(format!("{what} contains multiple mappings for key {name:?}"));
+            return Err(format!("{what} contains multiple mappings for key {name:?}").into());
         }
     }
     Ok(jwt)
@@ -156,7 +158,7 @@ from_object!(Kubernetes {
     "serviceaccountjwt" => token,
 });
 
-fn kubernetes(object: Map<String, Value>) -> Result<Kubernetes, Fault> {
+fn kubernetes(object: Map<String, Value>) -> Result<Kubernetes, BodyError> {
     let mut k = Kubernetes::from_field(Field { name: "Config", value: object.into() })?;
     let needed =
         [(&mut k.host, "Host"), (&mut k.authority, "CACert"), (&mut k.token, "ServiceAccountJWT")];
@@ -164,10 +166,24 @@ fn kubernetes(object: Map<String, Value>) -> Result<Kubernetes, Fault> {
         // Files end with a new line.
         *value = value.trim().to_owned();
         if value.is_empty() {
-            return Err(format!("Config.{name} is required"));
+            return Err(format!("Config.{name} is required").into());
         }
     }
     Ok(k)
+}
+
+/// Why the claims of a token do not count.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    #[error("error converting claim '{0}' to string")]
+    NoText(String),
+    #[error("failed to unmarshal claims: {0} is no time")]
+    NoTime(&'static str),
+    #[error("no issue time, notbefore, or expiration time encoded in token")]
+    Undated,
+    #[error("error validating claims: {0}")]
+    Invalid(&'static str),
 }
 
 /// The claim with this name. One that begins with a slash is a JSON pointer.
@@ -177,11 +193,11 @@ fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 /// A single value as a text.
-fn text(name: &str, value: &Value) -> Result<String, Fault> {
+fn text(name: &str, value: &Value) -> Result<String, ClaimError> {
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
-        _ => Err(format!("error converting claim '{name}' to string")),
+        _ => Err(ClaimError::NoText(name.into())),
     }
 }
 
@@ -196,12 +212,18 @@ impl Jwt {
     ///
     /// # Errors
     /// Why the token does not count.
-    pub fn identify(&self, claims: &Value, now: i64) -> Result<Identity, Fault> {
+    #[deprecated(note = "only quorate's own crates need it")]
+    pub fn identify(&self, claims: &Value, now: i64) -> Result<Identity, String> {
+        self.identity(claims, now).map_err(|e| e.to_string())
+    }
+
+    #[doc(hidden)]
+    pub fn identity(&self, claims: &Value, now: i64) -> Result<Identity, ClaimError> {
         self.check_time(claims, now)?;
         let issuer = if self.keys.provider.is_empty() { &self.issuer } else { &self.keys.provider };
         let issued_by = claims.get("iss").and_then(Value::as_str).unwrap_or_default();
         if !issuer.is_empty() && issuer.trim_end_matches('/') != issued_by.trim_end_matches('/') {
-            return Err("error validating claims: invalid issuer claim (iss)".into());
+            return Err(ClaimError::Invalid("invalid issuer claim (iss)"));
         }
         self.check_audience(claims)?;
         let mut values = Map::new();
@@ -217,19 +239,17 @@ impl Jwt {
                 Some(one) => std::slice::from_ref(one),
                 None => continue,
             };
-            let all: Result<Vec<String>, Fault> = all.iter().map(|one| text(name, one)).collect();
+            let all: Result<Vec<String>, ClaimError> =
+                all.iter().map(|one| text(name, one)).collect();
             lists.insert(to.clone(), json!(all?));
         }
         Ok(Identity(json!({ "value": values, "list": lists })))
     }
 
-    fn check_time(&self, claims: &Value, now: i64) -> Result<(), Fault> {
+    fn check_time(&self, claims: &Value, now: i64) -> Result<(), ClaimError> {
         let time = |name| match claims.get(name) {
             None | Some(Value::Null) => Ok(0),
-            Some(value) => {
-                let wrong = || format!("failed to unmarshal claims: {name} is no time");
-                value.as_f64().map(|seconds| seconds as i64).ok_or_else(wrong)
-            }
+            Some(value) => value.as_f64().map(|time| time as i64).ok_or(ClaimError::NoTime(name)),
         };
         let (issued, end, start) = (time("iat")?, time("exp")?, time("nbf")?);
         let or = |given: i64, default| match given {
@@ -237,9 +257,7 @@ impl Jwt {
             given => given.max(0),
         };
         let end = match end {
-            0 if issued == 0 && start == 0 => {
-                return Err("no issue time, notbefore, or expiration time encoded in token".into());
-            }
+            0 if issued == 0 && start == 0 => return Err(ClaimError::Undated),
             0 => issued.max(start).saturating_add(or(self.leeway_end, LEEWAY)),
             end => end,
         };
@@ -255,10 +273,10 @@ impl Jwt {
             () if issued.saturating_sub(skew) > now => "token issued in the future (iat)",
             () => return Ok(()),
         };
-        Err(format!("error validating claims: {problem}"))
+        Err(ClaimError::Invalid(problem))
     }
 
-    fn check_audience(&self, claims: &Value) -> Result<(), Fault> {
+    fn check_audience(&self, claims: &Value) -> Result<(), ClaimError> {
         let given = match claims.get("aud") {
             Some(Value::Array(all)) => all.iter().filter_map(Value::as_str).collect(),
             Some(Value::String(one)) => vec![one.as_str()],
@@ -271,7 +289,7 @@ impl Jwt {
             let is_meant = given.iter().any(|name| self.audiences.iter().any(|own| own == name));
             (!is_meant).then_some("aud claim does not match any bound audience")
         };
-        problem.map_or(Ok(()), |what| Err(format!("error validating claims: {what}")))
+        problem.map_or(Ok(()), |what| Err(ClaimError::Invalid(what)))
     }
 }
 
@@ -281,7 +299,7 @@ mod tests {
 
     const NOW: i64 = 1_800_000_000;
 
-    fn method(more: Value) -> Result<Jwt, Fault> {
+    fn method(more: Value) -> Result<Jwt, BodyError> {
         let mut config = json!({ "JWTValidationPubKeys": ["key"] });
         let more = more.as_object().cloned().unwrap_or_default();
         config.as_object_mut().unwrap().extend(more);
@@ -307,11 +325,11 @@ mod tests {
             (json!({}), json!({}), "no issue time"),
             (json!({}), json!({ "exp": "9999999999" }), "exp is no time"),
         ] {
-            let found = method(config.clone()).unwrap().identify(&claims, NOW);
+            let found = method(config.clone()).unwrap().identity(&claims, NOW);
             match (found, want) {
                 (Ok(_), "") => {}
                 (found, _) => {
-                    let e = found.expect_err(want);
+                    let e = found.expect_err(want).to_string();
                     assert!(!want.is_empty() && e.contains(want), "{config} {claims}: {e}");
                 }
             }
@@ -330,7 +348,7 @@ mod tests {
             "iss": "shop", "aud": "quorate", "iat": NOW, "name": "web", "inner": { "a": true },
             "n": 5, "groups": ["dev", 7], "one": "x",
         });
-        let identity = jwt.identify(&claims, NOW).unwrap();
+        let identity = jwt.identity(&claims, NOW).unwrap();
         assert_eq!(identity.0["value"], json!({ "who": "web", "inner": "true", "n": "5" }));
         assert_eq!(identity.0["list"], json!({ "groups": ["dev", "7"], "one": ["x"] }));
         for (name, value, want) in [
@@ -340,10 +358,10 @@ mod tests {
         ] {
             let mut claims = claims.clone();
             claims[name] = value;
-            let e = jwt.identify(&claims, NOW).unwrap_err();
+            let e = jwt.identity(&claims, NOW).unwrap_err().to_string();
             assert!(e.contains(want), "{e}");
         }
-        let e = method(json!({})).unwrap().identify(&claims, NOW).unwrap_err();
+        let e = method(json!({})).unwrap().identity(&claims, NOW).unwrap_err().to_string();
         assert!(e.contains("no audiences are bound"), "{e}");
     }
 }

@@ -17,12 +17,11 @@ use crate::{
         templates::{TemplateError, TemplatedPolicy, Variables, is_identity},
     },
     login::{BindNameError, Identity, Method},
-    state::Entry,
-    state::own::key,
+    state::{Entry, own::key},
     text::{
-        fields::{self, from_object, parse},
         filter::{Filter, FilterError},
         pattern::Budget,
+        reader::{self, from_object, parse},
     },
 };
 
@@ -75,9 +74,23 @@ impl BindType {
     }
 }
 
-/// Why a binding rule cannot be applied to a login.
+/// Why a binding rule is invalid, or cannot be applied to a login.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum BindingError {
+pub(crate) enum BindingError {
+    #[error(transparent)]
+    Body(#[from] reader::BodyError),
+    #[error("no {0} is set")]
+    Missing(&'static str),
+    #[error("cannot find auth method {0:?}")]
+    NoMethod(String),
+    #[error("unknown BindType {0:?}; use service, node, role, policy or templated-policy")]
+    NoSuchType(String),
+    #[error("invalid BindName: {0}")]
+    NameVariable(BindNameError),
+    #[error("invalid BindName")]
+    NameForm,
+    #[error("BindVars needs the BindType templated-policy")]
+    Variables,
     #[error("Selector is invalid: {0}")]
     Selector(#[from] FilterError),
     #[error("an unknown BindType")]
@@ -167,47 +180,40 @@ from_object!(Binding {
 } is_sent_back);
 
 /// Checks everything about a rule.
-fn check(cx: &PlanContext<'_>, b: &Binding) -> Result<(), String> {
+fn check(cx: &PlanContext<'_>, b: &Binding) -> Result<(), BindingError> {
     if b.method.is_empty() {
-        return Err("no AuthMethod is set".into());
+        return Err(BindingError::Missing("AuthMethod"));
     }
     let method = cx.entry("method", &b.method).map(content::<Method>);
-    let method = method.ok_or_else(|| format!("cannot find auth method {:?}", b.method))?;
+    let method = method.ok_or_else(|| BindingError::NoMethod(b.method.clone()))?;
     check_for(&method, b)
 }
 
 /// Checks a rule of Consul.
-pub(crate) fn imported(method: &Method, body: &[u8]) -> Result<Binding, String> {
+pub(crate) fn imported(method: &Method, body: &[u8]) -> Result<Binding, BindingError> {
     let rule = parse(body)?;
     check_for(method, &rule).map(|()| rule)
 }
 
-fn check_for(method: &Method, b: &Binding) -> Result<(), String> {
+fn check_for(method: &Method, b: &Binding) -> Result<(), BindingError> {
     if !b.selector.is_empty() {
-        Filter::parse(&b.selector, method.fields())
-            .map_err(|e| format!("Selector is invalid: {e}"))?;
+        Filter::parse(&b.selector, method.fields())?;
     }
     if b.kind.is_empty() {
-        return Err("no BindType is set".into());
+        return Err(BindingError::Missing("BindType"));
     }
-    let gift = BindType::parse(&b.kind).ok_or_else(|| {
-        format!(
-            "unknown BindType {:?}; use service, node, role, policy or templated-policy",
-            b.kind
-        )
-    })?;
+    let gift = BindType::parse(&b.kind).ok_or_else(|| BindingError::NoSuchType(b.kind.clone()))?;
     if b.name.is_empty() {
-        return Err("no BindName is set".into());
+        return Err(BindingError::Missing("BindName"));
     }
-    let name =
-        method.fill(&b.name, &method.anybody()).map_err(|e| format!("invalid BindName: {e}"))?;
+    let name = method.fill(&b.name, &method.anybody()).map_err(BindingError::NameVariable)?;
     if gift == BindType::TemplatedPolicy {
-        return b.template(name, method, &method.anybody()).map(drop).map_err(|e| e.to_string());
+        return b.template(name, method, &method.anybody()).map(drop);
     }
     if b.variables.as_ref().is_some_and(|variables| !variables.name.is_empty()) {
-        return Err("BindVars needs the BindType templated-policy".into());
+        return Err(BindingError::Variables);
     }
-    if gift.accepts(&name) { Ok(()) } else { Err("invalid BindName".into()) }
+    if gift.accepts(&name) { Ok(()) } else { Err(BindingError::NameForm) }
 }
 
 /// Creates a rule, or changes the one in the path.

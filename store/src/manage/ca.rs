@@ -14,8 +14,8 @@ use crate::{
     authority::{Account, AcmeLeaf, Leaf, Made, Order, Root, acme_life, without_private_keys},
     state::{Op, own::key},
     text::{
-        fields::{self, Fault, Field},
         filter::parse_bool,
+        reader::{self, BodyError, Field},
     },
 };
 
@@ -43,7 +43,7 @@ struct Settings {
 
 impl Settings {
     fn value(&self, name: &str) -> Value {
-        let found = self.config.iter().find(|(key, _)| fields::plain_name(key) == name);
+        let found = self.config.iter().find(|(key, _)| reader::plain_name(key) == name);
         found.map_or(Value::Null, |(_, value)| value.clone())
     }
 
@@ -52,7 +52,7 @@ impl Settings {
     }
 
     /// A duration in milliseconds.
-    fn time(&self, name: &str, usual: u64) -> Result<u64, Fault> {
+    fn time(&self, name: &str, usual: u64) -> Result<u64, BodyError> {
         let field = Field { name, value: self.value(&name.to_ascii_lowercase()) };
         let time = field.duration()?;
         Ok(time.map_or(usual, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
@@ -60,18 +60,19 @@ impl Settings {
 
     /// Whether certificates may live for minutes. Consul offers that for tests. Terraform sends all
     /// settings as text.
-    fn is_for_tests(&self) -> Result<bool, Fault> {
+    fn is_for_tests(&self) -> Result<bool, BodyError> {
         let name = "SkipValidate";
         match self.value("skipvalidate") {
             Value::String(text) if text.is_empty() => Ok(false),
-            Value::String(text) => parse_bool(&text)
-                .ok_or_else(|| format!("{name}: {text:?} is neither \"true\" nor \"false\"")),
+            Value::String(text) => parse_bool(&text).ok_or_else(|| {
+                format!("{name}: {text:?} is neither \"true\" nor \"false\"").into()
+            }),
             value => Ok(Field { name, value }.flag()?.unwrap_or_default()),
         }
     }
 
     /// How long CAs and certificates live, in milliseconds.
-    fn lifetimes(&self) -> Result<(u64, u64), Fault> {
+    fn lifetimes(&self) -> Result<(u64, u64), BodyError> {
         let leaf = self.time("LeafCertTTL", 3 * DAY)?;
         let root = self.time("RootCertTTL", 3650 * DAY)?;
         if leaf < MIN_LEAF_TTL && !self.is_for_tests()? {
@@ -93,13 +94,13 @@ impl Settings {
 }
 
 /// The record for the `Config` of Consul's CA.
-pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, Fault> {
+pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, BodyError> {
     let mut settings = Settings { config };
     if settings.given().0.is_empty() || settings.given().1.is_empty() {
         // Consul has created the other half, and the CA has both.
         settings
             .config
-            .retain(|name, _| !matches!(&*fields::plain_name(name), "rootcert" | "privatekey"));
+            .retain(|name, _| !matches!(&*reader::plain_name(name), "rootcert" | "privatekey"));
     }
     settings.lifetimes().map(|_| json!(settings))
 }
@@ -264,7 +265,7 @@ pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
             ("RotationPeriod".to_owned(), "2160h".into()),
         ]);
     }
-    config.retain(|name, _| fields::plain_name(name) != "privatekey");
+    config.retain(|name, _| reader::plain_name(name) != "privatekey");
     for value in config.values_mut() {
         if let Value::String(text) = value {
             *text = without_private_keys(text);
@@ -277,14 +278,14 @@ pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
     }))))
 }
 
-fn parse(body: &[u8]) -> Result<(String, Settings), Fault> {
+fn parse(body: &[u8]) -> Result<(String, Settings), BodyError> {
     let (mut provider, mut settings) = (String::new(), Settings::default());
-    fields::each(fields::object(body)?, |name, field| {
+    reader::each(reader::object(body)?, |name, field| {
         match name {
             "provider" => provider = field.text()?.unwrap_or_default(),
             "config" => settings.config = field.object()?,
             "state" | "createindex" | "modifyindex" | "forcewithoutcrosssigning" => {}
-            _ => return Ok(fields::is_empty(&field.value)),
+            _ => return Ok(reader::is_empty(&field.value)),
         }
         Ok(true)
     })?;
@@ -302,7 +303,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         )));
     }
     let refuse = |e| Managed::wrong(format!("error configuring provider: {e}"));
-    let lifetimes = wanted.lifetimes().map_err(refuse)?;
+    let lifetimes = wanted.lifetimes().map_err(|e| refuse(e.to_string()))?;
     if wanted.given().0.len() > MAX_ROOT_CERT_BYTES {
         return Err(refuse(format!("RootCert has more than {MAX_ROOT_CERT_BYTES} bytes")));
     }
@@ -334,7 +335,7 @@ mod tests {
     fn certificates_live_for_minutes_only_in_tests() {
         let leaf = |config: Value| {
             let Value::Object(config) = config else { panic!("{config}") };
-            Settings { config }.lifetimes().map(|(_, leaf)| leaf)
+            Settings { config }.lifetimes().map_err(String::from).map(|(_, leaf)| leaf)
         };
         let too_short = || Err("leaf cert TTL must be greater or equal than 1h0m0s".to_owned());
         for skip in [json!(true), json!("true")] {

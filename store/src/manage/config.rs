@@ -17,7 +17,7 @@ use crate::{
     intentions::{ALL, Intention},
     mesh::{self, Settings},
     state::{Entry, State, own::key},
-    text::fields::{self, Fault},
+    text::reader::{self, BodyError},
 };
 
 const INTENTIONS: &str = "service-intentions";
@@ -27,7 +27,7 @@ const PROXY: &str = "proxy-defaults";
 const GLOBAL: &str = "global";
 
 /// The settings that an entry of this kind can have.
-pub(crate) fn settings(kind: &str) -> Result<Settings, String> {
+pub(crate) fn settings(kind: &str) -> Result<Settings, BodyError> {
     let why = match kind {
         INTENTIONS => return Ok(mesh::SERVICE_INTENTIONS),
         SERVICE => return Ok(mesh::SERVICE_DEFAULTS),
@@ -44,7 +44,7 @@ pub(crate) fn settings(kind: &str) -> Result<Settings, String> {
         }
         _ => "",
     };
-    Err(format!("invalid config entry kind: {kind}{why}"))
+    Err(format!("invalid config entry kind: {kind}{why}").into())
 }
 
 /// An entry that a client sends.
@@ -54,9 +54,9 @@ struct Sent {
     fields: Map<String, Value>,
 }
 
-fn parse(body: &[u8]) -> Result<Sent, Fault> {
-    let mut fields = fields::object(body)?;
-    let mut text = |name| match fields::take_field(&mut fields, name) {
+fn parse(body: &[u8]) -> Result<Sent, BodyError> {
+    let mut fields = reader::object(body)?;
+    let mut text = |name| match reader::take_field(&mut fields, name) {
         Some(Value::String(text)) => text,
         _ => String::new(),
     };
@@ -66,13 +66,13 @@ fn parse(body: &[u8]) -> Result<Sent, Fault> {
     }
     let settings = settings(&kind)?;
     for name in ["createindex", "modifyindex", "hash"] {
-        fields::take_field(&mut fields, name);
+        reader::take_field(&mut fields, name);
     }
-    let mut fields = settings.read("", fields)?;
+    let mut fields = settings.decode("", fields)?;
     // An empty setting would hide that of `proxy-defaults`. In maps, every key says something.
     fields.retain(|name, value| match value.as_object() {
         Some(map) if name == "Config" || name == "Meta" => !map.is_empty(),
-        _ => !fields::is_empty(value),
+        _ => !reader::is_empty(value),
     });
     Ok(Sent { kind, name, fields })
 }

@@ -7,9 +7,11 @@ use super::{
     request::{Managed, PlanContext},
 };
 use crate::{
-    access::records::{Grants, NodeIdentity, ServiceIdentity},
-    access::templates::{TemplatedPolicy, is_identity},
-    text::fields::{self, Fault, Field, from_object},
+    access::{
+        records::{Grants, NodeIdentity, ServiceIdentity},
+        templates::{TemplatedPolicy, is_identity},
+    },
+    text::reader::{self, BodyError, Field, from_object},
 };
 
 /// A link as clients write it: an ID or a name.
@@ -68,13 +70,13 @@ pub(super) fn resolve(
 
 impl Given {
     /// Takes a field. Returns whether it belongs here.
-    pub(super) fn take(&mut self, name: &str, field: Field<'_>) -> Result<bool, Fault> {
+    pub(super) fn take(&mut self, name: &str, field: Field<'_>) -> Result<bool, BodyError> {
         match name {
             "policies" => field.read_into(&mut self.policies),
             "serviceidentities" => field.read_into(&mut self.services),
             "nodeidentities" => field.read_into(&mut self.nodes),
             "templatedpolicies" => field.read_into(&mut self.templates),
-            _ => Ok(fields::is_empty(&field.value)),
+            _ => Ok(reader::is_empty(&field.value)),
         }
     }
 

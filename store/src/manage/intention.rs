@@ -13,7 +13,7 @@ use crate::{
     intentions::{ALL, Intention},
     mesh::Unsupported,
     state::{Op, own::key},
-    text::fields::{self, Fault},
+    text::reader::{self, BodyError},
 };
 
 /// Bytes of a name, a description or a value of `Meta`. This and the next two are Consul's limits.
@@ -31,11 +31,11 @@ struct Sent {
     source_type: String,
 }
 
-fn parse(body: &[u8]) -> Result<Sent, Fault> {
+fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     let mut sent = Sent::default();
-    fields::each(fields::object(body)?, |name, field| {
-        let (rule, written, is_set) = (&mut sent.rule, field.name, !fields::is_empty(&field.value));
-        let lacks = |feature: Unsupported| Err(format!("{written}: {feature}"));
+    reader::each(reader::object(body)?, |name, field| {
+        let (rule, written, is_set) = (&mut sent.rule, field.name, !reader::is_empty(&field.value));
+        let lacks = |feature: Unsupported| Err(format!("{written}: {feature}").into());
         match name {
             "id" => rule.id = field.text()?.unwrap_or_default(),
             "description" => rule.description = field.text()?.unwrap_or_default(),
@@ -218,13 +218,13 @@ fn wanted(request: &Manage) -> Result<(&str, &str), Managed> {
 /// Creates or changes the rule for two names.
 pub(super) fn write_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
-    let mut body = fields::object(&request.body)
+    let mut body = reader::object(&request.body)
         .map_err(|e| Managed::wrong(format!("Failed to decode request body: {e}")))?;
     // The parameters say it, so the body need not.
     for (field, plain, name) in
         [("SourceName", "sourcename", source), ("DestinationName", "destinationname", destination)]
     {
-        let given = fields::take_field(&mut body, plain);
+        let given = reader::take_field(&mut body, plain);
         if given.is_some_and(|given| given != "" && given != name) {
             return Err(Managed::wrong(format!("{field} in the body is not that of the request")));
         }
@@ -262,9 +262,9 @@ pub(super) fn replace_all(
     mut document: Map<String, Value>,
 ) -> Result<Vec<Op>, Managed> {
     let wrong = |e| Managed::wrong(format!("Bad request: Request decoding failed: {e}"));
-    let meta = fields::take_field(&mut document, "meta").unwrap_or(Value::Null);
-    let sources = fields::take_field(&mut document, "sources").unwrap_or(Value::Null);
-    let sources = fields::Field { name: "Sources", value: sources }.objects().map_err(wrong)?;
+    let meta = reader::take_field(&mut document, "meta").unwrap_or(Value::Null);
+    let sources = reader::take_field(&mut document, "sources").unwrap_or(Value::Null);
+    let sources = reader::Field { name: "Sources", value: sources }.objects().map_err(wrong)?;
     if sources.is_empty() {
         return Err(Managed::wrong("At least one source is required."));
     }
@@ -279,10 +279,10 @@ pub(super) fn replace_all(
     let (mut ops, mut kept) = (Vec::new(), BTreeSet::new());
     for (n, mut source) in sources.into_iter().enumerate() {
         // The same thing has other names there.
-        let name = fields::take_field(&mut source, "name").unwrap_or(Value::Null);
-        let kind = fields::take_field(&mut source, "type").unwrap_or(Value::Null);
+        let name = reader::take_field(&mut source, "name").unwrap_or(Value::Null);
+        let kind = reader::take_field(&mut source, "type").unwrap_or(Value::Null);
         for name in ["legacyid", "legacymeta", "legacycreatetime", "legacyupdatetime"] {
-            fields::take_field(&mut source, name);
+            reader::take_field(&mut source, name);
         }
         source.extend([
             ("SourceName".to_owned(), name),

@@ -13,9 +13,8 @@ use crate::{
         records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Token},
         translate,
     },
-    state::Entry,
-    state::own::key,
-    text::{SyntaxError, fields},
+    state::{Entry, own::key},
+    text::{SyntaxError, reader},
 };
 
 /// A token that may do what its rules say.
@@ -48,12 +47,12 @@ pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     answer(&cx.entries("token").filter_map(json).collect())
 }
 
-fn parse(body: &[u8]) -> Result<Token, fields::Fault> {
+fn parse(body: &[u8]) -> Result<Token, reader::BodyError> {
     let mut t = Token { kind: CLIENT.into(), ..Token::default() };
     if body.is_empty() {
         return Ok(t);
     }
-    fields::each(fields::object(body)?, |name, field| {
+    reader::each(reader::object(body)?, |name, field| {
         match name {
             "id" => return field.read_into(&mut t.secret),
             "name" => return field.read_into(&mut t.description),
@@ -64,7 +63,7 @@ fn parse(body: &[u8]) -> Result<Token, fields::Fault> {
                 }
             }
             "createindex" | "modifyindex" => {}
-            _ => return Ok(fields::is_empty(&field.value)),
+            _ => return Ok(reader::is_empty(&field.value)),
         }
         Ok(true)
     })?;

@@ -17,7 +17,7 @@ use crate::{
     limits::{MAX_DESCRIPTION_BYTES, check_length},
     login::{self, Identity, Method},
     state::own::key,
-    text::fields,
+    text::reader,
 };
 
 /// What a client sends.
@@ -28,9 +28,9 @@ struct Wanted {
     meta: Map<String, Value>,
 }
 
-fn parse(body: &[u8]) -> Result<Wanted, fields::Fault> {
+fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
     let mut w = Wanted::default();
-    fields::each(fields::object(body)?, |name, field| {
+    reader::each(reader::object(body)?, |name, field| {
         match name {
             "authmethod" => return field.read_into(&mut w.method),
             "bearertoken" => w.bearer = field.text()?.unwrap_or_default().trim().into(),
@@ -39,7 +39,7 @@ fn parse(body: &[u8]) -> Result<Wanted, fields::Fault> {
                 pairs.sort();
                 w.meta = pairs.into_iter().map(|(name, value)| (name, value.into())).collect();
             }
-            _ => return Ok(fields::is_empty(&field.value)),
+            _ => return Ok(reader::is_empty(&field.value)),
         }
         Ok(true)
     })?;

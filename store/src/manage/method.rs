@@ -15,9 +15,8 @@ use super::{
 };
 use crate::{
     login::{self, Method},
-    state::Entry,
-    state::own::key,
-    text::{duration::go_duration, fields},
+    state::{Entry, own::key},
+    text::{duration::go_duration, reader},
 };
 
 pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
@@ -62,9 +61,9 @@ fn sorted(value: Value) -> Value {
 }
 
 /// A method, and the lifetime of its tokens before it is rounded.
-fn parse(body: &[u8]) -> Result<(Method, Duration), fields::Fault> {
+fn parse(body: &[u8]) -> Result<(Method, Duration), reader::BodyError> {
     let (mut m, mut lifetime) = (Method::default(), Duration::ZERO);
-    fields::each(fields::object(body)?, |name, field| {
+    reader::each(reader::object(body)?, |name, field| {
         match name {
             "name" => return field.read_into(&mut m.name),
             "type" => return field.read_into(&mut m.kind),
@@ -77,7 +76,7 @@ fn parse(body: &[u8]) -> Result<(Method, Duration), fields::Fault> {
             }
             "config" => m.config = sorted(field.object()?.into()),
             "createindex" | "modifyindex" => {}
-            _ => return Ok(fields::is_empty(&field.value)),
+            _ => return Ok(reader::is_empty(&field.value)),
         }
         Ok(true)
     })?;
@@ -105,9 +104,10 @@ fn problem(m: &Method, lifetime: Duration) -> Option<String> {
 }
 
 /// Checks a method of Consul without asking its provider. Consul can allow longer lifetimes.
-pub(crate) fn imported(body: &[u8]) -> Result<Method, String> {
+pub(crate) fn imported(body: &[u8]) -> Result<Method, reader::BodyError> {
     let (method, _) = parse(body)?;
-    problem(&method, Duration::ZERO).map_or_else(|| method.config().map(drop), Err)?;
+    problem(&method, Duration::ZERO)
+        .map_or_else(|| method.parse_config().map(drop), |why| Err(why.into()))?;
     Ok(method)
 }
 
@@ -132,7 +132,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if let Some(problem) = problem(&m, lifetime) {
         return Err(Managed::failed(problem));
     }
-    m.config().map_err(|e| Managed::failed(format!("Invalid Auth Method: {e}")))?;
+    m.parse_config().map_err(|e| Managed::failed(format!("Invalid Auth Method: {e}")))?;
     let is_proven = |proof: &Proof| matches!(proof, Proof::Login(proof) if proof.method == m);
     if !request.proof.as_ref().is_some_and(is_proven) {
         let question = login::Question { method: m, bearer: None };

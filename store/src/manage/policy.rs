@@ -14,9 +14,11 @@ use crate::{
         Rules,
         records::{MANAGEMENT, Policy},
     },
-    state::Entry,
-    state::own::{READ_ONLY, key},
-    text::fields::{self, from_object, parse},
+    state::{
+        Entry,
+        own::{READ_ONLY, key},
+    },
+    text::reader::{self, from_object, parse},
 };
 
 pub(super) fn json(entry: &Entry, with_rules: bool) -> Value {

@@ -13,12 +13,11 @@ use crate::{
     access::{Access, Denied, Kind, Whole, is_uuid},
     limits::check_failover,
     prepared::{BY_PREFIX, Dns, Failover, FailoverTarget, NotPrepared, Prepared, Template, Wanted},
-    state::own::key,
-    state::{Entry, Op, State},
+    state::{Entry, Op, State, own::key},
     text::{
         duration::parse_duration,
-        fields::{self, from_object},
         pattern::Budget,
+        reader::{self, BodyError, from_object},
     },
 };
 
@@ -61,28 +60,30 @@ from_object!(Prepared {
 } is_sent_back);
 
 /// What is wrong with a query.
-fn problem(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), String> {
+fn problem(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), BodyError> {
     if query.ruled_name().is_none() && query.session.is_empty() {
         return Err("Must be bound to a session, or have a Name".into());
     }
     if query.token == HIDDEN {
-        return Err(format!("the Token is {HIDDEN:?}; send the secret, or leave it out"));
+        return Err(format!("the Token is {HIDDEN:?}; send the secret, or leave it out").into());
     }
     if !has_session(cx.state, query) {
-        return Err(format!("invalid session {:?}", query.session));
+        return Err(format!("invalid session {:?}", query.session).into());
     }
     check_content(query)
 }
 
 /// Checks a query of Consul.
-pub(crate) fn imported(body: &[u8]) -> Result<Prepared, String> {
-    let query = fields::parse(body)?;
+pub(crate) fn imported(body: &[u8]) -> Result<Prepared, BodyError> {
+    let query = reader::parse(body)?;
     check_content(&query).map(|()| query)
 }
 
-fn check_content(query: &Prepared) -> Result<(), String> {
+fn check_content(query: &Prepared) -> Result<(), BodyError> {
     if !matches!(query.template.kind.as_str(), "" | BY_PREFIX) {
-        return Err(format!("Bad Template.Type {:?}; use {BY_PREFIX:?}", query.template.kind));
+        return Err(
+            format!("Bad Template.Type {:?}; use {BY_PREFIX:?}", query.template.kind).into()
+        );
     }
     if query.service.node_meta.iter().flatten().any(|(key, _)| key.is_empty()) {
         return Err("NodeMeta has a pair without a key".into());
@@ -195,9 +196,10 @@ pub(super) fn explain(cx: &PlanContext<'_>, name: &str) -> Planned {
 
 /// Creates a query if `id` is empty, and changes the one with this ID otherwise.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, id: &str) -> Planned {
-    let mut query = fields::parse::<Prepared>(&request.body).map_err(|e| {
-        let e = e.trim_start_matches(UNREADABLE);
-        Managed::wrong(format!("{UNREADABLE}{e}"))
+    let mut query = reader::parse::<Prepared>(&request.body).map_err(|e| match e {
+        // Its message has that beginning already.
+        BodyError::UnknownField(_) => Managed::wrong(e),
+        e => Managed::wrong(format!("{UNREADABLE}{e}")),
     })?;
     if id.is_empty() && !query.id.is_empty() {
         return Err(Managed::wrong("ID must be empty when creating a new prepared query"));
@@ -207,7 +209,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, id: &str) -> Planned
     if let Some((_, old)) = &known {
         check(cx, old, Access::Write)?;
     }
-    let wrong = |e: String| Managed::wrong(format!("Invalid prepared query: {e}"));
+    let wrong = |e| Managed::wrong(format!("Invalid prepared query: {e}"));
     problem(cx, &query).map_err(wrong)?;
     query.id = if id.is_empty() { request.id(0) } else { id.to_owned() };
     let place = query.place();

@@ -17,7 +17,7 @@ use crate::{
         Attempt, Entry, Key, Op, SessionId, State, Verb,
         own::{REPLICATED_PREFIX, key},
     },
-    text::fields::{Fault, is_empty},
+    text::reader::{BodyError, is_empty},
 };
 
 /// What the driver of the leader has to find out or to do.
@@ -67,6 +67,9 @@ pub struct Manage {
 
 // Without the parts that can contain secrets.
 shows!(Manage { method, path });
+
+/// What leaders of all versions answer to a token that does not exist. No code comes with it.
+pub const UNKNOWN_TOKEN: &str = "ACL not found";
 
 /// The answer: a status and JSON, or a text if it is an error.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,7 +180,7 @@ impl Managed {
 
     /// Clients know this text.
     pub(super) fn not_found() -> Self {
-        Self::denied("ACL not found")
+        Self::denied(UNKNOWN_TOKEN)
     }
 
     /// The client lacks a right.
@@ -302,6 +305,6 @@ pub(super) fn is_sent_back(name: &str, value: &Value) -> bool {
 }
 
 /// What is wrong with a body.
-pub(super) fn decoding(what: &str) -> impl Fn(Fault) -> Managed {
+pub(super) fn decoding(what: &str) -> impl Fn(BodyError) -> Managed {
     move |e| Managed::wrong(format!("{what} decoding failed: {e}"))
 }

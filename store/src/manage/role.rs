@@ -9,7 +9,11 @@ use super::{
         Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, hashed, put,
     },
 };
-use crate::{access::records::Role, state::Entry, state::own::key, text::fields};
+use crate::{
+    access::records::Role,
+    state::{Entry, own::key},
+    text::reader,
+};
 
 pub(super) fn json(cx: &PlanContext<'_>, entry: &Entry) -> Value {
     let r: Role = content(entry);
@@ -42,9 +46,9 @@ pub(super) fn read_by_name(cx: &PlanContext<'_>, name: &str) -> Planned {
     read(cx, &by_name(cx, name).ok_or_else(Managed::missing)?)
 }
 
-fn parse(body: &[u8]) -> Result<(Role, Given), fields::Fault> {
+fn parse(body: &[u8]) -> Result<(Role, Given), reader::BodyError> {
     let (mut r, mut given) = (Role::default(), Given::default());
-    fields::each(fields::object(body)?, |name, field| match name {
+    reader::each(reader::object(body)?, |name, field| match name {
         "id" => field.read_into(&mut r.id),
         "name" => field.read_into(&mut r.name),
         "description" => field.read_into(&mut r.description),

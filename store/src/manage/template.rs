@@ -7,7 +7,7 @@ use super::request::{Manage, Managed, Planned, answer, decoding};
 use crate::{
     access::templates::{TEMPLATES, Template, TemplatedPolicy, Variables},
     encoding::hex,
-    text::fields::{self, from_object},
+    text::reader::{self, from_object},
 };
 
 from_object!(Variables { "name" => name });
@@ -15,7 +15,7 @@ from_object!(TemplatedPolicy {
     "templatename" => template_name,
     "templatevariables" => template_variables,
     "datacenters" => datacenters,
-} |name, value| name == "templateid" || fields::is_empty(value));
+} |name, value| name == "templateid" || reader::is_empty(value));
 
 fn json(template: &Template) -> Value {
     let schema = json!({
@@ -40,7 +40,7 @@ pub(super) fn read(name: &str) -> Planned {
 
 pub(super) fn preview(request: &Manage) -> Planned {
     let body = if request.body.is_empty() { b"null" } else { &request.body[..] };
-    let variables = fields::parse(body).map_err(decoding("Variables"))?;
+    let variables = reader::parse(body).map_err(decoding("Variables"))?;
     let rules = TemplatedPolicy::new(request.item.clone(), variables).rules();
     let rules = rules.map_err(|e| Managed::wrong(e.to_string()))?;
     let id = hex(&Sha256::digest(&rules)[..16]);

@@ -100,12 +100,11 @@ impl Cluster {
         if let Plan::Ask(question) = planned {
             let Question::Login(question) = *question else { panic!("{question:?}") };
             // The tokens of the other system are their claims.
-            let Ok(Config::Jwt(jwt)) = question.method.config() else { panic!("{question:?}") };
+            let Ok(Config::Jwt(jwt)) = question.method.parse_config() else { panic!("no JWT") };
             let claims = question.bearer.map(|bearer| serde_json::from_str(&bearer).unwrap());
-            let identity = claims.map(|c| jwt.identify(&c, NOW as i64 / 1000).unwrap());
-            let identity = identity.unwrap_or_default();
-            let proof = login::Proof { method: question.method, identity };
-            let proof = Some(Proof::Login(Box::new(proof)));
+            let identity = claims.map(|c| jwt.identity(&c, NOW as i64 / 1000).unwrap());
+            let (method, identity) = (question.method, identity.unwrap_or_default());
+            let proof = Some(Proof::Login(Box::new(login::Proof { method, identity })));
             let request = Manage { proof, ..request };
             planned = plan(&self.plan_context(&who, secret), &request);
         }

@@ -18,9 +18,11 @@ use crate::{
         Access, Whole, initial,
         records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Token, is_uuid},
     },
-    state::own::key,
-    state::{Entry, own::FIRST},
-    text::{duration::go_duration, fields},
+    state::{
+        Entry,
+        own::{FIRST, key},
+    },
+    text::{duration::go_duration, reader},
 };
 
 /// Shown instead of a secret to those who may not change tokens.
@@ -130,10 +132,10 @@ pub(super) fn own(cx: &PlanContext<'_>) -> Planned {
 }
 
 /// The secret that somebody has chosen for the first token.
-fn first_secret(body: &[u8]) -> Result<Option<String>, fields::Fault> {
+fn first_secret(body: &[u8]) -> Result<Option<String>, reader::BodyError> {
     let mut secret = None;
     if !body.is_empty() {
-        fields::each(fields::object(body)?, |name, field| {
+        reader::each(reader::object(body)?, |name, field| {
             if name == "bootstrapsecret" {
                 secret = field.text()?.filter(|text| !text.is_empty());
             }
@@ -188,12 +190,12 @@ struct Wanted {
     lifetime: Option<Duration>,
 }
 
-fn parse(body: &[u8]) -> Result<Wanted, fields::Fault> {
+fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
     if body.is_empty() {
         return Ok(Wanted::default());
     }
     let mut w = Wanted::default();
-    fields::each(fields::object(body)?, |name, field| {
+    reader::each(reader::object(body)?, |name, field| {
         let t = &mut w.token;
         match name {
             "accessorid" => return field.read_into(&mut t.accessor),
@@ -211,7 +213,7 @@ fn parse(body: &[u8]) -> Result<Wanted, fields::Fault> {
                 let time = text.map(|text| text.parse::<Timestamp>().map_err(wrong)).transpose()?;
                 t.expires = time.map(|t| u64::try_from(t.as_millisecond()).unwrap_or(0));
             }
-            "rules" if !fields::is_empty(&field.value) => {
+            "rules" if !reader::is_empty(&field.value) => {
                 let what = "Rules cannot be specified for this token; put them into a policy";
                 return Err(what.into());
             }

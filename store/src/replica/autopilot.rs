@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     state::{Key, Op, State, Verb},
-    text::fields,
+    text::reader,
 };
 
 /// Number of entries that a new server may be behind when it begins to vote.
@@ -64,7 +64,7 @@ impl Autopilot {
     /// A value has the wrong type.
     pub fn parse(body: &[u8]) -> Result<Self, String> {
         let mut new = Self { cleanup_dead_servers: false, ..Self::default() };
-        fields::each(fields::object(body)?, |name, field| {
+        reader::each(reader::object(body)?, |name, field| {
             let set = |to: &mut Duration, given: Option<Duration>| {
                 *to = given.filter(|time| !time.is_zero()).unwrap_or(*to);
             };

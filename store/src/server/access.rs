@@ -15,7 +15,7 @@ use crate::{
     },
     debug::shows,
     manage::{
-        self, Plan, delete,
+        self, Plan, UNKNOWN_TOKEN, delete,
         ops::{Operation as _, WriteConfigEntry},
         put,
         query::{has_session, removal},
@@ -114,7 +114,7 @@ impl<C> Server<C> {
 
     pub(super) fn who(&self, caller: &Caller) -> Result<Who, Response> {
         let who = self.ledger.acls.who(caller.secret(), self.clock);
-        who.ok_or_else(|| Response::Denied("ACL not found".into()))
+        who.ok_or_else(|| Response::Denied(UNKNOWN_TOKEN.into()))
     }
 
     /// Whether access control is on, here or as another server says, or is about to begin.

@@ -1,44 +1,20 @@
-//! Reads the fields of JSON that programs send. Their names can be written as `TaggedAddresses` or
-//! `tagged_addresses`, in any letter case.
+//! The reader of JSON bodies as version 0.5 had it, with texts as errors.
+#![allow(deprecated)]
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use serde_json::{Map, Number, Value};
+use serde_json::{Map, Value};
 
-use super::duration::parse_duration;
-
-/// Maximum length of the place of a field in messages.
-const MAX_PATH_CHARS: usize = 128;
-
-/// A whole number, also if it is written as `80.0`.
-pub fn whole(n: &Number) -> Option<i64> {
-    // Larger numbers with a fraction are not exact.
-    let is_whole = |f: &f64| f.fract() == 0.0 && f.abs() < 1e15;
-    n.as_i64().or_else(|| n.as_f64().filter(is_whole).map(|f| f as i64))
-}
-
-/// A whole number of 0 or more, also if it is written as `80.0`.
-pub fn unsigned(n: &Number) -> Option<u64> {
-    n.as_u64().or_else(|| u64::try_from(whole(n)?).ok())
-}
-
-/// The name of a field in lower case and without underscores. Programs write `ModifyIndex`,
-/// `modifyIndex` and `modify_index`.
-pub fn plain_name(name: &str) -> String {
-    name.replace('_', "").to_ascii_lowercase()
-}
-
-/// Takes a field out of an object, however its name is written. `null` means that there is none.
-pub fn take_field(object: &mut Map<String, Value>, name: &str) -> Option<Value> {
-    let name = object.keys().find(|key| plain_name(key) == name)?.clone();
-    object.remove(&name).filter(|value| !value.is_null())
-}
+use super::reader;
+pub use super::reader::{is_empty, plain_name, take_field, unsigned, whole};
 
 /// What is wrong with a body.
+#[deprecated(note = "use String")]
 pub type Fault = String;
 
 /// A field with its name as written, for messages.
 #[derive(Debug)]
+#[deprecated(note = "only quorate's own crates need it")]
 pub struct Field<'a> {
     /// Its name.
     pub name: &'a str,
@@ -47,303 +23,38 @@ pub struct Field<'a> {
 }
 
 /// The object in a body.
-///
-/// # Errors
-/// The body is empty, no JSON, or no object.
+#[deprecated(note = "only quorate's own crates need it")]
 pub fn object(body: &[u8]) -> Result<Map<String, Value>, Fault> {
-    parse(body)
-}
-
-/// The same for an object with certain fields.
-pub(crate) fn parse<T: FromField>(body: &[u8]) -> Result<T, Fault> {
-    let value =
-        if body.is_empty() { Err("EOF: the request has no body".to_owned()) } else { json(body) };
-    T::from_field(Field { name: "the body", value: value? })
+    Ok(reader::object(body)?)
 }
 
 /// The value in a body.
-///
-/// # Errors
-/// The body is no JSON. The text says what the client's shell may have done to it.
+#[deprecated(note = "only quorate's own crates need it")]
 pub fn json(body: &[u8]) -> Result<Value, Fault> {
-    let hint = || match body.trim_ascii_start().first() {
-        Some(b'\'') => {
-            "; the body begins with a single quote, because the command line of Windows does not \
-             remove them: put the JSON into a file, and send it with curl -d @FILE"
-        }
-        Some(b'{' | b'[') if body.contains(&b'"') => "",
-        Some(b'{' | b'[') => {
-            "; names and texts need double quotes, which some shells remove: put the JSON into a \
-             file, and send it with curl -d @FILE"
-        }
-        _ => "; the body must be JSON",
-    };
-    serde_json::from_slice(body).map_err(|e| format!("{e}{}", hint()))
+    Ok(reader::json(body)?)
 }
 
-/// Reads the fields of an object. `take` gets the names in lower case without underscores, and
-/// returns whether it knows the field.
-///
-/// # Errors
-/// Those of `take`, and an unknown field.
+/// Reads the fields of an object. `take` returns whether it knows the field.
+#[deprecated(note = "only quorate's own crates need it")]
 pub fn each(
     fields: Map<String, Value>,
     mut take: impl FnMut(&str, Field<'_>) -> Result<bool, Fault>,
 ) -> Result<(), Fault> {
-    for (name, value) in fields {
-        if !take(&plain_name(&name), Field { name: &name, value })? {
-            return Err(format!("Request decode failed: unknown field {name:?}"));
+    Ok(reader::each(fields, |name, f| Ok(take(name, Field { name: f.name, value: f.value })?))?)
+}
+
+macro_rules! forward {
+    ($($method:ident: $type:ty),+) => {$(
+        /// Reads the value. It fails if that has another type.
+        pub fn $method(self) -> Result<$type, Fault> {
+            Ok(reader::Field { name: self.name, value: self.value }.$method()?)
         }
-    }
-    Ok(())
+    )+};
 }
 
-/// What a field can contain. `null` means the default.
-pub(crate) trait FromField: Sized {
-    /// Fails if the value has another type.
-    fn from_field(field: Field<'_>) -> Result<Self, Fault>;
-}
-
-impl FromField for String {
-    fn from_field(field: Field<'_>) -> Result<Self, Fault> {
-        field.text().map(Option::unwrap_or_default)
-    }
-}
-
-impl FromField for u32 {
-    fn from_field(field: Field<'_>) -> Result<Self, Fault> {
-        let number = field.unsigned()?.unwrap_or_default();
-        Ok(Self::try_from(number).unwrap_or(Self::MAX))
-    }
-}
-
-impl FromField for bool {
-    fn from_field(field: Field<'_>) -> Result<Self, Fault> {
-        field.flag().map(Option::unwrap_or_default)
-    }
-}
-
-impl FromField for Vec<String> {
-    fn from_field(field: Field<'_>) -> Result<Self, Fault> {
-        field.texts()
-    }
-}
-
-impl FromField for BTreeMap<String, String> {
-    fn from_field(field: Field<'_>) -> Result<Self, Fault> {
-        field.pairs().map(Self::from_iter)
-    }
-}
-
-impl FromField for Map<String, Value> {
-    fn from_field(field: Field<'_>) -> Result<Self, Fault> {
-        field.object()
-    }
-}
-
-impl<T: FromField> FromField for Option<T> {
-    fn from_field(field: Field<'_>) -> Result<Self, Fault> {
-        if field.value.is_null() { Ok(None) } else { T::from_field(field).map(Some) }
-    }
-}
-
-/// Lets a type be read from an object with these fields. `accepts` says of any other one, by its
-/// name and value, whether it does no harm. Usually, it must be empty.
-macro_rules! from_object {
-    ($type:ty { $($name:literal => $field:ident),+ $(,)? }) => {
-        from_object!($type { $($name => $field),+ } |_, value| fields::is_empty(value));
-    };
-    ($type:ty { $($name:literal => $field:ident),+ $(,)? } $accepts:expr) => {
-        impl fields::FromField for $type {
-            fn from_field(field: fields::Field<'_>) -> Result<Self, fields::Fault> {
-                let mut new = Self::default();
-                let accepts: fn(&str, &serde_json::Value) -> bool = $accepts;
-                fields::each(field.object()?, |name, field| match name {
-                    $($name => field.read_into(&mut new.$field),)+
-                    _ => Ok(accepts(name, &field.value)),
-                })?;
-                Ok(new)
-            }
-        }
-
-        impl fields::FromField for Vec<$type> {
-            fn from_field(field: fields::Field<'_>) -> Result<Self, fields::Fault> {
-                let name = field.name;
-                let read = |object: serde_json::Map<_, _>| {
-                    fields::FromField::from_field(fields::Field { name, value: object.into() })
-                };
-                field.objects()?.into_iter().map(read).collect()
-            }
-        }
-    };
-}
-pub(crate) use from_object;
-
-/// Whether a value says nothing. Many clients send all fields that they know.
-pub fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null | Value::Bool(false) => true,
-        Value::Bool(true) => false,
-        Value::Number(n) => n.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_empty),
-    }
-}
-
-/// Reads the value. Each method returns an error if it has another type.
 impl Field<'_> {
-    /// Reads the value into its place. Returns `true`: the field is known.
-    pub(crate) fn read_into<T: FromField>(self, place: &mut T) -> Result<bool, Fault> {
-        *place = T::from_field(self)?;
-        Ok(true)
-    }
-
-    fn wrong<T>(&self, expected: &str) -> Result<T, Fault> {
-        let found = match self.value {
-            Value::Null => "null",
-            Value::Bool(_) => "a boolean",
-            Value::Number(_) => "a number",
-            Value::String(_) => "a string",
-            Value::Array(_) => "a list",
-            Value::Object(_) => "an object",
-        };
-        Err(format!("{} must be {expected}, not {found}", self.name))
-    }
-
-    /// A string, or `None` for `null`.
-    pub fn text(self) -> Result<Option<String>, Fault> {
-        match self.value {
-            Value::Null => Ok(None),
-            Value::String(text) => Ok(Some(text)),
-            _ => self.wrong("a string"),
-        }
-    }
-
-    /// A whole number.
-    pub fn number(self) -> Result<Option<i64>, Fault> {
-        match &self.value {
-            Value::Null => Ok(None),
-            Value::Number(n) if whole(n).is_some() => Ok(whole(n)),
-            _ => self.wrong("a whole number"),
-        }
-    }
-
-    /// A whole number of 0 or more.
-    pub fn unsigned(self) -> Result<Option<u64>, Fault> {
-        match &self.value {
-            Value::Null => Ok(None),
-            Value::Number(n) if unsigned(n).is_some() => Ok(unsigned(n)),
-            _ => self.wrong("a whole number of 0 or more"),
-        }
-    }
-
-    /// `true` or `false`.
-    pub fn flag(self) -> Result<Option<bool>, Fault> {
-        match self.value {
-            Value::Null => Ok(None),
-            Value::Bool(flag) => Ok(Some(flag)),
-            _ => self.wrong("true or false"),
-        }
-    }
-
-    /// A duration such as `"10s"`, or a number of nanoseconds.
-    pub fn duration(self) -> Result<Option<Duration>, Fault> {
-        match &self.value {
-            Value::Null => Ok(None),
-            Value::String(text) if text.is_empty() => Ok(None),
-            Value::String(text) => parse_duration(text).map(Some).map_err(|e| {
-                format!(
-                    "{} has an invalid duration {text:?}; write it like \"10s\": {e}",
-                    self.name
-                )
-            }),
-            Value::Number(n) if unsigned(n).is_some() => Ok(unsigned(n).map(Duration::from_nanos)),
-            _ => self.wrong("a duration such as \"10s\""),
-        }
-    }
-
-    /// A list. `null` is an empty one.
-    pub fn list(self) -> Result<Vec<Value>, Fault> {
-        match self.value {
-            Value::Null => Ok(Vec::new()),
-            Value::Array(items) => Ok(items),
-            _ => self.wrong("a list"),
-        }
-    }
-
-    /// A list of strings.
-    pub fn texts(self) -> Result<Vec<String>, Fault> {
-        let name = self.name;
-        let each = self.list()?.into_iter().map(|value| Field { name, value }.text());
-        each.map(|text| text.map(Option::unwrap_or_default)).collect()
-    }
-
-    /// An object. `null` is an empty one.
-    pub fn object(self) -> Result<Map<String, Value>, Fault> {
-        match self.value {
-            Value::Null => Ok(Map::new()),
-            Value::Object(fields) => Ok(fields),
-            _ => self.wrong("an object"),
-        }
-    }
-
-    /// The objects in a list. Some clients send null for one that is not there.
-    pub fn objects(self) -> Result<Vec<Map<String, Value>>, Fault> {
-        let name = self.name;
-        let each = self.list()?.into_iter().filter(|value| !value.is_null());
-        each.map(|value| Field { name, value }.object()).collect()
-    }
-
-    /// The fields of an object, each with its name, its place for messages, and its value.
-    pub fn members(self) -> Result<Vec<(String, String, Value)>, Fault> {
-        // Each member gets a copy, and a client can make the name as long as the body.
-        let parent: String = self.name.chars().take(MAX_PATH_CHARS).collect();
-        let member = |(name, value)| {
-            let path = format!("{parent}.{name}");
-            (name, path, value)
-        };
-        Ok(self.object()?.into_iter().map(member).collect())
-    }
-
-    /// An object of strings.
-    pub fn pairs(self) -> Result<Vec<(String, String)>, Fault> {
-        let each = self.members()?.into_iter().map(|(name, path, value)| {
-            let text = Field { name: &path, value }.text()?;
-            Ok((name, text.unwrap_or_default()))
-        });
-        each.collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_shells_do_to_a_body_is_explained() {
-        for (body, want) in [
-            ("'{Name: web}'", "a single quote"),
-            ("{Name: web}", "names and texts need double quotes"),
-            ("Name=web", "the body must be JSON"),
-            ("{\"Name\": }", "expected value at line 1 column 10"),
-        ] {
-            let e = object(body.as_bytes()).unwrap_err();
-            assert!(e.contains(want), "{e}");
-        }
-    }
-
-    #[test]
-    fn whole_numbers_can_be_written_as_floats() {
-        for (text, signed, positive) in [
-            ("80.0", Some(80), Some(80)),
-            ("-1.0", Some(-1), None),
-            ("0.5", None, None),
-            ("1e300", None, None),
-            ("18446744073709551615", None, Some(u64::MAX)),
-        ] {
-            let n = serde_json::from_str(text).unwrap();
-            assert_eq!((whole(&n), unsigned(&n)), (signed, positive), "{text}");
-        }
-    }
+    forward!(text: Option<String>, flag: Option<bool>, duration: Option<Duration>);
+    forward!(number: Option<i64>, unsigned: Option<u64>, list: Vec<Value>, texts: Vec<String>);
+    forward!(object: Map<String, Value>, objects: Vec<Map<String, Value>>);
+    forward!(members: Vec<(String, String, Value)>, pairs: Vec<(String, String)>);
 }

@@ -65,7 +65,7 @@ fn fields(thing: Thing, object: &Object, with_meta: bool) -> Vec<(&'static str, 
     }
     if with_meta {
         let hash = STANDARD.decode(text(object, "Hash")).unwrap_or_default();
-        all.push(("Hash", hash.iter().map(|byte| format!("{byte:02x}")).collect()));
+        all.push(("Hash", store::hex(&hash)));
         all.push(("Create Index", text(object, "CreateIndex")));
         all.push(("Modify Index", text(object, "ModifyIndex")));
     }

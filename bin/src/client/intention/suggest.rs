@@ -1,9 +1,9 @@
 //! `intention suggest`: rules that allow what proxies have seen, as a script for a shell.
 
-use serde::Deserialize;
+use net_tokio::http::responses::{SuggestedIntention, Suggestion};
+use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::Intention;
 use crate::{
     cli::parse::Parsed,
     client::{
@@ -14,26 +14,6 @@ use crate::{
     output,
     text::{escape_all, printable},
 };
-
-/// What `/v1/quorate/suggestions` returns.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Suggestion {
-    pairs: usize,
-    days: u64,
-    rules: Vec<Intention>,
-    left_out: Vec<LeftOut>,
-    wider: Vec<String>,
-    incomplete: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct LeftOut {
-    source_name: String,
-    destination_name: String,
-    was_allowed: bool,
-}
 
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let step = "Error reading what proxies have seen";
@@ -61,7 +41,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// The command that writes a rule.
-fn create(rule: &Intention, datacenter: Option<&str>) -> String {
+fn create(rule: &SuggestedIntention, datacenter: Option<&str>) -> String {
     let mut words = Vec::from_iter(datacenter.map(|name| format!("-datacenter={name}")));
     if rule.action == "deny" {
         // There may be one that allows everything.
@@ -132,7 +112,7 @@ mod tests {
         let rule = |from: &str, to: &str, action: &str| {
             let (source_name, destination_name) = (from.into(), to.into());
             let action = action.into();
-            Intention { source_name, destination_name, action, ..Intention::default() }
+            SuggestedIntention { source_name, destination_name, action }
         };
         let found = json!({
             "Pairs": 3, "Days": 40, "Wider": ["a\nb => db (allow)"],

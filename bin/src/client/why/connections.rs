@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
+use net_tokio::http::responses::Connections;
 use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
 use super::{Instance, MAX_LISTED_SERVICES};
@@ -28,32 +28,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_LISTED: usize = 20;
 /// The length of a day in seconds.
 const DAY: u64 = 86_400;
-
-/// What `/v1/quorate/connections` returns.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Connections {
-    rules: String,
-    sources: Vec<Other>,
-    destinations: Vec<Other>,
-    dependents: Vec<Dependent>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Other {
-    name: String,
-    refused: u64,
-    is_allowed: bool,
-    reason: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Dependent {
-    name: String,
-    through: String,
-}
 
 /// The lines for a service with these instances. Older agents know nothing of all that.
 pub(super) async fn explain(
@@ -153,14 +127,17 @@ async fn answering(instances: &[Instance]) -> BTreeSet<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
+    use net_tokio::http::responses::Peer;
+    use serde::Deserialize as _;
     use serde_json::{Value, json};
 
     use super::*;
 
     #[test]
     fn only_refusals_that_were_seen_and_still_count_are_shown() {
-        let other = |name: &str, day: u64, is_allowed: bool, reason: &str| Other {
+        let other = |name: &str, day: u64, is_allowed: bool, reason: &str| Peer {
             name: name.into(),
+            allowed: 0,
             refused: day * DAY,
             is_allowed,
             reason: reason.into(),

@@ -19,12 +19,13 @@
 use std::{
     collections::HashMap,
     hash::BuildHasher as _,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 pub use quorate_catalog::topics::{Topic, Touched, changed_at, first_index};
 use quorate_catalog::topics::{is_own, next_index};
+use quorate_host::sync::Lock as _;
 use tokio::{sync::Notify, time::timeout};
 
 /// Longest waiting time of a query whose index comes from another agent.
@@ -67,14 +68,10 @@ impl Changes {
         Self(Mutex::new(Table { first, latest: first, forgotten: first, ..Table::default() }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The index of the last change of a topic. A name that does not exist has the index at which
     /// a name was last forgotten, because it may have been this one.
     pub fn index(&self, topic: &Topic) -> u64 {
-        let table = self.lock();
+        let table = self.0.locked();
         let unknown = if topic.is_named() { table.forgotten } else { table.first };
         table.changed.get(&table.key(topic)).copied().unwrap_or(unknown)
     }
@@ -82,7 +79,7 @@ impl Changes {
     /// Sets the index of the changed topics and wakes the queries that wait for them. Call it after
     /// the new data can be read.
     pub fn publish(&self, index: u64, touched: Touched) {
-        let mut table = self.lock();
+        let mut table = self.0.locked();
         table.latest = table.latest.max(index);
         let is_health =
             |topic: &Topic| matches!(topic, Topic::Service(_) | Topic::Checks | Topic::Nodes);
@@ -105,7 +102,7 @@ impl Changes {
 
     /// A topic has changed that the view does not contain, at this time since 1970.
     pub fn change(&self, topic: Topic, since_epoch: Duration) {
-        let index = next_index(self.lock().latest, since_epoch);
+        let index = next_index(self.0.locked().latest, since_epoch);
         let mut touched = Touched::default();
         touched.change(topic);
         self.publish(index, touched);
@@ -113,12 +110,12 @@ impl Changes {
 
     /// Wakes the queries that wait for a topic, without a new index.
     pub(crate) fn wake(&self, topic: &Topic) {
-        self.lock().wake(topic);
+        self.0.locked().wake(topic);
     }
 
     /// Waits until the topic has changed after the index `since`, but no longer than `limit`.
     pub async fn wait(&self, topic: &Topic, since: u64, limit: Duration) {
-        let (current, latest) = (self.index(topic), self.lock().latest);
+        let (current, latest) = (self.index(topic), self.0.locked().latest);
         if since < current {
             return;
         }
@@ -160,14 +157,14 @@ struct Waiter<'a> {
 
 impl<'a> Waiter<'a> {
     fn new(changes: &'a Changes, topic: &'a Topic) -> Self {
-        let wake = Arc::clone(changes.lock().waiting.entry(topic.clone()).or_default());
+        let wake = Arc::clone(changes.0.locked().waiting.entry(topic.clone()).or_default());
         Self { changes, topic, wake }
     }
 }
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let mut table = self.changes.lock();
+        let mut table = self.changes.0.locked();
         // The table and this waiter have one reference each. New ones need the lock.
         if Arc::strong_count(&self.wake) == 2 {
             table.waiting.remove(self.topic);
@@ -214,10 +211,10 @@ mod tests {
         assert_eq!(changes.index(&Topic::node("web")), second);
         assert_eq!(changes.index(&Topic::node("db")), first);
         assert_eq!(changes.index(&Topic::Checks), first);
-        assert_eq!(changes.lock().waiting.len(), 1);
+        assert_eq!(changes.0.locked().waiting.len(), 1);
         db.abort();
         assert!(db.await.is_err());
-        assert_eq!(changes.lock().waiting.len(), 0);
+        assert_eq!(changes.0.locked().waiting.len(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -231,7 +228,7 @@ mod tests {
         web.await.unwrap();
         assert_eq!(changes.index(&Topic::node("web")), 3 * STEP);
         assert_eq!(changes.index(&Topic::node("db")), 2 * STEP);
-        assert_eq!(changes.lock().changed.len(), 1);
+        assert_eq!(changes.0.locked().changed.len(), 1);
     }
 
     #[tokio::test(start_paused = true)]

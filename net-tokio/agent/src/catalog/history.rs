@@ -15,7 +15,7 @@ use std::{
     collections::BTreeMap,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::Wake,
@@ -32,7 +32,7 @@ use quorate_core::{
     EventId, NodeId,
     catalog::{Body, RecordChange, RecordKey, RecordKind},
 };
-use quorate_host::clock;
+use quorate_host::{clock, sync::Lock as _};
 use tokio::sync::Notify;
 
 use crate::catalog::{events::Filters, notices::Notices};
@@ -127,7 +127,7 @@ impl History {
 
     /// These other datacenters do not answer now.
     pub fn note_silent(&self, datacenters: Vec<String>) {
-        let mut known = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.silent.locked();
         let counting = known.values().filter(|(_, counts)| *counts).count();
         known.retain(|name, _| datacenters.contains(name));
         for name in datacenters {
@@ -141,7 +141,7 @@ impl History {
 
     /// These certificates expire soon.
     pub(crate) fn note_expiring(&self, certificates: BTreeMap<String, Expiring>) {
-        let mut known = self.expiring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.expiring.locked();
         if *known != certificates {
             *known = certificates;
             self.learned();
@@ -150,7 +150,7 @@ impl History {
 
     /// This agent has looked for its cluster. `why`: it has found nobody.
     pub fn looked(&self, why: Option<String>) {
-        let mut known = self.cut_off.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.cut_off.locked();
         let since = known.as_ref().map_or_else(now, |(since, _)| *since);
         let new = why.map(|why| (since, why));
         if *known != new {
@@ -161,7 +161,7 @@ impl History {
 
     /// This agent has asked the leader at this second. `why`: no connection to it works.
     pub fn asked(&self, second: u64, why: Option<String>) {
-        let mut known = self.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.unreachable.locked();
         let since = known.as_ref().map_or(second, |(since, ..)| *since);
         // A leader that restarts closes its connections, too.
         let new = why.map(|why| (since, why, since + 2 <= second));
@@ -178,7 +178,7 @@ impl History {
 
     /// The changes.
     pub fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.locked()
     }
 
     /// Reads what an earlier run has saved, and saves later changes there.
@@ -190,12 +190,12 @@ impl History {
             self.unsaved.notify_one();
         }
         *self.log() = log;
-        *self.file.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+        *self.file.locked() = Some(file);
     }
 
     /// Writes what is new. It waits for the disk. Returns whether everything is saved.
     pub fn save(&self) -> bool {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.file.locked();
         file.as_mut().is_none_or(|file| file.save(&self.log))
     }
 
@@ -260,25 +260,25 @@ impl History {
 
     /// Since which second this agent looks for its cluster in vain, and why.
     pub fn cut_off(&self) -> Option<(u64, String)> {
-        self.cut_off.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cut_off.locked().clone()
     }
 
     /// Since which second no connection to the leader works, and why.
     pub fn unreachable(&self) -> Option<(u64, String)> {
-        let known = self.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.unreachable.locked();
         known.as_ref().filter(|(.., counts)| *counts).map(|(since, why, _)| (*since, why.clone()))
     }
 
     /// The other datacenters that do not answer, as servers notice, and since which second.
     pub fn silent(&self) -> BTreeMap<String, u64> {
-        let known = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.silent.locked();
         let counting = known.iter().filter(|(_, (_, counts))| *counts);
         counting.map(|(name, (since, _))| (name.clone(), *since)).collect()
     }
 
     /// The certificates of services that this agent cannot renew, by service.
     pub fn expiring(&self) -> BTreeMap<String, Expiring> {
-        self.expiring.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.expiring.locked().clone()
     }
 
     /// The services of nodes that have left after this second: when, and which node.

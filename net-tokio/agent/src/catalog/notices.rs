@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
 use quorate_catalog::doctor::report::{Notice, NoticeKind};
+use quorate_host::sync::Lock as _;
 use tokio::time::Instant;
 
 /// How long an event counts. The node repeats some only once a minute.
@@ -26,7 +27,7 @@ struct CurrentNotices {
 
 impl Notices {
     fn current(&self) -> MutexGuard<'_, CurrentNotices> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.locked();
         all.events.retain(|_, at| at.elapsed() < EVENT_TTL);
         all.held.retain(|notice| notice.strong_count() > 0);
         all
@@ -50,7 +51,7 @@ impl Notices {
     }
 
     pub(crate) fn remove(&self, notice: &Notice) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).events.remove(notice);
+        self.0.locked().events.remove(notice);
     }
 
     pub(crate) fn has_event(&self, kind: NoticeKind) -> bool {

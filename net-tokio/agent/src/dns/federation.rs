@@ -1,9 +1,6 @@
 //! Questions that other datacenters answer.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
 use hickory_proto::{
     op::{Message, ResponseCode},
@@ -12,6 +9,7 @@ use hickory_proto::{
 use hickory_server::{net::xfer::Protocol, server::Request};
 use quorate_base::cache::{BoundedCache, Capacity};
 use quorate_catalog::dns::answer::Answer;
+use quorate_host::sync::Lock as _;
 use store::prepared::Prepared;
 use tokio::time::{Instant, timeout};
 
@@ -56,9 +54,8 @@ impl Default for RemoteDatacenters {
 impl RemoteDatacenters {
     /// Whether there is a datacenter with this name. If no server says it, there is none.
     pub(super) async fn knows(&self, handle: &AgentHandle, name: &str) -> bool {
-        let names = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
         let is_in = |all: &[String]| all.iter().any(|known| known.eq_ignore_ascii_case(name));
-        if let Some((then, all)) = &*names()
+        if let Some((then, all)) = &*self.names.locked()
             && then.elapsed() < DATACENTERS_TTL
         {
             return is_in(all);
@@ -67,7 +64,7 @@ impl RemoteDatacenters {
             .await
             .unwrap_or_default();
         let found = is_in(&all);
-        *names() = Some((Instant::now(), all));
+        *self.names.locked() = Some((Instant::now(), all));
         found
     }
 
@@ -89,7 +86,7 @@ impl RemoteDatacenters {
         let (query, is_outside) = (request.as_slice().to_vec().into(), handle.info.translates);
         let asked = Asked::Dns { query, is_tcp, prepared, is_outside };
         let caller = handle.access().elsewhere(&handle.access().dns_caller()).await;
-        let known = || self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.answers.locked();
         match handle.store().pass(&caller, datacenter, asked).await {
             Ok(Replied::Dns(packet)) => {
                 let answer = Message::from_vec(&packet).ok().map(forwarded);

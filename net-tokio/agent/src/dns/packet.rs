@@ -2,14 +2,13 @@
 
 use std::{
     net::SocketAddr,
-    pin::Pin,
     sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use hickory_server::{net::xfer::Protocol, server::Request};
-use quorate_base::{counters::count, relay::Relay};
+use quorate_base::{counters::count, relay::Relay, task::BoxFuture};
 use quorate_catalog::dns::zone::Transport;
 
 use super::responder::{Other, Responder, ResponderState};
@@ -66,7 +65,7 @@ fn form_error(head: &[u8; 12]) -> [u8; 12] {
 }
 
 /// A reply that waits for another server. Empty: there is none.
-pub(super) type PendingReply = Pin<Box<dyn Future<Output = Vec<u8>> + Send>>;
+pub(super) type PendingReply = BoxFuture<'static, Vec<u8>>;
 
 /// Writes the reply to a packet into the empty `out`, unless it is pending or there is none.
 pub(super) fn reply_to(

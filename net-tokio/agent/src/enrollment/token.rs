@@ -1,6 +1,6 @@
 //! The token of an invitation: `qrt1_`, and in Base64 its fields (postcard) with a checksum.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
@@ -84,12 +84,8 @@ impl FromStr for Invitation {
     }
 }
 
-/// Without the secret.
-impl fmt::Debug for Invitation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Invitation").field("servers", &self.servers).finish_non_exhaustive()
-    }
-}
+// Without the secret.
+store::shows!(Invitation { servers });
 
 #[cfg(test)]
 mod tests {

@@ -32,7 +32,7 @@ impl Own {
     pub fn new(addr: SocketAddr, label: &Label, keys: Option<&Keyring>) -> Self {
         let name = |key: &[u8]| {
             let hash = Sha256::new().chain_update(key).chain_update(label.as_str()).finalize();
-            hash[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+            store::hex(&hash[..8])
         };
         // The ID of a key is no secret. Without a key, its place is taken by zeros.
         let clusters = match keys {

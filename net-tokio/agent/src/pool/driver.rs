@@ -20,7 +20,7 @@ mod user;
 use std::{
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -36,6 +36,7 @@ use quorate_core::{
     LocalState, Node, Persist, PersistToken, StreamAction, StreamError, StreamEvent, StreamId,
     wire::KeyOp,
 };
+use quorate_host::sync::Lock as _;
 use tokio::{
     sync::{mpsc, oneshot},
     task::yield_now,
@@ -447,7 +448,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
         match &self.disk {
             Disk::None => self.node.handle_persisted(now, p.token),
             Disk::Memory(state) => {
-                *state.lock().unwrap_or_else(PoisonError::into_inner) = p.state;
+                *state.locked() = p.state;
                 self.node.handle_persisted(now, p.token);
             }
             Disk::Writer(writer) => {

@@ -8,7 +8,7 @@ mod diagnosis;
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -18,7 +18,10 @@ use quorate_base::{
     task::BoxFuture,
     transport::{Listener, Net, Udp},
 };
-use quorate_host::net::{DatagramSocket, TcpListener, TcpStream};
+use quorate_host::{
+    net::{DatagramSocket, TcpListener, TcpStream},
+    sync::Lock as _,
+};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
@@ -66,7 +69,7 @@ impl Allowed {
     fn has(&self, ip: IpAddr) -> bool {
         let has = self.networks.is_empty() || self.networks.iter().any(|net| net.contains(&ip));
         if !has {
-            let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut logged = self.logged.locked();
             if logged.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 *logged = Some(Instant::now());
                 tracing::warn!(

@@ -315,14 +315,20 @@ impl NodeHandle {
         rx.await.ok()
     }
 
+    /// The same for a request that can fail.
+    async fn command<T>(
+        &self,
+        make: impl FnOnce(oneshot::Sender<Result<T, RequestError>>) -> Request,
+    ) -> Result<T, RequestError> {
+        self.request(make).await.unwrap_or(Err(RequestError::Stopped))
+    }
+
     /// Joins the cluster of the agent at `addr`. Returns the number of members learned.
     ///
     /// # Errors
     /// [`RequestError::Join`], [`RequestError::Command`] or [`RequestError::Stopped`].
     pub async fn join(&self, addr: SocketAddr) -> Result<usize, RequestError> {
-        self.request(|reply| Request::Join { addr, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::Join { addr, reply }).await
     }
 
     /// The same for an address that may be stale, see [`quorate_core::Command::AutoJoin`].
@@ -331,16 +337,12 @@ impl NodeHandle {
         addr: SocketAddr,
         is_fallback: bool,
     ) -> Result<usize, RequestError> {
-        self.request(|reply| Request::AutoJoin { addr, is_fallback, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::AutoJoin { addr, is_fallback, reply }).await
     }
 
     /// The same for one agent, see [`quorate_core::Command::JoinNode`].
     pub async fn join_node(&self, addr: SocketAddr, id: NodeId) -> Result<usize, RequestError> {
-        self.request(|reply| Request::JoinNode { addr, id, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::JoinNode { addr, id, reply }).await
     }
 
     /// Leaves the cluster. Returns the number of members that confirmed, once the agent has
@@ -349,7 +351,7 @@ impl NodeHandle {
     /// # Errors
     /// [`RequestError::Command`] if the agent is leaving already, or [`RequestError::Stopped`].
     pub async fn leave(&self) -> Result<usize, RequestError> {
-        self.request(|reply| Request::Leave { reply }).await.unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::Leave { reply }).await
     }
 
     /// Marks a failed member as left. `prune` removes it from the list at once. Returns false if
@@ -362,10 +364,7 @@ impl NodeHandle {
         if self.is_alive(&name).await? {
             return Ok(false);
         }
-        self.request(|reply| Request::ForceLeave { name, prune, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
-            .map(|()| true)
+        self.command(|reply| Request::ForceLeave { name, prune, reply }).await.map(|()| true)
     }
 
     /// Asks the other member with this name whether it is alive. All members would believe that it
@@ -379,9 +378,7 @@ impl NodeHandle {
         if member.status != Status::Alive || id == self.info.id {
             return Ok(false);
         }
-        self.request(|reply| Request::Suspect { id, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))?;
+        self.command(|reply| Request::Suspect { id, reply }).await?;
         let answer = async {
             loop {
                 let known = self.view().by_id(id).map(|m| (m.status, m.record.version));
@@ -413,9 +410,7 @@ impl NodeHandle {
         filters: Filters,
     ) -> Result<FiredEvent, RequestError> {
         let event = Box::new((name, payload, filters));
-        self.request(|reply| Request::Fire { event, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::Fire { event, reply }).await
     }
 
     /// Replaces the node's metadata.
@@ -423,9 +418,7 @@ impl NodeHandle {
     /// # Errors
     /// [`RequestError::Command`] if the agent is leaving, or [`RequestError::Stopped`].
     pub async fn set_meta(&self, meta: Pairs) -> Result<(), RequestError> {
-        self.request(|reply| Request::SetMeta { meta, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::SetMeta { meta, reply }).await
     }
 
     /// Announces that the agent has another gossip address now.
@@ -434,9 +427,7 @@ impl NodeHandle {
     /// [`RequestError::Command`] if other members cannot reach the address, or if the agent is
     /// leaving. [`RequestError::Stopped`].
     pub async fn set_addr(&self, addr: SocketAddr) -> Result<(), RequestError> {
-        self.request(|reply| Request::SetAddr { addr, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::SetAddr { addr, reply }).await
     }
 
     /// Lets the node draw other random numbers, and encrypt with another key. `seed` must be
@@ -445,9 +436,7 @@ impl NodeHandle {
     /// # Errors
     /// [`RequestError::Command`] if the agent is leaving, or [`RequestError::Stopped`].
     pub async fn reseed(&self, seed: [u8; 32]) -> Result<(), RequestError> {
-        self.request(|reply| Request::Reseed { seed, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::Reseed { seed, reply }).await
     }
 
     /// Changes services and checks of this agent: writes records, or removes them (`None`). Other
@@ -464,9 +453,7 @@ impl NodeHandle {
         changes: Vec<Entry>,
         replace: bool,
     ) -> Result<(), RequestError> {
-        self.request(|reply| Request::SetRecords { changes, replace, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::SetRecords { changes, replace, reply }).await
     }
 
     /// Writes a record that belongs to no agent, or removes it (`None`). Returns when the first
@@ -485,9 +472,7 @@ impl NodeHandle {
         &self,
         entries: Vec<(RecordKey, Option<Body>)>,
     ) -> Result<(), RequestError> {
-        self.request(|reply| Request::SetShared { entries, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::SetShared { entries, reply }).await
     }
 
     /// The network coordinates, or `None` if the agent has stopped.
@@ -502,15 +487,12 @@ impl NodeHandle {
     /// [`RequestError::Command`] if the cluster is not encrypted or another operation is running,
     /// [`RequestError::OutcomeLost`] or [`RequestError::Stopped`].
     pub async fn keyring(&self, op: KeyOp) -> Result<Box<KeyringReport>, RequestError> {
-        self.request(|reply| Request::Keyring { op, reply })
-            .await
-            .unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::Keyring { op, reply }).await
     }
 
     /// The same for this agent alone.
     pub(crate) async fn change_own_keyring(&self, op: KeyOp) -> Result<(), RequestError> {
-        let changed = self.request(|reply| Request::OwnKeyring { op, reply }).await;
-        changed.unwrap_or(Err(RequestError::Stopped))
+        self.command(|reply| Request::OwnKeyring { op, reply }).await
     }
 
     /// The node's counters, or `None` if the agent has stopped.

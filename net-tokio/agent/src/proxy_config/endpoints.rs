@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use quorate_catalog::{
     view::{Instance, Member, View},
 };
 use quorate_core::NodeId;
+use quorate_host::sync::Lock as _;
 use quorate_proxy::plan::{Destination, Endpoints, Transport, join, selector};
 use store::{
     access::{Access, Caller, Kind, Who},
@@ -204,7 +205,7 @@ fn shared(
     index: u64,
 ) -> Result<Arc<CachedEndpoints>, ProxyConfigError> {
     let view = view_for(handle, who, name)?;
-    let mut all = handle.proxies().found.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = handle.proxies().found.locked();
     let before = all.get(name).and_then(Weak::upgrade);
     if let Some(same) = before.as_ref().filter(|before| before.index == index) {
         return Ok(Arc::clone(same));

@@ -2,7 +2,7 @@
 //!
 //! A message is the byte `E`, a length of 16 bits, and JSON. Other connections begin with `Q`.
 
-use std::{fmt, io, net::SocketAddr};
+use std::{io, net::SocketAddr};
 
 use quorate_base::transport::Duplex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -50,12 +50,8 @@ pub struct Grant {
     pub ca: Option<String>,
 }
 
-/// Without the secrets.
-impl fmt::Debug for Grant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Grant").field("servers", &self.servers).finish_non_exhaustive()
-    }
-}
+// Without the secrets.
+store::shows!(Grant { servers });
 
 pub(crate) async fn send(stream: &mut dyn Duplex, message: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_vec(message)?;

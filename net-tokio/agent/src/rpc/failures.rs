@@ -5,13 +5,15 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use quorate_base::connect::is_closed;
-use quorate_certificates::tls::{UNKNOWN_CA, words};
+use quorate_certificates::tls::{CLOSED, UNKNOWN_CA, words};
+use quorate_host::sync::Lock as _;
 use tokio::time::Instant;
+use tokio_rustls::rustls::{CertificateError, Error};
 
 /// A failure counts for this time, and is logged again after it.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
@@ -22,6 +24,17 @@ const DETECTION_GRACE: Duration = Duration::from_secs(10);
 /// Number of failures that are remembered.
 const MAX_FAILURES: usize = 256;
 
+/// Why a connection has failed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(crate) enum LinkError {
+    #[error("{CLOSED}")]
+    Closed,
+    #[error("its certificate {UNKNOWN_CA}")]
+    UnknownCa,
+    #[error("{0}")]
+    Other(String),
+}
+
 #[derive(Debug)]
 struct Failure {
     at: Instant,
@@ -29,7 +42,7 @@ struct Failure {
 }
 
 /// The recent failures, by the address and the reason. The two directions can have different ones.
-type RecentFailures = BTreeMap<(IpAddr, String), Failure>;
+type RecentFailures = BTreeMap<(IpAddr, Option<LinkError>), Failure>;
 
 /// Why connections have failed lately.
 #[derive(Clone, Debug, Default)]
@@ -37,14 +50,21 @@ pub(crate) struct Failures(Arc<Mutex<RecentFailures>>);
 
 impl Failures {
     fn recent(&self) -> MutexGuard<'_, RecentFailures> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.locked();
         all.retain(|_, failure| failure.at.elapsed() < FAILURE_TTL);
         all
     }
 
     /// Notes that a connection has failed. `what`: the connection.
     pub(crate) fn add(&self, what: &str, with: SocketAddr, e: &io::Error) {
-        let (ip, why) = (with.ip().to_canonical(), words(e));
+        let ip = with.ip().to_canonical();
+        let why = match e.get_ref().and_then(|e| e.downcast_ref()) {
+            Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                LinkError::UnknownCa
+            }
+            None if is_closed(e) => LinkError::Closed,
+            _ => LinkError::Other(words(e)),
+        };
         // The network, and an agent that starts or stops, repair themselves.
         let may_pass = e.kind() == io::ErrorKind::NotFound;
         let is_lasting = may_pass || e.kind() == io::ErrorKind::InvalidData;
@@ -58,7 +78,7 @@ impl Failures {
             return;
         }
         let mut recent = self.recent();
-        let key = (ip, why.clone());
+        let key = (ip, Some(why.clone()));
         if recent.len() >= MAX_FAILURES && !recent.contains_key(&key) {
             return;
         }
@@ -75,7 +95,7 @@ impl Failures {
 
     /// Notes that TCP does not reach a server that is alive in gossip. Such an entry has no reason.
     pub(crate) fn add_unreachable(&self, to: SocketAddr, e: &io::Error) {
-        let (mut recent, key) = (self.recent(), (to.ip().to_canonical(), String::new()));
+        let (mut recent, key) = (self.recent(), (to.ip().to_canonical(), None));
         if recent.len() >= MAX_FAILURES && !recent.contains_key(&key) {
             return;
         }
@@ -91,16 +111,15 @@ impl Failures {
     }
 
     /// Why connections with this address fail.
-    pub(crate) fn with(&self, ip: IpAddr) -> Option<String> {
+    pub(crate) fn with(&self, ip: IpAddr) -> Option<LinkError> {
         let (ip, recent) = (ip.to_canonical(), self.recent());
-        let with = recent.iter().filter(|((other, why), _)| *other == ip && !why.is_empty());
-        with.max_by_key(|(_, failure)| failure.at).map(|((_, why), _)| why.clone())
+        let with = recent.iter().filter(|((other, why), _)| *other == ip && why.is_some());
+        with.max_by_key(|(_, failure)| failure.at).and_then(|((_, why), _)| why.clone())
     }
 
     /// Whether the agent at this address has shown a certificate from an unknown CA.
     pub(crate) fn has_unknown_ca(&self, ip: IpAddr) -> bool {
-        let ip = ip.to_canonical();
-        self.recent().keys().any(|(other, why)| *other == ip && why.ends_with(UNKNOWN_CA))
+        self.recent().contains_key(&(ip.to_canonical(), Some(LinkError::UnknownCa)))
     }
 
     /// A connection with this address works.
@@ -120,11 +139,14 @@ mod tests {
         let broken = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
         failures.add("connection", at(1), &broken("no TLS"));
         failures.add("connection", at(2), &io::ErrorKind::ConnectionRefused.into());
-        assert_eq!(failures.with(at(1).ip()).as_deref(), Some("no TLS"));
+        assert_eq!(failures.with(at(1).ip()).map(|why| why.to_string()).as_deref(), Some("no TLS"));
         assert_eq!(failures.with(at(2).ip()), None);
         tokio::time::advance(Duration::from_millis(1)).await;
         failures.add("connection", at(1), &broken("expired"));
-        assert_eq!(failures.with(at(1).ip()).as_deref(), Some("expired"));
+        assert_eq!(
+            failures.with(at(1).ip()).map(|why| why.to_string()).as_deref(),
+            Some("expired")
+        );
         // Both directions fail, again and again. The log has each reason once.
         failures.recent().values_mut().for_each(|failure| assert!(failure.is_logged));
         failures.add("connection", at(1), &broken("no TLS"));
@@ -143,7 +165,7 @@ mod tests {
         let (failures, at) = (Failures::default(), SocketAddr::from(([10, 0, 0, 1], 8300)));
         let is_logged = || {
             failures.add("connection", at, &io::Error::new(io::ErrorKind::NotFound, "none yet"));
-            failures.recent()[&(at.ip(), "none yet".to_owned())].is_logged
+            failures.recent()[&(at.ip(), Some(LinkError::Other("none yet".into())))].is_logged
         };
         assert!(!is_logged() && !is_logged());
         tokio::time::sleep(STARTUP_GRACE).await;

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     fmt, io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -14,7 +14,7 @@ use quorate_base::task;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
-use quorate_host::net::TcpStream;
+use quorate_host::{net::TcpStream, sync::Lock as _};
 use store::{
     replica::{Packet, TICK},
     server,
@@ -149,7 +149,7 @@ impl Links {
     }
 
     fn existing(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.locked();
         open.get(&server).map(|link| link.requests.clone()).filter(|link| !link.is_closed())
     }
 
@@ -170,7 +170,7 @@ impl Links {
 
     /// Ends the connection to a server. The next request opens another one.
     pub(crate) fn close(&self, server: NodeId) {
-        let link = self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&server);
+        let link = self.open.locked().remove(&server);
         // It may have ended already.
         let _ = link.map(|link| link.close.send(()));
     }
@@ -178,7 +178,7 @@ impl Links {
     /// Lets the next request open another connection, unless the present one is younger than `age`.
     /// Requests on the present one still get their answers, if it was only slow.
     pub(crate) fn replace(&self, server: NodeId, age: Duration) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.locked();
         open.retain(|id, link| *id != server || link.opened.elapsed() < age);
     }
 
@@ -201,7 +201,7 @@ impl Links {
     async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let route = Route::of(&self.view.load(), server)?;
         let (rd, wr) = route.connect(&self.view, &self.keys, Purpose::Everything).await.ok()?;
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.locked();
         open.retain(|_, link| !link.requests.is_closed());
         // Another request may have opened one in the meantime.
         let link = open.entry(server).or_insert_with(|| {
@@ -234,7 +234,7 @@ async fn run(
         while let Some((number, response)) =
             rd.receive().await.ok().and_then(|bytes| decode_response(&bytes))
         {
-            let reply = waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+            let reply = waiting.locked().remove(&number);
             // The client may have gone.
             reply.into_iter().for_each(|reply| drop(reply.send(response.clone())));
         }
@@ -245,7 +245,7 @@ async fn run(
             loop {
                 number += 1;
                 let (request, reply) = next;
-                waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(number, reply);
+                waiting.locked().insert(number, reply);
                 wr.send(encode_request(number, &request)).await?;
                 match requests.try_recv() {
                     Ok(more) => next = more,
@@ -256,7 +256,7 @@ async fn run(
         }
         // Another connection has replaced this one.
         let is_needed = || {
-            let waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let waiting = waiting.locked();
             waiting.values().any(|reply| !reply.is_closed())
         };
         while is_needed() {

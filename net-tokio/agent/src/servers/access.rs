@@ -13,7 +13,6 @@ mod traffic;
 
 use std::{
     collections::BTreeMap,
-    fmt,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
@@ -26,6 +25,7 @@ use quorate_base::persist::{PersistError, write_until_saved};
 use quorate_catalog::topics::Topic;
 use quorate_host::{
     clock::{self, now_ms, since_epoch},
+    sync::Lock as _,
     thread::spawn_blocking,
 };
 use store::{
@@ -98,11 +98,7 @@ pub struct AclResolver {
     chosen: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
-impl fmt::Debug for AclResolver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AclResolver").finish_non_exhaustive()
-    }
-}
+store::shows!(AclResolver {});
 
 impl AclResolver {
     /// Whether this is `acl.tokens.agent_recovery`, which no server knows.
@@ -201,7 +197,7 @@ impl AclResolver {
         }
         let found = copy.book.who(secret, now_ms());
         let chosen = || {
-            let all = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
+            let all = self.chosen.locked();
             let (accessor, then) = all.get(secret)?;
             // Without a leader, it counts as long as the copy has the token.
             let is_fresh =
@@ -275,7 +271,7 @@ impl AclResolver {
     pub fn set_token(&self, change: impl Fn(&mut AgentTokens)) -> Result<(), PersistError> {
         change(&mut self.tokens.write().unwrap_or_else(PoisonError::into_inner));
         let Some(dir) = &self.dir else { return Ok(()) };
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.locked();
         change(&mut kept);
         kept.save(dir).inspect_err(|_| self.unsaved.notify_one())
     }
@@ -286,7 +282,7 @@ impl AclResolver {
         loop {
             self.unsaved.notified().await;
             let (gate, dir) = (Arc::clone(self), dir.clone());
-            let save = move || gate.kept.lock().unwrap_or_else(PoisonError::into_inner).save(&dir);
+            let save = move || gate.kept.locked().save(&dir);
             write_until_saved(save, |e| {
                 tracing::warn!(
                     error = %e,
@@ -315,7 +311,7 @@ impl AclResolver {
         if is_uuid(caller.secret()) {
             return Ok(who);
         }
-        let mut all = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.chosen.locked();
         all.retain(|_, (_, then)| then.elapsed() < 2 * SECRET_CACHE_TTL);
         all.insert(caller.secret().to_owned(), (accessor, Instant::now()));
         Ok(who)

@@ -7,16 +7,15 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    pin::Pin,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
-use quorate_base::task::Task;
+use quorate_base::task::{BoxFuture, Task};
 use quorate_catalog::view::{Status, View};
 use quorate_core::{Coordinate, NodeId};
-use quorate_host::random;
+use quorate_host::{random, sync::Lock as _};
 use store::{access::Caller, limits::MAX_FAILOVER_DATACENTERS, prepared::Failover, server};
 use tokio::{
     io::DuplexStream,
@@ -44,7 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that any question may take. Blocking queries wait for up to ten minutes, and a bit longer.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 
-type Answer<'a> = Pin<Box<dyn Future<Output = Replied> + Send + 'a>>;
+type Answer<'a> = BoxFuture<'a, Replied>;
 
 /// Answers questions that other agents pass on.
 pub trait Answers: fmt::Debug + Send + Sync {
@@ -53,11 +52,7 @@ pub trait Answers: fmt::Debug + Send + Sync {
 
     /// Answers HTTP requests for snapshots. `is_near`: the agent that passes them on is in this
     /// datacenter.
-    fn serve(
-        &self,
-        stream: DuplexStream,
-        is_near: bool,
-    ) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
+    fn serve(&self, stream: DuplexStream, is_near: bool) -> BoxFuture<'_, ()>;
 }
 
 /// A datacenter, with the coordinates of its servers by their names.
@@ -78,11 +73,7 @@ pub struct Datacenters {
     ways: Mutex<BTreeMap<String, (NodeId, Instant)>>,
 }
 
-impl fmt::Debug for Datacenters {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Datacenters").finish_non_exhaustive()
-    }
-}
+store::shows!(Datacenters {});
 
 impl Datacenters {
     /// `node`: this server in the pool, with its view and the keys of the pool.
@@ -184,7 +175,7 @@ impl Datacenters {
                 let mut time = FIRST_PING_TIMEOUT;
                 while timeout(time, self.answers(*server, &datacenter)).await == Ok(true) {
                     time = UNREACHABLE_TIMEOUT;
-                    self.ways().insert(datacenter.clone(), (*server, Instant::now()));
+                    self.ways.locked().insert(datacenter.clone(), (*server, Instant::now()));
                     sleep(PING_INTERVAL).await;
                 }
                 self.links.close(*server);
@@ -208,19 +199,16 @@ impl Datacenters {
         self.all().contains_key(datacenter)
     }
 
-    fn ways(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, (NodeId, Instant)>> {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The server that answers for a datacenter.
     pub(super) fn way(&self, datacenter: &str) -> Option<NodeId> {
-        let (server, last) = *self.ways().get(datacenter)?;
+        let (server, last) = *self.ways.locked().get(datacenter)?;
         (last.elapsed() < UNREACHABLE_TIMEOUT).then_some(server)
     }
 
     /// Whether a datacenter has been silent for so long that a question need not wait for it.
     fn is_lost(&self, datacenter: &str) -> bool {
-        self.ways()
+        self.ways
+            .locked()
             .get(datacenter)
             .is_some_and(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
     }
@@ -228,7 +216,7 @@ impl Datacenters {
     /// The datacenters except `own` that do not answer.
     pub fn silent(&self, own: &str) -> Vec<String> {
         let others = self.all().into_keys().filter(|name| !name.eq_ignore_ascii_case(own));
-        let ways = self.ways();
+        let ways = self.ways.locked();
         let is_silent = |name: &String| {
             ways.get(name).is_none_or(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
         };

@@ -1,15 +1,13 @@
 //! Drives [`store::client`], which has the retry rules, and explains why a request failed.
 
-use std::{
-    pin::Pin,
-    sync::{PoisonError, atomic::Ordering},
-};
+use std::sync::atomic::Ordering;
 
+use quorate_base::task::BoxFuture;
 use quorate_catalog::{
     lead::{broken_disks, obstacle},
     view::{Status, View},
 };
-use quorate_certificates::tls::CLOSED;
+use quorate_host::sync::Lock as _;
 use store::{
     access::Caller,
     client::{
@@ -24,7 +22,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{NodeId, Store, StoreError};
 use crate::{
     catalog::history::now,
-    rpc::{keys::ServerTls, message},
+    rpc::{failures::LinkError, keys::ServerTls, message},
 };
 
 impl Store {
@@ -37,7 +35,7 @@ impl Store {
         caller: &'a Caller,
         request: Request,
         time: Duration,
-    ) -> Pin<Box<dyn Future<Output = Result<Response, StoreError>> + Send + 'a>> {
+    ) -> BoxFuture<'a, Result<Response, StoreError>> {
         Box::pin(self.retry(caller, request, time))
     }
 
@@ -145,9 +143,10 @@ impl Store {
         let view = self.view.load();
         let member = view.by_id(leader)?;
         let at = View::server_addr(member)?;
-        let mut why = self.keys().failures.with(at.ip())?;
+        let cause = self.keys().failures.with(at.ip())?;
+        let mut why = cause.to_string();
         let uses_tls = |tls: &ServerTls| tls.certificates.settings().verify_outgoing;
-        if why == CLOSED && !self.keys().tls().is_some_and(uses_tls) {
+        if cause == LinkError::Closed && !self.keys().tls().is_some_and(uses_tls) {
             why += ", and whether it requires TLS, which this agent does not use (auto_encrypt)";
         }
         Some(format!("{} leads, but the connection to {at} fails: {why}", member.record.name))
@@ -169,7 +168,7 @@ impl Store {
             };
         }
         if let Request::Query { ack, .. } = &mut call.request {
-            *ack = *self.ack.lock().unwrap_or_else(PoisonError::into_inner);
+            *ack = *self.ack.locked();
         }
         match Box::pin(self.attempt_there(server, call.into(), time, leads)).await {
             Delivery::Answered(message::Response::Store(response)) => Delivery::Answered(response),

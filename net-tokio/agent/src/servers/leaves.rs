@@ -8,13 +8,13 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
 use quorate_base::persist::{read_sealed, write_sealed};
 use quorate_certificates::tls::{IssuedAuthority, new_key, read_authority};
-use quorate_host::{clock::now_ms, random, thread::spawn_blocking};
+use quorate_host::{clock::now_ms, random, sync::Lock as _, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use store::{
     access::Caller,
@@ -112,7 +112,7 @@ pub struct Leaves {
 
 impl Leaves {
     fn known(&self) -> MutexGuard<'_, LeafCache> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.locked()
     }
 
     fn find(&self, service: &str, root: &str) -> (Option<Arc<Leaf>>, bool) {

@@ -352,7 +352,7 @@ async fn answer(mut wr: Writer, mut waiting: mpsc::Receiver<(u64, Response)>) ->
 
 #[cfg(test)]
 mod tests {
-    use std::pin::Pin;
+    use quorate_base::task::BoxFuture;
 
     use store::access::Caller;
     use tokio::io::DuplexStream;
@@ -373,15 +373,11 @@ mod tests {
     enum Nobody {}
 
     impl Answers for Nobody {
-        fn answer<'a>(
-            &'a self,
-            _: &'a Caller,
-            _: Asked,
-        ) -> Pin<Box<dyn Future<Output = Replied> + Send + 'a>> {
+        fn answer<'a>(&'a self, _: &'a Caller, _: Asked) -> BoxFuture<'a, Replied> {
             match *self {}
         }
 
-        fn serve(&self, _: DuplexStream, _: bool) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        fn serve(&self, _: DuplexStream, _: bool) -> BoxFuture<'_, ()> {
             match *self {}
         }
     }
@@ -403,7 +399,7 @@ mod tests {
         let _open = [connect().await.unwrap(), connect().await.unwrap()];
         assert!(connect().await.is_err());
         let why = handle.store().keys().failures.with(to.ip());
-        let why = why.unwrap();
+        let why = why.unwrap().to_string();
         assert!(why.starts_with("too many connections are open") && why.ends_with("rpc_max_conns"));
     }
 }

@@ -12,12 +12,11 @@ mod tests;
 
 use std::{
     collections::BTreeMap,
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-use quorate_host::clock::now_ms;
+use quorate_host::{clock::now_ms, sync::Lock as _};
 use serde_json::{Value, json};
 use store::login::{Config, Identity, Jwt, KeySource, Kubernetes, Proof, Question};
 use tokio::time::Instant;
@@ -45,11 +44,7 @@ pub(crate) struct Logins {
     known: Mutex<JwksCache>,
 }
 
-impl fmt::Debug for Logins {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Logins").finish_non_exhaustive()
-    }
-}
+store::shows!(Logins {});
 
 impl Logins {
     /// Answers a question of the store. It takes some seconds if another system does not answer.
@@ -58,7 +53,7 @@ impl Logins {
     /// Why the token does not count, or the method does not work.
     pub(crate) async fn answer(&self, question: Question) -> Result<Proof, LoginError> {
         let Question { method, bearer } = question;
-        let identity = match (method.config().map_err(LoginError::Config)?, bearer) {
+        let identity = match (method.parse_config().map_err(LoginError::Config)?, bearer) {
             (Config::Jwt(jwt), Some(token)) => self.owner(&jwt, &token).await?,
             (Config::Jwt(jwt), None) => {
                 let checked = self.keys(&jwt.keys, Duration::ZERO).await;
@@ -86,7 +81,7 @@ impl Logins {
             if let Some(claims) = signed.verify(&keys) {
                 let claims = claims.map_err(LoginError::MalformedClaims)?;
                 let now = i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX);
-                return jwt.identify(&claims, now).map_err(LoginError::RefusedClaims);
+                return jwt.identity(&claims, now).map_err(LoginError::RefusedClaims);
             }
             if !jwt.keys.given.is_empty() {
                 break;
@@ -112,15 +107,14 @@ impl Logins {
             set => (&set.to_owned(), "JWKSURL"),
         };
         let place = (address.clone(), source.authorities.clone());
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = known().get(&place).cloned();
+        let last = self.known.locked().get(&place).cloned();
         if let Some((_, keys)) = last.as_ref().filter(|(then, _)| then.elapsed() < oldest) {
             return Ok(Arc::clone(keys));
         }
         let fetched = fetch_keys(source).await;
         match (fetched, last) {
             (Ok(keys), _) => {
-                let mut all = known();
+                let mut all = self.known.locked();
                 all.retain(|_, (then, _)| then.elapsed() < JWKS_TTL);
                 all.insert(place, (Instant::now(), Arc::clone(&keys)));
                 Ok(keys)

@@ -2,17 +2,14 @@
 //! for connections between services. The leaders of the others copy them into their own logs: all,
 //! or without a right to that, only the tokens that somebody uses.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use quorate_base::text::escape;
+use quorate_host::sync::Lock as _;
 use store::{
     access::{Caller, NOBODY},
     manage::{
-        Manage, Managed, News,
+        Manage, Managed, News, UNKNOWN_TOKEN,
         ops::{
             CompareAcls, CompareMesh, CompareUsedAcls, FollowAcls, FollowMesh, Followed, Groups,
             Operation, Refusal, Subject,
@@ -25,8 +22,6 @@ use tokio::time::Instant;
 use super::Store;
 use crate::rpc::message::{Asked, Replied};
 
-/// What a leader answers to a token that does not exist.
-pub(super) const UNKNOWN_TOKEN: &str = "ACL not found";
 /// Time after which another datacenter is asked again about a token that it does not know.
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Number of such tokens.
@@ -90,7 +85,7 @@ impl Store {
     /// Lets this server ask a datacenter about tokens that it does not know, while it leads.
     /// `copier`: with whose rights it copies the rules for connections.
     pub(crate) fn set_keeper(&self, name: Option<&str>, copier: &Caller) {
-        let mut keeper = self.keeper();
+        let mut keeper = self.keeper.locked();
         keeper.copier = copier.clone();
         if keeper.name.as_deref() != name {
             (keeper.name, keeper.unknown) = (name.map(str::to_owned), BTreeMap::new());
@@ -99,13 +94,13 @@ impl Store {
 
     /// Says which datacenter takes the changes of intentions and config entries.
     pub(crate) fn set_intention_source(&self, primary: Option<&str>) {
-        self.keeper().intention_source = primary.map(str::to_owned);
+        self.keeper.locked().intention_source = primary.map(str::to_owned);
     }
 
     /// The datacenter that must take this change. The log names it only after the first
     /// replication, which would replace an earlier change.
     pub(super) fn primary_for(&self, request: &Manage) -> Option<String> {
-        self.keeper().intention_source.clone().filter(|_| request.changes_rules())
+        self.keeper.locked().intention_source.clone().filter(|_| request.changes_rules())
     }
 
     /// Forwards a change. Its client may use the result in this datacenter at once.
@@ -120,15 +115,11 @@ impl Store {
         Response::Managed(0, answer)
     }
 
-    fn keeper(&self) -> MutexGuard<'_, PrimaryState> {
-        self.keeper.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Asks who has a token that is unknown here. Returns whether it is known now.
     pub(super) async fn learn_token(&self, caller: &Caller) -> bool {
         let secret = caller.secret();
         let name = {
-            let mut keeper = self.keeper();
+            let mut keeper = self.keeper.locked();
             keeper.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
             match &keeper.name {
                 Some(name) if !secret.is_empty() && !keeper.unknown.contains_key(secret) => {
@@ -140,7 +131,7 @@ impl Store {
         match Box::pin(self.follow(ReplicationScope::Used(Some(secret)), &name)).await {
             Ok(true) => true,
             Ok(false) => {
-                let mut keeper = self.keeper();
+                let mut keeper = self.keeper.locked();
                 if keeper.unknown.len() < MAX_UNKNOWN_TOKENS {
                     keeper.unknown.insert(secret.to_owned(), Instant::now());
                 }
@@ -159,7 +150,7 @@ impl Store {
     /// Takes over what a client has changed with a request to the datacenter that keeps the tokens.
     async fn follow_change(&self, caller: &Caller, primary: &str, request: &Manage) {
         let (is_partial, copier) = {
-            let keeper = self.keeper();
+            let keeper = self.keeper.locked();
             (keeper.name.is_some(), keeper.copier.clone())
         };
         let what = match request.is_about(Subject::Acls) {
@@ -212,7 +203,7 @@ impl Store {
         what: ReplicationScope<'_>,
         primary: &str,
     ) -> Result<bool, ReplicationError> {
-        let changes = Arc::clone(&self.keeper().changes);
+        let changes = Arc::clone(&self.keeper.locked().changes);
         let before = *changes.lock().await;
         let Some(mut answer) = self.fetch(what, primary).await else { return Ok(false) };
         let mut changes = changes.lock().await;

@@ -4,7 +4,7 @@
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -22,7 +22,7 @@ use quorate_catalog::{
     view::{Member, MembersVersion, Status, View},
 };
 use quorate_core::CommandError;
-use quorate_host::{clock::now_ms, fs, net::TcpListener, random};
+use quorate_host::{clock::now_ms, fs, net::TcpListener, random, sync::Lock as _};
 use store::{
     disk::DiskError,
     manage::ops::BootstrapAcls,
@@ -315,7 +315,7 @@ impl Driver {
 
     /// A snapshot also has the external nodes, so the catalog must be complete.
     fn answer_copy_request(&self, view: &View) {
-        let mut request = self.store.copy_request.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut request = self.store.copy_request.locked();
         if let Some(replica) = self.server.replica()
             && let Some(to) = request.take_if(|_| replica.is_ready() && self.node.is_complete(view))
             && let Answer::Copy(state) = replica.state().answer(&Query::Snapshot)

@@ -5,13 +5,13 @@ use std::{
     collections::VecDeque,
     path::PathBuf,
     sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
+        Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use quorate_host::fs;
+use quorate_host::{fs, sync::Lock as _};
 use store::replica::{Progress, Replica, Role, TICK};
 use tokio::time::Instant;
 
@@ -35,14 +35,10 @@ pub(crate) struct Summary {
     latest: VecDeque<(Instant, f64)>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Times {
     pub(crate) fn add(&self, time: Duration) {
         let ms = time.as_secs_f64() * 1000.0;
-        let mut s = lock(&self.0);
+        let mut s = self.0.locked();
         (s.min, s.max) = if s.count == 0 { (ms, ms) } else { (s.min.min(ms), s.max.max(ms)) };
         s.count += 1;
         s.sum += ms;
@@ -125,7 +121,7 @@ struct ServerGauges {
 impl StoreStats {
     /// Notes how the replica is doing. `None`: it does not run.
     pub(super) fn look(&self, replica: Option<&Replica>) {
-        let mut now = lock(&self.now);
+        let mut now = self.now.locked();
         let role = replica.and_then(Replica::role);
         if let Some(new) = role.filter(|_| role != now.role) {
             self.roles[new as usize].fetch_add(1, Ordering::Relaxed);
@@ -159,27 +155,27 @@ impl StoreStats {
 
     /// Notes how far the log is. `None`: the replica does not run.
     pub(super) fn set_progress(&self, replica: Option<&Replica>) {
-        *lock(&self.progress) = replica.and_then(Replica::progress);
+        *self.progress.locked() = replica.and_then(Replica::progress);
     }
 
     /// How far the log of this server is. `None`: it has none.
     pub fn progress(&self) -> Option<Progress> {
-        *lock(&self.progress)
+        *self.progress.locked()
     }
 
     pub(crate) fn update_snapshots(&self, update: impl FnOnce(&mut SnapshotStats)) {
-        update(lock(&self.snapshots).get_or_insert_default());
+        update(self.snapshots.locked().get_or_insert_default());
     }
 
     pub(crate) fn snapshots(&self) -> Option<SnapshotStats> {
-        *lock(&self.snapshots)
+        *self.snapshots.locked()
     }
 
     /// All metrics.
     pub(crate) fn metrics(&self) -> Vec<Metric> {
         let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
-        let times = |t: &Times| Value::Summary(Box::new(lock(&t.0).clone()));
-        let mut all = lock(&self.now).gauges.clone();
+        let times = |t: &Times| Value::Summary(Box::new(t.0.locked().clone()));
+        let mut all = self.now.locked().gauges.clone();
         let file = self.file.get().and_then(|file| fs::metadata(file).ok());
         let bytes = Value::Gauge(file.map_or(0, |file| file.len));
         let [follower, candidate, leader] = &self.roles;
@@ -209,7 +205,7 @@ impl StoreStats {
                 times(&self.contacts),
             ),
         ]);
-        if let Some(SnapshotStats { last_success, failures }) = *lock(&self.snapshots) {
+        if let Some(SnapshotStats { last_success, failures }) = *self.snapshots.locked() {
             let help = "Unix time of the last scheduled snapshot that was saved and copied";
             all.push(("quorate.snapshot_last_success", help, Value::Gauge(last_success)));
             let help = "failed attempts to save or copy a scheduled snapshot";
@@ -226,9 +222,9 @@ mod tests {
     #[test]
     fn times_are_summarised() {
         let times = Times::default();
-        assert!(lock(&times.0).quantile(0.5).is_nan());
+        assert!(times.0.locked().quantile(0.5).is_nan());
         (1..=2000).for_each(|ms| times.add(Duration::from_millis(ms)));
-        let s = lock(&times.0).clone();
+        let s = times.0.locked().clone();
         assert_eq!((s.count, s.min, s.max), (2000, 1.0, 2000.0));
         assert!((s.mean() - 1000.5).abs() < 0.01 && (s.deviation() - 577.35).abs() < 0.01);
         // The latest 1024.

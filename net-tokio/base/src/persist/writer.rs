@@ -9,7 +9,7 @@ use std::{
 use quorate_core::{
     ClusterIdentity, Durable, Instant, Persist, PersistToken, catalog::Catalog, wire::Keyring,
 };
-use quorate_host::thread::spawn_blocking;
+use quorate_host::{sync::Lock as _, thread::spawn_blocking};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -132,7 +132,7 @@ async fn save_cluster(
 ) -> Option<ClusterIdentity> {
     let dir = Arc::clone(dir);
     let saved = spawn_blocking(move || {
-        let dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let dir = dir.locked();
         let failed = |e: &PersistError| {
             tracing::warn!(
                 error = %e,
@@ -153,7 +153,7 @@ async fn save(
     let dir = Arc::clone(dir);
     let saved = spawn_blocking(move || {
         // A poisoned lock: the directory's state is as after a failed save.
-        let mut dir = dir.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut dir = dir.locked();
         keys.iter().try_for_each(|k| dir.save_keys(k))?;
         dir.save(&state)
     });

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use store::{
     mesh::{ENVOY_OVERRIDES, UPSTREAM, Unsupported},
-    text::fields::{Field, is_empty},
+    text::reader::{BodyError, Field, is_empty},
 };
 
 use super::ServiceDefinition;
@@ -51,26 +51,30 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
 }
 
 /// Fails if a proxy would leave an upstream out, or ignore one of its settings.
-fn check_upstreams(proxy: &Value) -> Result<(), String> {
+fn check_upstreams(proxy: &Value) -> Result<(), BodyError> {
     let mut listeners = BTreeSet::new();
     let upstreams = Field { name: "Upstreams", value: proxy["Upstreams"].clone() }.objects()?;
     for (n, upstream) in upstreams.into_iter().enumerate() {
         let place = format!("Upstreams[{n}]");
-        let upstream = Value::from(UPSTREAM.read(&place, upstream)?);
+        let upstream = Value::from(UPSTREAM.decode(&place, upstream)?);
         let text = |name: &str| upstream[name].as_str().filter(|text| !text.is_empty());
         let port = upstream["LocalBindPort"].as_u64().filter(|port| *port > 0);
         let listener = match (text("LocalBindSocketPath"), port) {
             _ if text("DestinationName").is_none() => {
-                return Err(format!("{place} needs a DestinationName"));
+                return Err(format!("{place} needs a DestinationName").into());
             }
             (Some(path), None) => path.to_owned(),
             (None, Some(port)) => {
                 format!("{}:{port}", text("LocalBindAddress").unwrap_or("127.0.0.1"))
             }
-            _ => return Err(format!("{place} needs either LocalBindPort or LocalBindSocketPath")),
+            _ => {
+                return Err(
+                    format!("{place} needs either LocalBindPort or LocalBindSocketPath").into()
+                );
+            }
         };
         if let Some(twice) = listeners.replace(listener) {
-            return Err(format!("{place}: another upstream listens on {twice}"));
+            return Err(format!("{place}: another upstream listens on {twice}").into());
         }
     }
     Ok(())
@@ -88,7 +92,7 @@ impl ServiceDefinition {
     /// The first upstream of this service or its proxy that cannot work as it is written.
     pub fn invalid_upstream(&self) -> Option<String> {
         let own = check_upstreams(&self.record.extra("Proxy").unwrap_or_default()).err();
-        own.or_else(|| self.sidecar.as_ref()?.invalid_upstream())
+        own.map(String::from).or_else(|| self.sidecar.as_ref()?.invalid_upstream())
     }
 }
 
@@ -117,7 +121,7 @@ mod tests {
             second.extend(changes.as_object().unwrap().clone());
             let got = check_upstreams(&json!({ "Upstreams": [db, second] })).err();
             assert_eq!(got.is_some(), want.is_some(), "{changes}: {got:?}");
-            let got = got.unwrap_or_default();
+            let got = got.map(String::from).unwrap_or_default();
             assert!(got.contains(want.unwrap_or_default()), "{changes}: {got}");
         }
     }

@@ -1,10 +1,7 @@
 //! Keys and signatures. The library `ring` has no P-521, and refuses keys of elliptic curves
 //! without their public half, as Java and others write them.
 
-use std::{
-    fmt,
-    sync::{Arc, LazyLock},
-};
+use std::sync::{Arc, LazyLock};
 
 use p521::{
     SecretKey,
@@ -117,12 +114,8 @@ pub fn verify_es512(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
 #[derive(Clone)]
 struct P521Key(Arc<Secret>);
 
-/// Without the key.
-impl fmt::Debug for P521Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("P521Key").finish_non_exhaustive()
-    }
-}
+// Without the key.
+store::shows!(P521Key {});
 
 impl SigningKey for P521Key {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {

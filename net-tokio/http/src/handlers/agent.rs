@@ -12,7 +12,7 @@ use quorate_catalog::{
     lead::obstacle,
     view::{AgentInfo, CONSUL_VERSION, Status, View},
 };
-use quorate_core::{Coordinate, NodeId, Role, Stats};
+use quorate_core::{Coordinate, Role, Stats};
 use serde::Serialize;
 use serde_json::{Value, json};
 use store::replica::Progress;
@@ -73,7 +73,7 @@ struct ConfigJson<'a> {
     primary_datacenter: &'a str,
     node_name: &'a str,
     #[serde(rename = "NodeID")]
-    node_id: NodeIdText,
+    node_id: String,
     revision: &'a str,
     server: bool,
     version: String,
@@ -87,102 +87,42 @@ const ENVOY_VERSION: &str = "1.40.0";
 /// What Consul shows if a build does not know its date.
 const BUILD_DATE: &str = "1970-01-01T00:00:01Z";
 
-#[derive(Debug)]
-struct NodeIdText(NodeId);
-
-impl Serialize for NodeIdText {
-    fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        s.collect_str(&self.0)
-    }
-}
-
 /// Some of Consul's settings. Programs stop if one of these is missing, such as `consul debug`
 /// without `EnableDebug`, or read them to find out what the agent can do, such as Nomad.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct DebugConfigJson<'a> {
-    #[serde(rename = "AdvertiseAddrLAN")]
-    advertise_addr_lan: String,
-    bootstrap_expect: u8,
-    connect_enabled: bool,
-    #[serde(rename = "DNSAddrs")]
-    dns_addrs: Vec<String>,
-    #[serde(rename = "DNSAltDomain")]
-    dns_alt_domain: &'a str,
-    #[serde(rename = "DNSDomain")]
-    dns_domain: String,
-    #[serde(rename = "DNSPort")]
-    dns_port: i32,
-    enable_debug: bool,
-    #[serde(rename = "GRPCPort")]
-    grpc_port: i32,
-    #[serde(rename = "GRPCTLSPort")]
-    grpc_tls_port: i32,
-    #[serde(rename = "HTTPAddrs")]
-    http_addrs: Vec<String>,
-    #[serde(rename = "HTTPSAddrs")]
-    https_addrs: Vec<String>,
-    #[serde(rename = "HTTPSPort")]
-    https_port: i32,
-    #[serde(rename = "SerfAdvertiseAddrLAN")]
-    serf_advertise_addr_lan: String,
-    #[serde(rename = "SerfPortLAN")]
-    serf_port_lan: u16,
-    server_mode: bool,
-    server_port: u16,
-    telemetry: TelemetryJson,
-}
-
-/// How the metrics in `agent/metrics` are named.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TelemetryJson {
-    /// Whether no name contains that of the host.
-    disable_hostname: bool,
-    metrics_prefix: &'static str,
-    /// They never expire. Programs look whether this is zero.
-    prometheus_retention_time: &'static str,
-}
-
-impl<'a> DebugConfigJson<'a> {
-    fn new(info: &'a AgentInfo) -> Self {
-        let dns = info.dns_addrs.iter().flat_map(|a| [format!("tcp://{a}"), format!("udp://{a}")]);
-        Self {
-            advertise_addr_lan: info.advertise.ip().to_string(),
-            bootstrap_expect: match info.role {
-                Role::Server { expect, .. } => expect,
-                Role::Client => 0,
-            },
-            connect_enabled: true,
-            dns_addrs: dns.collect(),
-            dns_alt_domain: info.alt_domain.as_deref().unwrap_or_default(),
-            dns_domain: format!("{}.", info.domain.trim_end_matches('.')),
-            dns_port: port(&info.dns_addrs),
-            https_addrs: info.https_addrs.iter().map(|a| format!("tcp://{a}")).collect(),
-            https_port: port(&info.https_addrs),
-            http_addrs: info
-                .http_addrs
-                .iter()
-                .map(|a| format!("tcp://{a}"))
-                .chain(info.http_sockets.iter().map(|s| format!("unix://{}", s.display())))
-                .collect(),
-            enable_debug: false,
-            grpc_port: grpc_port(info),
-            grpc_tls_port: port(&info.grpc.tls_addrs),
-            serf_advertise_addr_lan: format!("tcp://{}", info.advertise),
-            serf_port_lan: info.advertise.port(),
-            server_mode: info.role.is_server(),
-            server_port: match info.role {
-                Role::Server { port, .. } => port,
-                Role::Client => 0,
-            },
-            telemetry: TelemetryJson {
-                disable_hostname: true,
-                metrics_prefix: "consul",
-                prometheus_retention_time: "24h0m0s",
-            },
-        }
-    }
+fn debug_config(info: &AgentInfo) -> Value {
+    let tcp = |addr: &SocketAddr| format!("tcp://{addr}");
+    let dns = info.dns_addrs.iter().flat_map(|addr| [tcp(addr), format!("udp://{addr}")]);
+    let sockets = info.http_sockets.iter().map(|path| format!("unix://{}", path.display()));
+    let (expect, server_port) = match info.role {
+        Role::Server { expect, port, .. } => (expect, port),
+        Role::Client => (0, 0),
+    };
+    json!({
+        "AdvertiseAddrLAN": info.advertise.ip().to_string(),
+        "BootstrapExpect": expect,
+        "ConnectEnabled": true,
+        "DNSAddrs": Vec::from_iter(dns),
+        "DNSAltDomain": info.alt_domain.as_deref().unwrap_or_default(),
+        "DNSDomain": format!("{}.", info.domain.trim_end_matches('.')),
+        "DNSPort": port(&info.dns_addrs),
+        "EnableDebug": false,
+        "GRPCPort": grpc_port(info),
+        "GRPCTLSPort": port(&info.grpc.tls_addrs),
+        "HTTPAddrs": Vec::from_iter(info.http_addrs.iter().map(tcp).chain(sockets)),
+        "HTTPSAddrs": Vec::from_iter(info.https_addrs.iter().map(tcp)),
+        "HTTPSPort": port(&info.https_addrs),
+        "SerfAdvertiseAddrLAN": tcp(&info.advertise),
+        "SerfPortLAN": info.advertise.port(),
+        "ServerMode": info.role.is_server(),
+        "ServerPort": server_port,
+        "Telemetry": {
+            // No name in `agent/metrics` contains that of the host.
+            "DisableHostname": true,
+            "MetricsPrefix": "consul",
+            // Metrics never expire. Programs look whether this is zero.
+            "PrometheusRetentionTime": "24h0m0s",
+        },
+    })
 }
 
 /// The port of a server, or -1 if it is off.
@@ -212,7 +152,7 @@ type InfoSections = BTreeMap<&'static str, BTreeMap<&'static str, String>>;
 #[serde(rename_all = "PascalCase")]
 struct SelfJson<'a> {
     config: ConfigJson<'a>,
-    debug_config: DebugConfigJson<'a>,
+    debug_config: Value,
     coord: CoordinateJson,
     member: Option<MemberJson<'a>>,
     stats: InfoSections,
@@ -257,13 +197,13 @@ pub(crate) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, 
             datacenter: info.label.as_str(),
             primary_datacenter: info.label.as_str(),
             node_name: info.name.as_str(),
-            node_id: NodeIdText(info.id),
+            node_id: info.id.to_string(),
             revision: &info.revision,
             server: info.role.is_server(),
             version: version_text(info),
             build_date: BUILD_DATE,
         },
-        debug_config: DebugConfigJson::new(info),
+        debug_config: debug_config(info),
         coord: facts.coordinate.into(),
         member: member.map(|m| MemberJson::new(&view, m)),
         stats: sections(&view, info, &registry, &facts),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
-use quorate_base::clock::date_and_time;
+use quorate_base::clock::timestamp;
 use quorate_catalog::{
     topics::changed_at,
     view::{Member, Status, View},
@@ -96,7 +96,7 @@ pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         let text = |of: &dyn Fn(&Member) -> String| member.map(of).unwrap_or_default();
         let is_leader = leader == Some(s.node);
         let (last, time) = end.unwrap_or_default();
-        let (date, hour) = date_and_time(changed_at(member.map_or(0, |m| m.check_index)));
+
         ServerJson {
             id: s.node.to_string(),
             name: text(&|m| m.record.name.to_string()),
@@ -112,7 +112,7 @@ pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
                 && keeps_up(&wanted, last, latest)
                 && !disk_failed(s.node),
             voter: s.is_voter,
-            stable_since: format!("{date}T{hour}Z"),
+            stable_since: timestamp(changed_at(member.map_or(0, |m| m.check_index)).as_secs()),
         }
     });
     let health = HealthJson::new(servers.collect());

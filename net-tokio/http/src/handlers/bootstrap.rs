@@ -4,53 +4,31 @@ use std::collections::BTreeMap;
 
 use quorate_catalog::view::{AgentInfo, Member, View};
 use quorate_core::NodeId;
-use serde::Serialize;
 
-use crate::{call::Call, reply::Reply};
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct VoterJson<'a> {
-    #[serde(rename = "ID")]
-    id: String,
-    /// Empty if the voter is not in the member list.
-    node: &'a str,
-    address: String,
-    status: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct BootstrapJson<'a> {
-    state: String,
-    expect: u8,
-    in_contact: Vec<&'a str>,
-    missing: usize,
-    awaited: Vec<String>,
-    #[serde(rename = "ClusterID")]
-    cluster_id: String,
-    voter: bool,
-    voters: Vec<VoterJson<'a>>,
-}
+use crate::{
+    call::Call,
+    reply::Reply,
+    responses::{Bootstrap, Voter},
+};
 
 fn member(view: &View, id: NodeId) -> Option<&Member> {
     view.members().find(|m| m.record.id == id)
 }
 
-fn json(view: &View) -> BootstrapJson<'_> {
+fn json(view: &View) -> Bootstrap {
     let b = view.bootstrap();
     let name = |id: NodeId| member(view, id).map_or("", |m| m.record.name.as_str());
     let quorum = b.quorum.as_ref();
-    let voters = quorum.map_or(&[][..], |q| &q.voters).iter().map(|v| VoterJson {
+    let voters = quorum.map_or(&[][..], |q| &q.voters).iter().map(|v| Voter {
         id: v.id.to_string(),
-        node: name(v.id),
+        node: name(v.id).into(),
         address: view.voter_addr(v).to_string(),
-        status: member(view, v.id).map_or("unknown", |m| m.status.as_str()),
+        status: member(view, v.id).map_or("unknown", |m| m.status.as_str()).into(),
     });
-    BootstrapJson {
+    Bootstrap {
         state: b.state.to_string(),
         expect: b.expect,
-        in_contact: b.contact.iter().map(|n| n.as_str()).collect(),
+        in_contact: b.contact.iter().map(|n| n.as_str().into()).collect(),
         missing: b.missing,
         awaited: b.awaited_names(),
         cluster_id: quorum.map_or_else(String::new, |q| q.cluster.to_string()),

@@ -1,7 +1,7 @@
 //! `connect/ca` and `agent/connect`: certificates for services, and whether one may connect.
 
 use quorate_agent::{handle::AgentHandle, servers::leaves::LEAF_POLL_INTERVAL};
-use quorate_base::clock::date_and_time;
+use quorate_base::clock::timestamp;
 use quorate_catalog::topics::Topic;
 use quorate_certificates::{
     service::uri,
@@ -69,8 +69,8 @@ impl RootJson {
             serial_number: a.serial.iter().take(7).fold(0, |n, byte| n << 8 | u64::from(*byte)),
             signing_key_id: a.key_id,
             external_trust_domain: domain.split('.').next().unwrap_or_default().to_owned(),
-            not_before: date(a.begin),
-            not_after: date(a.end),
+            not_before: timestamp(a.begin),
+            not_after: timestamp(a.end),
             root_cert: a.pem,
             intermediate_certs: None,
             active,
@@ -80,11 +80,6 @@ impl RootJson {
             modify_index: index,
         }
     }
-}
-
-fn date(seconds: u64) -> String {
-    let (date, time) = date_and_time(std::time::Duration::from_secs(seconds));
-    format!("{date}T{time}Z")
 }
 
 /// `GET /v1/connect/ca/roots`. The CAs of agents follow, for programs that ask agents over
@@ -151,8 +146,8 @@ pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         "PrivateKeyPEM": leaf.key,
         "Service": service,
         "ServiceURI": uri(&root.domain, handle.info.label.as_str(), service),
-        "ValidAfter": date(leaf.content.begin),
-        "ValidBefore": date(leaf.content.end),
+        "ValidAfter": timestamp(leaf.content.begin),
+        "ValidBefore": timestamp(leaf.content.end),
         "CreateIndex": leaf.index,
         "ModifyIndex": leaf.index,
     });

@@ -8,7 +8,6 @@ use quorate_agent::handle::AgentHandle;
 use quorate_catalog::topics::Topic;
 use quorate_host::clock::since_epoch;
 use quorate_proxy::plan::Count;
-use serde::Serialize;
 use store::{
     access::{AclState, Kind},
     intentions::{ALL, Intention},
@@ -21,6 +20,7 @@ use crate::{
     error::ApiError,
     handlers::intentions::{line, obstacle, settle},
     reply::{ReadMeta, Reply},
+    responses::{Connections, Dependent, LeftOut, Peer, SuggestedIntention, Suggestion},
 };
 
 /// `POST /v1/quorate/proxy/counts`. The caller needs the identity of its own end of a pair. Other
@@ -62,76 +62,6 @@ fn with_known<T>(
     handle.access().with_book(|acls| look(&VisibleTraffic { acls, now, sees, sees_rules }))
 }
 
-/// The connections of a service.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Connections {
-    /// Which services may not connect to it, in a few words.
-    rules: String,
-    sources: Vec<PeerJson>,
-    destinations: Vec<PeerJson>,
-    /// What needs it, the nearest first.
-    dependents: Vec<Dependent>,
-}
-
-/// The other end of a pair.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PeerJson {
-    name: String,
-    /// See [`pairs::Times`].
-    allowed: u64,
-    refused: u64,
-    /// Whether the rules allow it now.
-    is_allowed: bool,
-    /// What forbids it. Empty: nothing does, or the caller may not read it.
-    reason: String,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Dependent {
-    name: String,
-    /// The next service on the way. Empty: it connects directly.
-    through: String,
-}
-
-/// What `intention suggest` shows.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Suggestion {
-    /// Number of pairs that it follows from.
-    pairs: usize,
-    /// Number of days for which pairs are kept.
-    days: u64,
-    /// The rules to write, in this order.
-    rules: Vec<SuggestedIntention>,
-    /// The pairs that cannot connect afterwards.
-    left_out: Vec<LeftOut>,
-    /// Existing rules that allow more than was seen.
-    wider: Vec<String>,
-    /// Why the rule that forbids the rest is missing: it could end connections. Empty: all pairs
-    /// are known.
-    incomplete: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SuggestedIntention {
-    source_name: String,
-    destination_name: String,
-    action: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct LeftOut {
-    source_name: String,
-    destination_name: String,
-    /// Whether it was allowed before a rule forbade it.
-    was_allowed: bool,
-}
-
 fn is_for_all(rule: &Intention) -> bool {
     rule.source == ALL && rule.destination == ALL
 }
@@ -149,7 +79,7 @@ impl<'a> VisibleTraffic<'a> {
         self.acls.may_connect(pair.source, pair.destination)
     }
 
-    fn other(&self, name: &str, pair: &Pair<'_>) -> PeerJson {
+    fn other(&self, name: &str, pair: &Pair<'_>) -> Peer {
         let is_allowed = self.allows(pair);
         let reason = match self.acls.intentions().deciding(pair.source, pair.destination) {
             _ if is_allowed || !(self.sees_rules)(pair.destination) => String::new(),
@@ -157,7 +87,7 @@ impl<'a> VisibleTraffic<'a> {
             None => "the default policy (deny)".to_owned(),
         };
         let pairs::Times { allowed, refused } = pair.times;
-        PeerJson { name: name.to_owned(), allowed, refused, is_allowed, reason }
+        Peer { name: name.to_owned(), allowed, refused, is_allowed, reason }
     }
 
     fn connections(&self, service: &str) -> Connections {
@@ -207,11 +137,8 @@ impl<'a> VisibleTraffic<'a> {
             match intentions.deciding(pair.source, pair.destination).filter(|r| !is_for_all(r)) {
                 Some(rule) if rule.allows => drop(used.insert(&rule.id)),
                 None if was_allowed && self.allows(pair) => {
-                    out.rules.push(SuggestedIntention {
-                        source_name,
-                        destination_name,
-                        action: "allow",
-                    });
+                    let action = "allow".into();
+                    out.rules.push(SuggestedIntention { source_name, destination_name, action });
                 }
                 _ => out.left_out.push(LeftOut { source_name, destination_name, was_allowed }),
             }
@@ -225,12 +152,13 @@ impl<'a> VisibleTraffic<'a> {
         let allowing = intentions.iter().filter(|rule| rule.allows && !is_for_all(rule));
         out.wider = allowing.filter(is_wider).map(line).collect();
         if !hidden.is_empty() {
-            out.incomplete = "this token may not read all services, nodes and intentions";
+            out.incomplete = "this token may not read all services, nodes and intentions".into();
         } else if self.acls.pairs().room(self.now) == 0 {
-            out.incomplete = "there are more pairs of services than the servers keep";
+            out.incomplete = "there are more pairs of services than the servers keep".into();
         } else if out.pairs > 0 && self.acls.may_connect(ALL, ALL) {
             let (source_name, destination_name) = (ALL.into(), ALL.into());
-            out.rules.push(SuggestedIntention { source_name, destination_name, action: "deny" });
+            let action = "deny".into();
+            out.rules.push(SuggestedIntention { source_name, destination_name, action });
         }
         out
     }

@@ -97,7 +97,7 @@ pub(crate) async fn nodes(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
 }
 
 /// Reads a coordinate in seconds.
-fn coordinate(fields: Map<String, Value>) -> Result<Coordinate, String> {
+fn coordinate(fields: Map<String, Value>) -> Result<Coordinate, body::BodyError> {
     /// The largest value in seconds.
     const MAX: f64 = 10.0;
     let number = |name: &str, value: &Value, least: f64, most: f64| match value.as_f64() {
@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn coordinates_of_others_are_read() {
-        let read = |text: &str| coordinate(serde_json::from_str(text).unwrap());
+        let read =
+            |text: &str| coordinate(serde_json::from_str(text).unwrap()).map_err(String::from);
         let json = serde_json::to_string(&CoordinateJson::from(&at(-3))).unwrap();
         assert_eq!(read(&json), Ok(at(-3)));
         let wrong = |text: &str, want: &str| {

@@ -7,7 +7,7 @@ use quorate_catalog::record::{CheckRecord, CheckStatus, NodeRecord};
 use serde_json::{Map, Value};
 
 use crate::{
-    body::{Fault, Field, is_empty, object, read, registered},
+    body::{BodyError, Field, is_empty, object, read, registered},
     error::ApiError,
 };
 
@@ -28,8 +28,7 @@ pub(crate) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
             Ok(misplaced.is_some())
         }
         _ => service_field(&mut fields, name, field),
-    })
-    .map_err(ApiError::Body)?;
+    })?;
     if let Some(how) = misplaced.filter(|_| fields.name.is_none()) {
         return Err(ApiError::Body(format!("Missing service name; {how}")));
     }
@@ -37,7 +36,11 @@ pub(crate) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
 }
 
 /// Reads a field of a service. Returns whether there is such a field.
-fn service_field(fields: &mut ServiceFields, name: &str, field: Field<'_>) -> Result<bool, Fault> {
+fn service_field(
+    fields: &mut ServiceFields,
+    name: &str,
+    field: Field<'_>,
+) -> Result<bool, BodyError> {
     match name {
         "ports" => {
             let ports = field.objects()?.into_iter().map(|port| object_of("port", port));
@@ -66,7 +69,7 @@ fn service_field(fields: &mut ServiceFields, name: &str, field: Field<'_>) -> Re
 }
 
 /// Reads whether a service uses certificates itself, and the proxy that comes with it.
-fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), Fault> {
+fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), BodyError> {
     registered("service", field.object()?, |name, field| {
         match name {
             "native" => fields.native = field.flag()?.unwrap_or_default(),
@@ -88,7 +91,7 @@ fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), Fault> {
 }
 
 /// Sets a field by its name. Returns whether there is such a field.
-fn set(fields: &mut impl Fields, name: &str, field: Field<'_>) -> Result<bool, Fault> {
+fn set(fields: &mut impl Fields, name: &str, field: Field<'_>) -> Result<bool, BodyError> {
     let Some((_, slot)) = fields.find(name) else { return Ok(false) };
     match slot {
         // Clients may send the same under two names, and leave one of them empty.
@@ -110,14 +113,14 @@ fn set(fields: &mut impl Fields, name: &str, field: Field<'_>) -> Result<bool, F
 /// Reads the members of an object that can have any names.
 fn members<T>(
     field: Field<'_>,
-    read: impl Fn(Field<'_>) -> Result<T, Fault>,
-) -> Result<Vec<(String, T)>, Fault> {
+    read: impl Fn(Field<'_>) -> Result<T, BodyError>,
+) -> Result<Vec<(String, T)>, BodyError> {
     let each = field.members()?.into_iter();
     each.map(|(name, path, value)| Ok((name, read(Field { name: &path, value })?))).collect()
 }
 
 /// Reads an object that has nothing but [`Fields`].
-fn object_of<F: Fields + Default>(what: &str, object: Map<String, Value>) -> Result<F, Fault> {
+fn object_of<F: Fields + Default>(what: &str, object: Map<String, Value>) -> Result<F, BodyError> {
     let mut fields = F::default();
     registered(what, object, |name, field| set(&mut fields, name, field))?;
     Ok(fields)
@@ -167,12 +170,11 @@ pub(crate) fn registration(body: &[u8]) -> Result<Registration, ApiError> {
             _ => return Ok(false),
         }
         Ok(true)
-    })
-    .map_err(ApiError::Body)?;
+    })?;
     Ok(r)
 }
 
-fn catalog_service(object: Map<String, Value>) -> Result<Option<ServiceFields>, Fault> {
+fn catalog_service(object: Map<String, Value>) -> Result<Option<ServiceFields>, BodyError> {
     let mut fields = ServiceFields::default();
     let is_given = !object.is_empty();
     registered("service", object, |name, field| match name {
@@ -200,7 +202,7 @@ fn with_given_types(proxy: &str) -> String {
     proxy.to_string()
 }
 
-fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckRecord)>, Fault> {
+fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckRecord)>, BodyError> {
     let (mut id, mut check, mut kind) = (String::new(), CheckRecord::default(), "");
     let is_given = !object.is_empty();
     registered("check", object, |name, field| {
@@ -242,10 +244,10 @@ fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckReco
     Ok(is_given.then_some((id, check)))
 }
 
-fn status(name: &str) -> Result<CheckStatus, Fault> {
+fn status(name: &str) -> Result<CheckStatus, BodyError> {
     CheckStatus::named(name).ok_or_else(|| {
         let what = "use passing, warning or critical";
-        format!("Invalid check status: '{}'; {what}", name.escape_debug())
+        format!("Invalid check status: '{}'; {what}", name.escape_debug()).into()
     })
 }
 
@@ -254,7 +256,7 @@ fn status(name: &str) -> Result<CheckStatus, Fault> {
 /// # Errors
 /// [`ApiError::Body`]
 pub(crate) fn check(body: &[u8]) -> Result<CheckFields, ApiError> {
-    check_fields(object(body)?).map_err(ApiError::Body)
+    Ok(check_fields(object(body)?)?)
 }
 
 /// Reads the body of `agent/check/update`.
@@ -271,11 +273,11 @@ pub(crate) fn outcome(body: &[u8]) -> Result<Outcome, ApiError> {
         }
         Ok(true)
     })?;
-    let status = self::status(&status.unwrap_or_default()).map_err(ApiError::Body)?;
+    let status = self::status(&status.unwrap_or_default())?;
     Ok(Outcome { status, output: output.unwrap_or_default() })
 }
 
-fn check_fields(object: Map<String, Value>) -> Result<CheckFields, Fault> {
+fn check_fields(object: Map<String, Value>) -> Result<CheckFields, BodyError> {
     let mut check = CheckFields::default();
     registered("check", object, |name, field| {
         match name {
@@ -284,7 +286,7 @@ fn check_fields(object: Map<String, Value>) -> Result<CheckFields, Fault> {
             "scriptargs" => check.args = field.texts()?,
             "script" if !is_empty(&field.value) => {
                 let new = r#"write "Args": ["sh", "-c", "..."] instead"#;
-                return Err(format!("{} was removed from Consul; {new}", field.name));
+                return Err(format!("{} was removed from Consul; {new}", field.name).into());
             }
             "output" | "proxygrpc" | "proxyhttp" | "script" | "shell" | "token" => {}
             _ => return set(&mut check, name, field),

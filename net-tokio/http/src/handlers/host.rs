@@ -70,19 +70,15 @@ struct Disk {
 
 /// The reply of `/v1/agent/host`.
 #[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
 pub(crate) struct HostInfo {
-    #[serde(rename = "Memory")]
     memory: Memory,
     #[serde(rename = "CPU")]
     cpu: Vec<Cpu>,
-    #[serde(rename = "Host")]
     host: Host,
-    #[serde(rename = "Disk")]
     disk: Option<Disk>,
     /// Nanoseconds since 1970.
-    #[serde(rename = "CollectionTime")]
     collection_time: u64,
-    #[serde(rename = "Errors")]
     errors: Option<Vec<String>>,
 }
 

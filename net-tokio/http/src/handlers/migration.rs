@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use store::{
     access::{Access, Caller, Kind},
     archive::{Extras, Joined},
-    consul::{self, Origin},
+    consul::{self, NoteTopic, Origin},
     manage::ops::{MoveHost, MoveHostBack},
     state::migration::{Fence, Phase},
 };
@@ -25,7 +25,7 @@ use super::{
 use crate::{
     bridge::{Bridge, ask_leader, failed, token_for_consul},
     call::Call,
-    consul_api::{ConsulApi, REQUEST_TIMEOUT, RecordCache, is_about_logins, text},
+    consul_api::{ConsulApi, MigrationError, REQUEST_TIMEOUT, RecordCache, text},
     error::ApiError,
     reply::Reply,
     state::ServerState,
@@ -219,7 +219,7 @@ pub(crate) async fn read_snapshot(
     fence: Option<Fence>,
     parts: mpsc::Sender<(Bytes, bool)>,
     mut notes: Vec<String>,
-) -> Result<Inventory, ApiError> {
+) -> Result<Inventory, MigrationError> {
     let began = Instant::now();
     let (response, _connection) = consul.get("snapshot").await?;
     let (sender, received) = thread::channel(MAX_QUEUED_PARTS);
@@ -231,7 +231,7 @@ pub(crate) async fn read_snapshot(
     // A broken download shows as an incomplete archive.
     let _ = feed(response.into_body(), sender, REQUEST_TIMEOUT).await;
     let Some(Origin::Consul(mut report)) = unpacking.await.map_err(failed)?.map_err(failed)? else {
-        return Err(failed(format!("{} is no agent of Consul", consul.0.url)));
+        return Err(failed(format!("{} is no agent of Consul", consul.0.url)).into());
     };
     let (extras, mut hosts) = (consul_extras(&mut report), consul.hosts().await?);
     // An agent that has just restarted may not know all members yet.
@@ -239,18 +239,14 @@ pub(crate) async fn read_snapshot(
     if consul.read::<Vec<String>>("catalog/datacenters").await?.len() > 1 {
         notes.push("WAN federation: moved hosts do not reach Consul's other datacenters".into());
     }
-    notes.extend(report.notes().filter(|note| !is_about_logins(note)));
+    let has_losses =
+        !notes.is_empty() || report.notes_about(|topic| topic == NoteTopic::Other).next().is_some();
+    notes.extend(report.notes_about(|topic| topic != NoteTopic::Login));
     let shown = json!({
         "Hosts": hosts, "Keys": report.keys, "Sessions": report.sessions,
         "Milliseconds": began.elapsed().as_millis(), "NoteCount": notes.len(),
         "Notes": notes[..notes.len().min(MAX_NOTES)],
     });
-    let has_losses = notes.iter().any(|note| !note.starts_with("Autopilot"));
-    Ok(Inventory {
-        hosts,
-        has_losses,
-        has_tokens: report.kinds.contains_key("token"),
-        extras,
-        shown,
-    })
+    let has_tokens = report.kinds.contains_key("token");
+    Ok(Inventory { hosts, has_losses, has_tokens, extras, shown })
 }

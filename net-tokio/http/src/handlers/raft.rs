@@ -6,7 +6,6 @@ use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
 use quorate_catalog::view::{RAFT_PROTOCOL, View};
 use quorate_core::NodeId;
-use serde::Serialize;
 use store::{
     manage::ops::TransferLeadership,
     replica::{Progress, TICK},
@@ -20,6 +19,7 @@ use crate::{
     error::ApiError,
     handlers::kv::reading,
     reply::{Content, Reply},
+    responses::{Configuration, Server},
 };
 
 /// Time for another server to take the lead.
@@ -27,26 +27,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two looks at who leads.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServerJson {
-    #[serde(rename = "ID")]
-    id: String,
-    node: String,
-    address: String,
-    leader: bool,
-    protocol_version: &'static str,
-    voter: bool,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ConfigurationJson {
-    servers: Vec<ServerJson>,
-    index: u64,
-}
-
-fn servers(view: &View, answer: Answer) -> Vec<ServerJson> {
+fn servers(view: &View, answer: Answer) -> Vec<Server> {
     let Answer::Servers(all) = answer else { return Vec::new() };
     let leader = view.lead().map(|(id, _)| id);
     let json = |(_, s): &(u64, store::state::Server)| {
@@ -55,12 +36,12 @@ fn servers(view: &View, answer: Answer) -> Vec<ServerJson> {
         let first = || view.bootstrap().quorum.as_ref()?.voters.iter().find(|v| v.id == s.node);
         let address =
             member.and_then(View::server_addr).or_else(|| first().map(|v| view.voter_addr(v)));
-        ServerJson {
+        Server {
             id: s.node.to_string(),
             node: member.map_or_else(|| "(unknown)".into(), |m| m.record.name.to_string()),
             address: address.map_or_else(String::new, |a| a.to_string()),
             leader: leader == Some(s.node),
-            protocol_version: "3",
+            protocol_version: "3".into(),
             voter: s.is_voter,
         }
     };
@@ -116,7 +97,7 @@ pub(crate) async fn configuration(
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let servers = servers(&handle.view(), answer);
-    Ok(Reply::json(&ConfigurationJson { servers, index: 0 }, call.layout()))
+    Ok(Reply::json(&Configuration { servers, index: 0 }, call.layout()))
 }
 
 /// `DELETE /v1/operator/raft/peer`.
@@ -125,7 +106,7 @@ pub(crate) async fn remove_peer(handle: &AgentHandle, call: &Call<'_>) -> Result
     let (_, answer, _) =
         handle.store().query(call.caller, Query::Servers, ReadOptions::default()).await?;
     let all = servers(&handle.view(), answer);
-    let find = |what: &str, given: &str, is_it: &dyn Fn(&ServerJson) -> bool| {
+    let find = |what: &str, given: &str, is_it: &dyn Fn(&Server) -> bool| {
         let missing = format!("{what} {given:?} was not found in the Raft configuration");
         all.iter().find(|s| is_it(s)).map(|s| s.id.clone()).ok_or(ApiError::NoPeer(missing))
     };

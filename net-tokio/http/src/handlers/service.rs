@@ -6,7 +6,7 @@ use quorate_catalog::{
     record::{CheckStatus, NamedPort, ServiceRecord},
     view::{AgentInfo, Instance, Member, View},
 };
-use serde::{Serialize, Serializer, ser::SerializeMap};
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use store::text::filter::parse_bool;
 
@@ -40,11 +40,7 @@ struct Pairs(Vec<(String, String)>);
 
 impl Serialize for Pairs {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        let mut map = s.serialize_map(Some(self.0.len()))?;
-        for (k, v) in &self.0 {
-            map.serialize_entry(k, v)?;
-        }
-        map.end()
+        s.collect_map(self.0.iter().map(|(k, v)| (k, v)))
     }
 }
 

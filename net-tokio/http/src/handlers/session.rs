@@ -16,7 +16,7 @@ use store::{
     state::{Answer, Behavior, Command, Query, Session, SessionId},
     text::{
         duration::{go_duration, parse_duration},
-        fields::unsigned,
+        reader::unsigned,
     },
 };
 
@@ -122,18 +122,7 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
                 s.node = field.text()?.filter(|n| !n.is_empty()).unwrap_or_else(|| s.node.clone())
             }
             "lockdelay" => s.lock_delay_ns = lock_delay(field)?.unwrap_or(s.lock_delay_ns),
-            "behavior" => {
-                s.behavior = match field.text()?.as_deref() {
-                    None | Some("" | "release") => Behavior::Release,
-                    Some("delete") => Behavior::Delete,
-                    Some(other) => {
-                        let other = other.escape_debug();
-                        return Err(format!(
-                            "Invalid Behavior setting '{other}'; use release or delete"
-                        ));
-                    }
-                }
-            }
+            "behavior" => s.behavior = behavior(field.text()?.as_deref())?,
             "ttl" => s.ttl = field.text()?.unwrap_or_default(),
             "checks" => {
                 s.checks = field.texts()?;
@@ -170,8 +159,19 @@ fn too_long(error: LimitError) -> ApiError {
     ApiError::Body(error.to_string())
 }
 
+fn behavior(name: Option<&str>) -> Result<Behavior, body::BodyError> {
+    match name {
+        None | Some("" | "release") => Ok(Behavior::Release),
+        Some("delete") => Ok(Behavior::Delete),
+        Some(other) => {
+            let other = other.escape_debug();
+            Err(format!("Invalid Behavior setting '{other}'; use release or delete").into())
+        }
+    }
+}
+
 /// A lock delay: a text such as `15s`, or a number of seconds or nanoseconds.
-fn lock_delay(field: Field<'_>) -> Result<Option<u64>, String> {
+fn lock_delay(field: Field<'_>) -> Result<Option<u64>, body::BodyError> {
     match field.value.as_number().and_then(unsigned) {
         Some(n) if n < SECONDS_BELOW => Ok(Some(n * 1_000_000_000)),
         _ => Ok(field.duration()?.map(nanoseconds)),

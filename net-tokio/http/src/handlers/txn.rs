@@ -11,11 +11,11 @@ use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
 use serde_json::{Map, Value, json};
 use store::{
     state::{Answer, Command, Entry, Found, Key, Op, Outcome, Query, Refused, Verb},
-    text::fields,
+    text::reader,
 };
 
 use crate::{
-    body::{Fault, Field, registered},
+    body::{BodyError, Field, registered},
     call::Call,
     error::ApiError,
     handlers::kv::{EntryJson, decode, expire, holder, reading},
@@ -50,7 +50,7 @@ impl KeyOp {
     ///
     /// # Errors
     /// The outer one if a field has the wrong type, the inner one if there is no such operation.
-    fn new(object: Map<String, Value>) -> Result<Result<Self, InvalidOp>, Fault> {
+    fn new(object: Map<String, Value>) -> Result<Result<Self, InvalidOp>, BodyError> {
         let (mut verb, mut key, mut session) = (String::new(), String::new(), String::new());
         let (mut value, mut flags, mut index) = (Bytes::new(), 0, 0);
         let mut ttl = None;
@@ -196,8 +196,8 @@ struct Transaction {
 
 /// Reads the body.
 fn transaction(body: &[u8]) -> Result<Transaction, ApiError> {
-    let failed = |e: String| ApiError::Body(format!("Failed to parse body: {e}"));
-    let value = fields::json(body).map_err(failed)?;
+    let failed = |e: BodyError| ApiError::Body(format!("Failed to parse body: {e}"));
+    let value = reader::json(body).map_err(failed)?;
     let list = Field { name: "the body", value }.list().map_err(failed)?;
     if list.len() > MAX_OPS {
         let count = list.len();
@@ -222,7 +222,7 @@ fn text<'a>(object: &'a Map<String, Value>, name: &str) -> &'a str {
 }
 
 impl Transaction {
-    fn add(&mut self, op_index: u32, kind: &str, value: Value) -> Result<(), Fault> {
+    fn add(&mut self, op_index: u32, kind: &str, value: Value) -> Result<(), BodyError> {
         let object = Field { name: kind, value }.object()?;
         let verb = text(&object, "verb");
         let added = if kind.eq_ignore_ascii_case("kv") {

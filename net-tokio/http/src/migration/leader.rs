@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use hyper::body::Bytes;
+use hyper::{StatusCode, body::Bytes};
 use quorate_agent::{
     handle::AgentHandle,
     servers::{NODE_CHECK, ReadOptions},
@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
     bridge::{Bridge, failed},
-    consul_api::{ConsulApi, Entries, RecordCache, text},
+    consul_api::{ConsulApi, Entries, MigrationError, RecordCache, text},
     error::ApiError,
     handlers::{
         migration::{Inventory, read_snapshot},
@@ -68,7 +68,6 @@ const COPIED: [&str; 8] = [
 /// Empty results, which have the index of all tokens and of the whole KV store.
 const TOKENS: &str = "acl/tokens?authmethod=quorate-migration-no-such-method";
 const DATA: [&str; 3] = [TOKENS, "kv/quorate-migration-no-such-key", "session/list"];
-const INTERRUPTED: &str = "the leader has changed, or an operator has interrupted it";
 
 /// What a leader remembers between attempts. The next one can do without.
 #[derive(Default)]
@@ -108,7 +107,7 @@ pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
         {
             match attempt.copy(&mut memory).await {
                 Ok(()) => memory.logged_error.clear(),
-                Err(e) => attempt.report(e.to_string(), &mut memory.logged_error).await,
+                Err(e) => attempt.report(&e, &mut memory.logged_error).await,
             }
             next_poll = Instant::now() + CONSUL_POLL_INTERVAL;
         }
@@ -116,12 +115,15 @@ pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
 }
 
 /// The cluster's own entries. It fails unless this server leads.
-async fn own_entries(handle: &AgentHandle, prefix: &str) -> Result<BTreeMap<Key, Entry>, ApiError> {
+async fn own_entries(
+    handle: &AgentHandle,
+    prefix: &str,
+) -> Result<BTreeMap<Key, Entry>, MigrationError> {
     let reading = ReadOptions { is_stale: false, blocking: None };
     let (request, _) = reading.request(Query::Own(prefix.into()));
     match timeout(LOG_TIMEOUT, handle.store().ask_self(request)).await {
         Ok(Some(Response::Answer(_, Answer::Entries(all)))) => Ok(BTreeMap::from_iter(all)),
-        _ => Err(failed(INTERRUPTED)),
+        _ => Err(MigrationError::Interrupted),
     }
 }
 
@@ -157,19 +159,19 @@ impl<'a> Attempt<'a> {
         self.entries.contains_key(&*format!("{MOVED}{}", host.to_lowercase()))
     }
 
-    async fn write(&self, caller: Caller, command: Command) -> Result<Outcome, ApiError> {
+    async fn write(&self, caller: Caller, command: Command) -> Result<Outcome, MigrationError> {
         let call = Call { caller, ..Request::Write(command).into() };
         match self.handle.store().ask_self(call).await {
             Some(Response::Written(_, outcome @ (Outcome::Done | Outcome::Found(_)))) => {
                 Ok(outcome)
             }
-            Some(Response::Denied(why) | Response::Disk(why)) => Err(failed(why)),
-            Some(Response::Upgrade(_)) => Err(failed(OLD_SERVER)),
-            _ => Err(failed(INTERRUPTED)),
+            Some(Response::Denied(why) | Response::Disk(why)) => Err(failed(why).into()),
+            Some(Response::Upgrade(_)) => Err(failed(OLD_SERVER).into()),
+            _ => Err(MigrationError::Interrupted),
         }
     }
 
-    async fn save(&mut self) -> Result<(), ApiError> {
+    async fn save(&mut self) -> Result<(), MigrationError> {
         let verb = Verb::Cas(json!(self.migration).to_string().into(), 0, self.index);
         let command = Command::Own(vec![Op { key: RECORD.into(), verb }]);
         if let Outcome::Found(found) = self.write(Caller::Anybody, command).await?
@@ -181,8 +183,9 @@ impl<'a> Attempt<'a> {
     }
 
     /// Records why a copy has failed.
-    async fn report(&mut self, mut error: String, logged: &mut String) {
-        if error.contains("403 Forbidden") {
+    async fn report(&mut self, cause: &MigrationError, logged: &mut String) {
+        let mut error = cause.to_string();
+        if let MigrationError::Refused { status: StatusCode::FORBIDDEN, .. } = cause {
             // Revocations no longer arrive, so no further host may move.
             self.migration.progress.copied = 0;
             self.migration.progress.is_stalled = true;
@@ -192,13 +195,14 @@ impl<'a> Attempt<'a> {
             // The next attempt repeats it.
             let _ = self.save().await;
         }
-        if error != INTERRUPTED && std::mem::replace(logged, error.clone()) != error {
+        let is_interrupted = matches!(cause, MigrationError::Interrupted);
+        if !is_interrupted && std::mem::replace(logged, error.clone()) != error {
             tracing::warn!(error, "migration: copy failed: {error} (trying again)");
         }
     }
 
     /// Deletes and sets some of the cluster's own entries.
-    async fn change(&self, gone: Vec<Key>, new: Entries) -> Result<(), ApiError> {
+    async fn change(&self, gone: Vec<Key>, new: Entries) -> Result<(), MigrationError> {
         let gone = gone.into_iter().map(|key| Op { key, verb: Verb::Delete });
         let new = new.into_iter().map(|(key, value)| Op { key, verb: Verb::Set(value, 0) });
         let all = Vec::from_iter(gone.chain(new));
@@ -210,7 +214,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Copies all but KV keys and sessions.
-    async fn copy(&mut self, memory: &mut Memory) -> Result<(), ApiError> {
+    async fn copy(&mut self, memory: &mut Memory) -> Result<(), MigrationError> {
         let is_stalled = self.migration.progress.is_stalled;
         let mut must_save =
             is_stalled || self.is_awaited() || !self.migration.copy_error.is_empty();
@@ -262,14 +266,18 @@ impl<'a> Attempt<'a> {
     }
 
     /// Whether it is time for a snapshot, because external nodes or hosts may have changed.
-    async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, ApiError> {
+    async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, MigrationError> {
         Ok(Instant::now() >= last.catalog_due
             && (!external::export(&self.handle.view()).is_empty()
                 || self.consul().last_index(&["catalog/nodes"]).await? != last.nodes))
     }
 
     /// Copies the tokens that have changed `since` an index. `false`: that needs a snapshot.
-    async fn copy_tokens(&self, since: u64, cache: &mut RecordCache) -> Result<bool, ApiError> {
+    async fn copy_tokens(
+        &self,
+        since: u64,
+        cache: &mut RecordCache,
+    ) -> Result<bool, MigrationError> {
         let (stubs, own) =
             (self.consul().acl_list("tokens").await?, own_entries(self.handle, "acl/").await?);
         let listed = BTreeSet::from_iter(stubs.iter().map(|stub| text(&stub["AccessorID"])));
@@ -298,7 +306,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Copies auth methods and binding rules. Returns the notes about them.
-    async fn copy_logins(&self, cache: &mut RecordCache) -> Result<Vec<String>, ApiError> {
+    async fn copy_logins(&self, cache: &mut RecordCache) -> Result<Vec<String>, MigrationError> {
         let (mut new, notes) = self.consul().logins(cache).await?;
         let own = own_entries(self.handle, "acl/").await?;
         let gone = own.keys().filter(|key| is_for_logins(key) && !new.contains_key(*key));
@@ -349,7 +357,7 @@ impl<'a> Attempt<'a> {
                  for clients that bypass quorate",
             ));
         }
-        self.write(Caller::new(&self.migration.token), commit).await.map(drop)
+        Ok(self.write(Caller::new(&self.migration.token), commit).await.map(drop)?)
     }
 
     /// Fails unless all have moved. A stopped agent cannot say that its redirect is gone, and the
@@ -404,7 +412,7 @@ impl<'a> Attempt<'a> {
         &mut self,
         is_handover: bool,
         cache: &mut RecordCache,
-    ) -> Result<Command, ApiError> {
+    ) -> Result<Command, MigrationError> {
         let notes = self.copy_logins(cache).await?;
         let fence = Some(Fence { index: self.index, is_handover });
         let (parts, unpacked) = thread::channel::<(Bytes, bool)>(MAX_QUEUED_PARTS);
@@ -419,7 +427,7 @@ impl<'a> Attempt<'a> {
                 self.write(Caller::new(&self.migration.token), command).await?;
                 offset = next;
             }
-            Ok::<_, ApiError>(Command::Restore { offset, part: end, is_last: true })
+            Ok::<_, MigrationError>(Command::Restore { offset, part: end, is_last: true })
         };
         let (found, commit) =
             tokio::join!(read_snapshot(self.consul(), fence, parts, notes), writing);
@@ -433,10 +441,12 @@ impl<'a> Attempt<'a> {
     }
 
     /// Stores what `migrate status` shows, and replaces the external nodes.
-    async fn publish(&self, found: Inventory) -> Result<(), ApiError> {
+    async fn publish(&self, found: Inventory) -> Result<(), MigrationError> {
         let Inventory { has_tokens, extras, shown, .. } = found;
         if has_tokens && !self.handle.access().is_controlled() {
-            return Err(failed("Consul has ACL tokens; set acl.enabled on quorate's servers"));
+            return Err(
+                failed("Consul has ACL tokens; set acl.enabled on quorate's servers").into()
+            );
         }
         self.change(Vec::new(), [(REPORT.into(), shown.to_string().into())].into()).await?;
         let view = self.handle.view();
@@ -445,6 +455,6 @@ impl<'a> Attempt<'a> {
         }
         let changes = external::replacement(&view, &extras.external);
         let changes = changes.ok_or_else(|| failed("a record of an external node is too long"))?;
-        Ok(self.handle.set_all_shared(changes).await?)
+        Ok(self.handle.set_all_shared(changes).await.map_err(ApiError::from)?)
     }
 }

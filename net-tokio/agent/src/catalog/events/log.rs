@@ -2,11 +2,12 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use quorate_catalog::topics::Topic;
 use quorate_core::UserEvent;
+use quorate_host::sync::Lock as _;
 
 use super::FiredEvent;
 use crate::catalog::changes::Changes;
@@ -27,13 +28,9 @@ impl EventLog {
         Self { events: Mutex::default(), changes }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<FiredEvent>>> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds an event, and wakes blocking queries.
     pub fn push(&self, e: FiredEvent) {
-        let mut events = self.lock();
+        let mut events = self.events.locked();
         if events.len() >= MAX_EVENTS {
             events.pop_front();
         }
@@ -44,7 +41,7 @@ impl EventLog {
 
     /// Whether an event is missing although it is recent enough to be in the list.
     pub(crate) fn is_missing(&self, e: &UserEvent) -> bool {
-        let events = self.lock();
+        let events = self.events.locked();
         let key = (e.time, e.id);
         let oldest = events.iter().map(|x| (x.time, x.id)).min();
         let newer = events.len() < MAX_EVENTS || oldest.is_some_and(|oldest| key > oldest);
@@ -54,7 +51,7 @@ impl EventLog {
     /// The events with this name, or all events. The oldest comes first.
     pub fn list(&self, name: Option<&str>) -> Vec<Arc<FiredEvent>> {
         let wanted = |e: &&Arc<FiredEvent>| name.is_none_or(|n| e.name == n);
-        self.lock().iter().filter(wanted).cloned().collect()
+        self.events.locked().iter().filter(wanted).cloned().collect()
     }
 
     /// The index of a list for blocking queries. As in Consul, it is the XOR of both halves of the

@@ -6,12 +6,15 @@ use std::{
     hash::Hasher as _,
     io::{self, Write},
     path::PathBuf,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::UNIX_EPOCH,
 };
 
 use quorate_base::persist::{read_file, replace_file, set_aside};
-use quorate_host::fs::{self, WriteOptions};
+use quorate_host::{
+    fs::{self, WriteOptions},
+    sync::Lock as _,
+};
 use siphasher::sip::SipHasher13;
 
 use super::{Change, Key, Log};
@@ -105,7 +108,7 @@ impl File {
     /// this returns true, everything is on stable storage.
     pub(super) fn save(&mut self, log: &Mutex<Log>) -> bool {
         let mut out = Vec::new();
-        let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log = log.locked();
         let news = std::mem::take(&mut log.news);
         if news.is_empty() && self.size.is_some() {
             return true;

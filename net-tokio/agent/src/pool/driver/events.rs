@@ -53,6 +53,9 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
         _ => describe(event, node.local().record.id),
     };
     if let Some((level, line)) = line {
+        // While a line is cut, there would be one each second, and the important ones among them.
+        let is_doubt = matches!(event, Event::Suspected { .. } | Event::SuspicionRefuted { .. });
+        let level = if pool.is_some() && is_doubt { Level::DEBUG } else { level };
         let subject = subject(event);
         let reaped = subject.filter(|_| matches!(event, Event::Reaped { .. }));
         let new = reaped.and_then(|gone| successor(node, gone));
@@ -130,9 +133,7 @@ fn emit(level: Level, line: &str, member: Option<&Record>, pool: Option<&str>) {
             (if is_own { Level::DEBUG } else { level }, format!("server {rest}").into())
         }
     };
-    // While a line is cut, there would be one each second, and the important ones among them.
-    let is_doubt = line.starts_with("server suspected") || line.starts_with("suspicion refuted");
-    let level = if pool.is_some() && is_doubt { Level::DEBUG } else { level };
+
     let node = member.map(|m| field::display(&m.name));
     let addr = member.map(|m| field::display(m.addr));
     let node_id = member.map(|m| field::display(m.id));

@@ -5,12 +5,12 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Mutex, OnceLock, Weak},
     time::Duration,
 };
 
 use quorate_base::transport::Udp as _;
-use quorate_host::net::TcpStream;
+use quorate_host::{net::TcpStream, sync::Lock as _};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
@@ -45,14 +45,10 @@ pub(super) struct Diversion {
 }
 
 impl Diversion {
-    fn expected(&self) -> MutexGuard<'_, BTreeMap<u64, Arrivals>> {
-        self.expected.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a datagram, if it belongs to a running test. It is never answered.
     pub(super) fn count(&self, datagram: &[u8]) -> Option<()> {
         let nonce = u64::from_le_bytes(*datagram.strip_prefix(MAGIC)?.first_chunk()?);
-        let mut all = self.expected();
+        let mut all = self.expected.locked();
         let count = &mut all.get_mut(&nonce)?[usize::from(datagram.len() >= LARGE_BYTES)];
         *count = count.checked_add(1)?;
         Some(())
@@ -101,7 +97,7 @@ impl TestSockets {
 
     /// Counts the datagrams with a nonce, until the result is dropped.
     pub(crate) fn expect(&self, nonce: u64) -> DatagramCounter {
-        self.0.upgrade().inspect(|s| _ = s.diversion.expected().insert(nonce, [0; 2]));
+        self.0.upgrade().inspect(|s| _ = s.diversion.expected.locked().insert(nonce, [0; 2]));
         DatagramCounter(self.0.clone(), nonce)
     }
 }
@@ -111,13 +107,14 @@ pub(crate) struct DatagramCounter(Weak<Shared>, u64);
 
 impl DatagramCounter {
     pub(crate) fn arrivals(&self) -> Arrivals {
-        let counted = self.0.upgrade().and_then(|s| s.diversion.expected().get(&self.1).copied());
+        let counted =
+            self.0.upgrade().and_then(|s| s.diversion.expected.locked().get(&self.1).copied());
         counted.unwrap_or_default()
     }
 }
 
 impl Drop for DatagramCounter {
     fn drop(&mut self) {
-        self.0.upgrade().inspect(|shared| _ = shared.diversion.expected().remove(&self.1));
+        self.0.upgrade().inspect(|shared| _ = shared.diversion.expected.locked().remove(&self.1));
     }
 }

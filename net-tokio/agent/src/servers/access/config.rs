@@ -1,6 +1,6 @@
 //! What the configuration says about access control, and the tokens of this agent.
 
-use std::{fmt, path::Path};
+use std::path::Path;
 
 use quorate_base::persist::{
     PersistError,
@@ -86,9 +86,5 @@ impl AgentTokens {
     }
 }
 
-/// Without the secrets.
-impl fmt::Debug for AccessConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessConfig").field("switch", &self.switch).finish_non_exhaustive()
-    }
-}
+// Without the secrets.
+store::shows!(AccessConfig { switch });

@@ -3,15 +3,10 @@
 //! The whole copy of the ACLs can be large, so it is saved some time after a change. A deletion is
 //! written here before it takes effect, so that a crash in between does not bring the token back.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, io, path::Path, sync::Mutex};
 
 use quorate_base::persist::{PersistError, checksum::from_json};
-use quorate_host::fs;
+use quorate_host::{fs, sync::Lock as _};
 use serde::{Deserialize, Serialize};
 use store::access::AclReplica;
 
@@ -30,10 +25,6 @@ struct Content {
 pub(super) struct Deletions(Mutex<Content>);
 
 impl Deletions {
-    fn lock(&self) -> MutexGuard<'_, Content> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads the copy of an earlier run, without the tokens that were deleted after it was saved.
     pub(super) fn load_copy(&self, dir: &Path) -> Option<AclReplica> {
         let (mut copy, path) = (file::load(dir)?, dir.join(FILE));
@@ -48,7 +39,7 @@ impl Deletions {
         content.tokens.keys().for_each(|key| copy.book.set(key, &[]));
         // A restore may have brought them back.
         copy.index = copy.index.min(UNVERIFIED);
-        self.lock().tokens = content.tokens.into_keys().map(|key| (key, 0)).collect();
+        self.0.locked().tokens = content.tokens.into_keys().map(|key| (key, 0)).collect();
         Some(copy)
     }
 
@@ -59,7 +50,7 @@ impl Deletions {
         index: u64,
         keys: Vec<String>,
     ) -> Result<(), PersistError> {
-        let mut content = self.lock();
+        let mut content = self.0.locked();
         content.tokens.extend(keys.into_iter().map(|key| (key, index)));
         file::save(dir, FILE, &*content)
     }
@@ -70,10 +61,10 @@ impl Deletions {
         dir: &Path,
         current: impl FnOnce() -> Saved<Written>,
     ) -> Result<(), PersistError> {
-        let before = self.lock().clone();
+        let before = self.0.locked().clone();
         let copy = current();
         file::save(dir, file::FILE, &copy)?;
-        let mut content = self.lock();
+        let mut content = self.0.locked();
         content.tokens.retain(|key, at| *at == copy.index || before.tokens.get(key) != Some(at));
         if !content.tokens.is_empty() {
             return file::save(dir, FILE, &*content);

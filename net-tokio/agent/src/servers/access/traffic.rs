@@ -4,12 +4,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::{MutexGuard, PoisonError},
     time::Duration,
 };
 
 use quorate_catalog::doctor::report::{Notice, NoticeKind};
-use quorate_host::clock::since_epoch;
+use quorate_host::{clock::since_epoch, sync::Lock as _};
 use quorate_proxy::plan::Count;
 use store::{
     access::Caller,
@@ -91,10 +90,6 @@ fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
 }
 
 impl AclResolver {
-    fn traffic(&self) -> MutexGuard<'_, Traffic> {
-        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes over the report of a proxy. The caller has checked the names and the rights.
     pub fn count(&self, counts: Vec<Count>) {
         let notices = &self.published.history.notices;
@@ -111,12 +106,12 @@ impl AclResolver {
                 notices.add(notice());
             }
         }
-        self.traffic().add(counts, since_epoch().as_secs());
+        self.traffic.locked().add(counts, since_epoch().as_secs());
     }
 
     /// The sums of all reports, and the number of counts for which there was no place.
     pub fn counts(&self) -> (Vec<Count>, u64) {
-        let traffic = self.traffic();
+        let traffic = self.traffic.locked();
         (traffic.sums(), traffic.dropped)
     }
 
@@ -124,11 +119,11 @@ impl AclResolver {
     pub(super) async fn report_pairs(&self) {
         loop {
             sleep(REPORT_INTERVAL).await;
-            let mut seen = Vec::from_iter(mem::take(&mut self.traffic().new));
+            let mut seen = Vec::from_iter(mem::take(&mut self.traffic.locked().new));
             while !seen.is_empty() {
                 let batch = seen.split_off(seen.len().saturating_sub(MAX_PAIRS_PER_REQUEST));
                 if !self.tell(&batch).await {
-                    self.traffic().remember(mem::take(&mut seen).into_iter().chain(batch));
+                    self.traffic.locked().remember(mem::take(&mut seen).into_iter().chain(batch));
                     sleep(RETRY_BACKOFF).await;
                 }
             }

@@ -1,6 +1,6 @@
 //! Why a login fails, or an auth method is refused.
 
-use store::text::fields::Fault;
+use store::{login::ClaimError, text::reader::BodyError};
 
 use super::{
     fetch::{CaPemError, FetchError},
@@ -11,7 +11,7 @@ use super::{
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
     #[error("{0}")]
-    Config(Fault),
+    Config(BodyError),
     #[error("Invalid Auth Method: {0}")]
     InvalidKeySource(KeySourceError),
     #[error("Invalid Auth Method: error parsing kubernetes ca cert: {0}")]
@@ -27,7 +27,7 @@ pub(crate) enum LoginError {
     #[error(transparent)]
     MalformedClaims(JwtError),
     #[error("{0}")]
-    RefusedClaims(Fault),
+    RefusedClaims(ClaimError),
     #[error("no known key successfully validated the token signature")]
     Signature,
     #[error("failed to parse and validate JWT: {0}")]

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -16,7 +16,7 @@ use quorate_catalog::services::definition::Tls;
 use quorate_certificates::tls::{
     Anybody, client_builder, has_old_version, is_self_signed, lenient, provider, trusted_by_host,
 };
-use quorate_host::thread::spawn_blocking;
+use quorate_host::{sync::Lock as _, thread::spawn_blocking};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use tokio_rustls::rustls::{
@@ -186,7 +186,7 @@ fn about_certificate(e: &CertificateError) -> String {
 /// The verifier with the certificates of this host. Reads files.
 fn of_host(provider: Arc<CryptoProvider>) -> Result<Arc<dyn ServerCertVerifier>, String> {
     static LAST: Mutex<Option<(Instant, Arc<dyn ServerCertVerifier>)>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = LAST.locked();
     if let Some((read, verifier)) = &*last
         && read.elapsed() < SYSTEM_ROOTS_TTL
     {

@@ -71,12 +71,6 @@ pub(super) fn not_found(what: &str) -> Problem {
         .with_status(StatusCode::NOT_FOUND)
 }
 
-/// Seconds since 1970 in the form of RFC 3339.
-pub(super) fn timestamp(seconds: u64) -> String {
-    let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
-    jiff::Timestamp::from_second(seconds).unwrap_or_default().to_string()
-}
-
 /// What reverse proxies say in `X-Forwarded-NAME`, or as `NAME=` in `Forwarded` (RFC 7239). The
 /// first value is about the client.
 fn forwarded<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {

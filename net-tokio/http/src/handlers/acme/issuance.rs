@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use hyper::StatusCode;
 use quorate_agent::dns::{DnsConfig, Owner, Zone};
+use quorate_base::clock::timestamp;
 use quorate_host::clock::now_ms;
 use serde_json::{Value, json};
 use store::{
@@ -16,7 +17,7 @@ use store::{
 
 use super::{
     accounts::Requester,
-    context::{AcmeBody, AcmeContext, AcmeResponse, not_found, timestamp},
+    context::{AcmeBody, AcmeContext, AcmeResponse, not_found},
     csr,
     message::{Problem, decode, malformed},
     orders::{Order, Status},

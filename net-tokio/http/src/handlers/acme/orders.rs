@@ -3,11 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use quorate_host::{clock::now_ms, random};
+use quorate_host::{clock::now_ms, random, sync::Lock as _};
 use ring::hmac;
 
 /// Seconds in which a client has to complete an order.
@@ -127,7 +127,7 @@ pub(super) fn random_id() -> String {
 
 impl Orders {
     fn lock(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.locked();
         state.trim();
         state
     }

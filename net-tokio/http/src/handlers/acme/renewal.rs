@@ -4,6 +4,7 @@
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use hyper::StatusCode;
+use quorate_base::clock::timestamp;
 use quorate_certificates::{
     service::begin_and_life,
     tls::{is_signed_by, names_in, pem, signer::parse},
@@ -17,7 +18,7 @@ use store::{
 use x509_parser::certificate::X509Certificate;
 
 use super::{
-    context::{AcmeBody, AcmeContext, AcmeResponse, not_found, timestamp},
+    context::{AcmeBody, AcmeContext, AcmeResponse, not_found},
     csr,
     message::{Problem, SignedRequest, decode, malformed},
 };

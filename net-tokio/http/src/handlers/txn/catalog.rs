@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::{ErrorJson, InvalidOp};
 use crate::{
-    body::{Fault, each, registered},
+    body::{BodyError, each, registered},
     call::Call,
     error::ApiError,
     handlers::{
@@ -113,12 +113,16 @@ impl CatalogOp {
     pub(super) fn new(
         name: &str,
         object: Map<String, Value>,
-    ) -> Result<Result<Self, InvalidOp>, Fault> {
+    ) -> Result<Result<Self, InvalidOp>, BodyError> {
         let kind = match &*name.to_ascii_lowercase() {
             "node" => Kind::Node,
             "service" => Kind::Service,
             "check" => Kind::Check,
-            _ => return Err(format!("unknown field {name:?}; use KV, Node, Service or Check")),
+            _ => {
+                return Err(
+                    format!("unknown field {name:?}; use KV, Node, Service or Check").into()
+                );
+            }
         };
         let (mut verb, mut node, mut fields) = (String::new(), String::new(), Map::new());
         registered("transaction", object, |name, field| {
