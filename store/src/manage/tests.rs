@@ -17,8 +17,7 @@ use crate::{
     },
     authority::{Made, Root},
     login::{self, Config},
-    state::own::key,
-    state::{Command, Op, Outcome, Servers, State},
+    state::{Command, Op, Outcome, Servers, State, own::key},
 };
 
 /// In milliseconds since 1970.
