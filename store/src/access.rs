@@ -23,6 +23,7 @@ pub(crate) mod templates;
 mod translate;
 
 pub use acl_replica::AclReplica;
+pub(crate) use acl_replica::INDEX_BITS;
 pub use acl_state::{AclState, Denied, Who};
 pub use caller::{Caller, NOBODY};
 pub use records::{Switch, is_uuid};

@@ -90,7 +90,7 @@ fn decide(
         None if [Method::GET, Method::HEAD, Method::OPTIONS].contains(method) => {
             Ok(Admitted::Fully)
         }
-        Some(Effect::ShowsSecret | Effect::Changes | Effect::Deletes) | None => {
+        Some(Effect::ShowsSecret | Effect::Changes | Effect::Updates | Effect::Deletes) | None => {
             Err(ApiError::Closed(why))
         }
     }

@@ -239,10 +239,10 @@ mod tests {
 
     #[test]
     fn only_get_and_head_are_reads() {
-        use store::manage::ops::Effect::{Changes, Deletes};
+        use store::manage::ops::Effect::{Changes, Deletes, Updates};
         for route in &*ROUTES {
             let is_read = [Method::GET, Method::HEAD].contains(&route.method);
-            assert_ne!(is_read, matches!(route.effect, Changes | Deletes), "{route:?}");
+            assert_ne!(is_read, matches!(route.effect, Changes | Updates | Deletes), "{route:?}");
         }
     }
 

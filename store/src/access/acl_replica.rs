@@ -7,6 +7,9 @@ use bytes::Bytes;
 use super::acl_state::AclState;
 use crate::state::{Key, own::key};
 
+/// The bits of [`AclReplica::index`] that count changes. The others name the log.
+pub(crate) const INDEX_BITS: u32 = 44;
+
 /// What an agent knows about access. The leader sends it, and later what has changed.
 #[derive(Debug, Default)]
 pub struct AclReplica {
@@ -22,6 +25,12 @@ impl AclReplica {
     /// Whether the agent can decide with it who may do what.
     pub const fn is_usable(&self) -> bool {
         self.index > 0 && self.book.is_on()
+    }
+
+    /// Whether it has all changes up to an index of the leader, in the same log.
+    #[doc(hidden)]
+    pub const fn has_reached(&self, index: u64) -> bool {
+        (self.index ^ index) >> INDEX_BITS == 0 && self.index >= index
     }
 
     /// The keys of the tokens that [`AclReplica::update`] would remove.

@@ -406,7 +406,9 @@ impl Who {
         let (version, place) = self.rights.id;
         match &self.seen {
             None => (version, place),
-            Some(_) => (version, SipHasher13::new().hash(self.accessor.as_bytes())),
+            Some(_) => {
+                (version, SipHasher13::new_with_keys(place, 0).hash(self.accessor.as_bytes()))
+            }
         }
     }
 

@@ -35,7 +35,9 @@ pub enum Effect {
     ShowsSecret,
     /// A read-only client is refused.
     Changes,
-    /// The same. The agent answers once its replica lacks the record.
+    /// The same. The agent answers once its replica has the change, and so decides by it.
+    Updates,
+    /// The same for a removal.
     Deletes,
 }
 

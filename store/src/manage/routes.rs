@@ -164,7 +164,9 @@ routes! {
         |cx, _| primary::compare_used(cx, &tokens),
         "the same for the tokens that somebody has used there";
     /// Applies its answer. Without one, says what to ask.
-    FollowAcls { news: Option<Box<News>> as unsent, used: Option<String> as parameter } -> Followed =
+    FollowAcls {
+        news: Option<Box<News>> as unsent, used: Option<String> as parameter
+    } -> Followed =
     POST "/v1/acl/follow" Token, Changes, Stays, Acls, Here =>
         |cx, _| primary::follow(cx, news.as_deref(), used.is_some()), "";
     /// Creates the invitation whose secret has this hash.
@@ -259,7 +261,7 @@ routes! {
         |cx, r| token::read(cx, &r.item), "one token";
     PUT "/v1/acl/token" Acl(Write), Changes, Copied, Acls,
         PrimaryUnless(primary::creates_local_token) => token::create, "create a token";
-    PUT "/v1/acl/token/{*accessor}" Acl(Write), Changes, Copied, Acls,
+    PUT "/v1/acl/token/{*accessor}" Acl(Write), Updates, Copied, Acls,
         PrimaryUnless(primary::names_local_token) => token::change,
         "change a token; with `/clone` at the end, create another one like it";
     DELETE "/v1/acl/token/{*accessor}" Acl(Write), Deletes, Copied, Acls,
@@ -273,7 +275,7 @@ routes! {
         |cx, r| policy::read(cx, &r.item), "one policy";
     PUT "/v1/acl/policy" Acl(Write), Changes, Copied, Acls, Primary =>
         |cx, r| policy::write(cx, r, true), "create a policy";
-    PUT "/v1/acl/policy/{*id}" Acl(Write), Changes, Copied, Acls, Primary =>
+    PUT "/v1/acl/policy/{*id}" Acl(Write), Updates, Copied, Acls, Primary =>
         |cx, r| policy::write(cx, r, false), "change a policy";
     DELETE "/v1/acl/policy/{*id}" Acl(Write), Deletes, Copied, Acls, Primary =>
         |cx, r| policy::delete(cx, &r.item), "delete a policy";
@@ -290,7 +292,7 @@ routes! {
     GET "/v1/acl/role/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
         |cx, r| role::read(cx, &r.item), "one role";
     PUT "/v1/acl/role" Acl(Write), Changes, Copied, Acls, Primary => role::write, "create a role";
-    PUT "/v1/acl/role/{*id}" Acl(Write), Changes, Copied, Acls, Primary => role::write,
+    PUT "/v1/acl/role/{*id}" Acl(Write), Updates, Copied, Acls, Primary => role::write,
         "change a role";
     DELETE "/v1/acl/role/{*id}" Acl(Write), Deletes, Copied, Acls, Primary =>
         |cx, r| names::remove(cx, "role", &r.item), "delete a role";
@@ -328,7 +330,7 @@ routes! {
         |cx, r| legacy_acl::translated_token(cx, &r.item), "the same for a token";
     PUT "/v1/acl/create" Acl(Write), Changes, Copied, Acls, Primary =>
         |cx, r| legacy_acl::write(cx, r, true), "create a token like those before version 1.4";
-    PUT "/v1/acl/update" Acl(Write), Changes, Copied, Acls, Primary =>
+    PUT "/v1/acl/update" Acl(Write), Updates, Copied, Acls, Primary =>
         |cx, r| legacy_acl::write(cx, r, false), "change one";
     PUT "/v1/acl/clone/{*ACL}" Acl(Write), Changes, Copied, Acls, Primary => legacy_acl::copy,
         "create another one like it";

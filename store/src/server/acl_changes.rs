@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    access::{AclState, records::for_agents},
+    access::{AclState, INDEX_BITS, records::for_agents},
     encoding::encode,
     replica::LogId,
     state::{Answer, Changes, Key, State, own::ACL_PREFIX},
@@ -13,8 +13,6 @@ use crate::{
 
 /// Number of changes that are remembered. Whoever knows less gets everything.
 const MAX_CHANGES: usize = 8192;
-/// The bits of a version that contain the index.
-const INDEX_BITS: u32 = 44;
 
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {

@@ -186,7 +186,10 @@ impl AclResolver {
         if !copy.is_usable() {
             // It has to join a cluster first. If everything is allowed by default, so is that.
             let is_open = self.config.switch.is_some_and(|switch| !switch.denies);
-            return match is_open && self.published.view.load().lead().is_none() {
+            let view = self.published.view.load();
+            // Once servers have data, there may be rules that deny, and deleted tokens.
+            let has_rules = view.leads().values().any(|lead| lead.term > 0 && lead.is_controlled);
+            return match is_open && view.lead().is_none() && !has_rules {
                 true => Ok(copy.book.guest("an agent without a cluster", "")),
                 false => {
                     let why = self.store.trouble();
@@ -373,7 +376,7 @@ impl AclResolver {
         let reading = ReadOptions { is_stale: false, blocking: None };
         let asked = self.store.query(&Caller::Anybody, Query::Access(known), reading);
         let Ok(Ok((latest, ..))) = timeout(CATCH_UP_TIMEOUT, asked).await else { return };
-        while latest != known && self.copy().index == known && start.elapsed() < CATCH_UP_TIMEOUT {
+        while !self.copy().has_reached(latest) && start.elapsed() < CATCH_UP_TIMEOUT {
             sleep(ACL_POLL_INTERVAL / 4).await;
         }
     }

@@ -158,8 +158,9 @@ fn reverse(
     let (name, ttl_s) = match view.by_ip(ip).filter(|m| m.status != Status::Left && sees(who, m)) {
         Some(member) => (node_name(zone, zone.main(), member)?, config.node_ttl_s),
         None => {
-            let service = view.services.by_ip(ip)?.record().name;
-            if !who.may(Kind::Service, &service, Access::Read) {
+            let instance = view.services.by_ip(ip)?;
+            let (service, node) = (instance.record().name, view.by_id(instance.node)?);
+            if !who.may(Kind::Service, &service, Access::Read) || !sees(who, node) {
                 return None;
             }
             let labels = service.split('.').chain(["service", zone.datacenter.as_str()]);

@@ -55,7 +55,9 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     let status = StatusCode::from_u16(managed.status)
         .map_err(|_| ApiError::Internal("the leader has sent an unknown status".into()))?;
     let is_used_here = matches!(route.subject, Subject::Rules | Subject::Replicated);
-    if route.effect == Effect::Deletes || route.effect == Effect::Changes && is_used_here {
+    if matches!(route.effect, Effect::Updates | Effect::Deletes)
+        || route.effect == Effect::Changes && is_used_here
+    {
         // The next request to this agent may need it, or come with the token that is gone.
         handle.access().catch_up().await;
     }
