@@ -2,6 +2,7 @@
 
 use net_tokio::services::{
     CheckDefinition, CheckFields, PortFields, ServiceDefinition, ServiceFields, proxy_settings,
+    shape,
 };
 use serde_json::json;
 use store::text::Tree;
@@ -223,6 +224,10 @@ fn add_script(check: &mut CheckFields, found: Found<'_>) -> Result<(), ConfigErr
 fn add_proxy(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
     check_inside(found.source, "service.proxy", found.at, &found.value)?;
     let settings = proxy_settings(found.value.single().json(&["upstreams", "paths"]));
+    // As in Consul, a file may have a port in quotes.
+    let mut typed = settings.clone();
+    let is_whole = shape::PROXY.repair("", &mut typed).is_none_or(|found| found.is_converted);
+    let settings = if is_whole { typed } else { settings };
     if settings.as_object().is_some_and(|settings| !settings.is_empty()) {
         service.fields.proxy = Some(settings.to_string());
     }

@@ -47,6 +47,8 @@ use store::{StoreError, Stored};
 
 pub use probe::client_tls;
 pub(crate) use probe::run_program;
+#[doc(hidden)]
+pub use quorate_catalog::services::shape;
 pub use quorate_catalog::services::{
     AddressFields, CheckDefinition, CheckFields, DefinitionError, Fields, LocalError, MIN_INTERVAL,
     NODE_MAINTENANCE, OUTPUT_LIMIT, PortFields, Probe, SERVICE_MAINTENANCE, ServiceDefinition,

@@ -3,7 +3,10 @@
 use quorate_agent::services::{
     CheckFields, Fields, Outcome, ServiceFields, Slot, WeightFields, proxy_settings,
 };
-use quorate_catalog::record::{CheckRecord, CheckStatus, NodeRecord};
+use quorate_catalog::{
+    record::{CheckRecord, CheckStatus, NodeRecord},
+    services::shape::{self, Shape},
+};
 use serde_json::{Map, Value};
 
 use crate::{
@@ -59,13 +62,20 @@ fn service_field(
             }
         }
         "proxy" if !is_empty(&field.value) => {
-            fields.proxy = Some(proxy_settings(field.value).to_string());
+            fields.proxy = Some(typed(&shape::PROXY, field.name, proxy_settings(field.value))?);
         }
         "connect" => connect(fields, field)?,
         "proxy" | "token" => {}
         _ => return set(fields, name, field),
     }
     Ok(true)
+}
+
+/// The JSON that a record keeps, if all its fields have their types.
+fn typed(shape: &Shape, name: &str, mut value: Value) -> Result<String, BodyError> {
+    shape
+        .repair(name, &mut value)
+        .map_or_else(|| Ok(value.to_string()), |e| Err(e.to_string().into()))
 }
 
 /// Reads whether a service uses certificates itself, and the proxy that comes with it.
@@ -224,7 +234,7 @@ fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckReco
                 let has = |name: &str| definition.keys().any(|k| k.eq_ignore_ascii_case(name));
                 kind = ["http", "tcp"].into_iter().find(|name| has(name)).unwrap_or_default();
                 if !definition.is_empty() {
-                    check.definition = Value::Object(definition).to_string();
+                    check.definition = typed(&shape::DEFINITION, name, definition.into())?;
                 }
             }
             "node" | "servicename" | "servicetags" | "createindex" | "modifyindex" => {}
@@ -390,6 +400,7 @@ mod tests {
                 "TTL has an invalid duration \"soon\"; write it like",
             ),
             (r#"{"Check": {"Script": "x"}}"#, "Script was removed from Consul; write \"Args\""),
+            (r#"{"Proxy": {"Mode": 1}}"#, "Request decode failed: Mode must be a string"),
             (r#"{"Meta": {"a": 1}}"#, "Meta.a must be a string, not a number"),
             (r#"{"Check": {"Header": {"A": "b"}}}"#, "Header.A must be a list, not a string"),
             (r#"{"Service": "web"}"#, "Missing service name; write \"Name\" instead of"),

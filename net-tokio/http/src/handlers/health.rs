@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use quorate_agent::services::{Check as OwnCheck, Registry};
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord},
+    services::shape,
     view::{AgentInfo, Check, Instance, Member, View},
 };
 use quorate_core::catalog::Body;
@@ -82,6 +83,9 @@ impl<'a> CheckJson<'a> {
     /// A check of a member, or of one of its services.
     pub(crate) fn new(m: &'a Member, check: &'a Check, service: Option<&Instance>) -> Self {
         let CheckRecord { name, notes, output, kind, definition, .. } = check.record();
+        let mut definition = serde_json::from_str(&definition).unwrap_or_else(|_| json!({}));
+        // Version 0.5 stores any type.
+        shape::DEFINITION.repair("", &mut definition);
         let owner = m.modify_index.max(service.map_or(0, |i| i.modify_index));
         let body = service.map(|instance| Body::clone(&instance.body));
         let service = service.map(Instance::record).unwrap_or_default();
@@ -97,7 +101,7 @@ impl<'a> CheckJson<'a> {
             service_name: service.name.into(),
             service_tags: Some(tags),
             r#type: kind.into(),
-            definition: serde_json::from_str(&definition).unwrap_or_default(),
+            definition: serde_json::from_value(definition).unwrap_or_default(),
             create_index: check.create_index,
             modify_index: check.modify_index,
             written: check.written.max(owner),

@@ -4,6 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use quorate_catalog::{
     record::{CheckStatus, NamedPort, ServiceRecord},
+    services::shape,
     view::{AgentInfo, Instance, Member, View},
 };
 use serde::{Serialize, Serializer};
@@ -110,6 +111,8 @@ pub(crate) fn proxy(settings: Option<Value>, of_upstream: &[(&str, Value)]) -> V
         }
     };
     let mut settings = settings.unwrap_or_else(|| json!({}));
+    // Version 0.5 stores any type.
+    shape::PROXY.repair("", &mut settings);
     let upstreams = settings.get_mut("Upstreams").and_then(Value::as_array_mut);
     for upstream in upstreams.into_iter().flatten() {
         add(upstream, "DestinationType", json!("service"));

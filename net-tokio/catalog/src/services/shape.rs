@@ -1,0 +1,180 @@
+//! The types of the fields that records keep as JSON. Consul's Go client decodes a whole response
+//! strictly, so one field of another type would hide all services from it.
+
+use serde_json::Value;
+use store::text::{
+    duration::parse_duration,
+    reader::{plain_name, whole},
+};
+
+use Shape::{Duration, Flag, List, Map, Number, Object, Text};
+
+/// A type of JSON values. All of them allow `null`.
+#[derive(Debug)]
+pub enum Shape {
+    /// A string.
+    Text,
+    /// A whole number.
+    Number,
+    /// `true` or `false`.
+    Flag,
+    /// A string such as `10s`, or nanoseconds.
+    Duration,
+    /// An array.
+    List(&'static Self),
+    /// An object with any names.
+    Map(&'static Self),
+    /// An object with these fields, whose names are separated by spaces. Others can have any type.
+    Object(&'static [(&'static str, Self)]),
+}
+
+const MESH_GATEWAY: (&str, Shape) = ("MeshGateway", Object(&[("Mode", Text)]));
+const UPSTREAM: Shape = Object(&[
+    ("DestinationType DestinationName DestinationNamespace DestinationPartition", Text),
+    ("DestinationPeer DestinationPort Datacenter", Text),
+    ("LocalBindAddress LocalBindSocketPath LocalBindSocketMode", Text),
+    ("LocalBindPort", Number),
+    ("CentrallyConfigured", Flag),
+    ("Config", Object(&[])),
+    MESH_GATEWAY,
+]);
+const EXPOSED_PATH: Shape = Object(&[
+    ("ListenerPort LocalPathPort", Number),
+    ("Path Protocol", Text),
+    ("ParsedFromCheck", Flag),
+]);
+const EXTENSION: Shape = Object(&[
+    ("Name ConsulVersion EnvoyVersion", Text),
+    ("Required", Flag),
+    ("Arguments", Object(&[])),
+]);
+const ACCESS_LOGS: Shape =
+    Object(&[("Enabled DisableListenerLogs", Flag), ("Type Path JSONFormat TextFormat", Text)]);
+const NAMED_PORT: Shape = Object(&[("Name", Text), ("Port", Number), ("Default", Flag)]);
+
+/// The field `Proxy` of a service.
+pub const PROXY: Shape = Object(&[
+    ("DestinationServiceName DestinationServiceID Mode", Text),
+    ("LocalServiceAddress LocalServiceSocketPath", Text),
+    ("LocalServicePort", Number),
+    ("LocalServicePorts", List(&NAMED_PORT)),
+    ("Config", Object(&[])),
+    ("Upstreams", List(&UPSTREAM)),
+    ("Expose", Object(&[("Checks", Flag), ("Paths", List(&EXPOSED_PATH))])),
+    ("TransparentProxy", Object(&[("OutboundListenerPort", Number), ("DialedDirectly", Flag)])),
+    ("AccessLogs", ACCESS_LOGS),
+    ("EnvoyExtensions", List(&EXTENSION)),
+    MESH_GATEWAY,
+]);
+
+/// The field `Definition` of a check.
+pub const DEFINITION: Shape = Object(&[
+    ("HTTP Method Body TLSServerName TCP UDP GRPC H2PING OSService SessionName", Text),
+    ("DockerContainerID Shell AliasNode AliasService", Text),
+    ("TLSSkipVerify TCPUseTLS GRPCUseTLS H2PingUseTLS DisableRedirects", Flag),
+    ("Interval Timeout TTL DeregisterCriticalServiceAfter", Duration),
+    ("IntervalDuration TimeoutDuration DeregisterCriticalServiceAfterDuration", Duration),
+    ("OutputMaxSize", Number),
+    ("ScriptArgs", List(&Text)),
+    ("Header", Map(&List(&Text))),
+]);
+
+/// A field of the wrong type.
+#[derive(Debug, thiserror::Error)]
+#[error("Request decode failed: {name:.128} must be {expected}")]
+pub struct Mismatch {
+    name: String,
+    expected: &'static str,
+    /// Whether it was `80` for `"80"` or the like. Any other value becomes `null`.
+    pub is_converted: bool,
+}
+
+impl Shape {
+    /// Gives the value with this name its type. Returns a field that had another one: one that
+    /// could not be converted, if there is any.
+    pub fn repair(&self, name: &str, value: &mut Value) -> Option<Mismatch> {
+        let is_converted = |found: &Mismatch| found.is_converted;
+        let (expected, converted): (_, Option<Value>) = match (self, &mut *value) {
+            (_, Value::Null) | (Text, Value::String(_)) | (Flag, Value::Bool(_)) => return None,
+            (Duration, Value::String(text)) if parse_duration(text).is_ok() => return None,
+            (Number | Duration, Value::Number(n)) if whole(n).is_some() => {
+                *n = whole(n)?.into();
+                return None;
+            }
+            (List(shape), Value::Array(all)) => {
+                return all
+                    .iter_mut()
+                    .filter_map(|v| shape.repair(name, v))
+                    .min_by_key(is_converted);
+            }
+            (Map(_) | Object(_), Value::Object(all)) => {
+                let found =
+                    all.iter_mut().filter_map(|(name, v)| self.field(name)?.repair(name, v));
+                return found.min_by_key(is_converted);
+            }
+            (Text, v) => {
+                ("a string", (v.is_number() || v.is_boolean()).then(|| v.to_string().into()))
+            }
+            (Number, v) => ("a whole number", parsed::<i64>(v)),
+            (Flag, v) => ("true or false", parsed::<bool>(v)),
+            (Duration, _) => ("a duration such as \"10s\"", None),
+            (List(_), _) => ("a list", None),
+            (Map(_) | Object(_), _) => ("an object", None),
+        };
+        let found = Mismatch { name: name.into(), expected, is_converted: converted.is_some() };
+        *value = converted.unwrap_or_default();
+        Some(found)
+    }
+
+    fn field(&self, name: &str) -> Option<&Self> {
+        match self {
+            Map(shape) => Some(shape),
+            Object(fields) => {
+                // Go folds the case of all letters, so the Kelvin sign is a `k`.
+                let name = plain_name(&name.to_uppercase().to_lowercase());
+                let has = |names: &str| names.split(' ').any(|one| one.eq_ignore_ascii_case(&name));
+                fields.iter().find(|(names, _)| has(names)).map(|(_, shape)| shape)
+            }
+            _ => None,
+        }
+    }
+}
+
+fn parsed<T: std::str::FromStr + Into<Value>>(value: &Value) -> Option<Value> {
+    value.as_str()?.parse::<T>().ok().map(Into::into)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_stored_field_gets_its_type_or_becomes_null() {
+        let upstream = |port: Value| json!({ "Upstreams": [{ "local_bind_port": port }] });
+        for (shape, mut stored, shown, is_converted) in [
+            (PROXY, upstream(json!("80")), upstream(json!(80)), Some(true)),
+            (PROXY, upstream(json!(80.0)), upstream(json!(80)), None),
+            (PROXY, upstream(json!(u64::MAX)), upstream(Value::Null), Some(false)),
+            (
+                PROXY,
+                json!({ "Mode": 1, "Expoſe": 1 }),
+                json!({ "Mode": "1", "Expoſe": null }),
+                Some(false),
+            ),
+            (PROXY, json!({ "Config": { "Mode": 1 } }), json!({ "Config": { "Mode": 1 } }), None),
+            (PROXY, json!("text"), Value::Null, Some(false)),
+            (DEFINITION, json!({ "Interval": "10" }), json!({ "Interval": null }), Some(false)),
+            (
+                DEFINITION,
+                json!({ "Header": { "A": [1] } }),
+                json!({ "Header": { "A": ["1"] } }),
+                Some(true),
+            ),
+        ] {
+            let found = shape.repair("", &mut stored);
+            assert_eq!((stored, found.map(|found| found.is_converted)), (shown, is_converted));
+        }
+    }
+}
