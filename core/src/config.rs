@@ -15,10 +15,10 @@ use crate::{
 ///
 /// New features come as new messages with new tags, which older members skip and count. A member is
 /// sent a newer message only if its record says that it understands it. Version 2 added
-/// `PlacedAck` and the catalog. Versions 3 and 4 added requests to servers, and what their log has.
+/// `PlacedAck` and the catalog. Versions 3, 4 and 6 added requests to servers, and log entries.
 /// Version 4 also added `Heartbeat` and `Refer`, and version 5 cluster IDs.
 /// `docs/protocol.md` lists them.
-pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 5);
+pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 6);
 
 /// Identity and behaviour of a node.
 #[derive(Clone, Debug)]

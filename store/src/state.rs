@@ -5,6 +5,7 @@
 //! - `query` answers clients.
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
+//! - `restore` says what a snapshot without tokens replaces.
 //! - `import` is the format in which the data of Consul enters the log.
 //! - `write_ids` remembers the latest writes, so that none is carried out twice.
 //! - `keys` has keys with their entries.
@@ -24,6 +25,7 @@ pub mod migration;
 pub(crate) mod own;
 mod parts;
 mod query;
+mod restore;
 mod servers;
 mod sessions;
 mod sized;
@@ -39,6 +41,8 @@ pub use machine::{Changes, Command, State};
 pub use own::{AGENT_CAS, Key};
 pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
+#[doc(hidden)]
+pub use restore::KEEPS_ACLS;
 pub use servers::{Server, ServerChange, Servers};
 pub use sessions::{Behavior, Session, SessionId, Sessions};
 pub(crate) use sized::QuotaSize;

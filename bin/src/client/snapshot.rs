@@ -191,7 +191,7 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandR
 }
 
 /// Restores with the first token of new servers. It can be created only once, so it is shown
-/// unless the tokens of the snapshot have replaced it.
+/// at once, and again unless the tokens of the snapshot have replaced it.
 async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResult<()> {
     // A pipe can be read only once.
     if user_file::size(&file).is_some() {
@@ -204,8 +204,12 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
         }
         _ => format!("Error bootstrapping ACLs: {e}"),
     })?;
+    output::note(&format!(
+        "If this is interrupted, repeat it with -token={} instead of -bootstrap.\n",
+        first.token()
+    ));
     let restored = upload(p, &first, file).await;
-    // A snapshot from before any bootstrap would let anybody create the first token.
+    // At an agent of 0.5, a snapshot from before any bootstrap lets anybody create the first token.
     let is_replaced = restored.is_ok() && is_token_gone(p, &first).await;
     match if is_replaced { bootstrap(p, client).await } else { Ok(first) } {
         Ok(owner) => eprintln!("The new servers have this management token: {}", owner.token()),

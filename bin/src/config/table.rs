@@ -366,7 +366,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("protocol", One(|s| &mut s.protocol)).flag(one(
         "protocol",
         "version",
-        "Newest protocol version to use with other agents, 1 to 5. Default: the newest.",
+        "Newest protocol version to use with other agents, 1 to 6. Default: the newest.",
     )),
     setting("disable_coordinates", One(|s| &mut s.disable_coordinates)),
     setting("reconnect_timeout", One(|s| &mut s.agent.pool.tuning.reconnect_timeout)),

@@ -13,13 +13,14 @@ use super::{
     keys::{Entry, Op, Outcome, Table, Verb},
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{Key, has_builtin_grants, is_saved},
+    restore::{self, KEEPS_ACLS},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
     write_ids::{Answered, Name, Named, WriteStatus},
 };
 use crate::{
     encoding::{decode_all, encode},
-    versions::{IMPORTS, NAMES, OWN, RELEASED},
+    versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED},
 };
 
 /// Version of the encoding of commands and snapshots. A server stops its store when it meets a
@@ -170,7 +171,7 @@ impl State {
         (offset, length, is_last): (u64, u64, bool),
         known: u64,
     ) -> WriteStatus {
-        let there = self.restoring() as u64;
+        let (offset, there) = (offset & !KEEPS_ACLS, self.restoring() as u64);
         let is_done = match is_last {
             // If another snapshot has replaced it since then, that makes no difference.
             true => self.named.restored > known,
@@ -258,6 +259,7 @@ impl State {
         (offset, part, is_last): (u64, Bytes, bool),
         changed: &mut Vec<Key>,
     ) -> Outcome {
+        let (offset, keeps_acls) = (offset & !KEEPS_ACLS, offset >= KEEPS_ACLS);
         if offset == 0 {
             self.restoring.clear();
         }
@@ -279,7 +281,10 @@ impl State {
         self.keys.drop_values();
         let Some(old) = Self::from_parts(parts.into_iter()) else { return Outcome::BadSnapshot };
         if old.own != Table::default() {
-            let ops = self.own.towards(&old.own, is_saved);
+            let ops = match keeps_acls {
+                true => self.own.towards(&old.own, restore::replaces(&old.own)),
+                false => self.own.towards(&old.own, is_saved),
+            };
             // These operations have no condition that could fail.
             let _ = self.own.run(self.index, ops, &self.sessions, changed);
         }
@@ -444,6 +449,7 @@ impl Command {
             _ => false,
         };
         match self {
+            Self::Restore { offset: KEEPS_ACLS.., .. } => FORWARDING,
             Self::Restore { offset: 0, part, .. }
                 if matches!(part[..], [WITH_OFFSET | IMPORT, ..]) =>
             {
@@ -469,15 +475,20 @@ impl Command {
         }
     }
 
+    /// An older server would decode a restore that keeps the ACLs. It has to stop instead.
+    const fn format(&self) -> u8 {
+        if matches!(self, Self::Restore { offset: KEEPS_ACLS.., .. }) { FORMAT + 1 } else { FORMAT }
+    }
+
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let mut out = vec![FORMAT];
+        let mut out = vec![self.format()];
         out.extend(encode(self));
         out
     }
 
     pub(crate) fn from_bytes(bytes: &Bytes) -> Option<Self> {
         let (format, rest) = bytes.split_first()?;
-        let mut command = (*format == FORMAT).then(|| decode_all(rest)).flatten()?;
+        let mut command = decode_all(rest).filter(|command: &Self| command.format() == *format)?;
         if let Self::Restore { part, .. } = &mut command {
             // The log has these bytes in memory, too. One byte follows them.
             let end = bytes.len() - 1;

@@ -10,7 +10,7 @@ use serde::{Deserialize, de};
 use super::{
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_OFFSET, WITH_OWN},
-    own::{ACL_PREFIX, Key},
+    own::{ACL_PREFIX, FIRST, Key},
     servers::Servers,
     sessions::{SessionId, Sessions},
     source::Source,
@@ -58,6 +58,24 @@ impl State {
     pub fn inventory(
         parts: impl Iterator<Item = Bytes>,
     ) -> Option<(Contents, BTreeMap<String, usize>)> {
+        let (contents, own) = Self::outline(parts)?;
+        let mut kinds = BTreeMap::new();
+        let names = own.iter().filter_map(|key| key.strip_prefix(ACL_PREFIX)?.split_once('/'));
+        // An entry without an ID is about the whole kind.
+        for (kind, _) in names.filter(|(_, id)| !id.is_empty()) {
+            *kinds.entry(kind.to_owned()).or_default() += 1;
+        }
+        Some((contents, kinds))
+    }
+
+    /// Whether a snapshot would open the ACL bootstrap, unless its restore keeps the ACLs.
+    #[doc(hidden)]
+    pub fn opens_bootstrap(parts: impl Iterator<Item = Bytes>) -> bool {
+        Self::outline(parts).is_some_and(|(_, own)| !own.is_empty() && !own.contains(&FIRST.into()))
+    }
+
+    /// With the keys of the cluster's own records.
+    fn outline(parts: impl Iterator<Item = Bytes>) -> Option<(Contents, Vec<Key>)> {
         /// The same as the encoding of a table of keys, and of a state.
         type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
         type Outline = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
@@ -72,13 +90,8 @@ impl State {
                 .map(|(state, own, ..)| (state, own.0))?,
             _ => return None,
         };
-        let mut kinds = BTreeMap::new();
-        let names = own.iter().filter_map(|(key, _)| key.strip_prefix(ACL_PREFIX)?.split_once('/'));
-        // An entry without an ID is about the whole kind.
-        for (kind, _) in names.filter(|(_, id)| !id.is_empty()) {
-            *kinds.entry(kind.to_owned()).or_default() += 1;
-        }
-        Some((Contents { keys: keys.0.number, sessions: sessions.iter().len() }, kinds))
+        let contents = Contents { keys: keys.0.number, sessions: sessions.iter().len() };
+        Some((contents, own.into_iter().map(|(key, _)| key).collect()))
     }
 }
 

@@ -288,3 +288,31 @@ fn the_highest_lock_index_in_a_snapshot_does_not_wrap_around() {
     assert_eq!(log.op("a", Verb::Lock(text("v"), 0, id)), Ok(()));
     assert_eq!(log.entry("a").lock_index, u64::MAX);
 }
+
+#[test]
+fn a_snapshot_from_before_the_bootstrap_leaves_the_acls() {
+    let with = |keys: &str| {
+        let mut log = Log::new();
+        let ops =
+            keys.split(' ').map(|key| Op { key: key.into(), verb: Verb::Set("{}".into(), 0) });
+        log.apply(Command::Own(ops.collect()));
+        log
+    };
+    for (saved, left) in [
+        (
+            "acl/intention/new acl/token/anonymous",
+            "acl-first acl/host/a acl/intention/new acl/token/a",
+        ),
+        ("acl/token/anonymous acl/token/b", "acl-first acl/token/anonymous acl/token/b"),
+    ] {
+        let mut log = with("acl-first acl/host/a acl/intention/old acl/token/a");
+        assert!(!State::opens_bootstrap([log.state.to_bytes().into()].into_iter()));
+        let part = Bytes::from(with(saved).state.to_bytes());
+        assert!(State::opens_bootstrap([part.clone()].into_iter()));
+        let bytes = Command::Restore { offset: KEEPS_ACLS, part, is_last: true }.to_bytes();
+        assert_eq!(bytes[0], 2, "version 0.5 stops at it");
+        let restore = Command::from_bytes(&bytes.into()).unwrap();
+        assert_eq!((restore.since(), log.apply(restore).0), (6, Outcome::Done));
+        assert_eq!(Vec::from_iter(log.state.own().tree("").map(|(key, _)| &**key)).join(" "), left);
+    }
+}

@@ -16,7 +16,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use quorate_agent::{
     handle::AgentHandle,
-    servers::{ReadOptions, Store, StoreError},
+    servers::{ReadOptions, StoreError},
 };
 use quorate_base::task;
 use quorate_catalog::view::external;
@@ -25,7 +25,7 @@ use store::{
     access::{Caller, NOBODY},
     archive::{self, ArchiveError, Extras, Joined},
     consul::{self, Origin},
-    state::{Answer, Command, Outcome, Query, State},
+    state::{Answer, Command, KEEPS_ACLS, Outcome, Query, State},
 };
 use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
@@ -155,10 +155,11 @@ where
         });
         (read, notes)
     });
-    let writing = write(handle.store(), &caller, unpacked, &extras);
+    let writing = write(&handle, &caller, unpacked, &extras);
     let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
     let (read, notes) = unpacking.await.map_err(|e| ApiError::Internal(e.to_string()))?;
     judge(fed, read, written)?;
+    handle.access().catch_up().await;
     // A snapshot of version 0.4.0 or earlier says nothing about external nodes, so they stay.
     let Some(extras) = extras.get() else { return Ok(notes) };
     let failed = |why: String| {
@@ -222,13 +223,26 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the parts of a snapshot to the log. Nothing changes before the last one.
 async fn write(
-    store: &Store,
+    handle: &AgentHandle,
     caller: &Caller,
     mut parts: mpsc::Receiver<(Bytes, bool)>,
     extras: &OnceLock<Extras>,
 ) -> RestoreResult {
     let (mut offset, mut written) = (0, Ok(Outcome::Done));
+    let (store, (to_scan, scanned)) = (handle.store(), thread::channel(MAX_QUEUED_PARTS));
+    let has_acls = handle.access().is_controlled();
+    let opens =
+        thread::spawn_consumer(scanned, move |parts| has_acls && State::opens_bootstrap(parts));
+    let mut scan = Some((to_scan, opens));
     while let Some((part, is_last)) = parts.recv().await {
+        if let Some((to_scan, _)) = &scan {
+            // The scan ends early without ACLs, and for a snapshot of Consul.
+            let _ = to_scan.send(part.clone()).await;
+        }
+        let flag = match scan.take_if(|_| is_last).map(|(_, opens)| opens) {
+            Some(opens) => KEEPS_ACLS * u64::from(opens.await.unwrap_or(true)),
+            None => 0,
+        };
         // The last part may delete the caller's token.
         if let Some(extras) = extras.get().filter(|_| is_last)
             && let Err(e) = store.restore_agent_cas(caller, &extras.agent_cas).await
@@ -237,7 +251,7 @@ async fn write(
             break;
         }
         let next = offset + part.len() as u64;
-        match store.write(caller, Command::Restore { offset, part, is_last }).await {
+        match store.write(caller, Command::Restore { offset: offset | flag, part, is_last }).await {
             Ok((_, Outcome::Done)) if !is_last => offset = next,
             Ok((_, outcome)) => return Ok(outcome),
             Err(e) => {
