@@ -306,12 +306,17 @@ impl<C> Server<C> {
             self.first_start();
         }
         let (has_problem, wall, monotonic) = (self.problem.is_some(), self.clock, self.monotonic);
+        let is_cut_off = self.obstacle.is_some();
         if let Some(replica) = self.running() {
+            if is_cut_off {
+                replica.hand_over_if_unseen();
+            }
             if has_problem {
                 replica.disk_failed();
             }
             replica.set_clocks(wall, monotonic);
-            replica.tick(health);
+            // The other voters do not share such a view of the nodes.
+            replica.tick(if is_cut_off { &|_| Health::Good } else { health });
             replica.expire_keys();
             for (call, client) in std::mem::take(&mut self.postponed) {
                 self.handle(call, client);

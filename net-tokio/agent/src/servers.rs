@@ -4,6 +4,7 @@
 //! server port if the leader is another agent.
 //!
 //! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
+//! - `detour` lets another server forward them.
 //! - `leader_transfer` lets another server lead, before this one stops and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
 //! - `disk` writes in the background, many changes at a time.
@@ -20,6 +21,7 @@
 
 pub mod access;
 mod datacenters;
+mod detour;
 mod disk;
 mod enroll;
 #[cfg(feature = "fuzzing")]
@@ -129,6 +131,8 @@ pub type LocalRequest = (Call, oneshot::Sender<Response>);
 /// What a snapshot of the server in this process contains.
 pub(crate) struct ReplicaCopy {
     pub(crate) cluster: ClusterId,
+    /// The last index of the log. After a restart, the state can be behind it.
+    pub(crate) last_index: u64,
     pub(crate) state: Box<State>,
 }
 
@@ -144,6 +148,7 @@ pub struct Store {
     /// Who waits for a copy of that server's replica.
     copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
     links: Links,
+    detour: Mutex<Option<detour::Detour>>,
     /// The servers of all datacenters, if this agent is one of them.
     datacenters: Option<Arc<Datacenters>>,
     logins: Logins,
@@ -177,6 +182,7 @@ impl Store {
             leaves: leaves::Leaves::default(),
             view: Arc::clone(links.view()),
             links,
+            detour: Mutex::default(),
             is_reading: AtomicBool::new(server.is_some()),
             server,
             datacenters,

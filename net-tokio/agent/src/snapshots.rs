@@ -15,6 +15,7 @@ use quorate_catalog::{
     record::CheckStatus,
     view::external,
 };
+use quorate_core::ClusterId;
 use quorate_host::{clock, thread::spawn_blocking};
 use store::{
     archive::{ArchiveError, Extras},
@@ -99,7 +100,8 @@ pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
     let stats = &handle.store().stats;
     stats.update_snapshots(|_| {});
     let backoff = config.interval.min(RETRY_BACKOFF);
-    let mut schedule = Schedule { handle: &handle, config, dir, due: None, pending: None };
+    let mut schedule =
+        Schedule { handle: &handle, config, dir, cluster: None, due: None, pending: None };
     let mut _held;
     loop {
         let result = schedule.advance().await;
@@ -122,6 +124,8 @@ struct Schedule<'a> {
     handle: &'a AgentHandle,
     config: SnapshotConfig,
     dir: PathBuf,
+    /// The cluster ID, and the number that stands for it in the last name.
+    cluster: Option<(ClusterId, u32)>,
     /// When to save the next one. `None`: the directory was not read yet.
     due: Option<Instant>,
     /// The newest snapshot and its time since 1970, until the command has succeeded for it.
@@ -158,7 +162,7 @@ impl Schedule<'_> {
     }
 
     /// Waits until the replica is current. An outage must not push good snapshots out.
-    async fn copy(&self) -> Result<(Series, Box<State>, Extras), SnapshotError> {
+    async fn copy(&mut self) -> Result<(Series, Box<State>, Extras), SnapshotError> {
         let (info, store) = (&self.handle.info, self.handle.store());
         let current = async {
             loop {
@@ -171,9 +175,17 @@ impl Schedule<'_> {
                 }
             }
         };
-        let (ReplicaCopy { cluster, state }, extras) =
+        let (ReplicaCopy { cluster, last_index, state }, extras) =
             timeout(READY_TIMEOUT, current).await.map_err(|_| SnapshotError::NotReady)?;
-        let name = format!("{}-{}-{:.8}", info.label, info.name, cluster.to_string());
+        let first = match self.cluster {
+            Some((known, number)) if known == cluster => number,
+            _ => u32::from_str_radix(&format!("{:.8}", cluster.to_string()), 16).unwrap_or(0),
+        };
+        let (dir, host) = (self.dir.clone(), format!("{}-{}", info.label, info.name));
+        let number =
+            spawn_blocking(move || Series::cluster(&dir, &host, first, last_index)).await?;
+        self.cluster = Some((cluster, number));
+        let name = format!("{}-{}-{number:08x}", info.label, info.name);
         Ok((Series::new(self.dir.clone(), &name, state.index()), state, extras))
     }
 

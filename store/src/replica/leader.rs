@@ -17,7 +17,7 @@ use quorate_core::NodeId;
 use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use super::{
-    Body, ELECTION_TICKS, Identity, Presence, REVIEW_TICKS, Replica, TICK, Ticket,
+    Body, ELECTION_TICKS, HEARTBEAT_TICKS, Identity, Presence, REVIEW_TICKS, Replica, TICK, Ticket,
     autopilot::{Autopilot, MAX_TRAILING_ENTRIES},
 };
 use crate::{
@@ -278,6 +278,22 @@ impl Replica {
         raft.transfer_leader(*id);
         self.settle();
         true
+    }
+
+    /// Gossip says that the quorum has failed. If a failed voter still answers in Raft, it is this
+    /// leader whose gossip is cut off. No agent asks it any more, so that voter takes over.
+    pub(crate) fn hand_over_if_unseen(&mut self) {
+        let is_due = self.is_serving() && self.now.is_multiple_of(REVIEW_TICKS);
+        let Some(raft) = self.raft.as_mut().filter(|_| is_due) else { return };
+        let has_failed = |node| self.presence.get(node) == Some(&Presence::Failed);
+        let answers =
+            |id| self.heard.get(&id).is_some_and(|at| self.now <= at + HEARTBEAT_TICKS as u64);
+        let servers = self.state.servers();
+        let next = servers.iter().find(|(id, s)| s.is_voter && has_failed(&s.node) && answers(*id));
+        if let Some((id, _)) = next {
+            raft.transfer_leader(id);
+            self.settle();
+        }
     }
 
     /// Lets another server lead, but not while a voter gets a snapshot. The next leader would begin

@@ -42,6 +42,8 @@ const CONTINUATION_BIT: u32 = 1 << 31;
 pub(crate) const MAX_BYTES: usize = 1 << 30;
 /// Time until a connection to a host that does not answer at all is closed.
 pub(crate) const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The same for requests within a datacenter, which another server can forward.
+const LAN_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The same for Raft packets. The election that follows must end before a session is overdue.
 const RAFT_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for streams, whose other side may write to a slow disk or to a slow client.
@@ -173,6 +175,17 @@ pub(crate) enum Purpose {
     Stream,
 }
 
+/// Lets a connection to a server end if that is silent. `is_near`: it is in this datacenter.
+pub(crate) fn set_timeout(stream: &TcpStream, purpose: Purpose, is_near: bool) {
+    // If an option cannot be set, the connection still works.
+    let _ = match purpose {
+        Purpose::Stream => stream.set_user_timeout(STREAM_DEAD_PEER_TIMEOUT),
+        Purpose::Raft => stream.set_silence_timeout(RAFT_DEAD_PEER_TIMEOUT),
+        _ if is_near => stream.set_silence_timeout(LAN_DEAD_PEER_TIMEOUT),
+        _ => stream.set_silence_timeout(DEAD_PEER_TIMEOUT),
+    };
+}
+
 /// Protects a connection that this side has opened to a server of `datacenter`, if the operator
 /// wants it.
 pub(crate) async fn open(
@@ -181,12 +194,6 @@ pub(crate) async fn open(
     datacenter: &str,
     purpose: Purpose,
 ) -> io::Result<Connection> {
-    // If an option cannot be set, the connection still works.
-    let _ = match purpose {
-        Purpose::Stream => stream.set_user_timeout(STREAM_DEAD_PEER_TIMEOUT),
-        Purpose::Raft => stream.set_silence_timeout(RAFT_DEAD_PEER_TIMEOUT),
-        _ => stream.set_silence_timeout(DEAD_PEER_TIMEOUT),
-    };
     let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
     let (certificates, name) = (&tls.certificates, &tls.server_name(datacenter));
     let settings = certificates.settings();

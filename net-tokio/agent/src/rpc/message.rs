@@ -11,6 +11,7 @@ pub(crate) mod tests;
 
 use bytes::Bytes;
 use quorate_certificates::issuer::Application;
+use quorate_core::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use store::{
     access::Caller,
@@ -22,11 +23,12 @@ use store::{
 const PACKET: u32 = 0;
 const REQUEST: u32 = 1;
 
-/// The numbers of requests that are not for the store. The next one is 64: the store continues its
+/// The numbers of requests that are not for the store. The next one is 65: the store continues its
 /// own list.
 const SIGN: u32 = 7;
 const PASS: u32 = 9;
 const HISTORY: u32 = 10;
+const FORWARD: u32 = 64;
 
 /// The same for answers.
 const SIGNED: u32 = 10;
@@ -48,6 +50,8 @@ pub(crate) enum Request {
     Pass(Caller, Box<Passed>),
     /// What the leader remembers of the cluster. `servers/history.rs` knows what that means.
     History(Bytes),
+    /// Something for the store of this other server, which leads.
+    Forward(NodeId, Call),
 }
 
 /// A server's answer.
@@ -59,7 +63,8 @@ pub(crate) enum Response {
     Signed(String),
     /// The answer of a datacenter.
     Passed(Replied),
-    /// No server of the datacenter can be asked. `false`: nobody knows it.
+    /// No server of the datacenter can be asked. `false`: nobody knows it. After
+    /// [`Request::Forward`]: the leader has not answered. `false`: it has not got the request.
     NoPath(bool),
     /// What the leader remembers.
     History(Bytes),
@@ -136,6 +141,7 @@ impl Request {
     pub(crate) fn since(&self) -> u8 {
         match self {
             Self::Store(call) => call.request.since(),
+            Self::Forward(..) => store::versions::FORWARDING,
             Self::Sign(_) | Self::Pass(..) | Self::History(_) => SINCE,
         }
     }
@@ -187,6 +193,9 @@ pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
         Request::Store(Call { request, caller, attempt }) => {
             (encode(&(REQUEST, number, request)), caller, attempt.as_ref())
         }
+        Request::Forward(leader, Call { request, caller, attempt }) => {
+            (encode(&(REQUEST, number, FORWARD, leader, request)), caller, attempt.as_ref())
+        }
         Request::Sign(wanted) => return encode(&(REQUEST, number, SIGN, wanted)),
         Request::Pass(caller, passed) => (encode(&(REQUEST, number, PASS, passed)), caller, None),
         Request::History(question) => return encode(&(REQUEST, number, HISTORY, question)),
@@ -228,13 +237,18 @@ fn decode_request(bytes: &[u8]) -> Option<Request> {
             Request::Pass(decode_caller(rest)?.0, passed)
         }
         HISTORY => Request::History(decode(rest)?.0),
-        _ => {
-            let (request, rest) = decode(bytes)?;
-            let (caller, rest) = decode_caller(rest)?;
-            let attempt = decode(rest).map(|(attempt, _)| attempt);
-            Request::Store(Call { request, caller, attempt })
+        FORWARD => {
+            let (leader, rest) = decode(rest)?;
+            Request::Forward(leader, decode_call(rest)?)
         }
+        _ => Request::Store(decode_call(bytes)?),
     })
+}
+
+fn decode_call(bytes: &[u8]) -> Option<Call> {
+    let (request, rest) = decode(bytes)?;
+    let (caller, rest) = decode_caller(rest)?;
+    Some(Call { request, caller, attempt: decode(rest).map(|(attempt, _)| attempt) })
 }
 
 /// Encodes the answer to the request with this number.

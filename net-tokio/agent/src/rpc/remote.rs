@@ -77,6 +77,7 @@ impl Route {
         let datacenter = server.map_or("", |m| view.datacenter(m));
         let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NODE_ID_SINCE);
         let node = reads_id.then_some(view.local_id);
+        link::set_timeout(&stream, purpose, datacenter == view.label.as_str());
         let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
         link::begin(connection, &view.label, ring.as_ref(), purpose, node).await
     }
@@ -129,15 +130,16 @@ struct Link {
 }
 
 /// The connections for requests to other servers.
+#[derive(Clone)]
 pub(crate) struct Links {
     view: Arc<ArcSwap<View>>,
     keys: Keys,
-    open: Mutex<BTreeMap<NodeId, Link>>,
+    open: Arc<Mutex<BTreeMap<NodeId, Link>>>,
 }
 
 impl Links {
     pub(crate) fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
-        Self { view, keys, open: Mutex::new(BTreeMap::new()) }
+        Self { view, keys, open: Arc::default() }
     }
 
     pub(crate) const fn keys(&self) -> &Keys {
@@ -151,6 +153,10 @@ impl Links {
     fn existing(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let open = self.open.locked();
         open.get(&server).map(|link| link.requests.clone()).filter(|link| !link.is_closed())
+    }
+
+    pub(crate) fn is_open(&self, server: NodeId) -> bool {
+        self.existing(server).is_some()
     }
 
     /// Sends a request. `None`: it was not sent. If the connection breaks, the receiver fails.
@@ -198,7 +204,7 @@ impl Links {
         Ok(decode_response(&answer).map_or(unknown, |(_, response)| response))
     }
 
-    async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
+    pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let route = Route::of(&self.view.load(), server)?;
         let (rd, wr) = route.connect(&self.view, &self.keys, Purpose::Everything).await.ok()?;
         let mut open = self.open.locked();

@@ -51,7 +51,7 @@ impl Store {
             let leader = self.known_leader();
             let delivery = match request.next_attempt(began.elapsed(), leader) {
                 Some(Transmit { to, call, timeout, reconnects_if_lost }) => {
-                    let delivery = self.attempt(to, call, timeout, true).await;
+                    let delivery = self.deliver(to, call, timeout).await;
                     if reconnects_if_lost && matches!(delivery, Delivery::Lost) {
                         self.links.replace(to, timeout);
                     }

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_base::task;
 use quorate_catalog::{
+    lead,
     topics::changed_at,
     view::{Member, Status, View},
 };
@@ -25,6 +26,8 @@ const FLUSH_TIME: Duration = Duration::from_millis(20);
 /// Time for which all servers must have been alive. An older leader may choose one that has just
 /// started and cannot lead yet. Nobody can write then for a second.
 const STABILIZATION_TIME: Duration = Duration::from_secs(5);
+/// Ticks within which a follower hears from a leader that works.
+const MAX_SILENT_TICKS: u64 = 3;
 /// The protocol version since which a leader asks one server after the other to lead.
 const ROUND_ROBIN_SINCE: u8 = 3;
 
@@ -41,7 +44,7 @@ impl Store {
         }
     }
 
-    /// Asks an older server to let another one lead.
+    /// Asks a server to let another one lead.
     pub(super) fn relieve(self: &Arc<Self>, leader: NodeId) {
         let store = Arc::clone(self);
         task::spawn(async move {
@@ -63,4 +66,14 @@ pub(super) fn older_leader(view: &View, replica: &Replica) -> Option<NodeId> {
     let is_sure = |m: &Member| is_settled(m) && (old >= ROUND_ROBIN_SINCE || version(m) > old);
     let mut others = view.live_servers().filter(|m| m.record.id != leader);
     (old < own && others.all(is_sure)).then_some(leader)
+}
+
+/// The leader, if it sends heartbeats although it has failed in the gossip of a quorum. Agents
+/// send it no requests.
+pub(super) fn unseen_leader(view: &View, replica: &Replica) -> Option<NodeId> {
+    let leader = replica.leader()?;
+    let is_unseen = view.by_id(leader)?.status == Status::Failed
+        && replica.progress()?.silence? <= MAX_SILENT_TICKS
+        && lead::members(view).obstacle().is_none();
+    is_unseen.then_some(leader)
 }

@@ -287,6 +287,7 @@ async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near:
     let store = &port.store;
     match request {
         Request::Store(call) => ask_store(store, call).await.into(),
+        Request::Forward(leader, call) => Box::pin(store.forward(leader, call)).await,
         Request::Pass(caller, passed) => {
             store.answer(&port.answers, &caller, *passed, is_near).await
         }

@@ -39,7 +39,7 @@ use tokio::{
 use super::{
     Answers, LocalRequest, ReplicaCopy, Store,
     disk::{Found, Writer},
-    leader_transfer::older_leader,
+    leader_transfer::{older_leader, unseen_leader},
     listener::{ServerPort, listen},
 };
 use crate::{
@@ -65,6 +65,8 @@ const CLEANUP_TICKS: u64 = 200;
 const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
 /// Ticks between two looks at whether an older server leads.
 const LEADER_VERSION_TICKS: u64 = 60;
+/// The same for a leader that agents take for failed.
+const UNSEEN_LEADER_TICKS: u64 = 10;
 /// A server that has failed for this long may be removed.
 const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -307,6 +309,11 @@ impl Driver {
         {
             self.store.relieve(leader);
         }
+        if self.ticks.is_multiple_of(UNSEEN_LEADER_TICKS)
+            && let Some(leader) = self.server.replica().and_then(|r| unseen_leader(&view, r))
+        {
+            self.store.relieve(leader);
+        }
         if self.ticks.is_multiple_of(CLEANUP_TICKS) {
             self.server.forget_clients(|client| client.reply.is_closed());
             self.remove_replaced(&view);
@@ -320,8 +327,9 @@ impl Driver {
             && let Some(to) = request.take_if(|_| replica.is_ready() && self.node.is_complete(view))
             && let Answer::Copy(state) = replica.state().answer(&Query::Snapshot)
         {
+            let (cluster, last_index) = (replica.identity().log_id.cluster, replica.last().index);
             // Sending fails if nobody waits any more.
-            let _ = to.send(ReplicaCopy { cluster: replica.identity().log_id.cluster, state });
+            let _ = to.send(ReplicaCopy { cluster, last_index, state });
         }
     }
 

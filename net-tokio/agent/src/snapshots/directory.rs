@@ -22,6 +22,8 @@ use super::SnapshotError;
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// A snapshot leaves this much free, and twice the size of the data: Raft may use the same disk.
 const RESERVED_BYTES: u64 = 64 << 20;
+/// So many series can follow each other under one cluster ID.
+const MAX_LOSSES: u32 = 64;
 /// Number of parts that wait to be verified.
 const MAX_QUEUED_PARTS: usize = 4;
 
@@ -46,6 +48,19 @@ impl Series {
             false => format!("+{:x}", u32::from(c)),
         });
         Self { dir, prefix: escaped.collect::<String>() + "-", index }
+    }
+
+    /// The number in `CLUSTER` for a log that ends at this index: the last one in use from `first`
+    /// on. If that has a later index, the data was lost, and the next one begins.
+    pub(super) fn cluster(dir: &Path, host: &str, first: u32, last_index: u64) -> u32 {
+        // The save reports an error.
+        let paths = fs::read_dir(dir).unwrap_or_default();
+        let newest = (0..MAX_LOSSES).rev().map(|n| first.wrapping_add(n)).find_map(|number| {
+            let series = Self::new(dir.into(), &format!("{host}-{number:08x}"), u64::MAX);
+            let (index, _) = paths.iter().filter_map(|path| series.parse(path)).max()?;
+            Some(number.wrapping_add(u32::from(index > last_index)))
+        });
+        newest.unwrap_or(first)
     }
 
     fn parse(&self, path: &Path) -> Option<(u64, Duration)> {
@@ -173,6 +188,16 @@ mod tests {
             "dc1-s1-bb-19700101T000000Z-1.snap",
         ];
         assert_eq!(left, names.map(|name| dir.path().join(name)));
+    }
+
+    #[test]
+    fn a_log_that_has_gone_back_begins_another_series() {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = |last_index| Series::cluster(dir.path(), "dc1-s1", 10, last_index);
+        save(dir.path(), "dc1-s1-0000000a", 900, 0);
+        assert_eq!([cluster(900), cluster(5)], [10, 11]);
+        save(dir.path(), "dc1-s1-0000000b", 5, 0);
+        assert_eq!([cluster(5), cluster(1000), cluster(4)], [11, 11, 12]);
     }
 
     #[test]

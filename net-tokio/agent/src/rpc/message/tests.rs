@@ -209,3 +209,12 @@ fn who_asks_and_an_attempt_follow_what_older_versions_read() {
     let rest = bytes.strip_prefix(&known[..]).unwrap();
     assert_eq!(decode_caller(rest).unwrap().0, Caller::new("secret"));
 }
+
+#[test]
+fn a_forwarded_request_keeps_its_encoding_and_its_caller() {
+    let call = Call { caller: Caller::new("secret"), ..server::Request::LogEnd.into() };
+    let forwarded = Request::Forward(NodeId::from_bytes([9; 16]), call.clone());
+    let bytes = encode_request(7, &forwarded);
+    assert_eq!(bytes, [&[1, 7, 64][..], &[9; 16], &encode_request(7, &call.into())[2..]].concat());
+    assert_eq!(decode_message(&bytes), Received::Request(7, forwarded));
+}

@@ -1,0 +1,106 @@
+//! The way to a leader that this agent cannot reach: another server forwards its requests.
+//!
+//! After a failure, an agent tries the servers in turn, and then the leader again. It returns to
+//! the direct connection as soon as that opens. A request is forwarded only once.
+
+use quorate_base::task;
+use quorate_core::NodeId;
+use quorate_host::sync::Lock as _;
+use store::{
+    client::Delivery,
+    server::{self, Call},
+    state::Query,
+    versions::FORWARDING,
+};
+use tokio::time::{Duration, Instant};
+
+use super::{REQUEST_TIMEOUT, Store};
+use crate::rpc::message::{Request, Response};
+
+/// Shortest time between two attempts to open the direct connection.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// No blocking query takes longer.
+const MAX_WAIT: Duration = Duration::from_secs(3600);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Detour {
+    leader: NodeId,
+    via: NodeId,
+    next_probe: Instant,
+}
+
+impl Store {
+    /// Sends a request to the leader, on the way that has worked last.
+    pub(super) async fn deliver(&self, leader: NodeId, call: Call, time: Duration) -> Delivery {
+        // Only a stream from the leader has a whole snapshot, with the agent CAs.
+        let is_snapshot =
+            matches!(call.request, server::Request::Query { query: Query::Snapshot, .. });
+        let via = self.via(leader).filter(|_| !is_snapshot);
+        let began = Instant::now();
+        let is_blocking = matches!(call.request, server::Request::Query { after: Some(_), .. });
+        let delivery = match via {
+            None => self.attempt(leader, call, time, true).await,
+            Some(via) => {
+                match Box::pin(self.attempt_there(via, Request::Forward(leader, call), time, false))
+                    .await
+                {
+                    Delivery::Answered(Response::Store(response)) => Delivery::Answered(response),
+                    Delivery::Answered(Response::NoPath(false)) | Delivery::NotSent => {
+                        Delivery::NotSent
+                    }
+                    Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,
+                }
+            }
+        };
+        if !(matches!(delivery, Delivery::Answered(_)) || is_blocking && began.elapsed() >= time) {
+            self.give_up(leader, via);
+        }
+        delivery
+    }
+
+    /// The server that forwards to this leader now.
+    fn via(&self, leader: NodeId) -> Option<NodeId> {
+        let mut detour = self.detour.locked();
+        let ended = detour.take_if(|d| d.leader != leader || self.links.is_open(leader));
+        if let Some(ended) = ended.filter(|ended| ended.via != leader) {
+            self.links.replace(ended.via, Duration::ZERO);
+        }
+        let detour = detour.as_mut()?;
+        if detour.next_probe <= Instant::now() {
+            detour.next_probe = Instant::now() + PROBE_INTERVAL;
+            let links = self.links.clone();
+            task::spawn(async move { drop(links.open(leader).await) });
+        }
+        Some(detour.via)
+    }
+
+    /// Chooses the way after one that has failed, unless another request has done that already.
+    fn give_up(&self, leader: NodeId, failed: Option<NodeId>) {
+        let (view, mut detour) = (self.view.load(), self.detour.locked());
+        if leader == view.local_id || detour.map(|d| d.via) != failed {
+            return;
+        }
+        let able = view.live_servers().filter(|m| m.record.protocol.1 >= FORWARDING);
+        let others = able.map(|m| m.record.id).filter(|id| ![leader, view.local_id].contains(id));
+        let next = others.filter(|id| Some(*id) > failed).min();
+        *detour =
+            next.map(|via| Detour { leader, via, next_probe: Instant::now() + PROBE_INTERVAL });
+    }
+
+    /// Forwards the request of another agent. The leader checks it as if it came directly.
+    pub(super) async fn forward(&self, leader: NodeId, call: Call) -> Response {
+        // The server in this process would take it for a request of its own agent.
+        if leader == self.view.load().local_id {
+            return Response::NoPath(false);
+        }
+        let time = match call.request {
+            server::Request::Query { time, .. } => time,
+            _ => REQUEST_TIMEOUT,
+        };
+        match self.attempt(leader, call, time.min(MAX_WAIT), true).await {
+            Delivery::Answered(response) => response.into(),
+            Delivery::NotSent => Response::NoPath(false),
+            Delivery::Lost => Response::NoPath(true),
+        }
+    }
+}
