@@ -424,11 +424,12 @@ impl Store {
         }
     }
 
-    /// This agent, if it is a server, or another one.
+    /// This agent, if it is a server, or another one. One with an open connection comes first.
     fn any_server(&self) -> Option<NodeId> {
         let view = self.view.load();
         let own = self.server().map(|_| view.local_id);
-        own.or_else(|| view.live_servers().next().map(|m| m.record.id))
+        let others = view.live_servers().map(|m| m.record.id);
+        own.or_else(|| others.min_by_key(|id| !self.links.is_open(*id)))
     }
 
     /// Whether a server speaks this protocol version.

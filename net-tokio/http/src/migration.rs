@@ -64,7 +64,9 @@ const MAX_DELETED_TOKENS: usize = 1024;
 /// Refuses what has to wait for the handover.
 pub(crate) fn check(route: &Route, query: &Query) -> Result<(), ApiError> {
     let own = ["ttl", "lock-index", "containing", "hold"].into_iter().find(|p| query.has(p));
-    if let Some(name) = own.filter(|_| route.has(Flag::Extended)) {
+    if let Some(name) =
+        own.filter(|_| route.has(Flag::Extended) || route.forwarding == Forwarding::Both)
+    {
         let why = format!("Consul lacks '{name}'; use it after 'quorate migrate finish'");
         return Err(ApiError::Parameter(why));
     }

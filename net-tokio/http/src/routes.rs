@@ -440,7 +440,11 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         effect: route.effect,
         forwarding: route.forwarding,
         scope: Scope::Dc,
-        flags: if route.subject == Subject::Servers { &[Flag::NoNamespaces] } else { &[] },
+        flags: match route.subject {
+            Subject::Servers => &[Flag::NoNamespaces],
+            Subject::Queries => &[Flag::Addresses],
+            _ => &[],
+        },
         handler: Handler::Manage(route),
         filterable: None,
         about: route.about,

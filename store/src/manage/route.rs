@@ -71,7 +71,9 @@ pub enum Subject {
     Acls,
     /// Intentions and config entries.
     Rules,
-    /// Other records that agents answer from, such as CAs and prepared queries.
+    /// Prepared queries.
+    Queries,
+    /// Other records that agents answer from, such as CAs.
     Replicated,
     /// The Raft servers.
     Servers,

@@ -218,17 +218,17 @@ routes! {
     PUT "/v1/acl/seen" Token, Changes, Stays, Acls, Here => |cx, _| suggest::add(cx, seen), "";
 
     @http
-    GET "/v1/query" Token, ShowsTokens, Repeatable, Replicated, Here => |cx, _| query::list(cx),
+    GET "/v1/query" Token, ShowsTokens, Repeatable, Queries, Here => |cx, _| query::list(cx),
         "all prepared queries";
-    POST "/v1/query" Token, Changes, Copied, Replicated, Here => |cx, r| query::write(cx, r, ""),
+    POST "/v1/query" Token, Changes, Copied, Queries, Here => |cx, r| query::write(cx, r, ""),
         "store a prepared query";
-    GET "/v1/query/{id}" Token, ShowsTokens, Repeatable, Replicated, Here =>
+    GET "/v1/query/{id}" Token, ShowsTokens, Repeatable, Queries, Here =>
         |cx, r| query::read(cx, &r.item), "one prepared query";
-    PUT "/v1/query/{id}" Token, Changes, Copied, Replicated, Here =>
+    PUT "/v1/query/{id}" Token, Changes, Copied, Queries, Here =>
         |cx, r| query::write(cx, r, &r.item), "change a prepared query";
-    DELETE "/v1/query/{id}" Token, Deletes, Copied, Replicated, Here =>
+    DELETE "/v1/query/{id}" Token, Deletes, Copied, Queries, Here =>
         |cx, r| query::remove(cx, &r.item), "delete a prepared query";
-    GET "/v1/query/{id}/explain" Token, ShowsTokens, Repeatable, Replicated, Here =>
+    GET "/v1/query/{id}/explain" Token, ShowsTokens, Repeatable, Queries, Here =>
         |cx, r| query::explain(cx, &r.item),
         "what a prepared query asks for, with the texts of its template filled in";
     GET "/v1/config/{*kind}" Token, Shows, Repeatable, Rules, Here =>

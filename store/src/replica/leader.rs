@@ -283,14 +283,19 @@ impl Replica {
     /// Gossip says that the quorum has failed. If a failed voter still answers in Raft, it is this
     /// leader whose gossip is cut off. No agent asks it any more, so that voter takes over.
     pub(crate) fn hand_over_if_unseen(&mut self) {
-        let is_due = self.is_serving() && self.now.is_multiple_of(REVIEW_TICKS);
+        let since = self.leader.as_ref().and_then(|leader| leader.serves_since);
+        // After a partition, gossip needs a moment longer than Raft.
+        let is_settled = since.is_some_and(|(since, _)| self.now >= since + ELECTION_TICKS as u64);
+        let is_due = is_settled && self.is_serving() && self.now.is_multiple_of(REVIEW_TICKS);
         let Some(raft) = self.raft.as_mut().filter(|_| is_due) else { return };
         let has_failed = |node| self.presence.get(node) == Some(&Presence::Failed);
         let answers =
             |id| self.heard.get(&id).is_some_and(|at| self.now <= at + HEARTBEAT_TICKS as u64);
         let servers = self.state.servers();
-        let next = servers.iter().find(|(id, s)| s.is_voter && has_failed(&s.node) && answers(*id));
-        if let Some((id, _)) = next {
+        let able =
+            servers.iter().filter(|(id, s)| s.is_voter && has_failed(&s.node) && answers(*id));
+        // In turn, because another one may be cut off, too.
+        if let Some((id, _)) = able.min_by_key(|(id, _)| (*id < self.identity.id, *id)) {
             raft.transfer_leader(id);
             self.settle();
         }

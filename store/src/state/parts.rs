@@ -68,10 +68,13 @@ impl State {
         Some((contents, kinds))
     }
 
-    /// Whether a snapshot would open the ACL bootstrap, unless its restore keeps the ACLs.
+    /// Whether a snapshot would delete all tokens or open the ACL bootstrap, unless its restore
+    /// keeps the ACLs. A secondary datacenter has no bootstrap.
     #[doc(hidden)]
-    pub fn opens_bootstrap(parts: impl Iterator<Item = Bytes>) -> bool {
-        Self::outline(parts).is_some_and(|(_, own)| !own.is_empty() && !own.contains(&FIRST.into()))
+    pub fn lacks_acls(parts: impl Iterator<Item = Bytes>, is_secondary: bool) -> bool {
+        let own = Self::outline(parts).map(|(_, own)| own).unwrap_or_default();
+        let has_tokens = own.iter().filter(|key| key.starts_with("acl/token/")).count() > 1;
+        !(own.is_empty() || own.contains(&FIRST.into()) || is_secondary && has_tokens)
     }
 
     /// With the keys of the cluster's own records.

@@ -306,9 +306,11 @@ fn a_snapshot_from_before_the_bootstrap_leaves_the_acls() {
         ("acl/token/anonymous acl/token/b", "acl-first acl/token/anonymous acl/token/b"),
     ] {
         let mut log = with("acl-first acl/host/a acl/intention/old acl/token/a");
-        assert!(!State::opens_bootstrap([log.state.to_bytes().into()].into_iter()));
+        assert!(!State::lacks_acls([log.state.to_bytes().into()].into_iter(), false));
         let part = Bytes::from(with(saved).state.to_bytes());
-        assert!(State::opens_bootstrap([part.clone()].into_iter()));
+        assert!(State::lacks_acls([part.clone()].into_iter(), false));
+        let in_secondary = State::lacks_acls([part.clone()].into_iter(), true);
+        assert_eq!(in_secondary, !saved.contains("token/b"));
         let bytes = Command::Restore { offset: KEEPS_ACLS, part, is_last: true }.to_bytes();
         assert_eq!(bytes[0], 2, "version 0.5 stops at it");
         let restore = Command::from_bytes(&bytes.into()).unwrap();

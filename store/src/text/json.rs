@@ -1,4 +1,5 @@
-//! Reads texts in JSON.
+//! Reads the JSON that people write, into the same tree as HCL. `serde_json` reads all other JSON.
+//! It keeps no positions for later errors, and refuses the last comma that HCL allows.
 
 use serde_json::Value;
 

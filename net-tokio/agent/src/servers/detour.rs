@@ -77,7 +77,9 @@ impl Store {
     /// Chooses the way after one that has failed, unless another request has done that already.
     fn give_up(&self, leader: NodeId, failed: Option<NodeId>) {
         let (view, mut detour) = (self.view.load(), self.detour.locked());
-        if leader == view.local_id || detour.map(|d| d.via) != failed {
+        if leader == view.local_id
+            || detour.map(|d| (d.leader, d.via)) != failed.map(|via| (leader, via))
+        {
             return;
         }
         let able = view.live_servers().filter(|m| m.record.protocol.1 >= FORWARDING);

@@ -96,7 +96,7 @@ impl Shape {
         let is_converted = |found: &Mismatch| found.is_converted;
         let (expected, converted): (_, Option<Value>) = match (self, &mut *value) {
             (_, Value::Null) | (Text, Value::String(_)) | (Flag, Value::Bool(_)) => return None,
-            (Duration, Value::String(text)) if parse_duration(text).is_ok() => return None,
+            (Duration, Value::String(text)) if is_duration(text) => return None,
             (Number | Duration, Value::Number(n)) if whole(n).is_some() => {
                 *n = whole(n)?.into();
                 return None;
@@ -138,6 +138,11 @@ impl Shape {
             _ => None,
         }
     }
+}
+
+fn is_duration(text: &str) -> bool {
+    parse_duration(text.strip_prefix('-').unwrap_or(text)).is_ok()
+        && !text.get(1..).is_some_and(|rest| rest.contains(['+', '-']))
 }
 
 fn parsed<T: std::str::FromStr + Into<Value>>(value: &Value) -> Option<Value> {

@@ -54,7 +54,8 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     let (index, managed) = handle.store().manage(caller, request).await?;
     let status = StatusCode::from_u16(managed.status)
         .map_err(|_| ApiError::Internal("the leader has sent an unknown status".into()))?;
-    let is_used_here = matches!(route.subject, Subject::Rules | Subject::Replicated);
+    let is_used_here =
+        matches!(route.subject, Subject::Rules | Subject::Queries | Subject::Replicated);
     if matches!(route.effect, Effect::Updates | Effect::Deletes)
         || route.effect == Effect::Changes && is_used_here
     {

@@ -230,9 +230,11 @@ async fn write(
 ) -> RestoreResult {
     let (mut offset, mut written) = (0, Ok(Outcome::Done));
     let (store, (to_scan, scanned)) = (handle.store(), thread::channel(MAX_QUEUED_PARTS));
+    let is_secondary = handle.access().is_secondary();
     let has_acls = handle.access().is_controlled();
-    let opens =
-        thread::spawn_consumer(scanned, move |parts| has_acls && State::opens_bootstrap(parts));
+    let opens = thread::spawn_consumer(scanned, move |parts| {
+        has_acls && State::lacks_acls(parts, is_secondary)
+    });
     let mut scan = Some((to_scan, opens));
     while let Some((part, is_last)) = parts.recv().await {
         if let Some((to_scan, _)) = &scan {

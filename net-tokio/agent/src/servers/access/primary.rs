@@ -51,6 +51,12 @@ impl ReplicationLogger {
 }
 
 impl AclResolver {
+    /// Whether another datacenter owns the tokens.
+    #[doc(hidden)]
+    pub const fn is_secondary(&self) -> bool {
+        self.config.primary.is_some()
+    }
+
     /// Copies what another datacenter keeps for all, while this server leads.
     pub(super) async fn follow_primary(&self) {
         let Some(primary) = self.config.primary.as_deref() else { return };
