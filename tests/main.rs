@@ -33,7 +33,6 @@ mod history;
 #[cfg(target_os = "linux")]
 mod host_proxy;
 mod hostile;
-mod hosts;
 mod identity;
 mod keyring;
 mod keys;

@@ -90,8 +90,6 @@ pub(crate) enum Ask {
     ForceLeave,
     /// Show what has changed.
     History,
-    /// List the enrolled hosts.
-    Hosts,
     /// Show the agent's internal state.
     Info,
     /// Work with config entries.

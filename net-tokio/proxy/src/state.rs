@@ -1,9 +1,6 @@
 //! What a proxy knows. New connections use the latest state, and open ones go on as they are.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
 use quorate_base::limit::ConnectionCount;
@@ -42,8 +39,6 @@ pub(super) struct LocalService {
 pub struct Proxy {
     pub(super) state: ArcSwap<State>,
     pub(super) ledger: Ledger,
-    /// The tags of the hosts whose certificates are revoked.
-    pub(super) revoked: ArcSwap<BTreeSet<u64>>,
     connections: ConnectionCount,
     pub(super) port_owners: Arc<PortOwners>,
     /// Whether connections to hosts without a proxy are in plain text. Otherwise they fail.

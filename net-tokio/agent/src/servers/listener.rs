@@ -59,8 +59,6 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
     let bound = listener.local_addr().map(|addr| addr.ip());
     let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
     let follows = bound.is_ok_and(is_own);
-    // Connections end with this task: the process may start another agent.
-    let running = tokio::sync::watch::Sender::new(());
     loop {
         let accepted = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
             Ok(accepted) => accepted,
@@ -86,14 +84,9 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
             port.store.keys().failures.add("connection from agent", from, &why);
             continue;
         };
-        let (port, mut running) = (Arc::clone(&port), running.subscribe());
+        let port = Arc::clone(&port);
         task::spawn(async move {
-            let served = tokio::select! {
-                biased;
-                served = serve(&port, stream, from) => served,
-                _ = running.changed() => Ok(()),
-            };
-            if let Err(e) = served
+            if let Err(e) = serve(&port, stream, from).await
                 && e.kind() != io::ErrorKind::UnexpectedEof
             {
                 port.store.keys().failures.add("connection from agent", from, &e);
