@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     data_dir::mount_tmpfs,
-    support::{Spec, eventually, lab, quorate},
+    support::{Process, Spec, binary, eventually, lab, quorate, require},
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -174,4 +174,25 @@ fn a_snapshot_leaves_free_space_and_is_retried() {
     assert!(line.contains("MiB free") && files(&dir).is_empty(), "{line}");
     fs::remove_file(filler).unwrap();
     server.line("snapshot saved and verified", SOON);
+}
+
+#[test]
+#[ignore = "needs faketime"]
+fn a_command_that_hangs_is_killed_after_ten_minutes() {
+    /// How much faster the clocks of the agent run.
+    const SPEED: u32 = 60;
+    let Some(lab) = lab!() else { return };
+    require(&["faketime"]);
+    let (speed, data) = (format!("+0 x{SPEED}"), format!("-data-dir={}", lab.path("s1").display()));
+    let command = r#"-hcl=snapshots { command = ["sh", "-c", "exec sleep 36000", "{}"] }"#;
+    let mut words = vec!["-m", "-f", &speed, binary::path().to_str().unwrap(), "agent", &data];
+    words.extend(["-server", "-bootstrap-expect=1", "-bind=127.0.0.11", "-client=127.0.0.11"]);
+    words.extend(["-until-stdin-ends", EACH_SECOND, command]);
+    let began = std::time::Instant::now();
+    let mut server = Process::start(Path::new("faketime"), &words);
+    let line = server.line("scheduled snapshot failed: snapshots.command", 2 * SOON).text;
+    // A busy machine only makes it later.
+    assert!(began.elapsed() * SPEED >= Duration::from_secs(600) && line.contains("600s"), "{line}");
+    server.close_stdin();
+    server.wait(SOON);
 }

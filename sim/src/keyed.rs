@@ -52,6 +52,8 @@ pub enum Purpose {
     Store,
     /// Tokens and agents in such a run.
     Access,
+    /// Everything in a run of drills.
+    Drill,
 }
 
 /// The source of all random decisions of one run.

@@ -16,6 +16,7 @@ pub mod compare;
 pub mod constants;
 pub mod corpus;
 pub mod disk;
+pub mod drill;
 mod extras;
 pub mod generate;
 pub mod growth;

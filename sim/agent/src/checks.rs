@@ -98,7 +98,7 @@ impl fmt::Display for Event {
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// One of [`INVARIANTS`], or `exit`, `operator` or `panic`, or one of those for `doctor`.
+    /// One of [`INVARIANTS`], or `exit`, `operator` or `panic`, or one for `doctor` or a drill.
     pub invariant: &'static str,
     /// What a user has seen.
     pub message: String,
@@ -141,6 +141,8 @@ pub(crate) struct Checks {
     pub(crate) outcome: Outcome,
     pub(crate) keeps_events: bool,
     pub(crate) expects_quiet_logs: bool,
+    /// During drills: the log lines, each with its process.
+    pub(crate) logs: Option<Vec<(String, String)>>,
     pub(crate) conditions: Conditions,
     /// The time that has passed in jumps, on the monotonic clocks of all hosts.
     pub(crate) skipped: Duration,
@@ -205,6 +207,9 @@ impl Checks {
             self.check("quiet-log", holds, || {
                 format!("nothing is wrong, but {source} logs {line}")
             });
+        }
+        if let Some(logs) = &mut self.logs {
+            logs.push((source.into(), line.clone()));
         }
         self.log(source, line);
     }

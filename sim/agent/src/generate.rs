@@ -1,11 +1,13 @@
 //! Makes the scenario of a seed.
 
+mod drills;
 mod procedures;
 
 use crate::{
     random::Random,
     scenario::{FEATURES, Kind, Scenario, Step},
 };
+pub use drills::generate_drills;
 
 /// The steps during which a service must stay in DNS.
 pub(crate) const GENTLE: [Kind; 3] = [Kind::Upgrade, Kind::Reload, Kind::RotateKey];
@@ -44,13 +46,15 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
     // Consecutive seeds go through all kinds, so that a short sweep has each.
     let general = Kind::ALL.iter().copied().filter(|kind| {
-        *kind != Kind::Up && !CONSUL_GOALS.contains(&kind.form().0) && !kind.is_procedure()
+        ![Kind::Up, Kind::Drill].contains(kind)
+            && !CONSUL_GOALS.contains(&kind.form().0)
+            && !kind.is_procedure()
     });
     let turn = (seed / 2 % general.clone().count() as u64) as usize;
     let first = general.clone().nth(turn).expect("it is in the range");
     let features = FEATURES.into_iter().filter(|feature| match *feature {
         _ if needed_feature(first) == Some(feature) => true,
-        "doctor" | "consul" | "operator" => false,
+        "doctor" | "consul" | "operator" | "drills" => false,
         "packed" => Random::new(seed, feature).percent(40),
         "invite" => Random::new(seed, feature).percent(25),
         _ => random.percent(50),
@@ -84,12 +88,32 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         add_import(&mut scenario, &mut random);
     }
     scenario.steps.sort_by_key(|step| step.at_ms);
+    if servers > 1 && !is_dense && !GENTLE.contains(&first) {
+        aim_at_leader(&mut scenario);
+    }
     for index in 0..scenario.steps.len() {
         if invites_stranger(&scenario, index) {
             scenario.steps[index].kind = Kind::Poweroff;
         }
     }
     scenario
+}
+
+/// One scenario in five ends with a partial fault of the leader, alone and for so long that
+/// sessions can end. Among other faults, no bound would be in force.
+fn aim_at_leader(scenario: &mut Scenario) {
+    let mut random = Random::new(scenario.seed, "aim");
+    if random.percent(20) {
+        let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 5000;
+        let (host, fault) =
+            (random.bits() as usize % scenario.primary(), random.pick(&[3, 4, 4, 4, 5, 6]));
+        scenario.steps.extend([
+            Step::new(at_ms, Kind::Heal, 0, 0),
+            Step::new(at_ms, Kind::Up, 0, 0),
+            Step::new(at_ms + 25_000, Kind::Aim, host, fault),
+            Step::new(at_ms + 50_000, Kind::Heal, 0, 0),
+        ]);
+    }
 }
 
 const fn needed_feature(kind: Kind) -> Option<&'static str> {
@@ -280,8 +304,11 @@ mod tests {
 
     #[test]
     fn generated_scenarios_read_back_and_have_every_step() {
-        let all: Vec<_> =
-            (0..200).chain(1000..1100).map(|seed| generate(seed, seed % 2 == 1)).collect();
+        let all: Vec<_> = (0..200)
+            .chain(1000..1100)
+            .map(|seed| generate(seed, seed % 2 == 1))
+            .chain([generate_drills(0)])
+            .collect();
         for scenario in &all {
             assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));
         }

@@ -2,6 +2,7 @@
 //! cluster converges.
 
 mod doctor;
+mod drills;
 mod enroll;
 mod migration;
 mod procedures;
@@ -65,7 +66,7 @@ pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     lock(&checks).keeps_events = keeps_events;
     // The conditions show none of these, which give agents a reason to warn.
     lock(&checks).expects_quiet_logs =
-        ["wan", "consul", "operator"].iter().all(|f| !scenario.has(f))
+        ["wan", "consul", "operator", "drills"].iter().all(|f| !scenario.has(f))
             && [Kind::Clock, Kind::Tear].into_iter().all(|kind| !scenario.has_step(kind));
     lock(&checks).conditions = Conditions::new(scenario.servers, scenario.primary());
     let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
@@ -225,6 +226,9 @@ impl World {
         }
         if self.scenario.has("doctor") {
             return self.diagnose();
+        }
+        if self.scenario.has("drills") {
+            return Some(());
         }
         self.wait(LAST_STEP)?;
         self.recover()?;

@@ -10,6 +10,7 @@ const MAX_HOSTS: usize = 18;
 const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
+pub(crate) const DRILL_COUNT: usize = 24;
 
 macro_rules! steps {
     ($($kind:ident $word:literal $hosts:literal $range:expr, $about:literal;)+) => {
@@ -99,6 +100,7 @@ steps! {
     KillLeader "kill-leader" 0 Some(0..=1), "restart (0) or isolate (1) the Raft leader";
     ConsulDown "consul-down" 0 None, "Consul has no leader";
     ConsulSlow "consul-slow" 0 Some(1..=100), "PERCENT: of Consul's writes take seconds";
+    Drill "drill" 1 Some(0..=DRILL_COUNT as i64 - 1), "HOST N: the Nth drill";
 }
 
 impl Kind {
@@ -133,7 +135,7 @@ impl Step {
 }
 
 /// What a cluster has. docs/simulator.md describes each.
-pub(crate) const FEATURES: [&str; 13] = [
+pub(crate) const FEATURES: [&str; 14] = [
     "acl",
     "tls",
     "mesh",
@@ -147,6 +149,7 @@ pub(crate) const FEATURES: [&str; 13] = [
     "consul",
     "packed",
     "operator",
+    "drills",
 ];
 
 /// A cluster, and what happens to it.
@@ -217,6 +220,10 @@ impl Scenario {
         let (word, hosts, range) = kind.form();
         if kind.is_procedure() && !self.has("operator") {
             return Err(format!("the feature `operator` for `{word}`"));
+        }
+        if kind == Kind::Drill && !(self.has("drills") && self.clients > 0 && !self.has("operator"))
+        {
+            return Err("the feature `drills`, a client and no `operator` for `drill`".into());
         }
         let mut step = Step::new(at_ms, kind, 0, 0);
         for host in [&mut step.host, &mut step.peer].into_iter().take(hosts) {

@@ -119,6 +119,9 @@ impl User {
     /// Starts all programs of this host.
     pub(crate) async fn work(self) {
         let (host, scenario) = (self.host(), &self.scenario);
+        if scenario.has("drills") {
+            return self.start("watch", async |user, _| user.watch().await);
+        }
         self.start("look", async |user, random| user.look(random).await);
         self.start("watch", async |user, _| user.watch().await);
         self.start("heartbeat", async |user, _| user.heartbeat().await);

@@ -12,7 +12,7 @@ use std::{
 
 use sim_agent::{
     CONSUL_GOALS, FIRST_CONSUL_SEED, INVARIANTS, OPERATOR_INVARIANTS, Outcome, SCENARIOS, STEPS,
-    Scenario, generate, generate_diagnosis, generate_recovery, known_failures,
+    Scenario, generate, generate_diagnosis, generate_drills, generate_recovery, known_failures,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
@@ -43,11 +43,12 @@ pub(super) fn sweep(
     range: &SeedFlags,
     keep: &Path,
     is_dense: bool,
-    doctor: Option<&str>,
+    mode: Option<&str>,
     only: Option<&str>,
     is_strict: bool,
 ) -> Result<bool, Error> {
-    let generate = |seed| match doctor {
+    let generate = |seed| match mode {
+        Some("drills") => generate_drills(seed),
         Some("recovered") => generate_recovery(seed),
         Some(mode) => generate_diagnosis(seed, mode == "faults"),
         None => generate(seed, is_dense),
@@ -96,13 +97,14 @@ pub(super) fn sweep(
     }
     print_known(&all);
     let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
-    let goals = STEPS.iter().map(|(word, _)| *word).chain(INVARIANTS);
+    let goals =
+        STEPS.iter().map(|(word, _)| *word).filter(|word| *word != "drill").chain(INVARIANTS);
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
     let goals = goals.chain(OPERATOR_INVARIANTS.into_iter().filter(|_| first >= FIRST_CONSUL_SEED));
     let missed: Vec<_> = goals.filter(|goal| !reached.contains(goal)).collect();
     let is_incomplete =
-        doctor.or(only).is_none() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();
+        mode.or(only).is_none() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();
     if is_incomplete {
         println!("never reached: {}", missed.join(", "));
     }

@@ -67,6 +67,35 @@ pub(super) fn store(range: &SeedFlags) -> Result<bool, Error> {
     Ok(report.failed.is_empty())
 }
 
+/// Runs drills with many seeds. Returns true if nothing failed.
+pub(super) fn drill(subject: sim::drill::Subject, range: &SeedFlags, is_strict: bool) -> Result<bool, Error> {
+    let SeedFlags { seeds, first, jobs, max_failures } = *range;
+    silence_panics();
+    let (progress, began) = (bar(seeds), stopwatch());
+let run = |seed| subject.run(seed).or_else(|violation| {
+let known = sim::drill::known_fault(&violation).filter(|_| !is_strict);
+known.inspect(|fault| println!("known, in seed {seed}: {}: {fault}", violation.rule));
+known.map(|_| Default::default()).ok_or(violation)
+});
+    let report = sim::store::sweep_with(run, (first, seeds), threads(jobs), max_failures, || {
+        progress.inc(1)
+    });
+    progress.finish_and_clear();
+    println!(
+        "{} seeds from {first}: {} failed in {:.1} s, hash {:016x}",
+        report.runs,
+        report.failed.len(),
+        began.elapsed().as_secs_f64(),
+        report.hash
+    );
+    let name = format!("{subject:?}").to_lowercase();
+    for (seed, violation) in &report.failed {
+        println!("seed {seed}: {}: {}", violation.rule, violation.what);
+        println!("  repeat: {REPEAT} drill {name} --first {seed} --seeds 1");
+    }
+    Ok(report.failed.is_empty())
+}
+
 /// Prints every event of a run of the replicated store.
 pub(super) fn store_events(seed: u64) -> Result<bool, Error> {
     let result = sim::store::run(seed, &mut |at, event| {

@@ -84,6 +84,17 @@ enum Command {
         #[arg(long)]
         events: bool,
     },
+    /// Let a healthy cluster meet one fault at a time, and check outcomes, times and costs.
+    Drill {
+        /// What is drilled. For whole agents, use `sim agent --drills`.
+        #[arg(value_enum)]
+        subject: sim::drill::Subject,
+/// Count the failures in tests/known-failures.txt, too.
+#[arg(long)]
+strict: bool,
+        #[command(flatten)]
+        range: SeedFlags,
+    },
     /// Generate clusters of whole agents with faults, and check what their users see.
     #[cfg(feature = "turmoil")]
     Agent {
@@ -99,6 +110,9 @@ enum Command {
         #[arg(long, value_parser = ["faults", "healthy", "recovered"])]
         #[arg(conflicts_with = "dense")]
         doctor: Option<String>,
+        /// Run drills: one situation of the manual at a time, without other clients.
+        #[arg(long, conflicts_with_all = ["dense", "doctor"])]
+        drills: bool,
         /// Skip the seeds whose cluster lacks this feature, such as invite.
         #[arg(long, value_name = "FEATURE")]
         only: Option<String>,
@@ -258,8 +272,9 @@ fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
     };
     Some(match command {
         Command::Agent { words: true, .. } => agent::words(),
-        Command::Agent { range, keep, dense, doctor, only, strict, .. } => {
-            agent::sweep(range, keep, *dense, doctor.as_deref(), only.as_deref(), *strict)
+        Command::Agent { range, keep, dense, doctor, drills, only, strict, .. } => {
+            let mode = doctor.as_deref().or(drills.then_some("drills"));
+            agent::sweep(range, keep, *dense, mode, only.as_deref(), *strict)
         }
         Command::Run { files, trace, events, layer, run_flags }
             if matches!(layer, Layer::Turmoil) || files.iter().any(|f| agent::is_scenario(f)) =>
@@ -294,6 +309,7 @@ fn for_others(command: Command) -> Result<bool, Error> {
         Command::Sweep { aim, range, keep, program_flags } => {
             find::sweep(aim, &range, keep.as_deref(), &program_flags)
         }
+        Command::Drill { subject, strict, range } => find::drill(subject, &range, strict),
         Command::Store { range, events: true } => find::store_events(range.first),
         Command::Store { range, events: false } => find::store(&range),
         Command::Shrink { file, seed, aim, keep, budget, program_flags } => {

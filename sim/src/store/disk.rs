@@ -61,15 +61,20 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
 
 /// The blocks of a file.
 #[derive(Clone, Debug, Default)]
-struct File(Arc<Mutex<Content>>);
+pub(crate) struct File(Arc<Mutex<Content>>);
 
 impl File {
     fn with<T>(&self, f: impl FnOnce(&mut Content) -> T) -> T {
         f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Everything fails after this number of changes. `None`: the disk works.
+    pub(crate) fn fail_after(&self, changes: Option<u32>) {
+        self.with(|c| c.power = changes);
+    }
+
     /// The host loses power: each sector that was not synced is kept or lost.
-    fn lose_power(&self, draws: &mut Draws) {
+    pub(crate) fn lose_power(&self, draws: &mut Draws) {
         self.with(|c| {
             for change in std::mem::take(&mut c.unsynced) {
                 match change {
@@ -244,7 +249,7 @@ impl SimDisk {
             }
             Kind::File(file, disk) => {
                 let after = u32::try_from(draws.below(24)).unwrap_or(0);
-                file.with(|c| c.power = Some(after));
+                file.fail_after(Some(after));
                 if let Some(mut disk) = disk.take() {
                     // It fails when the power goes.
                     if writes.is_empty() || disk.write(writes).is_ok() {
@@ -254,7 +259,7 @@ impl SimDisk {
                 if loses_power {
                     file.lose_power(draws);
                 } else {
-                    file.with(|c| c.power = None);
+                    file.fail_after(None);
                 }
             }
         }

@@ -7,7 +7,7 @@ mod agents;
 mod check;
 mod client;
 mod clocks;
-mod disk;
+pub(crate) mod disk;
 mod driver;
 mod faults;
 mod host;
@@ -142,11 +142,22 @@ pub fn sweep(
     max_failures: usize,
     progress: impl Fn() + Sync,
 ) -> SweepReport {
+    sweep_with(|seed| run(seed, &mut |_, _| {}), (first, seeds), jobs, max_failures, progress)
+}
+
+/// The same for another kind of run.
+pub fn sweep_with(
+    run: impl Fn(u64) -> Result<Report, Violation> + Sync + std::panic::RefUnwindSafe,
+    (first, seeds): (u64, u64),
+    jobs: usize,
+    max_failures: usize,
+    progress: impl Fn() + Sync,
+) -> SweepReport {
     let failed = std::sync::atomic::AtomicUsize::new(0);
     let work = |n| {
         let seed = first.wrapping_add(n);
         // A panic is a failure like any other.
-        let result = std::panic::catch_unwind(|| run(seed, &mut |_, _| {}));
+        let result = std::panic::catch_unwind(|| run(seed));
         progress();
         let panic = |e: Box<dyn std::any::Any + Send>| {
             let text = e.downcast_ref::<String>().cloned();

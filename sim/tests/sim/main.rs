@@ -12,6 +12,7 @@ mod clusters;
 mod command_line;
 mod datacenters;
 mod detection;
+mod drills;
 mod encryption;
 mod limits;
 mod reproduce;

@@ -33,7 +33,7 @@ const LIMITS: [(&str, [u64; 2]); 4] = [
 
 impl World {
     /// What a host has used so far, in the order of [`LIMITS`].
-    fn usage(&self, host: usize) -> [u64; 4] {
+    pub(super) fn usage(&self, host: usize) -> [u64; 4] {
         let Traffic { datagrams, segments, connections } = lock(&self.network).links[host].traffic;
         [datagrams, segments, connections, lock(&self.machines[host].disk).syncs]
     }
@@ -75,7 +75,11 @@ impl World {
     }
 
     /// The registrations in the history of an agent.
-    fn history(&mut self, host: usize, since: u64) -> Option<Result<BTreeSet<String>, String>> {
+    pub(super) fn history(
+        &mut self,
+        host: usize,
+        since: u64,
+    ) -> Option<Result<BTreeSet<String>, String>> {
         let all = self.read(host, format!("/v1/quorate/history?service=app&since={since}"))?;
         let line = |change: &Value| format!("{} {}", change["Time"], change["Text"]);
         let is_registration = |change: &&Value| change["Kind"] == "service";

@@ -51,7 +51,7 @@ const WEB_CHECK_TIME: Duration = Duration::from_millis(2500);
 
 impl World {
     /// Sends a signal to an agent that runs. After SIGTERM, it starts again this much later.
-    fn signal(&mut self, host: usize, signal: Signal, seconds: u64) {
+    pub(super) fn signal(&mut self, host: usize, signal: Signal, seconds: u64) {
         let at = self.now() + Duration::from_secs(seconds);
         let program = &mut self.programs[host];
         if let Some(process) = &*program.process.borrow() {
@@ -110,6 +110,7 @@ impl World {
         let Step { kind, host, number, .. } = step;
         let (user, has_acls) = (self.users[host].clone(), self.scenario.has("acl"));
         match kind {
+            Kind::Drill => self.drill(number as usize, host)?,
             Kind::Toggle => self.toggle(host),
             Kind::Register => self.operate(|_| async move { user.register(number).await }),
             Kind::Leave => self.leave(host, Duration::from_secs(number as u64)),

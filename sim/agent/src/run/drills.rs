@@ -1,0 +1,81 @@
+//! Drills: a healthy cluster without other clients meets one situation of the manual at a time.
+//! So its outcome, its time, its cost and its log lines can be checked closely.
+
+/// Ends the drill unless the condition holds.
+macro_rules! ensure {
+    ($holds:expr, $($why:tt)+) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err(format!($($why)+));
+        }
+    };
+}
+
+/// Ends the drill unless two values are equal.
+macro_rules! ensure_eq {
+    ($got:expr, $due:expr, $($what:tt)+) => {{
+        let (got, due) = (&$got, &$due);
+        ensure!(got == due, "{}: {got:?} instead of {due:?}", format_args!($($what)+));
+    }};
+}
+
+mod access;
+mod datacenters;
+mod docker;
+mod files;
+mod health;
+mod members;
+mod servers;
+mod tools;
+
+use super::{STARTUP, World};
+use crate::{lock, scenario::DRILL_COUNT};
+
+/// The error says what was seen.
+type Checked<T = ()> = Result<T, String>;
+/// The name of an invariant, and the drill that checks it at a host.
+type Drill = (&'static str, fn(&mut World, usize) -> Checked);
+
+/// The step `drill` names one by its place. `generate::drills` knows what each one needs.
+const DRILLS: [Drill; DRILL_COUNT] = [
+    ("check-pace", health::probe),
+    ("check-expiry", health::lapse),
+    ("containers", docker::follow),
+    ("corrupt-file", files::corrupt_copies),
+    ("corrupt-file", files::corrupt_state),
+    ("saved-services", files::save_services),
+    ("saved-services", files::downgrade),
+    ("write-retry", files::fill_disk),
+    ("idle", members::idle),
+    ("grace", members::stop_briefly),
+    ("join-pace", members::join),
+    ("history", members::miss_history),
+    ("snapshot-schedule", servers::schedule),
+    ("large-store", servers::grow),
+    ("error-names-cause", servers::explain),
+    ("leader-restart", servers::restart_leader),
+    ("grace", members::cut_off),
+    ("registration-acl", access::register),
+    ("agent-tokens", access::set_tokens),
+    ("wan-failover", datacenters::fail_over),
+    ("wan-copy", datacenters::replicate),
+    ("agent-certificate", files::renew),
+    ("missed-key", members::miss_rotation),
+    ("renewal-time", servers::renew_session),
+];
+
+impl World {
+    /// Runs a drill, and waits until the cluster is healthy again.
+    pub(super) fn drill(&mut self, number: usize, host: usize) -> Option<()> {
+        let (invariant, drill) = DRILLS[number];
+        lock(&self.checks).logs = Some(Vec::new());
+        let result = drill(self, host % self.scenario.primary());
+        let has_passed = result.is_ok();
+        lock(&self.checks).check(invariant, has_passed, || result.err().unwrap_or_default());
+        // After a known failure, nobody knows what the drill has left behind.
+        has_passed.then_some(())?;
+        self.heal();
+        (0..self.machines.len()).for_each(|host| self.start(host));
+        self.converge(STARTUP)
+    }
+}

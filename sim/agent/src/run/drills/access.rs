@@ -1,0 +1,178 @@
+//! The permissions for a registration, and the tokens of an agent.
+
+use serde_json::{Value, json};
+
+use super::{Checked, World};
+use crate::lock;
+
+const DENY_ALL: &str = r#"service_prefix "" { policy = "deny" }
+node_prefix "" { policy = "deny" }
+agent_prefix "" { policy = "deny" }
+"#;
+
+/// Returns the accessor and the secret of a token that may do nothing else.
+pub(super) fn create_token(w: &mut World, host: usize, rules: &str) -> Checked<[String; 2]> {
+    let name = format!("drill-{}", w.ms());
+    w.put(host, "acl/policy", json!({"Name": name, "Rules": format!("{DENY_ALL}{rules}")}))?;
+    let token = w.put(host, "acl/token", json!({"Policies": [{"Name": name}]}))?;
+    Ok(["AccessorID", "SecretID"].map(|field| token[field].as_str().unwrap_or_default().into()))
+}
+
+/// What a registration of the service `mine` needs besides `service:write` on that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    Nothing,
+    ReadOther,
+    WriteOther,
+    ReadNode,
+    WriteNode,
+}
+
+/// The rows of the table in docs/access.md, each also with a harmless neighbor.
+fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
+    let check = |id: &str| json!({"Check": {"CheckID": id, "TTL": "1h"}});
+    let sidecar = |proxy| json!({"Port": 6100, "Connect": {"SidecarService": {"Proxy": proxy}}});
+    let upstream =
+        |port| sidecar(json!({"Upstreams": [{"DestinationName": "x", "LocalBindPort": port}]}));
+    let proxy = |name, id| {
+        let proxy = json!({"DestinationServiceName": name, "DestinationServiceID": id});
+        json!({"Kind": "connect-proxy", "Port": 6101, "Proxy": proxy, "Check": {"AliasService": id}})
+    };
+    vec![
+        (json!({"Port": 6100, "Tags": ["free"]}), Need::Nothing),
+        (json!({"Tags": ["other"]}), Need::WriteOther),
+        (json!({"Name": format!("{node}.node")}), Need::WriteNode),
+        (json!({"ID": "other-1"}), Need::WriteOther),
+        (proxy("other", "later"), Need::WriteOther),
+        (proxy("mine", "other-1"), Need::WriteOther),
+        (proxy("mine", "later"), Need::Nothing),
+        (check("free"), Need::Nothing),
+        (check("service:other-1"), Need::WriteOther),
+        (check("_service_maintenance:other-1"), Need::WriteOther),
+        (check("_node_maintenance"), Need::WriteNode),
+        (json!({"Check": {"AliasService": "other-1"}}), Need::ReadOther),
+        (json!({"Check": {"AliasService": "other-1", "AliasNode": node}}), Need::ReadOther),
+        (json!({"Check": {"AliasNode": node}}), Need::ReadNode),
+        (json!({"Check": {"AliasService": "mine", "AliasNode": neighbor}}), Need::ReadNode),
+        (json!({"Connect": {"User": "1001"}}), Need::WriteOther),
+        (json!({"Connect": {"User": "1002"}}), Need::Nothing),
+        (json!({"Connect": {"Unit": "other.service"}}), Need::WriteOther),
+        (json!({"Connect": {"Unit": "free"}}), Need::Nothing),
+        (json!({"Port": 6000}), Need::WriteOther),
+        (json!({"Port": 6000, "ID": "_nomad-task-1"}), Need::WriteOther),
+        (json!({"Port": 6002}), Need::WriteOther),
+        (json!({"Port": 6000, "Address": "192.0.2.9"}), Need::Nothing),
+        (json!({"Port": 6001}), Need::WriteOther),
+        (json!({"Port": 6100, "Address": "240.0.0.9"}), Need::WriteNode),
+        (sidecar(json!({"LocalServicePort": 6000})), Need::WriteOther),
+        (sidecar(json!({"LocalServicePort": 6001})), Need::WriteOther),
+        (upstream(6000), Need::WriteOther),
+        (upstream(6001), Need::Nothing),
+    ]
+}
+
+fn register_others(w: &mut World, host: usize) -> Checked {
+    let proxy = json!({"Upstreams": [{"DestinationName": "x", "LocalBindPort": 6001}]});
+    let (connect, check) =
+        (json!({"User": "1001", "SidecarService": {"Proxy": proxy}}), json!({"TTL": "1h"}));
+    let all = [
+        json!({"ID": "other-1", "Name": "other", "Port": 6000, "Connect": connect, "Check": check}),
+        json!({"ID": "_nomad-task-2", "Name": "other.mine", "Port": 6002}),
+    ];
+    all.into_iter().try_for_each(|one| w.put(host, "agent/service/register", one).map(drop))
+}
+
+/// A token needs a permission for all that a registration names, and for nothing else.
+pub(super) fn register(w: &mut World, host: usize) -> Checked {
+    if !w.scenario.has("acl") || w.scenario.has("mesh") {
+        return Ok(());
+    }
+    let [node, neighbor] = [host, w.neighbor(host)].map(|n| w.machines[n].name.clone());
+    let levels = ["deny", "read", "write"];
+    for (others, nodes) in [(0, 0), (w.random.pick(&[0, 1, 2]), w.random.pick(&[0, 1, 2]))] {
+        let rule = |kind, name, level: usize| {
+            format!("{kind}_prefix {name:?} {{ policy = {:?} }}\n", levels[level])
+        };
+        let rules = rule("service", "mine", 2) + &rule("service", "n", 2);
+        let rules = rules + &rule("service", "other", others) + &rule("node", "n", nodes);
+        let [_, secret] = create_token(w, host, &rules)?;
+        register_others(w, host)?;
+        let read = w.send((host, &secret), "GET /v1/agent/service/other-1", "")?;
+        ensure_eq!(read.status == 200, others >= 1, "it reads another service");
+        for (mut body, need) in registrations(&node, &neighbor) {
+            let is_allowed = match need {
+                Need::Nothing => true,
+                Need::ReadOther => others >= 1,
+                Need::WriteOther => others == 2,
+                Need::ReadNode => nodes >= 1,
+                Need::WriteNode => nodes == 2,
+            };
+            for (field, default) in [("Name", "mine"), ("ID", "own-1")] {
+                body[field] = body.get(field).cloned().unwrap_or(json!(default));
+            }
+            let got =
+                w.send((host, &secret), "PUT /v1/agent/service/register", body.to_string())?;
+            ensure!((got.status != 403) == is_allowed, "{body} with {rules:?}: {}", got.text());
+            if got.status == 200 {
+                w.deregister(host, body["ID"].as_str().unwrap_or_default())?;
+            }
+            if is_allowed && need == Need::WriteOther {
+                register_others(w, host)?;
+            }
+        }
+        let alias = json!({"ID": "alias", "Name": "alias", "AliasService": "other-1"}).to_string();
+        let added = w.send((host, &secret), "PUT /v1/agent/check/register", alias)?.status == 200;
+        ensure_eq!(added, nodes == 2 && others >= 1, "it adds an alias to the node");
+        if added {
+            w.put(host, "agent/check/deregister/alias", Value::Null)?;
+        }
+    }
+    w.deregister(host, "other-1").and_then(|()| w.deregister(host, "_nomad-task-2"))
+}
+
+/// Tokens that are set over HTTP apply at once and are saved. The recovery token needs no server.
+pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
+    let host = w.scenario.primary() - 1;
+    if !w.scenario.has("acl") || w.scenario.has("invite") {
+        return Ok(());
+    }
+    let acl = json!({"enable_token_persistence": true, "tokens": {"agent_recovery": "rescue"}});
+    w.reconfigure(host, json!({"acl": acl}))?;
+    w.serves(host)?;
+    let rules = "service \"solo\" { policy = \"read\" }\nnode_prefix \"n\" { policy = \"read\" }";
+    let ([_, secret], chosen) = (create_token(w, host, rules)?, format!("chosen-{}", w.ms()));
+    w.put(host, "acl/create", json!({"ID": chosen, "Type": "management"}))?;
+    let query = json!({"Name": chosen, "Token": secret, "Service": {"Service": "web"}});
+    w.request(0, "POST /v1/query", &query)?;
+    let found = w.get(host, &format!("query/{chosen}/execute"))?;
+    ensure_eq!(found["Nodes"], json!([]), "what the token of a query may not read");
+    let is_full = w.random.percent(50);
+    lock(&w.machines[host].disk).is_full = is_full;
+    let result = w.put(host, "agent/token/default", json!({"Token": secret}));
+    ensure_eq!(result.is_err(), is_full, "it reports that a token is not saved");
+    w.heal();
+    let applies = |w: &mut World, tokens: &[(&str, u16)]| {
+        w.resolves(host, "web.service", &[])?;
+        w.resolves(host, "solo.service", &[1])?;
+        for (token, status) in tokens {
+            ensure_eq!(
+                w.send((host, token), "GET /v1/agent/self", "")?.status,
+                *status,
+                "{token:?}"
+            );
+        }
+        Ok(())
+    };
+    let tokens = [("", 403), ("wrong", 403), ("rescue", 200), (&*chosen, 200)];
+    applies(w, &tokens)?;
+    w.pass(if is_full { 12_000 } else { 3000 })?;
+    (0..w.scenario.servers).for_each(|server| w.kill(server));
+    let pause = w.random.pick(&[3000, 31_000]);
+    w.pass(pause)?;
+    applies(w, &tokens)?;
+    w.power_off(host);
+    w.bring_up(host)?;
+    applies(w, &tokens[..3])?;
+    w.set_data_file(host, "acl-tokens.json", None);
+    w.reconfigure(host, json!({}))
+}

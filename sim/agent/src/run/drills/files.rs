@@ -1,0 +1,222 @@
+//! The data directory, as docs/operating.md describes it.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{Checked, World, tools::data_path};
+use crate::{cluster::MANAGEMENT, lock};
+
+fn damage(w: &mut World, host: usize, name: &str) {
+    lock(&w.machines[host].disk).damage(&data_path(name), w.random.percent(30));
+}
+
+/// The log names a corrupt copy, and the agent replaces it.
+pub(super) fn corrupt_copies(w: &mut World, host: usize) -> Checked {
+    let mut names = vec!["access.json", "catalog", "cluster", "service-certificates"];
+    names.extend(w.scenario.has("tls").then_some("certificates.pem"));
+    w.pass(6000)?;
+    w.terminate(host)?;
+    let (name, state) = (w.random.pick(&names), w.random.pick(&["state.0", "state.1"]));
+    [name, state, "history"].into_iter().for_each(|name| damage(w, host, name));
+    for is_damaged in [true, false] {
+        w.forget_logs();
+        w.bring_up(host)?;
+        w.within(20_000, |w| w.get(host, "agent/connect/ca/leaf/web").map(drop))?;
+        w.pass(3000)?;
+        for name in [name, state] {
+            let lines = w.logged(host, &data_path(name).to_string_lossy());
+            ensure!(lines <= 3 && (lines > 0) == is_damaged, "{lines} log lines name {name}");
+        }
+        ensure_eq!(w.logged(host, "damaged") > 0, is_damaged, "the log speaks of damage");
+        w.terminate(host)?;
+        w.data_file(host, name)?;
+    }
+    ensure!(name != "catalog" || w.data_file(host, "catalog.unreadable").is_ok(), "it is not kept");
+    Ok(())
+}
+
+/// An agent does not start with these files, and says why.
+pub(super) fn corrupt_state(w: &mut World, host: usize) -> Checked {
+    let id = w.get(host, "agent/self")?["Config"]["NodeID"].clone();
+    w.terminate(host)?;
+    let mut cases = vec![
+        (&["node-id"][..], "nonsense"),
+        (&["node-id"], "00000000-0000-4000-8000-000000000099"),
+        (&["state.0", "state.1"], "nonsense"),
+        (&["serf/local.keyring"], "[]"),
+    ];
+    cases.extend((host < w.scenario.servers).then_some((&["store.redb"][..], "nonsense")));
+    for (names, content) in cases {
+        let intact: Vec<_> = names.iter().map(|n| w.data_file(host, n)).collect::<Checked<_>>()?;
+        names.iter().for_each(|name| w.set_data_file(host, name, Some(content.into())));
+        w.start(host);
+        let output = w.exits(host, 5000)?;
+        ensure!(output.contains(names[0]), "{} is not named: {output}", names[0]);
+        names.iter().zip(intact).for_each(|(name, old)| w.set_data_file(host, name, Some(old)));
+    }
+    let checksum = "serf/local.keyring.checksum";
+    w.set_data_file(host, "node-id", None);
+    damage(w, host, checksum);
+    w.bring_up(host)?;
+    ensure_eq!(w.get(host, "agent/self")?["Config"]["NodeID"], id, "the node ID");
+    ensure_eq!(w.logged(host, "local.keyring is damaged"), 1, "warnings about the keyring");
+    w.data_file(host, "node-id")?;
+    w.terminate(host)?;
+    w.set_data_file(host, checksum, None);
+    w.bring_up(host)
+}
+
+fn register(w: &mut World, host: usize, port: u16) -> Checked {
+    let check = json!({"TTL": "1h", "Status": "passing", "Notes": "note"});
+    let (id, meta) = (format!("kept-{port}"), json!({"text": "x".repeat(400)}));
+    let service = json!({"ID": id, "Name": "kept", "Port": port, "Meta": meta, "Check": check});
+    w.put(host, "agent/service/register", service).map(drop)
+}
+
+fn services_file(w: &World, host: usize) -> Checked<Value> {
+    serde_json::from_slice(&w.data_file(host, "services.json")?).map_err(|e| e.to_string())
+}
+
+fn services_and_checks(w: &mut World, host: usize) -> Checked<[Value; 2]> {
+    Ok([w.get(host, "agent/services")?, w.get(host, "agent/checks?filter=ServiceName==kept")?])
+}
+
+/// A registration costs about one sync. It, its status and overridden tags survive a restart.
+pub(super) fn save_services(w: &mut World, host: usize) -> Checked {
+    let tagged = json!({"name": "tagged", "port": 5, "tags": ["old"], "enable_tag_override": true});
+    w.reconfigure(host, json!({"services": [tagged]}))?;
+    w.pass(3000)?;
+    let (count, syncs, began) = (w.random.pick(&[15, 40]), w.syncs(host), w.ms());
+    (1..=count).try_for_each(|port| register(w, host, port))?;
+    let (syncs, time) = (w.syncs(host) - syncs, w.ms() - began);
+    let is_cheap = syncs <= u64::from(count) + 12 + time / 300 && time < 200 * u64::from(count);
+    ensure!(is_cheap, "{count} registrations take {syncs} syncs and {time} ms");
+    let service = json!({"ID": "tagged", "Service": "tagged", "Tags": ["new"]});
+    let body = json!({"Node": w.machines[host].name, "SkipNodeUpdate": true, "Service": service});
+    w.put(host, "catalog/register", body)?;
+    w.put(host, "agent/check/warn/service:kept-2?note=slow", Value::Null)?;
+    w.within(2000, |w| w.resolves(host, "new.tagged.service", &[5]))?;
+    w.deregister(host, "kept-1")?;
+    let before = services_and_checks(w, host)?;
+    let how = w.random.between(0, 2);
+    match how {
+        0 => w.terminate(host)?,
+        1 => w.pass(6000)?,
+        _ => {}
+    }
+    w.power_off(host);
+    if how < 2 {
+        w.set_data_file(host, "services.journal", None);
+    }
+    w.bring_up(host)?;
+    ensure!(services_and_checks(w, host)? == before, "a restart ({how}) changes its services");
+    ensure_eq!(w.logged(host, "lost: cannot read"), 0, "errors about the journal");
+    w.terminate(host)?;
+    let mut file = w.data_file(host, "services.json")?;
+    let at = file.windows(4).position(|part| part == b"xxxx").ok_or("no metadata")?;
+    file[at] = b'y';
+    w.set_data_file(host, "services.json", Some(file));
+    w.set_settings(host, &json!({}));
+    w.bring_up(host)?;
+    w.data_file(host, "services.json.unreadable")?;
+    w.resolves(host, "kept.service", &[])
+}
+
+/// After a downgrade, the agent restores what the older version has dropped, but keeps its changes.
+pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
+    (1..=3).try_for_each(|port| register(w, host, port))?;
+    w.put(host, "agent/check/warn/service:kept-1", Value::Null)?;
+    w.pass(3000)?;
+    (4..=5).try_for_each(|port| register(w, host, port))?;
+    let before = services_and_checks(w, host)?;
+    w.kill(host);
+    let mut file = services_file(w, host)?;
+    let drop_field = |of: &mut Value, name: &str| drop(of.as_object_mut().map(|o| o.remove(name)));
+    ["journal", "checksum"].into_iter().for_each(|name| drop_field(&mut file, name));
+    drop_field(&mut file["services"]["kept-1"], "meta");
+    drop_field(&mut file["services"], "kept-2");
+    (file["services"]["kept-3"]["port"], file["results"]) = (json!(33), json!({}));
+    w.set_data_file(host, "services.json", Some(file.to_string().into()));
+    w.bring_up(host)?;
+    w.resolves(host, "kept.service", &[1, 4, 5, 33])?;
+    let after = services_and_checks(w, host)?;
+    for (part, id) in [(0, "kept-1"), (1, "service:kept-1"), (1, "service:kept-5")] {
+        ensure_eq!(after[part][id], before[part][id], "{id}");
+    }
+    [1, 3, 4, 5].iter().try_for_each(|port| w.deregister(host, &format!("kept-{port}")))
+}
+
+/// An agent starts on a full disk. It retries its writes seldom, and until they succeed.
+pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
+    let (host, name) = (w.scenario.primary() - 1, format!("full-{}", w.ms()));
+    w.pass(2000)?;
+    w.terminate(host)?;
+    lock(&w.machines[host].disk).is_full = true;
+    w.bring_up(host)?;
+    w.serves(host)?;
+    let service = json!({"Name": name, "Port": 1}).to_string();
+    let refused = w.send((host, MANAGEMENT), "PUT /v1/agent/service/register", service)?;
+    ensure_eq!(refused.status, 500, "a registration that is not saved");
+    let service = json!({"Service": name, "Port": 2});
+    w.put(
+        host,
+        "catalog/register",
+        json!({"Node": name, "Address": "192.0.2.1", "Service": service}),
+    )?;
+    w.put(host, "config", json!({"Kind": "service-defaults", "Name": name}))?;
+    w.pass(12_000)?;
+    let lines = w.logged(host, "[WARN]") + w.logged(host, "[ERROR]");
+    ensure!((3..25).contains(&lines), "{lines} log lines about a full disk");
+    ensure_eq!(w.logged(host, "[ERROR] data directory"), 1, "errors about the state files");
+    let files = w.data_files(host, "");
+    ensure!(!files.iter().any(|name| name.ends_with(".tmp")), "remains take space: {files:?}");
+    let before = w.resolve(host, &format!("{name}.service"))?;
+    w.heal();
+    w.pass(13_000)?;
+    w.power_off(host);
+    for file in ["access.json", "history"] {
+        let has_it = String::from_utf8_lossy(&w.data_file(host, file)?).contains(&name);
+        ensure!(has_it, "{file} is not written again");
+    }
+    w.set_isolated(host, true);
+    w.bring_up(host)?;
+    w.resolves(host, &format!("{name}.service"), &before)
+}
+
+/// An agent keeps its certificate until it is due, lacks a name, or is damaged.
+pub(super) fn renew(w: &mut World, host: usize) -> Checked {
+    const FILE: &str = "certificates.pem";
+    if !w.scenario.has("tls") {
+        return Ok(());
+    }
+    let renews = |w: &mut World, why: &str, cause: &dyn Fn(&mut World) -> Checked| {
+        w.pass(3000)?;
+        let old = w.data_file(host, FILE)?;
+        cause(w)?;
+        w.within(15_000, |w| {
+            let new = w.data_file(host, FILE)?;
+            ensure!(new.get(..200) != old.get(..200), "no new certificate {why}");
+            Ok(())
+        })
+    };
+    w.pass(12_000)?;
+    let old = w.data_file(host, FILE)?;
+    w.reconfigure(host, json!({}))?;
+    w.pass(5000)?;
+    ensure!(w.data_file(host, FILE)? == old, "a restart replaces a good certificate");
+    let names = json!({"auto_encrypt": {"dns_san": [format!("name-{}.example", w.ms())]}});
+    renews(w, "for a new name", &|w| w.reconfigure(host, names.clone()))?;
+    renews(w, "after damage", &|w| {
+        lock(&w.machines[host].disk).damage(&data_path(FILE), false);
+        lock(&w.machines[host].disk).is_full = true;
+        w.pass(3000)?;
+        w.heal();
+        Ok(())
+    })?;
+    ensure_eq!(w.logged(host, "(getting new ones)"), 1, "warnings about the damage");
+    renews(w, "after a third of its lifetime", &|w| {
+        w.jump(Duration::from_secs(30 * 3600));
+        w.pass(15_000)
+    })
+}

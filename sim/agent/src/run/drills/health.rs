@@ -1,0 +1,98 @@
+//! When health checks run, and what their results do.
+
+use std::{cell::Cell, rc::Rc};
+
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+
+use super::{Checked, World, tools::response};
+
+const PORT: u16 = 8080;
+
+fn has_status(w: &mut World, host: usize, id: &str, status: &str, output: &str) -> Checked {
+    let check = &w.get(host, "agent/checks")?[id];
+    let has_output = check["Output"].as_str().is_some_and(|text| text.contains(output));
+    ensure!(check["Status"] == status && has_output, "not {status} with {output:?}: {check}");
+    Ok(())
+}
+
+/// An HTTP check runs at once and then once in each interval, and obeys its thresholds.
+pub(super) fn probe(w: &mut World, host: usize) -> Checked {
+    let target = Rc::new((Cell::new(500), Cell::new(0)));
+    let (shared, (code, requests)) = (Rc::clone(&target), &*target);
+    let _server = w.serve((host, PORT), async move |_, mut stream| {
+        shared.1.set(shared.1.get() + 1);
+        drop(stream.write_all(&response(shared.0.get(), "")).await);
+    })?;
+    let (passes, warns) = (w.random.between(1, 3), w.random.between(1, 2));
+    let fails = warns + w.random.between(0, 2);
+    let mut check = json!({
+        "HTTP": format!("http://127.0.0.1:{PORT}/"), "Interval": "1s", "SuccessBeforePassing": passes,
+        "FailuresBeforeWarning": warns, "FailuresBeforeCritical": fails,
+    });
+    w.put(host, "agent/service/register", json!({"Name": "probed", "Check": check}))?;
+    w.pass(100)?;
+    ensure!(requests.get() > 0, "a new check does not run at once");
+    w.pass(1000)?;
+    let await_request = |w: &mut World| {
+        let (before, began) = (requests.get(), w.ms());
+        while requests.get() == before {
+            ensure!(w.ms() < began + 1100, "a check misses its interval");
+            w.pass(10)?;
+        }
+        w.pass(100)
+    };
+    await_request(w)?;
+    let (mut status, began, before) = ("critical", w.ms(), requests.get());
+    for next in [200, 500, w.random.pick(&[200, 429]), 500] {
+        code.set(next);
+        for streak in 1..=w.random.between(1, 4) {
+            await_request(w)?;
+            status = match next {
+                200 if streak >= passes => "passing",
+                429 if streak >= passes => "warning",
+                500 if streak >= fails => "critical",
+                500 if streak >= warns && status != "critical" => "warning",
+                _ => status,
+            };
+            has_status(w, host, "service:probed", status, "")?;
+        }
+    }
+    ensure_eq!(requests.get() - before, (w.ms() - began + 500) / 1000, "the number of requests");
+    w.deregister(host, "probed")?;
+    // A service that registers as healthy has a random part of an interval to start listening.
+    (check["Status"], check["Interval"]) = (json!("passing"), json!("87600h"));
+    requests.set(0);
+    w.put(host, "agent/service/register", json!({"Name": "probed", "Check": check}))?;
+    w.pass(1500)?;
+    ensure_eq!(requests.get(), 0, "requests for a removed or a new healthy service");
+    w.deregister(host, "probed")
+}
+
+/// A TTL check says why it has failed, and so do its aliases. Its service goes after a minute.
+pub(super) fn lapse(w: &mut World, host: usize) -> Checked {
+    let (other, node) = (w.neighbor(host), w.machines[host].name.clone());
+    let check = json!({"TTL": "2s", "DeregisterCriticalServiceAfter": "5s"});
+    w.put(host, "agent/service/register", json!({"Name": "lapsing", "Check": check}))?;
+    let checks = json!([
+        {"CheckID": "of-service", "AliasNode": node, "AliasService": "lapsing"},
+        {"CheckID": "of-node", "AliasNode": node},
+    ]);
+    w.put(other, "agent/service/register", json!({"Name": "alias", "Checks": checks}))?;
+    w.pass(2500)?;
+    has_status(w, host, "service:lapsing", "critical", "TTL expired")?;
+    w.put(host, "agent/check/pass/service:lapsing?note=fine", Value::Null)?;
+    w.pass(1000)?;
+    has_status(w, other, "of-service", "passing", "")?;
+    w.pass(6000)?;
+    let output = &w.get(host, "agent/checks")?["service:lapsing"]["Output"];
+    ensure_eq!(*output, "TTL expired after 2s; last output: fine", "the output");
+    has_status(w, other, "of-service", "critical", "last output: fine")?;
+    has_status(w, other, "of-node", "passing", "")?;
+    w.pass(53_000)?;
+    has_status(w, host, "service:lapsing", "critical", "")?;
+    w.within(3000, |w| has_status(w, other, "of-service", "critical", "no service"))?;
+    w.kill(host);
+    w.within(3000, |w| has_status(w, other, "of-node", "critical", "has failed"))?;
+    w.deregister(other, "alias")
+}

@@ -1,0 +1,176 @@
+//! Snapshots, restarts and failures of servers.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{Checked, World, tools::data_path};
+use crate::{cluster::MANAGEMENT, lock, snapshots};
+
+const VALUE_BYTES: usize = 400_000;
+
+fn leader(w: &mut World) -> Checked<usize> {
+    Ok(w.leader().flatten().ok_or("nobody leads")?)
+}
+
+fn write_large(w: &mut World, host: usize, key: usize, byte: u8) -> Checked {
+    let line = format!("PUT /v1/kv/large/{key}");
+    ensure_eq!(
+        w.send((host, MANAGEMENT), &line, vec![byte; VALUE_BYTES])?.text(),
+        "true",
+        "{line}"
+    );
+    Ok(())
+}
+
+fn delete_large(w: &mut World, host: usize) -> Checked {
+    w.request(host, "DELETE /v1/kv/large/?recurse", &Value::Null).map(drop)
+}
+
+fn doctor_names_snapshots(w: &mut World, host: usize, is_due: bool) -> Checked {
+    let findings = w.get(host, "quorate/doctor")?.to_string();
+    ensure_eq!(findings.contains("has less than"), is_due, "doctor names a lack of space");
+    Ok(())
+}
+
+/// Snapshots keep their interval through restarts, and need three times the data plus 64 MiB.
+pub(super) fn schedule(w: &mut World, host: usize) -> Checked {
+    let host = host % w.scenario.servers;
+    let saved = |w: &World| w.logged(host, "snapshot saved");
+    let saves = |w: &mut World, time, count| {
+        w.within(time, |w| {
+            ensure_eq!(saved(w), count, "saved snapshots");
+            Ok(())
+        })
+    };
+    let settings = |interval| json!({"snapshots": {"interval": interval, "retain": 2}});
+    w.set_data_file(host, "snapshots", None);
+    w.reconfigure(host, settings("1h"))?;
+    saves(w, 8000, 1)?;
+    w.reconfigure(host, settings("1h"))?;
+    w.pass(5000)?;
+    saves(w, 0, 1)?;
+    let name = format!("snapshots/{}", w.data_files(host, "snapshots").concat());
+    lock(&w.machines[host].disk).damage(&data_path(&name), true);
+    let is_late = w.random.percent(50);
+    lock(&w.machines[host].disk).available = is_late.then_some(0);
+    w.reconfigure(host, settings("1h"))?;
+    w.pass(5000)?;
+    lock(&w.machines[host].disk).available = None;
+    saves(w, if is_late { 60_000 } else { 3000 }, 2)?;
+    w.reconfigure(host, settings("2s"))?;
+    saves(w, 6000, 3)?;
+    w.pass(5000)?;
+    saves(w, 0, 5)?;
+    let space = |w: &World, bytes: usize| {
+        lock(&w.machines[host].disk).available = Some((64 << 20) + bytes as u64);
+    };
+    space(w, 3 * VALUE_BYTES);
+    write_large(w, host, 0, 1)?;
+    w.pass(6000)?;
+    let (failures, files) = (w.logged(host, "snapshot failed"), w.data_files(host, "snapshots"));
+    ensure!((2..=5).contains(&failures) && files.len() == 2, "{failures} failures leave {files:?}");
+    doctor_names_snapshots(w, host, true)?;
+    space(w, 3 * VALUE_BYTES + 200_000);
+    saves(w, 2500, saved(w) + 1)?;
+    let files = w.data_files(host, "snapshots");
+    w.within(1000, |w| doctor_names_snapshots(w, host, false))?;
+    lock(&w.machines[host].disk).available = None;
+    delete_large(w, host)?;
+    w.power_off(host);
+    snapshots::saved(&w.machines[host])?;
+    ensure!(w.data_files(host, "snapshots").last() >= files.last(), "the newest one is lost");
+    w.set_settings(host, &json!({}));
+    Ok(())
+}
+
+/// The file of a server stays small under overwrites. Any agent streams a large snapshot.
+pub(super) fn grow(w: &mut World, host: usize) -> Checked {
+    let writes = if w.scenario.servers == 1 { 70 } else { 14 };
+    (0..writes).try_for_each(|n| write_large(w, 0, n % 2, n as u8))?;
+    let bytes = w.data_file(0, "store.redb")?.len();
+    ensure!(bytes < 24 << 20, "store.redb has {bytes} bytes for two keys");
+    let snapshot = w.send((host, MANAGEMENT), "GET /v1/snapshot", "")?.body;
+    delete_large(w, host)?;
+    for (length, is_accepted) in [(snapshot.len() - 9, false), (snapshot.len(), true)] {
+        let status =
+            w.send((host, MANAGEMENT), "PUT /v1/snapshot", snapshot.slice(..length))?.status;
+        ensure_eq!(status == 200, is_accepted, "a restore of {length} bytes succeeds");
+    }
+    w.outage(0);
+    w.serves(host)?;
+    let value = w.send((host, MANAGEMENT), "GET /v1/kv/large/1?raw", "")?.body;
+    ensure!(value == vec![writes as u8 - 1; VALUE_BYTES], "a large value has changed");
+    delete_large(w, host)
+}
+
+fn fails_with(w: &mut World, host: usize, texts: &[String], time: u64) -> Checked {
+    let began = w.ms();
+    let error = w.put(host, "kv/ready", Value::Null).err().unwrap_or_default();
+    let is_named = texts.iter().all(|text| error.contains(text));
+    ensure!(is_named && w.ms() - began <= time, "no {texts:?} within {time} ms: {error}");
+    Ok(())
+}
+
+/// A write that fails names the missing servers, or the port that is blocked.
+pub(super) fn explain(w: &mut World, _: usize) -> Checked {
+    let (host, servers) = (w.scenario.primary() - 1, w.scenario.servers);
+    if servers == 1 {
+        w.kill(host);
+        lock(&w.network).links[0].faults.blocked_port = Some(8300);
+        w.bring_up(host)?;
+        w.pass(2000)?;
+        let before = w.usage(host)[2];
+        fails_with(w, host, &["n1 leads".into(), "10.0.0.1:8300".into()], 15_000)?;
+        ensure!(w.usage(host)[2] - before <= 20, "{} connections", w.usage(host)[2] - before);
+    }
+    let dead = 0..=servers / 2;
+    dead.clone().for_each(|server| w.kill(server));
+    w.pass(6000)?;
+    fails_with(w, host, &Vec::from_iter(dead.map(|server| format!("n{}", server + 1))), 500)?;
+    ensure!(servers == 1 || w.logged(servers - 1, "leader lost") > 0, "no server logs it");
+    Ok(())
+}
+
+/// A renewal that gets no answer for 2 s is repeated on a new connection.
+pub(super) fn renew_session(w: &mut World, _: usize) -> Checked {
+    let host = w.scenario.primary() - 1;
+    let session = w.put(host, "session/create", json!({"TTL": "30s"}))?;
+    let id = session["ID"].as_str().unwrap_or_default();
+    lock(&w.network).forget_connections(host);
+    let began = w.ms();
+    w.put(host, &format!("session/renew/{id}"), Value::Null)?;
+    ensure!(w.ms() - began <= 2500, "a renewal takes {} ms", w.ms() - began);
+    w.put(host, &format!("session/destroy/{id}"), Value::Null)?;
+    // Its other connections would time out during the next drill.
+    w.outage(0);
+    Ok(())
+}
+
+/// The chosen server takes the lead. A server with an old disk keeps a copy of it.
+pub(super) fn restart_leader(w: &mut World, host: usize) -> Checked {
+    if w.scenario.servers < 3 {
+        return Ok(());
+    }
+    w.pass(3000)?;
+    let old = host % w.scenario.servers;
+    let id = w.get(old, "agent/self")?["Config"]["NodeID"].clone();
+    let line = format!("POST /v1/operator/raft/transfer-leader?id={}", id.as_str().unwrap_or(""));
+    w.request(host, &line, &Value::Null)?;
+    w.pass(2000)?;
+    ensure_eq!(leader(w)?, old, "the chosen leader");
+    let backup = w.data_file(old, "store.redb")?;
+    w.set_data_file(old, "store.redb.replaced", None);
+    w.forget_logs();
+    w.terminate(old)?;
+    w.serves(w.neighbor(old))?;
+    w.bring_up(old)?;
+    w.pass(3000)?;
+    ensure!(w.logged(old, "leader elected") > 0, "it does not log its leader");
+    ensure!(w.data_file(old, "store.redb.replaced").is_err(), "a restart replaces its data");
+    w.terminate(old)?;
+    w.set_data_file(old, "store.redb", Some(backup));
+    w.bring_up(old)?;
+    w.within(5000, |w| w.data_file(old, "store.redb.replaced").map(drop))?;
+    Ok(w.converge(Duration::from_secs(10)).ok_or("it does not vote again")?)
+}

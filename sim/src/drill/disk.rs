@@ -1,0 +1,325 @@
+//! Drills for the file of a server and for saved snapshots, against a model in memory.
+
+use std::{
+    io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_core::{ClusterId, NodeId};
+use store::{
+    archive::{self, ArchiveError, Extras},
+    disk::{Blocks, Disk, DiskError},
+    replica::{HardState, Image, LogEntry, LogId, Position, Snapshot, Write},
+    state::{Command, Op, State, Verb},
+};
+
+use super::{Checked, Drill, choose, perform};
+use crate::{
+    keyed::Draws,
+    store::{Report, Violation, disk::File},
+};
+
+const DRILLS_PER_RUN: usize = 6;
+const DRILLS: [Drill<Server>; 7] = [
+    ("disk-content", write_many),
+    ("disk-content", compact),
+    ("disk-cost", append),
+    ("disk-atomic", tear),
+    ("disk-atomic", retry),
+    ("disk-damage", damage),
+    ("archive", save),
+];
+
+/// A file that notes the offset and the length of each write.
+#[derive(Clone, Debug, Default)]
+struct Watched(File, Arc<Mutex<Vec<(u64, usize)>>>);
+
+impl Watched {
+    fn writes(&self) -> MutexGuard<'_, Vec<(u64, usize)>> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn open(&self) -> Result<Disk, DiskError> {
+        let file = self.clone();
+        Disk::with(move || Box::new(file.clone()))
+    }
+}
+
+impl Blocks for Watched {
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.writes().push((offset, bytes.len()));
+        self.0.write(offset, bytes)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+}
+
+struct Server {
+    draws: Draws,
+    file: Watched,
+    disk: Option<Disk>,
+    /// What the file must have. It does not use `Image::apply`, which is under test.
+    model: Image,
+    writes: u64,
+}
+
+pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
+    let drills: Vec<_> = (0..DRILLS_PER_RUN).map(|_| choose(&mut draws, &DRILLS)).collect();
+    let log_id = LogId { cluster: ClusterId::from_random([9; 16]), recovery: (0, 0) };
+    let model = Image::empty(NodeId::from_random([1; 16]), log_id, 1);
+    let (file, first) = (Watched::default(), model.to_write());
+    let mut server = Server { draws, disk: file.open().ok(), file, model, writes: 0 };
+    server.write(&[first]).map_err(|what| Violation { rule: "startup", what })?;
+    perform(&mut server, drills, |s| {
+        ensure!(s.reboot()? == s.model, "the file differs from what was acknowledged");
+        Ok(())
+    })?;
+    let events = server.file.writes().len() as u64;
+    Ok(Report { answers: server.writes, events, index: server.last() })
+}
+
+impl Server {
+    fn disk(&mut self) -> Checked<&mut Disk> {
+        self.disk.as_mut().ok_or_else(|| "the file cannot be opened".into())
+    }
+
+    fn write(&mut self, writes: &[Write]) -> Checked {
+        self.writes += 1;
+        self.disk()?.write(writes).map_err(|e| e.to_string())
+    }
+
+    fn power_off(&mut self) {
+        self.file.0.fail_after(Some(0));
+        self.disk = None;
+        self.file.0.lose_power(&mut self.draws);
+    }
+
+    fn reboot(&mut self) -> Checked<Image> {
+        self.power_off();
+        let loaded = self.file.open().and_then(|disk| self.disk.insert(disk).load());
+        loaded.map_err(|e| e.to_string())?.ok_or_else(|| "the file is empty".into())
+    }
+
+    fn last(&self) -> u64 {
+        self.model.entries.keys().next_back().copied().unwrap_or(self.model.base.index)
+    }
+
+    /// Some have several parts.
+    fn state(&mut self) -> State {
+        let (mut state, size) = (State::default(), choose(&mut self.draws, &[9, 9, 999, 150_000]));
+        for index in 1..self.draws.between(2, 5) {
+            let set = Verb::Set(vec![self.draws.bits() as u8; size].into(), 0);
+            let expire = self.draws.percent(20).then_some(Verb::Expire { after_ms: 1, now_ms: 1 });
+            let ops = [set].into_iter().chain(expire);
+            let ops = ops.map(|verb| Op { key: index.to_string().into(), verb });
+            state.apply(index, Command::Keys(ops.collect()));
+        }
+        state
+    }
+
+    /// Entries that replace those from `first` on.
+    fn entries(&mut self, first: u64, count: u64, size: usize) -> Write {
+        let (term, byte) = (self.model.hard.term, self.draws.bits() as u8);
+        let entry = |index| LogEntry {
+            at: Position { term, index },
+            data: vec![byte; size].into(),
+            servers: Default::default(),
+        };
+        let entries: Vec<_> = (first..first + count).map(entry).collect();
+        self.model.entries.retain(|index, _| *index < first);
+        self.model.entries.extend((first..).zip(entries.clone()));
+        Write { entries, ..Write::default() }
+    }
+
+    /// Changes the model as Raft may, and returns the write for that.
+    fn change(&mut self) -> Write {
+        let (last, count, random) = (self.last(), self.draws.between(1, 4), self.draws.bits());
+        let model = &mut self.model;
+        match self.draws.below(40) {
+            0 => {
+                *model = Image::empty(model.identity.node, model.identity.log_id, random);
+                model.to_write()
+            }
+            1 | 2 => {
+                let index = self.draws.between(model.base.index, last + 2);
+                let at = Position { term: model.hard.term, index };
+                let snapshot = Some((at, self.state()));
+                self.model.entries.clear();
+                (self.model.snapshot, self.model.base) = (snapshot.clone(), at);
+                Write { snapshot, base: Some(at), clears_log: true, ..Write::default() }
+            }
+            3..6 => model.start(random),
+            6..9 => {
+                model.seen.insert(count, model.identity.start);
+                Write { seen: Some(model.seen.clone()), ..Write::default() }
+            }
+            9..14 => {
+                model.hard = HardState { term: model.hard.term + 1, vote: count, commit: last };
+                Write { hard: Some(model.hard), ..Write::default() }
+            }
+            14..20 => {
+                let first = last.saturating_sub(random % 6).max(model.base.index + 1);
+                self.entries(first, count, 50)
+            }
+            20..23 => self.entries(last + 1, count, 9000),
+            _ => self.entries(last + 1, count, 200),
+        }
+    }
+
+    fn batch(&mut self) -> Vec<Write> {
+        (0..self.draws.between(1, 3)).map(|_| self.change()).collect()
+    }
+}
+
+fn write_many(s: &mut Server) -> Checked {
+    for _ in 0..s.draws.between(2, 20) {
+        let mut copy = s.model.clone();
+        let writes = s.batch();
+        s.write(&writes)?;
+        writes.iter().for_each(|write| copy.apply(write));
+        ensure!(copy == s.model, "an image in memory differs after a write");
+    }
+    Ok(())
+}
+
+/// Most small writes are a single write to the file.
+fn append(s: &mut Server) -> Checked {
+    let mut costly = 0;
+    for _ in 0..100 {
+        let (write, before) = (s.entries(s.last() + 1, 1, 200), s.file.writes().len());
+        s.write(&[write])?;
+        costly += usize::from(s.file.writes().len() > before + 1);
+    }
+    ensure!(costly <= 5, "{costly} of 100 small writes need a transaction");
+    Ok(())
+}
+
+/// A power failure leaves all of a batch or nothing.
+fn tear(s: &mut Server) -> Checked {
+    write_many(s)?;
+    let (before, writes) = (s.model.clone(), s.batch());
+    s.file.0.fail_after(Some(choose(&mut s.draws, &[0, 1, 1, 3, 6, 12])));
+    let has_failed = s.write(&writes).is_err();
+    let found = s.reboot()?;
+    ensure!(found == s.model || has_failed && found == before, "a batch is torn");
+    s.model = found;
+    Ok(())
+}
+
+/// After an error of the disk, the same write succeeds.
+fn retry(s: &mut Server) -> Checked {
+    let write = [s.entries(s.last() + 1, 3, 9000)];
+    s.file.0.fail_after(Some(s.draws.below(3) as u32));
+    ensure!(s.write(&write).is_err(), "an error is not reported");
+    s.file.0.fail_after(None);
+    s.write(&write)
+}
+
+/// A snapshot that is written between other writes replaces the log, unless it is given up.
+fn compact(s: &mut Server) -> Checked {
+    for _ in 0..s.draws.between(1, 3) {
+        let count = choose(&mut s.draws, &[5, 400]);
+        let write = s.entries(s.last() + 1, count, 20);
+        let [base, at] = [4, 2].map(|back| write.entries[count as usize - back].at);
+        s.write(&[write])?;
+        let (snapshot, mut parts) = (Snapshot { at, state: s.state(), base }, Vec::new());
+        snapshot.encode(|part| {
+            parts.push(part);
+            true
+        });
+        let (steps, fate) = (parts.len(), s.draws.below(6));
+        s.disk()?.begin(at, base, Box::new(parts.into_iter()));
+        if fate == 0 {
+            (0..steps).try_for_each(|_| s.disk()?.step().map(drop).map_err(|e| e.to_string()))?;
+            continue;
+        } else if fate == 1 {
+            s.write(&[s.model.to_write()])?;
+        } else if fate == 2 {
+            s.file.0.fail_after(Some(0));
+            ensure!(s.disk()?.step().is_err(), "an error is not reported");
+            s.file.0.fail_after(None);
+        } else {
+            s.model.entries.retain(|index, _| *index > base.index);
+            (s.model.snapshot, s.model.base) = (Some((at, snapshot.state)), base);
+        }
+        let mut taken = 0;
+        while s.disk()?.step().map_err(|e| e.to_string())? {
+            let write = s.entries(s.last() + 1, 1, 20);
+            s.write(&[write])?;
+            taken += 1;
+        }
+        // Other writes wait for a step, so each removes only a part of a long log.
+        let least = if fate > 2 { steps + count as usize / 200 } else { 0 };
+        ensure!((least..80).contains(&taken), "{taken} steps for {count} entries");
+    }
+    Ok(())
+}
+
+/// A damaged write is reported if others were acknowledged after it.
+fn damage(s: &mut Server) -> Checked {
+    let mut places = Vec::new();
+    for _ in 0..4 {
+        let write = s.entries(s.last() + 1, 1, 50);
+        s.write(&[write])?;
+        places.extend(s.file.writes().last().copied());
+    }
+    s.power_off();
+    let (offset, length) = choose(&mut s.draws, &places[1..3]);
+    let (at, file) = (offset + s.draws.below(length as u64), s.file.clone());
+    let flip = || {
+        let mut byte = [0];
+        file.read(at, &mut byte)?;
+        file.write(at, &[byte[0] ^ 4]).and_then(|()| file.sync())
+    };
+    flip().map_err(|e| e.to_string())?;
+    let found = file.open().and_then(|mut disk| disk.load());
+    ensure!(matches!(found, Err(DiskError::Damaged(_))), "a flipped bit is not noticed");
+    flip().map_err(|e| e.to_string())
+}
+
+/// A saved snapshot reads back. A cut or changed one never yields its last part.
+fn save(s: &mut Server) -> Checked {
+    let (state, index, mut file) = (s.state(), s.draws.below(1 << 40), Vec::new());
+    let body = vec![7; choose(&mut s.draws, &[9, 9, 600_000])];
+    let extras = Extras { external: vec![(1, "far".into(), body.into())], ..Extras::default() };
+    let extras = s.draws.percent(70).then_some(extras);
+    archive::pack_with(index, &state, extras.as_ref(), &mut file).map_err(|e| e.to_string())?;
+    let read = |file: &[u8]| {
+        let (mut parts, mut is_whole, mut extras) = (Vec::new(), false, None);
+        let take = |part, is_last| {
+            parts.push(part);
+            is_whole |= is_last;
+            true
+        };
+        let index = archive::unpack_with(file, take, |found| extras = Some(found));
+        (index, is_whole.then(|| State::from_parts(parts.into_iter())), extras)
+    };
+    let mut full = vec![0; s.draws.below(file.len() as u64) as usize];
+    let result = archive::pack_with(index, &state, extras.as_ref(), &mut full[..]);
+    ensure!(result.is_err(), "a full disk is not reported");
+    let intact = (Ok(index), Some(Some(state)), extras);
+    ensure!(read(&file) == intact, "it does not read back");
+    for length in [full.len(), file.len() - 1] {
+        ensure!(matches!(read(&file[..length]), (Err(_), None, None)), "a cut file is read");
+    }
+    let text = String::from_utf8_lossy(&file).into_owned();
+    ensure_eq!(read(text.as_bytes()).0, Err(ArchiveError::Text), "a file that was saved as text");
+    file[full.len()] ^= 16;
+    let found = read(&file);
+    ensure!(matches!(found, (Err(_), None, None)) || found == intact, "a changed file is read");
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! Drills for the gossip protocol: the results, times and costs in docs/protocol.md.
+
+mod catalog;
+mod members;
+mod pool;
+
+use std::time::Duration;
+
+use quorate_core::{Limits, State, Tuning};
+
+use super::{Checked, Drill, choose, perform};
+use crate::{
+    keyed::Draws,
+    store::{Report, Violation},
+};
+use pool::Pool;
+
+const DRILLS_PER_RUN: usize = 12;
+/// Times after which members that have failed or left are reaped, in milliseconds.
+const FAILED_KEPT: u64 = 60_000;
+const LEFT_KEPT: u64 = 20_000;
+const CATALOG_BYTES: usize = 2 << 20;
+/// What a record counts towards that limit besides its ID and its body.
+const RECORD_OVERHEAD: usize = 128;
+
+const DRILLS: [Drill<Pool>; 15] = [
+    ("gossip-rest", members::rest),
+    ("gossip-cost", members::retag),
+    ("join-result", members::refuse),
+    ("join-result", members::take_name),
+    ("leave", members::leave),
+    ("reap", members::reap),
+    ("rejoin", members::rejoin),
+    ("gossip-cost", catalog::register),
+    ("gossip-cost", catalog::burst),
+    ("anti-entropy", catalog::miss),
+    ("anti-entropy", catalog::deploy),
+    ("anti-entropy", catalog::restart),
+    ("shared-record", catalog::share),
+    ("first-sync", catalog::join),
+    ("catalog-limit", catalog::overflow),
+];
+
+pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
+    let mut drills: Vec<Drill<Pool>> = vec![("startup", members::form)];
+    if draws.percent(5) {
+        drills.push(("join-storm", members::crowd));
+    } else {
+        drills.extend((0..DRILLS_PER_RUN).map(|_| choose(&mut draws, &DRILLS)));
+    }
+    let tuning = Tuning {
+        reconnect_timeout: Duration::from_millis(FAILED_KEPT),
+        tombstone_timeout: Duration::from_millis(LEFT_KEPT),
+        ..Tuning::default()
+    };
+    let limits = Limits { catalog_bytes: CATALOG_BYTES, ..Limits::default() };
+    let mut pool = Pool::new(draws, tuning, limits);
+    perform(&mut pool, drills, settle)?;
+    Ok(Report { answers: pool.model.len() as u64, events: pool.inputs, index: pool.now })
+}
+
+fn are_alive(p: &Pool) -> Checked {
+    p.running().into_iter().try_for_each(|n| p.lists(n, Some(State::Alive)))
+}
+
+/// Each agent has been told exactly the records that exist.
+fn have_records(p: &Pool) -> Checked {
+    for n in p.running() {
+        let (index, model) = (&p.hosts[n].index, &p.model);
+        ensure!(index == model, "n{n} has other records: {} of {}", index.len(), model.len());
+    }
+    Ok(())
+}
+
+fn settle(p: &mut Pool) -> Checked {
+    p.within(5000, |p| are_alive(p).and_then(|()| have_records(p)))?;
+    p.within(2 * LEFT_KEPT, |p| {
+let has_gone = |n| p.node(n).is_ok_and(|node| node.members().any(|m| !m.state.is_live()));
+ensure!(!p.running().into_iter().any(has_gone), "a member that is gone is not reaped");
+Ok(())
+})?;
+let pause = p.draws.between(2000, 3000);
+p.wait(pause);
+p.measure();
+p.wait(1000);
+let datagrams = p.total(|c| c.datagrams);
+ensure!(datagrams <= 15 * p.running().len(), "{datagrams} datagrams a second do not end");
+    let sizes = p.model.iter().map(|((_, key), body)| key.id().len() + body.len());
+    let (bytes, all) = (sizes.sum::<usize>() + RECORD_OVERHEAD * p.model.len(), p.running());
+    for &n in &all {
+        let (catalog, disk) = (p.node(n)?.catalog(), &p.hosts[n].config.durable);
+        let due = (true, bytes, p.node(all[0])?.catalog().digest());
+        ensure_eq!((catalog.is_synced(), catalog.bytes(), catalog.digest()), due, "n{n}'s catalog");
+        for ((owner, key), body) in p.model.iter().step_by(p.model.len() / 4 + 1) {
+            ensure!(catalog.find(*owner, key).as_ref() == Some(body), "n{n} misses {key:?}");
+        }
+        let is_saved = |other: &&usize| {
+            let addr = p.hosts[**other].config.addr;
+            disk.peers.iter().any(|peer| (peer.id, peer.addr) == (p.id(**other), addr))
+        };
+        let saved = all.iter().filter(is_saved).count();
+        let due = ((all.len() - 1).min(128), false, true);
+        ensure_eq!((saved, disk.left, disk.keys_proven), due, "the saved peers of n{n}");
+    }
+    p.measure();
+    Ok(())
+}

@@ -1,0 +1,341 @@
+//! A gossip pool on a network without loss.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+
+use quorate_core::{
+    Command, CommandError, CommandOutcome, Config, Durable, Event, Instant, JoinError, Label,
+    Limits, Name, Node, NodeId, Pairs, Persist, Role, State, StreamAction, StreamError,
+    StreamEvent, StreamId, Tuning,
+    catalog::{Body, CatalogCopy, RecordKey},
+};
+
+use crate::{
+    drill::{Checked, choose},
+    keyed::Draws,
+};
+
+/// A packet or a write to disk takes this long. All times are in milliseconds.
+pub(super) const STEP: u64 = 5;
+
+pub(super) type Records = BTreeMap<(NodeId, RecordKey), Body>;
+
+/// What members have done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Cost {
+    pub(super) datagrams: usize,
+    pub(super) datagram_bytes: usize,
+    /// Those to agents that run. A saved peer that is gone is tried until `reconnect_timeout`.
+pub(super) streams: usize,
+    pub(super) stream_bytes: usize,
+    pub(super) writes: usize,
+    /// Changes of records that were reported to the agent.
+    pub(super) changes: usize,
+}
+
+enum Input {
+    Datagram(SocketAddr, Vec<u8>),
+    Data(StreamId, Vec<u8>),
+    Stream(StreamId, StreamEvent<'static>),
+    Written(Box<Persist>),
+}
+
+pub(super) struct Host {
+    pub(super) node: Option<Box<Node>>,
+    /// Its field `durable` is the disk.
+    pub(super) config: Config,
+    /// What an agent would have in its index.
+    pub(super) index: Records,
+    pub(super) events: Vec<Event>,
+    pub(super) cost: Cost,
+    pub(super) is_cut: bool,
+    /// It gets streams, but no datagrams.
+    pub(super) is_deaf: bool,
+    /// It resets this many new streams, as an overloaded agent does.
+    pub(super) resets: u64,
+    streams: BTreeMap<StreamId, (usize, StreamId)>,
+}
+
+pub(super) struct Pool {
+    pub(super) draws: Draws,
+    pub(super) now: u64,
+    pub(super) hosts: Vec<Host>,
+    /// What all catalogs must have.
+    pub(super) model: Records,
+    pub(super) tuning: Arc<Tuning>,
+    pub(super) limits: Arc<Limits>,
+    pub(super) inputs: u64,
+    accepted: u64,
+    network: Vec<(usize, Input)>,
+}
+
+impl Pool {
+    pub(super) fn new(draws: Draws, tuning: Tuning, limits: Limits) -> Self {
+        let (tuning, limits) = (Arc::new(tuning), Arc::new(limits));
+        let (hosts, model, network) = Default::default();
+        Self { draws, now: 10_000, hosts, model, tuning, limits, inputs: 0, accepted: 0, network }
+    }
+
+    /// Adds a host that does not run yet.
+    pub(super) fn add(&mut self) -> Checked<usize> {
+        let n = self.hosts.len();
+        let config = Config {
+            name: Name::new(format!("n{n}")).map_err(|e| e.to_string())?,
+            addr: ([10, 0, (n >> 8) as u8, n as u8], 8301).into(),
+            label: Label::new("dc1").map_err(|e| e.to_string())?,
+            keys: None,
+            role: Role::Client,
+            tags: Pairs::default(),
+            meta: Pairs::default(),
+            durable: Durable::new(NodeId::from_random([0; 16].map(|_| self.draws.bits() as u8))),
+            rejoin_after_leave: false,
+            tuning: Arc::clone(&self.tuning),
+            limits: Arc::clone(&self.limits),
+        };
+        let (node, index, events, cost, is_cut, is_deaf, resets, streams) = Default::default();
+        let host = Host { node, config, index, events, cost, is_cut, is_deaf, resets, streams };
+        self.hosts.push(host);
+        Ok(n)
+    }
+
+    pub(super) fn start(&mut self, n: usize, copy: CatalogCopy) -> Checked {
+        let (seed, config) = ([0; 32].map(|_| self.draws.bits() as u8), &self.hosts[n].config);
+        let mut node = Node::new(config.clone(), seed, self.clock()).map_err(|e| e.to_string())?;
+        if self.draws.percent(50) {
+            node.pack_records_from(0);
+        }
+        node.restore_catalog(copy);
+        (self.hosts[n].node, self.hosts[n].index) = (Some(Box::new(node)), Records::new());
+        let own = self.model.iter().filter(|((owner, _), _)| *owner == self.id(n));
+        let changes = own.map(|((_, key), body)| (key.clone(), Some(body.clone()))).collect();
+        self.order(n, Command::SetRecords { changes, replace: true })
+    }
+
+    pub(super) fn kill(&mut self, n: usize) {
+        self.hosts[n].node = None;
+        self.network.retain(|(to, _)| *to != n);
+        for id in Vec::from_iter(self.hosts[n].streams.keys().copied()) {
+            self.act(n, StreamAction::Abort { id });
+        }
+    }
+
+    const fn clock(&self) -> Instant {
+        Instant::from_nanos(self.now * 1_000_000)
+    }
+
+    pub(super) fn id(&self, n: usize) -> NodeId {
+        self.hosts[n].config.durable.id
+    }
+
+    pub(super) fn node(&self, n: usize) -> Checked<&Node> {
+        self.hosts[n].node.as_deref().ok_or_else(|| format!("n{n} does not run"))
+    }
+
+    pub(super) fn running(&self) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|n| self.hosts[*n].node.is_some()).collect()
+    }
+
+    pub(super) fn others(&self, n: usize) -> Vec<usize> {
+        self.running().into_iter().filter(|other| *other != n).collect()
+    }
+
+    /// Two different hosts that run.
+    pub(super) fn pair(&mut self) -> (usize, usize) {
+        let all = self.running();
+        let first = choose(&mut self.draws, &all);
+        let others = self.others(first);
+        (first, choose(&mut self.draws, &others))
+    }
+
+    /// All others list a member in this state.
+    pub(super) fn lists(&self, n: usize, state: Option<State>) -> Checked {
+        for other in self.others(n) {
+            let found = self.node(other)?.member(self.id(n)).map(|member| member.state);
+            ensure_eq!(found, state, "n{n} at n{other}");
+        }
+        Ok(())
+    }
+
+    /// Forgets all costs and events.
+    pub(super) fn measure(&mut self) {
+        for host in &mut self.hosts {
+            (host.cost, host.events) = Default::default();
+        }
+    }
+
+    pub(super) fn total(&self, of: fn(&Cost) -> usize) -> usize {
+        self.hosts.iter().map(|host| of(&host.cost)).sum()
+    }
+
+    pub(super) fn command(
+        &mut self,
+        n: usize,
+        command: Command,
+    ) -> Result<CommandOutcome, CommandError> {
+        let now = self.clock();
+        let result =
+            self.hosts[n].node.as_mut().ok_or(CommandError::Leaving)?.command(now, command);
+        self.drain(n);
+        result
+    }
+
+    pub(super) fn order(&mut self, n: usize, command: Command) -> Checked {
+        self.command(n, command).map(drop).map_err(|e| e.to_string())
+    }
+
+    pub(super) fn begin_join(&mut self, n: usize, via: usize) -> Checked {
+        self.hosts[n].events.clear();
+        self.order(n, Command::Join { addr: self.hosts[via].config.addr })
+    }
+
+    pub(super) fn join_result(&self, n: usize) -> Checked<Result<usize, JoinError>> {
+        let result = self.hosts[n].events.iter().rev().find_map(|event| match event {
+            Event::JoinFinished { result, .. } => Some(result.clone()),
+            _ => None,
+        });
+        result.ok_or_else(|| format!("the join of n{n} has no result"))
+    }
+
+    /// A join has its result within this time.
+    pub(super) fn join(
+        &mut self,
+        n: usize,
+        via: usize,
+        time: u64,
+    ) -> Checked<Result<usize, JoinError>> {
+        self.begin_join(n, via)?;
+        self.within(time, |p| p.join_result(n).map(drop))?;
+        self.join_result(n)
+    }
+
+    fn step(&mut self) {
+        self.now += STEP;
+        let now = self.clock();
+        for (n, input) in std::mem::take(&mut self.network) {
+            let host = &mut self.hosts[n];
+            let Some(node) = &mut host.node else { continue };
+            match input {
+                Input::Datagram(from, bytes) => node.handle_datagram(now, from, &bytes),
+                Input::Data(id, bytes) => node.handle_stream(now, id, StreamEvent::Data(&bytes)),
+                Input::Stream(id, event) => node.handle_stream(now, id, event),
+                Input::Written(write) => {
+                    host.config.durable = write.state;
+                    node.handle_persisted(now, write.token);
+                }
+            }
+            self.drain(n);
+        }
+        for n in 0..self.hosts.len() {
+            if let Some(node) = &mut self.hosts[n].node
+                && node.poll_timeout().is_some_and(|at| at <= now)
+            {
+                node.handle_timeout(now);
+                self.drain(n);
+            }
+        }
+    }
+
+    fn route(&self, from: usize, to: SocketAddr) -> Option<usize> {
+        let to = self.hosts.iter().position(|host| host.config.addr == to)?;
+        (!self.hosts[from].is_cut && !self.hosts[to].is_cut).then_some(to)
+    }
+
+    fn drain(&mut self, n: usize) {
+        let Some(mut node) = self.hosts[n].node.take() else { return };
+        self.inputs += 1;
+        while let Some(write) = node.poll_persist() {
+            self.hosts[n].cost.writes += 1;
+            self.network.push((n, Input::Written(Box::new(write))));
+        }
+        let mut bytes = Vec::new();
+        while let Some(sent) = node.poll_transmit(self.clock(), &mut bytes) {
+            self.hosts[n].cost.datagrams += 1;
+            self.hosts[n].cost.datagram_bytes += sent.len;
+            let input = Input::Datagram(self.hosts[n].config.addr, bytes[..sent.len].into());
+            let to = self.route(n, sent.to).filter(|to| !self.hosts[*to].is_deaf);
+            self.network.extend(to.map(|to| (to, input)));
+            bytes.clear();
+        }
+        while let Some(action) = node.poll_stream() {
+            self.act(n, action);
+        }
+        let host = &mut self.hosts[n];
+        host.events.extend(std::iter::from_fn(|| node.poll_event()));
+        while node.poll_member().is_some() {}
+        node.poll_packed_records(|owner, _, packed| {
+            let (takes, all) = (self.draws.percent(50), packed.unpack());
+            let taken = all.iter().filter(|_| takes);
+            host.index.extend(taken.map(|record| ((owner, record.to_key()), record.to_body())));
+            takes
+        });
+        while let Some(change) = node.poll_record() {
+            host.cost.changes += 1;
+            match change.body {
+                Some(body) => host.index.insert((change.owner, change.key), body),
+                None => host.index.remove(&(change.owner, change.key)),
+            };
+        }
+        host.node = Some(node);
+    }
+
+    fn act(&mut self, n: usize, action: StreamAction) {
+        let (peer, event) = match action {
+            StreamAction::Open { id, to } => return self.connect(n, id, to),
+            StreamAction::Write { id, bytes } => {
+                self.hosts[n].cost.stream_bytes += bytes.len();
+                if let Some(&(to, id)) = self.hosts[n].streams.get(&id)
+                    && !(self.hosts[n].is_cut || self.hosts[to].is_cut)
+                {
+                    self.network.push((to, Input::Data(id, bytes)));
+                }
+                return;
+            }
+            StreamAction::Close { id } => {
+                (self.hosts[n].streams.remove(&id), StreamEvent::Finished)
+            }
+            StreamAction::Abort { id } => {
+                (self.hosts[n].streams.remove(&id), StreamEvent::Failed(StreamError::Reset))
+            }
+        };
+        if let Some((to, id)) = peer {
+            self.hosts[to].streams.remove(&id);
+            if !(self.hosts[n].is_cut || self.hosts[to].is_cut) {
+                self.network.push((to, Input::Stream(id, event)));
+            }
+        }
+    }
+
+    fn connect(&mut self, n: usize, id: StreamId, to: SocketAddr) {
+        let runs = self.hosts.iter().any(|host| host.config.addr == to && host.node.is_some());
+self.hosts[n].cost.streams += usize::from(runs);
+        let Some(to) = self.route(n, to) else { return };
+        let failure = |error| (n, Input::Stream(id, StreamEvent::Failed(error)));
+        if self.hosts[to].node.is_none() {
+            return self.network.push(failure(StreamError::Refused));
+        }
+        self.network.push((n, Input::Stream(id, StreamEvent::Connected)));
+        if self.hosts[to].resets > 0 {
+            self.hosts[to].resets -= 1;
+            return self.network.push(failure(StreamError::Reset));
+        }
+        self.accepted += 1;
+        let (theirs, ip) = (StreamId::accepted(self.accepted), self.hosts[n].config.addr.ip());
+        self.hosts[n].streams.insert(id, (to, theirs));
+        self.hosts[to].streams.insert(theirs, (n, id));
+        let from = SocketAddr::new(ip, 40_000);
+        self.network.push((to, Input::Stream(theirs, StreamEvent::Accepted { from })));
+    }
+
+    pub(super) fn wait(&mut self, time: u64) {
+        (0..time / STEP).for_each(|_| self.step());
+    }
+
+    /// Waits until a check passes, for at most this long.
+    pub(super) fn within(&mut self, time: u64, check: impl Fn(&Self) -> Checked) -> Checked {
+        let end = self.now + time;
+        while let Err(why) = check(self) {
+            ensure!(self.now < end, "after {time} ms, {why}");
+            self.wait((time / 50).max(STEP));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,88 @@
+//! Drills: a healthy cluster meets one fault or procedure at a time.
+//!
+//! Under the overlapping faults of a sweep, almost any delay or refusal is allowed. In a drill, the
+//! outcome, its time and its cost are known, so they are checked closely. The seed chooses the
+//! cluster, the order of the drills, and their parameters.
+
+/// Ends the drill unless the condition holds.
+macro_rules! ensure {
+    ($holds:expr, $($why:tt)+) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err(format!($($why)+));
+        }
+    };
+}
+
+/// Ends the drill unless two values are equal.
+macro_rules! ensure_eq {
+    ($got:expr, $due:expr, $($what:tt)+) => {{
+        let (got, due) = (&$got, &$due);
+        ensure!(got == due, "{}: {got:?} instead of {due:?}", format_args!($($what)+));
+    }};
+}
+
+mod disk;
+mod gossip;
+mod raft;
+
+use crate::{
+    keyed::{Draws, Purpose},
+    store::{Report, Violation},
+};
+
+/// The error says what was seen.
+type Checked<T = ()> = Result<T, String>;
+/// The name of an invariant, and the drill that checks it.
+type Drill<C> = (&'static str, fn(&mut C) -> Checked);
+
+/// What is drilled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Subject {
+    /// Raft servers with the KV store, sessions and autopilot.
+    Raft,
+    /// The file of a server, and saved snapshots.
+    Disk,
+    /// Joins, leaves, and the replication of the catalog.
+    Gossip,
+}
+
+impl Subject {
+    /// Runs the drills of a seed.
+    ///
+    /// # Errors
+    /// The first invariant that was broken.
+    pub fn run(self, seed: u64) -> Result<Report, Violation> {
+        let draws = Draws::new(seed, Purpose::Drill, self as u64);
+        match self {
+            Self::Raft => raft::run(draws),
+            Self::Disk => disk::run(draws),
+            Self::Gossip => gossip::run(draws),
+        }
+    }
+}
+
+/// The fault in `tests/known-failures.txt` that explains a failure.
+pub fn known_fault(violation: &Violation) -> Option<&'static str> {
+include_str!("../../../tests/known-failures.txt").lines().find_map(|line| {
+let ["sim", rule, text, fault] = line.splitn(4, " | ").collect::<Vec<_>>()[..] else { return None };
+(rule == violation.rule && violation.what.contains(text)).then_some(fault)
+})
+}
+
+fn choose<T: Clone>(draws: &mut Draws, from: &[T]) -> T {
+    from[draws.below(from.len() as u64) as usize].clone()
+}
+
+/// Runs some drills. After each, `settle` checks that all is healthy again.
+fn perform<C>(
+    subject: &mut C,
+    drills: impl IntoIterator<Item = Drill<C>>,
+    settle: fn(&mut C) -> Checked,
+) -> Result<(), Violation> {
+    settle(subject).map_err(|what| Violation { rule: "startup", what })?;
+    for (rule, drill) in drills {
+        drill(subject).and_then(|()| settle(subject)).map_err(|what| Violation { rule, what })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! What the leader allows with a token, and for how long.
+
+use serde_json::{Value, json};
+use store::{
+    access::Caller,
+    replica::Presence,
+    server::{Call, Request, Response},
+    state::{Answer, Command, Found, Outcome, Query, Verb},
+};
+
+use super::{
+    cluster::{Cluster, op, read, set},
+    expiry::{create_session, end_session, new_session},
+};
+use crate::drill::{Checked, choose};
+
+fn create_token(c: &mut Cluster, rules: &str, mut token: Value) -> Checked<Caller> {
+    let name = format!("p{}", c.now);
+    c.manage("PUT /v1/acl/policy", &json!({"Name": name, "Rules": rules}))?;
+    token["Policies"] = json!([{"Name": name}]);
+    let token = c.manage("PUT /v1/acl/token", &token)?;
+    Ok(Caller::new(token["SecretID"].as_str().ok_or("no secret")?))
+}
+
+/// Whether a request is carried out, and shows what it asks for.
+fn is_allowed(c: &mut Cluster, caller: &Caller, request: Request) -> Checked<bool> {
+    let is_empty = |answer: &Answer| match answer {
+        Answer::Entries(all) => all.is_empty(),
+        Answer::Names(all) => all.is_empty(),
+        Answer::Sessions(all) => all.is_empty(),
+        _ => false,
+    };
+    Ok(match c.ask(Call { caller: caller.clone(), ..request.into() })? {
+        Response::Denied(_)
+        | Response::Written(_, Outcome::Refused(_))
+        | Response::Answer(_, Answer::Refused(_)) => false,
+        Response::Filtered(rest) if matches!(&*rest, Response::Answer(_, a) if is_empty(a)) => {
+            false
+        }
+        Response::Written(_, Outcome::Found(found)) | Response::Answer(_, Answer::Found(found)) => {
+            found != [Found::Read(Vec::new())]
+        }
+        Response::Answer(_, answer) if !is_empty(&answer) => true,
+        Response::Written(..) | Response::Done => true,
+        other => return Err(format!("neither allowed nor denied: {other:?}")),
+    })
+}
+
+/// Each kind of request needs its permission. Lists leave out what the token may not read.
+pub(super) fn permit(c: &mut Cluster) -> Checked {
+    let Some(switch) = c.control.switch else { return Ok(()) };
+    let keys = choose(&mut c.draws, &["deny", "read", "list", "write"]);
+    let [sessions, below] = [(); 2].map(|()| choose(&mut c.draws, &["deny", "read", "write"]));
+    let rules = format!(
+        "key_prefix \"t/\" {{ policy = {keys:?} }}\nsession \"n\" {{ policy = {sessions:?} }}\n\
+         {} \"t/z\" {{ policy = {below:?} }}",
+        choose(&mut c.draws, &["key", "key_prefix"])
+    );
+    let (caller, id) = (create_token(c, &rules, json!({}))?, create_session(c, 0, 0)?);
+    c.ask(c.call(set("t/a")))?;
+    let (get, write) = (|query| read(query, false, None), Request::Write);
+    let (reads, index) = (keys != "deny", c.state()?.keys().index_of("t/a"));
+    let lists = reads && (keys != "read" || !switch.lists_need_rule);
+    let other = Box::new(new_session(c, 0, 0));
+    let ending = Command::End { sessions: vec![id, other.id], delays: Vec::new() };
+    for (request, is_due) in [
+        (get(Query::Key("t/a".into())), reads),
+        (get(Query::Expiry("t/a".into())), reads),
+        (get(Query::Tree("t/".into())), lists),
+        (get(Query::Names("t/".into(), String::new())), lists),
+        (get(Query::Ops(vec![op("t/a", Verb::Get)])), reads),
+        (get(Query::Ops(vec![op("t/a", Verb::CheckIndex(index))])), reads),
+        (get(Query::Session(id)), sessions != "deny"),
+        (get(Query::Snapshot), false),
+        (write(Command::Restore { offset: 0, part: "".into(), is_last: true }), false),
+        (write(Command::Keys(vec![op("t/", Verb::GetTree)])), reads),
+        (set("t/a"), keys == "write"),
+        (write(Command::Keys(vec![op("t/", Verb::DeleteTree)])), [keys, below] == ["write"; 2]),
+        (Request::Renew(id), sessions == "write"),
+        (write(Command::CreateSession(other)), sessions == "write"),
+        (write(ending), sessions == "write"),
+    ] {
+        ensure_eq!(is_allowed(c, &caller, request.clone())?, is_due, "{request:?} with {rules:?}");
+    }
+    if sessions == "write" { Ok(()) } else { end_session(c, id) }
+}
+
+/// An expired token is refused and deleted. After a forward clock step, the deletion waits.
+pub(super) fn expire(c: &mut Cluster) -> Checked {
+    if c.control.switch.is_none() {
+        return Ok(());
+    }
+    let count = |c: &Cluster| Ok::<_, String>(c.state()?.own().tree("acl/token/").count());
+    let (before, end) = (count(c)?, c.now + 60_000);
+    let rules = r#"key "t/a" { policy = "write" }"#;
+    let caller = create_token(c, rules, json!({"ExpirationTTL": "1m"}))?;
+    let leader = c.leader()?;
+    c.hosts[leader].clock_error = 600_000;
+    c.wait(2000)?;
+    ensure!(!is_allowed(c, &caller, set("t/a"))?, "it works after its time");
+    if c.draws.percent(30) {
+        // The servers are paused for most of that hour.
+        c.now += 3_590_000;
+        c.expect((7900, 9000), "it is deleted after an hour", |c| Ok(count(c)? == before))?;
+        c.hosts[leader].clock_error = 0;
+        return Ok(());
+    }
+    c.hosts[leader].clock_error = 0;
+    c.wait(100)?;
+    ensure!(!is_allowed(c, &caller, set("t/a"))?, "it works again after a step back");
+    // A server that has restarted knows of no step.
+    for n in c.running() {
+        c.stop(n, Presence::Failed);
+        c.start(n);
+    }
+    c.wait(end - c.now - 1000)?;
+    ensure!(is_allowed(c, &caller, set("t/a"))?, "it is refused before its time");
+    c.expect((900, 2000), "it is deleted", |c| Ok(count(c)? == before))
+}

@@ -1,0 +1,435 @@
+//! Raft servers on a network without loss, whose gossip is as fast as a drill says.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use quorate_core::{ClusterId, NodeId, PROTOCOL_VERSIONS};
+use store::{
+    access::Caller,
+    manage::Manage,
+    replica::{Body, Health, Image, LogEntry, Packet, Presence, Replica, Settings, Write},
+    server::{Call, Control, Event, Lead, Member, Members, Output, Request, Response, Server},
+    state::{Command, Op, Outcome, Query, State, Verb},
+};
+
+use crate::{
+    drill::{Checked, choose},
+    keyed::Draws,
+};
+
+/// A packet or a write to disk takes this long. All times are in milliseconds.
+pub(super) const STEP: u64 = 5;
+const TICK: u64 = 50;
+/// Time in which a healthy leader answers.
+pub(super) const ANSWER: u64 = 40;
+pub(super) const SNAPSHOT_AFTER_BYTES: usize = 20_000;
+pub(super) const PART_BYTES: usize = 1000;
+const EPOCH: u64 = 1_800_000_000_000;
+
+/// What servers have done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Cost {
+    pub(super) packets: u64,
+    pub(super) parts: u64,
+    pub(super) writes: u64,
+    pub(super) snapshots: u64,
+    pub(super) announcements: u64,
+    pub(super) reports: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Host {
+    pub(super) server: Option<Server<u64>>,
+    pub(super) disk: Option<Image>,
+    writing: VecDeque<Write>,
+    /// What gossip says about it.
+    pub(super) presence: Option<Presence>,
+    pub(super) lead: Option<Lead>,
+    pub(super) protocol: u8,
+    pub(super) is_full: bool,
+    /// Its disk hangs without an error.
+    pub(super) is_stuck: bool,
+    /// Neither packets nor gossip reach it.
+    pub(super) is_cut: bool,
+    pub(super) clock_error: i64,
+    /// The clock steps that it has noticed.
+    pub(super) steps: Vec<i64>,
+    pub(super) reports: Vec<Event>,
+    phase: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Cluster {
+    pub(super) draws: Draws,
+    pub(super) now: u64,
+    pub(super) hosts: Vec<Host>,
+    /// Number of initial voters. Each drill ends with as many servers.
+    pub(super) size: usize,
+    pub(super) control: Control,
+    /// What gossip says about all sessions.
+    pub(super) health: Health,
+    pub(super) cost: Cost,
+    /// The share of the parts of snapshots that is lost, in percent.
+    pub(super) part_loss: u64,
+    /// The acknowledged values below `data/`.
+    pub(super) model: BTreeMap<String, Bytes>,
+    pub(super) answers: BTreeMap<u64, Response>,
+    pub(super) requests: u64,
+    pub(super) packets: u64,
+    network: Vec<(usize, Packet)>,
+}
+
+pub(super) fn node(n: usize) -> NodeId {
+    NodeId::from_random([n as u8 + 1; 16])
+}
+
+pub(super) fn op(key: &str, verb: Verb) -> Op {
+    Op { key: key.into(), verb }
+}
+
+pub(super) fn set(key: &str) -> Request {
+    Request::Write(Command::Keys(vec![op(key, Verb::Set("value".into(), 0))]))
+}
+
+pub(super) fn read(query: Query, is_stale: bool, after: Option<u64>) -> Request {
+    Request::Query { query, is_stale, after, time: Default::default(), ack: None }
+}
+
+fn last_index(disk: &Image) -> u64 {
+    disk.entries.keys().next_back().copied().unwrap_or(disk.base.index)
+}
+
+/// A server tells others only what its disk would remember.
+fn check_promise(disk: &Image, packet: &Packet) -> Checked {
+    /// Kind, receiver, sender, term, term and index of an entry, and further fields up to `reject`.
+    type Head = (u8, u64, u64, u64, u64, u64, Vec<LogEntry>, [u64; 3], bool);
+    const APPENDED: u8 = 1;
+    const VOTED: u8 = 3;
+    let is_saved = match &packet.body {
+        Body::Confirmed(start) => {
+            disk.seen.values().any(|seen| seen.disk == start.disk && seen.number >= start.number)
+        }
+        Body::Raft(message) => {
+            let bytes = postcard::to_allocvec(message).map_err(|e| e.to_string())?;
+            match postcard::from_bytes::<Head>(&bytes).map_err(|e| e.to_string())? {
+                (APPENDED, _, _, _, _, index, .., false) => index <= last_index(disk),
+                (VOTED, to, _, term, .., false) => {
+                    disk.hard.term > term || (disk.hard.term, disk.hard.vote) == (term, to)
+                }
+                _ => true,
+            }
+        }
+        _ => true,
+    };
+    let is_counted = packet.from.start.number <= disk.identity.start.number;
+    ensure!(is_saved && is_counted, "sent before it is on disk: {packet:?}");
+    Ok(())
+}
+
+impl Cluster {
+    pub(super) fn new(draws: Draws, size: usize, control: Control) -> Self {
+        let mut cluster = Self {
+            draws,
+            now: 0,
+            hosts: Vec::new(),
+            size,
+            control,
+            health: Health::Good,
+            cost: Cost::default(),
+            part_loss: 0,
+            model: BTreeMap::new(),
+            answers: BTreeMap::new(),
+            requests: 0,
+            packets: 0,
+            network: Vec::new(),
+        };
+        (0..size).for_each(|_| _ = cluster.add());
+        cluster
+    }
+
+    /// Starts a server with an empty disk.
+    pub(super) fn add(&mut self) -> usize {
+        let phase = self.draws.below(TICK / STEP) * STEP;
+        self.hosts.push(Host { protocol: PROTOCOL_VERSIONS.1, phase, ..Host::default() });
+        self.start(self.hosts.len() - 1);
+        self.hosts.len() - 1
+    }
+
+    pub(super) fn start(&mut self, n: usize) {
+        let settings = Settings {
+            snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
+            kept_bytes: SNAPSHOT_AFTER_BYTES / 4,
+            log_bytes: SNAPSHOT_AFTER_BYTES,
+            part_bytes: PART_BYTES,
+            ..Settings::new(self.draws.bits())
+        };
+        self.tell(n, Some(Presence::Alive));
+        let server = Server::new(self.hosts[n].disk.clone(), self.members(n), settings);
+        self.hosts[n].server = Some(server.with_control(self.control.clone()));
+        self.hosts[n].reports.clear();
+    }
+
+    /// A host loses power, and gossip says this about it.
+    pub(super) fn stop(&mut self, n: usize, presence: Presence) {
+        self.hosts[n].server = None;
+        self.hosts[n].writing.clear();
+        self.tell(n, Some(presence));
+    }
+
+    pub(super) fn tell(&mut self, n: usize, presence: Option<Presence>) {
+        self.hosts[n].presence = presence;
+        if matches!(presence, None | Some(Presence::Left)) {
+            self.hosts[n].lead = None;
+        }
+        self.gossip();
+    }
+
+    pub(super) fn members(&self, n: usize) -> Members {
+        let first = Some((ClusterId::from_random([9; 16]), (0..self.size).map(node).collect()));
+        let mut members = Members { first, is_first: n < self.size, ..Members::new(node(n)) };
+        for (n, host) in self.hosts.iter().enumerate() {
+            let (Some(presence), protocol) = (host.presence, host.protocol) else { continue };
+            let member = Member { presence, is_leaving: false, is_server: true, protocol };
+            members.all.insert(node(n), member);
+            members.leads.extend(host.lead.clone().map(|lead| (node(n), lead)));
+        }
+        members
+    }
+
+    pub(super) fn gossip(&mut self) {
+        for n in self.running() {
+            let (members, host) = (self.members(n), &mut self.hosts[n]);
+            if let Some(server) = host.server.as_mut().filter(|_| !host.is_cut) {
+                server.set_members(members);
+            }
+        }
+    }
+
+    pub(super) fn running(&self) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|n| self.hosts[*n].server.is_some()).collect()
+    }
+
+    pub(super) fn replica(&self, n: usize) -> Checked<&Replica> {
+        let replica = self.hosts[n].server.as_ref().and_then(Server::replica);
+        replica.ok_or_else(|| format!("server {n} has no replica"))
+    }
+
+    /// The server that agents would ask.
+    pub(super) fn leader(&self) -> Checked<usize> {
+        let leads = |n: &usize| {
+            let lead = self.hosts[*n].lead.as_ref().filter(|_| !self.hosts[*n].is_cut);
+            let term = lead.filter(|lead| lead.is_serving).map(|lead| lead.term);
+            self.replica(*n).is_ok_and(|r| r.is_serving() && Some(r.term()) == term)
+        };
+        self.running().into_iter().find(leads).ok_or_else(|| "nobody leads".into())
+    }
+
+    pub(super) fn followers(&self) -> Vec<usize> {
+        self.running().into_iter().filter(|n| Ok(*n) != self.leader()).collect()
+    }
+
+    pub(super) fn follower(&mut self) -> usize {
+        let all = self.followers();
+        choose(&mut self.draws, &all)
+    }
+
+    pub(super) fn state(&self) -> Checked<&State> {
+        Ok(self.replica(self.leader()?)?.state())
+    }
+
+    pub(super) fn term(&self) -> Checked<u64> {
+        Ok(self.replica(self.leader()?)?.term())
+    }
+
+    /// Whether the leader lets a server vote. `None`: it is not in the Raft configuration.
+    pub(super) fn votes(&self, n: usize) -> Checked<Option<bool>> {
+        let mut all = self.state()?.servers().iter();
+        Ok(all.find(|(_, server)| server.node == node(n)).map(|(_, server)| server.is_voter))
+    }
+
+    pub(super) fn wall_clock(&self, n: usize) -> u64 {
+        (EPOCH + self.now).saturating_add_signed(self.hosts[n].clock_error)
+    }
+
+    fn step(&mut self) -> Checked {
+        self.now += STEP;
+        for (to, packet) in std::mem::take(&mut self.network) {
+            if let Some(server) = &mut self.hosts[to].server {
+                server.receive(packet);
+            }
+        }
+        for n in 0..self.hosts.len() {
+            let (wall, host) = (self.wall_clock(n), &mut self.hosts[n]);
+            let Some(server) = &mut host.server else { continue };
+            host.steps.extend(server.set_clocks(wall, self.now + 777 * n as u64));
+            while let Some(write) = host.writing.pop_front_if(|_| !host.is_full && !host.is_stuck) {
+                let empty = write.identity.map(|i| Image::empty(i.node, i.log_id, i.start.disk));
+                host.disk = host.disk.take().or(empty);
+                host.disk.as_mut().ok_or("the first write has no identity")?.apply(&write);
+                if write.token > 0 {
+                    server.written(write.token);
+                }
+            }
+            if self.now % TICK == host.phase {
+                server.set_problem(host.is_full.then(|| "full".into()));
+                server.tick(&|_| self.health);
+            }
+            self.drain(n)?;
+        }
+        Ok(())
+    }
+
+    fn drain(&mut self, n: usize) -> Checked {
+        while let Some(output) = self.hosts[n].server.as_mut().and_then(Server::poll) {
+            let host = &mut self.hosts[n];
+            match output {
+                Output::Send(to, packet) => self.transmit(n, to, *packet)?,
+                Output::Write(write) => {
+                    self.cost.writes += 1;
+                    host.writing.push_back(*write);
+                }
+                Output::Snapshot(taken) => {
+                    self.cost.snapshots += 1;
+                    let (snapshot, base) = (Some((taken.at, taken.state)), Some(taken.base));
+                    host.writing.push_back(Write { snapshot, base, ..Write::default() });
+                }
+                Output::Reply(client, response) => {
+                    ensure_eq!(self.answers.insert(client, response), None, "an earlier answer");
+                }
+                Output::Announce(lead) => {
+                    self.cost.announcements += 1;
+                    host.lead = Lead::decode(&lead.encode());
+                    self.gossip();
+                }
+                Output::Report(event) => {
+                    self.cost.reports += 1;
+                    host.reports.push(event);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn transmit(&mut self, from: usize, to: NodeId, packet: Packet) -> Checked {
+        check_promise(self.hosts[from].disk.as_ref().ok_or("a packet without a disk")?, &packet)?;
+        let is_part = matches!(packet.body, Body::Part { .. });
+        self.packets += 1;
+        self.cost.packets += 1;
+        self.cost.parts += u64::from(is_part);
+        let to = (0..self.hosts.len()).find(|n| node(*n) == to).ok_or("a packet for nobody")?;
+        let is_lost = is_part && self.draws.percent(self.part_loss);
+        if !(is_lost || self.hosts[from].is_cut || self.hosts[to].is_cut) {
+            self.network.push((to, packet));
+        }
+        Ok(())
+    }
+
+    pub(super) fn wait(&mut self, time: u64) -> Checked {
+        (0..time / STEP).try_for_each(|_| self.step())
+    }
+
+    /// Waits until a check passes, for at most this long.
+    pub(super) fn within(&mut self, time: u64, check: impl Fn(&Self) -> Checked) -> Checked {
+        let end = self.now + time;
+        while let Err(why) = check(self) {
+            ensure!(self.now < end, "after {time} ms, {why}");
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    /// Something happens in this range of times from now.
+    pub(super) fn expect(
+        &mut self,
+        (earliest, latest): (u64, u64),
+        what: &str,
+        has_happened: impl Fn(&Self) -> Checked<bool>,
+    ) -> Checked {
+        let began = self.now;
+        while has_happened(self) != Ok(true) {
+            ensure!(self.now < began + latest, "not within {latest} ms: {what}");
+            self.step()?;
+        }
+        let time = self.now - began;
+        ensure!(time >= earliest, "after {time} ms instead of {earliest}: {what}");
+        Ok(())
+    }
+
+    /// A request with the management token.
+    pub(super) fn call(&self, request: Request) -> Call {
+        let caller = Caller::new(self.control.management.as_deref().unwrap_or_default());
+        Call { caller, ..request.into() }
+    }
+
+    /// Returns the number of the answer.
+    pub(super) fn send_call(&mut self, n: usize, call: Call) -> Checked<u64> {
+        self.requests += 1;
+        self.hosts[n].server.as_mut().ok_or("it does not run")?.request(call, self.requests);
+        self.drain(n).map(|()| self.requests)
+    }
+
+    pub(super) fn send(&mut self, n: usize, request: Request) -> Checked<u64> {
+        self.send_call(n, self.call(request))
+    }
+
+    pub(super) fn answer(&mut self, sent: u64, time: u64) -> Checked<Response> {
+        self.expect((0, time), "an answer", |c| Ok(c.answers.contains_key(&sent)))?;
+        Ok(self.answers[&sent].clone())
+    }
+
+    pub(super) fn ask_at(&mut self, n: usize, request: Request, time: u64) -> Checked<Response> {
+        let sent = self.send(n, request)?;
+        self.answer(sent, time)
+    }
+
+    /// Asks the leader.
+    pub(super) fn ask(&mut self, call: Call) -> Checked<Response> {
+        let sent = self.send_call(self.leader()?, call)?;
+        self.answer(sent, ANSWER)
+    }
+
+    /// An acknowledged write is on the disks of a quorum.
+    pub(super) fn write(&mut self, command: Command) -> Checked<Outcome> {
+        let response = self.ask(self.call(Request::Write(command)))?;
+        let Response::Written(index, outcome) = response else {
+            return Err(format!("a write gets {response:?}"));
+        };
+        let disks = self.hosts.iter().filter_map(|host| host.disk.as_ref());
+        let copies = disks.filter(|disk| last_index(disk) >= index).count();
+        ensure!(2 * copies > self.state()?.servers().voters().count(), "only {copies} copies");
+        Ok(outcome)
+    }
+
+    /// Writes keys of the model. Each entry of the log has less than 400 bytes.
+    pub(super) fn fill(&mut self, count: u64) -> Checked {
+        for _ in 0..count {
+            let key = format!("data/{}", self.draws.below(30));
+            let value = Bytes::from(format!("{:250}", self.requests));
+            self.write(Command::Keys(vec![op(&key, Verb::Set(value.clone(), 0))]))?;
+            self.model.insert(key, value);
+        }
+        Ok(())
+    }
+
+    /// A request of the HTTP API, such as `PUT /v1/acl/token`.
+    pub(super) fn route(&mut self, line: &str, body: &serde_json::Value) -> Manage {
+        let (method, path) = line.split_once(' ').unwrap_or_default();
+        let (random, body) = ([0; 32].map(|_| self.draws.bits() as u8), body.to_string().into());
+        Manage { method: method.into(), path: path.into(), body, random, ..Manage::default() }
+    }
+
+    pub(super) fn manage(
+        &mut self,
+        line: &str,
+        body: &serde_json::Value,
+    ) -> Checked<serde_json::Value> {
+        let request = Request::Manage(Box::new(self.route(line, body)));
+        match self.ask(self.call(request))? {
+            Response::Managed(_, managed) if managed.status == 200 => {
+                Ok(serde_json::from_str(&managed.body).unwrap_or_default())
+            }
+            Response::Managed(_, managed) => Err(format!("{line}: {}", managed.body)),
+            other => Err(format!("{line}: {other:?}")),
+        }
+    }
+}

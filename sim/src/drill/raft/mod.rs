@@ -1,0 +1,136 @@
+//! Drills for Raft servers: the times and outcomes that docs/store.md promises.
+
+mod access;
+mod cluster;
+mod data;
+mod expiry;
+mod faults;
+mod servers;
+
+use store::{
+    access::Switch,
+    replica::{Autopilot, Role},
+    server::{Control, Event, Quotas},
+};
+
+use super::{Checked, Drill, choose, perform};
+use crate::{
+    keyed::Draws,
+    store::{Report, Violation},
+};
+use cluster::{Cluster, node};
+
+const DRILLS_PER_RUN: usize = 16;
+const KV_QUOTA_BYTES: usize = 200_000;
+
+/// The first ones also work with a single server.
+const DRILLS: [Drill<Cluster>; 27] = [
+    ("raft-rest", data::rest),
+    ("write-cost", data::write),
+    ("wake-up", data::block),
+    ("exactly-once", data::repeat),
+    ("restore", data::restore),
+    ("session-time", expiry::session),
+    ("session-time", expiry::session),
+    ("expiry-time", expiry::key),
+    ("expiry-time", expiry::key),
+    ("token-time", access::expire),
+    ("leader-permits", access::permit),
+    ("full-disk", faults::fill_disk),
+    ("power-failure", faults::lose_power),
+    ("removal", servers::remove),
+    ("read-cost", data::read_cheaply),
+    ("failover", faults::kill_leader),
+    ("deposed-leader", faults::depose_leader),
+    ("catch-up", faults::fall_behind),
+    ("catch-up", faults::lag),
+    ("quorum-loss", faults::lose_quorum),
+    ("lost-disk", faults::lose_disk),
+    ("handover", servers::hand_over),
+    ("autopilot", servers::replace),
+    ("autopilot", servers::abandon_learner),
+    ("removal", servers::keep_quorum),
+    ("old-server", servers::downgrade),
+    ("expiry-time", expiry::spare),
+];
+const FOR_ONE_SERVER: usize = 14;
+
+pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
+    let size = choose(&mut draws, &[1, 3, 3, 3, 5, 5]);
+    let mut control = Control {
+        datacenter: "dc1".into(),
+        quotas: Quotas { kv_bytes: KV_QUOTA_BYTES as u64, ..Quotas::default() },
+        ..Control::default()
+    };
+    if draws.percent(50) {
+        let lists_need_rule = draws.percent(50);
+        control.switch = Some(Switch { is_on: true, denies: true, lists_need_rule });
+        control.management = Some("99999999-9999-4999-8999-999999999999".into());
+        control.autopilot.max_trailing_logs = draws.between(100, 200);
+        control.entries = vec![br#"{"Kind": "service-defaults", "Name": "web"}"#.into()];
+    }
+    let possible = if size == 1 { &DRILLS[..FOR_ONE_SERVER] } else { &DRILLS };
+    let mut drills: Vec<Drill<Cluster>> = vec![("startup", has_initial_settings)];
+    drills.extend((0..DRILLS_PER_RUN).map(|_| choose(&mut draws, possible)));
+    let mut cluster = Cluster::new(draws, size, control);
+    perform(&mut cluster, drills, settle)?;
+    Ok(Report { answers: cluster.requests, events: cluster.packets, index: cluster.now })
+}
+
+fn has_initial_settings(c: &mut Cluster) -> Checked {
+    ensure_eq!(Autopilot::of(c.state()?), c.control.autopilot, "autopilot");
+    let has_entry = c.state()?.own().tree("acl/config/").any(|(key, _)| key.ends_with("web"));
+    ensure_eq!(has_entry, !c.control.entries.is_empty(), "the initial config entry");
+    Ok(())
+}
+
+fn settle(c: &mut Cluster) -> Checked {
+    for host in &mut c.hosts {
+        (host.is_cut, host.is_full, host.is_stuck) = (false, false, false);
+    }
+    c.gossip();
+    c.within(10_000, is_healthy)?;
+    let pause = c.draws.between(600, 1200);
+    c.wait(pause)?;
+    c.within(300, is_healthy)?;
+    for n in c.running() {
+        ensure!(c.replica(n)?.state() == c.state()?, "server {n} has another state");
+    }
+    let data = c.state()?.keys().tree("data/").map(|(key, entry)| (&**key, &entry.value));
+    ensure!(data.eq(c.model.iter().map(|(key, value)| (&**key, value))), "the keys differ");
+    Ok(())
+}
+
+/// All servers vote and have caught up, and they tell agents and operators so.
+fn is_healthy(c: &Cluster) -> Checked {
+    let (leader, running) = (c.leader()?, c.running());
+    let (last, voters) = (c.replica(leader)?.last(), running.iter().map(|n| node(*n)));
+    for &n in &running {
+        let (replica, host, leads) = (c.replica(n)?, &c.hosts[n], n == leader);
+        ensure!(replica.is_ready() && replica.behind() == 0, "server {n} is not ready");
+        let role = if leads { Role::Leader } else { Role::Follower };
+        ensure_eq!((replica.role(), replica.leader()), (Some(role), Some(node(leader))), "{n}");
+        let progress = replica.progress().ok_or("no progress")?;
+        ensure_eq!((progress.applied, replica.on_disk()), (last.index, last), "the log of {n}");
+        let silence = if leads { 0 } else { 3 };
+        ensure!(progress.silence.is_some_and(|ticks| ticks <= silence), "{n}: {progress:?}");
+        let fitness = leads.then_some((true, (running.len() - 1) / 2));
+        ensure_eq!(replica.fitness(), fitness, "the fitness at {n}");
+        let heard = replica.silences().iter().filter(|ticks| **ticks <= 3).count();
+        ensure_eq!(heard, if leads { running.len() - 1 } else { 0 }, "recent contacts of {n}");
+        let mut lead = host.lead.clone().ok_or("no announcement")?;
+        lead.voters.sort();
+        let has_voters = lead.voters.iter().copied().eq(voters.clone()) && lead.term > 0;
+        let flags = (lead.is_serving, lead.disk_failed, lead.is_controlled);
+        ensure!(has_voters && flags == (leads, false, c.control.switch.is_some()), "{n}: {lead:?}");
+        let report = host.reports.last();
+        ensure!(
+            matches!(report, Some(Event::Elected(id, _)) if *id == node(leader))
+                || matches!(report, Some(Event::Replaced(_))),
+            "server {n} has reported {report:?}"
+        );
+    }
+    let members = c.members(leader);
+    ensure_eq!((members.has_leader(), members.obstacle()), (true, None), "what agents conclude");
+    Ok(())
+}

@@ -1,0 +1,34 @@
+//! Drills: one fault or procedure at a time, with close bounds.
+
+use sim::drill::{Subject, known_fault};
+
+fn passes(subject: Subject, seeds: u64) {
+    for seed in 0..seeds {
+        assert_eq!(subject.run(seed).err().filter(|v| known_fault(v).is_none()), None, "seed {seed}");
+    }
+    assert_eq!(subject.run(0), subject.run(0));
+}
+
+#[test]
+fn raft_servers_pass_their_drills() {
+    passes(Subject::Raft, 40);
+}
+
+#[test]
+fn the_file_of_a_server_passes_its_drills() {
+    passes(Subject::Disk, 12);
+}
+
+#[test]
+fn gossip_passes_its_drills() {
+    passes(Subject::Gossip, 16);
+}
+
+#[cfg(feature = "turmoil")]
+#[test]
+fn whole_agents_pass_each_drill() {
+    for seed in 0..24 {
+        let scenario = sim_agent::generate_drills(seed);
+        assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
+    }
+}
