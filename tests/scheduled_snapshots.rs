@@ -174,6 +174,12 @@ fn a_snapshot_leaves_free_space_and_is_retried() {
     assert!(line.contains("MiB free") && files(&dir).is_empty(), "{line}");
     fs::remove_file(filler).unwrap();
     server.line("snapshot saved and verified", SOON);
+    // Three times 2.75 MiB are a little more than 8 MiB.
+    let value = format!("@{}", lab.write("value", &"x".repeat(256 << 10)).display());
+    for key in 0..11 {
+        assert_eq!(server.run(&["kv", "put", &format!("k{key}"), &value]).code, Some(0));
+    }
+    server.line("has less than 73 MiB free", SOON);
 }
 
 #[test]

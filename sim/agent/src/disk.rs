@@ -58,8 +58,6 @@ pub(crate) struct Disk {
     synced_names: BTreeMap<PathBuf, usize>,
     directories: BTreeSet<PathBuf>,
     pub(crate) is_full: bool,
-    /// The free bytes that it reports, if they are few.
-    pub(crate) available: Option<u64>,
     /// How often a file was synced.
     pub(crate) syncs: u64,
     /// The power fails when this reaches zero.

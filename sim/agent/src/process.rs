@@ -271,8 +271,7 @@ impl simulated::Disk for Process {
     }
 
     fn space(&self) -> (u64, u64) {
-        let disk = lock(&self.machine.disk);
-        (if disk.is_full { 0 } else { disk.available.unwrap_or(1 << 33) }, 1 << 34)
+        (if lock(&self.machine.disk).is_full { 0 } else { 1 << 33 }, 1 << 34)
     }
 }
 

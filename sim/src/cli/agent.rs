@@ -96,19 +96,24 @@ pub(super) fn sweep(
         println!("  shrink: sim shrink {0}\n  events: sim render {0}", shown(&path));
     }
     print_known(&all);
-    let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
-    let goals =
-        STEPS.iter().map(|(word, _)| *word).filter(|word| *word != "drill").chain(INVARIANTS);
-    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
-    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
-    let goals = goals.chain(OPERATOR_INVARIANTS.into_iter().filter(|_| first >= FIRST_CONSUL_SEED));
-    let missed: Vec<_> = goals.filter(|goal| !reached.contains(goal)).collect();
+    let missed = missed_goals(&all, first);
     let is_incomplete =
         mode.or(only).is_none() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();
     if is_incomplete {
         println!("never reached: {}", missed.join(", "));
     }
     Ok(failures.into_inner() == 0 && !is_incomplete)
+}
+
+/// The steps and invariants that a sweep from the seed `first` has not reached.
+fn missed_goals(all: &[(u64, Outcome)], first: u64) -> Vec<&'static str> {
+    let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
+    let goals =
+        STEPS.iter().map(|(word, _)| *word).filter(|word| *word != "drill").chain(INVARIANTS);
+    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
+    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
+    let goals = goals.chain(OPERATOR_INVARIANTS.into_iter().filter(|_| first >= FIRST_CONSUL_SEED));
+    goals.filter(|goal| !reached.contains(goal)).collect()
 }
 
 /// Prints which seeds have met each known failure.

@@ -68,15 +68,21 @@ pub(super) fn store(range: &SeedFlags) -> Result<bool, Error> {
 }
 
 /// Runs drills with many seeds. Returns true if nothing failed.
-pub(super) fn drill(subject: sim::drill::Subject, range: &SeedFlags, is_strict: bool) -> Result<bool, Error> {
+pub(super) fn drill(
+    subject: sim::drill::Subject,
+    range: &SeedFlags,
+    is_strict: bool,
+) -> Result<bool, Error> {
     let SeedFlags { seeds, first, jobs, max_failures } = *range;
     silence_panics();
     let (progress, began) = (bar(seeds), stopwatch());
-let run = |seed| subject.run(seed).or_else(|violation| {
-let known = sim::drill::known_fault(&violation).filter(|_| !is_strict);
-known.inspect(|fault| println!("known, in seed {seed}: {}: {fault}", violation.rule));
-known.map(|_| Default::default()).ok_or(violation)
-});
+    let run = |seed| {
+        subject.run(seed).or_else(|violation| {
+            let known = sim::drill::known_fault(&violation).filter(|_| !is_strict);
+            known.inspect(|fault| println!("known, in seed {seed}: {}: {fault}", violation.rule));
+            known.map(|_| Default::default()).ok_or(violation)
+        })
+    };
     let report = sim::store::sweep_with(run, (first, seeds), threads(jobs), max_failures, || {
         progress.inc(1)
     });

@@ -89,9 +89,9 @@ enum Command {
         /// What is drilled. For whole agents, use `sim agent --drills`.
         #[arg(value_enum)]
         subject: sim::drill::Subject,
-/// Count the failures in tests/known-failures.txt, too.
-#[arg(long)]
-strict: bool,
+        /// Count the failures in tests/known-failures.txt, too.
+        #[arg(long)]
+        strict: bool,
         #[command(flatten)]
         range: SeedFlags,
     },

@@ -64,10 +64,12 @@ impl Subject {
 
 /// The fault in `tests/known-failures.txt` that explains a failure.
 pub fn known_fault(violation: &Violation) -> Option<&'static str> {
-include_str!("../../../tests/known-failures.txt").lines().find_map(|line| {
-let ["sim", rule, text, fault] = line.splitn(4, " | ").collect::<Vec<_>>()[..] else { return None };
-(rule == violation.rule && violation.what.contains(text)).then_some(fault)
-})
+    include_str!("../../../tests/known-failures.txt").lines().find_map(|line| {
+        let ["sim", rule, text, fault] = line.splitn(4, " | ").collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        (rule == violation.rule && violation.what.contains(text)).then_some(fault)
+    })
 }
 
 fn choose<T: Clone>(draws: &mut Draws, from: &[T]) -> T {

@@ -4,7 +4,11 @@ use sim::drill::{Subject, known_fault};
 
 fn passes(subject: Subject, seeds: u64) {
     for seed in 0..seeds {
-        assert_eq!(subject.run(seed).err().filter(|v| known_fault(v).is_none()), None, "seed {seed}");
+        assert_eq!(
+            subject.run(seed).err().filter(|v| known_fault(v).is_none()),
+            None,
+            "seed {seed}"
+        );
     }
     assert_eq!(subject.run(0), subject.run(0));
 }
@@ -27,7 +31,7 @@ fn gossip_passes_its_drills() {
 #[cfg(feature = "turmoil")]
 #[test]
 fn whole_agents_pass_each_drill() {
-    for seed in 0..24 {
+    for seed in 0..27 {
         let scenario = sim_agent::generate_drills(seed);
         assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
     }

@@ -13,7 +13,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
         19 => (1, &["wan"]),
         20 => (1, &["wan", "acl"]),
         21 => (1, &["tls"]),
-        22 => (3, &["invite"]),
+        22 => (1, &["invite"]),
         _ => (1, &[]),
     }
 }

@@ -62,6 +62,9 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("agent-certificate", files::renew),
     ("missed-key", members::miss_rotation),
     ("renewal-time", servers::renew_session),
+    ("saved-catalog", files::save_catalog),
+    ("leaf-kept", files::keep_leaf),
+    ("intention", access::match_intentions),
 ];
 
 impl World {

@@ -55,7 +55,13 @@ pub(super) fn publish(
     p.order(n, Command::SetRecords { changes, replace: false })
 }
 
-fn publish_shared(p: &mut Pool, n: usize, name: &str, numbers: Range<usize>, size: usize) -> Checked {
+fn publish_shared(
+    p: &mut Pool,
+    n: usize,
+    name: &str,
+    numbers: Range<usize>,
+    size: usize,
+) -> Checked {
     let entries = records(p, name, numbers, size);
     note(p, None, entries.clone());
     p.order(n, Command::SetShared { entries })
@@ -70,9 +76,9 @@ pub(super) fn register(p: &mut Pool) -> Checked {
         ensure!(p.hosts[n].index == p.model, "an agent lacks its own change");
         p.within(STEP * (members as u64 / 2 + 1), have_records)?;
         p.wait(GOSSIP);
-ensure_eq!(p.total(|c| c.streams), 0, "streams for a small change");
-// A digest that crosses the change causes a comparison later.
-p.wait(1000);
+        ensure_eq!(p.total(|c| c.streams), 0, "streams for a small change");
+        // A digest that crosses the change causes a comparison later.
+        p.wait(1000);
         ensure_eq!(p.total(|c| c.changes), count * members, "reported changes");
         let (datagrams, streams) = (p.total(|c| c.datagrams), p.total(|c| c.streams));
         ensure!(
@@ -177,14 +183,19 @@ pub(super) fn restart(p: &mut Pool) -> Checked {
 /// Any agent changes and removes shared records. One that was away brings none back.
 pub(super) fn share(p: &mut Pool) -> Checked {
     let ((a, b), count) = (p.pair(), choose(&mut p.draws, &[1, 5, 200]));
-    let ids: Vec<_> = records(p, "external", 0..count, 0).iter().map(|r| shared_owner(&r.0)).collect();
-for n in [a, b] {
+    let ids: Vec<_> =
+        records(p, "external", 0..count, 0).iter().map(|r| shared_owner(&r.0)).collect();
+    for n in [a, b] {
         // Tombstones count as owners.
-let owners = |n| p.node(n).map_or(0, |node| node.catalog().owners().filter(|id| ids.contains(id)).count());
-let is_new = p.others(n).into_iter().any(|other| owners(other) > owners(n));
-let remark = if is_new { ", after a write at an agent without the tombstone" } else { "" };
-publish_shared(p, n, "external", 0..count, 60)?;
-p.within(if count == 1 { GOSSIP } else { REPAIR }, have_records).map_err(|why| why + remark)?;
+        let owners = |n| {
+            p.node(n)
+                .map_or(0, |node| node.catalog().owners().filter(|id| ids.contains(id)).count())
+        };
+        let is_new = p.others(n).into_iter().any(|other| owners(other) > owners(n));
+        let remark = if is_new { ", after a write at an agent without the tombstone" } else { "" };
+        publish_shared(p, n, "external", 0..count, 60)?;
+        p.within(if count == 1 { GOSSIP } else { REPAIR }, have_records)
+            .map_err(|why| why + remark)?;
     }
     settle(p)?;
     let copy = p.node(a)?.catalog().copy();
@@ -198,7 +209,7 @@ p.within(if count == 1 { GOSSIP } else { REPAIR }, have_records).map_err(|why| w
 pub(super) fn join(p: &mut Pool) -> Checked {
     let ((first, _), count) = (p.pair(), choose(&mut p.draws, &[1, 150, 400]));
     let name = p.now.to_string();
-publish_shared(p, first, &name, 0..count, 40)?;
+    publish_shared(p, first, &name, 0..count, 40)?;
     settle(p)?;
     let (mut via, mut new) = (first, Vec::new());
     let is_honest = |p: &Pool, n: &usize| {

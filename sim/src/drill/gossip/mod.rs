@@ -75,16 +75,16 @@ fn have_records(p: &Pool) -> Checked {
 fn settle(p: &mut Pool) -> Checked {
     p.within(5000, |p| are_alive(p).and_then(|()| have_records(p)))?;
     p.within(2 * LEFT_KEPT, |p| {
-let has_gone = |n| p.node(n).is_ok_and(|node| node.members().any(|m| !m.state.is_live()));
-ensure!(!p.running().into_iter().any(has_gone), "a member that is gone is not reaped");
-Ok(())
-})?;
-let pause = p.draws.between(2000, 3000);
-p.wait(pause);
-p.measure();
-p.wait(1000);
-let datagrams = p.total(|c| c.datagrams);
-ensure!(datagrams <= 15 * p.running().len(), "{datagrams} datagrams a second do not end");
+        let has_gone = |n| p.node(n).is_ok_and(|node| node.members().any(|m| !m.state.is_live()));
+        ensure!(!p.running().into_iter().any(has_gone), "a member that is gone is not reaped");
+        Ok(())
+    })?;
+    let pause = p.draws.between(2000, 3000);
+    p.wait(pause);
+    p.measure();
+    p.wait(1000);
+    let datagrams = p.total(|c| c.datagrams);
+    ensure!(datagrams <= 15 * p.running().len(), "{datagrams} datagrams a second do not end");
     let sizes = p.model.iter().map(|((_, key), body)| key.id().len() + body.len());
     let (bytes, all) = (sizes.sum::<usize>() + RECORD_OVERHEAD * p.model.len(), p.running());
     for &n in &all {

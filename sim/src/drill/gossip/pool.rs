@@ -25,7 +25,7 @@ pub(super) struct Cost {
     pub(super) datagrams: usize,
     pub(super) datagram_bytes: usize,
     /// Those to agents that run. A saved peer that is gone is tried until `reconnect_timeout`.
-pub(super) streams: usize,
+    pub(super) streams: usize,
     pub(super) stream_bytes: usize,
     pub(super) writes: usize,
     /// Changes of records that were reported to the agent.
@@ -306,7 +306,7 @@ impl Pool {
 
     fn connect(&mut self, n: usize, id: StreamId, to: SocketAddr) {
         let runs = self.hosts.iter().any(|host| host.config.addr == to && host.node.is_some());
-self.hosts[n].cost.streams += usize::from(runs);
+        self.hosts[n].cost.streams += usize::from(runs);
         let Some(to) = self.route(n, to) else { return };
         let failure = |error| (n, Input::Stream(id, StreamEvent::Failed(error)));
         if self.hosts[to].node.is_none() {

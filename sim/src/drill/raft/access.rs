@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use store::{
-    access::Caller,
+    access::{Access, AclReplica, Caller, Kind},
     replica::Presence,
     server::{Call, Request, Response},
     state::{Answer, Command, Found, Outcome, Query, Verb},
@@ -13,6 +13,9 @@ use super::{
     expiry::{create_session, end_session, new_session},
 };
 use crate::drill::{Checked, choose};
+
+/// Servers that do not know templated policies refuse it.
+const FORMAT_WITH_TEMPLATES: u8 = 4;
 
 fn create_token(c: &mut Cluster, rules: &str, mut token: Value) -> Checked<Caller> {
     let name = format!("p{}", c.now);
@@ -116,4 +119,73 @@ pub(super) fn expire(c: &mut Cluster) -> Checked {
     c.wait(end - c.now - 1000)?;
     ensure!(is_allowed(c, &caller, set("t/a"))?, "it is refused before its time");
     c.expect((900, 2000), "it is deleted", |c| Ok(count(c)? == before))
+}
+
+/// Updates an agent's replica. Returns whether it gets everything, and the number of records.
+fn update(c: &mut Cluster, replica: &mut AclReplica) -> Checked<(bool, usize)> {
+    let query = read(Query::Access(replica.index), false, None);
+    let Response::Answer(index, Answer::Access { is_whole, records }) = c.ask(query.into())? else {
+        return Err("an agent gets no ACLs".into());
+    };
+    let count = records.len();
+    replica.update("dc1", index, is_whole, records, std::time::UNIX_EPOCH);
+    Ok((is_whole, count))
+}
+
+/// A replica gets only the changes. Grants for another datacenter do not count in it.
+pub(super) fn replicate(c: &mut Cluster) -> Checked {
+    if c.control.switch.is_none() {
+        return Ok(());
+    }
+    let (mut replica, name) = (AclReplica::default(), format!("r{}", c.now));
+    let places = [(); 4].map(|()| choose(&mut c.draws, &["dc1", "dc2"]));
+    let rules = r#"key "k" { policy = "write" }"#;
+    c.manage(
+        "PUT /v1/acl/policy",
+        &json!({"Name": name, "Rules": rules, "Datacenters": [places[0]]}),
+    )?;
+    ensure!(update(c, &mut replica)?.0, "a new agent gets only changes");
+    let template = json!({
+        "TemplateName": "builtin/service", "TemplateVariables": {"Name": "t"},
+        "Datacenters": [places[3]],
+    });
+    let token = json!({
+        "Policies": [{"Name": name}],
+        "ServiceIdentities": [{"ServiceName": "s", "Datacenters": [places[1]]}],
+        "NodeIdentities": [{"NodeName": "n", "Datacenter": places[2]}],
+        "TemplatedPolicies": [template],
+    });
+    let token = c.manage("PUT /v1/acl/token", &token)?;
+    ensure_eq!(token["Policies"][0]["Name"], name, "the name of its policy");
+    ensure_eq!(
+        [update(c, &mut replica)?, update(c, &mut replica)?],
+        [(false, 1), (false, 0)],
+        "updates"
+    );
+    let who =
+        replica.book.who(token["SecretID"].as_str().unwrap_or_default(), 0).ok_or("no token")?;
+    let items = [(Kind::Key, "k"), (Kind::Service, "s"), (Kind::Node, "n"), (Kind::Service, "t")];
+    let allowed = items.map(|(kind, name)| who.may(kind, name, Access::Write));
+    ensure_eq!(allowed, places.map(|place| place == "dc1"), "grants for {places:?}");
+    let identities = ["s", "n.node"].map(|name| who.check_identity(name).is_ok());
+    ensure_eq!(identities[..], allowed[1..3], "its identities in the mesh");
+    ensure_eq!(
+        who.may(Kind::Intention, "*", Access::Read),
+        allowed[1..].contains(&true),
+        "intentions"
+    );
+    ensure_eq!(c.state()?.to_bytes()[0], FORMAT_WITH_TEMPLATES, "the format of snapshots");
+    // A prepared query ends with its session.
+    let session = create_session(c, 0, 0)?;
+    c.manage(
+        "POST /v1/query",
+        &json!({"Name": name, "Session": session.to_string(), "Service": {"Service": "s"}}),
+    )?;
+    for exists in [true, false] {
+        c.wait(600)?;
+        update(c, &mut replica)?;
+        ensure_eq!(replica.book.queries().find(&name).is_ok(), exists, "the query exists");
+        c.write(Command::End { sessions: vec![session], delays: Vec::new() })?;
+    }
+    Ok(())
 }

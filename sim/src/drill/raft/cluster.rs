@@ -69,6 +69,8 @@ pub(super) struct Cluster {
     /// What gossip says about all sessions.
     pub(super) health: Health,
     pub(super) cost: Cost,
+    /// Whether a clock has stepped while a key had a TTL.
+    pub(super) has_stepped: bool,
     /// The share of the parts of snapshots that is lost, in percent.
     pub(super) part_loss: u64,
     /// The acknowledged values below `data/`.
@@ -137,6 +139,7 @@ impl Cluster {
             health: Health::Good,
             cost: Cost::default(),
             part_loss: 0,
+            has_stepped: false,
             model: BTreeMap::new(),
             answers: BTreeMap::new(),
             requests: 0,

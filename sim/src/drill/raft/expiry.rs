@@ -117,6 +117,7 @@ fn expect_expiry(c: &mut Cluster, key: &str, at: u64, tolerance: u64) -> Checked
 fn step_clock(c: &mut Cluster, n: usize, error: i64) -> Checked {
     let step = error - std::mem::replace(&mut c.hosts[n].clock_error, error);
     c.hosts[n].steps.clear();
+    c.has_stepped |= step != 0;
     c.wait(ANSWER)?;
     ensure_eq!(c.hosts[n].steps, Vec::from_iter((step != 0).then_some(step)), "logged steps");
     Ok(())
@@ -172,6 +173,7 @@ pub(super) fn spare(c: &mut Cluster) -> Checked {
     all.iter().for_each(|n| c.start(*n));
     c.within(10_000, |c| c.leader().map(drop))?;
     let elected = c.now;
-    expect_expiry(c, "old", elected, 200)?;
+    let remark = if c.has_stepped { ", after clock steps and then an outage" } else { "" };
+    expect_expiry(c, "old", elected, 200).map_err(|why| why + remark)?;
     expect_expiry(c, "recent", elected + 5000, 200)
 }

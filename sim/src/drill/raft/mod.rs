@@ -1,10 +1,12 @@
 //! Drills for Raft servers: the times and outcomes that docs/store.md promises.
 
 mod access;
+mod client;
 mod cluster;
 mod data;
 mod expiry;
 mod faults;
+mod hosts;
 mod servers;
 
 use store::{
@@ -20,11 +22,11 @@ use crate::{
 };
 use cluster::{Cluster, node};
 
-const DRILLS_PER_RUN: usize = 16;
+const DRILLS_PER_RUN: usize = 18;
 const KV_QUOTA_BYTES: usize = 200_000;
 
 /// The first ones also work with a single server.
-const DRILLS: [Drill<Cluster>; 27] = [
+const DRILLS: [Drill<Cluster>; 30] = [
     ("raft-rest", data::rest),
     ("write-cost", data::write),
     ("wake-up", data::block),
@@ -36,6 +38,9 @@ const DRILLS: [Drill<Cluster>; 27] = [
     ("expiry-time", expiry::key),
     ("token-time", access::expire),
     ("leader-permits", access::permit),
+    ("acl-updates", access::replicate),
+    ("admission", hosts::enroll),
+    ("request-retry", client::retry),
     ("full-disk", faults::fill_disk),
     ("power-failure", faults::lose_power),
     ("removal", servers::remove),
@@ -53,7 +58,7 @@ const DRILLS: [Drill<Cluster>; 27] = [
     ("old-server", servers::downgrade),
     ("expiry-time", expiry::spare),
 ];
-const FOR_ONE_SERVER: usize = 14;
+const FOR_ONE_SERVER: usize = 17;
 
 pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     let size = choose(&mut draws, &[1, 3, 3, 3, 5, 5]);

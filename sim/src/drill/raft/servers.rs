@@ -50,7 +50,15 @@ fn configure(c: &mut Cluster, wanted: Autopilot) -> Checked {
 fn add_voter(c: &mut Cluster, stabilization: u64) -> Checked {
     let new = c.add();
     let times = (stabilization, stabilization + PROMOTION);
-    c.expect(times, "a new server votes", |c| Ok(c.votes(new)? == Some(true)))
+    let result = c.expect(times, "a new server votes", |c| Ok(c.votes(new)? == Some(true)));
+    if result.is_err() && stabilization > 0 {
+        c.wait(60_000)?;
+        ensure!(
+            c.votes(new)? != Some(false),
+            "with a stabilization time, a new server never votes"
+        );
+    }
+    result
 }
 
 fn expect_removal(c: &mut Cluster, n: usize, times: (u64, u64)) -> Checked {

@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Checked, World};
-use crate::lock;
+use crate::{
+    cluster::{MANAGEMENT, connects_by_default},
+    lock,
+};
 
 const DENY_ALL: &str = r#"service_prefix "" { policy = "deny" }
 node_prefix "" { policy = "deny" }
@@ -36,7 +39,8 @@ fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
         |port| sidecar(json!({"Upstreams": [{"DestinationName": "x", "LocalBindPort": port}]}));
     let proxy = |name, id| {
         let proxy = json!({"DestinationServiceName": name, "DestinationServiceID": id});
-        json!({"Kind": "connect-proxy", "Port": 6101, "Proxy": proxy, "Check": {"AliasService": id}})
+        let check = json!({"AliasService": id});
+        json!({"Kind": "connect-proxy", "Port": 6101, "Proxy": proxy, "Check": check})
     };
     vec![
         (json!({"Port": 6100, "Tags": ["free"]}), Need::Nothing),
@@ -175,4 +179,32 @@ pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
     applies(w, &tokens[..3])?;
     w.set_data_file(host, "acl-tokens.json", None);
     w.reconfigure(host, json!({}))
+}
+
+/// The most exact intention decides, and a change wakes the blocking queries for it.
+pub(super) fn match_intentions(w: &mut World, host: usize) -> Checked {
+    let name = format!("target-{}", w.ms());
+    let line = format!("GET /v1/connect/intentions/match?by=destination&name={name}");
+    let (mut is_allowed, mut sources) = (connects_by_default(&w.scenario), Vec::new());
+    for source in ["*", "caller"] {
+        let index = w.send((host, MANAGEMENT), "GET /v1/config/service-intentions", "")?.index;
+        is_allowed = !is_allowed;
+        sources.push(json!({"Name": source, "Action": if is_allowed { "allow" } else { "deny" }}));
+        let entry = json!({"Kind": "service-intentions", "Name": name, "Sources": sources});
+        let (client, began) = (w.users[w.neighbor(host)].client.clone(), w.ms());
+        w.spawn(async move {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            drop(client.ask("PUT /v1/config", entry.to_string()).await);
+        });
+        let found =
+            w.send((host, MANAGEMENT), &format!("{line}&index={index}&wait=5s"), "")?.json();
+        let is_first =
+            found[&name][0]["SourceName"] == source && found[&name][sources.len()].is_null();
+        ensure!(is_first && w.ms() - began < 2500, "after {} ms: {found}", w.ms() - began);
+        let check =
+            w.get(host, &format!("connect/intentions/check?source=CALLER&destination={name}"))?;
+        ensure_eq!(check["Allowed"], is_allowed, "the decision");
+        w.pass(1000)?;
+    }
+    Ok(())
 }

@@ -93,7 +93,7 @@ pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     w.within(300, |w| w.resolves(host, SHOP, &[9002]))?;
     engine.set(9005, &shop[..1]);
     w.pass(1000)?;
-    let lines = ["not registered: forbidden", "not registered: shop-a", "docker connected"];
+    let lines = ["not registered: forbidden", "belongs to web", "docker connected"];
     ensure_eq!(lines.map(|line| w.logged(host, line)), [1; 3], "the log lines {lines:?}");
     let _open = [9002, 9004].map(|port| w.serve((host, port), async |_, _| {}));
     drop(running);

@@ -134,7 +134,7 @@ pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
     let mut file = services_file(w, host)?;
     let drop_field = |of: &mut Value, name: &str| drop(of.as_object_mut().map(|o| o.remove(name)));
     ["journal", "checksum"].into_iter().for_each(|name| drop_field(&mut file, name));
-    drop_field(&mut file["services"]["kept-1"], "meta");
+    drop_field(&mut file["services"]["kept-1"]["meta"], "text");
     drop_field(&mut file["services"], "kept-2");
     (file["services"]["kept-3"]["port"], file["results"]) = (json!(33), json!({}));
     w.set_data_file(host, "services.json", Some(file.to_string().into()));
@@ -218,5 +218,73 @@ pub(super) fn renew(w: &mut World, host: usize) -> Checked {
     renews(w, "after a third of its lifetime", &|w| {
         w.jump(Duration::from_secs(30 * 3600));
         w.pass(15_000)
+    })
+}
+
+/// A large catalog is saved at a stop. After a write to an external node, it is saved soon.
+pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
+    let (name, count) = (format!("far-{}", w.ms()), w.random.pick(&[1, 12]));
+    let meta = Value::from_iter((0..16).map(|n| (format!("m{n}"), "x".repeat(500))));
+    w.pass(2000)?;
+    for port in 1..=count {
+        let service = json!({"ID": port.to_string(), "Service": name, "Port": port, "Meta": meta});
+        w.put(
+            host,
+            "catalog/register",
+            json!({"Node": name, "Address": "192.0.2.1", "Service": service}),
+        )?;
+    }
+    if w.random.percent(50) {
+        w.terminate(host)?
+    } else {
+        w.pass(3000)?
+    }
+    w.power_off(host);
+    w.set_isolated(host, true);
+    w.bring_up(host)?;
+    w.resolves(host, &format!("{name}.service"), &Vec::from_iter(1..=count))?;
+    if w.scenario.has("invite") {
+        return Ok(());
+    }
+    // It also saves a new node ID, and with this setting no gossip key.
+    let (host, id) = (w.scenario.primary() - 1, format!("00000000-0000-4000-8000-{:012}", w.ms()));
+    w.heal();
+    w.terminate(host)?;
+    w.set_data_file(host, "serf", None);
+    w.set_settings(host, &json!({"node_id": id, "disable_keyring_file": true}));
+    w.bring_up(host)?;
+    w.pass(2000)?;
+    ensure!(w.data_files(host, "serf").is_empty(), "a gossip key is on disk");
+    w.reconfigure(host, json!({}))?;
+    ensure_eq!(w.get(host, "agent/self")?["Config"]["NodeID"], id, "the node ID");
+    // A replaced node ID can start a known exchange of datagrams, which a restart ends.
+    w.pass(5000)?;
+    w.outage(0);
+    Ok(())
+}
+
+/// Without servers, a service keeps a certificate that is due, but none that has expired.
+pub(super) fn keep_leaf(w: &mut World, _: usize) -> Checked {
+    let (host, path) = (w.scenario.primary() - 1, format!("agent/connect/ca/leaf/s{}", w.ms()));
+    let serial = |w: &mut World| Ok::<_, String>(w.get(host, &path)?["SerialNumber"].clone());
+    let first = serial(w)?;
+    w.reconfigure(host, json!({}))?;
+    w.jump(Duration::from_secs(20 * 3600));
+    w.pass(8000)?;
+    w.serves(host)?;
+    ensure!(serial(w)? == first, "it is replaced before it is due");
+    (0..w.scenario.servers).for_each(|server| w.kill(server));
+    w.jump(Duration::from_secs(20 * 3600));
+    w.pass(8000)?;
+    ensure!([serial(w)?, serial(w)?] == [first.clone(), first.clone()], "it is not kept");
+    if !w.scenario.has("tls") && w.random.percent(50) {
+        w.jump(Duration::from_secs(32 * 3600));
+        w.pass(3000)?;
+        ensure!(serial(w).is_err(), "an expired certificate is given out");
+    }
+    (0..w.scenario.servers).for_each(|server| w.start(server));
+    w.within(25_000, |w| {
+        ensure!(serial(w)? != first, "it is not renewed");
+        Ok(())
     })
 }

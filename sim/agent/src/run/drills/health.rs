@@ -27,7 +27,8 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     let (passes, warns) = (w.random.between(1, 3), w.random.between(1, 2));
     let fails = warns + w.random.between(0, 2);
     let mut check = json!({
-        "HTTP": format!("http://127.0.0.1:{PORT}/"), "Interval": "1s", "SuccessBeforePassing": passes,
+        "HTTP": format!("http://127.0.0.1:{PORT}/"), "Interval": "1s",
+        "SuccessBeforePassing": passes,
         "FailuresBeforeWarning": warns, "FailuresBeforeCritical": fails,
     });
     w.put(host, "agent/service/register", json!({"Name": "probed", "Check": check}))?;

@@ -68,7 +68,8 @@ pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     others.iter().for_each(|other| if is_silent { w.power_off(*other) } else { w.kill(*other) });
     w.pass(40_000)?;
     others.iter().try_for_each(|other| lists_web(w, host, *other, is_silent))?;
-    ensure_eq!(w.logged(host, "probably cut off"), usize::from(is_silent), "warnings");
+    let cause = if is_silent { "silent hosts" } else { "killed agents" };
+    ensure_eq!(w.logged(host, "probably cut off"), usize::from(is_silent), "warnings for {cause}");
     w.start(others[0]);
     w.within(6000, |w| lists_web(w, host, others[1], false))
 }
@@ -126,16 +127,17 @@ pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
     }
     w.pass(2000)?;
     let (owner, count) = (if is_off { other } else { host }, w.random.pick(&[1, 3, 110]));
-    for number in 0..count {
-        let id = format!("app-{number}");
+    let ids: Vec<_> = (0..count).map(|number| format!("app-{number}")).collect();
+    for id in &ids {
         w.put(owner, "agent/service/register", json!({"ID": id, "Name": "app"}))?;
-        w.pass(if count < 10 { 1000 } else { 50 })?;
-        w.deregister(owner, &id)?;
     }
+    // The resolution of the history is one second.
+    w.pass(2000)?;
+    ids.iter().try_for_each(|id| w.deregister(owner, id))?;
     w.pass(2000)?;
     let history = |w: &mut World, host| w.history(host, since).ok_or("no history")?;
     let due = history(w, owner)?;
-    ensure!(due.len() >= 2, "its own history is {due:?}");
+    ensure!(due.len() == 2 * count, "its own history is {due:?}");
     w.heal();
     w.bring_up(host)?;
     let has_it = |w: &mut World, host| {
@@ -151,21 +153,19 @@ pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
 }
 
 /// An enrolled host that has missed a rotation of the gossip key gets the new key, and no other.
-pub(super) fn miss_rotation(w: &mut World, host: usize) -> Checked {
-    if !w.scenario.has("invite") || w.scenario.servers < 3 {
+pub(super) fn miss_rotation(w: &mut World, _: usize) -> Checked {
+    if !w.scenario.has("invite") {
         return Ok(());
     }
-    let other = w.neighbor(host);
+    let (host, other) = (w.scenario.primary() - 1, 0);
     w.kill(host);
     w.pass(8000)?;
     w.within(30_000, |w| w.put(other, "operator/keyring/rotate", Value::Null).map(drop))?;
     w.start(host);
     w.within(15_000, |w| lists_web(w, other, host, true))?;
-    let keyrings = ["serf/local.keyring", "wan/serf/local.keyring"];
     w.within(15_000, |w| {
-        for name in &keyrings[..1 + usize::from(host < w.scenario.servers)] {
-            ensure!(w.data_file(host, name)? == w.data_file(other, keyrings[0])?, "another {name}");
-        }
+        let [own, theirs] = [host, other].map(|host| w.data_file(host, "serf/local.keyring"));
+        ensure!(own? == theirs?, "it has another keyring");
         Ok(())
     })?;
     let lines = [host, other].map(|host| w.logged(host, "missed a rotation"));

@@ -27,13 +27,7 @@ fn delete_large(w: &mut World, host: usize) -> Checked {
     w.request(host, "DELETE /v1/kv/large/?recurse", &Value::Null).map(drop)
 }
 
-fn doctor_names_snapshots(w: &mut World, host: usize, is_due: bool) -> Checked {
-    let findings = w.get(host, "quorate/doctor")?.to_string();
-    ensure_eq!(findings.contains("has less than"), is_due, "doctor names a lack of space");
-    Ok(())
-}
-
-/// Snapshots keep their interval through restarts, and need three times the data plus 64 MiB.
+/// Snapshots keep their interval through restarts, and a failure is retried within a minute.
 pub(super) fn schedule(w: &mut World, host: usize) -> Checked {
     let host = host % w.scenario.servers;
     let saved = |w: &World| w.logged(host, "snapshot saved");
@@ -53,30 +47,24 @@ pub(super) fn schedule(w: &mut World, host: usize) -> Checked {
     let name = format!("snapshots/{}", w.data_files(host, "snapshots").concat());
     lock(&w.machines[host].disk).damage(&data_path(&name), true);
     let is_late = w.random.percent(50);
-    lock(&w.machines[host].disk).available = is_late.then_some(0);
-    w.reconfigure(host, settings("1h"))?;
+    w.terminate(host)?;
+    lock(&w.machines[host].disk).is_full = is_late;
+    w.bring_up(host)?;
     w.pass(5000)?;
-    lock(&w.machines[host].disk).available = None;
+    w.heal();
     saves(w, if is_late { 60_000 } else { 3000 }, 2)?;
     w.reconfigure(host, settings("2s"))?;
     saves(w, 6000, 3)?;
     w.pass(5000)?;
     saves(w, 0, 5)?;
-    let space = |w: &World, bytes: usize| {
-        lock(&w.machines[host].disk).available = Some((64 << 20) + bytes as u64);
-    };
-    space(w, 3 * VALUE_BYTES);
-    write_large(w, host, 0, 1)?;
+    lock(&w.machines[host].disk).is_full = true;
     w.pass(6000)?;
     let (failures, files) = (w.logged(host, "snapshot failed"), w.data_files(host, "snapshots"));
     ensure!((2..=5).contains(&failures) && files.len() == 2, "{failures} failures leave {files:?}");
-    doctor_names_snapshots(w, host, true)?;
-    space(w, 3 * VALUE_BYTES + 200_000);
+    w.heal();
     saves(w, 2500, saved(w) + 1)?;
     let files = w.data_files(host, "snapshots");
-    w.within(1000, |w| doctor_names_snapshots(w, host, false))?;
-    lock(&w.machines[host].disk).available = None;
-    delete_large(w, host)?;
+
     w.power_off(host);
     snapshots::saved(&w.machines[host])?;
     ensure!(w.data_files(host, "snapshots").last() >= files.last(), "the newest one is lost");

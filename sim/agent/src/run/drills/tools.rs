@@ -100,7 +100,11 @@ impl World {
     }
 
     pub(super) fn resolves(&mut self, host: usize, name: &str, ports: &[u16]) -> Checked {
-        ensure_eq!(self.resolve(host, name)?, ports, "{name} at n{}", host + 1);
+        // After a crash, an agent may have no copy of the catalog yet.
+        let found = self
+            .resolve(host, name)
+            .or_else(|_| self.pass(1000).and_then(|()| self.resolve(host, name)))?;
+        ensure_eq!(found, ports, "{name} at n{}", host + 1);
         Ok(())
     }
 

@@ -1,0 +1,106 @@
+//! When an agent repeats a request, and when it gives up.
+
+use std::{sync::Arc, time::Duration};
+
+use store::{
+    client::{
+        ClusterStatus, Delivery, KnownLeader, LeaderRequest, REQUEST_TIMEOUT, RetryError, WriteIds,
+    },
+    server::{Request, Response},
+    state::{Command, Query},
+};
+
+use super::cluster::{Cluster, node, read, set};
+use crate::drill::{Checked, choose};
+
+/// What goes wrong on the way to the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trouble {
+    /// No connection works.
+    Blocked,
+    /// Not for the first 10 s, in which the agent's own server reads its file.
+    Loading,
+    NoQuorum,
+    /// The first connection breaks after 8 s, and the answer with it.
+    Broken,
+    /// The same, and the next leader is too old to know write IDs.
+    OldLeader,
+    /// The same, and there is no next leader.
+    LastLeader,
+    /// The leader does not know what has become of the request.
+    Forgetful,
+}
+
+/// Sends a request as an agent does. Returns its result, and its time in whole seconds.
+fn drive(
+    c: &mut Cluster,
+    request: Request,
+    trouble: Trouble,
+) -> Checked<(Result<(), RetryError>, u64)> {
+    let (ids, call) = (Arc::new(WriteIds::new(c.draws.bits())), c.call(request));
+    // As from an earlier write, the agent learns the index.
+    let mut first = LeaderRequest::new(&ids, call.caller.clone(), set("x"), REQUEST_TIMEOUT);
+    let answer = Delivery::Answered(c.ask(c.call(set("x")))?);
+    first.on_delivery(Duration::ZERO, answer).map_err(|e| e.to_string())?;
+    let mut request = LeaderRequest::new(&ids, call.caller, call.request, REQUEST_TIMEOUT);
+    let (id, term, mut elapsed) = (node(c.leader()?), c.term()?, Duration::ZERO);
+    let breaks = matches!(trouble, Trouble::Broken | Trouble::OldLeader | Trouble::LastLeader);
+    while elapsed.as_secs() < 60 {
+        let is_first = elapsed.is_zero();
+        let knows_write_ids = is_first || trouble != Trouble::OldLeader;
+        let leader = Some(KnownLeader { id, term, knows_write_ids });
+        let leader = leader.filter(|_| is_first || trouble != Trouble::LastLeader);
+        let is_loading = trouble == Trouble::Loading && elapsed.as_secs() < 10;
+        let is_blocked = is_loading || matches!(trouble, Trouble::Blocked | Trouble::NoQuorum);
+        let delivery = match request.next_attempt(elapsed, leader).filter(|_| !is_blocked) {
+            None => Delivery::NotSent,
+            Some(_) if trouble == Trouble::Forgetful => Delivery::Answered(Response::Unknown),
+            Some(sent) if breaks && is_first => {
+                c.ask(sent.call)?;
+                elapsed += sent.timeout.min(Duration::from_secs(8));
+                Delivery::Lost
+            }
+            Some(sent) => Delivery::Answered(c.ask(sent.call)?),
+        };
+        let status = ClusterStatus { cannot_elect: trouble == Trouble::NoQuorum, is_loading };
+        let result = request.on_delivery(elapsed, delivery).transpose();
+        if let Some(result) = result.or_else(|| request.check_retry(elapsed, status).err().map(Err))
+        {
+            return Ok((result.map(drop), elapsed.as_secs()));
+        }
+        elapsed += Duration::from_millis(25);
+    }
+    Err("the agent never gives up".into())
+}
+
+/// A request waits 7 s for a leader. Only a write that may have been applied is in doubt.
+pub(super) fn retry(c: &mut Cluster) -> Checked {
+    let get = c.route("GET /v1/operator/autopilot/configuration", &serde_json::Value::Null);
+    let end = Request::Write(Command::End { sessions: Vec::new(), delays: Vec::new() });
+    let requests = [
+        (read(Query::Key("x".into()), false, None), false, true),
+        (read(Query::Key("x".into()), false, Some(1)), false, true),
+        (Request::Manage(Box::new(get)), false, true),
+        (end, true, true),
+        (set("retried"), true, false),
+    ];
+    let (request, is_write, is_idempotent) = choose(&mut c.draws, &requests);
+    let unreachable = Err(RetryError::NoLeader { unreachable: Some(node(c.leader()?)) });
+    let lost = Err(if is_write {
+        RetryError::InDoubt
+    } else {
+        RetryError::NoLeader { unreachable: None }
+    });
+    for (trouble, due) in [
+        (Trouble::Blocked, (unreachable, 7)),
+        (Trouble::Loading, (Ok(()), 10)),
+        (Trouble::NoQuorum, (unreachable, 0)),
+        (Trouble::Broken, (Ok(()), 8)),
+        (Trouble::OldLeader, if is_idempotent { (Ok(()), 8) } else { (lost, 15) }),
+        (Trouble::LastLeader, (lost, 15)),
+        (Trouble::Forgetful, (lost, if is_write { 1 } else { 7 })),
+    ] {
+        ensure_eq!(drive(c, request.clone(), trouble)?, due, "{request:?} with {trouble:?}");
+    }
+    Ok(())
+}
