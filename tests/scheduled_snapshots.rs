@@ -176,8 +176,9 @@ fn a_snapshot_leaves_free_space_and_is_retried() {
     server.line("snapshot saved and verified", SOON);
     // Three times 2.75 MiB are a little more than 8 MiB.
     let value = format!("@{}", lab.write("value", &"x".repeat(256 << 10)).display());
+    let addr = format!("-http-addr={}", server.http());
     for key in 0..11 {
-        assert_eq!(server.run(&["kv", "put", &format!("k{key}"), &value]).code, Some(0));
+        assert_eq!(quorate(&["kv", "put", &addr, &format!("k{key}"), &value]).code, Some(0));
     }
     server.line("has less than 73 MiB free", SOON);
 }
