@@ -13,6 +13,7 @@ use crate::{
     conditions::Conditions,
     instances::Instances,
     known::{KnownFailure, known_failures},
+    scenario::Step,
 };
 
 /// All invariants. docs/simulator.md says what they mean.
@@ -144,6 +145,8 @@ pub(crate) struct Checks {
     /// During drills: the log lines, each with its process.
     pub(crate) logs: Option<Vec<(String, String)>>,
     pub(crate) conditions: Conditions,
+    /// The faults that `aim` has caused. They hit the leader, and not the host in the step.
+    pub(crate) leader_faults: Vec<Step>,
     /// The time that has passed in jumps, on the monotonic clocks of all hosts.
     pub(crate) skipped: Duration,
     /// The time that has passed in outages.

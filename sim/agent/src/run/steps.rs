@@ -151,7 +151,9 @@ impl World {
                 let (kind, number) = LEADER_FAULTS[number as usize];
                 if let Some(leader) = self.leader()? {
                     let peer = if host == leader { self.scenario.primary() - 1 } else { host };
-                    self.inject(Step { kind, host: leader, peer, number, ..step });
+                    let fault = Step { kind, host: leader, peer, number, ..step };
+                    lock(&self.checks).leader_faults.push(fault);
+                    self.inject(fault);
                 }
             }
             Kind::ConsulDown => lock(&self.consul).has_leader = false,

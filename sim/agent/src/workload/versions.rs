@@ -150,13 +150,12 @@ impl User {
     pub(super) fn has_had_only(&self, hosts: &[usize], kinds: &[Kind]) -> bool {
         use Kind::{Expire, Heal, Intention, Register, Reload, Revoke, RotateKey, Toggle};
         let harmless = [Expire, Heal, Intention, Register, Reload, Revoke, RotateKey, Toggle];
-        self.scenario.steps.iter().all(|step| {
+        let leader_faults = self.checks().leader_faults.clone();
+        let steps = self.scenario.steps.iter().filter(|step| self.has_had(step.kind));
+        steps.chain(&leader_faults).all(|step| {
             let named = &[step.host, step.peer][..step.kind.form().1];
             let is_elsewhere = !named.is_empty() && !named.iter().any(|host| hosts.contains(host));
-            is_elsewhere
-                || harmless.contains(&step.kind)
-                || kinds.contains(&step.kind)
-                || !self.has_had(step.kind)
+            is_elsewhere || harmless.contains(&step.kind) || kinds.contains(&step.kind)
         })
     }
 
