@@ -3,7 +3,10 @@
 use serde_json::Value;
 use store::{
     access::Caller,
-    manage::{HostRequest, InvitationTerms, Manage},
+    manage::{
+        HostRequest, InvitationTerms, Manage,
+        ops::{CreateInvitation, EnrollHost, Operation as _},
+    },
     server::{Call, Request, Response},
     state::SessionId,
 };
@@ -38,7 +41,8 @@ fn invite(c: &mut Cluster, node: &str, is_server: bool, uses: Option<u64>) -> Ch
         ],
     );
     for (terms, due) in [(&wrong, 400), (&terms, 200), (&terms, 400)] {
-        ensure_eq!(status(c, &operator, terms.request(&invitation))?, due, "{terms:?}");
+        let create = CreateInvitation::new(&invitation, terms.clone()).encode([0; 32]);
+        ensure_eq!(status(c, &operator, create)?, due, "{terms:?}");
     }
     let (token, management) = (secret(c), is_server.then(|| secret(c)));
     let (node, invitation) = (node.into(), Some(invitation));
@@ -48,7 +52,7 @@ fn invite(c: &mut Cluster, node: &str, is_server: bool, uses: Option<u64>) -> Ch
 /// `is_alive`: what gossip says about the member with the host's name.
 fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool>) -> Checked<u16> {
     let random = [0; 32].map(|_| c.draws.bits() as u8);
-    status(c, "", host.for_leader(is_alive, random))
+    status(c, "", EnrollHost { host: (host.clone(), is_alive) }.encode(random))
 }
 
 fn has_tokens(c: &mut Cluster, host: &HostRequest, is_due: bool) -> Checked {
