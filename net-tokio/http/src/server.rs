@@ -359,11 +359,7 @@ async fn respond(
 ) -> Result<Response<ReplyBody>, Infallible> {
     let (start, (head, body)) = (Instant::now(), request.into_parts());
     let reply = match from {
-        Peer::Proxy(..)
-            if route_of(&head.method, head.uri.path()).is_none_or(|r| r.scope != Scope::Proxy) =>
-        {
-            api.refuse(ApiError::Closed(NOT_FOR_PROXIES))
-        }
+        Peer::Proxy(..) if !is_for_proxies(&head) => api.refuse(ApiError::Closed(NOT_FOR_PROXIES)),
         _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, &head, body)).await,
         Peer::Client(ip, is_tls) | Peer::Proxy(ip, is_tls) => {
             answer(api, Origin { ip, is_tls }, &head, body).await
@@ -392,6 +388,13 @@ async fn respond(
     }
     head_memory.set_complete(false);
     Ok(response)
+}
+
+/// Without a route, a newer proxy gets the router's error.
+fn is_for_proxies(head: &Parts) -> bool {
+    let path = head.uri.path();
+    route_of(&head.method, path)
+        .map_or(path.starts_with("/v1/quorate/proxy"), |route| route.scope == Scope::Proxy)
 }
 
 fn is_snapshot(uri: &Uri) -> bool {

@@ -299,16 +299,16 @@ routes! {
     GET "/v1/acl/suggestions" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
         |cx, _| suggest::list(cx), "policies that allow what programs do without a rule";
     GET "/v1/acl/auth-methods" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
-        |cx, _| method::list(cx), "all login methods";
+        |cx, _| method::list(cx), "all auth methods";
     GET "/v1/acl/auth-method/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
-        |cx, r| method::read(cx, &r.item), "one login method";
+        |cx, r| method::read(cx, &r.item), "one auth method";
     PUT "/v1/acl/auth-method" Acl(Write), Changes, Copied, Acls, Here => method::write,
         "let programs log in with the tokens of another system";
     PUT "/v1/acl/auth-method/{*name}" Acl(Write), Changes, Copied, Acls, Here => method::write,
-        "change a login method";
+        "change an auth method";
     DELETE "/v1/acl/auth-method/{*name}" Acl(Write), Deletes, Copied, Acls, Here =>
         |cx, r| method::remove(cx, &r.item),
-        "delete a login method, with its binding rules and tokens";
+        "delete an auth method, with its binding rules and tokens";
     GET "/v1/acl/binding-rules" Acl(Read), ShowsTokens, Repeatable, Acls, Here => binding::list,
         "all binding rules; `?authmethod=`";
     GET "/v1/acl/binding-rule/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>

@@ -38,7 +38,8 @@ impl User {
     async fn expect_health(&self, client: &Client) -> Option<()> {
         let (began, here) = (self.now(), client.0.host);
         let line = "GET /v1/operator/autopilot/health";
-        let report = client.send(line, MANAGEMENT, "".into()).await.ok()?.json();
+        let response = client.send(line, MANAGEMENT, "".into()).await.ok()?;
+        let report = response.json();
         let mut checks = self.checks();
         checks.conditions.served_since(here).filter(|since| *since <= began)?;
         checks.conditions.remark_since(began).is_empty().then_some(())?;
@@ -49,7 +50,7 @@ impl User {
                 let mut all = report["Servers"].as_array().into_iter().flatten();
                 let is_healthy = all.any(|one| one["Name"] == name && one["Healthy"] == true);
                 checks.check("server-health", is_healthy == is_up, || {
-                    format!("{name} runs: {is_up}, but n{} says {report}", here + 1)
+                    format!("{name} runs: {is_up}, but n{} says {}", here + 1, response.text())
                 });
             }
         }
