@@ -48,7 +48,7 @@ enum DemoError {
     Agent { name: String, what: String, log: String },
     /// A join failed.
     #[error("{name} could not join the cluster: {cause}; see the logs in {logs}")]
-    Join { name: String, cause: HttpError, logs: String },
+    Join { name: String, cause: Box<HttpError>, logs: String },
     /// The web service cannot be registered or found.
     #[error("the web service does not work: {0}")]
     Service(String),
@@ -156,7 +156,7 @@ async fn form(agents: &mut Agents, all: &[AgentAddrs]) -> Result<(), DemoError> 
     for agent in others {
         let path = format!("/v1/agent/join/{}", text::escape(&first.gossip.to_string()));
         agent.client().send(Method::PUT, &path, READY_TIMEOUT).await.map_err(|cause| {
-            DemoError::Join { name: agent.name.clone(), cause, logs: agents.dir() }
+            DemoError::Join { name: agent.name.clone(), cause: Box::new(cause), logs: agents.dir() }
         })?;
     }
     Ok(())
