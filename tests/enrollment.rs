@@ -37,7 +37,7 @@ impl<'a> Host<'a> {
     }
 
     /// Runs a command as root of this host would.
-    fn spawn(&self, variable: &str, line: &str) -> Process {
+    pub(crate) fn spawn(&self, variable: &str, line: &str) -> Process {
         let (etc, program) = (self.dir.join("etc"), binary::path().display());
         let own = format!("QUORATE_CONFIG_DIR={} CONSUL_HTTP_ADDR={}", etc.display(), self.ip);
         let line = format!("{own} {variable} {program} {line}");
@@ -80,7 +80,7 @@ impl<'a> Host<'a> {
     }
 
     /// The command with which another host joins.
-    fn invite(&self, flags: &str) -> String {
+    pub(crate) fn invite(&self, flags: &str) -> String {
         format!("join {}", self.ok(&format!("invite -format=token {flags}")))
     }
 

@@ -33,6 +33,7 @@ mod history;
 #[cfg(target_os = "linux")]
 mod host_proxy;
 mod hostile;
+mod hosts;
 mod identity;
 mod keyring;
 mod keys;

@@ -173,6 +173,7 @@ impl Agent {
         tasks.push(start_doctor(&handle, &pool, wan.as_ref(), &metrics, &mut config));
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
         tasks.extend(remember(&handle, dir.clone()).await);
+        tasks.extend(enrollment::bind_services(&handle, &config.enrollment).await);
         let local = start_services(&handle, local, &config, &mut tasks);
         let mut ends = ShutdownHooks::default();
         ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);

@@ -5,6 +5,7 @@
 //! - `acl_replica` is what an agent knows.
 //! - `acl_state` knows who has which rights.
 //! - `initial` remembers which initial management tokens were created.
+//! - `revocations` has the revoked tokens of hosts.
 //! - `seen` remembers what is allowed only by default.
 //! - `translate` reads rules of Consul before version 1.4.
 //! - `rules` reads those of today.
@@ -17,6 +18,8 @@ mod acl_state;
 mod caller;
 pub(crate) mod initial;
 pub(crate) mod records;
+#[doc(hidden)]
+pub mod revocations;
 mod rules;
 mod seen;
 pub(crate) mod templates;

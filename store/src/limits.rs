@@ -97,6 +97,11 @@ impl Usage {
         usage.total = usage.total + bytes - old.unwrap_or(0);
     }
 
+    /// The number of records of a kind.
+    pub(crate) fn count(&self, kind: &str) -> usize {
+        self.0.get(kind).map_or(0, |usage| usage.sizes.len())
+    }
+
     /// The size of all records of a kind, in bytes.
     pub(crate) fn of(&self, kind: &str) -> usize {
         self.0.get(kind).map_or(0, |usage| usage.total)

@@ -21,6 +21,7 @@
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
 //! - `policy` has policies, and `template` shows the templated ones.
+//! - `host_record` owns the tokens and the policy of a host.
 //! - `query` has prepared queries.
 //! - `config` has documents about services, such as all rules for one.
 //! - `intention` has the rules for who may connect to whom.
@@ -44,6 +45,7 @@ pub(crate) mod ca;
 pub(crate) mod config;
 mod grants;
 mod host;
+mod host_record;
 mod intention;
 mod invitation;
 mod legacy_acl;
@@ -68,7 +70,9 @@ mod tests;
 mod token;
 
 pub use config::check_entry;
-pub use host::{EnrolledHost, HOSTS, HostRequest};
+pub use host::HostRequest;
+pub(crate) use host_record::keep_revoked;
+pub use host_record::{EnrolledHost, HOSTS};
 pub use invitation::{InvitationTerms, check_name};
 #[doc(hidden)]
 pub use request::UNKNOWN_TOKEN;

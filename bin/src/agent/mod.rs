@@ -6,6 +6,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `run` runs the agent.
+//! - `enrollment` says when that of an enrolled host stops, and starts again.
 //! - `reload` applies a changed configuration, and `follow` notices that its files have changed.
 //! - `watches` runs programs after changes.
 //! - `log` writes the log to each of these places:
@@ -13,6 +14,7 @@
 //! - `log_line` has the form of its lines.
 //! - `files`, `image`, `pid_file` and `systemd` are about the system around the agent.
 
+mod enrollment;
 pub(crate) mod files;
 mod follow;
 pub(crate) mod image;
@@ -120,7 +122,9 @@ pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink
     let until_stdin_ends = p.is_on(UNTIL_STDIN_ENDS);
     let words = p.clone();
     let replan = Arc::new(move || self::plan(&words, &host));
-    let code = run::run(plan, sink.clone(), replan, until_stdin_ends).await;
+    let words = p.clone();
+    let restart = Arc::new(move || self::plan(&words, &Host::current()));
+    let code = run::run(plan, sink.clone(), (replan, restart), until_stdin_ends).await;
     sink.flush();
     code
 }

@@ -3,6 +3,7 @@
 use std::{future, io, path::PathBuf, pin::pin, process::ExitCode, thread, time::Duration};
 
 use net_tokio::{
+    base::task::Task,
     catalog::view::AgentInfo,
     http::ReloadSender,
     pool::node::Stopped,
@@ -16,12 +17,12 @@ use quorate_host::{
 };
 use tokio::{
     sync::{mpsc, oneshot},
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tracing::{error, info, warn};
 
 use super::{
-    files, follow,
+    enrollment, files, follow,
     log::Sink,
     pid_file::PidFile,
     reload::{Reloader, Replan},
@@ -54,6 +55,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to answer open requests and to close sockets and files.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for the aborted tasks of an agent to release their sockets.
+const RESTART_PAUSE: Duration = Duration::from_millis(100);
 
 /// A signal or request to the process. Log lines show the name of the variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,11 +189,20 @@ fn warn_about_files(plan: &Plan) {
     }
 }
 
-/// Runs an agent until it exits.
+/// How one run of an agent has ended.
+enum RunEnd {
+    Exit(ExitCode),
+    /// The cluster has removed this host.
+    Removed,
+    /// This host has new secrets.
+    Restart(Box<Plan>),
+}
+
+/// Runs an agent until it exits. `restart` plans for the present addresses of the host.
 pub(super) async fn run(
-    plan: Plan,
+    mut plan: Plan,
     sink: Sink,
-    replan: Replan,
+    (replan, restart): (Replan, Replan),
     until_stdin_ends: bool,
 ) -> ExitCode {
     let (mut requests, reloads) = match Requests::new(until_stdin_ends) {
@@ -206,19 +218,61 @@ pub(super) async fn run(
     warn_about_files(&plan);
     let (connections, warning) = files::raise_limit();
     warning.iter().for_each(|w| warn!("{w}"));
-    let leave_on = plan.leave_on;
     let mut reloader =
         Reloader { replan, plan: plan.clone(), sink, handle: None, watches: Watches::default() };
-    let mut config = plan.agent;
-    config.http.reload = Some(reloads.clone());
-    config.http.max_connections = connections;
-    config.http.log = Some(reloader.sink.monitor());
-    config.revision = COMMIT.to_owned();
-    let (mut agent, early) = match start(config, &mut requests, &mut reloader).await {
+    let mut is_removed = enrollment::is_removed(&plan);
+    loop {
+        if is_removed {
+            pid_file.iter().for_each(PidFile::write);
+            notify(&[NotifyState::Ready]);
+            let _watchdog = Task::start(feed_watchdog());
+            plan = tokio::select! {
+                biased;
+                _ = requests.next_exit(&mut reloader) => return ExitCode::SUCCESS,
+                joined = enrollment::until_joined(&plan, &restart) => *joined,
+            };
+        }
+        reloader.plan = plan.clone();
+        let config = &mut plan.agent;
+        config.http.reload = Some(reloads.clone());
+        config.http.max_connections = connections;
+        config.http.log = Some(reloader.sink.monitor());
+        config.revision = COMMIT.to_owned();
+        match run_once((&plan, &restart), &mut requests, &mut reloader, pid_file.as_ref()).await {
+            RunEnd::Exit(code) => return code,
+            RunEnd::Removed => is_removed = true,
+            RunEnd::Restart(next) => (plan, is_removed) = (*next, false),
+        }
+    }
+}
+
+/// Stops an agent whose host has new secrets, or was removed. The process goes on.
+async fn suspend(agent: Agent, reloader: &mut Reloader, next: Option<Box<Plan>>) -> RunEnd {
+    reloader.handle = None;
+    let handlers = std::mem::take(&mut reloader.watches).finish();
+    match next {
+        Some(_) => info!("this host has enrolled again: the agent restarts with its new secrets"),
+        // If it fails, the others see a failure.
+        None => _ = timeout(LEAVE_TIMEOUT, agent.handle().leave()).await,
+    }
+    handlers.await;
+    agent.shutdown().await;
+    sleep(RESTART_PAUSE).await;
+    next.map_or(RunEnd::Removed, RunEnd::Restart)
+}
+
+async fn run_once(
+    (plan, restart): (&Plan, &Replan),
+    requests: &mut Requests,
+    reloader: &mut Reloader,
+    pid_file: Option<&PidFile>,
+) -> RunEnd {
+    let (mut agent, early) = match start(plan.agent.clone(), requests, reloader).await {
         Ok(started) => started,
-        Err(code) => return code,
+        Err(code) => return RunEnd::Exit(code),
     };
-    pid_file.iter().for_each(PidFile::write);
+    pid_file.into_iter().for_each(PidFile::write);
+    let (handle, mut tasks) = (agent.handle().clone(), Vec::new());
     let end = if let Some(request) = early {
         Ok(request)
     } else {
@@ -227,21 +281,35 @@ pub(super) async fn run(
         reloader.sink.flush();
         output::print(&banner(&agent.handle().info));
         notify(&[NotifyState::Ready]);
-        tokio::spawn(feed_watchdog());
-        tokio::spawn(follow::reload_on_change(plan.followed.unwrap_or_default(), reloads));
+        tasks.push(Task::start(feed_watchdog()));
+        let followed = plan.followed.clone().zip(plan.agent.http.reload.clone());
+        tasks.extend(followed.map(|(paths, to)| Task::start(follow::reload_on_change(paths, to))));
         tokio::select! {
             biased;
             stopped = agent.stopped() => Err(stopped),
-            request = requests.next_exit(&mut reloader) => Ok(request),
+            request = requests.next_exit(reloader) => Ok(request),
+            next = enrollment::follow(&handle, plan, restart) => {
+                return suspend(agent, reloader, next).await;
+            }
         }
     };
+    RunEnd::Exit(exit(agent, requests, reloader, end).await)
+}
+
+/// Ends the process after a request, or after the agent has stopped.
+async fn exit(
+    agent: Agent,
+    requests: &mut Requests,
+    reloader: &mut Reloader,
+    end: Result<Request, Stopped>,
+) -> ExitCode {
     notify(&[NotifyState::Stopping]);
     let handlers = std::mem::take(&mut reloader.watches).finish();
     let request = match end {
         Ok(request) => request,
         Err(stopped) => return report_stop(agent, requests, handlers, &stopped).await,
     };
-    if !leaves(request, leave_on) {
+    if !leaves(request, reloader.plan.leave_on) {
         info!(
             cause = ?request,
             "exiting without a leave: cause={request:?} (other members will see a failure)"
@@ -253,7 +321,7 @@ pub(super) async fn run(
         cause = ?request,
         "leaving the cluster: cause={request:?} (a second signal exits at once)"
     );
-    leave(agent, requests, handlers, &mut reloader).await
+    leave(agent, requests, handlers, reloader).await
 }
 
 /// Starts the agent. If a request to exit comes in the meantime, the agent may be a member already.
@@ -300,7 +368,7 @@ fn leaves(request: Request, on: LeaveOn) -> bool {
 
 async fn leave(
     mut agent: Agent,
-    mut requests: Requests,
+    requests: &mut Requests,
     handlers: impl Future<Output = ()>,
     reloader: &mut Reloader,
 ) -> ExitCode {
@@ -336,7 +404,7 @@ async fn leave(
 /// Waits for the handlers of watches, which may ask the agent. Then it shuts the agent down, so
 /// that open requests (such as `quorate leave`) get their answer. A signal or request to exit skips
 /// the rest.
-async fn close(agent: Agent, mut requests: Requests, handlers: impl Future<Output = ()>) {
+async fn close(agent: Agent, requests: &mut Requests, handlers: impl Future<Output = ()>) {
     let cut_short =
         async { while matches!(requests.next().await, Request::Reload | Request::Metrics) {} };
     let work = async {
@@ -361,7 +429,7 @@ async fn close(agent: Agent, mut requests: Requests, handlers: impl Future<Outpu
 /// Logs why the agent stopped, and returns the exit code.
 async fn report_stop(
     agent: Agent,
-    requests: Requests,
+    requests: &mut Requests,
     handlers: impl Future<Output = ()>,
     stopped: &Stopped,
 ) -> ExitCode {

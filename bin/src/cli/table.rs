@@ -90,6 +90,8 @@ pub(crate) enum Ask {
     ForceLeave,
     /// Show what has changed.
     History,
+    /// List the enrolled hosts.
+    Hosts,
     /// Show the agent's internal state.
     Info,
     /// Work with config entries.

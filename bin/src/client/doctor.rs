@@ -93,8 +93,15 @@ async fn not_examined(p: &Parsed, e: HttpError) -> Finding {
             let fix = "upgrade it, or name a newer one with -http-addr";
             Finding::advice("agent-too-old", "this agent is too old to examine its cluster", fix)
         }
+        HttpError::Status { code: 403, body } if body.contains(store::manage::UNKNOWN_TOKEN) => {
+            let fix = "set -token or CONSUL_HTTP_TOKEN to a token that exists; if it is this \
+                       host's own, run 'quorate join' with a new invitation";
+            Finding::fault("permission-denied", body, fix)
+        }
         HttpError::Status { code: 403, body } => {
-            let fix = "set -token or CONSUL_HTTP_TOKEN; after 'init', use sudo on a server";
+            let fix = "set -token or CONSUL_HTTP_TOKEN; after 'init', use sudo on a server. \
+                       If the agent logs 'this host is not enrolled', run 'quorate join' with a \
+                       new invitation";
             Finding::fault("permission-denied", body, fix)
         }
         e => {

@@ -14,7 +14,7 @@ use crate::{cli::parse::Parsed, output};
 
 const PATH: &str = "/v1/operator/keyring";
 /// A rotation asks every member up to six times.
-const ROTATE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const ROTATE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Largest relay factor that Consul allows.
 const RELAY_MAX: u8 = 5;
 

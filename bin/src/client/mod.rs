@@ -3,7 +3,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `acl`, `import`, `raft`, `why`
+//! - `acl`, `hosts`, `import`, `raft`, `why`
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
@@ -30,6 +30,7 @@ mod envoy;
 mod error;
 mod event;
 mod history;
+mod hosts;
 pub(crate) mod http;
 mod import;
 mod intention;
@@ -103,6 +104,7 @@ async fn dispatch(ask: Ask, p: &Parsed) -> CommandResult {
         Ask::CaShow => ca::show(p, client).await,
         Ask::CaChange => ca::change(p, client).await,
         Ask::Intention(rule) => intention::command(rule, p, client).await,
+        Ask::Hosts => hosts::list(p, client).await,
         Ask::Invite => invite::command(p, client).await,
         Ask::Join => join(p, client).await,
         Ask::Rtt => rtt::command(p, client).await,
@@ -140,7 +142,7 @@ async fn join(p: &Parsed, client: &Client) -> CommandResult {
         Takes::Switch => p.switch(flag.name).is_some(),
         _ => p.one(flag.name).is_some(),
     };
-    if let Some(flag) = setup::HOST.iter().find(is_given) {
+    if let Some(flag) = setup::HOST.iter().chain(setup::ROTATE).find(is_given) {
         return Err(p.spec.wrong_usage(&format!("-{} needs an invitation.", flag.name)).into());
     }
     let mut joined = 0;
@@ -179,6 +181,9 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
     let [name] = operands.as_slice() else {
         return Err(p.spec.wrong_usage("The name of one member must be specified.").into());
     };
+    if p.is_on("evict") {
+        return hosts::evict(client, name).await;
+    }
     let prune = if p.is_on("prune") { "?prune" } else { "" };
     let path = format!("/v1/agent/force-leave/{}{prune}", escape(name));
     let still_votes = raft::stays_voter(client, name).await;

@@ -20,10 +20,17 @@ pub(crate) const CREDENTIALS: &str = "cluster";
 pub(crate) const CA: &str = "cluster/ca.pem";
 pub(crate) const HOST_TOKEN: &str = "cluster/host-token";
 pub(crate) const MANAGEMENT_TOKEN: &str = "cluster/management-token";
+/// The next secrets of a host, until `join` has put them in place.
+pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";
+pub(crate) const NEW_MANAGEMENT_TOKEN: &str = "cluster/management-token.new";
 /// It exists until `init -restore` begins to send its snapshot.
 pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
 /// In the data directory: `init` has created a cluster here.
 pub(crate) const FOUNDER: &str = "founder";
+/// In the data directory: the tag of a host token whose host was removed.
+pub(crate) const REMOVED: &str = "removed";
+/// In the data directory: the IP address with which an enrolled agent has last started.
+pub(crate) const ADDRESS: &str = "address";
 
 /// The directory of an agent that enrolls by itself. It may not write its configuration.
 pub(crate) fn in_data_dir(data_dir: &Path) -> PathBuf {

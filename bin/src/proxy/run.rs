@@ -12,7 +12,7 @@ use net_tokio::proxy::{
     handover::{self, HandoverState, Start},
     kernel,
     listeners::{Dispatcher, Listeners, Role, wanted},
-    plan::{Address, Destination, Setup},
+    plan::{Address, Destination, FullSetup, Setup},
 };
 use quorate_host::{
     net::unix::UnixStream,
@@ -103,8 +103,11 @@ async fn serve(
     let threads = options.threads.unwrap_or_else(processors);
     let shared = Arc::new(Dispatcher::new(Arc::clone(&proxy), destinations, callers, threads)?);
     let (ports, changes) = watch::channel(None);
-    let each = |setup: Result<Setup, &str>| match setup {
-        Ok(setup) => drop(ports.send_replace(Some(take(setup, &options, &proxy)))),
+    let each = |setup: Result<FullSetup, &str>| match setup {
+        Ok(FullSetup { setup, revoked }) => {
+            proxy.set_revoked(revoked);
+            ports.send_replace(Some(take(setup, &options, &proxy)));
+        }
         Err(why) => proxy.set_problem(why),
     };
     let reports = async {

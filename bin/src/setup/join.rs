@@ -3,12 +3,20 @@
 use std::{io, net::SocketAddr, path::Path, time::Duration};
 
 use net_tokio::{
-    base::{input::read_limited, text::decode},
-    certificates::tls::pem,
-    enrollment::{Contact, EnrollError, Grant, Invitation, MistypedInvitation},
+    base::{
+        input::read_limited,
+        persist::{peek_state, replace_file},
+        text::decode,
+    },
+    certificates::tls::{ISSUED, pem},
+    enrollment::{
+        Contact, EnrollError, Grant, Installation, Invitation, MistypedInvitation, Rejection,
+    },
+    start::AgentConfig,
 };
+use quorate_core::Stage;
 use quorate_host::{fs, process, random};
-use store::manage::HostRequest;
+use store::manage::{HostRequest, ops::proof_of};
 use tokio::time::sleep;
 
 use super::{
@@ -20,25 +28,37 @@ use super::{
 use crate::{
     cli::parse::Parsed,
     config::{
+        addr::Host,
         error::ConfigError,
-        layout::{self, CA, HOST_TOKEN, MANAGEMENT_TOKEN, SERVERS, SETTINGS},
+        layout::{
+            self, ADDRESS, CA, HOST_TOKEN, MANAGEMENT_TOKEN, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN,
+            REMOVED, SERVERS, SETTINGS,
+        },
         settings::Settings,
     },
     output::print,
     text::printable,
 };
 
-const MAX_INVITATION_BYTES: u64 = 8192;
+const MAX_INVITATION_BYTES: u64 = 64 << 10;
 /// Time between two attempts of an agent, plus up to as much at random.
 const RETRY_BACKOFF_MS: u64 = 1500;
+
+/// What `join` has changed on a host that was set up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Nothing,
+    Servers,
+    Secrets,
+}
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let invitation = read_invitation(p)?;
     let mut site = Site::open(p)?;
     let role = if invitation.is_server { "server" } else { "client" };
-    let mut needs_restart = false;
+    let mut change = Change::Nothing;
     if site.is_enrolled() {
-        needs_restart = confirm(&mut site, &invitation).await?;
+        change = repair(&mut site, &invitation, p.is_on("rotate")).await?;
         print(&format!("This host is a {role} of the cluster.\n"));
     } else {
         site.check_unused(invitation.is_server)?;
@@ -53,7 +73,11 @@ pub(super) async fn run(p: &Parsed) -> Result {
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
     }
     site.share()?;
-    match Service::start(p, &site.dir, needs_restart).await? {
+    match Service::start(p, &site.dir, change != Change::Nothing).await? {
+        Some(service) if change == Change::Secrets => {
+            service.restart_proxy().await?;
+            service.finish().await
+        }
         Some(service) => service.finish().await,
         None => Ok(()),
     }
@@ -126,35 +150,147 @@ fn addresses(invitation: &Invitation, grant: &Grant) -> Vec<(String, String)> {
     if named.is_empty() { current.collect() } else { named }
 }
 
-/// Repeats the enrollment of a host. The invitation is used only if the cluster has forgotten it.
-/// Returns whether the configuration has changed.
-async fn confirm(site: &mut Site, invitation: &Invitation) -> Result<bool> {
-    let agent = site.plan()?.agent;
-    if agent.role.is_server() != invitation.is_server {
-        return Err(site.in_use("this host has another role than the invitation"));
-    }
-    let (mut contact, path) = (Contact::find(invitation).await?, site.dir.join(CA));
-    let own = layout::read_text(&path).map_err(file_error(&path))?;
-    let [own, other] = [&own, &contact.info.cas].map(|t| pem::certificates(t).unwrap_or_default());
-    // The host's secrets go only to servers of the CAs that it has trusted before.
-    let common: Vec<_> = other.into_iter().filter(|ca| own.contains(ca)).collect();
-    if common.is_empty() {
+/// The CAs of a cluster that this host has trusted before. Its agent follows a rotation.
+fn common_cas(site: &Site, contact: &Contact) -> Result<String> {
+    let path = site.dir.join(CA);
+    let first = layout::read_text(&path).map_err(file_error(&path))?;
+    let issued = layout::read_text(&site.data_dir().join(ISSUED)).unwrap_or_default();
+    let [first, issued, mut cas] =
+        [&first, &issued, &contact.info.cas].map(|t| pem::certificates(t).unwrap_or_default());
+    cas.retain(|ca| first.contains(ca) || issued.contains(ca));
+    if cas.is_empty() {
         return Err(site.in_use("this host belongs to another cluster than the invitation"));
     }
-    contact.info.cas = pem::bundle(&common);
+    Ok(pem::bundle(&cas))
+}
+
+fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
+    let state = peek_state(site.data_dir());
+    let cluster = match state.as_ref().map(|state| &state.bootstrap.stage) {
+        Some(Stage::Final { attempt, .. }) if agent.role.is_server() => Some(attempt.cluster),
+        _ => None,
+    };
+    let addresses = [agent.pool.advertise.ip()].into_iter().chain(Host::current().reachable());
+    let (node_id, addresses) = (state.map(|state| state.id), addresses.take(256).collect());
+    Installation { proof: proof_of(token), node_id, cluster, addresses }
+}
+
+fn rejected(site: &Site, rejection: Rejection) -> SetupError {
+    match rejection {
+        Rejection::Unfit(why) => site.in_use(&why),
+        other => EnrollError::from(other).into(),
+    }
+}
+
+/// Makes a host that is set up agree with its cluster. The invitation is used only for new secrets:
+/// if the cluster does not confirm the old ones, or with `rotates`.
+async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Result<Change> {
+    if site.settings.server != invitation.is_server {
+        return Err(site.in_use("this host has another role than the invitation"));
+    }
+    let contact = Contact::find(invitation).await?;
+    let trusted = common_cas(site, &contact)?;
     site.prepare()?;
-    let host = HostRequest {
+    if site.plan().is_err() {
+        // Of several addresses, the agent takes this one.
+        let address = format!("{}\n", contact.local.to_canonical());
+        replace_file(site.data_dir(), ADDRESS, address.as_bytes(), false)?;
+    }
+    let agent = site.plan()?.agent;
+    let old = HostRequest {
         node: agent.name.to_string(),
-        token: agent.enrollment.host_token.unwrap_or_default(),
+        token: agent.enrollment.host_token.clone().unwrap_or_default(),
         management: invitation.is_server.then(|| site.secret(MANAGEMENT_TOKEN)).transpose()?,
-        invitation: Some(invitation.secret()),
+        invitation: None,
         is_returning: true,
     };
-    let current = addresses(invitation, &contact.enroll(&host).await?);
-    if current.iter().any(|(_, rpc)| site.settings.agent.enrollment.servers.contains(rpc)) {
-        return Ok(false);
+    let installation = installation(site, &agent, &old.token);
+    if !rotates && !fs::exists(site.dir.join(NEW_HOST_TOKEN)) {
+        // The old secrets go only to servers of the CAs that this host has trusted before.
+        match contact.request(&trusted, &old, Some(&installation)).await {
+            Ok(grant) => {
+                site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
+                let _ = fs::remove_file(site.data_dir().join(REMOVED));
+                return follow_servers(site, (invitation, &contact), &grant);
+            }
+            Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
+            // It has missed a rotation of the agent CA.
+            Err(Rejection::Other(EnrollError::Handshake(..)))
+                if pem::certificates(&trusted).ok()
+                    != pem::certificates(&contact.info.cas).ok() => {}
+            Err(e) => return Err(rejected(site, e)),
+        }
     }
-    site.write(SERVERS, &template::servers(&current)).map(|()| true)
+    let old = HostRequest { management: agent.access.management.or(old.management), ..old };
+    renew(site, (invitation, &contact), &old, &installation).await.map(|()| Change::Secrets)
+}
+
+/// Writes the CAs of the servers, and their addresses if this host knows none of them.
+fn follow_servers(
+    site: &Site,
+    (invitation, contact): (&Invitation, &Contact),
+    grant: &Grant,
+) -> Result<Change> {
+    let path = site.dir.join(CA);
+    let own = layout::read_text(&path).map_err(file_error(&path))?;
+    let [known, mut new] =
+        [&own, &contact.info.cas].map(|t| pem::certificates(t).unwrap_or_default());
+    new.retain(|ca| !known.contains(ca));
+    if !new.is_empty() {
+        site.write(CA, &format!("{own}\n{}", pem::bundle(&new)))?;
+    }
+    let current = addresses(invitation, grant);
+    if current.iter().any(|(_, rpc)| site.settings.agent.enrollment.servers.contains(rpc)) {
+        return Ok(Change::Nothing);
+    }
+    site.write(SERVERS, &template::servers(&current)).map(|()| Change::Servers)
+}
+
+/// Enrolls a host with new secrets, and puts them in the place of the `old` ones. The file with the
+/// new host token marks an attempt that has to be finished.
+async fn renew(
+    site: &mut Site,
+    (invitation, contact): (&Invitation, &Contact),
+    old: &HostRequest,
+    installation: &Installation,
+) -> Result {
+    let [path, pending, second] =
+        [SETTINGS, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN].map(|name| site.dir.join(name));
+    let settings = layout::read_text(&path).map_err(file_error(&path))? + "\n";
+    let quoted = |secret: &String| format!("{secret:?}");
+    if !settings.contains(&quoted(&old.token)) {
+        let why = format!("move enrollment.host_token back into {}", path.display());
+        return Err(SetupError::Invalid(format!("this host needs new secrets; {why}")));
+    }
+    let forget = || [&pending, &second].into_iter().for_each(|path| _ = fs::remove_file(path));
+    if !fs::exists(&pending) {
+        forget();
+    }
+    let new = HostRequest {
+        token: site.secret(NEW_HOST_TOKEN)?,
+        management: invitation.is_server.then(|| site.secret(NEW_MANAGEMENT_TOKEN)).transpose()?,
+        invitation: Some(invitation.secret()),
+        ..old.clone()
+    };
+    let grant =
+        contact.request(&contact.info.cas, &new, Some(installation)).await.map_err(|e| {
+            match e {
+                Rejection::Other(EnrollError::Unfinished(..)) => {}
+                Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_)) => forget(),
+                _ => site.clean_up(),
+            }
+            rejected(site, e)
+        })?;
+    follow_servers(site, (invitation, contact), &grant)?;
+    let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));
+    if let Some((old, new)) = old.management.as_ref().zip(new.management.as_ref()) {
+        settings = settings.replace(&quoted(old), &quoted(new));
+        site.write(MANAGEMENT_TOKEN, &format!("{new}\n"))?;
+    }
+    site.write(HOST_TOKEN, &format!("{}\n", new.token))?;
+    site.write(SETTINGS, &settings)?;
+    forget();
+    Ok(())
 }
 
 /// Enrolls the agent with these settings. It waits for servers that are down, and for a member

@@ -148,6 +148,11 @@ impl Service {
         sent.map(drop).map_err(|e| SetupError::Invalid(failed(e)))
     }
 
+    /// Lets the proxy read its new token.
+    pub(super) async fn restart_proxy(&self) -> Result {
+        systemctl("restart", "quorate-proxy").await
+    }
+
     /// Waits until the agent has its place in the cluster, and starts the proxy.
     pub(super) async fn finish(&self) -> Result {
         self.wait_for_leader().await?;

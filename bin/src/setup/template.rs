@@ -19,8 +19,8 @@ pub(super) struct HostSettings<'a> {
 
 pub(super) fn settings(host: &HostSettings<'_>) -> String {
     let mut text = String::from(
-        "# This host's membership in its cluster. You may change this file: quorate never\n\
-         # rewrites it. It has secrets of this host, so do not copy it to another one.\n\n",
+        "# This host's membership in its cluster. You may change this file: 'quorate join'\n\
+         # replaces only its tokens. It has secrets, so do not copy it to another host.\n\n",
     );
     for (key, value) in host.plain {
         let _ = writeln!(text, "{key} = {}", json!(value));

@@ -103,6 +103,14 @@ impl Admission {
         }
     }
 
+    /// A client does not wait for the tick: it may be restarted with other join addresses by then.
+    pub(crate) fn note_quorum(&mut self, cx: &mut Context, members: &Members, has_quorum: bool) {
+        let is_news = has_quorum && !self.identity.is_bootstrapped;
+        if is_news && is_enabled(cx) && !members.me().role.is_server() {
+            self.merge(cx, &[], true);
+        }
+    }
+
     fn merge(&mut self, cx: &mut Context, ids: &[u64], is_bootstrapped: bool) {
         let before = self.identity.clone();
         self.identity.add(ids);
@@ -297,7 +305,9 @@ impl Admission {
             (_, None) => is_for_me || is_listed,
         };
         let is_reused = theirs.addressee.as_ref().is_some_and(|a| a.1 != me.name);
-        let has_two_quorums = self.identity.is_bootstrapped && theirs.is_bootstrapped;
+        let is_bootstrapped =
+            self.identity.is_bootstrapped || has_quorum && !h.record.role.is_server();
+        let has_two_quorums = is_bootstrapped && theirs.is_bootstrapped;
         let may_join = match theirs.intent {
             Intent::Join => true,
             Intent::Node(id) => id == me.id,

@@ -153,6 +153,7 @@ impl Node {
 
     fn on_timer(&mut self, t: Timer) {
         let (cx, members) = (&mut self.cx, &mut self.members);
+        self.admission.note_quorum(cx, members, self.bootstrap.status().quorum.is_some());
         match t {
             Timer::Gossip(Topic::Membership) => self.spread.on_timer(cx, members),
             Timer::Gossip(Topic::Catalog) => self.records.on_timer(cx, members),

@@ -11,20 +11,35 @@ mod token;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_base::{task::Task, text::key_bytes};
-use quorate_catalog::view::View;
+use quorate_catalog::{
+    doctor::{
+        HOST_TOKEN,
+        report::{Notice, NoticeKind},
+    },
+    view::View,
+};
 use quorate_core::{
     Counter, Durable, Role,
     wire::{Key, KeyOp},
 };
 use quorate_host::{clock::now_ms, random};
-use store::{access::Caller, manage::HostRequest};
-use tokio::time::sleep;
+use store::{
+    access::{
+        Caller,
+        revocations::{Reason, host_tag},
+    },
+    manage::HostRequest,
+};
+use tokio::{sync::watch, task::yield_now, time::sleep};
 
-pub use crate::rpc::enroll::{ClusterInfo, Grant};
 use crate::{
     handle::AgentHandle, pool::node::NodeHandle, rpc::keys::Keys, servers::access::AccessConfig,
 };
-pub use client::{Contact, EnrollError};
+pub use crate::{
+    rpc::enroll::{ClusterInfo, Grant, Installation},
+    servers::enroll::Standing,
+};
+pub use client::{Contact, EnrollError, Rejection};
 pub use token::{Invitation, MistypedInvitation};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,6 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_REQUEST_POLLS: u32 = 3;
 /// The same between two requests, plus up to as many at random.
 const RETRY_POLLS: u32 = 10;
+/// Number of polls between two reports of a server. A restore may have changed its record.
+const REPORT_POLLS: u32 = 60;
 /// Number of attempts to remove an old gossip key. Other returning hosts may still use it.
 const REMOVAL_ATTEMPTS: u32 = 60;
 
@@ -77,11 +94,63 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
         tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
         let own = |secret| Task::start(enroll_self(handle.clone(), host.clone(), secret));
         tasks.extend(access.management.clone().map(own));
+        let report = report_server(handle.clone(), host.token.clone(), access.management.clone());
+        tasks.push(Task::start(report));
     }
     let invited = config.invitation.iter().flat_map(|invitation| &invitation.servers);
     let servers = config.servers.iter().chain(invited).cloned().collect();
     tasks.push(Task::start(stay_enrolled(handle.clone(), host, servers)));
     tasks
+}
+
+/// Binds the services of this agent and their certificates to its host. Call it before they start.
+#[doc(hidden)]
+pub async fn bind_services(handle: &AgentHandle, config: &EnrollmentConfig) -> Option<Task> {
+    let (handle, token) = (handle.clone(), config.host_token.clone()?);
+    let _ = handle.store().host.tag.set(host_tag(&token));
+    // Another task reads the saved ACLs at its start.
+    yield_now().await;
+    let (gate, caller) = (Arc::clone(handle.access()), Caller::new(&token));
+    let first = gate.somebody(&caller).unwrap_or_default();
+    let mut rights = first.rights_id();
+    handle.local().registry().set_host(first);
+    Some(Task::start(async move {
+        loop {
+            sleep(if gate.has_copy() { POLL_INTERVAL } else { POLL_INTERVAL / 10 }).await;
+            // Without its token, as after a restore, a running host keeps its last permissions.
+            if let Some(who) = gate.somebody(&caller).filter(|who| who.rights_id() != rights) {
+                rights = who.rights_id();
+                handle.local().set_host(who);
+            }
+        }
+    }))
+}
+
+/// Follows what the leader says about this host.
+#[doc(hidden)]
+pub fn standing(handle: &AgentHandle) -> watch::Receiver<Standing> {
+    handle.store().host.standing.subscribe()
+}
+
+fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
+    handle.access().with_book(|acls| acls.revoked().reason(secret))
+}
+
+/// Keeps the record of this server up to date.
+async fn report_server(handle: AgentHandle, token: String, initial: Option<String>) {
+    let (mut polls_left, mut had_initial) = (0_u32, true);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        polls_left = polls_left.saturating_sub(1);
+        let has_initial = initial.iter().all(|secret| is_token(&handle, secret));
+        let is_due = polls_left == 0 || has_initial != had_initial;
+        if is_due && handle.view().lead().is_some() && is_token(&handle, &token) {
+            let is_done =
+                handle.store().confirm_server(&Caller::new(&token), initial.clone()).await;
+            polls_left = if is_done { REPORT_POLLS } else { FIRST_REQUEST_POLLS };
+            had_initial = has_initial;
+        }
+    }
 }
 
 fn is_token(handle: &AgentHandle, secret: &str) -> bool {
@@ -93,9 +162,11 @@ async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: Str
     let caller = Caller::new(&management);
     host.management = Some(management);
     loop {
-        if !is_token(&handle, &host.token) && is_token(&handle, caller.secret()) {
+        let is_missing =
+            !is_token(&handle, &host.token) && revocation(&handle, &host.token).is_none();
+        if is_missing && is_token(&handle, caller.secret()) {
             // If it keeps failing, `stay_enrolled` reports the missing token.
-            let _ = handle.store().enroll(&caller, &host).await;
+            let _ = handle.store().enroll(&caller, &host, None).await;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -109,16 +180,29 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
     let (mut polls_left, mut reported) = (FIRST_REQUEST_POLLS, None);
     // The number of such packets at the last request.
     let mut explained = 0;
+    let (mut revoked, mut held) = (None, Vec::new());
+    let mut set_standing = |standing| {
+        handle
+            .store()
+            .host
+            .standing
+            .send_if_modified(|old| std::mem::replace(old, standing) != standing);
+        let hold =
+            || handle.history().notices.hold(Notice::new(NoticeKind::ProxyToken, HOST_TOKEN, ""));
+        held.resize_with(usize::from(standing != Standing::Enrolled), hold);
+    };
     loop {
         sleep(POLL_INTERVAL).await;
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
         if view.lead().is_some() && is_token(&handle, &host.token) && dropped == explained {
             (polls_left, reported) = (FIRST_REQUEST_POLLS, None);
+            set_standing(Standing::Enrolled);
             continue;
         }
         polls_left -= 1;
-        if polls_left > 0 {
+        let known = std::mem::replace(&mut revoked, revocation(&handle, &host.token));
+        if polls_left > 0 && known == revoked {
             continue;
         }
         polls_left = RETRY_POLLS + random::u32().unwrap_or(0) % RETRY_POLLS;
@@ -127,13 +211,17 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let mut servers = configured.clone();
         servers.extend(known.filter(|addr| !configured.contains(addr)));
         drop(view);
-        match client::request_grant((&tls.certificates, &name), &servers, &host).await {
+        let answer = client::request_grant((&tls.certificates, &name), &servers, &host, None).await;
+        let is_removed = matches!(answer, Err(Rejection::Removed(_)));
+        match answer.map_err(EnrollError::from) {
             Ok(grant) => {
+                set_standing(Standing::Enrolled);
                 if adopt_keys(&handle, &grant).await || handle.view().lead().is_none() {
                     rejoin(&handle, &grant).await;
                 }
             }
             Err(EnrollError::Refused(why) | EnrollError::NameTaken(why)) => {
+                set_standing(if is_removed { Standing::Removed } else { Standing::Unknown });
                 if reported.replace(why.clone()).as_ref() != Some(&why) {
                     tracing::warn!(error = %why, "this host is not enrolled: {why}");
                 }

@@ -23,7 +23,7 @@ pub mod access;
 mod datacenters;
 mod detour;
 mod disk;
-mod enroll;
+pub(crate) mod enroll;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz_tests;
 mod history;
@@ -60,7 +60,7 @@ use store::{
     client::{Delivery, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, WriteIds},
     manage::{
         Manage, Managed, Proof, Question, UNKNOWN_TOKEN,
-        ops::{Operation, Refusal},
+        ops::{Operation, Refusal, SignLeaf},
     },
     replica::{Ack, Position},
     server::{Attempt, Call, Request, Response},
@@ -152,6 +152,7 @@ pub struct Store {
     /// The servers of all datacenters, if this agent is one of them.
     datacenters: Option<Arc<Datacenters>>,
     logins: Logins,
+    pub(crate) host: enroll::OwnHost,
     /// The certificates of services.
     pub leaves: leaves::Leaves,
     /// The domain of DNS names.
@@ -189,6 +190,7 @@ impl Store {
             ack: Mutex::default(),
             copy_request: Mutex::default(),
             logins: Logins::default(),
+            host: enroll::OwnHost::default(),
             keeper: Mutex::default(),
             // Without random numbers, no agent starts.
             write_ids: Arc::new(WriteIds::new(random::u64().unwrap_or_default())),
@@ -342,7 +344,7 @@ impl Store {
                 let request = Manage { proof: proof.take(), ..(*asked).clone() };
                 let request = Request::Manage(Box::new(request));
                 match self.hand_in(Call { request, caller: caller.clone(), attempt }).await? {
-                    Response::Ask(question) => match self.find_out(*question).await {
+                    Response::Ask(question) => match self.find_out(*question, &asked).await {
                         Ok(found) => proof = Some(found),
                         Err(e) => return Some(Response::Managed(0, Managed::failed(e))),
                     },
@@ -362,15 +364,17 @@ impl Store {
     }
 
     /// Answers what the store cannot know.
-    async fn find_out(&self, question: Question) -> Result<Proof, String> {
+    async fn find_out(&self, question: Question, asked: &Manage) -> Result<Proof, String> {
         match question {
             Question::Login(question) => {
                 let proof = self.logins.answer(question).await.map_err(|e| e.to_string())?;
                 Ok(Proof::Login(Box::new(proof)))
             }
-            Question::Sign(order) => service::make(order, &self.domain)
-                .map(|made| Proof::Made(Box::new(made)))
-                .map_err(|e| e.to_string()),
+            Question::Sign(order) => {
+                service::make_for_host(order, &self.domain, SignLeaf::host_of(asked))
+                    .map(|made| Proof::Made(Box::new(made)))
+                    .map_err(|e| e.to_string())
+            }
         }
     }
 

@@ -42,7 +42,7 @@ use tokio::{
 
 use crate::{catalog::changes::Changes, pool::node::NodeHandle};
 use catalog_requests::obey;
-use registry::{log_status, log_sync};
+use registry::{log_status, log_sync, log_withheld};
 use store::{StoreError, Stored};
 
 pub use probe::client_tls;
@@ -357,6 +357,14 @@ impl Local {
         registry.set_found(source, found);
     }
 
+    /// Sets what this host may register.
+    pub(crate) fn set_host(self: &Arc<Self>, host: ::store::access::Who) {
+        let mut registry = self.registry();
+        if registry.set_host(host) {
+            self.signal(&mut registry);
+        }
+    }
+
     /// Removes a service that was critical for too long.
     fn expel(self: &Arc<Self>, id: &str) {
         let (_, number) = self.edit(|registry| registry.remove_service(id));
@@ -532,6 +540,7 @@ async fn publish(local: Arc<Local>, node: NodeHandle, done: watch::Sender<Progre
     loop {
         let number = *changes.borrow_and_update();
         let records = local.registry().take_changes();
+        log_withheld(&local.registry(), records.iter().map(|(key, _)| key));
         let result = match records.is_empty() && !replace {
             true => Ok(()),
             false => node.set_records(records, replace).await,

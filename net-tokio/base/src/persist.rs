@@ -207,6 +207,13 @@ impl Held {
     }
 }
 
+/// The newest readable state in a data directory. An agent may run on it.
+#[doc(hidden)]
+pub fn peek_state(dir: &Path) -> Option<Durable> {
+    let read = |name| format::decode(&read_file(&dir.join(name), format::MAX_BYTES).ok()??).ok();
+    SLOTS.into_iter().filter_map(read).max_by_key(|(sequence, _)| *sequence).map(|(_, state)| state)
+}
+
 /// An open, locked data directory.
 #[derive(Debug)]
 pub struct DataDir {

@@ -5,24 +5,39 @@
 //! A module uses only those below it in this list:
 //!
 //! - `network`, `hosts`, `servers` and `services` have the rules.
+//! - `records` compares the records of enrolled hosts with the members and voters.
 //! - `finding` is their result.
 //! - [`report`] is their input.
 
 mod finding;
 mod hosts;
 mod network;
+mod records;
 pub mod report;
 mod servers;
 mod services;
 
 use std::collections::BTreeMap;
 
+use store::manage::ops::HostSummary;
+
 use finding::Findings;
 pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed};
+pub use records::HOST_TOKEN;
 use report::{Survey, is_expected};
 
 /// All findings that the caller may read, faults first. Equal ones of several nodes become one.
 pub fn diagnose(survey: &Survey, may_read: &dyn Fn(&Finding) -> bool) -> Diagnosis {
+    diagnose_hosts(survey, None, may_read)
+}
+
+/// The same with the records of enrolled hosts, if the leader has sent them.
+#[doc(hidden)]
+pub fn diagnose_hosts(
+    survey: &Survey,
+    enrolled: Option<&[HostSummary]>,
+    may_read: &dyn Fn(&Finding) -> bool,
+) -> Diagnosis {
     let mut found = Findings::default();
     let isolation = network::isolation(survey);
     let is_connected = isolation.is_none();
@@ -33,6 +48,7 @@ pub fn diagnose(survey: &Survey, may_read: &dyn Fn(&Finding) -> bool) -> Diagnos
         network::examine(survey, &mut found);
         servers::examine(survey, &mut found);
         services::examine(survey, &mut found);
+        enrolled.inspect(|hosts| records::examine(survey, hosts, &mut found));
     }
     hosts::configuration(survey, &mut found);
     let mut merged = BTreeMap::<_, Finding>::new();

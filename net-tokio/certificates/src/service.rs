@@ -29,10 +29,16 @@ pub fn uri(trust_domain: &str, datacenter: &str, service: &str) -> String {
 /// # Errors
 /// The operator's certificate and key cannot sign, or the public key is none.
 pub fn make(order: Order, domain: &str) -> Result<Made, CaError> {
+    make_for_host(order, domain, None)
+}
+
+/// The same for an enrolled host, whose tag goes into the serial number.
+#[doc(hidden)]
+pub fn make_for_host(order: Order, domain: &str, host: Option<u64>) -> Result<Made, CaError> {
     let root = if order.replaces { Some(new_root(&order, domain)?) } else { None };
     let signer = root.as_ref().or(order.current.as_ref()).ok_or(CaError::Missing)?;
     let certificate = match &order.leaf {
-        Some(leaf) => sign(signer, leaf, &order, domain)?,
+        Some(leaf) => sign(signer, leaf, &order, domain, host)?,
         None => String::new(),
     };
     Ok(Made { root, certificate, order })
@@ -140,7 +146,13 @@ fn intermediates(root: &Root, signer: &CaSigner) -> Vec<CertificateDer<'static>>
 }
 
 /// The certificate of a service, followed by its chain.
-fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String, CaError> {
+fn sign(
+    root: &Root,
+    leaf: &Leaf,
+    order: &Order,
+    domain: &str,
+    host: Option<u64>,
+) -> Result<String, CaError> {
     let signer = CaSigner::from_pem(&root.certificate, &root.key)?;
     let (now, mut chain) = (clock::now(), intermediates(root, &signer));
     let is_acme = !leaf.names.is_empty();
@@ -155,6 +167,12 @@ fn sign(root: &Root, leaf: &Leaf, order: &Order, domain: &str) -> Result<String,
         false => for_service(root, &leaf.service, order, domain),
     };
     let mut params = params?;
+    if let Some(host) = host {
+        // The end of a public key is random, and each certificate has a new one.
+        let random = &leaf.key[leaf.key.len().saturating_sub(HOST_SERIAL_RANDOM_BYTES)..];
+        let serial = [&[HOST_SERIAL_TAG][..], &host.to_be_bytes(), random].concat();
+        params.serial_number = Some(SerialNumber::from_slice(&serial));
+    }
     // Clients would renew a certificate at once if most of its time were over.
     params.not_before = (now - EARLY.min(life / 4)).into();
     params.not_after = (now + life).into();
@@ -194,6 +212,19 @@ fn for_service(
     let uri = uri(&root.domain, datacenter, service);
     params.subject_alt_names.insert(0, SanType::URI(uri.try_into()?));
     Ok(params)
+}
+
+/// The first byte of a serial number that names a host.
+const HOST_SERIAL_TAG: u8 = 0x52;
+const HOST_SERIAL_RANDOM_BYTES: usize = 10;
+
+/// The tag of the host that has got a certificate.
+#[doc(hidden)]
+pub fn host_of(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let parsed = parse(certificate).ok()?;
+    let (host, random) =
+        parsed.raw_serial().strip_prefix(&[HOST_SERIAL_TAG])?.split_first_chunk()?;
+    (random.len() == HOST_SERIAL_RANDOM_BYTES).then_some(u64::from_be_bytes(*host))
 }
 
 /// The first byte of the serial number of certificates that tell their life in it.

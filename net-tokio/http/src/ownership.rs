@@ -68,6 +68,11 @@ impl Ownership<'_> {
         self.who.check(Kind::Node, self.node, Access::Write)
     }
 
+    /// The token of a host may write services, but only on its own node.
+    pub(super) fn check_host(&self) -> Result<(), Denied> {
+        if self.who.is_host() { self.change_node() } else { Ok(()) }
+    }
+
     /// Fails if the caller may not change the instance with this ID. A free ID needs nothing.
     pub(super) fn change_instance(&self, id: &str) -> Result<(), Denied> {
         self.instance(id).map_or(Ok(()), |record| self.change_record(id, &record))

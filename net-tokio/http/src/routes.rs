@@ -230,7 +230,8 @@ routes! {
         "reload the configuration";
     PUT "/v1/agent/force-leave/{node}" Whole(Operator, Write), Changes, Stays, Host
         [NoNamespaces] => run!(leave::force),
-        "mark a failed member as left; `?prune` also removes it from the list";
+        "mark a failed member as left; `?prune` also removes it from the list, and `?evict` even \
+         a live enrolled host";
     GET "/v1/agent/services" Filtered, Shows, Stays, Host => run!(local::services),
         filter list(fields::SERVICE), "the services of this agent";
     GET "/v1/agent/service/{*id}" ServiceId(Read), Shows, Stays, Host => run!(local::service),

@@ -13,10 +13,11 @@ use super::{
     backend::{Backend, BackendError},
     handshake::{Opening, Verdict, hello},
     identity::owner,
-    ledger::{Side, forbidden},
+    ledger::{REVOKED, Side, forbidden},
     pipe::Pipe,
     plan::Service,
     port_owners::PortOwners,
+    revocation::peer_host,
     socket::{Network, Socket},
     state::{LocalService, Proxy, State},
 };
@@ -77,6 +78,11 @@ impl Proxy {
     ) -> Result<(), String> {
         let shown = opening.tls.state().and_then(|state| state.peer_certificates()?.first());
         let source = shown.and_then(owner).ok_or("its certificate is not that of a service")?;
+        let host = peer_host(&opening.tls);
+        if self.is_revoked(host) {
+            let _ = opening.tell(Verdict::Forbidden).await;
+            return Err(REVOKED.into());
+        }
         let state = self.state.load_full();
         let known = state.setup.services.get(name).zip(state.own.get(name));
         let (service, own) = known.ok_or_else(|| format!("{name} is gone"))?;
@@ -100,7 +106,8 @@ impl Proxy {
             }
         };
         opening.tell(Verdict::Accepted).await.map_err(|e| e.to_string())?;
-        pair.carry(Pipe::new(local, opening), (inbound, self.connections().add()));
+        pair.carry(Pipe::new(local, opening), host, (inbound, self.connections().add()));
+        self.recheck_host(host);
         // The rules may have changed in the meantime.
         let now = self.setup();
         if now.is_denied(name) || now.services.get(name).is_some_and(|s| !s.rules.allow(&source)) {

@@ -24,6 +24,8 @@ const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(3000);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Most different lines in that time.
 const MAX_WARNINGS: usize = 100;
+/// Why a certificate is refused.
+pub(super) const REVOKED: &str = "the other host was removed, or its token was revoked";
 
 /// Where the destination of a connection is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +49,8 @@ pub(super) struct Pair {
 
 #[derive(Debug, Default)]
 struct Open {
-    tasks: BTreeMap<u64, AbortHandle>,
+    /// Each with the tag of the host at the other end.
+    tasks: BTreeMap<u64, (AbortHandle, Option<u64>)>,
     /// Number of connections so far, and how many of them were reported.
     count: (u64, u64),
     reported: Option<Instant>,
@@ -59,6 +62,7 @@ impl Pair {
     pub(super) fn carry(
         self: &Arc<Self>,
         mut pipe: Pipe<impl Socket, impl Socket>,
+        host: Option<u64>,
         kept: impl Send + 'static,
     ) {
         let (pair, mut open) = (Arc::clone(self), self.open.locked());
@@ -70,13 +74,13 @@ impl Pair {
             pair.open.locked().tasks.remove(&id);
             drop(kept);
         });
-        open.tasks.insert(id, task.abort_handle());
+        open.tasks.insert(id, (task.abort_handle(), host));
     }
 
     /// Ends all connections. Returns their number.
     pub(super) fn end(&self) -> usize {
         let all = std::mem::take(&mut self.open.locked().tasks);
-        all.values().for_each(AbortHandle::abort);
+        all.values().for_each(|(task, _)| task.abort());
         self.refused.fetch_add(all.len() as u64, Relaxed);
         all.len()
     }
@@ -129,6 +133,22 @@ impl Ledger {
                     %source, %destination, %count,
                     "connections ended: {source} to {destination} count={count} (the token of this \
                      proxy does not allow them)"
+                );
+            }
+        }
+    }
+
+    /// Ends the connections from and to some hosts.
+    pub(super) fn end_hosts(&self, is_revoked: impl Fn(Option<u64>) -> bool) {
+        for ((_, destination, source), pair) in self.pairs.locked().iter() {
+            let mut open = pair.open.locked();
+            let ended: Vec<_> =
+                open.tasks.extract_if(.., |_, (_, host)| is_revoked(*host)).collect();
+            ended.iter().for_each(|(_, (task, _))| task.abort());
+            if let count @ 1.. = ended.len() {
+                tracing::warn!(
+                    %source, %destination, %count,
+                    "connections ended: {source} to {destination} count={count} ({REVOKED})"
                 );
             }
         }

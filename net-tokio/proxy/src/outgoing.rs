@@ -10,9 +10,10 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     handshake::{Opening, Verdict},
-    ledger::{Side, forbidden},
+    ledger::{REVOKED, Side, forbidden},
     pipe::Pipe,
     plan::{Endpoints, Transport, join, server_name},
+    revocation::peer_host,
     socket::{Network, Socket},
     state::Proxy,
     targets::{Peer, PeerSet, Targets},
@@ -54,11 +55,14 @@ impl Proxy {
         let pair = self.ledger.pair(side, source, service);
         let line = match self.find::<N>(source, (&targets, &known), patience).await {
             Ok(opening) if allows(&targets, source) => {
+                let host = peer_host(&opening.tls);
                 // Its rules are followed as long as somebody has it.
                 pair.carry(
                     Pipe::new(socket, opening),
+                    host,
                     (Arc::clone(&targets), self.connections().add()),
                 );
+                self.recheck_host(host);
                 // The rules may have changed in the meantime.
                 if !allows(&targets, source) || self.setup().is_denied(source) {
                     pair.end();
@@ -144,6 +148,9 @@ impl Proxy {
             }
         };
         let mut opening = Opening::new(socket, tls, Vec::new()).await?;
+        if self.is_revoked(peer_host(&opening.tls)) {
+            return Err(io::Error::other(REVOKED));
+        }
         let verdict = opening.hear().await?;
         Ok((opening, verdict))
     }

@@ -3,7 +3,10 @@
 //! A proxy can be weeks older than its agent, because it runs as long as its connections do. So
 //! these formats only get new fields.
 
-use std::{collections::BTreeMap, net::Ipv4Addr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+};
 
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -43,6 +46,17 @@ pub struct Setup {
     pub problems: BTreeMap<String, String>,
     /// Their instances, so that their programs do not count as the host.
     pub left_out: BTreeMap<String, BTreeMap<String, Instance>>,
+}
+
+/// What quorate's own proxy gets. One of version 0.5.0 reads it as a [`Setup`].
+#[doc(hidden)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FullSetup {
+    #[serde(flatten)]
+    pub setup: Setup,
+    /// The tags of the hosts whose certificates are revoked.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub revoked: BTreeSet<u64>,
 }
 
 impl Setup {

@@ -1,13 +1,16 @@
 //! A proxy whose token is refused hears of no more intentions, so it carries no connections. One
 //! whose agent is down goes on: it gets no answer at all.
 
-use std::{mem::take, time::Duration};
+use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
+
+use quorate_certificates::service::host_of;
 
 use super::{
     callers::Caller,
     plan::{Endpoints, Problem, Rules, Setup},
     state::Proxy,
     targets::{Targets, TargetsError},
+    tls::Tls,
 };
 
 /// Why a program may not connect under its name.
@@ -24,7 +27,32 @@ pub(super) enum ScreenError {
     Ambiguous(String, String),
 }
 
+/// The tag of the host at the other end.
+pub(super) fn peer_host(tls: &Tls) -> Option<u64> {
+    host_of(tls.state()?.peer_certificates()?.first()?)
+}
+
 impl Proxy {
+    /// Refuses the certificates of these hosts, and ends their connections.
+    #[doc(hidden)]
+    pub fn set_revoked(&self, hosts: BTreeSet<u64>) {
+        if **self.revoked.load() != hosts {
+            self.revoked.store(Arc::new(hosts));
+            self.ledger.end_hosts(|host| self.is_revoked(host));
+        }
+    }
+
+    pub(super) fn is_revoked(&self, host: Option<u64>) -> bool {
+        host.is_some_and(|host| self.revoked.load().contains(&host))
+    }
+
+    /// Ends a new connection if its host was revoked while it was opened.
+    pub(super) fn recheck_host(&self, host: Option<u64>) {
+        if self.is_revoked(host) {
+            self.ledger.end_hosts(|other| other == host);
+        }
+    }
+
     /// Takes the reason why the agent sends no setup. If it refuses the token, all connections end,
     /// and new ones are refused until the next setup. The ports stay, so that nobody takes them.
     /// If it does not know this sidecar, the same holds for incoming connections.

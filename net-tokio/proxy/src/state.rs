@@ -1,6 +1,9 @@
 //! What a proxy knows. New connections use the latest state, and open ones go on as they are.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use arc_swap::ArcSwap;
 use quorate_base::limit::ConnectionCount;
@@ -39,6 +42,8 @@ pub(super) struct LocalService {
 pub struct Proxy {
     pub(super) state: ArcSwap<State>,
     pub(super) ledger: Ledger,
+    /// The tags of the hosts whose certificates are revoked.
+    pub(super) revoked: ArcSwap<BTreeSet<u64>>,
     connections: ConnectionCount,
     pub(super) port_owners: Arc<PortOwners>,
     /// Whether connections to hosts without a proxy are in plain text. Otherwise they fail.

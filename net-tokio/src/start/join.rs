@@ -91,7 +91,15 @@ impl Join for Joiner {
     }
 
     fn looked(&self, why: Option<String>) {
-        self.node.history().looked(why.filter(|_| !is_whole(self.node.info.role)));
+        // The only voter is a cluster, too. The servers that it has once joined may be gone.
+        let view = self.node.view();
+        let is_only_voter = view.lead().is_some_and(|(_, lead)| lead.voters == [view.local_id]);
+        if is_only_voter {
+            self.found_only_itself();
+        }
+        self.node
+            .history()
+            .looked(why.filter(|_| !is_only_voter && !is_whole(self.node.info.role)));
     }
 
     fn suffix(&self) -> &'static str {

@@ -3,6 +3,7 @@
 
 mod connections;
 mod expired;
+mod hosts;
 mod pairs;
 mod rights_cache;
 
@@ -16,6 +17,7 @@ use siphasher::sip::SipHasher13;
 use super::{
     caller::NOBODY,
     records::{ANONYMOUS, Grants, Policy, Role, Switch, Token, hash},
+    revocations::{self, Revocations},
     rules::{Access, KINDS, Kind, Rules, WHOLES, Whole},
     seen::{Need, Seen},
     translate::translate,
@@ -41,6 +43,8 @@ pub struct AclState {
     /// By accessor.
     tokens: BTreeMap<String, Token>,
     expired: ExpiredTokens,
+    /// A restore may bring these tokens back, until the leader has deleted them again.
+    revoked: Revocations,
     /// The accessors by the hash of the secret.
     secrets: BTreeMap<String, String>,
     policies: BTreeMap<String, (Policy, Arc<Rules>)>,
@@ -84,6 +88,7 @@ pub struct Who {
     /// Of the token. Empty: access control is off.
     accessor: String,
     description: String,
+    is_host: bool,
     /// Remembers what is allowed only by default.
     seen: Option<Arc<Seen>>,
 }
@@ -139,6 +144,9 @@ impl AclState {
 
     /// Takes over an entry of the log, or what agents get of it. An empty value: it was deleted.
     pub fn set(&mut self, key: &str, value: &[u8]) {
+        if let Some(accessor) = key.strip_prefix(revocations::PREFIX) {
+            return self.revoked.set(accessor, serde_json::from_slice(value).ok());
+        }
         let Some((kind, id)) = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split_once('/'))
         else {
             return;
@@ -201,7 +209,9 @@ impl AclState {
         }
         let accessor = match secret {
             "" | NOBODY => ANONYMOUS,
-            secret => self.secrets.get(&hash(secret))?,
+            secret => {
+                self.secrets.get(&Some(hash(secret)).filter(|h| !self.revoked.has_hash(h))?)?
+            }
         };
         self.owner(accessor, now)
     }
@@ -214,6 +224,7 @@ impl AclState {
             rights: self.rights(token),
             accessor: accessor.to_owned(),
             description: token.description.clone(),
+            is_host: token.grants.policies.iter().any(|id| id == accessor) && token.is_local,
             seen: (!self.switch.denies).then(|| Arc::clone(&self.seen)),
         })
     }
@@ -222,7 +233,13 @@ impl AclState {
     pub fn guest(&self, description: &str, rules: &str) -> Who {
         let rules = Rules::parse(rules).unwrap_or_default();
         let rights = Arc::new(Rights { id: (0, 1), rules, switch: Some(self.switch) });
-        Who { rights, accessor: String::new(), description: description.to_owned(), seen: None }
+        Who {
+            rights,
+            accessor: String::new(),
+            description: description.to_owned(),
+            is_host: false,
+            seen: None,
+        }
     }
 
     /// Whether a secret belongs to a token that exists in this datacenter only. `None`: it is
@@ -255,7 +272,7 @@ impl AclState {
         let configs =
             self.configs.iter().map(move |(id, c)| entry("config", id, serde_json::to_vec(c)));
         let own = std::iter::once(switch).chain(tokens).chain(policies).chain(roles);
-        let own = own.chain(addresses).chain(configs);
+        let own = own.chain(addresses).chain(configs).chain(self.revoked.entries());
         let own: Vec<_> = own.chain(queries).chain(roots).chain(accounts).collect();
         own.into_iter().chain(rules).chain(self.stored_pairs())
     }
@@ -397,7 +414,13 @@ impl Who {
 
     fn without_token(id: u64, switch: Option<Switch>) -> Self {
         let rights = Arc::new(Rights { id: (0, id), rules: Rules::default(), switch });
-        Self { rights, accessor: String::new(), description: String::new(), seen: None }
+        Self {
+            rights,
+            accessor: String::new(),
+            description: String::new(),
+            is_host: false,
+            seen: None,
+        }
     }
 
     /// A number for what this one may do. Whoever has the same one sees the same answers, which can

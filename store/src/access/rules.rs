@@ -235,6 +235,16 @@ impl Rules {
         self.of_kind(kind).flat_map(BTreeMap::values).any(|access| access.allows(needed))
     }
 
+    /// The names that may be written. A prefix ends with `*`.
+    pub(crate) fn writable(&self, kind: Kind) -> Vec<String> {
+        let named = |is_prefix: bool, end: &'static str| {
+            let all = self.items.get(&(kind, is_prefix)).into_iter().flatten();
+            let all = all.filter(|(_, access)| access.allows(Access::Write));
+            all.map(move |(name, _)| format!("{name}{end}"))
+        };
+        named(true, "*").chain(named(false, "")).collect()
+    }
+
     fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &BTreeMap<String, Access>> {
         [false, true]
             .into_iter()

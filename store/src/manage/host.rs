@@ -6,24 +6,23 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    host_record::{EnrolledHost, KIND},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
-    request::{Manage, Managed, PlanContext, content, delete, put},
+    request::{Manage, Managed, PlanContext, content, put},
 };
 use crate::{
     access::{
-        Access, Whole,
-        records::{Grants, MANAGEMENT, Policy, Token, is_uuid},
+        Access, Whole, initial,
+        records::{Grants, MANAGEMENT, Policy, Token, hash, is_uuid},
+        revocations::Reason,
     },
     debug::shows,
-    state::{Entry, Op, Verb, own::key},
+    state::{AGENT_CAS, Op, own::key},
 };
 
-const KIND: &str = "host";
 /// Time for an enrolled host to become a member. Until then, no other one can take its name.
 const STARTUP_MS: u64 = 30_000;
-/// The keys of the records begin with this.
-pub const HOSTS: &str = "acl/host/";
 
 /// A host's request to enroll, or to confirm that it has.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -43,35 +42,20 @@ pub struct HostRequest {
 
 shows!(HostRequest { node });
 
-/// An enrolled host.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EnrolledHost {
-    /// Its node name, in lower case.
-    pub node: String,
-    /// Whether it is forgotten once the gossip pool has reaped it.
-    pub is_ephemeral: bool,
-    /// The accessor of its token, which is also the ID of its policy.
-    accessor: String,
-    /// The accessor of a server's management token.
-    management: Option<String>,
+/// Shows a secret to those who know it. Agents have the plain hash of a token, so that would not.
+pub fn proof_of(secret: &str) -> String {
+    hash(&format!("proof of {secret}"))
+}
+
+/// What comes with the request of `join` on a host that is set up.
+pub(super) struct Repair {
+    /// The [`proof_of`] the token that it has had so far.
+    pub(super) former: Option<String>,
+    /// Why it would not work in this cluster. Only a host that would be admitted learns that.
+    pub(super) obstacle: Option<String>,
 }
 
 impl EnrolledHost {
-    /// Reads a record.
-    pub fn of(entry: &Entry) -> Self {
-        content(entry)
-    }
-
-    /// What deletes a record with its tokens, unless it changes first.
-    pub fn removal(entry: &Entry) -> Vec<Op> {
-        let host = Self::of(entry);
-        let record = Op { key: key(KIND, &host.node), verb: Verb::DeleteCas(entry.modify_index) };
-        let own = ["token", "policy"].map(|kind| key(kind, &host.accessor));
-        let management = host.management.map(|accessor| key("token", &accessor));
-        own.into_iter().chain(management).map(delete).chain([record]).collect()
-    }
-
     fn has_sent(&self, cx: &PlanContext<'_>, wanted: &HostRequest) -> bool {
         let is = |secret: &str, accessor: &str| cx.acls.accessor(secret) == Some(accessor);
         let is_server = |secret: &String| self.management.iter().any(|own| is(secret, own));
@@ -94,11 +78,18 @@ fn rules(node: &str, services: &[String]) -> String {
     rules
 }
 
+fn unknown_token(node: &str) -> Managed {
+    Managed::denied(format!(
+        "the cluster does not know the token of {node}; run 'quorate join' there with a new \
+         invitation"
+    ))
+}
+
 /// Checks that a host may enroll. Returns its terms, and what uses its invitation.
 fn admit(
     cx: &PlanContext<'_>,
     (wanted, is_alive): (&HostRequest, Option<bool>),
-    old: &EnrolledHost,
+    (old, is_same): (&EnrolledHost, bool),
 ) -> Result<(InvitationTerms, Option<Op>), Managed> {
     // The first server has no invitation.
     if wanted.management.as_deref() == Some(cx.secret)
@@ -107,12 +98,7 @@ fn admit(
         return Ok((InvitationTerms { uses: Some(1), ..InvitationTerms::default() }, None));
     }
     let node = &wanted.node;
-    let Some(secret) = &wanted.invitation else {
-        return Err(Managed::denied(format!(
-            "the cluster does not know the token of {node}; run 'quorate join' there with a new \
-             invitation"
-        )));
-    };
+    let secret = wanted.invitation.as_ref().ok_or_else(|| unknown_token(node))?;
     let (terms, op) = invitation::redeem(cx, secret)?;
     if terms.is_server != wanted.management.is_some() {
         let role = if terms.is_server { "servers" } else { "clients" };
@@ -122,12 +108,12 @@ fn admit(
     let is_starting = |token: &Token| token.created.abs_diff(cx.now) < STARTUP_MS;
     let why = if is_alive == Some(true) && !wanted.is_returning {
         "a live member; choose another one with -node".to_owned()
-    } else if is_alive == Some(true) && holder.is_some() {
+    } else if is_alive == Some(true) && holder.is_some() && !is_same {
         "another host now; to take it back, stop the agents with that name, and repeat".to_owned()
-    } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) {
+    } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
         "a host that has just enrolled; choose another one with -node".to_owned()
     } else if old.management.is_some() && !terms.is_server {
-        format!("a server; choose another one with -node, or 'quorate force-leave -prune {node}'")
+        format!("a server; choose another one with -node, or 'quorate force-leave -evict {node}'")
     } else {
         return Ok((terms, Some(op)));
     };
@@ -156,6 +142,7 @@ pub(super) fn enroll(
     cx: &PlanContext<'_>,
     request: &Manage,
     (wanted, is_alive): (HostRequest, Option<bool>),
+    Repair { former, obstacle }: Repair,
 ) -> Handled<bool> {
     check_name("node", &wanted.node).map_err(Managed::wrong)?;
     let is_distinct = |secret: &String| is_uuid(secret) && *secret != wanted.token;
@@ -165,13 +152,23 @@ pub(super) fn enroll(
     if !cx.acls.is_on() || cx.primary.is_some() {
         return Err(Managed::failed("this datacenter has no ACLs of its own"));
     }
+    let mut secrets = std::iter::once(&wanted.token).chain(&wanted.management);
+    if let Some(reason) = secrets.find_map(|secret| cx.acls.revoked().reason(secret)) {
+        let status = if reason == Reason::Removed { 410 } else { 403 };
+        return Err(Managed { status, ..unknown_token(&wanted.node) });
+    }
     let node = wanted.node.to_ascii_lowercase();
     let entry = cx.entry(KIND, &node);
     let old = entry.map(EnrolledHost::of).unwrap_or_default();
-    if old.has_sent(cx, &wanted) {
-        return commit(Vec::new());
+    let fits = obstacle.map_or(Ok(()), |body| Err(Managed { status: 412, body }));
+    let needs_policy = former.is_some() && cx.entry("policy", &old.accessor).is_none();
+    if old.has_sent(cx, &wanted) && !needs_policy {
+        return fits.and_then(|()| commit(Vec::new()));
     }
-    let (terms, used) = admit(cx, (&wanted, is_alive), &old)?;
+    let holder = cx.entry("token", &old.accessor).map(content::<Token>);
+    let is_same = former.is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == proof));
+    let (terms, used) = admit(cx, (&wanted, is_alive), (&old, is_same))?;
+    fits?;
     let known = [old.management.as_deref().unwrap_or_default(), cx.who.accessor()];
     let management = wanted.management.as_ref().map(|s| accessor(cx, s, &known, request.id(1)));
     let host = EnrolledHost {
@@ -179,11 +176,16 @@ pub(super) fn enroll(
         is_ephemeral: terms.uses.is_none(),
         accessor: accessor(cx, &wanted.token, &[&old.accessor], request.id(0))?,
         management: management.transpose()?,
+        node_id: old.node_id.clone().filter(|_| is_same),
     };
     let mut ops = credentials(cx, &wanted, &host, &terms.services);
     ops.push(put(key(KIND, &host.node), &host, entry));
     let mut replaced = entry.map(EnrolledHost::removal).unwrap_or_default();
     replaced.retain(|removal| ops.iter().all(|op| op.key != removal.key));
+    let reason =
+        if is_same && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
+    let ended = old.tokens().filter(|id| entry.is_some() && host.tokens().all(|kept| kept != *id));
+    replaced.extend(ended.map(|id| old.revoke(cx, id, reason)));
     commit(ops.into_iter().chain(replaced).chain(used).collect())
 }
 
@@ -195,18 +197,6 @@ fn credentials(
     services: &[String],
 ) -> Vec<Op> {
     let (node, id) = (&wanted.node, &host.accessor);
-    let token = |accessor: &str, secret: &str, policy: &str, kind: &str| {
-        let token = Token {
-            accessor: accessor.into(),
-            secret: secret.into(),
-            description: format!("{kind} token of {node}"),
-            grants: Grants { policies: vec![policy.into()], ..Grants::default() },
-            is_local: policy != MANAGEMENT,
-            created: cx.now,
-            ..Token::default()
-        };
-        put(key("token", accessor), &token, cx.entry("token", accessor))
-    };
     let policy = Policy {
         id: id.clone(),
         name: format!("host-{:.100}-{id:.8}", host.node.replace('.', "-")),
@@ -215,16 +205,78 @@ fn credentials(
         datacenters: Vec::new(),
     };
     let mut ops = vec![put(key("policy", id), &policy, cx.entry("policy", id))];
-    ops.push(token(id, &wanted.token, id, "Host"));
+    ops.push(token(cx, node, (id, &wanted.token), id));
     let management = host.management.as_ref().zip(wanted.management.as_ref());
-    ops.extend(management.map(|(id, secret)| token(id, secret, MANAGEMENT, "Management")));
+    ops.extend(management.map(|(id, secret)| token(cx, node, (id, secret), MANAGEMENT)));
     ops
 }
 
-/// Deletes the tokens of a host. The answer says whether it was enrolled.
-pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
-    match cx.entry(KIND, &node.to_ascii_lowercase()) {
-        Some(entry) => commit(EnrolledHost::removal(entry)),
-        None => Ok(Step::Done(Vec::new(), false)),
+fn token(cx: &PlanContext<'_>, node: &str, (accessor, secret): (&str, &str), policy: &str) -> Op {
+    let kind = if policy == MANAGEMENT { "Management" } else { "Host" };
+    let token = Token {
+        accessor: accessor.into(),
+        secret: secret.into(),
+        description: format!("{kind} token of {node}"),
+        grants: Grants { policies: vec![policy.into()], ..Grants::default() },
+        is_local: policy != MANAGEMENT,
+        created: cx.now,
+        ..Token::default()
+    };
+    put(key("token", accessor), &token, cx.entry("token", accessor))
+}
+
+/// What a running server tells the leader, with its host token.
+#[derive(Serialize, Deserialize)]
+pub struct ServerReport {
+    /// Its node ID.
+    pub node_id: String,
+    /// The [`proof_of`] the agent CA with its private key. A leaked host token is not enough.
+    pub ca: String,
+    /// The secret in its `acl.tokens.initial_management`.
+    pub initial: Option<String>,
+}
+
+/// Records the node ID of a server. Its initial management token is created once, and takes the
+/// place of a deleted one in the record.
+pub(super) fn confirm_server(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    report: ServerReport,
+) -> Handled<bool> {
+    let mut cas = cx.state.own().tree(AGENT_CAS);
+    let has_ca = cas.any(|(_, ca)| proof_of(&String::from_utf8_lossy(&ca.value)) == report.ca);
+    let host = EnrolledHost::owner_of(cx, cx.who.accessor());
+    let Some(mut host) = host.filter(|host| has_ca && host.management.is_some()) else {
+        return Err(Managed::denied("this is no enrolled server"));
+    };
+    let (before, mut ops) =
+        ((host.node_id.replace(report.node_id), host.management.clone()), Vec::new());
+    if let Some(secret) = report.initial.filter(|s| cx.acls.revoked().reason(s).is_none()) {
+        let mut id = cx.acls.accessor(&secret).map(str::to_owned);
+        if let Some(used) = initial::record_use(cx.state, &secret).filter(|_| id.is_none()) {
+            let id = id.insert(accessor(cx, &secret, &[], request.id(0))?);
+            ops = vec![used, token(cx, &host.node, (id, &secret), MANAGEMENT)];
+        }
+        // Agents get the hash of a revoked secret, so it must be too long to guess.
+        if is_uuid(&secret) && !host.management.iter().any(|own| cx.acls.has_token(own)) {
+            let free = id.filter(|id| EnrolledHost::owner_of(cx, id).is_none());
+            host.management = free.or(host.management);
+        }
     }
+    if (&before.0, &before.1) != (&host.node_id, &host.management) {
+        ops.push(put(key(KIND, &host.node), &host, cx.entry(KIND, &host.node)));
+    }
+    commit(ops)
+}
+
+/// Revokes the tokens of a host. The answer says whether it is or was enrolled.
+pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
+    let node = node.to_ascii_lowercase();
+    let Some(entry) = cx.entry(KIND, &node) else {
+        let was_enrolled = cx.acls.revoked().by_accessor.values().any(|one| one.node == node);
+        return Ok(Step::Done(Vec::new(), was_enrolled));
+    };
+    let host = EnrolledHost::of(entry);
+    let revocations = host.tokens().map(|id| host.revoke(cx, id, Reason::Removed));
+    commit(revocations.chain(EnrolledHost::removal(entry)).collect())
 }

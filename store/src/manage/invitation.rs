@@ -121,11 +121,14 @@ pub(super) fn create(cx: &PlanContext<'_>, hash: String, terms: InvitationTerms)
     if new.hash.len() != 64 || cx.entry(KIND, new.id()).is_some() {
         return Err(Managed::wrong("the secret of the invitation cannot be used; try again"));
     }
-    let is_full = cx.entries(KIND).count() >= MAX_INVITATIONS;
+    let is_full = cx.acls.usage.count(KIND) >= MAX_INVITATIONS;
     let is_obsolete = |old: &Invitation| {
         old.expires + RETENTION_MS <= cx.now || is_full && old.end(cx.now).is_some()
     };
-    let obsolete = cx.entries(KIND).map(content::<Invitation>).filter(is_obsolete);
+    // IDs are random, so each new invitation sweeps another 256th of the others.
+    let swept = key(KIND, new.id().get(..2).filter(|_| !is_full).unwrap_or_default());
+    let obsolete =
+        cx.state.own().entries_below(swept).map(content::<Invitation>).filter(is_obsolete);
     let mut ops: Vec<Op> = obsolete.take(100).map(|old| delete(key(KIND, old.id()))).collect();
     if is_full && ops.is_empty() {
         return Err(Managed::wrong(format!("{MAX_INVITATIONS} invitations are open; revoke some")));
@@ -137,7 +140,12 @@ pub(super) fn create(cx: &PlanContext<'_>, hash: String, terms: InvitationTerms)
 pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     let mut all: Vec<_> = cx.entries(KIND).collect();
     all.sort_by_key(|entry| entry.create_index);
-    answer(&all.into_iter().map(|entry| content::<Invitation>(entry).json(cx.now)).collect())
+    let all = all.into_iter().map(content::<Invitation>);
+    answer(
+        &all.filter(|one| one.expires + RETENTION_MS > cx.now)
+            .map(|one| one.json(cx.now))
+            .collect(),
+    )
 }
 
 pub(super) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {

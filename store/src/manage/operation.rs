@@ -28,6 +28,12 @@ pub enum Refusal {
     /// A name or a key is taken.
     #[error("{0}")]
     Conflict(String),
+    /// The host was removed.
+    #[error("{0}")]
+    Removed(String),
+    /// The host would not work in this cluster.
+    #[error("{0}")]
+    Unfit(String),
     /// A quota is used up.
     #[error("{0}")]
     Quota(String),
@@ -46,6 +52,8 @@ impl Refusal {
             Self::Invalid(_) => 400,
             Self::Denied(_) => 403,
             Self::Conflict(_) => 409,
+            Self::Removed(_) => 410,
+            Self::Unfit(_) => 412,
             Self::Quota(_) => 429,
             Self::Failed(_) => 500,
             Self::Unsupported(_) => 501,
@@ -63,6 +71,8 @@ impl Managed {
             400 => Refusal::Invalid(body),
             403 => Refusal::Denied(body),
             409 => Refusal::Conflict(body),
+            410 => Refusal::Removed(body),
+            412 => Refusal::Unfit(body),
             429 => Refusal::Quota(body),
             // The first two come from the HTTP API of another datacenter.
             404 | 405 | 501 => Refusal::Unsupported(body),

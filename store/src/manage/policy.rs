@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{
+    host_record::check_policy,
     names::{identify, remove, rename},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, hashed,
@@ -91,6 +92,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Pl
         let (line, what) = (e.line(&p.rules), e.what);
         return Err(Managed::failed(format!("Invalid Policy: line {line} of Rules: {what}")));
     }
+    check_policy(cx, &p.id, Some(&p))?;
     let mut ops = rename("policy", old.as_ref().map(|old| old.name.as_str()), Some(&p.name));
     let place = key("policy", &p.id);
     ops.push(put(place.clone(), &p, known));
@@ -109,5 +111,6 @@ pub(super) fn delete(cx: &PlanContext<'_>, id: &str) -> Planned {
             "Delete operation not permitted on the builtin global-management policy",
         ));
     }
+    check_policy(cx, id, None)?;
     remove(cx, "policy", id)
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{
     acme, address, agent_ca, autopilot, binding, ca, config,
     host::{self, HostRequest},
-    intention,
+    host_record, intention,
     invitation::{self, InvitationTerms},
     legacy_acl, login, method, migration, names,
     operation::{self, Handled, Step},
@@ -33,6 +33,8 @@ use crate::{
 
 pub use super::{
     ca::Certificate,
+    host::{ServerReport, proof_of},
+    host_record::HostSummary,
     operation::{Operation, Refusal},
     primary::{Digests, Followed, Groups, Used},
     route::{Effect, Forwarding, Subject},
@@ -111,8 +113,10 @@ routes! {
     ReadAutopilot {} -> Value =
     GET "/v1/operator/autopilot/configuration" Operator(Read), Shows, Stays, Servers, Here =>
         |cx, _| autopilot::read(cx.state).map(Step::Plan), "how these servers replace each other";
-    /// Signs the public key of a service.
-    SignLeaf { service: String as item, key: Vec<u8> as base64 } -> Certificate =
+    /// Signs the public key of a service. The driver puts the tag of its host into the certificate.
+    SignLeaf {
+        service: String as item, key: Vec<u8> as base64, host: Option<String> as parameter
+    } -> Certificate =
     POST "/v1/connect/ca/sign/{*service}" Token, Changes, Stays, Replicated, Here =>
         |cx, r| ca::sign(cx, r, service, key), "";
     /// Makes sure that services have a CA.
@@ -174,10 +178,22 @@ routes! {
     PUT "/v1/quorate/invitation/{hash}" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, _| invitation::create(cx, hash, terms), "";
     /// Enrolls a host. With it comes whether the member with its name is alive, if there is one.
-    EnrollHost { host: (HostRequest, Option<bool>) as json } -> bool =
+    EnrollHost {
+        host: (HostRequest, Option<bool>) as json,
+        former: Option<String> as parameter, obstacle: Option<String> as parameter
+    } -> bool =
     PUT "/v1/quorate/host" Token, Changes, Stays, Cluster, Here =>
-        |cx, r| host::enroll(cx, r, host), "";
-    /// Deletes the tokens of a host. Returns whether it was enrolled.
+        |cx, r| host::enroll(cx, r, host, host::Repair { former, obstacle }), "";
+    /// Brings the record of a server up to date.
+    ConfirmServer { report: ServerReport as json } -> bool =
+    PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
+        |cx, r| host::confirm_server(cx, r, report), "";
+    /// Lists the enrolled hosts.
+    ListHosts { node: Option<String> as parameter } -> Vec<HostSummary> =
+    GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), host_record::list(cx, node))),
+        "all enrolled hosts; `?node=`";
+    /// Revokes the tokens of a host. Returns whether it is or was enrolled.
     RemoveHost { node: String as item } -> bool =
     DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
         |cx, _| host::remove(cx, &node), "";
@@ -370,6 +386,13 @@ impl Manage {
     }
 }
 
+impl SignLeaf {
+    /// The tag of the host in such a request.
+    pub fn host_of(request: &Manage) -> Option<u64> {
+        request.parameter("host").filter(|_| Self::ROUTE.is_for(request))?.parse().ok()
+    }
+}
+
 impl CreateInvitation {
     /// For the invitation with this secret.
     pub fn new(secret: &str, terms: InvitationTerms) -> Self {
@@ -389,7 +412,7 @@ impl HostRequest {
     /// The request for the leader. `is_alive`: whether the member with its name is, if any.
     #[deprecated = "the agent sends a typed operation"]
     pub fn for_leader(&self, is_alive: Option<bool>, random: [u8; 32]) -> Manage {
-        EnrollHost { host: (self.clone(), is_alive) }.encode(random)
+        EnrollHost { host: (self.clone(), is_alive), former: None, obstacle: None }.encode(random)
     }
 }
 

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     grants::{self, Given, Link, resolve},
+    host_record::{EnrolledHost, check_policy},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, delete, done,
         hashed, put, save,
@@ -17,6 +18,7 @@ use crate::{
     access::{
         Access, Whole, initial,
         records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Token, is_uuid},
+        revocations::Reason,
     },
     state::{
         Entry,
@@ -277,6 +279,11 @@ fn chosen(cx: &PlanContext<'_>, what: &str, given: &str, new: String) -> Result<
     let problem = match given {
         _ if !is_uuid(given) => format!("{what} is not a valid UUID"),
         _ if is_used => format!("{what} is already in use"),
+        _ if cx.acls.revoked().reason(given).is_some()
+            || cx.acls.revoked().by_accessor.contains_key(given) =>
+        {
+            format!("{what} is that of a host's revoked token; run 'quorate join' on that host")
+        }
         _ if given.starts_with(RESERVED) => {
             format!("UUIDs with the prefix {RESERVED:?} are reserved")
         }
@@ -327,6 +334,9 @@ pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         }
         () => {
             let new = resolved(cx, wanted)?;
+            if !new.grants.policies.contains(accessor) {
+                check_policy(cx, accessor, None)?;
+            }
             let (description, grants, roles) = (new.description, new.grants, new.roles);
             // Its own rules end.
             let (kind, rules) = Default::default();
@@ -366,7 +376,9 @@ pub(super) fn revoke(cx: &PlanContext<'_>, accessor: &str) -> Planned {
         |t: &Token| t.description == initial::DESCRIPTION || first.as_deref() == Some(accessor);
     let token = cx.entry("token", accessor).map(content::<Token>).filter(is_initial);
     let used = token.and_then(|token| initial::record_use(cx.state, &token.secret));
-    done([delete(key("token", accessor))].into_iter().chain(used).collect())
+    let owner = EnrolledHost::owner_of(cx, accessor);
+    let revocation = owner.map(|host| host.revoke(cx, accessor, Reason::Deleted));
+    done([delete(key("token", accessor))].into_iter().chain(used).chain(revocation).collect())
 }
 
 pub(super) fn remove(cx: &PlanContext<'_>, accessor: &str) -> Planned {

@@ -305,6 +305,7 @@ impl<C> Server<C> {
             ops.push(Op { key: key("switch", ""), verb: Verb::Set(value, 0) });
         }
         ops.extend(self.ended_queries());
+        ops.extend(self.replica().into_iter().flat_map(|r| manage::keep_revoked(r.state(), acls)));
         ops.extend(self.replica().and_then(|r| self.control.autopilot.first(r.state())));
         if !acls.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
             return ops;

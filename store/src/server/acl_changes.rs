@@ -5,14 +5,21 @@ use std::collections::{BTreeSet, VecDeque};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    access::{AclState, INDEX_BITS, records::for_agents},
+    access::{AclState, INDEX_BITS, records::for_agents, revocations},
     encoding::encode,
     replica::LogId,
-    state::{Answer, Changes, Key, State, own::ACL_PREFIX},
+    state::{Answer, Changes, Entry, Key, State, own::ACL_PREFIX},
 };
 
 /// Number of changes that are remembered. Whoever knows less gets everything.
 const MAX_CHANGES: usize = 8192;
+
+/// The keys of the entries for agents begin with one of these.
+const PREFIXES: [&str; 2] = [ACL_PREFIX, revocations::PREFIX];
+
+fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
+    PREFIXES.into_iter().flat_map(|prefix| state.own().tree(prefix))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {
@@ -30,8 +37,8 @@ impl AclChangeLog {
     /// Reads everything.
     pub(super) fn read(datacenter: &str, log_id: &LogId, state: &State) -> Self {
         let mut acls = AclState::new(datacenter);
-        state.own().tree(ACL_PREFIX).for_each(|(key, entry)| acls.set(key, &entry.value));
-        let index = state.own().index_of_tree(ACL_PREFIX);
+        entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));
+        let index = PREFIXES.iter().map(|p| state.own().index_of_tree(p)).fold(0, u64::max);
         let log_id = (SipHasher13::new().hash(&encode(log_id)) | 1) << INDEX_BITS;
         Self { acls, index, log_id, latest: VecDeque::new(), since: index }
     }
@@ -50,7 +57,7 @@ impl AclChangeLog {
 
     /// Takes over what has changed.
     pub(super) fn learn(&mut self, state: &State, changes: &Changes) {
-        for key in changes.own.iter().filter(|key| key.starts_with(ACL_PREFIX)) {
+        for key in changes.own.iter().filter(|key| PREFIXES.iter().any(|p| key.starts_with(p))) {
             let value = state.own().get(key).map(|entry| &entry.value[..]);
             self.acls.set(key, value.unwrap_or_default());
             self.index = self.index.max(state.own().index_of(key));
@@ -67,7 +74,7 @@ impl AclChangeLog {
         let index = version ^ self.log_id;
         let is_whole = index < self.since || index > self.index;
         let keys: BTreeSet<&Key> = match is_whole {
-            true => state.own().tree(ACL_PREFIX).map(|(key, _)| key).collect(),
+            true => entries(state).map(|(key, _)| key).collect(),
             false => {
                 let new = self.latest.iter().rev().take_while(|(at, _)| *at > index);
                 new.map(|(_, key)| key).collect()
@@ -75,7 +82,10 @@ impl AclChangeLog {
         };
         let records = keys.into_iter().map(|key| {
             let accessor = |secret: &str| self.acls.accessor(secret).map(str::to_owned);
-            let value = state.own().get(key).map(|entry| for_agents(key, entry, accessor));
+            let value = state.own().get(key).map(|entry| match key.starts_with(ACL_PREFIX) {
+                true => for_agents(key, entry, accessor),
+                false => entry.value.to_vec(),
+            });
             (key.clone(), value.unwrap_or_default().into())
         });
         Answer::Access { is_whole, records: records.collect() }

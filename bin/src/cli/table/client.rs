@@ -174,7 +174,10 @@ const WHY: &[Flag] = &[one(
          18:00'.",
 )];
 
-const PRUNE: &[Flag] = &[switch("prune", "Remove the member from the member list at once.")];
+const PRUNE: &[Flag] = &[
+    switch("prune", "Remove the member from the member list at once."),
+    switch("evict", "Remove an enrolled host for good, even a live one. Rotates the gossip key."),
+];
 
 const KEYRING: &[Flag] = &[
     switch("list", "List the gossip keys, with the number of members that have each."),

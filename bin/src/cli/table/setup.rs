@@ -39,8 +39,16 @@ const INVITE_FLAGS: &[Flag] = &[
     one("format", "format", "Output format: pretty, json or token. Default pretty."),
 ];
 
+pub(crate) const ROTATE: &[Flag] =
+    &[switch("rotate", "Replace the tokens of this host, and revoke the old ones.")];
+
+const HOSTS_FLAGS: &[Flag] =
+    &[one("format", "format", "Output format: pretty or json. Default pretty.")];
+
 pub(super) const ROWS: &[Spec] = &[
+    ask("hosts", Ask::Hosts, &[HOSTS_FLAGS, CLIENT]),
     run("init", Action::Init, &[HOST, INIT_FLAGS]),
     ask("invite", Ask::Invite, &[INVITE_FLAGS, CLIENT]),
-    ask("join", Ask::Join, &[&[WAN], HOST, CLIENT]).takes(Any("<address...|invitation|@file|->")),
+    ask("join", Ask::Join, &[&[WAN], HOST, ROTATE, CLIENT])
+        .takes(Any("<address...|invitation|@file|->")),
 ];

@@ -2,10 +2,12 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
     sync::Arc,
 };
 
 use net_tokio::{
+    certificates::tls::{ISSUED, names_in},
     http::IpNet,
     pool::retry::JoinTarget,
     start::{AgentConfig, ChooseAddrs, PoolConfig},
@@ -16,6 +18,7 @@ use super::values::{Context, Mode, Result, networks, port};
 use crate::config::{
     addr::{self, AddrError, Host},
     error::ConfigError,
+    layout::{ADDRESS, read_text},
     settings::Settings,
 };
 
@@ -99,7 +102,8 @@ fn without_cloud(text: &str, host: &Host) -> Option<String> {
 
 /// Sets the addresses of this agent in its pools, and for everybody else.
 pub(super) fn plan(s: &mut Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
-    let addrs = GossipAddrs::new(s, cx)?;
+    let data_dir = agent.data_dir.clone().filter(|_| agent.enrollment.is_on());
+    let addrs = GossipAddrs { data_dir, ..GossipAddrs::new(s, cx)? };
     let published = published_port(s)?;
     let (bind, advertise, server_bind) = addrs.find(cx.host)?;
     let port = port("ports.serf_lan", s.serf_lan_port.unwrap_or(8301))?;
@@ -207,6 +211,8 @@ struct GossipAddrs {
     /// Replaces `bind_addr` for gossip.
     listen: Option<String>,
     advertise: Option<String>,
+    /// That of an enrolled host.
+    data_dir: Option<PathBuf>,
 }
 
 impl GossipAddrs {
@@ -220,8 +226,21 @@ impl GossipAddrs {
             default: if cx.mode == Mode::Dev { addr::LOOPBACK } else { addr::ANY },
             bind: s.bind_addr.clone(),
             listen: s.serf_lan.clone(),
+            data_dir: None,
             advertise,
         })
+    }
+
+    /// Of several addresses, the one that this host has had. Its certificate follows a change while
+    /// the agent runs, but names all of them if HTTPS listens on all.
+    fn former(&self, e: &AddrError) -> Option<IpAddr> {
+        let AddrError::Several { found, .. } = e else { return None };
+        let read = |name| read_text(&self.data_dir.as_ref()?.join(name)).ok();
+        let only = |names: Vec<String>| {
+            let mut named = found.iter().map(|a| a.ip).filter(|ip| names.contains(&ip.to_string()));
+            named.next().filter(|_| named.next().is_none())
+        };
+        read(ISSUED).and_then(|pem| only(names_in(&pem))).or_else(|| only(vec![read(ADDRESS)?]))
     }
 
     /// The address to listen on, and the one to advertise.
@@ -254,6 +273,7 @@ impl GossipAddrs {
             Some(ip) => ip,
             None => host
                 .advertised_for(listen)
+                .or_else(|e| self.former(&e).ok_or(e))
                 .map_err(|cause| ConfigError::Addr { key: "bind_addr", cause })?,
         };
         // Both mean all addresses, of either kind.

@@ -9,7 +9,9 @@ use store::manage::HostRequest;
 use tokio::time::timeout;
 
 use super::token::Invitation;
-use crate::rpc::enroll::{ClusterInfo, EnrollRequest, EnrollResponse, Grant, receive, send};
+use crate::rpc::enroll::{
+    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, receive, send,
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a response. The server may wait for an election.
@@ -45,6 +47,26 @@ impl EnrollError {
     /// Whether a later attempt may succeed without anybody's help.
     pub const fn is_temporary(&self) -> bool {
         !matches!(self, Self::Fingerprint(_) | Self::Refused(_))
+    }
+}
+
+/// An [`EnrollError`], or a refusal that has a consequence of its own.
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum Rejection {
+    /// The host was removed, or has a successor.
+    Removed(String),
+    /// It would not work in this cluster.
+    Unfit(String),
+    Other(EnrollError),
+}
+
+impl From<Rejection> for EnrollError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Removed(why) | Rejection::Unfit(why) => Self::Refused(why),
+            Rejection::Other(e) => e,
+        }
     }
 }
 
@@ -86,16 +108,20 @@ pub(super) async fn request_grant(
     trusted: (&Certificates, &str),
     servers: &[String],
     host: &HostRequest,
-) -> Result<Grant, EnrollError> {
-    let (request, mut worst) = (EnrollRequest::Enroll(host.clone()), None);
+    installation: Option<&Installation>,
+) -> Result<Grant, Rejection> {
+    let candidate = Candidate { host: host.clone(), installation: installation.cloned() };
+    let (request, mut worst) = (EnrollRequest::Enroll(Box::new(candidate)), None);
     for server in servers {
         let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
         let e = match call(trusted, server, &request).await.map(|(r, _)| r) {
             Ok(EnrollResponse::Granted(grant)) if !grant.keys.is_empty() => return Ok(grant),
             // These come from the leader, so other servers would say the same.
+            Ok(EnrollResponse::Failed(410, why)) => return Err(Rejection::Removed(why)),
+            Ok(EnrollResponse::Failed(412, why)) => return Err(Rejection::Unfit(why)),
             Ok(EnrollResponse::Failed(status @ 400..500, why)) => {
                 let e = if status == 409 { EnrollError::NameTaken } else { EnrollError::Refused };
-                return Err(worst.into_iter().fold(e(why), Ord::max));
+                return Err(Rejection::Other(worst.into_iter().fold(e(why), Ord::max)));
             }
             Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
             Ok(_) => unfinished("it has sent no gossip key".into()),
@@ -103,7 +129,7 @@ pub(super) async fn request_grant(
         };
         worst = worst.max(Some(e));
     }
-    Err(worst.unwrap_or_else(no_server))
+    Err(Rejection::Other(worst.unwrap_or_else(no_server)))
 }
 
 fn no_server() -> EnrollError {
@@ -140,15 +166,26 @@ impl Contact {
     /// # Errors
     /// No server has granted it.
     pub async fn enroll(&self, host: &HostRequest) -> Result<Grant, EnrollError> {
-        let ClusterInfo { cas, datacenter, domain } = &self.info;
+        Ok(self.request(&self.info.cas, host, None).await?)
+    }
+
+    /// The same, only at servers with a certificate from `cas`.
+    #[doc(hidden)]
+    pub async fn request(
+        &self,
+        cas: &str,
+        host: &HostRequest,
+        installation: Option<&Installation>,
+    ) -> Result<Grant, Rejection> {
+        let ClusterInfo { datacenter, domain, .. } = &self.info;
         let trusted = Certificates::new(TlsSettings {
-            ca_text: Some(cas.clone()),
+            ca_text: Some(cas.to_owned()),
             verify_outgoing: true,
             verify_server_hostname: true,
             ..TlsSettings::default()
         });
-        let trusted = trusted.map_err(|e| EnrollError::Refused(e.to_string()))?;
+        let trusted = trusted.map_err(|e| Rejection::Other(EnrollError::Refused(e.to_string())))?;
         let name = format!("server.{datacenter}.{domain}");
-        request_grant((&trusted, &name), &self.servers, host).await
+        request_grant((&trusted, &name), &self.servers, host, installation).await
     }
 }

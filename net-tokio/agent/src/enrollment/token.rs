@@ -8,6 +8,10 @@ use sha2::{Digest as _, Sha256};
 
 const PREFIX: &str = "qrt1_";
 const CHECKSUM_BYTES: usize = 4;
+/// Five host names of the greatest length fit.
+const MAX_TOKEN_BYTES: usize = 2048;
+/// Number of places in a text at which a token is looked for.
+const MAX_CANDIDATES: usize = 16;
 
 /// What a new host needs to find its cluster, to trust it, and to be admitted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,20 +71,22 @@ impl Invitation {
 impl FromStr for Invitation {
     type Err = MistypedInvitation;
 
-    /// Ignores white space, because terminals break long lines, and the quotes of a file of
-    /// variables.
+    /// Finds the first invitation in a text. Terminals and mail programs break and quote lines, so
+    /// only its checksum says where it ends.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text: String = text.split_whitespace().collect();
-        let read = || {
-            let bytes = URL_SAFE_NO_PAD
-                .decode(text.trim_matches(['"', '\'']).strip_prefix(PREFIX)?)
-                .ok()?;
+        let is_base64 = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        let text: String = text.chars().filter(is_base64).collect();
+        let read = |token: &str| {
+            let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
             let (fields, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
             let read: Self = postcard::from_bytes(fields).ok()?;
             let has_servers = (1..=Self::MAX_SERVERS).contains(&read.servers.len());
             (has_servers && Sha256::digest(fields).starts_with(checksum)).then_some(read)
         };
-        read().ok_or(MistypedInvitation)
+        let rests = text.match_indices(PREFIX).map(|(at, _)| &text[at + PREFIX.len()..]);
+        let find =
+            |rest: &str| (0..=rest.len().min(MAX_TOKEN_BYTES)).find_map(|end| read(&rest[..end]));
+        rests.take(MAX_CANDIDATES).find_map(find).ok_or(MistypedInvitation)
     }
 }
 
@@ -98,6 +104,10 @@ mod tests {
         for at in 0..token.len() {
             let (head, tail) = token.split_at(at);
             assert_eq!(format!("{head}\r\n {tail}\n").parse(), Ok(invitation.clone()));
+            assert_eq!(
+                format!("qrt1_... is\n> `{head}\n> {tail}` Bye").parse(),
+                Ok(invitation.clone())
+            );
             let other = if tail.starts_with('A') { "B" } else { "A" };
             for wrong in [[head, other, &tail[1..]].concat(), [head, &tail[1..]].concat()] {
                 assert!(Invitation::is_meant(&wrong));

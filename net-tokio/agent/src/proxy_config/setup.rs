@@ -11,7 +11,7 @@ use quorate_catalog::{
     record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
     topics::Topic,
 };
-use quorate_proxy::plan::{Instance, PATIENCE_MS, Service, Setup, Sidecar};
+use quorate_proxy::plan::{FullSetup, Instance, PATIENCE_MS, Service, Setup, Sidecar};
 use serde_json::Value;
 use store::access::{AclState, Caller, Who};
 use tokio::sync::watch;
@@ -52,7 +52,33 @@ pub enum Wanted {
 
 /// Follows what a proxy needs.
 pub fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setup> {
-    follow(SetupWatch {
+    follow(setup_watch(handle, caller, wanted))
+}
+
+/// The same with the revoked hosts.
+#[doc(hidden)]
+pub fn full_setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<FullSetup> {
+    follow(FullSetupWatch(setup_watch(handle, caller, wanted)))
+}
+
+struct FullSetupWatch(SetupWatch);
+
+impl WatchedState for FullSetupWatch {
+    type State = FullSetup;
+
+    async fn look(&mut self) -> Result<Arc<FullSetup>, ProxyConfigError> {
+        let setup = Arc::unwrap_or_clone(self.0.look().await?);
+        let revoked = self.0.handle.access().with_book(|acls| acls.revoked().tags().collect());
+        Ok(Arc::new(FullSetup { setup, revoked }))
+    }
+
+    async fn wait(&mut self) {
+        self.0.wait().await;
+    }
+}
+
+fn setup_watch(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> SetupWatch {
+    SetupWatch {
         local: handle.local().changes(),
         claims: handle.proxies().claims.subscribe(),
         handle: handle.clone(),
@@ -64,7 +90,7 @@ pub fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setu
         has_begun: false,
         told: None,
         _notice: None,
-    })
+    }
 }
 
 struct SetupWatch {

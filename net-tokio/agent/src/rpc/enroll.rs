@@ -2,9 +2,13 @@
 //!
 //! A message is the byte `E`, a length of 16 bits, and JSON. Other connections begin with `Q`.
 
-use std::{io, net::SocketAddr};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+};
 
 use quorate_base::transport::Duplex;
+use quorate_core::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use store::manage::HostRequest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -17,8 +21,31 @@ pub(crate) const FIRST_BYTE: u8 = b'E';
 pub(crate) enum EnrollRequest {
     /// Asks for the [`ClusterInfo`].
     Info,
-    Enroll(HostRequest),
+    Enroll(Box<Candidate>),
 }
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Candidate {
+    #[serde(flatten)]
+    pub(crate) host: HostRequest,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) installation: Option<Installation>,
+}
+
+/// What `join` finds on a host that is set up.
+#[doc(hidden)]
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Installation {
+    /// The proof of its token.
+    pub proof: String,
+    pub node_id: Option<NodeId>,
+    /// The Raft cluster of a server's data.
+    pub cluster: Option<ClusterId>,
+    pub addresses: Vec<IpAddr>,
+}
+
+store::shows!(Installation { node_id });
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum EnrollResponse {

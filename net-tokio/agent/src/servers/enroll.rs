@@ -1,6 +1,12 @@
 //! The server's side of enrollment.
 
-use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_base::transport::Duplex;
@@ -10,20 +16,65 @@ use store::{
     access::Caller,
     manage::{
         EnrolledHost, HOSTS, HostRequest,
-        ops::{EnrollHost, Refusal},
+        ops::{ConfirmServer, EnrollHost, Refusal, ServerReport, proof_of},
     },
     server::{Request, Response},
     state::{Answer, Command, Query},
 };
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use super::{REQUEST_TIMEOUT, Store};
-use crate::rpc::enroll::{ClusterInfo, EnrollRequest, EnrollResponse, Grant, receive, send};
+use crate::rpc::enroll::{
+    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, receive, send,
+};
 
 /// Time for a host to send its request, or to take the response.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An ephemeral host is forgotten after it was no member at two looks, this far apart.
 const REAP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// What the leader has last said about the token of this host.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Standing {
+    #[default]
+    Enrolled,
+    /// It does not exist.
+    Unknown,
+    /// This host was removed, or has a successor.
+    Removed,
+}
+
+/// The enrollment of this host.
+#[derive(Debug, Default)]
+pub(crate) struct OwnHost {
+    /// Names it in the certificates of its services.
+    pub(crate) tag: OnceLock<u64>,
+    pub(crate) standing: watch::Sender<Standing>,
+}
+
+/// Why a host that is set up would not work in this cluster.
+fn obstacle(view: &View, node: &str, (host, from): (&Installation, IpAddr)) -> Option<String> {
+    let own = view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
+    if host.cluster.zip(own).is_some_and(|(theirs, own)| theirs != own) {
+        return Some(
+            "this server has the data of another Raft cluster, as before 'init -restore'".into(),
+        );
+    }
+    let is_own = |ip: IpAddr| ip == from.to_canonical() || host.addresses.contains(&ip);
+    let alike = host.node_id.and_then(|id| view.member(id)).into_iter();
+    let mut alike = alike.chain(view.member_by_name(node));
+    let other = &alike.find(|m| m.status == Status::Alive && !is_own(m.record.addr.ip()))?.record;
+    Some(format!(
+        "the live member {} at {} has the name or node ID of this host, so one is a copy (if this \
+         host has just had that address, repeat this command in a minute)",
+        other.name,
+        other.addr.ip()
+    ))
+}
 
 impl Store {
     /// Whether this agent belongs to a cluster that admits hosts by invitation.
@@ -46,10 +97,45 @@ impl Store {
     }
 
     /// Lets the leader enroll a host, or confirm it.
-    pub(crate) async fn enroll(&self, caller: &Caller, host: &HostRequest) -> Result<(), Refusal> {
+    pub(crate) async fn enroll(
+        &self,
+        caller: &Caller,
+        host: &HostRequest,
+        installation: Option<(&Installation, IpAddr)>,
+    ) -> Result<(), Refusal> {
+        let former = installation.map(|(known, _)| known.proof.clone());
+        let obstacle =
+            installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
-        let answer = self.run(caller, EnrollHost { host: (host.clone(), is_alive) }).await;
+        let answer =
+            self.run(caller, EnrollHost { host: (host.clone(), is_alive), former, obstacle }).await;
         answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(drop)
+    }
+
+    /// Brings the record of this server up to date. Returns whether the leader has done that.
+    pub(crate) async fn confirm_server(&self, caller: &Caller, initial: Option<String>) -> bool {
+        let Some(ca) = self.enrollment_ca().map(|ca| proof_of(&ca.to_pem())) else { return false };
+        let report = ServerReport { node_id: self.view.load().local_id.to_string(), ca, initial };
+        matches!(self.run(caller, ConfirmServer { report }).await, Ok(Ok(_)))
+    }
+
+    async fn admit(
+        &self,
+        Candidate { host, installation }: Candidate,
+        from: SocketAddr,
+    ) -> EnrollResponse {
+        let installation = installation.as_ref().map(|known| (known, from.ip()));
+        if let Err(e) = self.enroll(&Caller::Anybody, &host, installation).await {
+            return EnrollResponse::Failed(e.status(), e.to_string());
+        }
+        let (node, server) = (&host.node, host.management.is_some());
+        if !host.is_returning || installation.is_some() && host.invitation.is_some() {
+            tracing::info!(
+                %node, %from, server,
+                "host enrolled: {node} from={from} server={server}"
+            );
+        }
+        EnrollResponse::Granted(self.grant(server))
     }
 
     fn grant(&self, is_server: bool) -> Grant {
@@ -72,19 +158,7 @@ impl Store {
                 Some(info) => EnrollResponse::Info(info),
                 None => EnrollResponse::Failed(500, "its CA is not valid; see its log".into()),
             },
-            EnrollRequest::Enroll(host) => match self.enroll(&Caller::Anybody, &host).await {
-                Ok(()) => {
-                    let (node, server) = (&host.node, host.management.is_some());
-                    if !host.is_returning {
-                        tracing::info!(
-                            %node, %from, server,
-                            "host enrolled: {node} from={from} server={server}"
-                        );
-                    }
-                    EnrollResponse::Granted(self.grant(server))
-                }
-                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
-            },
+            EnrollRequest::Enroll(candidate) => self.admit(*candidate, from).await,
         };
         timeout(MESSAGE_TIMEOUT, send(stream, &response)).await?
     }

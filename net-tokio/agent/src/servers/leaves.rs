@@ -58,7 +58,7 @@ pub struct Leaf {
     pub content: IssuedAuthority,
     /// Changes with each certificate.
     pub index: u64,
-    /// The CA that has signed it.
+    /// The CA that has signed it, and the host for which.
     root: String,
 }
 
@@ -226,6 +226,8 @@ impl Leaves {
         (service, root): (&str, &str),
         caller: &Caller,
     ) -> Result<Arc<Leaf>, StoreError> {
+        // A host that has enrolled again needs new certificates, as after a rotation of the CA.
+        let root = &*store.host.tag.get().map_or(root.to_owned(), |tag| format!("{root}/{tag}"));
         let admitted = self.known().active.admit(service);
         if let (Some(leaf), true) = self.find(service, root) {
             return Ok(leaf);
@@ -301,7 +303,8 @@ async fn apply(
 ) -> Result<Leaf, StoreError> {
     let broken = |e: String| StoreError::NoLeader(format!("no certificate for {service}: {e}"));
     let key = new_key().map_err(|e| broken(e.to_string()))?;
-    let sign = SignLeaf { service: service.into(), key: key.subject_public_key_info() };
+    let host = store.host.tag.get().map(u64::to_string);
+    let sign = SignLeaf { service: service.into(), key: key.subject_public_key_info(), host };
     let certificate = match store.run(caller, sign).await? {
         Ok(signed) => signed.pem,
         Err(Refusal::Denied(why)) => return Err(StoreError::Denied(why)),

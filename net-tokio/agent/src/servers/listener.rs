@@ -59,6 +59,8 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
     let bound = listener.local_addr().map(|addr| addr.ip());
     let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
     let follows = bound.is_ok_and(is_own);
+    // Connections end with this task: the process may start another agent.
+    let running = tokio::sync::watch::Sender::new(());
     loop {
         let accepted = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
             Ok(accepted) => accepted,
@@ -84,9 +86,14 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
             port.store.keys().failures.add("connection from agent", from, &why);
             continue;
         };
-        let port = Arc::clone(&port);
+        let (port, mut running) = (Arc::clone(&port), running.subscribe());
         task::spawn(async move {
-            if let Err(e) = serve(&port, stream, from).await
+            let served = tokio::select! {
+                biased;
+                served = serve(&port, stream, from) => served,
+                _ = running.changed() => Ok(()),
+            };
+            if let Err(e) = served
                 && e.kind() != io::ErrorKind::UnexpectedEof
             {
                 port.store.keys().failures.add("connection from agent", from, &e);

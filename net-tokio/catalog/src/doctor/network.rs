@@ -8,6 +8,7 @@ use quorate_core::NodeId;
 
 use super::{
     finding::{Finding, Findings, listed},
+    records::removal,
     report::{NoticeKind, Port, PortTest, Reach, Response, Survey},
 };
 use crate::view::{Member, Status};
@@ -15,7 +16,6 @@ use crate::view::{Member, Status};
 const FETCH_KEY: &str =
     "it gets the key within a minute; if not, run 'quorate join' there with a new invitation";
 
-const FORCE_LEAVE: &str = "if it is gone for good, run 'quorate force-leave NODE'";
 const SET_KEY: &str = "on the host without the current key, stop the agent, rename \
                        serf/local.keyring in data_dir, and start it with that key in encrypt";
 const READ_LOG: &str = "check the load of the host, and the log: journalctl -u quorate";
@@ -109,6 +109,7 @@ fn bad_link<'a>(tests: &Inbound<'a>) -> Option<&'a PortTest> {
 /// Why an agent has sent no report.
 fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Finding {
     let (addr, port) = (m.record.addr, m.record.addr.port());
+    let removal = removal(survey);
     let is_reached = tests.iter().any(|(_, t)| t.reach == Reach::Works && t.port != Port::Proxy);
     let gossips = m.status == Status::Alive && !m.suspect || survey.refuting.contains(&m.record.id);
     match reach {
@@ -125,22 +126,22 @@ fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Fin
         Reach::Refused => Finding::fault(
             "agent-down",
             "the host is up, but its agent does not run",
-            format!("run 'systemctl start quorate' there; {FORCE_LEAVE}"),
+            format!("run 'systemctl start quorate' there; {removal}"),
         ),
         Reach::Unreachable => Finding::fault(
             "host-unreachable",
             format!("the host is down, or the network drops everything to its port {port}"),
-            format!("start the host, or run 'quorate doctor' there; {FORCE_LEAVE}"),
+            format!("start the host, or run 'quorate doctor' there; {removal}"),
         ),
         Reach::Stranger => Finding::fault(
             "address-reused",
             "an agent with another node ID answers at its address",
-            format!("start the host with another address; {FORCE_LEAVE}"),
+            format!("start the host with another address; {removal}"),
         ),
         Reach::Rejected if !gossips => Finding::fault(
             "handshake-failed",
             "what answers at its address has another gossip key or datacenter, or is no agent",
-            format!("run 'quorate doctor' there; {FORCE_LEAVE}"),
+            format!("run 'quorate doctor' there; {removal}"),
         ),
         _ => Finding::fault("no-answer", "the agent has sent no report in time", READ_LOG),
     }

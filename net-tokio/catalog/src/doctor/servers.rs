@@ -23,7 +23,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
     let view = &*survey.view;
     found.0.extend(split(view).map(Finding::observable));
     let is_explained = survey.has_failed_test(Port::Server);
-    if let Some(finding) = bootstrap(view).or_else(|| quorum(view)) {
+    if let Some(finding) = bootstrap(view).or_else(|| quorum(view)).or_else(|| reaped_quorum(view))
+    {
         return found.add(finding.observable());
     }
     if view.leader().is_none() {
@@ -134,4 +135,16 @@ fn quorum(view: &View) -> Option<Finding> {
     let (cause, fix) = text.split_once("; ").unwrap_or((&text, "see docs/recovery.md"));
     let lost = empty.iter().chain(down).filter_map(|id| view.member(*id));
     Some(lost.fold(Finding::fault("quorum-lost", cause, fix), Finding::on))
+}
+
+/// The same after gossip has forgotten the lost servers.
+fn reaped_quorum(view: &View) -> Option<Finding> {
+    let voters = view.voters();
+    let all = voters.len();
+    let lost = all - view.live_servers().filter(|m| voters.contains(&m.record.id)).count();
+    let cause = format!("{lost} of {all} voters are down, or no members any more");
+    let fix = "start them; if they are lost for good, run 'quorate operator raft recover' on a \
+               server (docs/recovery.md)";
+    let is_lost = lost > 0 && 2 * lost >= all && view.leader().is_none();
+    is_lost.then(|| Finding::fault("quorum-lost", cause, fix))
 }

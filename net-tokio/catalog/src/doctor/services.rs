@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     finding::{CHECK_FAILING, DNS_DENIED, Finding, Findings},
+    records::{HOST_TOKEN, lacks},
     report::{Notice, NoticeKind, Port, Survey},
 };
 use crate::{
@@ -31,6 +32,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
                     "check the service's token, and the CA: quorate connect ca get-config",
                 )
                 .about(subject),
+                NoticeKind::ProxyToken if subject == HOST_TOKEN => lacks("token"),
                 NoticeKind::ProxyToken => Finding::fault(
                     "proxy-token",
                     "the ACL token of a proxy was deleted, has expired or is mistyped",

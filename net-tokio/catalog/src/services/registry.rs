@@ -5,6 +5,7 @@
 mod capacity;
 mod checks;
 mod discovered;
+mod host;
 mod ports;
 mod settings;
 
@@ -147,6 +148,8 @@ pub struct Registry<R: Runtime> {
     unsettled: Vec<String>,
     /// What an earlier run has left and nobody has registered again.
     restored: BTreeSet<RecordKey>,
+    /// The token of an enrolled host.
+    host: Option<store::access::Who>,
 }
 
 impl<R: Runtime> Registry<R> {
@@ -522,9 +525,11 @@ impl<R: Runtime> Registry<R> {
     /// [`Registry::put_service`] have checked the size.
     fn body(&self, key: &RecordKey) -> Option<Body> {
         if *key == RecordKey::service(key.id()).ok()? {
+            self.check_host(key.id()).ok()?;
             return self.services.get(key.id())?.record.encode().ok();
         }
         let check = self.checks.get(key.id())?;
+        self.check_host(&check.definition.service_id).ok()?;
         record(&check.definition, &check.shown, check.since).encode().ok()
     }
 

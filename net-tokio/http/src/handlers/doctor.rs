@@ -1,14 +1,22 @@
 //! `/v1/quorate/doctor`: asks all agents, and returns the findings that the caller may read.
 
+use std::time::Duration;
+
 use quorate_agent::servers::StoreError;
 use quorate_catalog::{
-    doctor::{Finding, diagnose},
+    doctor::{Finding, diagnose_hosts},
     view::View,
 };
-use store::access::{Access, Kind, Who, Whole};
+use store::{
+    access::{Access, Kind, Who, Whole},
+    manage::ops::{HostSummary, ListHosts},
+};
+use tokio::time::timeout;
 
 use crate::{call::Call, error::ApiError, reply::Reply, state::ServerState};
 
+/// Time for the leader to list the hosts. `?quick` waits for an eighth of it.
+const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
 const ALL_RULES: &str = "use a token with operator = \"read\", and with policy = \"read\" in \
                          node_prefix \"\", agent_prefix \"\" and service_prefix \"\"";
 
@@ -26,17 +34,29 @@ fn check(who: &Who, view: &View, own: &str) -> Result<(), ApiError> {
     }
 }
 
+/// The records of the enrolled hosts. If the leader sends none, other findings say why.
+async fn hosts(server: &ServerState, call: &Call<'_>) -> Option<Vec<HostSummary>> {
+    if !server.store().is_enrolled() || server.view().lead().is_none() {
+        return None;
+    }
+    let time = if call.query.has("quick") { HOSTS_TIMEOUT / 8 } else { HOSTS_TIMEOUT };
+    timeout(time, server.store().run(call.caller, ListHosts { node: None })).await.ok()?.ok()?.ok()
+}
+
 /// `GET /v1/quorate/doctor`.
 pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     // `why` and the web UI ask by themselves. That is no reason for `acl suggest` to grant this.
     let (who, own) = (call.who().clone().unobserved(), server.info.name.as_str());
     check(&who, &server.view(), own)?;
     let doctor = server.config().doctor.as_ref().ok_or(ApiError::Stopped)?;
-    let survey = match (call.query.has("quick"), call.query.has("cached")) {
-        (true, _) => doctor.quick_survey().await,
-        (_, true) => doctor.cached_survey().await,
-        _ => doctor.survey().await,
+    let survey = async {
+        match (call.query.has("quick"), call.query.has("cached")) {
+            (true, _) => doctor.quick_survey().await,
+            (_, true) => doctor.cached_survey().await,
+            _ => doctor.survey().await,
+        }
     };
+    let (survey, hosts) = tokio::join!(biased; survey, hosts(server, call));
     let survey = survey.ok_or(ApiError::Stopped)?;
     let view = &survey.view;
     check(&who, view, own)?;
@@ -50,7 +70,7 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
         has_hidden.set(has_hidden.get() || !may);
         may
     };
-    let mut diagnosis = diagnose(&survey, &may_read);
+    let mut diagnosis = diagnose_hosts(&survey, hosts.as_deref(), &may_read);
     let sees_all = view.members().all(|m| sees_inside(m.record.name.as_str()))
         && view.hosts.iter().all(|m| reads(Kind::Node, m.record.name.as_str()))
         && view.services.listings().all(|service| reads(Kind::Service, service.name()));

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, pool::node::RequestError};
-use quorate_core::{CommandError, Name};
-use store::manage::ops::RemoveHost;
-use tokio::time::timeout;
+use quorate_catalog::view::{Status, View};
+use quorate_core::{CommandError, Name, NodeId};
+use store::manage::ops::{ListHosts, RemoveHost};
+use tokio::time::{sleep, timeout};
 
 use crate::{
     call::Call,
@@ -17,6 +18,11 @@ use crate::{
 
 /// Time for the server to stop after a leave, before the leave is answered anyway.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a live host to learn that it was removed, and to leave.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(12);
+/// Time for the leader to remove a voter. Otherwise, it does that after a minute.
+const VOTER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `PUT /v1/agent/leave`.
 pub(crate) async fn leave(server: &ServerState, _: &Call<'_>) -> Result<Reply, ApiError> {
@@ -26,9 +32,66 @@ pub(crate) async fn leave(server: &ServerState, _: &Call<'_>) -> Result<Reply, A
     Ok(Reply::empty(StatusCode::OK).closing())
 }
 
-/// With `?prune`, deletes the tokens of an enrolled host. Returns whether it had any.
+fn prunes(call: &Call<'_>) -> bool {
+    call.query.has("prune") || call.query.has("evict")
+}
+
+fn is_alive(view: &View, id: NodeId) -> bool {
+    view.member(id).is_some_and(|m| matches!(m.status, Status::Alive | Status::Leaving))
+}
+
+/// The node ID for the name in the request. A server's record has it after gossip has reaped it.
+async fn node_id(handle: &AgentHandle, call: &Call<'_>) -> Option<NodeId> {
+    let known = handle.view().member_by_name(call.param).map(|m| m.record.id);
+    if known.is_some() || !prunes(call) || !handle.store().is_enrolled() {
+        return known;
+    }
+    let list = handle.store().run(call.caller, ListHosts { node: Some(call.param.into()) });
+    timeout(VOTER_TIMEOUT, list).await.ok()?.ok()?.ok()?.first()?.voter()
+}
+
+/// Removes a pruned server from Raft. The leader cannot tell it from one that it has not met yet.
+async fn remove_voter(handle: &AgentHandle, call: &Call<'_>, id: NodeId) {
+    let votes = || {
+        let view = handle.view();
+        !is_alive(&view, id) && view.lead().is_some_and(|(_, lead)| lead.voters.contains(&id))
+    };
+    let removal = async {
+        while votes() && handle.store().remove_server(call.caller, id).await.is_ok() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(VOTER_TIMEOUT, removal).await;
+}
+
+/// Revokes the tokens of a host that may be alive, and waits for it to leave.
+async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Result<(), ApiError> {
+    let refuse = |why: &str| Err(ApiError::Parameter(why.into()));
+    if !handle.store().is_enrolled() {
+        return refuse("only a cluster from 'quorate init' can evict a host; use -prune");
+    }
+    let Some(id) = id.filter(|id| is_alive(&handle.view(), *id)) else { return Ok(()) };
+    let (own, others): (Vec<_>, Vec<_>) =
+        handle.view().voters().into_iter().partition(|v| *v == id);
+    let alive = others.iter().filter(|id| is_alive(&handle.view(), **id)).count();
+    if id == handle.info.id {
+        return refuse("a host cannot evict itself; run this command on another server");
+    } else if !own.is_empty() && 2 * alive <= others.len() {
+        return refuse("the quorum needs this server; first evict the dead ones, or add another");
+    }
+    revoke_host(handle, call).await?;
+    let departure = async {
+        while is_alive(&handle.view(), id) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(EVICTION_TIMEOUT, departure).await;
+    Ok(())
+}
+
+/// With `?prune`, revokes the tokens of an enrolled host. Returns whether it had any.
 async fn revoke_host(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiError> {
-    if !call.query.has("prune") || !handle.store().is_enrolled() {
+    if !prunes(call) || !handle.store().is_enrolled() {
         return Ok(false);
     }
     let why = match handle.store().run(call.caller, RemoveHost { node: call.param.into() }).await {
@@ -51,7 +114,11 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     let name = known
         .map_or_else(|| Name::new(call.param), Ok)
         .map_err(|_| ApiError::UnknownName(call.param.escape_debug().to_string()))?;
-    let prune = call.query.has("prune");
+    drop(view);
+    let (prune, evicts, id) = (prunes(call), call.query.has("evict"), node_id(handle, call).await);
+    if evicts {
+        evict(handle, call, id).await?;
+    }
     // As in Consul, the pool of all datacenters forgets a server, too.
     let elsewhere = match handle.datacenters() {
         Some(all) => all.force_leave(name.as_str(), handle.info.label.as_str(), prune).await,
@@ -69,12 +136,25 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     };
     if is_gone {
         revoke_host(handle, call).await?;
+        if let Some(id) = id.filter(|_| prune) {
+            remove_voter(handle, call, id).await;
+        }
         return Ok(Reply::empty(StatusCode::OK));
+    } else if evicts {
+        return Err(ApiError::Parameter(format!(
+            "the tokens of {name} are revoked, but its agent does not leave; stop it or take it \
+             off the network, and repeat this command"
+        )));
     }
     let text = format!(
         "Warning: {name} is alive, so it stays a member; to remove it, run 'quorate leave' there"
     );
     let keeps_tokens = prune && handle.store().is_enrolled();
-    let text = text + if keeps_tokens { ", and repeat this: its tokens still work" } else { "" };
+    let text = text
+        + if keeps_tokens {
+            ", and repeat this: its tokens still work (-evict removes a live host)"
+        } else {
+            ""
+        };
     Ok(Reply::text(Content::Text, text))
 }

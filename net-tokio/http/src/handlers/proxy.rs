@@ -64,14 +64,14 @@ pub(crate) async fn setup(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     let wanted = given("id").map(Wanted::Sidecar).or_else(|| given("service").map(Wanted::Service));
     let wanted =
         wanted.ok_or_else(|| ApiError::Parameter("set one of 'id' and 'service'".into()))?;
-    Ok(lines(feed::setup(handle, call.caller, wanted)))
+    Ok(lines(feed::full_setup(handle, call.caller, wanted)))
 }
 
 /// `PUT /v1/quorate/proxy/host/{port}`.
 pub(crate) async fn host(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let port = call.param.parse().ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| ApiError::Parameter("the port must be 1 to 65535".into()))?;
-    Ok(lines(feed::setup(handle, call.caller, Wanted::Host(port))))
+    Ok(lines(feed::full_setup(handle, call.caller, Wanted::Host(port))))
 }
 
 /// `GET /v1/quorate/proxy/reach/{service}`.

@@ -202,6 +202,7 @@ pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Re
         return Ok(());
     }
     let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    own.check_host()?;
     let mut new = None;
     if let Some(service) = &r.service {
         // Permissions come before mistakes, so this is not the checked definition.
@@ -232,6 +233,7 @@ pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Re
 /// Fails if the caller may not remove a service, a check or a node.
 pub(crate) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
     let own = Ownership { who: call.who(), view, node: &r.node.name, registry: None };
+    own.check_host()?;
     match r.service_id.as_str() {
         "" => own.change_instance_or_node(&own.owner_of_check(&r.check_id).unwrap_or_default()),
         id => own.change_instance_or_node(id),

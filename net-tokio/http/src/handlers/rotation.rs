@@ -25,8 +25,9 @@ fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
     if !names.is_empty() {
         return Err(ApiError::Keyring(format!(
             "a new gossip key would lock out these failed members: {}; start them, or remove them \
-             with 'force-leave'",
-            names.join(", ")
+             with 'force-leave{}'",
+            names.join(", "),
+            if is_enrolled { " -evict" } else { "" }
         )));
     }
     let voters = view.voters();

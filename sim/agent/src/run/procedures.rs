@@ -292,7 +292,7 @@ impl Operator {
             if grant.is_some_and(|grant| grant.terms.is_ephemeral)
                 && (hours >= REAP_HOURS + 24 || !self.is_valid(&token)?)
             {
-                self.model.remove(&name, "its host has been failed for three days");
+                self.model.remove(&name, model::REAPED);
             }
         }
         Some(())

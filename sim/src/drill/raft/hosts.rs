@@ -52,7 +52,11 @@ fn invite(c: &mut Cluster, node: &str, is_server: bool, uses: Option<u64>) -> Ch
 /// `is_alive`: what gossip says about the member with the host's name.
 fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool>) -> Checked<u16> {
     let random = [0; 32].map(|_| c.draws.bits() as u8);
-    status(c, "", EnrollHost { host: (host.clone(), is_alive) }.encode(random))
+    status(
+        c,
+        "",
+        EnrollHost { host: (host.clone(), is_alive), former: None, obstacle: None }.encode(random),
+    )
 }
 
 fn has_tokens(c: &mut Cluster, host: &HostRequest, is_due: bool) -> Checked {

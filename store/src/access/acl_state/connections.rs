@@ -52,6 +52,7 @@ impl AclState {
         ["intention/", "authority/", "address/", "config/"]
             .iter()
             .any(|kind| rest.starts_with(kind))
+            || key.starts_with(crate::access::revocations::PREFIX)
     }
 
     /// Whether a service may connect to another one.

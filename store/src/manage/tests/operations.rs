@@ -13,19 +13,23 @@ fn sent(operation: impl Operation) -> String {
 #[test]
 fn each_kind_of_argument_has_its_released_encoding() {
     assert_eq!(sent(ReadOwnToken {}), "GET /v1/acl/token/self  [] ");
-    let sign = SignLeaf { service: "web".into(), key: vec![255] };
+    let sign = SignLeaf { service: "web".into(), key: vec![255], host: None };
     assert_eq!(sent(sign), "POST /v1/connect/ca/sign/{} web [] /w==");
     assert_eq!(sent(RequestCopy { node: "a".into() }), "PUT /v1/quorate/migration/copy a [] ");
     let write = WriteConfigEntry { entry: "{}".into(), cas: Some("0".into()) };
     assert_eq!(sent(write), r#"PUT /v1/config  [("cas", "0")] {}"#);
-    let enroll = sent(EnrollHost { host: (HostRequest::default(), Some(true)) });
+    let enroll = sent(EnrollHost {
+        host: (HostRequest::default(), Some(true)),
+        former: None,
+        obstacle: None,
+    });
     assert!(enroll.starts_with(r#"PUT /v1/quorate/host  [] [{"node":"","#), "{enroll}");
     assert!(enroll.ends_with("},true]"), "{enroll}");
 }
 
 #[test]
 fn a_refusal_keeps_its_status_and_text() {
-    for status in [400, 403, 409, 429, 500, 501] {
+    for status in [400, 403, 409, 410, 412, 429, 500, 501] {
         let refusal = Managed { status, body: "true".into() }.decode::<RemoveHost>().unwrap_err();
         assert_eq!((refusal.status(), refusal.to_string()), (status, "true".into()));
     }

@@ -154,7 +154,10 @@ impl AcmeContext<'_> {
             Refusal::Denied(why) => Problem::new("unauthorized", why),
             Refusal::Conflict(why) => malformed(why).with_status(StatusCode::CONFLICT),
             Refusal::Quota(why) => Problem::new("rateLimited", why),
-            Refusal::Unsupported(why) | Refusal::Failed(why) => Problem::new("serverInternal", why),
+            Refusal::Unsupported(why)
+            | Refusal::Failed(why)
+            | Refusal::Removed(why)
+            | Refusal::Unfit(why) => Problem::new("serverInternal", why),
         })
     }
 }

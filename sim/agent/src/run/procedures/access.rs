@@ -77,7 +77,7 @@ impl Operator {
         Some(())
     }
 
-    /// Deletes the token of a host (0), its management token (1), or its policy (2).
+    /// Deletes the token of a host (0), its management token (1), or tries its policy (2).
     pub(super) fn delete(&mut self, machine: usize, what: i64) -> Option<()> {
         let host = self.model.hosts.get(&machine).filter(|host| host.is_enrolled());
         let Some(host) = host.filter(|host| self.model.knows(host)).cloned() else {
@@ -85,10 +85,10 @@ impl Operator {
         };
         match (what, &host.management) {
             (1, Some(secret)) => self.delete_token(secret, DELETED)?,
-            (2, _) if self.model.state.grants[&host.token].has_policy => {
+            (2, _) => {
                 let id = self.read_token(&host.token)?["Policies"][0]["ID"].as_str()?.to_owned();
-                self.administer(&format!("acl policy delete -id={id}"))?;
-                self.model.state.grants.get_mut(&host.token)?.has_policy = false;
+                let (server, line) = self.console(&format!("acl policy delete -id={id}"))?;
+                self.expect_refusal(server, &line, "force-leave -evict")?;
             }
             _ if host.is_founder => {
                 self.delete_token(&host.token, "it was deleted at the founder")?

@@ -156,10 +156,6 @@ impl Operator {
             }
             Defect::Down if is_reaped || host.is_adrift || host.is_unseen => return None,
             Defect::Adrift => return None,
-            // The proxy reports these, and the package runs one on each host.
-            Defect::NoToken | Defect::NoPolicy | Defect::ForeignToken if !self.has_mesh => {
-                return None;
-            }
             Defect::NoToken if !host.is_confirmed => {
                 "a host that has started without a token".into()
             }
@@ -211,7 +207,11 @@ impl Operator {
         let is_down = self.model.defect(&host) == Some(Defect::Down);
         let says_start = ["start", "check the network"].iter().any(|text| fix.contains(text));
         if let Some(command) = finding.command("force-leave").filter(|_| is_down && is_gone) {
-            self.administer(&command.replace("NODE", &host.name))?;
+            let (server, line) = self.console(&command.replace("NODE", &host.name))?;
+            // The gossip key is rotated with the last of several dead servers.
+            let is_dead = |h: &Host| h.terms.is_server && !h.is_up() && h.name != host.name;
+            let has_more = self.model.hosts.values().any(is_dead);
+            self.insist_or(server, &line, if has_more { &["keeps the gossip key"] } else { &[] })?;
             let history = format!("its host was removed with doctor's '{command}'");
             self.model.remove(&host.name, &history);
             self.power_off(machine);
@@ -224,6 +224,7 @@ impl Operator {
         } else if fix.contains("rename its data_dir") && host.status == Status::Clone {
             self.stop(machine)?;
             self.erase_data(machine);
+            self.host(machine).services.clear();
             self.rename_copy(machine, host.name)?;
         } else if fix.contains("another -node") && host.status == Status::Copy {
             self.stop(machine)?;

@@ -234,7 +234,7 @@ impl Operator {
             let name =
                 if self.model.holder(&name).is_some() { self.free_name(machine) } else { name };
             *host = self.new_host(name, host.terms);
-        } else if error.contains("force-leave -prune") {
+        } else if error.contains("force-leave -evict") {
             self.stop(machine)?;
             self.prune(&name)?;
         } else if error.contains("stop the agents with that name") {
@@ -308,9 +308,7 @@ impl Operator {
         let condition = match (host.status, self.model.defect(&host)) {
             (Status::LockedOut, _) => Some("a host that was locked out".into()),
             (Status::Lost, _) => Some("a server from before the loss of all servers".into()),
-            (_, Some(defect @ (Defect::NoPolicy | Defect::Adrift | Defect::ForeignToken))) => {
-                Some(defect.to_string())
-            }
+            (_, Some(defect @ (Defect::Adrift | Defect::ForeignToken))) => Some(defect.to_string()),
             _ => None,
         };
         host.repair = condition.map(|condition| format!("after join on {condition}"));

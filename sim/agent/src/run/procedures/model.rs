@@ -9,6 +9,8 @@ use std::{
 
 /// Gossip forgets a member that has been failed for this many hours.
 pub(super) const REAP_HOURS: i64 = 72;
+/// The history of an ephemeral host that the cluster has forgotten.
+pub(super) const REAPED: &str = "its host has been failed for three days";
 /// The services that a limited host may register.
 pub(super) const ALLOWED_SERVICES: [&str; 2] = ["web", "db"];
 
@@ -28,7 +30,6 @@ pub(super) struct Grant {
     pub(super) node: String,
     pub(super) kind: &'static str,
     pub(super) terms: Terms,
-    pub(super) has_policy: bool,
 }
 
 /// What a snapshot contains.
@@ -48,6 +49,8 @@ pub(super) struct Revoked {
     pub(super) grant: Grant,
     /// How that came about, for messages.
     pub(super) history: String,
+    /// Whether the cluster remembers that, so that a restore does not undo it.
+    pub(super) is_recorded: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -155,7 +158,6 @@ pub(super) enum Defect {
     ForeignToken,
     NoToken,
     NoManagementToken,
-    NoPolicy,
 }
 
 impl fmt::Display for Defect {
@@ -167,7 +169,6 @@ impl fmt::Display for Defect {
             Self::ForeignToken => "a copy with the token of its original",
             Self::NoToken => "a host without its token",
             Self::NoManagementToken => "a server without its management token",
-            Self::NoPolicy => "a host without its policy",
         })
     }
 }
@@ -218,7 +219,6 @@ impl Model {
             Status::Enrolled if self.hosts.values().any(is_clone) => Some(Defect::Cloned),
             Status::Enrolled if grant.is_none() => Some(Defect::NoToken),
             Status::Enrolled if !self.knows(host) => Some(Defect::NoManagementToken),
-            Status::Enrolled => grant.filter(|g| !g.has_policy).map(|_| Defect::NoPolicy),
             Status::Clone if host.is_up() => Some(Defect::Cloned),
             Status::Copy if host.is_up() => Some(Defect::ForeignToken),
             _ => None,
@@ -231,7 +231,7 @@ impl Model {
 
     /// Whether the policy of a host lets it register a service.
     pub(super) fn allows(&self, host: &Host, service: &str) -> bool {
-        let grant = self.state.grants.get(&host.token).filter(|grant| grant.has_policy);
+        let grant = self.state.grants.get(&host.token);
         grant.is_some_and(|grant| !grant.terms.is_limited || ALLOWED_SERVICES.contains(&service))
     }
 
@@ -261,7 +261,7 @@ impl Model {
         let terms = known.map_or(host.terms, |grant| grant.terms);
         for secret in host.secrets() {
             let kind = if *secret == host.token { "host" } else { "management" };
-            let grant = Grant { node: host.name.clone(), kind, terms, has_policy: true };
+            let grant = Grant { node: host.name.clone(), kind, terms };
             self.state.grants.insert(secret.clone(), grant);
         }
         for revoked in self.revoked.iter_mut().filter(|revoked| is_own(&revoked.secret)) {
@@ -275,7 +275,12 @@ impl Model {
     pub(super) fn revoke(&mut self, matches: impl Fn(&String, &Grant) -> bool, history: &str) {
         for (secret, grant) in self.state.grants.extract_if(.., |s, grant| matches(s, grant)) {
             self.revoked.retain(|revoked| revoked.secret != secret);
-            self.revoked.push(Revoked { secret, grant, history: history.into() });
+            self.revoked.push(Revoked {
+                secret,
+                grant,
+                history: history.into(),
+                is_recorded: history != REAPED,
+            });
         }
     }
 
@@ -294,9 +299,19 @@ impl Model {
         }
     }
 
-    /// Restores a snapshot, which brings back deleted tokens. Returns these.
+    /// The Raft log is lost, with all that no snapshot has.
+    pub(super) fn lose_log(&mut self) {
+        self.invitations.clear();
+        self.revoked.iter_mut().for_each(|revoked| revoked.is_recorded = false);
+        self.was_rebuilt = true;
+    }
+
+    /// Restores a snapshot, and returns the deleted tokens that it brings back.
     pub(super) fn restore(&mut self, state: State) -> Vec<Revoked> {
         self.state = state;
+        for revoked in self.revoked.iter().filter(|revoked| revoked.is_recorded) {
+            self.state.grants.remove(&revoked.secret);
+        }
         self.revoked.extract_if(.., |r| self.state.grants.contains_key(&r.secret)).collect()
     }
 
@@ -338,13 +353,15 @@ mod tests {
     }
 
     #[test]
-    fn a_name_has_one_holder_and_a_restore_brings_back_the_old_token() {
+    fn a_name_has_one_holder_and_only_a_rebuild_brings_back_the_old_token() {
         let mut model = Model::default();
         add(&mut model, 0, "a");
         let saved = model.state.clone();
         add(&mut model, 1, "a");
         assert_eq!((model.holder("a"), model.hosts[&0].status), (Some(1), Status::Removed));
         assert_eq!(model.revoked[0].secret, "secret 0");
+        assert!(model.restore(saved.clone()).is_empty());
+        model.lose_log();
         assert_eq!(model.restore(saved).len(), 1);
         assert!(model.revoked.is_empty());
         assert_eq!(model.defect(&model.hosts[&1]), Some(Defect::NoToken));

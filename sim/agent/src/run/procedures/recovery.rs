@@ -222,8 +222,7 @@ impl Operator {
         let (snapshot, state) = self.backups.last()?.clone();
         self.write(machine, SNAPSHOT_FILE, snapshot.clone());
         self.model.state.grants.clear();
-        self.model.invitations.clear();
-        self.model.was_rebuilt = true;
+        self.model.lose_log();
         self.init(machine, &format!("-restore={SNAPSHOT_FILE}"))?;
         let founder = self.host(machine).clone();
         self.restore(&snapshot, state, founder.management.as_ref()?)?;
@@ -270,8 +269,7 @@ impl Operator {
             // Until it has the data again, it is no part of a quorum.
             return self.insist(machine, "kv put ready 1").map(drop);
         }
-        self.model.invitations.clear();
-        self.model.was_rebuilt = true;
+        self.model.lose_log();
         let (snapshot, state) = self.backups.last()?.clone();
         self.restore(&snapshot, state, host.management.as_ref()?)?;
         self.world.age(INTERVAL)?;

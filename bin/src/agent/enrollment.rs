@@ -1,0 +1,95 @@
+//! The process of an enrolled agent follows its host: it stays out of a cluster that has removed
+//! it, and starts anew with the secrets that `join` writes.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use net_tokio::{
+    base::persist::replace_file,
+    enrollment::{Standing, standing},
+    handle::AgentHandle,
+};
+use quorate_host::thread::spawn_blocking;
+use store::access::revocations::host_tag;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::reload::Replan;
+use crate::config::{
+    layout::{ADDRESS, REMOVED, read_text},
+    plan::Plan,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+fn tag(plan: &Plan) -> Option<String> {
+    plan.agent.enrollment.host_token.as_ref().map(|token| host_tag(token).to_string())
+}
+
+fn recall(plan: &Plan, name: &str) -> Option<String> {
+    read_text(&plan.agent.data_dir.as_ref()?.join(name)).ok()
+}
+
+async fn remember(plan: &Plan, name: &'static str, text: String) {
+    let dir = plan.agent.data_dir.clone();
+    let Some(dir) = dir.filter(|_| recall(plan, name).as_ref() != Some(&text)) else { return };
+    let write = move || replace_file(&dir, name, format!("{text}\n").as_bytes(), false);
+    if let Ok(Err(e)) = spawn_blocking(write).await {
+        warn!(error = %e, "{e}");
+    }
+}
+
+/// Whether an earlier run has learned that this host was removed.
+pub(super) fn is_removed(plan: &Plan) -> bool {
+    tag(plan).is_some_and(|tag| recall(plan, REMOVED) == Some(tag))
+}
+
+/// The configuration in a moment, if it is that of an enrolled host.
+async fn next_plan(replan: &Replan) -> Option<Box<Plan>> {
+    sleep(POLL_INTERVAL).await;
+    let replan = Arc::clone(replan);
+    let plan = spawn_blocking(move || replan().ok().map(Box::new)).await.ok()??;
+    plan.agent.enrollment.is_on().then_some(plan)
+}
+
+/// Waits until the agent has to stop. Returns the plan with its new secrets, or `None` if the host
+/// was removed.
+pub(super) async fn follow(
+    handle: &AgentHandle,
+    plan: &Plan,
+    replan: &Replan,
+) -> Option<Box<Plan>> {
+    let Some(own) = tag(plan) else { return pending().await };
+    remember(plan, ADDRESS, handle.info.advertise.ip().to_string()).await;
+    let mut standing = standing(handle);
+    loop {
+        let said = standing.wait_for(|said| *said != Standing::Enrolled).await.map(|said| *said);
+        // `join` writes the new secrets a moment after the leader has revoked the old ones.
+        let new = next_plan(replan).await.filter(|new| tag(new).as_ref() != Some(&own));
+        if new.is_some() {
+            return new;
+        } else if matches!(said, Ok(Standing::Removed))
+            && handle.view().voters() != [handle.info.id]
+        {
+            remember(plan, REMOVED, own).await;
+            return None;
+        }
+    }
+}
+
+/// Waits for `join` on a removed host.
+pub(super) async fn until_joined(plan: &Plan, replan: &Replan) -> Box<Plan> {
+    let node = &plan.agent.name;
+    warn!(
+        %node,
+        "this host is not enrolled: {node} was removed or replaced, so its agent waits; run \
+         'quorate join' here with a new invitation, or stop the agent"
+    );
+    let was_saved = is_removed(plan);
+    loop {
+        if let Some(new) = next_plan(replan).await
+            && (tag(&new) != tag(plan) || was_saved && !is_removed(&new))
+        {
+            return new;
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! `hosts` and `force-leave -evict`: list and remove the hosts of a cluster from `init`.
+
+use std::collections::BTreeMap;
+
+use hyper::Method;
+use serde_json::json;
+use store::manage::ops::HostSummary;
+
+use super::{
+    error::{CommandResult, Context as _},
+    http::Client,
+    keyring::ROTATE_TIMEOUT,
+    members::Member,
+    request::get,
+};
+use crate::{
+    cli::parse::Parsed,
+    output,
+    text::{escape, table},
+};
+
+const PATH: &str = "/v1/quorate/hosts";
+
+pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
+    let format = p.one("format").unwrap_or("pretty");
+    if !["pretty", "json"].contains(&format) {
+        return Err(p.spec.wrong_usage("-format must be pretty or json.").into());
+    }
+    let hosts: Vec<HostSummary> = get(client, PATH).await.context("Error")?;
+    let mut members: Vec<Member> = get(client, "/v1/agent/members").await.context("Error")?;
+    members.sort_by_key(|m| m.status() == "alive");
+    let members: BTreeMap<_, _> = members.iter().map(|m| (m.name.to_lowercase(), m)).collect();
+    let head = ["Node", "Role", "State", "Version", "Services", "ID"];
+    let (mut rows, mut objects) = (vec![head.map(String::from).to_vec()], Vec::new());
+    for host in hosts {
+        let member = members.get(&host.node);
+        let status = member.map_or("missing", |m| m.status());
+        let version = member.and_then(|m| m.tag("build").split(':').next());
+        let mut object = json!(host);
+        (object["Status"], object["Version"]) = (json!(status), json!(version));
+        objects.push(object);
+        let role = if host.server { "server" } else { "client" };
+        let state = host.lacks.iter().fold(status.to_owned(), |all, part| all + ", no " + part);
+        let services = if host.services.is_empty() { "-".into() } else { host.services.join(",") };
+        rows.push(vec![
+            host.node,
+            role.into(),
+            state,
+            version.unwrap_or("-").into(),
+            services,
+            host.id,
+        ]);
+    }
+    let text = if format == "json" { format!("{:#}\n", json!(objects)) } else { table(&rows) };
+    Ok(output::print(&text))
+}
+
+/// Removes a host, and then replaces the gossip key that it knows.
+pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
+    // An agent or a leader of version 0.5.0 would do only a part of it, and report success.
+    let known = get::<Vec<HostSummary>>(client, &format!("{PATH}?node={}", escape(name))).await;
+    known.context("Error reading the host's record")?;
+    let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
+    let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await.context("Error")?;
+    if !said.is_empty() {
+        return Err(format!("Error: {}", String::from_utf8_lossy(&said)).into());
+    }
+    let rotated = client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await;
+    rotated.context(format!(
+        "Error: {name} is removed, but keeps the gossip key until you repeat this"
+    ))?;
+    Ok(output::print(&format!(
+        "Removed {name}, revoked its tokens and service certificates, and rotated the gossip key.\n\
+         If it knows an open invitation, revoke that: see 'quorate invite -list'.\n"
+    )))
+}

@@ -1,0 +1,38 @@
+//! What an [`AclState`] says about enrolled hosts.
+
+use super::{AclState, Who};
+use crate::access::{
+    revocations::{Reason, Revocations},
+    rules::Rules,
+};
+
+impl AclState {
+    /// The revoked tokens of hosts.
+    #[doc(hidden)]
+    pub const fn revoked(&self) -> &Revocations {
+        &self.revoked
+    }
+
+    /// The accessors of the tokens with a revoked secret.
+    pub(crate) fn revived_tokens(&self) -> impl Iterator<Item = &String> {
+        self.revoked.by_accessor.values().filter_map(|one| self.secrets.get(&one.hash))
+    }
+
+    /// The IDs and names of former hosts that have a policy again.
+    pub(crate) fn revived_hosts(&self) -> impl Iterator<Item = (&String, &String)> {
+        let ended = self.revoked.by_accessor.iter().filter(|(_, r)| r.reason != Reason::Deleted);
+        ended.filter(|(id, _)| self.policies.contains_key(*id)).map(|(id, one)| (id, &one.node))
+    }
+
+    pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {
+        self.policies.get(policy).map(|(_, rules)| &**rules)
+    }
+}
+
+impl Who {
+    /// Whether it has the token of an enrolled host. Only that shares its ID with its policy.
+    #[doc(hidden)]
+    pub const fn is_host(&self) -> bool {
+        self.is_host
+    }
+}

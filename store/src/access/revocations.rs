@@ -1,0 +1,124 @@
+//! The revoked tokens of enrolled hosts.
+//!
+//! Their entries are outside `acl/`, so servers of every version keep them in a restore.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::records::hash;
+use crate::state::Key;
+
+/// The keys of the entries begin with this. The accessor follows.
+pub(crate) const PREFIX: &str = "revoked/";
+/// Maximum number of entries for ephemeral hosts, and for all others. The oldest ones go first.
+pub(crate) const MAX_REVOCATIONS: usize = 4096;
+
+/// Why a token was revoked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    /// Its host was removed, or has a successor. An agent with this token leaves.
+    Removed,
+    /// Its server has new secrets. That agent stays, because the quorum may need it.
+    Renewed,
+    /// An operator has deleted it. Its host keeps its record.
+    #[default]
+    #[serde(other)]
+    Deleted,
+}
+
+/// An entry, in JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Revocation {
+    /// That of the secret. Empty: version 0.5.0 has deleted the token.
+    pub(crate) hash: String,
+    pub(crate) node: String,
+    pub(crate) reason: Reason,
+    pub(crate) is_ephemeral: bool,
+    /// The index of the log before it.
+    pub(crate) index: u64,
+}
+
+/// All entries.
+#[derive(Debug, Default)]
+pub struct Revocations {
+    pub(crate) by_accessor: BTreeMap<String, Revocation>,
+    by_hash: BTreeMap<String, Reason>,
+}
+
+pub(crate) fn key(accessor: &str) -> Key {
+    format!("{PREFIX}{accessor}").into()
+}
+
+fn tag(hash: &str) -> Option<u64> {
+    u64::from_str_radix(hash.get(..16)?, 16).ok()
+}
+
+/// What names the host with this token in the certificates of its services.
+pub fn host_tag(secret: &str) -> u64 {
+    tag(&hash(secret)).unwrap_or_default()
+}
+
+impl Revocations {
+    pub(super) fn set(&mut self, accessor: &str, new: Option<Revocation>) {
+        if let Some(old) = self.by_accessor.remove(accessor) {
+            self.by_hash.remove(&old.hash);
+        }
+        if let Some(new) = new {
+            self.by_hash.insert(new.hash.clone(), new.reason);
+            self.by_accessor.insert(accessor.to_owned(), new);
+        }
+    }
+
+    /// Why a secret was revoked, if it was.
+    pub fn reason(&self, secret: &str) -> Option<Reason> {
+        self.by_hash.get(&hash(secret)).copied()
+    }
+
+    pub(super) fn has_hash(&self, hash: &str) -> bool {
+        self.by_hash.contains_key(hash)
+    }
+
+    /// The [`host_tag`] of each.
+    pub fn tags(&self) -> impl Iterator<Item = u64> {
+        self.by_hash.keys().filter_map(|hash| tag(hash))
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> {
+        let all = self.by_accessor.iter();
+        all.map(|(id, one)| (key(id).to_string(), serde_json::to_vec(one).unwrap_or_default()))
+    }
+
+    /// The keys of the entries above the limit. An autoscaling group displaces no other host.
+    pub(crate) fn excess(&self) -> Vec<Key> {
+        if self.by_accessor.len() <= MAX_REVOCATIONS {
+            return Vec::new();
+        }
+        let oldest = |is_ephemeral: bool| {
+            let all = self.by_accessor.iter().filter(|(_, one)| one.is_ephemeral == is_ephemeral);
+            let mut all: Vec<_> = all.map(|(id, one)| (one.index, id)).collect();
+            let count = all.len().saturating_sub(MAX_REVOCATIONS);
+            if count > 0 {
+                all.select_nth_unstable(count);
+            }
+            all.into_iter().take(count).map(|(_, id)| key(id))
+        };
+        oldest(false).chain(oldest(true)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ephemeral_hosts_displace_only_their_own_oldest_entries() {
+        let mut all = Revocations::default();
+        for index in 0..=MAX_REVOCATIONS as u64 + 1 {
+            let one = Revocation { index, is_ephemeral: index > 0, ..Revocation::default() };
+            all.set(&index.to_string(), Some(one));
+        }
+        assert_eq!(all.excess(), [key("1")]);
+    }
+}

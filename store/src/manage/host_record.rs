@@ -1,0 +1,171 @@
+//! The record of an enrolled host, which owns its tokens, its policy and its vote. The ID of a host
+//! is the accessor of its token, so one that enrolls again is another host.
+
+use quorate_core::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::request::{Managed, PlanContext, content, delete, put};
+use crate::{
+    access::{
+        Access, AclState, Kind, Rules,
+        records::{Policy, Token, hash},
+        revocations::{self, Reason, Revocation},
+    },
+    state::{Entry, Op, State, Verb, own::key},
+};
+
+pub(super) const KIND: &str = "host";
+/// The keys of the records begin with this.
+pub const HOSTS: &str = "acl/host/";
+
+/// An enrolled host.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EnrolledHost {
+    /// Its node name, in lower case.
+    pub node: String,
+    /// Whether it is forgotten once the gossip pool has reaped it.
+    pub is_ephemeral: bool,
+    /// The accessor of its token, which is also the ID of its policy.
+    pub(super) accessor: String,
+    /// The accessor of a server's management token.
+    pub(super) management: Option<String>,
+    /// The node ID of a server, once it has reported it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) node_id: Option<String>,
+}
+
+impl EnrolledHost {
+    /// Reads a record.
+    pub fn of(entry: &Entry) -> Self {
+        content(entry)
+    }
+
+    /// What deletes a record with its tokens, unless it changes first.
+    pub fn removal(entry: &Entry) -> Vec<Op> {
+        let host = Self::of(entry);
+        let record = Op { key: key(KIND, &host.node), verb: Verb::DeleteCas(entry.modify_index) };
+        let own = ["token", "policy"].map(|kind| key(kind, &host.accessor));
+        let management = host.management.map(|accessor| key("token", &accessor));
+        own.into_iter().chain(management).map(delete).chain([record]).collect()
+    }
+
+    /// The host that has the token or the policy with an ID.
+    pub(super) fn owner_of(cx: &PlanContext<'_>, id: &str) -> Option<Self> {
+        let names_it = |e: &&Entry| str::from_utf8(&e.value).is_ok_and(|text| text.contains(id));
+        cx.entries(KIND).filter(names_it).map(Self::of).find(|host| host.tokens().any(|t| t == id))
+    }
+
+    /// The accessors of its tokens.
+    pub(super) fn tokens(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.accessor).chain(&self.management)
+    }
+
+    /// What keeps one of them from ever working again.
+    pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> Op {
+        let key = revocations::key(accessor);
+        let known = cx.state.own().get(&key);
+        let hash = match cx.entry("token", accessor) {
+            Some(token) => hash(&content::<Token>(token).secret),
+            None => known.map(content::<Revocation>).unwrap_or_default().hash,
+        };
+        let (node, is_ephemeral, index) = (self.node.clone(), self.is_ephemeral, cx.state.index());
+        put(key, &Revocation { hash, node, reason, is_ephemeral, index }, known)
+    }
+}
+
+/// Deletes what a restore has brought back, and limits the number of revocations.
+pub(crate) fn keep_revoked(state: &State, acls: &AclState) -> Vec<Op> {
+    let mut ops: Vec<_> = acls.revived_tokens().map(|id| delete(key("token", id))).collect();
+    for (id, node) in acls.revived_hosts() {
+        ops.extend(["token", "policy"].map(|kind| delete(key(kind, id))));
+        let key = key(KIND, node);
+        let record = state.own().get(&key).filter(|e| EnrolledHost::of(e).accessor == *id);
+        ops.extend(record.map(|entry| Op { key, verb: Verb::DeleteCas(entry.modify_index) }));
+    }
+    ops.extend(acls.revoked().excess().into_iter().map(delete));
+    ops
+}
+
+/// Refuses to leave a host with a policy that stops its DNS and its proxy, or with none.
+pub(super) fn check_policy(
+    cx: &PlanContext<'_>,
+    id: &str,
+    new: Option<&Policy>,
+) -> Result<(), Managed> {
+    let owner = EnrolledHost::owner_of(cx, id).filter(|host| host.accessor == id);
+    let Some(EnrolledHost { node, .. }) = owner else { return Ok(()) };
+    let is_here = |p: &&Policy| {
+        p.datacenters.is_empty() || p.datacenters.iter().any(|dc| dc == cx.acls.datacenter())
+    };
+    let rules = new.filter(is_here).and_then(|p| Rules::parse(&p.rules).ok()).unwrap_or_default();
+    let may = |name: &str, access| rules.of(Kind::Node, name).is_some_and(|r| r.allows(access));
+    if may(&node, Access::Write) && rules.allows_some(Kind::Service, Access::Read) {
+        return Ok(());
+    }
+    Err(Managed::wrong(format!(
+        "DNS and the proxy of the host {node} need its policy, with write access to its node and \
+         read access to services; change only which services it may write, or remove the host \
+         with 'quorate force-leave -evict {node}'"
+    )))
+}
+
+/// A record, compared with the ACLs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct HostSummary {
+    /// The accessor of its token.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// Its node name, in lower case.
+    pub node: String,
+    /// The node ID with which a server votes.
+    #[serde(rename = "NodeID")]
+    pub node_id: Option<String>,
+    /// Whether it is a server.
+    pub server: bool,
+    /// Whether it is forgotten once the gossip pool has reaped it.
+    pub ephemeral: bool,
+    /// The services that its policy lets it register.
+    pub services: Vec<String>,
+    /// Which of `token`, `policy` and `management token` do not exist.
+    pub lacks: Vec<String>,
+}
+
+impl HostSummary {
+    /// The parsed node ID.
+    pub fn voter(&self) -> Option<NodeId> {
+        self.node_id.as_ref()?.parse().ok()
+    }
+}
+
+/// All hosts, or the one with a name.
+pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummary> {
+    let all: Vec<_> = match node {
+        Some(node) => Vec::from_iter(cx.entry(KIND, &node.to_ascii_lowercase())),
+        None => cx.entries(KIND).collect(),
+    };
+    let summary = |host: EnrolledHost| {
+        let rules = cx.acls.rules_of(&host.accessor);
+        let mut services = rules.map(|rules| rules.writable(Kind::Service)).unwrap_or_default();
+        services.retain(|name| {
+            !name.ends_with("-sidecar-proxy") && cx.who.may(Kind::Service, name, Access::Read)
+        });
+        let parts = [
+            ("token", cx.acls.has_token(&host.accessor)),
+            ("policy", rules.is_some()),
+            ("management token", host.management.iter().all(|id| cx.acls.has_token(id))),
+        ];
+        HostSummary {
+            lacks: parts.into_iter().filter(|(_, has)| !has).map(|(part, _)| part.into()).collect(),
+            server: host.management.is_some(),
+            ephemeral: host.is_ephemeral,
+            id: host.accessor,
+            node: host.node,
+            node_id: host.node_id,
+            services,
+        }
+    };
+    let may_read = |host: &EnrolledHost| cx.who.may(Kind::Node, &host.node, Access::Read);
+    all.into_iter().map(EnrolledHost::of).filter(may_read).map(summary).collect()
+}

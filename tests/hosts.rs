@@ -1,0 +1,138 @@
+//! Enrolled hosts after `join`: their removal, new secrets, and their policy.
+
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::{TcpListener, TcpStream},
+    thread,
+    time::Duration,
+};
+
+use crate::{
+    enrollment::Host,
+    support::{eventually, lab, until},
+};
+
+const SOON: Duration = Duration::from_secs(60);
+
+fn secret(host: &Host<'_>, kind: &str) -> String {
+    fs::read_to_string(host.file(&format!("cluster/{kind}-token"))).unwrap().trim().into()
+}
+
+fn is_revoked(at: &Host<'_>, secret: &str) {
+    at.fails(&format!("acl token read -self -token={secret}"), "ACL not found");
+}
+
+fn has_voters(at: &Host<'_>, count: usize) -> bool {
+    at.ok("operator raft list-peers").matches("true").count() == count
+}
+
+#[test]
+fn an_evicted_live_server_stays_out_until_it_joins_again() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _first = s1.set_up("init");
+    let mut second = s2.set_up(&s1.invite("-server"));
+    s2.ok("services register -name=db");
+    eventually("both vote", SOON, || has_voters(&s1, 2));
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let key = || s1.ok("keyring -list").split_whitespace().rev().nth(1).unwrap().to_owned();
+    let (old_key, old) = (key(), ["host", "management"].map(|kind| secret(&s2, kind)));
+    s1.fails("force-leave -evict s1", "cannot evict itself");
+    s1.fails("force-leave -evict s3", "No node found");
+
+    s1.ok("force-leave -evict s2");
+    assert!(has_voters(&s1, 1) && key() != old_key);
+    assert!(!s1.ok("members").contains("s2") && !s1.ok("catalog services").contains("db"));
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    old.iter().for_each(|secret| is_revoked(&s1, secret));
+    eventually("its record is gone again", SOON, || !s1.ok("hosts").contains("s2"));
+    second.kill();
+    let second = s2.start();
+    second.line("s2 was removed or replaced, so its agent waits", SOON);
+
+    s2.ok(&s1.invite("-server"));
+    eventually("it votes again", SOON, || has_voters(&s2, 2));
+    old.iter().for_each(|secret| is_revoked(&s1, secret));
+}
+
+#[test]
+fn join_replaces_the_tokens_of_any_running_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let agents = [s1.set_up("init"), s2.set_up(&s1.invite("-server")), c1.set_up(&s1.invite(""))];
+    eventually("both vote", SOON, || has_voters(&s1, 2));
+    let mut old = vec![secret(&s1, "management"), secret(&s2, "management")];
+    for ((host, role), agent) in [(&s1, "-server"), (&s2, "-server"), (&c1, "")].iter().zip(&agents)
+    {
+        old.push(secret(host, "host"));
+        host.ok(&format!("{} -rotate", s1.invite(role)));
+        agent.line("the agent restarts with its new secrets", SOON);
+        host.ok("acl token read -self");
+        s1.ok("kv put a 1");
+    }
+    old.iter().for_each(|secret| is_revoked(&s1, secret));
+    assert_eq!(s2.ok("acl token list").matches("token of").count(), 5);
+    s1.ok("doctor");
+}
+
+#[test]
+fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let client = c1.set_up(&s1.invite("-service=shop"));
+    fs::write(c1.file("all.hcl"), r#"services = [{ name = "db" }, { name = "shop" }]"#).unwrap();
+    c1.ok("reload");
+    client.line("service not announced: id=db", SOON);
+    eventually("only shop is announced", SOON, || s1.ok("catalog services") == "consul\nshop");
+    let listed = s1.ok("hosts");
+    let row: Vec<_> = listed.lines().nth(1).unwrap().split_whitespace().collect();
+    assert_eq!(row[..5], ["c1", "client", "alive", env!("CARGO_PKG_VERSION"), "shop"]);
+
+    let (id, db) = (row[5], r#"service "db" { policy = "write" }"#);
+    let update = |rules: &str| {
+        format!("acl policy update -id={id} -rules=@{}", lab.write("rules", rules).display())
+    };
+    let detach = format!("acl token update -id={id} -policy-name=global-management");
+    for line in [update(db), detach, format!("acl policy delete -id={id}")] {
+        s1.fails(&line, "'quorate force-leave -evict c1'");
+    }
+    s1.ok(&update(&format!(r#"{db} node "c1" {{ policy = "write" }}"#)));
+    eventually("only db is announced", SOON, || s1.ok("catalog services") == "consul\ndb");
+}
+
+fn echoes(mut stream: &TcpStream) -> bool {
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+}
+
+#[test]
+fn only_the_mesh_connections_of_a_removed_host_end() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    let db = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags = format!("-service-addr={} -listen=127.0.0.11:21000", db.local_addr().unwrap());
+    thread::spawn(move || {
+        for stream in db.incoming().flatten() {
+            thread::spawn(move || std::io::copy(&mut &stream, &mut &stream));
+        }
+    });
+    s1.ok("intention create shop db");
+    let proxy = s1.spawn("", &format!("connect proxy -service=db -register {flags}"));
+    let open = |port: u16| TcpStream::connect(("127.0.0.1", port)).ok().filter(echoes);
+    let [(_own, kept), (_other, ended)] = [(&s1, 9191), (&c1, 9192)].map(|(host, port)| {
+        let proxy = host.spawn("", &format!("connect proxy -service=shop -upstream=db:{port}"));
+        (proxy, until("shop reaches db", SOON, || open(port).ok_or_else(String::new)).0)
+    });
+    // Its proxy goes on without its agent.
+    client.kill();
+    assert!(echoes(&ended));
+    s1.ok("force-leave -evict c1");
+    proxy.line("connections ended: shop to db count=1 (the other host was removed", SOON);
+    assert!(!echoes(&ended) && open(9192).is_none());
+    assert!(echoes(&kept) && open(9191).is_some());
+}
