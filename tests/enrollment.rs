@@ -6,7 +6,7 @@ use std::{
     net::TcpListener,
     path::{Path, PathBuf},
     process::Command,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use hickory_proto::rr::RecordType;
@@ -346,8 +346,10 @@ fn the_agent_ca_lasts_30_years() {
     let validity = regex::bytes::Regex::new(r"\x17\x0d(\d\d)\d{10}Z\x18\x0f20(\d\d)").unwrap();
     let (_, years) = validity.captures(ca.contents()).expect("a validity").extract::<2>();
     let [from, to] = years.map(|year| str::from_utf8(year).unwrap().parse::<u8>().unwrap());
-    // Its years have no leap days.
-    assert!((29..=30).contains(&(to - from)), "from {from} to {to}");
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let year = (1970 + now / 31_556_952 - 2000) as u8;
+    // It begins in 1970, whatever the clock says. Its years have no leap days.
+    assert!(from == 70 && (29..=30).contains(&(to - year)), "from {from} to {to}");
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::{
     fs,
     io::{Read as _, Write as _},
     net::{TcpListener, TcpStream},
+    os::unix::fs::{lchown, symlink},
+    path::{Path, PathBuf},
     thread,
     time::Duration,
 };
@@ -85,8 +87,9 @@ fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
     let client = c1.set_up(&s1.invite("-service=shop"));
     fs::write(c1.file("all.hcl"), r#"services = [{ name = "db" }, { name = "shop" }]"#).unwrap();
     c1.ok("reload");
-    client.line("service not announced: id=db", SOON);
+    client.line("service not announced: no token of this host may write db", SOON);
     eventually("only shop is announced", SOON, || s1.ok("catalog services") == "consul\nshop");
+    assert!(s1.run("doctor").stdout.contains("db is not in the catalog"));
     let listed = s1.ok("hosts");
     let row: Vec<_> = listed.lines().nth(1).unwrap().split_whitespace().collect();
     assert_eq!(row[..5], ["c1", "client", "alive", env!("CARGO_PKG_VERSION"), "shop"]);
@@ -101,6 +104,134 @@ fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
     }
     s1.ok(&update(&format!(r#"{db} node "c1" {{ policy = "write" }}"#)));
     eventually("only db is announced", SOON, || s1.ok("catalog services") == "consul\ndb");
+}
+
+#[test]
+fn a_file_of_a_limited_host_may_have_a_token_of_its_own() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903";
+    s1.ok(&format!("acl token create -service-identity=db -secret={token}"));
+    c1.ok(&format!("{} {}", s1.invite("-service=shop"), c1.flags()));
+    let db = format!(r#"{{ name = "db", token = "{token}", connect {{ sidecar_service {{}} }} }}"#);
+    fs::write(c1.file("all.hcl"), format!(r#"services = [{db}, {{ name = "web" }}]"#)).unwrap();
+    let client = c1.start();
+    client.line("no token of this host may write web", SOON);
+    let has = |names: &str| s1.ok("catalog services") == names;
+    eventually("db is announced", SOON, || has("consul\ndb\ndb-sidecar-proxy"));
+    fs::write(c1.file("all.hcl"), r#"services = [{ name = "db" }]"#).unwrap();
+    c1.ok("reload");
+    eventually("db needs its token", SOON, || has("consul"));
+}
+
+#[test]
+fn a_host_that_is_newer_than_a_restored_snapshot_keeps_its_services_and_its_limit() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let mut client = c1.set_up(&s1.invite("-service=shop"));
+    let define = |tag: &str| {
+        let shop = format!(r#"{{ name = "shop", tags = ["{tag}"] }}"#);
+        fs::write(c1.file("all.hcl"), format!(r#"services = [{shop}, {{ name = "db" }}]"#))
+            .unwrap();
+    };
+    let listed =
+        || s1.ok("catalog services -tags").split_whitespace().collect::<Vec<_>>().join(" ");
+    define("old");
+    c1.ok("reload");
+    eventually("shop is announced", SOON, || listed() == "consul shop old");
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    client.line("this host is not enrolled", SOON);
+    client.kill();
+    define("new");
+    client = c1.start();
+    client.line("this host is not enrolled", SOON);
+    eventually("only shop is announced again", SOON, || listed() == "consul shop new");
+
+    // Version 0.5.0 keeps no such file, and has announced all services.
+    client.kill();
+    fs::remove_file(c1.dir.join("data/allowed-services")).unwrap();
+    define("upgraded");
+    let _client = c1.start();
+    eventually("the upgrade drops nothing", SOON, || listed() == "consul db shop upgraded");
+}
+
+#[test]
+fn revocations_outlast_the_loss_of_all_servers() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let mut server = s1.set_up("init");
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    let [older, newer] = ["older", "newer"].map(|name| lab.path(name).display().to_string());
+    s1.ok(&format!("snapshot save {older}"));
+    s1.ok("force-leave -evict c1");
+    s1.ok(&format!("snapshot save {newer}"));
+    server.kill();
+    fs::remove_dir_all(&s1.dir).unwrap();
+    let _server = s1.set_up(&format!("init -restore={newer}"));
+    s1.ok(&format!("snapshot restore {newer}"));
+    c1.start().line("c1 was removed or replaced, so its agent waits", SOON);
+    s1.ok(&format!("snapshot restore {older}"));
+    is_revoked(&s1, &secret(&c1, "host"));
+}
+
+#[test]
+fn the_eviction_of_a_renamed_host_says_that_it_revokes_nothing() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
+    let mut client = c1.start();
+    s1.sees("c2", "alive");
+    s1.fails("force-leave -evict c2", "no token is revoked");
+    client.kill();
+    assert!(s1.ok("force-leave -evict c2").contains("if it was renamed or is a copy"));
+    assert!(s1.ok("force-leave -evict c1").contains("revoked its tokens"));
+    is_revoked(&s1, &secret(&c1, "host"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_follows_no_link_of_the_user_of_the_agent() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let (victim, secret) = (lab.write("victim", "of root"), lab.path("secret"));
+    let plant = |target: &Path, link: PathBuf| {
+        let _ = fs::remove_file(&link);
+        symlink(target, &link).unwrap();
+        for path in [link.parent().unwrap(), &link] {
+            lchown(path, Some(4711), None).unwrap();
+        }
+    };
+    fs::create_dir_all(s1.dir.join("data")).unwrap();
+    plant(&victim, s1.dir.join("data/founder.tmp"));
+    let _server = s1.set_up("init");
+
+    // The agent's user owns the settings of a host that has enrolled by itself.
+    let join = s1.invite("-uses=2");
+    c1.ok(&format!("{join} {}", c1.flags()));
+    plant(&victim, c1.file("cluster/host-token.tmp"));
+    c1.ok(&join);
+    fs::rename(c1.file("cluster/ca.pem"), &secret).unwrap();
+    plant(&secret, c1.file("cluster/ca.pem"));
+    c1.fails(&join, "another user has put a link");
+    fs::remove_file(c1.file("cluster/ca.pem")).unwrap();
+    fs::hard_link(&secret, c1.file("cluster/ca.pem")).unwrap();
+    c1.fails(&join, "another user has put a link");
+    fs::remove_dir_all(c1.file("cluster")).unwrap();
+    plant(&s1.file("cluster"), c1.file("cluster"));
+    c1.fails(&join, "user 4711 controls the symbolic link");
+    assert_eq!(fs::read_to_string(&victim).unwrap(), "of root");
+
+    // A command would send the content of any file to the agent.
+    s1.ok("invite -list");
+    fs::rename(s1.file("cluster/management-token"), &secret).unwrap();
+    plant(&secret, s1.file("cluster/management-token"));
+    s1.fails("invite -list", "403");
 }
 
 fn echoes(mut stream: &TcpStream) -> bool {

@@ -33,7 +33,7 @@ mod tests;
 mod tls;
 mod wan;
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 
 use quorate_agent::{
     dns::DnsServer,
@@ -126,21 +126,30 @@ impl Agent {
     /// # Errors
     /// As [`Agent::start`].
     pub async fn begin(config: AgentConfig) -> Result<Self, StartError> {
-        Self::begin_boxed(config).await
+        Self::begin_with(config, BTreeSet::new()).await
     }
 
-    /// Keeps the whole agent from being compiled again in the calling package.
+    /// The same with the tokens in its service definitions. The box keeps the whole agent from
+    /// being compiled again in the calling package.
+    #[doc(hidden)]
     #[inline(never)]
-    fn begin_boxed(config: AgentConfig) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_parts(config))
+    pub fn begin_with(
+        config: AgentConfig,
+        tokens: BTreeSet<String>,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_parts(config, tokens))
     }
 
-    async fn start_parts(mut config: AgentConfig) -> Result<Self, StartError> {
+    async fn start_parts(
+        mut config: AgentConfig,
+        tokens: BTreeSet<String>,
+    ) -> Result<Self, StartError> {
         let (dir, consul) = (config.data_dir.clone(), adopt::identity(&config)?);
         let stored = StoredState::open(dir.clone(), config.node_id, config.forgets_keys).await?;
         wan::forget_keys(stored.dir.as_ref());
         config.enrollment.add_peers(&stored.durable);
         let (configured, is_enrolled) = (config.keys.take(), config.enrollment.is_on());
+        let has_run = stored.durable.generation > 0;
         config.keys = stored.keys(configured.clone(), is_enrolled);
         let has_https = !config.http.https_addrs.is_empty();
         let tls = Tls::new(config.tls.clone(), has_https, !config.grpc.tls_addrs.is_empty())?;
@@ -173,8 +182,7 @@ impl Agent {
         tasks.push(start_doctor(&handle, &pool, wan.as_ref(), &metrics, &mut config));
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
         tasks.extend(remember(&handle, dir.clone()).await);
-        tasks.extend(enrollment::bind_services(&handle, &config.enrollment).await);
-        let local = start_services(&handle, local, &config, &mut tasks);
+        let local = start_services(&handle, local, &config, (tokens, has_run), &mut tasks).await;
         let mut ends = ShutdownHooks::default();
         ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
         adopt::services(consul, &handle, dir.as_deref()).await?;
@@ -293,15 +301,20 @@ fn start_doctor(
 }
 
 /// Starts the services and checks of this node. Adds the tasks that follow Docker and Nomad.
-fn start_services(
+async fn start_services(
     handle: &AgentHandle,
     parts: LocalParts,
     config: &AgentConfig,
+    (tokens, has_run): (BTreeSet<String>, bool),
     tasks: &mut Vec<Task>,
 ) -> Result<LocalTasks, LocalError> {
     let (local, dir, files) = (handle.local(), config.data_dir.clone(), config.services.clone());
+    enrollment::set_service_tokens(handle, tokens);
+    let guard =
+        enrollment::ServiceGuard::open(handle, &config.enrollment, dir.clone(), has_run).await;
     let found = Registration::restore(&config.registration, local, dir.as_deref(), files.settings);
     let local = services::start(local, handle, parts, dir, files)?;
+    tasks.extend(guard.map(enrollment::ServiceGuard::start));
     tasks.extend(found.start(&config.registration, handle));
     Ok(local)
 }

@@ -113,13 +113,14 @@ fn all_injected_bugs_apply() {
 }
 
 /// Scripts that only measure.
-const BENCHMARKS: [&str; 12] = [
+const BENCHMARKS: [&str; 13] = [
     "access-cost",
     "agent-memory",
     "compare-dns",
     "compare-proxies",
     "compare-speed",
     "compare-writes",
+    "enroll-many",
     "large-cluster",
     "mutation-score",
     "new-agent",

@@ -4,7 +4,6 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use net_tokio::{
-    base::persist::replace_file,
     enrollment::{Standing, standing},
     handle::AgentHandle,
 };
@@ -15,7 +14,7 @@ use tracing::warn;
 
 use super::reload::Replan;
 use crate::config::{
-    layout::{ADDRESS, REMOVED, read_text},
+    layout::{ADDRESS, REMOVED, read_own, write_own},
     plan::Plan,
 };
 
@@ -26,13 +25,13 @@ fn tag(plan: &Plan) -> Option<String> {
 }
 
 fn recall(plan: &Plan, name: &str) -> Option<String> {
-    read_text(&plan.agent.data_dir.as_ref()?.join(name)).ok()
+    read_own(&plan.agent.data_dir.as_ref()?.join(name)).ok()
 }
 
 async fn remember(plan: &Plan, name: &'static str, text: String) {
     let dir = plan.agent.data_dir.clone();
     let Some(dir) = dir.filter(|_| recall(plan, name).as_ref() != Some(&text)) else { return };
-    let write = move || replace_file(&dir, name, format!("{text}\n").as_bytes(), false);
+    let write = move || write_own(&dir, name, &format!("{text}\n"), false);
     if let Ok(Err(e)) = spawn_blocking(write).await {
         warn!(error = %e, "{e}");
     }

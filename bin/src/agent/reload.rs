@@ -86,6 +86,8 @@ impl Reloader {
             }
             info!("node_meta updated");
         }
+        net_tokio::enrollment::set_service_tokens(handle, new.service_tokens());
+        self.plan.service_tokens = new.service_tokens.clone();
         self.plan.agent.services = new.agent.services.clone();
         self.plan.agent.meta = new.agent.meta.clone();
         self.plan.watches = new.watches.clone();

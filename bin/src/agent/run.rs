@@ -332,7 +332,7 @@ async fn start(
     reloader: &mut Reloader,
 ) -> Result<(Agent, Option<Request>), ExitCode> {
     let refused = |e: StartError| refuse(&e.to_string());
-    let mut begun = pin!(starting(Agent::begin(config)));
+    let mut begun = pin!(starting(Agent::begin_with(config, reloader.plan.service_tokens())));
     let request = tokio::select! {
         begun = &mut begun => {
             let mut agent = begun.map_err(refused)?;

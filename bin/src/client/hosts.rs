@@ -59,7 +59,8 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
 pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     // An agent or a leader of version 0.5.0 would do only a part of it, and report success.
     let known = get::<Vec<HostSummary>>(client, &format!("{PATH}?node={}", escape(name))).await;
-    known.context("Error reading the host's record")?;
+    let known = known.context("Error reading the host's record")?;
+    let members: Vec<Member> = get(client, "/v1/agent/members").await.context("Error")?;
     let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
     let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await.context("Error")?;
     if !said.is_empty() {
@@ -67,10 +68,23 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     }
     let rotated = client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await;
     rotated.context(format!(
-        "Error: {name} is removed, but keeps the gossip key until you repeat this"
+        "Error: {name} is removed, but keeps the gossip key until 'keyring -rotate' succeeds"
     ))?;
-    Ok(output::print(&format!(
-        "Removed {name}, revoked its tokens and service certificates, and rotated the gossip key.\n\
-         If it knows an open invitation, revoke that: see 'quorate invite -list'.\n"
-    )))
+    let mut text = match known.is_empty() {
+        true => format!(
+            "Removed {name}, and rotated the gossip key. No enrolled host has this name any more: \
+             if it was renamed or is a copy, its token is that of a host in 'quorate hosts'.\n"
+        ),
+        false => format!(
+            "Removed {name}, revoked its tokens and service certificates, and rotated the gossip \
+             key.\n"
+        ),
+    };
+    text += "If it knows an open invitation, revoke that: see 'quorate invite -list'.\n";
+    let is_old = |m: &Member| m.tag("build").starts_with("0.5.") && m.status() == "alive";
+    if members.iter().any(is_old) {
+        text +=
+            "Warning: hosts with version 0.5 accept its mesh connections until you upgrade them.\n";
+    }
+    Ok(output::print(&text))
 }

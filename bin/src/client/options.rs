@@ -124,7 +124,7 @@ fn token_of_host(
         _ => &[layout::MANAGEMENT_TOKEN, layout::HOST_TOKEN],
     };
     let dir = dirs.into_iter().find(|dir| quorate_host::fs::exists(dir.join(layout::SETTINGS)))?;
-    files.iter().find_map(|file| layout::read_text(&dir.join(file)).ok())
+    files.iter().find_map(|file| layout::read_own(&dir.join(file)).ok())
 }
 
 /// The value of `QUORATE_NAME` or `CONSUL_NAME`, unless it is empty.

@@ -1,9 +1,19 @@
 //! Where `init` and `join` keep the files of an enrolled host.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
-use net_tokio::base::{input::read_file, text::decode};
-use quorate_host::process;
+use net_tokio::base::{
+    input::{MAX_INPUT_BYTES, read_limited},
+    persist::{PersistError, replace_file},
+    text::decode,
+};
+use quorate_host::{
+    fs::{self, File},
+    process,
+};
 
 /// The directories of the packages.
 pub(crate) const CONFIG_DIR: &str = quorate_host::fs::CONFIG_DIR;
@@ -51,7 +61,32 @@ pub(crate) fn usual_dirs() -> Vec<PathBuf> {
 }
 
 /// The text of a small file, without white space at its ends.
-pub(crate) fn read_text(path: &Path) -> std::io::Result<String> {
-    let text = decode(&read_file(path)?).map(|text| text.trim().to_owned());
-    text.map_err(|e| std::io::Error::new(std::io::ErrorKind::InvalidData, e))
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    text_of(File::open(path)?)
+}
+
+fn text_of(file: File) -> io::Result<String> {
+    let text = decode(&read_limited(file, MAX_INPUT_BYTES)?).map(|text| text.trim().to_owned());
+    text.map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+}
+
+/// The same for a file that this module names. The agent's user may own its directory, so root
+/// follows no link of that user.
+pub(crate) fn read_own(path: &Path) -> io::Result<String> {
+    text_of(fs::open_guarded(path)?)
+}
+
+/// Replaces such a file. `is_secret`: only this user can read it.
+pub(crate) fn write_own(
+    dir: &Path,
+    name: &str,
+    text: &str,
+    is_secret: bool,
+) -> Result<(), PersistError> {
+    let failed = |source| PersistError::Io { action: "write", path: dir.join(name), source };
+    let mode = if is_secret { 0o600 } else { 0o644 };
+    match fs::guarded(dir).map_err(failed)? {
+        Some(dir) => dir.replace_file(name, text.as_bytes(), mode).map_err(failed),
+        None => replace_file(dir, name, text.as_bytes(), is_secret),
+    }
 }

@@ -20,7 +20,7 @@ mod server;
 mod tls;
 mod values;
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
 use net_tokio::{
     base::text::key_bytes,
@@ -62,6 +62,8 @@ pub(crate) struct Plan {
     pub(crate) log: LogPlan,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) watches: Vec<Watch>,
+    /// The tokens in service definitions. Only an enrolled host needs them.
+    pub(crate) service_tokens: Vec<Secret>,
     /// The invitation in the settings, and its file. They are read at startup.
     invitation: (Option<Secret>, Option<PathBuf>),
     /// Files and directories whose changes lead to a reload. `None`: it has to be asked for.
@@ -144,7 +146,23 @@ impl Plan {
         let followed = s.reloads_itself.then_some(s.paths);
         let (pid_file, warnings) = (s.pid_file, cx.warnings);
         let invitation = (s.invitation, s.invitation_file);
-        Ok(Self { agent, leave_on, log, pid_file, watches, invitation, followed, late, warnings })
+        let service_tokens = s.service_tokens;
+        Ok(Self {
+            agent,
+            leave_on,
+            log,
+            pid_file,
+            watches,
+            service_tokens,
+            invitation,
+            followed,
+            late,
+            warnings,
+        })
+    }
+
+    pub(crate) fn service_tokens(&self) -> BTreeSet<String> {
+        self.service_tokens.iter().map(|secret| secret.0.clone()).collect()
     }
 
     /// Whether an agent with the other plan would do the same.

@@ -16,6 +16,7 @@ use super::{
         Keys, key,
     },
     settings::{Settings, check_inside},
+    value::Secret,
 };
 
 /// Ignores a key.
@@ -31,6 +32,8 @@ struct Service {
     tag: Option<String>,
     /// The service behind this proxy, as in older versions of Consul.
     destination: Option<String>,
+    /// Its token, and that of its sidecar.
+    tokens: Vec<Secret>,
     /// Offsets of its checks.
     checks_at: Vec<usize>,
     /// Settings without effect: purpose, name and value.
@@ -51,7 +54,7 @@ const SERVICE: Keys<Service> = (&[
     // As in older versions of Consul.
     key("proxy_destination", One(|s| &mut s.destination)),
     key("tag", One(|s| &mut s.tag)),
-    key("token", Objects(skip)),
+    key("token", Objects(add_token)),
 ], |service| Some(&mut service.fields));
 
 /// What is in `connect`.
@@ -99,6 +102,7 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
         for (idle, name, value) in service.idle {
             settings.ignore(idle, name, &value);
         }
+        settings.service_tokens.extend(service.tokens);
         let fields = service.fields;
         let place = source.place(at);
         let mut usable = fields.clone();
@@ -192,6 +196,14 @@ fn add_own_checks(service: &mut Service, found: Found<'_>) -> Result<(), ConfigE
     Ok(())
 }
 
+/// Older versions have started with a token of any type.
+fn add_token(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
+    let mut token = None::<Secret>;
+    let _ = found.store(One(|token| token), &mut token);
+    service.tokens.extend(token);
+    Ok(())
+}
+
 /// Adds named ports.
 fn add_ports(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
     let ports = found.each::<PortFields>("service.ports", (&[], |p| Some(p)))?;
@@ -244,6 +256,7 @@ fn add_connect(service: &mut Service, found: Found<'_>) -> Result<(), ConfigErro
     }
     if let Some(sidecar) = connect.sidecar {
         service.idle.extend(sidecar.idle);
+        service.tokens.extend(sidecar.tokens);
         service.fields.sidecar = Some(Box::new(sidecar.fields));
     }
     Ok(())

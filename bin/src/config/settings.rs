@@ -126,6 +126,8 @@ pub(crate) struct Settings {
     pub(crate) services: Vec<ServiceDefinition>,
     /// The same as they were given.
     pub(crate) given_services: Vec<ServiceFields>,
+    /// The tokens in them.
+    pub(crate) service_tokens: Vec<Secret>,
     /// Definitions of checks that belong to no service in the same definition.
     pub(crate) checks: Vec<CheckDefinition>,
     /// Where services and checks are defined.

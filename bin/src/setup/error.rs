@@ -33,6 +33,11 @@ pub(crate) enum SetupError {
          agent, and move {remove} away"
     )]
     InUse { what: String, remove: String },
+    #[error(
+        "a server has version 0.5.0, which cannot replace the secrets of a running host; nothing \
+         was changed. Upgrade all servers, and repeat this command"
+    )]
+    OldServers,
     #[error("'systemctl {0}' has failed; see 'journalctl -u {1}', and repeat this command")]
     Service(String, &'static str),
     #[error(

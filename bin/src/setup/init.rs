@@ -1,16 +1,17 @@
 //! `quorate init`: creates a cluster with this host as its first server.
 
-use std::{io::BufReader, path::Path, time::Duration};
+use std::{
+    io::BufReader,
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use net_tokio::{
-    base::persist::replace_file,
-    certificates::{
-        issuer::now,
-        tls::{Authority, read_authority},
-    },
+use net_tokio::certificates::{
+    issuer::now,
+    tls::{Authority, read_authority},
 };
-use quorate_host::{fs, random};
+use quorate_host::{clock, fs, random};
 use store::archive;
 
 use super::{
@@ -22,13 +23,16 @@ use super::{
 use crate::{
     cli::parse::Parsed,
     config::layout::{
-        CA, FOUNDER, HOST_TOKEN, MANAGEMENT_TOKEN, RESTORE_PENDING, SERVERS, SETTINGS,
+        self, CA, FOUNDER, HOST_TOKEN, MANAGEMENT_TOKEN, RESTORE_PENDING, SERVERS, SETTINGS,
     },
     output::print,
 };
 
 /// The agent CA is in the configuration, so nothing rotates it automatically.
 const CA_LIFETIME: Duration = Duration::from_hours(24 * 365 * 30);
+/// The beginning of 2026. The CA is valid from 1970 until 30 years after that or later, so it stays
+/// valid when a wrong clock is corrected.
+const EARLIEST_TIME: Duration = Duration::from_hours(490_896);
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let (mut site, snapshot) = (Site::open(p)?, p.one("restore").map(Path::new));
@@ -62,7 +66,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     if let Some(snapshot) = snapshot {
         service.wait_for_leader().await?;
         // Once the cluster is in use, no repeated command may restore over it.
-        fs::remove_file(&pending).map_err(file_error(&pending))?;
+        fs::remove_guarded(&pending).map_err(file_error(&pending))?;
         service.restore(snapshot).await?;
         print("Restored the snapshot. Set the command that copies snapshots elsewhere again.\n");
     } else if fs::exists(&pending) {
@@ -85,7 +89,9 @@ fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
     site.set("node_name", agent.name.as_str())?;
     site.set("datacenter", agent.label.as_str())?;
     if cas.is_empty() {
-        let created = Authority::create(&format!("{}.{}", agent.label, agent.domain), CA_LIFETIME);
+        let domain = format!("{}.{}", agent.label, agent.domain);
+        let end = clock::now().max(UNIX_EPOCH + EARLIEST_TIME) + CA_LIFETIME;
+        let created = Authority::create_for(&domain, UNIX_EPOCH..end);
         cas.push(created.map_err(|e| SetupError::Keys(e.to_string()))?);
     }
     let mut key = [0; 32];
@@ -95,10 +101,10 @@ fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
     if !fs::exists(data.join(FOUNDER)) && fs::exists(site.dir.join(HOST_TOKEN)) {
         // Another cluster may know them, after an interrupted `join`.
         for name in [MANAGEMENT_TOKEN, HOST_TOKEN] {
-            let _ = fs::remove_file(site.dir.join(name));
+            let _ = fs::remove_guarded(&site.dir.join(name));
         }
     }
-    replace_file(data, FOUNDER, b"'quorate init' has created a cluster here.\n", true)?;
+    layout::write_own(data, FOUNDER, "'quorate init' has created a cluster here.\n", true)?;
     let (host_token, management) = (site.secret(HOST_TOKEN)?, site.secret(MANAGEMENT_TOKEN)?);
     site.write(CA, &cas.iter().map(Authority::certificate).collect::<String>())?;
     if snapshot.is_some() {

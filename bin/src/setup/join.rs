@@ -3,11 +3,7 @@
 use std::{io, net::SocketAddr, path::Path, time::Duration};
 
 use net_tokio::{
-    base::{
-        input::read_limited,
-        persist::{peek_state, replace_file},
-        text::decode,
-    },
+    base::{input::read_limited, persist::peek_state, text::decode},
     certificates::tls::{ISSUED, pem},
     enrollment::{
         Contact, EnrollError, Grant, Installation, Invitation, MistypedInvitation, Rejection,
@@ -122,7 +118,7 @@ async fn enroll(site: &mut Site, invitation: &Invitation, contact: &Contact) -> 
     })?;
     if !invitation.is_server {
         // An interrupted attempt as a server may have left it. Commands would prefer it.
-        let _ = fs::remove_file(site.dir.join(MANAGEMENT_TOKEN));
+        let _ = fs::remove_guarded(&site.dir.join(MANAGEMENT_TOKEN));
     }
     site.write(CA, &contact.info.cas)?;
     site.write(SERVERS, &template::servers(&addresses(invitation, &grant)))?;
@@ -153,8 +149,8 @@ fn addresses(invitation: &Invitation, grant: &Grant) -> Vec<(String, String)> {
 /// The CAs of a cluster that this host has trusted before. Its agent follows a rotation.
 fn common_cas(site: &Site, contact: &Contact) -> Result<String> {
     let path = site.dir.join(CA);
-    let first = layout::read_text(&path).map_err(file_error(&path))?;
-    let issued = layout::read_text(&site.data_dir().join(ISSUED)).unwrap_or_default();
+    let first = layout::read_own(&path).map_err(file_error(&path))?;
+    let issued = layout::read_own(&site.data_dir().join(ISSUED)).unwrap_or_default();
     let [first, issued, mut cas] =
         [&first, &issued, &contact.info.cas].map(|t| pem::certificates(t).unwrap_or_default());
     cas.retain(|ca| first.contains(ca) || issued.contains(ca));
@@ -190,11 +186,14 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     }
     let contact = Contact::find(invitation).await?;
     let trusted = common_cas(site, &contact)?;
+    if rotates && !contact.revokes() {
+        return Err(SetupError::OldServers);
+    }
     site.prepare()?;
     if site.plan().is_err() {
         // Of several addresses, the agent takes this one.
         let address = format!("{}\n", contact.local.to_canonical());
-        replace_file(site.data_dir(), ADDRESS, address.as_bytes(), false)?;
+        layout::write_own(site.data_dir(), ADDRESS, &address, false)?;
     }
     let agent = site.plan()?.agent;
     let old = HostRequest {
@@ -210,7 +209,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         match contact.request(&trusted, &old, Some(&installation)).await {
             Ok(grant) => {
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
-                let _ = fs::remove_file(site.data_dir().join(REMOVED));
+                let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
                 return follow_servers(site, (invitation, &contact), &grant);
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
@@ -232,7 +231,7 @@ fn follow_servers(
     grant: &Grant,
 ) -> Result<Change> {
     let path = site.dir.join(CA);
-    let own = layout::read_text(&path).map_err(file_error(&path))?;
+    let own = layout::read_own(&path).map_err(file_error(&path))?;
     let [known, mut new] =
         [&own, &contact.info.cas].map(|t| pem::certificates(t).unwrap_or_default());
     new.retain(|ca| !known.contains(ca));
@@ -256,13 +255,13 @@ async fn renew(
 ) -> Result {
     let [path, pending, second] =
         [SETTINGS, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN].map(|name| site.dir.join(name));
-    let settings = layout::read_text(&path).map_err(file_error(&path))? + "\n";
+    let settings = layout::read_own(&path).map_err(file_error(&path))? + "\n";
     let quoted = |secret: &String| format!("{secret:?}");
     if !settings.contains(&quoted(&old.token)) {
         let why = format!("move enrollment.host_token back into {}", path.display());
         return Err(SetupError::Invalid(format!("this host needs new secrets; {why}")));
     }
-    let forget = || [&pending, &second].into_iter().for_each(|path| _ = fs::remove_file(path));
+    let forget = || [&pending, &second].into_iter().for_each(|path| _ = fs::remove_guarded(path));
     if !fs::exists(&pending) {
         forget();
     }
@@ -279,7 +278,13 @@ async fn renew(
                 Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_)) => forget(),
                 _ => site.clean_up(),
             }
-            rejected(site, e)
+            match e {
+                // They take this host for another one with its name.
+                Rejection::Other(EnrollError::NameTaken(_)) if !contact.revokes() => {
+                    SetupError::OldServers
+                }
+                e => rejected(site, e),
+            }
         })?;
     follow_servers(site, (invitation, contact), &grant)?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));

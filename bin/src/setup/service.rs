@@ -124,7 +124,7 @@ impl Service {
         let host = if at.ip().is_unspecified() { "localhost".into() } else { at.ip().to_string() };
         let client = Client::new(Endpoint::Tcp { host, port: at.port() }, Vec::new());
         let client = client.with_port_owners(Arc::default());
-        let management = layout::read_text(&dir.join(MANAGEMENT_TOKEN)).ok();
+        let management = layout::read_own(&dir.join(MANAGEMENT_TOKEN)).ok();
         Ok(Self {
             node: agent.name.to_string(),
             management: management.map(|token| client.clone().with_token(&token)),

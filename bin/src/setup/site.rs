@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf, absolute},
 };
 
-use net_tokio::base::persist::{random_id, replace_file};
+use net_tokio::base::persist::random_id;
 use quorate_host::{
     fs,
     net::TcpListener,
@@ -186,6 +186,9 @@ impl Site {
     /// Creates a directory, and checks that it takes a file.
     fn create_dir(&mut self, dir: &Path) -> Result {
         let new: Vec<_> = dir.ancestors().take_while(|dir| !fs::exists(dir)).collect();
+        if let Some(known) = dir.ancestors().nth(new.len()) {
+            fs::guarded(known).map_err(file_error(known))?;
+        }
         self.created.extend(new.iter().rev().map(PathBuf::from));
         fs::create_dir_all(dir).map_err(file_error(dir))?;
         for above in new.iter().filter_map(|dir| dir.parent()) {
@@ -214,13 +217,13 @@ impl Site {
     /// Writes a file that only this user can read.
     pub(super) fn write(&self, name: &str, text: &str) -> Result {
         let (dir, name) = name.rsplit_once('/').unwrap_or(("", name));
-        Ok(replace_file(&self.dir.join(dir), name, text.as_bytes(), true)?)
+        Ok(layout::write_own(&self.dir.join(dir), name, text, true)?)
     }
 
     /// The secret in a file. Creates it if an earlier run has not.
     pub(super) fn secret(&mut self, name: &str) -> Result<String> {
         let path = self.dir.join(name);
-        let secret = match layout::read_text(&path) {
+        let secret = match layout::read_own(&path) {
             Ok(secret) if is_uuid(&secret) => secret,
             Ok(_) => return Err(SetupError::File(path, io::Error::other("it has no UUID"))),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -236,7 +239,7 @@ impl Site {
     /// Removes what this process has created.
     pub(super) fn clean_up(&mut self) {
         for path in self.created.drain(..).rev() {
-            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
+            let _ = fs::remove_guarded(&path).or_else(|_| fs::remove_dir(&path));
         }
     }
 

@@ -1,11 +1,13 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
+//! - `services` decides which services a host announces.
 //! - `client` talks to the servers.
 //! - `token` is the invitation as people copy it.
 //!
 //! This file keeps a running agent enrolled.
 
 mod client;
+mod services;
 mod token;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -18,19 +20,17 @@ use quorate_catalog::{
     },
     view::View,
 };
+use quorate_certificates::tls::Certificates;
 use quorate_core::{
     Counter, Durable, Role,
     wire::{Key, KeyOp},
 };
 use quorate_host::{clock::now_ms, random};
 use store::{
-    access::{
-        Caller,
-        revocations::{Reason, host_tag},
-    },
+    access::{Caller, revocations::Reason},
     manage::HostRequest,
 };
-use tokio::{sync::watch, task::yield_now, time::sleep};
+use tokio::{sync::watch, time::sleep};
 
 use crate::{
     handle::AgentHandle, pool::node::NodeHandle, rpc::keys::Keys, servers::access::AccessConfig,
@@ -40,6 +40,8 @@ pub use crate::{
     servers::enroll::Standing,
 };
 pub use client::{Contact, EnrollError, Rejection};
+#[doc(hidden)]
+pub use services::{ServiceGuard, set_service_tokens};
 pub use token::{Invitation, MistypedInvitation};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -101,29 +103,6 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     let servers = config.servers.iter().chain(invited).cloned().collect();
     tasks.push(Task::start(stay_enrolled(handle.clone(), host, servers)));
     tasks
-}
-
-/// Binds the services of this agent and their certificates to its host. Call it before they start.
-#[doc(hidden)]
-pub async fn bind_services(handle: &AgentHandle, config: &EnrollmentConfig) -> Option<Task> {
-    let (handle, token) = (handle.clone(), config.host_token.clone()?);
-    let _ = handle.store().host.tag.set(host_tag(&token));
-    // Another task reads the saved ACLs at its start.
-    yield_now().await;
-    let (gate, caller) = (Arc::clone(handle.access()), Caller::new(&token));
-    let first = gate.somebody(&caller).unwrap_or_default();
-    let mut rights = first.rights_id();
-    handle.local().registry().set_host(first);
-    Some(Task::start(async move {
-        loop {
-            sleep(if gate.has_copy() { POLL_INTERVAL } else { POLL_INTERVAL / 10 }).await;
-            // Without its token, as after a restore, a running host keeps its last permissions.
-            if let Some(who) = gate.somebody(&caller).filter(|who| who.rights_id() != rights) {
-                rights = who.rights_id();
-                handle.local().set_host(who);
-            }
-        }
-    }))
 }
 
 /// Follows what the leader says about this host.
@@ -195,7 +174,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         sleep(POLL_INTERVAL).await;
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
-        if view.lead().is_some() && is_token(&handle, &host.token) && dropped == explained {
+        let is_served = view.lead().is_some() && !handle.store().meets_unknown_ca();
+        if is_served && is_token(&handle, &host.token) && dropped == explained {
             (polls_left, reported) = (FIRST_REQUEST_POLLS, None);
             set_standing(Standing::Enrolled);
             continue;
@@ -226,9 +206,28 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
                     tracing::warn!(error = %why, "this host is not enrolled: {why}");
                 }
             }
+            Err(EnrollError::Handshake(..))
+                if adopt_cas(&tls.certificates, &name, &servers).await =>
+            {
+                (polls_left, explained) = (1, 0);
+            }
             Err(e) => tracing::debug!(error = %e, "enrollment not confirmed: {e}"),
         }
     }
+}
+
+/// Trusts the successors of the agent CAs, until this agent has a certificate that comes with them.
+/// Returns whether there are new ones.
+async fn adopt_cas(own: &Arc<Certificates>, name: &str, servers: &[String]) -> bool {
+    let before = own.trusted();
+    let Some(new) = client::find_successors(&before, name, servers).await else { return false };
+    // No datacenter has an empty name.
+    own.trust("", new).await;
+    let is_new = own.trusted() != before;
+    if is_new {
+        tracing::info!("this agent has missed a rotation of the agent CA; a server has sent it");
+    }
+    is_new
 }
 
 /// Joins servers that have the CA and this client's token. After `init -restore`, they have another

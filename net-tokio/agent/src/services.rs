@@ -22,6 +22,7 @@ mod store;
 mod tests;
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard,
@@ -42,7 +43,7 @@ use tokio::{
 
 use crate::{catalog::changes::Changes, pool::node::NodeHandle};
 use catalog_requests::obey;
-use registry::{log_status, log_sync, log_withheld};
+use registry::{log_status, log_sync};
 use store::{StoreError, Stored};
 
 pub use probe::client_tls;
@@ -357,10 +358,10 @@ impl Local {
         registry.set_found(source, found);
     }
 
-    /// Sets what this host may register.
-    pub(crate) fn set_host(self: &Arc<Self>, host: ::store::access::Who) {
+    /// Sets which services from files and containers this host may announce.
+    pub(crate) fn set_allowed(self: &Arc<Self>, names: BTreeSet<String>) {
         let mut registry = self.registry();
-        if registry.set_host(host) {
+        if registry.set_allowed(names) {
             self.signal(&mut registry);
         }
     }
@@ -540,7 +541,6 @@ async fn publish(local: Arc<Local>, node: NodeHandle, done: watch::Sender<Progre
     loop {
         let number = *changes.borrow_and_update();
         let records = local.registry().take_changes();
-        log_withheld(&local.registry(), records.iter().map(|(key, _)| key));
         let result = match records.is_empty() && !replace {
             true => Ok(()),
             false => node.set_records(records, replace).await,

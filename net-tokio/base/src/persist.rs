@@ -210,7 +210,10 @@ impl Held {
 /// The newest readable state in a data directory. An agent may run on it.
 #[doc(hidden)]
 pub fn peek_state(dir: &Path) -> Option<Durable> {
-    let read = |name| format::decode(&read_file(&dir.join(name), format::MAX_BYTES).ok()??).ok();
+    let read = |name| {
+        let file = fs::open_guarded(&dir.join(name)).ok()?;
+        format::decode(&crate::input::read_limited(file, format::MAX_BYTES as u64).ok()?).ok()
+    };
     SLOTS.into_iter().filter_map(read).max_by_key(|(sequence, _)| *sequence).map(|(_, state)| state)
 }
 

@@ -23,7 +23,7 @@ use store::manage::ops::HostSummary;
 
 use finding::Findings;
 pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed};
-pub use records::HOST_TOKEN;
+pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
 use report::{Survey, is_expected};
 
 /// All findings that the caller may read, faults first. Equal ones of several nodes become one.

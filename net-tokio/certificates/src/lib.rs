@@ -5,6 +5,7 @@
 //! - [`renewal`] keeps the certificate of this agent new.
 //! - `service` signs certificates for services.
 //! - [`issuer`] signs certificates for agents.
+//! - `succession` lets an agent CA vouch for the next one.
 //! - [`names`] says which names agents cannot have.
 //! - [`tls`] has the certificates for HTTPS and the server port.
 //! - `fuzzing` has what the checks of parsers share. The agent is built without it.
@@ -18,4 +19,6 @@ pub mod issuer;
 pub mod names;
 pub mod renewal;
 pub mod service;
+#[doc(hidden)]
+pub mod succession;
 pub mod tls;

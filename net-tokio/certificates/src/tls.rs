@@ -42,6 +42,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use files::{Expiry, Files, ForCheck, client, is_valid, server};
 
+pub(crate) use ca::public_key;
 pub use ca::{Authority, EARLY, for_agent, for_authority, new_key};
 pub use ca::{IssuedAuthority, issued_authorities, read_authority};
 pub use files::trusting;
@@ -240,6 +241,12 @@ impl Certificates {
         if let Ok(Ok(new)) = new.await {
             self.loaded.store(Arc::new(new));
         }
+    }
+
+    /// The CAs that it trusts, in PEM.
+    #[doc(hidden)]
+    pub fn trusted(&self) -> String {
+        pem::bundle(&self.loaded.load().files.cas)
     }
 
     /// What the operator wants.

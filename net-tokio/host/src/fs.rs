@@ -1,6 +1,7 @@
 //! Files. The functions are those of [`std::fs`], and return the system's errors.
 
 use std::{
+    ffi::OsStr,
     io::{self, Read, Write},
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -329,10 +330,40 @@ pub fn remove_dir(path: &Path) -> io::Result<()> {
 /// Lets the user of a service read a private file or directory. Does nothing unless that user
 /// exists, and this process is root.
 pub fn share_with(path: &Path, user: &str) -> io::Result<()> {
-    match crate::user::find(user).filter(|_| sys::is_privileged()) {
-        Some(user) => sys::share_with_group(path, user.group),
-        None => Ok(()),
+    let Some((user, (dir, name))) = crate::user::find(user).zip(guarded_parent(path)?) else {
+        return Ok(());
+    };
+    let file = dir.open_file(name)?;
+    set_owner(&file, None, Some(user.group))?;
+    set_mode(&file, if file.metadata()?.is_dir() { 0o750 } else { 0o640 })
+}
+
+/// For root, a directory in which the links of other users lead nowhere. `None`: this process has
+/// no such privileges, so it can use paths.
+#[doc(hidden)]
+pub fn guarded(dir: &Path) -> io::Result<Option<Directory>> {
+    let is_root = require_os().is_ok() && sys::own_id() == Some(0);
+    is_root.then(|| Directory::find(dir, false)).transpose()
+}
+
+fn guarded_parent(path: &Path) -> io::Result<Option<(Directory, &OsStr)>> {
+    let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(guarded(dir)?.map(|dir| (dir, name)))
+}
+
+/// [`File::open`] in a directory that another user may own.
+#[doc(hidden)]
+pub fn open_guarded(path: &Path) -> io::Result<File> {
+    match guarded_parent(path)? {
+        Some((dir, name)) => dir.open_file(name).map(File::from),
+        None => File::open(path),
     }
+}
+
+/// [`remove_file`] in such a directory.
+#[doc(hidden)]
+pub fn remove_guarded(path: &Path) -> io::Result<()> {
+    guarded_parent(path)?.map_or_else(|| remove_file(path), |(dir, name)| dir.remove_file(name))
 }
 
 /// The available and the total bytes of the file system that has a path.

@@ -239,7 +239,8 @@ class Nemesis:
         old.stop(signal.SIGKILL)
         time.sleep(self.rng.uniform(3, 8))
         # A new host gets a name only when its last holder has failed.
-        name = old.name if keeps_name else f"{old.slot}-{self.counts['replace_server']}"
+        former = old.name
+        name = former if keeps_name else f"{old.slot}-{self.counts['replace_server']}"
         alive = {"Name": old.name, "Status": 1}.items()
         members = "agent/members"
         wait_until(lambda: not any(alive <= m.items() for m in inviter.get(members) or [{}]), 60)
@@ -247,6 +248,9 @@ class Nemesis:
         start, is_done = now(), wait_until(self.cluster.has_all_voters, 120, 1)
         problem = "" if is_done else f"the server is not replaced: {self.cluster.voters()}"
         self.cluster.note("operator", old, problem, start)
+        if name != former:
+            # Its tokens work until it is removed.
+            self.operate(inviter, "force-leave", "-prune", former)
         self.mark_up(old.slot)
 
     def transfer_leader(self) -> None:

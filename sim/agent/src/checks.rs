@@ -116,6 +116,8 @@ pub struct Outcome {
     pub failure: Option<Failure>,
     /// The first occurrence of each known failure. The run goes on after it, if it can.
     pub known: BTreeMap<KnownFailure, Failure>,
+    /// Whether the operator's model has lost track of the cluster, so that steps were left out.
+    pub is_cut_short: bool,
     /// The steps that were applied, and the invariants that were checked.
     pub reached: BTreeSet<&'static str>,
     /// All events, if they were asked for.

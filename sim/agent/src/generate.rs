@@ -8,6 +8,7 @@ use crate::{
     scenario::{FEATURES, Kind, Scenario, Step},
 };
 pub use drills::generate_drills;
+pub use procedures::generate_life;
 
 /// The steps during which a service must stay in DNS.
 pub(crate) const GENTLE: [Kind; 3] = [Kind::Upgrade, Kind::Reload, Kind::RotateKey];

@@ -55,7 +55,7 @@ use std::{
 
 pub use checks::{Event, Failure, INVARIANTS, Outcome};
 pub use generate::{
-    CONSUL_GOALS, FIRST_CONSUL_SEED, generate, generate_diagnosis, generate_drills,
+    CONSUL_GOALS, FIRST_CONSUL_SEED, generate, generate_diagnosis, generate_drills, generate_life,
     generate_recovery,
 };
 pub use known::{KnownFailure, known_failures};

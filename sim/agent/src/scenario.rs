@@ -72,6 +72,8 @@ steps! {
     Restore "restore" 0 None, "save a snapshot, lose all servers' disks, and restore it";
     Add "add" 1 Some(0..=3), "HOST N: a client (0), server (1), limited (2) or ephemeral host (3)";
     Join "join" 1 None, "HOST: it repeats `join` with a new invitation";
+    Renew "renew" 1 None, "HOST: it replaces its secrets with `join -rotate`";
+    Evict "evict" 1 None, "HOST: `force-leave -evict` removes it, alive or not";
     Misjoin "misjoin" 1 Some(0..=7), "HOST N: `join` with the Nth wrong invitation or name";
     Remove "remove" 1 Some(0..=3), "HOST N: it leaves (0), is distrusted (1), dead (2), alive (3)";
     TakeOver "take-over" 2 None, "HOST HOST: the first loses power, and the second takes its name";

@@ -11,8 +11,9 @@ use std::{
 };
 
 use sim_agent::{
-    CONSUL_GOALS, FIRST_CONSUL_SEED, INVARIANTS, OPERATOR_INVARIANTS, Outcome, SCENARIOS, STEPS,
-    Scenario, generate, generate_diagnosis, generate_drills, generate_recovery, known_failures,
+    CONSUL_GOALS, FIRST_CONSUL_SEED, Failure, INVARIANTS, OPERATOR_INVARIANTS, Outcome, SCENARIOS,
+    STEPS, Scenario, generate, generate_diagnosis, generate_drills, generate_life,
+    generate_recovery, known_failures,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
@@ -43,7 +44,7 @@ pub(super) fn sweep(
     range: &SeedFlags,
     keep: &Path,
     is_dense: bool,
-    mode: Option<&str>,
+    (mode, days): (Option<&str>, Option<u64>),
     only: Option<&str>,
     is_strict: bool,
 ) -> Result<bool, Error> {
@@ -51,7 +52,7 @@ pub(super) fn sweep(
         Some("drills") => generate_drills(seed),
         Some("recovered") => generate_recovery(seed),
         Some(mode) => generate_diagnosis(seed, mode == "faults"),
-        None => generate(seed, is_dense),
+        None => days.map_or_else(|| generate(seed, is_dense), |days| generate_life(seed, days)),
     };
     let SeedFlags { seeds, first, jobs, max_failures } = *range;
     find::silence_panics();
@@ -65,11 +66,7 @@ pub(super) fn sweep(
             if only.is_some_and(|feature| !scenario.has(feature)) {
                 continue;
             }
-            let mut outcome = sim_agent::run(&scenario, false);
-            if is_strict {
-                let first = outcome.all_failures().next().cloned();
-                outcome.failure = first;
-            }
+            let outcome = judge(sim_agent::run(&scenario, false), is_strict, days.is_some());
             failures.fetch_add(usize::from(outcome.failure.is_some()), Relaxed);
             let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
             all.push((first.wrapping_add(seed), outcome));
@@ -97,12 +94,27 @@ pub(super) fn sweep(
     }
     print_known(&all);
     let missed = missed_goals(&all, first);
-    let is_incomplete =
-        mode.or(only).is_none() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();
+    let is_incomplete = mode.or(only).is_none()
+        && days.is_none()
+        && all.len() as u64 >= COMPLETE_SWEEP
+        && !missed.is_empty();
     if is_incomplete {
         println!("never reached: {}", missed.join(", "));
     }
     Ok(failures.into_inner() == 0 && !is_incomplete)
+}
+
+/// Adds the failures that the flags ask for. `needs_end`: the run must get to its last step.
+fn judge(mut outcome: Outcome, is_strict: bool, needs_end: bool) -> Outcome {
+    if is_strict {
+        let first = outcome.all_failures().next().cloned();
+        outcome.failure = first;
+    }
+    if needs_end && outcome.is_cut_short {
+        let message = "the model has lost track of the cluster before the last day".into();
+        outcome.failure.get_or_insert(Failure { invariant: "procedure", message });
+    }
+    outcome
 }
 
 /// The steps and invariants that a sweep from the seed `first` has not reached.

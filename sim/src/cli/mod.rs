@@ -113,6 +113,10 @@ enum Command {
         /// Run drills: one situation of the manual at a time, without other clients.
         #[arg(long, conflicts_with_all = ["dense", "doctor"])]
         drills: bool,
+        /// Let each cluster live this long, with one action of an operator a day.
+        #[arg(long, conflicts_with_all = ["dense", "doctor", "drills"])]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..=3650))]
+        days: Option<u64>,
         /// Skip the seeds whose cluster lacks this feature, such as invite.
         #[arg(long, value_name = "FEATURE")]
         only: Option<String>,
@@ -272,9 +276,9 @@ fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
     };
     Some(match command {
         Command::Agent { words: true, .. } => agent::words(),
-        Command::Agent { range, keep, dense, doctor, drills, only, strict, .. } => {
+        Command::Agent { range, keep, dense, doctor, drills, days, only, strict, .. } => {
             let mode = doctor.as_deref().or(drills.then_some("drills"));
-            agent::sweep(range, keep, *dense, mode, only.as_deref(), *strict)
+            agent::sweep(range, keep, *dense, (mode, *days), only.as_deref(), *strict)
         }
         Command::Run { files, trace, events, layer, run_flags }
             if matches!(layer, Layer::Turmoil) || files.iter().any(|f| agent::is_scenario(f)) =>

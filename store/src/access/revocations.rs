@@ -1,6 +1,7 @@
 //! The revoked tokens of enrolled hosts.
 //!
-//! Their entries are outside `acl/`, so servers of every version keep them in a restore.
+//! Their entries are outside `acl/`, so servers of every version keep them in a restore. Each has a
+//! copy below `acl/`, which snapshots take to a new cluster. The leader unites the two.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,8 @@ use crate::state::Key;
 
 /// The keys of the entries begin with this. The accessor follows.
 pub(crate) const PREFIX: &str = "revoked/";
+/// The same for their copies.
+pub(crate) const SAVED: &str = "acl/revoked/";
 /// Maximum number of entries for ephemeral hosts, and for all others. The oldest ones go first.
 pub(crate) const MAX_REVOCATIONS: usize = 4096;
 
@@ -36,7 +39,7 @@ pub(crate) struct Revocation {
     pub(crate) node: String,
     pub(crate) reason: Reason,
     pub(crate) is_ephemeral: bool,
-    /// The index of the log before it.
+    /// Higher than that of all earlier entries. The log of a restored cluster begins anew.
     pub(crate) index: u64,
 }
 
@@ -45,10 +48,13 @@ pub(crate) struct Revocation {
 pub struct Revocations {
     pub(crate) by_accessor: BTreeMap<String, Revocation>,
     by_hash: BTreeMap<String, Reason>,
+    /// The highest index so far.
+    pub(crate) index: u64,
 }
 
-pub(crate) fn key(accessor: &str) -> Key {
-    format!("{PREFIX}{accessor}").into()
+/// The keys of an entry and of its copy.
+pub(crate) fn keys(accessor: &str) -> [Key; 2] {
+    [PREFIX, SAVED].map(|prefix| format!("{prefix}{accessor}").into())
 }
 
 fn tag(hash: &str) -> Option<u64> {
@@ -66,6 +72,7 @@ impl Revocations {
             self.by_hash.remove(&old.hash);
         }
         if let Some(new) = new {
+            self.index = self.index.max(new.index);
             self.by_hash.insert(new.hash.clone(), new.reason);
             self.by_accessor.insert(accessor.to_owned(), new);
         }
@@ -87,11 +94,11 @@ impl Revocations {
 
     pub(super) fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> {
         let all = self.by_accessor.iter();
-        all.map(|(id, one)| (key(id).to_string(), serde_json::to_vec(one).unwrap_or_default()))
+        all.map(|(id, one)| (format!("{PREFIX}{id}"), serde_json::to_vec(one).unwrap_or_default()))
     }
 
-    /// The keys of the entries above the limit. An autoscaling group displaces no other host.
-    pub(crate) fn excess(&self) -> Vec<Key> {
+    /// The accessors above the limit. An autoscaling group displaces no other host.
+    pub(crate) fn excess(&self) -> Vec<&String> {
         if self.by_accessor.len() <= MAX_REVOCATIONS {
             return Vec::new();
         }
@@ -102,7 +109,7 @@ impl Revocations {
             if count > 0 {
                 all.select_nth_unstable(count);
             }
-            all.into_iter().take(count).map(|(_, id)| key(id))
+            all.into_iter().take(count).map(|(_, id)| id)
         };
         oldest(false).chain(oldest(true)).collect()
     }
@@ -119,6 +126,6 @@ mod tests {
             let one = Revocation { index, is_ephemeral: index > 0, ..Revocation::default() };
             all.set(&index.to_string(), Some(one));
         }
-        assert_eq!(all.excess(), [key("1")]);
+        assert_eq!(all.excess(), ["1"]);
     }
 }

@@ -185,7 +185,7 @@ pub(super) fn enroll(
     let reason =
         if is_same && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
     let ended = old.tokens().filter(|id| entry.is_some() && host.tokens().all(|kept| kept != *id));
-    replaced.extend(ended.map(|id| old.revoke(cx, id, reason)));
+    replaced.extend(ended.flat_map(|id| old.revoke(cx, id, reason)));
     commit(ops.into_iter().chain(replaced).chain(used).collect())
 }
 
@@ -277,6 +277,6 @@ pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
         return Ok(Step::Done(Vec::new(), was_enrolled));
     };
     let host = EnrolledHost::of(entry);
-    let revocations = host.tokens().map(|id| host.revoke(cx, id, Reason::Removed));
+    let revocations = host.tokens().flat_map(|id| host.revoke(cx, id, Reason::Removed));
     commit(revocations.chain(EnrolledHost::removal(entry)).collect())
 }

@@ -11,12 +11,14 @@ use crate::{
         records::{Policy, Token, hash},
         revocations::{self, Reason, Revocation},
     },
-    state::{Entry, Op, State, Verb, own::key},
+    state::{Entry, Key, Op, State, Verb, own::key},
 };
 
 pub(super) const KIND: &str = "host";
 /// The keys of the records begin with this.
 pub const HOSTS: &str = "acl/host/";
+/// Maximum number of repairs of one kind in one entry of the log.
+const MAX_REPAIRS: usize = 512;
 
 /// An enrolled host.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -62,28 +64,47 @@ impl EnrolledHost {
     }
 
     /// What keeps one of them from ever working again.
-    pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> Op {
-        let key = revocations::key(accessor);
-        let known = cx.state.own().get(&key);
+    pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> [Op; 2] {
+        let revoked = cx.acls.revoked();
         let hash = match cx.entry("token", accessor) {
             Some(token) => hash(&content::<Token>(token).secret),
-            None => known.map(content::<Revocation>).unwrap_or_default().hash,
+            None => revoked.by_accessor.get(accessor).cloned().unwrap_or_default().hash,
         };
-        let (node, is_ephemeral, index) = (self.node.clone(), self.is_ephemeral, cx.state.index());
-        put(key, &Revocation { hash, node, reason, is_ephemeral, index }, known)
+        let (node, is_ephemeral) = (self.node.clone(), self.is_ephemeral);
+        let new =
+            Revocation { hash, node, reason, is_ephemeral, index: revoked.index.saturating_add(1) };
+        revocations::keys(accessor).map(|key| put(key.clone(), &new, cx.state.own().get(&key)))
     }
 }
 
-/// Deletes what a restore has brought back, and limits the number of revocations.
+/// What writes the entries below `from` that are missing below `to`, or with `replaces` differ.
+fn copy(state: &State, (from, to): (&str, &str), replaces: bool) -> Vec<Op> {
+    let write = |(key, entry): (&Key, &Entry)| {
+        let key = Key::from(key.replacen(from, to, 1));
+        let known = state.own().get(&key);
+        let verb = Verb::Cas(entry.value.clone(), 0, known.map_or(0, |known| known.modify_index));
+        known.is_none_or(|known| replaces && known.value != entry.value).then_some(Op { key, verb })
+    };
+    state.own().tree(from).filter_map(write).take(MAX_REPAIRS).collect()
+}
+
+/// Deletes what a restore has brought back, unites its revocations with those of the cluster, and
+/// limits their number.
 pub(crate) fn keep_revoked(state: &State, acls: &AclState) -> Vec<Op> {
-    let mut ops: Vec<_> = acls.revived_tokens().map(|id| delete(key("token", id))).collect();
-    for (id, node) in acls.revived_hosts() {
+    let revived = acls.revived_tokens().take(MAX_REPAIRS);
+    let mut ops: Vec<_> = revived.map(|id| delete(key("token", id))).collect();
+    for (id, node) in acls.revived_hosts().take(MAX_REPAIRS) {
         ops.extend(["token", "policy"].map(|kind| delete(key(kind, id))));
         let key = key(KIND, node);
         let record = state.own().get(&key).filter(|e| EnrolledHost::of(e).accessor == *id);
         ops.extend(record.map(|entry| Op { key, verb: Verb::DeleteCas(entry.modify_index) }));
     }
-    ops.extend(acls.revoked().excess().into_iter().map(delete));
+    ops.extend(copy(state, (revocations::SAVED, revocations::PREFIX), false));
+    ops.extend(copy(state, (revocations::PREFIX, revocations::SAVED), true));
+    if ops.is_empty() {
+        let excess = acls.revoked().excess().into_iter().take(MAX_REPAIRS);
+        ops.extend(excess.flat_map(|id| revocations::keys(id)).map(delete));
+    }
     ops
 }
 

@@ -2,6 +2,7 @@
 
 mod acme;
 mod connections;
+mod hosts;
 mod limits;
 mod operations;
 mod pairs;

@@ -377,7 +377,7 @@ pub(super) fn revoke(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     let token = cx.entry("token", accessor).map(content::<Token>).filter(is_initial);
     let used = token.and_then(|token| initial::record_use(cx.state, &token.secret));
     let owner = EnrolledHost::owner_of(cx, accessor);
-    let revocation = owner.map(|host| host.revoke(cx, accessor, Reason::Deleted));
+    let revocation = owner.into_iter().flat_map(|host| host.revoke(cx, accessor, Reason::Deleted));
     done([delete(key("token", accessor))].into_iter().chain(used).chain(revocation).collect())
 }
 

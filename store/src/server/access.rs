@@ -233,6 +233,7 @@ impl<C> Server<C> {
         self.learn();
         let mut ops = self.missing();
         ops.extend(self.first_entries());
+        ops.extend(self.keep_revoked());
         if ops.is_empty() {
             return;
         }
@@ -248,6 +249,17 @@ impl<C> Server<C> {
         {
             self.report(Event::Outdated(outdated));
         }
+    }
+
+    /// What the revocations need, unless nothing has changed since they have needed nothing.
+    fn keep_revoked(&mut self) -> Vec<Op> {
+        let ledger = &self.ledger;
+        let replica = self.replica().filter(|_| ledger.revocations_checked != ledger.index);
+        let ops = replica.map_or(Vec::new(), |r| manage::keep_revoked(r.state(), &ledger.acls));
+        if ops.is_empty() {
+            self.ledger.revocations_checked = self.ledger.index;
+        }
+        ops
     }
 
     /// The accessor of the management token in the configuration. It stays the same while this
@@ -305,7 +317,6 @@ impl<C> Server<C> {
             ops.push(Op { key: key("switch", ""), verb: Verb::Set(value, 0) });
         }
         ops.extend(self.ended_queries());
-        ops.extend(self.replica().into_iter().flat_map(|r| manage::keep_revoked(r.state(), acls)));
         ops.extend(self.replica().and_then(|r| self.control.autopilot.first(r.state())));
         if !acls.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
             return ops;

@@ -24,8 +24,10 @@ fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {
     pub(super) acls: AclState,
+    /// The index at which the revocations have last needed no repair.
+    pub(super) revocations_checked: u64,
     /// The index of the last change.
-    index: u64,
+    pub(super) index: u64,
     /// Names the log, in the bits above the index.
     log_id: u64,
     /// The latest changes, and the index before the first one of them.
@@ -39,8 +41,10 @@ impl AclChangeLog {
         let mut acls = AclState::new(datacenter);
         entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));
         let index = PREFIXES.iter().map(|p| state.own().index_of_tree(p)).fold(0, u64::max);
-        let log_id = (SipHasher13::new().hash(&encode(log_id)) | 1) << INDEX_BITS;
-        Self { acls, index, log_id, latest: VecDeque::new(), since: index }
+        // A copy from a leader of version 0.5.0 lacks the revocations, so it must not match.
+        let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), 0);
+        let log_id = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
+        Self { acls, revocations_checked: 0, index, log_id, latest: VecDeque::new(), since: index }
     }
 
     /// Names what agents get now. After the loss of a majority, the log uses the same indexes again

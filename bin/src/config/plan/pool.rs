@@ -18,7 +18,7 @@ use super::values::{Context, Mode, Result, networks, port};
 use crate::config::{
     addr::{self, AddrError, Host},
     error::ConfigError,
-    layout::{ADDRESS, read_text},
+    layout::{ADDRESS, read_own},
     settings::Settings,
 };
 
@@ -235,7 +235,7 @@ impl GossipAddrs {
     /// the agent runs, but names all of them if HTTPS listens on all.
     fn former(&self, e: &AddrError) -> Option<IpAddr> {
         let AddrError::Several { found, .. } = e else { return None };
-        let read = |name| read_text(&self.data_dir.as_ref()?.join(name)).ok();
+        let read = |name| read_own(&self.data_dir.as_ref()?.join(name)).ok();
         let only = |names: Vec<String>| {
             let mut named = found.iter().map(|a| a.ip).filter(|ip| names.contains(&ip.to_string()));
             named.next().filter(|_| named.next().is_none())

@@ -1,16 +1,20 @@
 //! The new host's side of enrollment. It fetches the CAs without verifying the server, and compares
 //! them with the invitation. Secrets go only to a server with a certificate from these CAs.
 
-use std::{io, net::IpAddr, time::Duration};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use quorate_base::connect::{Limit, dial};
-use quorate_certificates::tls::{Certificates, TlsSettings, words};
+use quorate_certificates::{
+    succession::successors,
+    tls::{Certificates, TlsSettings, words},
+};
 use store::manage::HostRequest;
 use tokio::time::timeout;
 
 use super::token::Invitation;
 use crate::rpc::enroll::{
-    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, receive, send,
+    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, Introduction,
+    receive, send,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -79,6 +83,7 @@ pub struct Contact {
     pub local: IpAddr,
     /// The servers to ask, beginning with that one.
     servers: Vec<String>,
+    revokes: bool,
 }
 
 /// Sends one request. `name`: the one for which the server needs a certificate.
@@ -132,6 +137,30 @@ pub(super) async fn request_grant(
     Err(Rejection::Other(worst.unwrap_or_else(no_server)))
 }
 
+fn anybody() -> Result<Arc<Certificates>, EnrollError> {
+    let anybody = Certificates::new(TlsSettings { skip_verify: true, ..Default::default() });
+    anybody.map_err(|e| EnrollError::Refused(e.to_string()))
+}
+
+/// The new CAs that the `trusted` ones endorse, from the first server that has any.
+pub(super) async fn find_successors(
+    trusted: &str,
+    name: &str,
+    servers: &[String],
+) -> Option<String> {
+    let anybody = anybody().ok()?;
+    for server in servers {
+        let response = call((&anybody, name), server, &EnrollRequest::Successors).await;
+        if let Ok((EnrollResponse::Successors(chain), _)) = response {
+            let found = successors(trusted, &chain, name);
+            if !trusted.contains(&found) {
+                return Some(found);
+            }
+        }
+    }
+    None
+}
+
 fn no_server() -> EnrollError {
     EnrollError::Unreachable("no address is known".into())
 }
@@ -142,14 +171,19 @@ impl Contact {
     /// # Errors
     /// None of its addresses has a server with its CAs.
     pub async fn find(invitation: &Invitation) -> Result<Self, EnrollError> {
-        let anybody = Certificates::new(TlsSettings { skip_verify: true, ..Default::default() });
-        let anybody = anybody.map_err(|e| EnrollError::Refused(e.to_string()))?;
-        let mut worst = None;
+        let (anybody, mut worst) = (anybody()?, None);
         for (at, server) in invitation.servers.iter().enumerate() {
             let response = call((&anybody, "server"), server, &EnrollRequest::Info).await;
             worst = worst.max(Some(match response {
-                Ok((EnrollResponse::Info(info), local)) if invitation.matches(&info.cas) => {
-                    return Ok(Self { info, local, servers: invitation.servers[at..].into() });
+                Ok((EnrollResponse::Info(Introduction { info, revokes }), local))
+                    if invitation.matches(&info.cas) =>
+                {
+                    return Ok(Self {
+                        info,
+                        local,
+                        servers: invitation.servers[at..].into(),
+                        revokes,
+                    });
                 }
                 Ok((EnrollResponse::Failed(_, why), _)) => {
                     EnrollError::Handshake(server.clone(), why)
@@ -159,6 +193,12 @@ impl Contact {
             }));
         }
         Err(worst.unwrap_or_else(no_server))
+    }
+
+    /// Whether the servers can replace and revoke the secrets of a running host.
+    #[doc(hidden)]
+    pub const fn revokes(&self) -> bool {
+        self.revokes
     }
 
     /// Enrolls a host. The server's certificate confirms the datacenter and the domain.

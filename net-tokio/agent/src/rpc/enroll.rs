@@ -8,6 +8,7 @@ use std::{
 };
 
 use quorate_base::transport::Duplex;
+use quorate_certificates::succession::Endorsement;
 use quorate_core::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use store::manage::HostRequest;
@@ -22,6 +23,8 @@ pub(crate) enum EnrollRequest {
     /// Asks for the [`ClusterInfo`].
     Info,
     Enroll(Box<Candidate>),
+    /// Asks for the endorsements of the agent CAs. Version 0.5.0 closes the connection.
+    Successors,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,10 +52,21 @@ store::shows!(Installation { node_id });
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum EnrollResponse {
-    Info(ClusterInfo),
+    Info(Introduction),
     Granted(Grant),
+    /// The oldest one first.
+    Successors(Vec<Endorsement>),
     /// An HTTP status, and the reason.
     Failed(u16, String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Introduction {
+    #[serde(flatten)]
+    pub(crate) info: ClusterInfo,
+    /// Whether all live servers know an [`Installation`] and revocations, unlike version 0.5.0.
+    #[serde(default)]
+    pub(crate) revokes: bool,
 }
 
 /// What a server tells anybody.
@@ -95,4 +109,22 @@ pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut dyn Duplex) -> io:
     let mut json = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut json).await?;
     serde_json::from_slice(&json).map_err(|_| other())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_of_version_0_5_0_is_known_by_its_introduction() {
+        let old = r#"{"Info":{"cas":"CA","datacenter":"dc1","domain":"consul"}}"#;
+        let Ok(EnrollResponse::Info(Introduction { info, revokes: false })) =
+            serde_json::from_str(old)
+        else {
+            panic!("it revokes nothing");
+        };
+        let new =
+            serde_json::to_string(&EnrollResponse::Info(Introduction { info, revokes: true }));
+        assert_eq!(new.unwrap(), old.replace("}}", r#","revokes":true}}"#));
+    }
 }

@@ -11,7 +11,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_base::transport::Duplex;
 use quorate_catalog::view::{Status, View};
-use quorate_certificates::{issuer::Application, tls::Authority};
+use quorate_certificates::{issuer::Application, succession::Endorsement, tls::Authority};
 use store::{
     access::Caller,
     manage::{
@@ -20,6 +20,7 @@ use store::{
     },
     server::{Request, Response},
     state::{Answer, Command, Query},
+    versions::FORWARDING,
 };
 use tokio::{
     sync::watch,
@@ -28,13 +29,16 @@ use tokio::{
 
 use super::{REQUEST_TIMEOUT, Store};
 use crate::rpc::enroll::{
-    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, receive, send,
+    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, Introduction,
+    receive, send,
 };
 
 /// Time for a host to send its request, or to take the response.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An ephemeral host is forgotten after it was no member at two looks, this far apart.
 const REAP_INTERVAL: Duration = Duration::from_secs(600);
+/// A host that has missed more rotations of the agent CA needs `join`.
+const MAX_ENDORSEMENTS: usize = 8;
 
 /// What the leader has last said about the token of this host.
 #[doc(hidden)]
@@ -49,12 +53,16 @@ pub enum Standing {
 }
 
 /// The enrollment of this host.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct OwnHost {
     /// Names it in the certificates of its services.
     pub(crate) tag: OnceLock<u64>,
     pub(crate) standing: watch::Sender<Standing>,
+    /// The secrets in its service definitions.
+    pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
 }
+
+store::shows!(OwnHost { standing });
 
 /// Why a host that is set up would not work in this cluster.
 fn obstacle(view: &View, node: &str, (host, from): (&Installation, IpAddr)) -> Option<String> {
@@ -94,6 +102,19 @@ impl Store {
         let cas = self.certify(&Application::for_authorities()).await.ok()?;
         let datacenter = self.view.load().label.to_string();
         Some(ClusterInfo { cas, datacenter, domain: self.domain.clone() })
+    }
+
+    fn revokes(&self) -> bool {
+        self.view.load().live_servers().all(|m| m.record.protocol.1 >= FORWARDING)
+    }
+
+    /// What each of the latest agent CAs says about the next one.
+    async fn endorsements(&self) -> Vec<Endorsement> {
+        let Some(tls) = self.keys().tls() else { return Vec::new() };
+        let name = tls.server_name(self.view.load().label.as_str());
+        let all = self.known_cas().await.unwrap_or_default();
+        let pairs = all[all.len().saturating_sub(MAX_ENDORSEMENTS + 1)..].windows(2);
+        pairs.filter_map(|pair| Endorsement::new(&pair[0].1, &pair[1].1, &name)).collect()
     }
 
     /// Lets the leader enroll a host, or confirm it.
@@ -155,10 +176,11 @@ impl Store {
     ) -> io::Result<()> {
         let response = match timeout(MESSAGE_TIMEOUT, receive(stream)).await?? {
             EnrollRequest::Info => match self.cluster_info().await {
-                Some(info) => EnrollResponse::Info(info),
+                Some(info) => EnrollResponse::Info(Introduction { info, revokes: self.revokes() }),
                 None => EnrollResponse::Failed(500, "its CA is not valid; see its log".into()),
             },
             EnrollRequest::Enroll(candidate) => self.admit(*candidate, from).await,
+            EnrollRequest::Successors => EnrollResponse::Successors(self.endorsements().await),
         };
         timeout(MESSAGE_TIMEOUT, send(stream, &response)).await?
     }

@@ -117,7 +117,7 @@ impl Store {
     }
 
     /// The CAs of agents that are valid now. `None`: this agent is no server, or has no data yet.
-    async fn known_cas(&self) -> Option<Vec<StoredCa>> {
+    pub(super) async fn known_cas(&self) -> Option<Vec<StoredCa>> {
         let (query, time) = (Query::Own(AGENT_CAS.into()), REQUEST_TIMEOUT);
         let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
         let server::Response::Answer(_, Answer::Entries(all)) = self.ask_self(request).await?

@@ -5,7 +5,6 @@ use quorate_catalog::{
     record::CheckStatus,
     services::registry::{self, Runtime, StatusChange, SyncReport},
 };
-use quorate_core::catalog::{RecordKey, RecordKind};
 use quorate_host::{
     clock,
     system::{Feature, lacks},
@@ -63,13 +62,4 @@ pub(super) fn log_sync(source: Source, report: &SyncReport) {
         tracing::info!(service_id = %id, %by, "service deregistered: id={id} (by {by})");
     }
     report.changes.iter().for_each(|(id, change)| log_status(id, change));
-}
-
-/// Names the services among these records that the policy of this host keeps out of the catalog.
-pub(super) fn log_withheld<'a>(registry: &Registry, keys: impl Iterator<Item = &'a RecordKey>) {
-    for id in keys.filter(|key| key.kind == RecordKind::SERVICE).map(RecordKey::id) {
-        if let Some(e) = registry.refusal(id) {
-            tracing::warn!(service_id = %id, error = %e, "service not announced: id={id}: {e}");
-        }
-    }
 }

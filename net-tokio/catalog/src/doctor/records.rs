@@ -14,6 +14,17 @@ use crate::view::Status;
 #[doc(hidden)]
 pub const HOST_TOKEN: &str = "host-token";
 
+/// The ID of a service that no token of its host allows, and the subject of its notice. That has
+/// the kind which version 0.5.0 skips, and the service as its detail.
+#[doc(hidden)]
+pub const SERVICE_WITHHELD: &str = "service-not-announced";
+
+pub(super) fn withheld(service: &str) -> Finding {
+    let cause = format!("{service} is not in the catalog: no token of its host may write it");
+    let fix = "allow it in the host's ACL policy, set token in its definition, or remove that";
+    Finding::fault(SERVICE_WITHHELD, cause, fix).about(service)
+}
+
 /// The advice for a host that does not answer.
 pub(super) fn removal(survey: &Survey) -> &'static str {
     match survey.reports().any(|(_, report)| report.is_enrolled) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     finding::{CHECK_FAILING, DNS_DENIED, Finding, Findings},
-    records::{HOST_TOKEN, lacks},
+    records::{HOST_TOKEN, SERVICE_WITHHELD, lacks, withheld},
     report::{Notice, NoticeKind, Port, Survey},
 };
 use crate::{
@@ -32,6 +32,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
                     "check the service's token, and the CA: quorate connect ca get-config",
                 )
                 .about(subject),
+                NoticeKind::Unknown if subject == SERVICE_WITHHELD => withheld(detail),
                 NoticeKind::ProxyToken if subject == HOST_TOKEN => lacks("token"),
                 NoticeKind::ProxyToken => Finding::fault(
                     "proxy-token",

@@ -148,8 +148,8 @@ pub struct Registry<R: Runtime> {
     unsettled: Vec<String>,
     /// What an earlier run has left and nobody has registered again.
     restored: BTreeSet<RecordKey>,
-    /// The token of an enrolled host.
-    host: Option<store::access::Who>,
+    /// The names of services from files and containers that it may announce. `None`: all.
+    allowed: Option<BTreeSet<String>>,
 }
 
 impl<R: Runtime> Registry<R> {
@@ -525,11 +525,11 @@ impl<R: Runtime> Registry<R> {
     /// [`Registry::put_service`] have checked the size.
     fn body(&self, key: &RecordKey) -> Option<Body> {
         if *key == RecordKey::service(key.id()).ok()? {
-            self.check_host(key.id()).ok()?;
-            return self.services.get(key.id())?.record.encode().ok();
+            let service = self.services.get(key.id()).filter(|_| !self.is_withheld(key.id()))?;
+            return service.record.encode().ok();
         }
-        let check = self.checks.get(key.id())?;
-        self.check_host(&check.definition.service_id).ok()?;
+        let check =
+            self.checks.get(key.id()).filter(|c| !self.is_withheld(&c.definition.service_id))?;
         record(&check.definition, &check.shown, check.since).encode().ok()
     }
 

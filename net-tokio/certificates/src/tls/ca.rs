@@ -1,6 +1,9 @@
 //! Makes CAs, and certificates that they have signed.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use quorate_host::clock;
 use rcgen::{
@@ -85,11 +88,19 @@ impl std::fmt::Debug for Authority {
 impl Authority {
     /// Makes one for this domain that lives for this time.
     pub fn create(domain: &str, life: Duration) -> Result<Self, Error> {
+        Self::create_for(domain, clock::now() - EARLY..clock::now() + life)
+    }
+
+    /// The same with the times at which it is valid.
+    #[doc(hidden)]
+    pub fn create_for(domain: &str, validity: Range<SystemTime>) -> Result<Self, Error> {
         let key = new_key()?;
         let id = clock::since_epoch().as_secs();
         // No two CAs may have the same name.
         let name = format!("Quorate Agent CA {id} {domain}");
-        let made = for_authority(&name, life)?.self_signed(&key)?;
+        let mut params = for_authority(&name, Duration::ZERO)?;
+        (params.not_before, params.not_after) = (validity.start.into(), validity.end.into());
+        let made = params.self_signed(&key)?;
         let pem = format!("{}{}", key.serialize_pem(), made.pem());
         Self::from_pem(&pem).ok_or(Error::CouldNotParseCertificate)
     }
@@ -192,6 +203,12 @@ pub fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
     let parts = issued.split_inclusive("-----END CERTIFICATE-----\n").skip(usize::from(has_own));
     let now = unix_time().as_secs();
     parts.filter_map(read_authority).filter(|a| (a.begin..a.end).contains(&now)).collect()
+}
+
+/// The public key of the first certificate in a text, in DER.
+pub(crate) fn public_key(text: &str) -> Option<Vec<u8>> {
+    let all = pem::certificates(text).ok()?;
+    Some(parse(&all[0]).ok()?.public_key().raw.to_vec())
 }
 
 /// Reads the first certificate in a text. Whatever is no certificate is dropped.

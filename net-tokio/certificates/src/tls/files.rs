@@ -111,7 +111,7 @@ pub(super) type ForCheck = (Option<Arc<dyn ServerCertVerifier>>, Option<Arc<Cert
 pub(super) struct Files {
     /// Everything, to notice changes.
     pub(super) bytes: Vec<Vec<u8>>,
-    cas: Vec<CertificateDer<'static>>,
+    pub(super) cas: Vec<CertificateDer<'static>>,
     /// The certificate of this agent, with its key.
     pub(super) own: Option<Arc<CertifiedKey>>,
     /// When that certificate expires.

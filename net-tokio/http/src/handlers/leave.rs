@@ -79,7 +79,12 @@ async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Res
     } else if !own.is_empty() && 2 * alive <= others.len() {
         return refuse("the quorum needs this server; first evict the dead ones, or add another");
     }
-    revoke_host(handle, call).await?;
+    if !revoke_host(handle, call).await? {
+        return refuse(
+            "no enrolled host has this name, so no token is revoked; see 'quorate hosts', or stop \
+             its agent and repeat this command",
+        );
+    }
     let departure = async {
         while is_alive(&handle.view(), id) {
             sleep(POLL_INTERVAL).await;

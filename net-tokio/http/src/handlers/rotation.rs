@@ -15,12 +15,13 @@ use crate::{call::Call, error::ApiError, reply::Reply};
 /// Time for members that restart. Their services would leave DNS while they lack the key.
 const RESTART_WAIT: Duration = Duration::from_secs(12);
 
-/// Refuses to lock out a failed member. An enrolled client fetches the key when it is back, but
-/// that needs a leader.
+/// Refuses to lock out a failed member. An enrolled host fetches the key when it is back, but that
+/// needs a leader, who may need its vote.
 fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
     let (view, is_enrolled) = (handle.view(), handle.store().is_enrolled());
+    let voters = view.voters();
     let failed = view.members().filter(|m| m.status == Status::Failed);
-    let failed = failed.filter(|m| !is_enrolled || m.record.role.is_server());
+    let failed = failed.filter(|m| !is_enrolled || voters.contains(&m.record.id));
     let names: Vec<_> = failed.take(10).map(|m| m.record.name.as_str()).collect();
     if !names.is_empty() {
         return Err(ApiError::Keyring(format!(
@@ -30,12 +31,17 @@ fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
             if is_enrolled { " -evict" } else { "" }
         )));
     }
-    let voters = view.voters();
     let is_cut_off = view.lead().is_none() && (is_enrolled || !voters.is_empty());
-    if is_cut_off || !handle.is_complete(&view) || voters.iter().any(|v| view.by_id(*v).is_none()) {
-        return Err(ApiError::Keyring("this agent does not reach all servers yet".into()));
+    let why = "this agent does not reach all servers yet";
+    if is_cut_off || !handle.is_complete(&view) {
+        return Err(ApiError::Keyring(why.into()));
     }
-    Ok(())
+    voters.iter().find(|id| view.by_id(**id).is_none()).map_or(Ok(()), |id| {
+        Err(ApiError::Keyring(format!(
+            "{why}: a new gossip key would lock out the voter {id}, which is no member; see \
+             'quorate doctor'"
+        )))
+    })
 }
 
 /// Runs one operation on all keyrings, and returns the answer.

@@ -19,9 +19,11 @@ enum Need {
 }
 
 /// Each step with its weight, what it needs on its first host, and what plausibly follows it.
-const STEPS: [(Kind, u64, Need, &[Kind]); 34] = [
+const STEPS: [(Kind, u64, Need, &[Kind]); 36] = [
     (Add, 12, Need::Free, &[Serve, Poweroff, Overreach, Add]),
     (Join, 4, Need::Host, &[]),
+    (Renew, 4, Need::Host, &[Load, Restart, Doctor]),
+    (Evict, 5, Need::Host, &[Restart, Add, Join, Save, Load]),
     (Misjoin, 7, Need::Free, &[Add, Misjoin]),
     (Remove, 8, Need::Host, &[Restart, Add, RotateKey, Load]),
     (TakeOver, 5, Need::Host, &[Restart, Restart, Restart, Load]),
@@ -90,7 +92,7 @@ pub(super) fn generate(seed: u64, length: u64) -> Scenario {
         let random = &mut generator.random;
         // A machine that is off stays so for longer than it takes to type a command.
         at_ms += 100 * random.between(1, if kind == Restart { 150 } else { 10 });
-        let joins = [Add, Join, TakeOver, Reinstall].contains(&kind);
+        let joins = [Add, Join, Renew, TakeOver, Reinstall].contains(&kind);
         if joins && random.percent(20) {
             scenario.steps.push(Step::new(at_ms, Paste, 0, random.between(1, 4) as i64));
         } else if (joins || kind.is_procedure() || kind == RotateKey) && random.percent(20) {
@@ -98,6 +100,20 @@ pub(super) fn generate(seed: u64, length: u64) -> Scenario {
         }
         scenario.steps.push(generator.step(at_ms, kind, need));
         sequels = next;
+    }
+    scenario
+}
+
+/// The scenario of a cluster that lives for some days, with one step a day.
+pub fn generate_life(seed: u64, days: u64) -> Scenario {
+    let mut scenario = generate(seed, days);
+    let mut at_ms = 0;
+    for step in std::mem::take(&mut scenario.steps) {
+        scenario.steps.push(Step { at_ms, ..step });
+        if ![Paste, Interrupt].contains(&step.kind) {
+            at_ms += 500;
+            scenario.steps.push(Step::new(at_ms, Age, 0, 24));
+        }
     }
     scenario
 }
@@ -180,7 +196,9 @@ impl Generator {
         match (kind, number) {
             (Add, 1) if has == Need::Free => self.machines[host] = Need::Server,
             (Add, _) if has == Need::Free => self.machines[host] = Need::Client,
-            (Remove, 0..=2) | (MoveOut, _) if !is_needed => self.machines[host] = Need::Free,
+            (Remove, 0..=2) | (MoveOut | Evict, _) if !is_needed => {
+                self.machines[host] = Need::Free
+            }
             (TakeOver, _) if !is_needed => self.machines.swap(host, peer),
             (Reinstall, 2) if !is_needed && has != Need::Free => {
                 self.machines[host] = if has == Need::Server { Need::Client } else { Need::Server };

@@ -21,7 +21,10 @@ mod machines;
 mod model;
 mod recovery;
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::atomic::Ordering::Relaxed,
+    time::Duration,
+};
 
 use quorate_host::net::TcpListener;
 
@@ -31,6 +34,7 @@ use crate::{
     disk::Disk,
     known::known_failures,
     lock,
+    random::Random,
     scenario::{Kind, Step},
     workload::echo,
 };
@@ -60,6 +64,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const SHORT_PATIENCE: Duration = Duration::from_secs(8);
 /// The operator writes this many keys in turn.
 const KEYS: u64 = 5;
+/// By how much the clock is ahead at `init`.
+const WRONG_HOURS: [i64; 8] = [0, 0, 0, 0, 3, -3, 400 * 24, -40 * 365 * 24];
 
 struct Operator {
     world: World,
@@ -79,6 +85,10 @@ struct Operator {
     paste: i64,
     /// Whether only hosts were added since the newest invitation.
     may_reuse_invitation: bool,
+    /// Whether the next `join` has `-rotate`.
+    rotates: bool,
+    /// Whether an evicted host still has the gossip key, because a voter was down.
+    owes_key: bool,
     /// Counts installations, and writes.
     installations: u16,
     writes: u64,
@@ -98,6 +108,8 @@ pub(super) fn run(mut world: World) -> Option<()> {
         interruption: None,
         paste: 0,
         may_reuse_invitation: false,
+        rotates: false,
+        owes_key: false,
         installations: 0,
         writes: 0,
     };
@@ -105,6 +117,7 @@ pub(super) fn run(mut world: World) -> Option<()> {
     if result.is_none() {
         let mut checks = lock(&operator.world.checks);
         checks.log("world", "the run ends here".into());
+        checks.outcome.is_cut_short = true;
     }
     result
 }
@@ -150,11 +163,15 @@ impl Operator {
         }
         let interruption = self.world.random.between(1, 200) as u32;
         self.interruption = Some(interruption);
+        // Until NTP corrects it, the clock of the first host may be wrong.
+        let hours = Random::new(self.world.scenario.seed, "clock").pick(&WRONG_HOURS);
+        self.world.machines[0].clock_offset_ms.store(hours * 3_600_000, Relaxed);
         self.init(0, "")?;
         self.insist(
             0,
             &format!("acl token create -policy-name=global-management -secret={MANAGEMENT}"),
         )?;
+        self.world.machines[0].clock_offset_ms.store(0, Relaxed);
         self.set_intention(true)?;
         self.register_services(0)?;
         for machine in 1..self.world.scenario.primary() {
@@ -213,6 +230,8 @@ impl Operator {
         match kind {
             Kind::Add => self.add(host, None, Terms { is_server, is_limited, is_ephemeral }),
             Kind::Join => self.rejoin(host),
+            Kind::Renew => self.renew(host),
+            Kind::Evict => self.evict_any(host),
             Kind::Misjoin => self.misjoin(host, number),
             Kind::Remove => self.remove(host, number),
             Kind::TakeOver => self.take_over(host, peer),

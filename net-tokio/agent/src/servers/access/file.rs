@@ -33,6 +33,9 @@ pub(super) struct Saved<T> {
     pub(super) index: u64,
     /// When the leader has last confirmed it, in milliseconds since 1970.
     confirmed: u64,
+    /// Version 0.5.0 drops them, and keeps the index.
+    #[serde(default)]
+    has_revocations: bool,
     /// The values by name.
     entries: T,
 }
@@ -102,7 +105,11 @@ fn read(path: &Path) -> io::Result<AclReplica> {
     let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
     Ok(AclReplica {
         book: saved.entries.0,
-        index: if is_verified { saved.index } else { saved.index.min(UNVERIFIED) },
+        index: if is_verified && saved.has_revocations {
+            saved.index
+        } else {
+            saved.index.min(UNVERIFIED)
+        },
         confirmed: Some(UNIX_EPOCH + Duration::from_millis(saved.confirmed)),
     })
 }
@@ -113,6 +120,7 @@ pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
     Saved {
         index: copy.index,
         confirmed: confirmed.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(0)),
+        has_revocations: true,
         entries: Written(RefCell::new(Box::new(copy.book.entries()))),
     }
 }

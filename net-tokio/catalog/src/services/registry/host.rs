@@ -1,38 +1,47 @@
-//! Services from files and containers come without a token, so that of an enrolled host decides.
-//! What it may not register stays out of the catalog.
+//! Services from files and containers come without a request that could be refused. An enrolled
+//! host keeps those out of the catalog that its tokens do not allow.
+
+use std::collections::BTreeSet;
 
 use quorate_core::catalog::RecordKey;
-use store::access::{Access, Denied, Kind, Who};
 
-use super::{Registry, Runtime, Source};
+use super::{Registry, Runtime, Service, Source};
+
+impl Service {
+    /// The names for which its host needs write access: its own, and that behind a proxy.
+    fn guarded_names(&self) -> Vec<String> {
+        if !matches!(self.source, Source::File | Source::Found(_)) {
+            return Vec::new();
+        }
+        let proxy = self.record.extra("Proxy").unwrap_or_default();
+        let behind = proxy["DestinationServiceName"].as_str().filter(|name| !name.is_empty());
+        behind.into_iter().chain([self.record.name.as_str()]).map(String::from).collect()
+    }
+}
 
 impl<R: Runtime> Registry<R> {
-    pub(super) fn check_host(&self, id: &str) -> Result<(), Denied> {
-        let Some(host) = &self.host else { return Ok(()) };
-        let service = self.services.get(id);
-        let service = service.filter(|s| matches!(s.source, Source::File | Source::Found(_)));
-        let Some(record) = service.map(|service| &service.record) else { return Ok(()) };
-        let proxy = record.extra("Proxy").unwrap_or_default();
-        let behind = proxy["DestinationServiceName"].as_str().filter(|name| !name.is_empty());
-        let mut names = behind.into_iter().chain([record.name.as_str()]);
-        names.try_for_each(|name| host.check(Kind::Service, name, Access::Write))
+    pub(super) fn is_withheld(&self, id: &str) -> bool {
+        let known = self.allowed.as_ref().zip(self.services.get(id));
+        known.is_some_and(|(allowed, s)| s.guarded_names().iter().any(|n| !allowed.contains(n)))
     }
 
-    /// Why a service stays out, once the token of the host is known.
+    /// The names that the services from files and containers need.
     #[doc(hidden)]
-    pub fn refusal(&self, id: &str) -> Option<Denied> {
-        self.host.as_ref().filter(|host| !host.accessor().is_empty())?;
-        self.check_host(id).err()
+    pub fn guarded_names(&self) -> BTreeSet<String> {
+        self.services.values().flat_map(Service::guarded_names).collect()
     }
 
-    /// Sets what this host may register. Returns whether that changes anything.
+    /// Sets which of them this host may announce. Returns whether that changes the catalog.
     #[doc(hidden)]
-    pub fn set_host(&mut self, host: Who) -> bool {
-        let before: Vec<_> = self.services.keys().map(|id| self.check_host(id)).collect();
-        self.host = Some(host.unobserved());
+    pub fn set_allowed(&mut self, names: BTreeSet<String>) -> bool {
+        if self.allowed.as_ref() == Some(&names) {
+            return false;
+        }
+        let before: Vec<_> = self.services.keys().map(|id| self.is_withheld(id)).collect();
+        self.allowed = Some(names);
         let mut changed = Vec::new();
         for (id, _) in
-            self.services.keys().zip(before).filter(|(id, was)| self.check_host(id) != *was)
+            self.services.keys().zip(before).filter(|(id, was)| self.is_withheld(id) != *was)
         {
             changed.extend(RecordKey::service(id));
             changed.extend(self.checks.of(id).flat_map(|c| RecordKey::check(&c.definition.id)));

@@ -5,9 +5,15 @@
 
 use std::{
     ffi::OsStr,
-    fs::File,
-    io,
-    os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+    fs::{File, Permissions},
+    io::{self, Write as _},
+    os::{
+        fd::OwnedFd,
+        unix::{
+            ffi::OsStrExt as _,
+            fs::{MetadataExt as _, PermissionsExt as _},
+        },
+    },
     path::Path,
 };
 
@@ -33,8 +39,12 @@ pub struct Directory(OwnedFd);
 impl Directory {
     /// Opens a directory, and creates what is missing of its path.
     pub fn create(path: &Path) -> io::Result<Self> {
+        Self::find(path, true)
+    }
+
+    pub(crate) fn find(path: &Path, creates: bool) -> io::Result<Self> {
         let start = if path.is_absolute() { "/" } else { "." };
-        Self(openat(CWD, start, SEARCH, Mode::empty())?).walk(path, true, &mut 0)
+        Self(openat(CWD, start, SEARCH, Mode::empty())?).walk(path, creates, &mut 0)
     }
 
     /// `links` counts the symbolic links that were followed.
@@ -110,6 +120,44 @@ impl Directory {
     pub fn create_file(&self, name: &str) -> io::Result<File> {
         let flags = NO_FOLLOW | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         Ok(openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Opens a regular file or a directory for reading. Only root's links lead elsewhere.
+    pub(crate) fn open_file(&self, name: &OsStr) -> io::Result<File> {
+        let refuse = || {
+            let why = "another user has put a link or a special file in its place; remove that";
+            Err(io::Error::other(why))
+        };
+        let (dir, entry) = (fstat(&self.0)?, statat(&self.0, name, AtFlags::SYMLINK_NOFOLLOW)?);
+        let is_link = FileType::from_raw_mode(entry.st_mode) == FileType::Symlink;
+        if is_link && (dir.st_uid, entry.st_uid) != (0, 0) {
+            return refuse();
+        }
+        let flags =
+            OFlags::RDONLY | OFlags::NONBLOCK | if is_link { OFlags::CLOEXEC } else { NO_FOLLOW };
+        let file = File::from(openat(&self.0, name, flags, Mode::empty())?);
+        let found = file.metadata()?;
+        let is_local = found.nlink() == 1 || [0, found.uid()].contains(&dir.st_uid);
+        if found.is_dir() || found.is_file() && is_local { Ok(file) } else { refuse() }
+    }
+
+    /// Replaces a file as a whole, on stable storage when this returns.
+    #[doc(hidden)]
+    pub fn replace_file(&self, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
+        let temporary = format!("{name}.tmp");
+        // If it stays, the next call says so.
+        let _ = self.remove_file(temporary.as_ref());
+        let mut file = self.create_file(&temporary)?;
+        // Some file systems have no modes.
+        let _ = file.set_permissions(Permissions::from_mode(mode));
+        let written = file.write_all(bytes).and_then(|()| file.sync_all());
+        let renamed = written.and_then(|()| Ok(renameat(&self.0, &temporary, &self.0, name)?));
+        renamed.inspect_err(|_| _ = self.remove_file(temporary.as_ref()))?;
+        File::from(openat(&self.0, ".", READ, Mode::empty())?).sync_all()
+    }
+
+    pub(crate) fn remove_file(&self, name: &OsStr) -> io::Result<()> {
+        Ok(unlinkat(&self.0, name, AtFlags::empty())?)
     }
 
     /// The target of a symbolic link.

@@ -98,12 +98,6 @@ pub(crate) fn lock_of(dir: &Path) -> io::Result<File> {
     File::open(dir)
 }
 
-pub(crate) fn share_with_group(path: &Path, group: u32) -> io::Result<()> {
-    fs::chown(path, None, Some(group))?;
-    let mode = if path.is_dir() { 0o750 } else { 0o640 };
-    std::fs::set_permissions(path, Permissions::from_mode(mode))
-}
-
 /// Whatever the umask, other users cannot add files.
 pub(crate) fn create_dir_all(path: &Path) -> io::Result<()> {
     std::os::unix::fs::DirBuilderExt::mode(DirBuilder::new().recursive(true), 0o775).create(path)

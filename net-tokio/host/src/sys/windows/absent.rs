@@ -3,6 +3,7 @@
 pub use std::os::windows::io::{BorrowedSocket, OwnedSocket};
 use std::{
     convert::Infallible,
+    ffi::OsStr,
     fs::File,
     io::{self, Read, Write},
     os::windows::io::AsSocket as _,
@@ -175,10 +176,6 @@ pub(crate) fn chown(_: &Path, _: Option<u32>, _: Option<u32>) -> io::Result<()> 
     unsupported(OWNERS)
 }
 
-pub(crate) fn share_with_group(_: &Path, _: u32) -> io::Result<()> {
-    unsupported(OWNERS)
-}
-
 pub fn set_owner(_: &File, _: Option<u32>, _: Option<u32>) -> io::Result<()> {
     unsupported(OWNERS)
 }
@@ -199,6 +196,23 @@ pub struct Directory(Infallible);
 impl Directory {
     pub fn create(_: &Path) -> io::Result<Self> {
         unsupported(LINKS)
+    }
+
+    pub(crate) fn find(_: &Path, _: bool) -> io::Result<Self> {
+        unsupported(LINKS)
+    }
+
+    pub(crate) fn open_file(&self, _: &OsStr) -> io::Result<File> {
+        match self.0 {}
+    }
+
+    #[doc(hidden)]
+    pub fn replace_file(&self, _: &str, _: &[u8], _: u32) -> io::Result<()> {
+        match self.0 {}
+    }
+
+    pub(crate) fn remove_file(&self, _: &OsStr) -> io::Result<()> {
+        match self.0 {}
     }
 
     pub fn create_subdirectory(&self, _: &str) -> io::Result<Self> {

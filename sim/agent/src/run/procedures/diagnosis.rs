@@ -207,13 +207,7 @@ impl Operator {
         let is_down = self.model.defect(&host) == Some(Defect::Down);
         let says_start = ["start", "check the network"].iter().any(|text| fix.contains(text));
         if let Some(command) = finding.command("force-leave").filter(|_| is_down && is_gone) {
-            let (server, line) = self.console(&command.replace("NODE", &host.name))?;
-            // The gossip key is rotated with the last of several dead servers.
-            let is_dead = |h: &Host| h.terms.is_server && !h.is_up() && h.name != host.name;
-            let has_more = self.model.hosts.values().any(is_dead);
-            self.insist_or(server, &line, if has_more { &["keeps the gossip key"] } else { &[] })?;
-            let history = format!("its host was removed with doctor's '{command}'");
-            self.model.remove(&host.name, &history);
+            self.evict(machine, command)?;
             self.power_off(machine);
         } else if is_down {
             // A host whose network is down is found by the doctor that runs there.
@@ -263,6 +257,9 @@ impl Operator {
         }
         if self.model.hosts.values().any(|host| self.model.defect(host).is_some()) {
             return Some(());
+        }
+        if self.owes_key {
+            self.rotate_key()?;
         }
         let is_alone = self.model.machines(Host::is_enrolled).len() == 1;
         let size = if is_alone { " in a cluster of one host" } else { "" };

@@ -187,10 +187,17 @@ impl Operator {
 
     /// Runs `join` for a host until it succeeds. Returns false after a known failure.
     pub(super) fn join(&mut self, machine: usize, mut host: Host) -> Option<bool> {
-        let invitation = self.invitation_for(host.terms)?;
+        // A rotation that is repeated after its last write takes a second use.
+        let (invitation, flag) = match self.rotates {
+            true => {
+                (self.invite(host.terms, 2, HOUR).and(self.model.invitations.pop())?, "-rotate")
+            }
+            false => (self.invitation_for(host.terms)?, ""),
+        };
         let began = self.world.now();
         let output = loop {
-            let line = format!("join -node={} {}", host.name, self.pass(machine, &invitation));
+            let line =
+                format!("join {flag} -node={} {}", host.name, self.pass(machine, &invitation));
             let output = self.run(machine, &line)?;
             if output.is_success {
                 break output.text;

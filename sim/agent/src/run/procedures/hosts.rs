@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     Operator,
-    machines::{RETRY_INTERVAL, SERVERS},
+    machines::{Output, RETRY_INTERVAL, SERVERS},
     model::{Defect, Host, Status, Terms},
 };
 use crate::cluster::MANAGEMENT;
@@ -118,22 +118,64 @@ impl Operator {
         self.rotate_key()
     }
 
-    /// Replaces the gossip key. All servers must be alive.
+    /// Replaces the gossip key.
     pub(super) fn rotate_key(&mut self) -> Option<()> {
         let (server, line) = self.console("keyring -rotate")?;
-        let is_down = |host: &Host| host.is_enrolled() && host.terms.is_server && !host.is_up();
-        let down = self.model.machines(is_down);
-        if down.iter().any(|machine| self.model.voters.contains(&self.model.hosts[machine].name)) {
-            return self.expect_refusal(server, &line, "Error");
+        self.run_rotation(server, &line)
+    }
+
+    fn has_dead_voter(&self) -> bool {
+        self.model.live_voters().len() < self.model.voters.len()
+    }
+
+    /// Runs a command that rotates the gossip key. It refuses that exactly if a voter is down.
+    fn run_rotation(&mut self, server: usize, line: &str) -> Option<()> {
+        let may_refuse = self.has_dead_voter();
+        let is_over = |o: &Output| o.is_success || may_refuse && o.text.contains("would lock out");
+        let output = self.repeat((server, line), is_over)?;
+        let why = || format!("at n{}, '{line:.60}' fails: {}", server + 1, output.text);
+        self.check("procedure", is_over(&output), why)?.then_some(())?;
+        if !output.is_success {
+            return Some(());
         }
-        // A server that votes no more may still be a failed member.
-        let has_lost = self.model.hosts.values().any(|host| host.status == Status::Lost);
-        let excuses: &[&str] = if has_lost || !down.is_empty() { &["would lock out"] } else { &[] };
-        if !self.insist_or(server, &line, excuses)?.contains("Error") {
-            let removed = self.model.hosts.values_mut().filter(|h| h.status == Status::Removed);
-            removed.for_each(|host| host.status = Status::LockedOut);
-        }
+        // Autopilot may have removed that voter in the meantime.
+        self.observe_voters()?;
+        let why = || format!("'{line:.60}' locks out a voter that is down");
+        self.check("refusal", !self.has_dead_voter(), why)?;
+        self.owes_key = false;
+        let removed = self.model.hosts.values_mut().filter(|h| h.status == Status::Removed);
+        removed.for_each(|host| host.status = Status::LockedOut);
         Some(())
+    }
+
+    /// Evicts a host. One that is neither down nor in order may not hear of it, so it is stopped.
+    pub(super) fn evict_any(&mut self, machine: usize) -> Option<()> {
+        let Some(host) = self.spare_host(machine) else { return Some(()) };
+        if host.is_up() && !self.model.works(&host) {
+            self.power_off(machine);
+        }
+        self.evict(machine, "force-leave -evict NODE")
+    }
+
+    /// Runs a command of the manual or of `doctor` that removes a host with its gossip key.
+    pub(super) fn evict(&mut self, machine: usize, command: &str) -> Option<()> {
+        let name = self.host(machine).name.clone();
+        self.model.remove(&name, &format!("its host was removed with '{command}'"));
+        let (server, line) = self.console(&command.replace("NODE", &name))?;
+        self.owes_key = true;
+        self.run_rotation(server, &line)?;
+        self.expect_no_vote(&name)
+    }
+
+    /// The tokens of a host have leaked.
+    pub(super) fn renew(&mut self, machine: usize) -> Option<()> {
+        let Some(host) = self.working_host(machine) else { return Some(()) };
+        self.rotates = true;
+        let has_joined = self.join(machine, host.clone());
+        self.rotates = false;
+        has_joined?.then_some(())?;
+        let is_new = self.host(machine).secrets().all(|new| host.secrets().all(|old| old != new));
+        self.check("join", is_new, || format!("{}: -rotate keeps a secret", host.name)).map(drop)
     }
 
     /// A host loses its power, and a new one on another machine takes its name and role.

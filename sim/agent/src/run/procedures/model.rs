@@ -40,6 +40,8 @@ pub(super) struct State {
     pub(super) keys: BTreeMap<String, String>,
     /// Whether `web` may connect to `db`.
     pub(super) is_allowed: bool,
+    /// The secrets whose revocation it has. Only a saved one has them.
+    pub(super) revoked: BTreeSet<String>,
 }
 
 /// A secret that must never work again.
@@ -306,9 +308,17 @@ impl Model {
         self.was_rebuilt = true;
     }
 
+    /// What a snapshot has now.
+    pub(super) fn save(&self) -> State {
+        let recorded = self.revoked.iter().filter(|revoked| revoked.is_recorded);
+        State { revoked: recorded.map(|r| r.secret.clone()).collect(), ..self.state.clone() }
+    }
+
     /// Restores a snapshot, and returns the deleted tokens that it brings back.
     pub(super) fn restore(&mut self, state: State) -> Vec<Revoked> {
         self.state = state;
+        let saved = std::mem::take(&mut self.state.revoked);
+        self.revoked.iter_mut().for_each(|r| r.is_recorded |= saved.contains(&r.secret));
         for revoked in self.revoked.iter().filter(|revoked| revoked.is_recorded) {
             self.state.grants.remove(&revoked.secret);
         }

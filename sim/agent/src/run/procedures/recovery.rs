@@ -43,7 +43,7 @@ impl Operator {
         let (server, line) = self.console(&format!("snapshot save {SNAPSHOT_FILE}"))?;
         let saved = self.save_at(server, &line)?;
         self.backups.drain(..self.backups.len().saturating_sub(MAX_BACKUPS - 1));
-        self.backups.push((saved, self.model.state.clone()));
+        self.backups.push((saved, self.model.save()));
         Some(())
     }
 

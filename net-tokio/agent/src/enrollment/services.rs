@@ -1,0 +1,187 @@
+//! An enrolled host announces a service from a file or a container if one of its tokens may write
+//! it: the host's, the default one, or one in a service definition.
+//!
+//! A token that the cluster does not know, as after a restore, keeps the services that it has last
+//! allowed. Those from the HTTP API outlast their tokens, too.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_base::{
+    persist::{read_sealed, write_sealed, write_until_saved},
+    task::Task,
+};
+use quorate_catalog::doctor::{
+    SERVICE_WITHHELD,
+    report::{Notice, NoticeKind},
+};
+use quorate_host::thread::spawn_blocking;
+use store::access::{Access, Caller, Kind, is_uuid, revocations::host_tag};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{EnrollmentConfig, POLL_INTERVAL};
+use crate::handle::AgentHandle;
+
+const FILE: &str = "allowed-services";
+const VERSION: u32 = 3;
+/// Stands for the tag of the host's token, so that a new one takes over from the old one.
+const HOST: u64 = 0;
+/// Shortest time between two decisions.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Maximum number of services in the report for `doctor`.
+const MAX_NOTICES: usize = 16;
+
+/// The names of the present services that each token allows, by its tag.
+type Allowed = BTreeMap<u64, BTreeSet<String>>;
+
+fn union(allowed: &Allowed) -> BTreeSet<String> {
+    allowed.values().flatten().cloned().collect()
+}
+
+/// Decides which services an enrolled host announces.
+#[doc(hidden)]
+pub struct ServiceGuard {
+    handle: AgentHandle,
+    token: String,
+    dir: Option<PathBuf>,
+    /// `None`: the last run has announced all, as version 0.5.0 does.
+    allowed: Option<Allowed>,
+    /// The services that stay out, each with its notice.
+    withheld: BTreeMap<String, Option<Arc<Notice>>>,
+}
+
+store::shows!(ServiceGuard { dir });
+
+/// Sets the tokens in the service definitions of this agent.
+#[doc(hidden)]
+pub fn set_service_tokens(handle: &AgentHandle, tokens: BTreeSet<String>) {
+    handle.store().host.service_tokens.send_replace(tokens);
+}
+
+impl ServiceGuard {
+    /// Binds the services and their certificates to an enrolled host. Call it before they start.
+    /// `has_run`: whether an agent has used the data directory before.
+    pub async fn open(
+        handle: &AgentHandle,
+        config: &EnrollmentConfig,
+        dir: Option<PathBuf>,
+        has_run: bool,
+    ) -> Option<Self> {
+        let (handle, token) = (handle.clone(), config.host_token.clone()?);
+        let _ = handle.store().host.tag.set(host_tag(&token));
+        let path = dir.as_ref().map(|dir| dir.join(FILE));
+        let read = spawn_blocking(move || read_sealed(&path?, VERSION).ok()?).await;
+        let allowed = read.ok().flatten().or_else(|| (!has_run).then(Allowed::new));
+        if let Some(allowed) = &allowed {
+            handle.local().registry().set_allowed(union(allowed));
+        }
+        Some(Self { handle, token, dir, allowed, withheld: BTreeMap::new() })
+    }
+
+    /// Follows the services, which have started, and the tokens.
+    pub fn start(mut self) -> Task {
+        let (decided, changes) = watch::channel(self.allowed.clone().unwrap_or_default());
+        let (dir, handle) = (self.dir.clone(), self.handle.clone());
+        let follow = async move {
+            let mut changes = self.handle.local().changes();
+            let mut tokens = self.handle.store().host.service_tokens.subscribe();
+            let mut names = self.handle.local().registry().guarded_names();
+            loop {
+                let secrets = tokens.borrow_and_update().clone();
+                let new = self.decide(&names, &secrets);
+                decided.send_if_modified(|old| std::mem::replace(old, new) != *old);
+                sleep(PAUSE).await;
+                let is_confirmed = self.handle.access().is_confirmed();
+                tokio::select! {
+                    biased;
+                    Ok(()) = changes.changed() => {
+                        names = self.handle.local().registry().guarded_names();
+                    }
+                    Ok(()) = tokens.changed() => {}
+                    () = sleep(if is_confirmed { POLL_INTERVAL } else { POLL_INTERVAL / 10 }) => {}
+                }
+            }
+        };
+        Task::start(async move {
+            tokio::join!(biased; follow, save(dir, changes), resolve_chosen(&handle));
+        })
+    }
+
+    fn decide(&mut self, names: &BTreeSet<String>, secrets: &BTreeSet<String>) -> Allowed {
+        let gate = self.handle.access();
+        let old = self.allowed.take();
+        let default = gate.caller(&Caller::Anybody);
+        let others = secrets.iter().map(String::as_str).chain([default.secret()]);
+        let tokens = others.map(|secret| (host_tag(secret), secret)).chain([(HOST, &*self.token)]);
+        let allowed_by = |(tag, secret): (u64, &str)| {
+            let who = gate.somebody(&Caller::new(secret)).map(store::access::Who::unobserved);
+            let kept = match (who, &old) {
+                (Some(who), _) => {
+                    let may = |name: &&String| who.may(Kind::Service, name, Access::Write);
+                    names.iter().filter(may).cloned().collect()
+                }
+                (None, Some(old)) => old.get(&tag).cloned().unwrap_or_default(),
+                (None, None) => names.iter().filter(|_| tag == HOST).cloned().collect(),
+            };
+            (tag, kept)
+        };
+        let new: Allowed = tokens.map(allowed_by).collect();
+        let allowed = union(&new);
+        if gate.is_confirmed() {
+            self.report(&names.difference(&allowed).collect());
+        }
+        self.handle.local().set_allowed(allowed);
+        self.allowed.insert(new).clone()
+    }
+
+    fn report(&mut self, withheld: &BTreeSet<&String>) {
+        self.withheld.retain(|name, _| withheld.contains(name));
+        for (at, name) in withheld.iter().enumerate() {
+            let notice = self.withheld.entry((*name).clone()).or_insert_with(|| {
+                tracing::warn!(
+                    service = %name,
+                    "service not announced: no token of this host may write {name}; allow it in \
+                     the host's ACL policy, or set token in its definition"
+                );
+                None
+            });
+            if at < MAX_NOTICES && notice.is_none() {
+                let new = Notice::new(NoticeKind::Unknown, SERVICE_WITHHELD, name);
+                *notice = Some(self.handle.history().notices.hold(new));
+            }
+        }
+    }
+}
+
+/// Keeps the file up to date.
+async fn save(dir: Option<PathBuf>, mut decided: watch::Receiver<Allowed>) {
+    let Some(dir) = dir else { return };
+    while decided.changed().await.is_ok() {
+        let (dir, latest) = (dir.clone(), decided.clone());
+        let write = move || {
+            let allowed = latest.borrow().clone();
+            write_sealed(&dir, FILE, VERSION, &allowed).map(drop)
+        };
+        let report =
+            |e| tracing::warn!(error = %e, "allowed services not saved: {e} (trying again)");
+        write_until_saved(write, report).await;
+    }
+}
+
+/// Only the leader knows whose token it is if its secret is no UUID.
+async fn resolve_chosen(handle: &AgentHandle) {
+    loop {
+        let secrets = handle.store().host.service_tokens.borrow().clone();
+        for secret in secrets.iter().filter(|secret| !is_uuid(secret)) {
+            let _ = timeout(POLL_INTERVAL, handle.access().who(&Caller::new(secret))).await;
+        }
+        sleep(2 * POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,70 @@
+//! An agent CA vouches for its successor, so that a host which was off during a rotation learns of
+//! the new one. It signs the successor's key for the name of the servers, which no client gets.
+
+use std::time::Duration;
+
+use rcgen::SubjectPublicKeyInfo;
+use serde::{Deserialize, Serialize};
+
+use crate::tls::{Authority, check_signed, names_in, pem, public_key, read_authority};
+
+/// An endorsement is made for one request.
+const LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Both parts are in PEM.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Endorsement {
+    successor: String,
+    certificate: String,
+}
+
+impl Endorsement {
+    /// `name`: that of the servers, such as `server.dc1.consul`. `None`: `by` cannot sign it.
+    pub fn new(by: &Authority, successor: &Authority, name: &str) -> Option<Self> {
+        let successor = read_authority(successor.certificate())?.pem;
+        let key = SubjectPublicKeyInfo::from_der(&public_key(&successor)?).ok()?;
+        let certificate = by.sign(&key, vec![name.into()], name, LIFETIME).ok()?;
+        Some(Self { successor, certificate })
+    }
+
+    /// The certificate of the successor, if one of these CAs has endorsed it.
+    fn verify(&self, trusted: &str, name: &str) -> Option<String> {
+        check_signed(trusted, &self.certificate).ok()?;
+        let is_right = names_in(&self.certificate) == [name]
+            && public_key(&self.certificate)? == public_key(&self.successor)?;
+        // Nothing vouches for certificates behind the first one.
+        let all = pem::certificates(&self.successor).ok()?;
+        is_right.then(|| pem::bundle(&all[..1]))
+    }
+}
+
+/// The CAs to which a chain of endorsements leads from the `trusted` ones, all in PEM.
+pub fn successors(trusted: &str, chain: &[Endorsement], name: &str) -> String {
+    chain.iter().fold(String::new(), |found, next| {
+        let new = next.verify(&format!("{trusted}\n{found}"), name);
+        found + &new.unwrap_or_default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAME: &str = "server.dc1.consul";
+
+    #[test]
+    fn only_a_trusted_ca_names_a_successor() {
+        let [a, b, c, other] =
+            ["a", "b", "c", "x"].map(|n| Authority::create(n, LIFETIME).unwrap());
+        let endorse = |by, new| Endorsement::new(by, new, NAME).unwrap();
+        let found = |chain: &[Endorsement]| successors(a.certificate(), chain, NAME);
+        let both = [b.certificate(), c.certificate()].concat();
+        assert_eq!(found(&[endorse(&a, &b), endorse(&other, &other), endorse(&b, &c)]), both);
+        assert_eq!(found(&[endorse(&b, &c)]), "");
+        // Any client has such a certificate for a key of its choice.
+        assert_eq!(found(&[Endorsement::new(&a, &other, "client.dc1.consul").unwrap()]), "");
+        let with = |successor: String| [Endorsement { successor, ..endorse(&a, &b) }];
+        assert_eq!(found(&with(other.certificate().into())), "");
+        assert_eq!(found(&with([b.certificate(), other.certificate()].concat())), b.certificate());
+    }
+}
