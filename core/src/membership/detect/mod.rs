@@ -43,6 +43,8 @@ pub(crate) use probe::Answered;
 /// After a pause this long, a node is probably suspected and has little time to refute that. It
 /// says that it is alive before it reads what has arrived in the meantime.
 const LONG_PAUSE: Duration = Duration::from_secs(3);
+/// After a pause this long, as of a suspended host, earlier signs of slowness count no more.
+const SUSPENSION: Duration = Duration::from_secs(600);
 /// A node is steady if it has had no trouble for this long. Only then is its silence taken for a
 /// loss of power.
 const STEADY_AFTER: Duration = Duration::from_secs(30);
@@ -442,6 +444,9 @@ impl Detector {
         cx.renew_key();
         self.extend_deadlines(cx, pause);
         self.probes.cancel_all(cx);
+        if pause >= SUSPENSION {
+            cx.stats.awareness = 0;
+        }
         health::worse(cx);
         let gap_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
         cx.event(Event::Paused { gap_ms });

@@ -301,7 +301,6 @@ impl Operator {
         for host in self.model.hosts.values_mut() {
             host.is_confirmed &= has_quorum;
             host.hours_down += if host.is_up() { 0 } else { hours };
-            host.was_reaped |= host.hours_down >= REAP_HOURS;
         }
         let is_reaped = |host: &Host| host.is_enrolled() && host.hours_down >= REAP_HOURS;
         for machine in self.model.machines(is_reaped).into_iter().filter(|_| has_quorum) {

@@ -221,7 +221,6 @@ impl Audit {
         let allowed: Vec<_> = model.machines(may_be_member).into_iter().map(key).collect();
         if let Some((name, address)) = alive.iter().find(|member| !allowed.contains(member)) {
             let message = format!("{name} at {address} is a live member at n{}", machine + 1);
-            let message = message + model.remark(|host| host.name == *name);
             return Err(of_cluster("removed-host")(message));
         }
         self.check_dns(machine).await?;
@@ -263,7 +262,6 @@ impl Audit {
             let is_extra = |port: &&u16| !model.hosts.values().any(|host| has(host, **port));
             if let Some(port) = found.iter().find(is_extra) {
                 let message = format!("DNS at n{} has {service} with the port {port}", machine + 1);
-                let message = message + model.remark(|host| host.port == *port);
                 return Err(of_cluster("removed-host")(message));
             }
         }

@@ -116,8 +116,6 @@ pub(super) struct Host {
     pub(super) is_running: bool,
     pub(super) is_connected: bool,
     pub(super) hours_down: i64,
-    /// Whether gossip has ever forgotten it.
-    pub(super) was_reaped: bool,
     /// The machines that were servers when it was last seen to work.
     pub(super) known_servers: BTreeSet<usize>,
     /// Whether it has come back when none of these was left.
@@ -323,15 +321,6 @@ impl Model {
             self.state.grants.remove(&revoked.secret);
         }
         self.revoked.extract_if(.., |r| self.state.grants.contains_key(&r.secret)).collect()
-    }
-
-    /// What a message says about a host that should be gone. Known failures are matched by it.
-    pub(super) fn remark(&self, is_it: impl Fn(&Host) -> bool) -> &'static str {
-        let is_down_again = |host: &Host| host.is_enrolled() && host.was_reaped && is_it(host);
-        match self.hosts.values().any(is_down_again) {
-            true => ", although it is down again after gossip had reaped it",
-            false => "",
-        }
     }
 
     /// Who a message is about, with what sets this host apart. Known failures are matched by it.
