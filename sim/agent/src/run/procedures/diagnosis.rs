@@ -251,6 +251,10 @@ impl Operator {
         for machine in lost {
             let name = self.host(machine).name.clone();
             self.wipe(machine);
+            self.model.state.records.insert(name);
+        }
+        // Their machines may have been used for other hosts since.
+        for name in self.model.state.records.clone() {
             if self.model.holder(&name).is_none() {
                 self.prune(&name)?;
             }

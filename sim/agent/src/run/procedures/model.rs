@@ -37,6 +37,8 @@ pub(super) struct Grant {
 pub(super) struct State {
     /// By their secrets.
     pub(super) grants: BTreeMap<String, Grant>,
+    /// The names of the hosts that have a record.
+    pub(super) records: BTreeSet<String>,
     pub(super) keys: BTreeMap<String, String>,
     /// Whether `web` may connect to `db`.
     pub(super) is_allowed: bool,
@@ -257,6 +259,7 @@ impl Model {
     pub(super) fn enroll(&mut self, host: &Host) {
         let is_own = |secret: &String| host.secrets().any(|own| own == secret);
         self.revoke(|s, g| g.node == host.name && !is_own(s), "another host has taken its name");
+        self.state.records.insert(host.name.clone());
         let known = self.state.grants.get(&host.token).filter(|_| self.knows(host));
         let terms = known.map_or(host.terms, |grant| grant.terms);
         for secret in host.secrets() {
@@ -288,6 +291,7 @@ impl Model {
     pub(super) fn remove(&mut self, name: &str, history: &str) {
         self.revoke(|_, grant| grant.node == name, history);
         self.voters.remove(name);
+        self.state.records.remove(name);
         let hosts = self.hosts.values_mut().filter(|host| host.name == name);
         hosts.filter(|h| h.is_enrolled()).for_each(|host| host.status = Status::Removed);
     }
