@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::support::{Agent, http, lab, until};
+use crate::support::{Agent, Lab, Spec, eventually, http, lab, until};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -167,4 +167,116 @@ fn consul_esm_updates_checks() {
     let (status, answer) = put(&a, "/v1/txn", &own);
     assert_eq!(status, 200, "{answer}");
     assert_eq!(answer["Results"][2]["Service"]["Service"], "db");
+}
+
+/// A server and a client that knows its leader.
+fn server_and_client(lab: &Lab) -> ([Spec; 2], [Agent; 2]) {
+    let client = lab.agent("two", "127.0.0.11").arg("-retry-join=127.0.0.10");
+    let specs = [lab.agent("one", "127.0.0.10").server(), client.arg("-retry-interval=200ms")];
+    let agents = [specs[0].start(), specs[1].start()];
+    eventually("there is a leader", SOON, || put(&agents[1], "/v1/kv/up", &json!(1)).0 == 200);
+    (specs, agents)
+}
+
+fn register(agent: &Agent, node: &str, id: &str) -> u16 {
+    let body =
+        json!({ "ID": id, "Node": node, "Address": "192.0.2.1", "Service": { "Service": "db" } });
+    put(agent, "/v1/catalog/register", &body).0
+}
+
+/// The nodes with the service `db`.
+fn nodes(agent: &Agent) -> Vec<String> {
+    let all: Value =
+        serde_json::from_str(&agent.get("/v1/catalog/service/db").body).unwrap_or_default();
+    let names = all.as_array().into_iter().flatten().filter_map(|one| one["Node"].as_str());
+    let mut names: Vec<String> = names.map(str::to_owned).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn an_external_node_is_as_safe_as_a_key() {
+    let Some(lab) = lab!() else { return };
+    let (specs, mut agents) = server_and_client(&lab);
+    assert_eq!([register(&agents[0], "old", ""), register(&agents[1], "kept", "")], [200; 2]);
+    assert_eq!(put(&agents[1], "/v1/catalog/deregister", &json!({ "Node": "old" })).0, 200);
+    assert_eq!(nodes(&agents[1]), ["kept"]);
+    agents.iter_mut().for_each(Agent::kill);
+    for spec in &specs {
+        let _ = std::fs::remove_file(spec.data().join("catalog"));
+    }
+    let [mut server, client] = [specs[0].start(), specs[1].start()];
+    eventually("the node is back", SOON, || nodes(&client) == ["kept"]);
+    server.kill();
+    assert_eq!((register(&client, "new", ""), nodes(&client)), (500, vec!["kept".into()]));
+}
+
+#[test]
+fn a_node_id_moves_to_a_new_name() {
+    const ID: &str = "40e4a748-0000-4000-8000-00000000000a";
+    let Some(lab) = lab!() else { return };
+    let (_specs, [server, client]) = server_and_client(&lab);
+    let alone = lab.agent("three", "127.0.0.12").start();
+    for (first, second) in [(&server, &client), (&alone, &alone)] {
+        assert_eq!([register(first, "old", ID), register(second, "new", ID)], [200; 2]);
+        assert_eq!(nodes(second), ["new"]);
+        eventually("the old name is gone", SOON, || nodes(first) == ["new"]);
+    }
+}
+
+#[test]
+fn one_cas_wins_among_agents() {
+    let Some(lab) = lab!() else { return };
+    let (_specs, agents) = server_and_client(&lab);
+    let own = json!({ "Name": "db", "EnableTagOverride": true });
+    assert_eq!(put(&agents[0], "/v1/agent/service/register", &own).0, 200);
+    assert_eq!(register(&agents[0], "far", ""), 200);
+    for (round, node) in ["far", "one"].into_iter().cycle().take(10).enumerate() {
+        let read = |agent: &Agent| {
+            agent.get(&format!("/v1/catalog/node/{node}")).json()["Services"]["db"].clone()
+        };
+        let seen = until("both agents agree", SOON, || match agents.each_ref().map(read) {
+            [a, b] if a.is_object() && a["Tags"] == b["Tags"] => Ok([a, b]),
+            other => Err(format!("{other:?}")),
+        });
+        let race = |n: usize| {
+            let mark = format!("{round}/{n}");
+            let index = &seen.0[n % 2]["ModifyIndex"];
+            let service = json!({ "Service": "db", "Tags": [mark], "ModifyIndex": index });
+            let cas = json!({ "Service": { "Verb": "cas", "Node": node, "Service": service } });
+            let body = json!([cas, key("set", &mark, "x", "")]).to_string();
+            let to = agents[n % 2].http();
+            std::thread::spawn(move || http::request_with(to, "PUT", "/v1/txn", body.as_bytes()))
+        };
+        let mut codes = [0, 1, 2, 3].map(race).map(|racer| racer.join().unwrap().unwrap().status);
+        let winner = codes.iter().position(|code| *code == 200);
+        codes.sort_unstable();
+        assert_eq!(codes, [200, 409, 409, 409], "on {node}");
+        let marks = json!([format!("{round}/{}", winner.unwrap())]);
+        assert_eq!(agents[0].get(&format!("/v1/kv/{round}/?keys")).json(), marks);
+        eventually("it has the winner's tag", SOON, || read(&agents[0])["Tags"] == marks);
+    }
+}
+
+#[test]
+fn each_operation_sees_those_before_it_and_a_new_output_ends_a_cas() {
+    let Some(lab) = lab!() else { return };
+    let (_specs, [_server, a]) = server_and_client(&lab);
+    assert_eq!(register(&a, "far", ""), 200);
+    let check = |verb: &str, output: &str, index: &Value| {
+        let check =
+            json!({ "Node": "far", "CheckID": "c", "Output": output, "ModifyIndex": index });
+        json!({ "Check": { "Verb": verb, "Check": check } })
+    };
+    let all = [("set", "a"), ("get", ""), ("delete", ""), ("set", "b")];
+    let (_, answer) = put(
+        &a,
+        "/v1/txn",
+        &all.map(|(verb, text)| check(verb, text, &json!(0))).into_iter().collect(),
+    );
+    let results = [0, 1, 2].map(|n| &answer["Results"][n]["Check"]);
+    assert_eq!(results.map(|check| &check["Output"]), ["a", "a", "b"], "{answer}");
+    let cas =
+        |output| put(&a, "/v1/txn", &json!([check("cas", output, &results[2]["ModifyIndex"])])).0;
+    assert_eq!(["c", "d"].map(cas), [200, 409]);
 }

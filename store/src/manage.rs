@@ -28,6 +28,7 @@
 //! - `ca` signs certificates for services.
 //! - `address` gives them virtual addresses.
 //! - `acme` has the accounts of ACME clients.
+//! - `external` writes and lists external nodes.
 //! - `agent_ca` restores the CAs of agents.
 //! - `migration` starts and ends a live migration from Consul.
 //! - `names` keeps names unique.
@@ -43,6 +44,7 @@ mod autopilot;
 pub(crate) mod binding;
 pub(crate) mod ca;
 pub(crate) mod config;
+mod external;
 mod grants;
 mod host;
 mod host_record;

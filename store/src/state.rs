@@ -7,6 +7,7 @@
 //! - `machine` applies entries to the state.
 //! - `restore` says what a snapshot without tokens replaces.
 //! - `import` is the format in which the data of Consul enters the log.
+//! - `external` has the external nodes.
 //! - `write_ids` remembers the latest writes, so that none is carried out twice.
 //! - `keys` has keys with their entries.
 //! - `expiry` has the times at which keys are deleted.
@@ -18,6 +19,8 @@
 //! - [`migration`] has the records of a live migration from Consul.
 
 mod expiry;
+#[doc(hidden)]
+pub mod external;
 pub(crate) mod import;
 mod keys;
 mod machine;

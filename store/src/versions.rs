@@ -12,6 +12,7 @@ pub(crate) const OWN: u8 = 3;
 pub const NAMES: u8 = 4;
 /// Members know imports from Consul, templated policies and `builtin/global-read-only`.
 pub(crate) const IMPORTS: u8 = 5;
-/// Servers forward requests to the leader, and know restores that keep the ACLs.
+/// Servers forward requests to the leader, keep external nodes, and know restores that keep the
+/// ACLs.
 #[doc(hidden)]
 pub const FORWARDING: u8 = 6;

@@ -47,6 +47,8 @@ pub use copy::{CatalogCopy, CatalogDecoder};
 pub use key::{Body, RecordKey, RecordKind};
 pub use packed::{PackedRecords, RecordRef, UnpackedRecords};
 pub use set::{Entry, Top};
+#[doc(hidden)]
+pub use shared::SharedRecord;
 pub use shared::{is_shared, shared_owner};
 
 use self::{own::OwnRecords, packed::Templates, replica::Replica, set::Set};

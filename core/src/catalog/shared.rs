@@ -2,13 +2,15 @@
 //!
 //! Every agent may write them, and they stay until one removes them. Each is a set of its own, with
 //! an owner ID that is derived from the key. A change gets the next number. If two agents write a
-//! record at the same time, all take the one with the higher hash.
+//! record at the same time, all take the one with the higher hash. A [`SharedRecord`] brings its
+//! number along, from the Raft log or from a clock.
 
 use alloc::vec;
 use core::hash::{Hash, Hasher};
+use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::{Body, Catalog, Entry, RecordKey, Records, has_room};
+use super::{Body, Catalog, Entry, RecordKey, Records, Top, has_room, set::OVERHEAD};
 use crate::identity::NodeId;
 
 /// Number of removed records that are remembered. An agent that was cut off while more were removed
@@ -35,7 +37,62 @@ pub fn is_shared(owner: NodeId) -> bool {
     owner.as_bytes().starts_with(&PREFIX)
 }
 
+/// The numbers of [`SharedRecord::next_number`] are multiples of this. Those between them are left
+/// for agents that only count on from their copy.
+const NUMBER_STEP: u64 = 1 << 16;
+
+/// A version of a shared record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedRecord {
+    /// Its name.
+    pub key: RecordKey,
+    /// The number of the change. 0: there has been none.
+    pub number: u64,
+    /// `None`: it is removed.
+    pub body: Option<Body>,
+}
+
+impl SharedRecord {
+    /// The number of a change after `last`. With the time in it, it also exceeds the numbers of
+    /// tombstones that the writer does not have.
+    pub fn next_number(last: u64, now_ms: u64) -> u64 {
+        (last / NUMBER_STEP + 1).max(now_ms).saturating_mul(NUMBER_STEP)
+    }
+
+    /// Whether it has another content than `other`, and gossip prefers it.
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.body != other.body && self.top() > other.top()
+    }
+
+    /// Estimated memory in bytes.
+    pub fn size(&self) -> usize {
+        OVERHEAD + self.key.id().len() + self.body.as_deref().map_or(0, <[u8]>::len)
+    }
+
+    fn top(&self) -> Top {
+        Top::of(self.number, &[(self.key.clone(), self.body.clone())])
+    }
+}
+
 impl Catalog {
+    /// This agent's version of a shared record.
+    #[doc(hidden)]
+    pub fn shared(&self, key: RecordKey) -> SharedRecord {
+        let owner = shared_owner(&key);
+        SharedRecord { number: self.top(owner).number, body: self.find(owner, &key), key }
+    }
+
+    /// Takes a version if it is newer, and has room. Returns what other agents have to be told.
+    pub(crate) fn merge(&mut self, record: SharedRecord, limit: usize) -> Option<Records> {
+        let (owner, top) = (shared_owner(&record.key), record.top());
+        let (last, entries) = (self.top(owner), vec![(record.key, record.body)]);
+        if top <= last || !has_room(self.bytes, &entries, |key| self.find(owner, key), limit) {
+            return None;
+        }
+        self.change(owner, |set| set.learn(top, false, entries));
+        Some(self.announcement(owner, last.number))
+    }
+
     /// Whether all of these shared records have room.
     pub(crate) fn can_share(&self, entries: &[Entry], limit: usize) -> bool {
         let old = |key: &RecordKey| self.find(shared_owner(key), key);

@@ -6,9 +6,11 @@
 //! - [`history`] knows what has changed, and what would have been answered before.
 //! - [`events`] handles user events, and [`notices`] has what the agent has run into.
 //! - [`changes`] remembers what changed when, and wakes blocking queries.
+//! - `jobs` lets other tasks read and merge shared records.
 
 pub mod changes;
 pub mod events;
 pub mod history;
+pub(crate) mod jobs;
 pub mod notices;
 pub mod published;

@@ -9,6 +9,7 @@
 //! - [`proxy_config`] tells proxies what they need.
 //! - [`enrollment`] admits hosts by invitation.
 //! - [`snapshots`] saves scheduled snapshots.
+//! - `external` writes external nodes, and keeps their copies equal to the Raft log.
 //! - [`handle`] is what the servers and the program have of a running agent.
 //! - [`services`] has this node's services, and runs their health checks.
 //! - [`servers`] has the KV store, sessions and ACLs: the Raft server and its clients.
@@ -22,6 +23,8 @@ pub mod catalog;
 pub mod dns;
 pub mod doctor;
 pub mod enrollment;
+#[doc(hidden)]
+pub mod external;
 pub mod handle;
 pub mod metrics;
 pub mod pool;

@@ -191,6 +191,8 @@ impl Schedule<'_> {
 
     async fn save(&mut self) -> Result<Instant, SnapshotError> {
         let (series, state, mut extras) = self.copy().await?;
+        // If the leader is lost just now, the copies are still worth saving.
+        let _ = crate::external::reconcile(self.handle).await;
         let (began, time, index) = (Instant::now(), clock::since_epoch(), state.index());
         let (view, retain) = (self.handle.view(), self.config.retain.get());
         let saving = spawn_blocking(move || {

@@ -365,6 +365,17 @@ impl From<Unknown> for ApiError {
     }
 }
 
+impl From<quorate_agent::external::WriteError> for ApiError {
+    fn from(e: quorate_agent::external::WriteError) -> Self {
+        use quorate_agent::external::WriteError;
+        match e {
+            WriteError::Node(e) => e.into(),
+            WriteError::Store(e) => e.into(),
+            WriteError::Refused(_) | WriteError::Contended => Self::Internal(e.to_string()),
+        }
+    }
+}
+
 impl From<RequestError> for ApiError {
     fn from(e: RequestError) -> Self {
         match e {

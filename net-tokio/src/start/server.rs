@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_agent::{
     dns::{self, Zone},
+    external,
     handle::AgentHandle,
     rpc::message::{Asked, Replied},
     servers::{self, Answers, LocalRequest, StoreParts, StoreServer},
@@ -67,6 +68,11 @@ pub(super) fn schedule_snapshots(handle: &AgentHandle, config: &AgentConfig) -> 
     let wanted = config.role.is_server().then(|| config.server.snapshots.clone())?;
     let dir = wanted.directory(config.data_dir.as_deref())?;
     Some(Task::start(snapshots::run(handle.clone(), wanted, dir)))
+}
+
+/// Starts to reconcile external nodes with the Raft log, if this is a server.
+pub(super) fn follow_external_nodes(handle: &AgentHandle) -> Option<Task> {
+    handle.info.role.is_server().then(|| Task::start(external::follow(handle.clone())))
 }
 
 /// Answers clients of other datacenters.

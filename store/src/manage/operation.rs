@@ -5,7 +5,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use super::request::{Manage, Managed, News, Plan, Then};
-use crate::state::Op;
+use crate::{
+    encoding::{decode_all, encode},
+    state::Op,
+};
 
 /// A request to the leader with its arguments. The table in `routes` defines all of them.
 pub trait Operation {
@@ -150,6 +153,14 @@ pub(super) fn json<T: Serialize + DeserializeOwned>() -> Place<T> {
             let body = if from.body.is_empty() { &b"{}"[..] } else { &from.body };
             serde_json::from_slice(body).map_err(|e| undecodable(name, e))
         },
+    }
+}
+
+/// The body in postcard.
+pub(super) fn binary<T: Serialize + DeserializeOwned>() -> Place<T> {
+    Place {
+        write: |to, _, value| to.body = encode(&value),
+        read: |from, name| decode_all(&from.body).ok_or_else(|| undecodable(name, "it is damaged")),
     }
 }
 

@@ -1,11 +1,14 @@
 //! The table of requests that only the leader can answer: the operations of agents, and the routes
 //! that agents offer over HTTP and pass on as [`Manage`].
 
-use quorate_core::NodeId;
+use quorate_core::{
+    NodeId,
+    catalog::{RecordKey, SharedRecord},
+};
 use serde_json::{Value, json};
 
 use super::{
-    acme, address, agent_ca, autopilot, binding, ca, config,
+    acme, address, agent_ca, autopilot, binding, ca, config, external,
     host::{self, HostRequest},
     host_record, intention,
     invitation::{self, InvitationTerms},
@@ -28,11 +31,17 @@ use crate::{
     },
     authority::{Account, AcmeLeaf},
     pairs::Sighting,
-    state::{Key, migration::Progress, own::key},
+    state::{
+        Key,
+        external::{Change, Verdict},
+        migration::Progress,
+        own::key,
+    },
 };
 
 pub use super::{
     ca::Certificate,
+    external::Binary,
     host::{ServerReport, proof_of},
     host_record::HostSummary,
     operation::{Operation, Refusal},
@@ -154,6 +163,14 @@ routes! {
     RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool =
     PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, r| agent_ca::restore(cx, r, cas), "";
+    /// Writes external nodes, unless the agent has decided by outdated copies.
+    WriteExternal { change: Change as binary } -> Binary<Verdict> =
+    PUT "/v1/quorate/external" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| external::write(cx, &change), "";
+    /// Reads the next page of their records.
+    ListExternal { after: Option<RecordKey> as binary } -> Binary<Vec<SharedRecord>> =
+    GET "/v1/quorate/external" Token, Shows, Stays, Cluster, Here =>
+        |cx, _| external::list(cx, after.as_ref()), "";
     /// Begins a leadership transfer.
     TransferLeadership { id: Option<String> as parameter } -> Value =
     POST "/v1/operator/raft/transfer-leader" Operator(Write), Changes, Stays, Servers, Here =>

@@ -24,6 +24,7 @@ use crate::{
     replica::{Autopilot, Presence, Replica, Ticket},
     state::{
         Answer, Command, Found, Op, Outcome, Query, Refused, SessionId, State, Verb,
+        external::is_change,
         migration::IN_CONSUL,
         own::{FIRST, key},
     },
@@ -380,6 +381,8 @@ impl<C> Server<C> {
 fn refused(who: &Who, ops: &[Op]) -> Vec<(u32, Refused)> {
     let denied = |op: &Op| match op.verb {
         Verb::Get | Verb::GetTree => Ok(()),
+        // The agent has checked it, as for any other write to the catalog.
+        _ if is_change(op) => Ok(()),
         Verb::CheckIndex(_) | Verb::CheckSession(_) => who.check(Kind::Key, &op.key, Access::Read),
         Verb::DeleteTree => who.check_tree(&op.key),
         _ => who.check(Kind::Key, &op.key, Access::Write),

@@ -3,7 +3,7 @@
 
 use crate::{
     access::{Access, Kind, Who},
-    state::{Op, Refused, State, Verb},
+    state::{Op, Refused, State, Verb, external::is_change},
 };
 
 /// Maximum size of the keys and values in an answer, in bytes.
@@ -55,6 +55,7 @@ pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refus
 /// The key that an operation writes, and the size of the value.
 pub(super) fn written(op: &Op) -> Option<(&str, usize)> {
     match &op.verb {
+        _ if is_change(op) => None,
         Verb::Set(v, _) | Verb::Cas(v, ..) | Verb::Lock(v, ..) | Verb::Unlock(v, ..) => {
             Some((&*op.key, v.len()))
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     access::Caller,
-    state::{Changes, Key, Query, Topic},
+    state::{Changes, Key, Query, Topic, own::ACL_PREFIX},
 };
 
 /// A query that waits for a change.
@@ -65,7 +65,7 @@ impl<C> WaitingQueries<C> {
             return self.take_all(|_| true);
         }
         let mut woken = self.take(&Topic::All);
-        if !changes.own.is_empty() {
+        if changes.own.iter().any(|key| key.starts_with(ACL_PREFIX)) {
             woken.extend(self.take(&Topic::Access));
         }
         if changes.sessions {

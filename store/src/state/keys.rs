@@ -241,6 +241,11 @@ impl Table {
         from.take_while(move |(key, _)| key.starts_with(&*prefix)).map(|(_, entry)| entry)
     }
 
+    /// All entries behind a key, sorted by key.
+    pub(super) fn behind(&self, key: Key) -> impl Iterator<Item = (&Key, &Entry)> {
+        self.entries.range((Bound::Excluded(key), Bound::Unbounded))
+    }
+
     /// The index of the last change of a key, or of its deletion. At least 1.
     pub fn index_of(&self, key: &str) -> u64 {
         self.get(key).map_or_else(|| self.deleted(key).index, |e| e.modify_index).max(1)

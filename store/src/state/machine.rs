@@ -9,8 +9,9 @@ use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    external::{self, Change, Verdict, is_change},
     import::{self, IMPORT, Record},
-    keys::{Entry, Op, Outcome, Table, Verb},
+    keys::{Entry, Found, Op, Outcome, Refused, Table, Verb},
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{Key, has_builtin_grants, is_saved},
     restore::{self, KEEPS_ACLS},
@@ -207,7 +208,7 @@ impl State {
         self.index = index;
         let (index, mut changes) = (self.client_index(), Changes::default());
         let outcome = match command {
-            Command::Keys(ops) => self.run(false, ops, &mut changes.keys),
+            Command::Keys(ops) => self.run(false, ops, &mut changes),
             Command::CreateSession(session) => {
                 self.sessions.create(index, *session);
                 changes.sessions = true;
@@ -230,7 +231,7 @@ impl State {
                 changes.all = is_last && outcome == Outcome::Done;
                 outcome
             }
-            Command::Own(ops) => self.run(true, ops, &mut changes.own),
+            Command::Own(ops) => self.run(true, ops, &mut changes),
             Command::Expire(now) => {
                 changes.keys = self.keys.expire(index, now);
                 Outcome::Done
@@ -240,18 +241,41 @@ impl State {
     }
 
     /// Carries out operations on keys, and remembers the result if they have a name.
-    fn run(&mut self, is_own: bool, mut ops: Vec<Op>, changed: &mut Vec<Key>) -> Outcome {
+    fn run(&mut self, is_own: bool, mut ops: Vec<Op>, changes: &mut Changes) -> Outcome {
         let (name, index) = (Name::take(&mut ops), self.index);
-        let shown = if is_own { index } else { self.client_index() };
-        let keys = if is_own { &mut self.own } else { &mut self.keys };
-        let outcome = match keys.run(shown, ops, &self.sessions, changed) {
-            Ok(found) => Outcome::Found(found),
-            Err(refused) => Outcome::Refused(refused),
+        let result = match is_own {
+            true => self.own.run(index, ops, &self.sessions, &mut changes.own),
+            false => self.run_keys(ops, changes),
         };
+        let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
         if let Some(name) = name {
             self.named.add(index, name, &outcome);
         }
         outcome
+    }
+
+    /// Carries out operations on KV keys, and a change of external nodes: all or none.
+    fn run_keys(
+        &mut self,
+        mut ops: Vec<Op>,
+        changes: &mut Changes,
+    ) -> Result<Vec<Found>, Vec<(u32, Refused)>> {
+        let (own, verdict) = match Change::take(&mut ops) {
+            Some(change) => {
+                let (own, verdict) = external::plan(&self.own, &change.ok_or_else(Vec::new)?);
+                (own, Some(verdict))
+            }
+            None => (Vec::new(), None),
+        };
+        if matches!(verdict, Some(Verdict::Outdated(_))) {
+            ops.clear();
+        }
+        let mut found =
+            self.keys.run(self.client_index(), ops, &self.sessions, &mut changes.keys)?;
+        // They were planned for this state, so their conditions hold.
+        let _ = self.own.run(self.index, own, &self.sessions, &mut changes.own);
+        found.extend(verdict.as_ref().map(Verdict::to_found));
+        Ok(found)
     }
 
     fn restore(
@@ -449,7 +473,7 @@ impl Command {
             _ => false,
         };
         match self {
-            Self::Restore { offset: KEEPS_ACLS.., .. } => FORWARDING,
+            _ if self.format() > FORMAT => FORWARDING,
             Self::Restore { offset: 0, part, .. }
                 if matches!(part[..], [WITH_OFFSET | IMPORT, ..]) =>
             {
@@ -475,9 +499,14 @@ impl Command {
         }
     }
 
-    /// An older server would decode a restore that keeps the ACLs. It has to stop instead.
-    const fn format(&self) -> u8 {
-        if matches!(self, Self::Restore { offset: KEEPS_ACLS.., .. }) { FORMAT + 1 } else { FORMAT }
+    /// An older server would decode a restore that keeps the ACLs, and a transaction with external
+    /// nodes. It has to stop instead.
+    fn format(&self) -> u8 {
+        match self {
+            Self::Restore { offset: KEEPS_ACLS.., .. } => FORMAT + 1,
+            Self::Keys(ops) if ops.iter().any(is_change) => FORMAT + 1,
+            _ => FORMAT,
+        }
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {

@@ -196,7 +196,7 @@ fn outcome_size(outcome: &Outcome) -> usize {
     let Outcome::Found(found) = outcome else { return 0 };
     let read = |found: &Found| match found {
         Found::Nothing => 0,
-        Found::Changed(key, _) => key.len() + 128,
+        Found::Changed(key, entry) => key.len() + entry.value.len() + 128,
         Found::Read(entries) => {
             entries.iter().map(|(key, entry)| key.len() + entry.value.len() + 128).sum()
         }

@@ -1,9 +1,15 @@
 //! What a driver does with the catalog of its node.
 
+use alloc::vec::Vec;
+
+use super::announce;
 use crate::{
-    catalog::{Catalog, CatalogCopy, PackedRecords, RecordChange},
+    catalog::{Catalog, CatalogCopy, Entry, PackedRecords, RecordChange, SharedRecord},
+    command::Command,
+    error::CommandError,
     identity::{Name, NodeId},
     membership::Node,
+    time::Instant,
 };
 
 impl Node {
@@ -29,6 +35,31 @@ impl Node {
     pub fn poll_record(&mut self) -> Option<RecordChange> {
         let only_own = self.sharing.first_comparison().is_some();
         self.sharing.catalog.next_change(only_own)
+    }
+
+    /// Whether [`Node::poll_record`] holds back the records of others.
+    #[doc(hidden)]
+    pub fn is_comparing(&self) -> bool {
+        self.sharing.first_comparison().is_some()
+    }
+
+    /// Fails as [`Command::SetShared`] would, and writes nothing.
+    #[doc(hidden)]
+    pub fn check_shared(&mut self, now: Instant, entries: &[Entry]) -> Result<(), CommandError> {
+        self.command(now, Command::SetShared { entries: Vec::new() })?;
+        let has_room = self.sharing.catalog.can_share(entries, self.cx.config.limits.catalog_bytes);
+        has_room.then_some(()).ok_or(CommandError::CatalogFull)
+    }
+
+    /// Takes those versions of shared records that are newer, and spreads them.
+    #[doc(hidden)]
+    pub fn merge_shared(&mut self, now: Instant, records: Vec<SharedRecord>) {
+        self.cx.now = now;
+        let limit = self.cx.config.limits.catalog_bytes;
+        for news in records.into_iter().filter_map(|r| self.sharing.catalog.merge(r, limit)) {
+            announce(&mut self.cx, news);
+        }
+        self.finish();
     }
 
     /// Offers the packed records of each new owner at once, with its name if it is a member.

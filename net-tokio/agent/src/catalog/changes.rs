@@ -28,6 +28,8 @@ use quorate_catalog::topics::{is_own, next_index};
 use quorate_host::sync::Lock as _;
 use tokio::{sync::Notify, time::timeout};
 
+use super::jobs::Jobs;
+
 /// Longest waiting time of a query whose index comes from another agent.
 pub const FOREIGN_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
@@ -60,12 +62,18 @@ impl Table {
 
 /// The last change of each topic, and the queries that wait.
 #[derive(Debug, Default)]
-pub struct Changes(Mutex<Table>);
+pub struct Changes(Mutex<Table>, Jobs);
 
 impl Changes {
     /// Creates a table in which nothing has changed since `first`.
     pub fn new(first: u64) -> Self {
-        Self(Mutex::new(Table { first, latest: first, forgotten: first, ..Table::default() }))
+        let table = Table { first, latest: first, forgotten: first, ..Table::default() };
+        Self(Mutex::new(table), Jobs::default())
+    }
+
+    /// The way to the driver for work on shared records.
+    pub(crate) const fn jobs(&self) -> &Jobs {
+        &self.1
     }
 
     /// The index of the last change of a topic. A name that does not exist has the index at which

@@ -12,6 +12,7 @@
 mod events;
 mod full;
 mod grace;
+mod jobs;
 mod meta;
 mod publish;
 mod streams;
@@ -43,7 +44,7 @@ use tokio::{
 };
 
 use crate::{
-    catalog::events::EventLog,
+    catalog::{events::EventLog, jobs::Job},
     pool::node::{Coordinates, Request, RequestError, Stopped},
 };
 use streams::{Input, Streams};
@@ -121,6 +122,7 @@ pub struct Driver<N: Net, C> {
     disk: Disk,
     publisher: Publisher,
     requests: mpsc::Receiver<Request>,
+    jobs: mpsc::Receiver<Job>,
     io: Arc<IoCounters>,
     joins: Vec<(JoinId, Reply)>,
     keyrings: Vec<(KeyringId, KeyringReply)>,
@@ -155,6 +157,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             streams,
             disk: parts.disk,
             requests: parts.requests,
+            jobs: parts.publisher.published().changes.jobs().receiver(),
             io: parts.io,
             joins: Vec::new(),
             keyrings: Vec::new(),
@@ -191,8 +194,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
             }
             self.drain(now);
             self.publisher.publish(&mut self.node, now);
+            let has_shared = self.publisher.take_shared_news();
             if let Disk::Writer(writer) = &mut self.disk {
-                let has_shared = self.publisher.take_shared_news();
                 writer.save_catalog(now, self.node.catalog(), has_shared);
             }
             self.log_local_state();
@@ -235,6 +238,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             Ok(()) = self.udp.readable() => {}
             (id, input) = self.streams.next() => self.on_stream(id, input),
             Some(request) = self.requests.recv() => self.on_request(request),
+            Some(job) = self.jobs.recv(), if !self.node.is_comparing() => self.on_job(job),
             token = saved(&mut self.disk) => {
                 let now = self.clock.now();
                 self.node.handle_persisted(now, token);
@@ -271,7 +275,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             self.on_request(request);
             n += 1;
         }
-        full | (n == BATCH)
+        full | (n == BATCH) | self.run_jobs()
     }
 
     fn read_datagrams(&mut self) -> bool {
@@ -566,8 +570,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
     }
 
     async fn finish(self) {
-        let Self { node, disk, streams, requests, udp, .. } = self;
-        drop((requests, udp));
+        let Self { node, disk, streams, requests, jobs, udp, .. } = self;
+        drop((requests, jobs, udp));
         let disk = async {
             if let Disk::Writer(writer) = disk {
                 writer.finish(FINISH_TIMEOUT, Some(node.catalog())).await;

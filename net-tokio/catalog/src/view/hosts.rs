@@ -19,6 +19,8 @@ use super::{
 pub struct Hosts {
     by_id: RedBlackTreeMapSync<NodeId, Member>,
     by_ip: RedBlackTreeSetSync<(IpAddr, NodeId)>,
+    /// By the node ID that they were registered with.
+    by_given_id: RedBlackTreeSetSync<(NodeId, NodeId)>,
     /// By [`suffix_keys`].
     by_suffix: Tree<(u32, NodeId), u32>,
     /// Number of those that have a host name instead of an IP address.
@@ -38,6 +40,13 @@ impl Hosts {
     /// The one with this name. Its case does not matter.
     pub fn by_name(&self, name: &str) -> Option<&Member> {
         self.get(host_id(name)?)
+    }
+
+    /// Those that were registered with this node ID. Version 0.5 allows several.
+    #[doc(hidden)]
+    pub fn with_given_id(&self, given: NodeId) -> impl Iterator<Item = &Member> {
+        let from = self.by_given_id.range((given, NodeId::from_bytes([0; 16]))..);
+        from.take_while(move |(found, _)| *found == given).filter_map(|(_, id)| self.get(*id))
     }
 
     /// Those whose names may end with a dot and these labels.
@@ -64,13 +73,18 @@ impl Hosts {
             let keys = host.into_iter().flat_map(|m| suffix_keys(m.record.name.as_str()));
             keys.for_each(|key| self.by_suffix.count((key, id), is_added));
         }
+        let given = |m: &Member| Some((m.external.as_ref()?.id.parse::<NodeId>().ok()?, id));
         if let Some(old) = self.by_id.get(&id) {
+            if let Some(key) = given(old) {
+                self.by_given_id.remove_mut(&key);
+            }
             for ip in old.ips() {
                 self.by_ip.remove_mut(&(ip, id));
             }
             self.named -= usize::from(old.ip().is_none());
         }
         if let Some(new) = &new {
+            given(new).into_iter().for_each(|key| self.by_given_id.insert_mut(key));
             new.ips().for_each(|ip| self.by_ip.insert_mut((ip, id)));
             self.named += usize::from(new.ip().is_none());
         }

@@ -23,7 +23,10 @@ use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 
 use super::{Instance, Member, OfNode, Status, View};
-use crate::record::{NodeRecord, ServiceRecord};
+use crate::{
+    record::{NodeRecord, ServiceRecord},
+    topics::Touched,
+};
 
 /// A service or check, and the node that it is on.
 pub type RecordOnNode = (NodeId, RecordKey);
@@ -271,6 +274,41 @@ impl Shared {
         }
         (seen, news)
     }
+}
+
+/// Changes a private copy of the view as a shared record will change the published one. What it
+/// changes gets an index that this agent never gives out.
+#[doc(hidden)]
+pub fn anticipate(view: &mut View, key: &RecordKey, body: Option<Body>) {
+    let index = view.index + 1;
+    let ((owner, key), body) = match About::new(key) {
+        Some(About::Node) => {
+            let id = shared_owner(key);
+            let (old, new) = (view.hosts.get(id), body.and_then(|b| NodeRecord::decode(&b)));
+            if old.and_then(|m| m.external.as_deref()) != new.as_ref() {
+                let create_index = old.map_or(index, |m| m.create_index);
+                let new = new.and_then(|node| entry(id, node));
+                view.hosts.set(id, new.map(|m| Member { create_index, modify_index: index, ..m }));
+            }
+            return;
+        }
+        Some(About::On(target)) => (target, body),
+        Some(About::Removal(target)) => (target, None),
+        Some(About::Temporary(target)) => {
+            set(&mut view.temporary, &target, body.clone());
+            (target, body)
+        }
+        Some(About::Tags(target)) => {
+            let tags = body.and_then(|b| postcard::from_bytes::<NewTags>(&b).ok());
+            let old = view.services.of_node(target.0).and_then(|n| n.instance(target.1.id()));
+            let Some(new) = old.and_then(|old| tags.as_ref()?.apply(&old.body)) else { return };
+            set(&mut view.tags, &target, tags);
+            (target, Some(new))
+        }
+        Some(About::Coordinate(_)) | None => return,
+    };
+    let change = vec![RecordChange { owner, key, body }];
+    view.services.apply(change, index, |_| None, &mut Touched::default());
 }
 
 fn set<T>(all: &mut Requests<T>, target: &RecordOnNode, new: Option<T>) {

@@ -137,7 +137,7 @@ fn object_of<F: Fields + Default>(what: &str, object: Map<String, Value>) -> Res
 }
 
 /// What `catalog/register` and `catalog/deregister` get.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Registration {
     pub(crate) node: NodeRecord,
     pub(crate) datacenter: String,
@@ -237,7 +237,10 @@ fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckReco
                     check.definition = typed(&shape::DEFINITION, name, definition.into())?;
                 }
             }
-            "node" | "servicename" | "servicetags" | "createindex" | "modifyindex" => {}
+            // Clients send back what they have read.
+            "node" | "servicename" => drop(text(field)?),
+            "servicetags" => drop(field.texts()?),
+            "createindex" | "modifyindex" => {}
             _ => return Ok(false),
         }
         Ok(true)

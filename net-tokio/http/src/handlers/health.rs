@@ -82,7 +82,7 @@ pub(crate) struct CheckJson<'a> {
 impl<'a> CheckJson<'a> {
     /// A check of a member, or of one of its services.
     pub(crate) fn new(m: &'a Member, check: &'a Check, service: Option<&Instance>) -> Self {
-        let CheckRecord { name, notes, output, kind, definition, .. } = check.record();
+        let CheckRecord { name, notes, output, kind, definition, since, .. } = check.record();
         let mut definition = serde_json::from_str(&definition).unwrap_or_else(|_| json!({}));
         // Version 0.5 stores any type.
         shape::DEFINITION.repair("", &mut definition);
@@ -103,7 +103,8 @@ impl<'a> CheckJson<'a> {
             r#type: kind.into(),
             definition: serde_json::from_value(definition).unwrap_or_default(),
             create_index: check.create_index,
-            modify_index: check.modify_index,
+            // Only agents set `since`. For other checks, `cas` must notice a new output, too.
+            modify_index: if since == 0 { check.written } else { check.modify_index },
             written: check.written.max(owner),
             ..Self::default()
         }

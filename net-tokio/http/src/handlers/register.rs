@@ -4,19 +4,29 @@
 use std::collections::BTreeSet;
 
 use hyper::StatusCode;
-use quorate_agent::{handle::AgentHandle, services::ServiceDefinition};
+use quorate_agent::{
+    external::{self, Draft},
+    handle::AgentHandle,
+    services::{SERVICE_MAINTENANCE, ServiceDefinition},
+};
 use quorate_catalog::{
     record::{CheckRecord, NodeRecord, ServiceRecord},
     view::{
         Member, Status, View,
-        shared::{ask_for_tags, ask_to_remove, coordinate_key, key_on, node_key, temporary_key},
+        shared::{
+            ask_for_tags, ask_to_remove, key_on, node_key, removal_key, tags_key, temporary_key,
+        },
     },
 };
 use quorate_core::{
     Name, NodeId, Pairs, TooLong,
-    catalog::{Body, RecordKey, RecordKind},
+    catalog::{Body, Entry, RecordKey, RecordKind},
 };
-use store::{access::Denied, names};
+use serde_json::Value;
+use store::{
+    access::{Access, Denied, Kind},
+    names,
+};
 
 use crate::{
     call::Call,
@@ -94,7 +104,7 @@ pub(crate) fn records(
 /// tags of services that allow others to change them. A registration that changes nothing is fine,
 /// because many programs write the whole service to change one field. Services and checks that the
 /// agent does not have are temporary.
-pub(crate) fn records_for_agent(
+fn records_for_agent(
     view: &View,
     m: &Member,
     r: Registration,
@@ -176,14 +186,6 @@ fn check_service(
     Err(ApiError::NoSuchService(id.clone(), node.to_owned()))
 }
 
-pub(crate) async fn write(
-    handle: &AgentHandle,
-    records: Vec<(RecordKey, Body)>,
-) -> Result<(), ApiError> {
-    let entries = records.into_iter().map(|(key, body)| (key, Some(body))).collect();
-    Ok(handle.set_all_shared(entries).await?)
-}
-
 /// Whether a registration leaves a node as it is. Only the address of an agent is compared, because
 /// nothing of its node is written.
 fn keeps_node(m: &Member, r: &Registration) -> bool {
@@ -240,43 +242,104 @@ pub(crate) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> 
     }
 }
 
-/// `PUT /v1/catalog/register`.
-pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let r = read(handle, call)?;
-    let name = r.node.name.clone();
-    let view = handle.view();
-    permit_write(call, &view, &r)?;
-    let known = registered_by_name(&view, &name);
+/// Adds the shared records by which a request is permitted and decided.
+pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
+    let (name, known) = (&r.node.name, registered_by_name(view, &r.node.name));
+    let of_node = known.and_then(|m| view.services.of_node(m.record.id));
+    let mut services = vec![r.service_id.clone()];
+    if let Some(service) = &r.service {
+        services.extend(service.id.clone().filter(|id| !id.is_empty()).or(service.name.clone()));
+        let proxy = service.proxy.as_deref().and_then(|json| serde_json::from_str(json).ok());
+        let proxy: Value = proxy.unwrap_or_default();
+        services.extend(proxy["DestinationServiceID"].as_str().map(str::to_owned));
+    }
+    services.extend(r.checks.iter().map(|(_, check)| check.service_id.clone()));
+    let checks = || r.checks.iter().map(|(id, _)| id).chain([&r.check_id]);
+    for id in checks() {
+        services.extend(of_node.and_then(|n| n.checks.get(id)).map(|c| c.service_id().to_owned()));
+        let maintained = id.strip_prefix(SERVICE_MAINTENANCE).and_then(|id| id.strip_prefix(':'));
+        services.extend(maintained.map(str::to_owned));
+    }
+    let services = services.iter().map(|id| RecordKey::service(id));
+    let keys = services.chain(checks().map(|id| RecordKey::check(id))).flatten();
+    let keys = keys.filter(|key| !key.id().is_empty());
+    // No record has a key that is too long.
+    match known.filter(|m| m.external.is_none()) {
+        Some(m) => draft.reads.extend(keys.flat_map(|key| {
+            let tags = (key.kind == RecordKind::SERVICE).then_some(tags_key);
+            let target = (m.record.id, key);
+            let all = [temporary_key(&target), removal_key(&target)].into_iter();
+            all.chain(tags.map(|key| key(&target))).flatten()
+        })),
+        None => {
+            draft.needs_order = true;
+            draft
+                .reads
+                .extend(keys.map(|key| key_on(name, &key)).chain([node_key(name)]).flatten());
+        }
+    }
+}
+
+/// What a permitted registration writes.
+pub(crate) fn additions(
+    call: &Call<'_>,
+    view: &View,
+    r: Registration,
+    draft: &mut Draft,
+) -> Result<Vec<Entry>, ApiError> {
+    let known = registered_by_name(view, &r.node.name);
     let of_node = known.and_then(|m| view.services.of_node(m.record.id));
     let exists = |service: &str| match service {
         "" => known.is_some(),
         _ => of_node.is_some_and(|n| n.instance(service).is_some()),
     };
+    let mut writes = Vec::new();
     let records = match known.filter(|m| m.external.is_none()) {
-        Some(m) => records_for_agent(&view, m, r, exists)?,
-        None => records(r, exists)?,
+        Some(m) => records_for_agent(view, m, r, exists)?,
+        None => {
+            for old in renamed(view, &r) {
+                let name = old.record.name.as_str();
+                draft.reads.extend(node_key(name));
+                call.who().check(Kind::Node, name, Access::Write)?;
+                writes.extend(removals(view, old, &Registration::default())?);
+            }
+            records(r, exists)?
+        }
     };
-    write(handle, records).await?;
-    done(call)
+    writes.extend(records.into_iter().map(|(key, body)| (key, Some(body))));
+    Ok(writes)
 }
 
-/// Fails if the whole node should be removed, but runs an agent that has not failed.
-pub(crate) fn check_removal(view: &View, r: &Registration) -> Result<(), ApiError> {
+/// The external nodes whose ID a registration gives to another name. As in Consul, they are removed
+/// with their services and checks.
+fn renamed<'a>(view: &'a View, r: &Registration) -> Vec<&'a Member> {
+    let known = view.hosts.by_name(&r.node.name);
+    let Ok(id) = r.node.id.parse() else { return Vec::new() };
+    let holders = Vec::from_iter(view.hosts.with_given_id(id));
+    let is_kept = |m: &Member| r.skip_node || holders.iter().any(|h| h.record.id == m.record.id);
+    if known.is_some_and(is_kept) { Vec::new() } else { holders }
+}
+
+/// What a permitted deregistration writes, and the failed agent that it removes.
+pub(crate) fn deletions<'a>(
+    view: &'a View,
+    r: &Registration,
+) -> Result<(Vec<Entry>, Option<&'a Member>), ApiError> {
     let is_all = r.service_id.is_empty() && r.check_id.is_empty();
     match registered_by_name(view, &r.node.name) {
-        Some(m) if is_all && m.external.is_none() && m.status != Status::Failed => {
-            Err(ApiError::IsAlive(m.record.name.to_string()))
-        }
-        _ => Ok(()),
+        Some(m) if is_all && m.external.is_none() => match m.status {
+            Status::Failed => Ok((Vec::new(), Some(m))),
+            _ => Err(ApiError::IsAlive(m.record.name.to_string())),
+        },
+        Some(m) => Ok((removals(view, m, r)?, None)),
+        None => Ok((Vec::new(), None)),
     }
 }
 
-/// Removes a node, a service or a check. An agent that is down obeys at its next start.
-pub(crate) async fn remove(handle: &AgentHandle, r: &Registration) -> Result<(), ApiError> {
-    let view = handle.view();
-    check_removal(&view, r)?;
-    let Some(m) = registered_by_name(&view, &r.node.name) else { return Ok(()) };
-    let id = m.record.id;
+/// What removes an external node, a service or a check. An agent that is down obeys at its next
+/// start.
+fn removals(view: &View, m: &Member, r: &Registration) -> Result<Vec<Entry>, ApiError> {
+    let (id, name) = (m.record.id, m.record.name.as_str());
     let wanted = |key: &RecordKey, service_id: &str| match (&*r.service_id, &*r.check_id) {
         ("", "") => true,
         ("", check) => key.id() == check,
@@ -290,40 +353,64 @@ pub(crate) async fn remove(handle: &AgentHandle, r: &Registration) -> Result<(),
         true => wanted(i.key(), i.id()),
         false => i.id() == r.service_id,
     });
-    let services = services.map(|i| i.key().clone());
-    let is_all = r.service_id.is_empty() && r.check_id.is_empty();
-    if m.external.is_some() {
-        for key in services.chain(checks) {
-            handle.set_shared(key_on(&r.node.name, &key).map_err(invalid)?, None).await?;
+    let mut writes = Vec::new();
+    for key in services.map(|i| i.key().clone()).chain(checks) {
+        let target = (id, key);
+        if m.external.is_some() {
+            writes.push((key_on(name, &target.1).map_err(invalid)?, None));
+        } else if view.temporary.contains_key(&target) {
+            writes.push((temporary_key(&target).map_err(invalid)?, None));
+        } else if r.service_id.is_empty() || target.1.kind == RecordKind::SERVICE {
+            // An agent removes the checks of a service with it.
+            writes.extend(ask_to_remove(m, target.1).map(|(key, body)| (key, Some(body))));
         }
-        if is_all {
-            handle.set_shared(node_key(&r.node.name).map_err(invalid)?, None).await?;
-            handle.set_shared(coordinate_key(&r.node.name).map_err(invalid)?, None).await?;
-        }
-    } else if !is_all {
-        for key in services.chain(checks) {
-            let target = (id, key);
-            if view.temporary.contains_key(&target) {
-                let key = temporary_key(&target).map_err(invalid)?;
-                handle.set_shared(key, None).await?;
-            } else if r.service_id.is_empty() || target.1.kind == RecordKind::SERVICE {
-                // An agent removes the checks of a service with it.
-                if let Some((key, body)) = ask_to_remove(m, target.1) {
-                    handle.set_shared(key, Some(body)).await?;
-                }
-            }
-        }
-    } else {
-        handle.force_leave(m.record.name.clone(), false).await?;
     }
-    Ok(())
+    if r.service_id.is_empty() && r.check_id.is_empty() {
+        writes.push((node_key(name).map_err(invalid)?, None));
+    }
+    Ok(writes)
+}
+
+/// Writes what `decide` returns.
+async fn write<T>(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    r: &Registration,
+    decide: impl Fn(&View, &mut Draft) -> Result<(Vec<Entry>, T), ApiError>,
+) -> Result<T, ApiError> {
+    let decide = |view: &View| {
+        let mut draft = Draft::default();
+        note_reads(view, r, &mut draft);
+        match decide(view, &mut draft) {
+            Ok((writes, rest)) => (Draft { writes, ..draft }, Ok(rest)),
+            Err(e) => (Draft { is_refused: true, ..draft }, Err(e)),
+        }
+    };
+    external::write(handle, call.caller, &[], decide).await?.0
+}
+
+/// `PUT /v1/catalog/register`.
+pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let r = read(handle, call)?;
+    let decide = |view: &View, draft: &mut Draft| {
+        permit_write(call, view, &r)?;
+        Ok((additions(call, view, r.clone(), draft)?, ()))
+    };
+    write(handle, call, &r, decide).await?;
+    done(call)
 }
 
 /// `PUT /v1/catalog/deregister`.
 pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let r = read(handle, call)?;
-    permit_removal(call, &handle.view(), &r)?;
-    remove(handle, &r).await?;
+    let decide = |view: &View, _: &mut Draft| {
+        permit_removal(call, view, &r)?;
+        let (writes, failed) = deletions(view, &r)?;
+        Ok((writes, failed.map(|m| m.record.name.clone())))
+    };
+    if let Some(failed) = write(handle, call, &r, decide).await? {
+        handle.force_leave(failed, false).await?;
+    }
     done(call)
 }
 

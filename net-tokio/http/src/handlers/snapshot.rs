@@ -15,6 +15,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use quorate_agent::{
+    external::{self as writer, WriteError, reconcile},
     handle::AgentHandle,
     servers::{ReadOptions, StoreError},
 };
@@ -85,6 +86,13 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         None if !handle.info.role.is_server() => Vec::new(),
         None => return Err(ApiError::Internal("this server has no data yet; try again".into())),
     };
+    if !reading.is_stale {
+        match reconcile(handle).await {
+            // The copy has all of the log by then. A full disk must not prevent a backup.
+            Ok(_) | Err(WriteError::Store(StoreError::Disk(..))) => {}
+            Err(e) => return Err(e.into()),
+        }
+    }
     let (view, (sender, parts)) = (handle.view(), thread::channel(MAX_QUEUED_PARTS));
     spawn_blocking(move || {
         let extras = Extras { agent_cas, external: external::export(&view) };
@@ -165,9 +173,10 @@ where
     let failed = |why: String| {
         ApiError::Internal(format!("everything but the external nodes is restored: {why}"))
     };
+    reconcile(&handle).await.map_err(|e| failed(e.to_string()))?;
     let changes = external::replacement(&handle.view(), &extras.external);
     let changes = changes.ok_or_else(|| failed("one of their records is too long".into()))?;
-    handle.set_all_shared(changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
+    writer::replace(&handle, changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
 }
 
 /// The first thing that went wrong.

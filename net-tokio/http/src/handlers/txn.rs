@@ -1,13 +1,18 @@
 //! `/v1/txn`: several operations on keys, nodes, services and checks, all of them or none.
 //!
-//! Keys are in the servers' log, which carries out their operations together. The catalog is
-//! spread by gossip: `catalog` checks all conditions before anything is written.
+//! `catalog` decides on the operations for the catalog. Their writes and the operations on keys are
+//! one entry of the Raft log.
 
 mod catalog;
 mod error;
 
 use hyper::{StatusCode, body::Bytes};
-use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
+use quorate_agent::{
+    external::{self, KeyResults},
+    handle::AgentHandle,
+    servers::ReadOptions,
+};
+use quorate_catalog::view::View;
 use serde_json::{Map, Value, json};
 use store::{
     state::{Answer, Command, Entry, Found, Key, Op, Outcome, Query, Refused, Verb},
@@ -21,7 +26,7 @@ use crate::{
     handlers::kv::{EntryJson, decode, expire, holder, reading},
     reply::{ReadMeta, Reply},
 };
-use catalog::CatalogOp;
+use catalog::{CatalogOp, Plan};
 use error::{ErrorJson, InvalidOp};
 
 /// Maximum number of operations.
@@ -236,52 +241,56 @@ impl Transaction {
         Ok(())
     }
 
-    /// Carries out the operations on keys: all or none. Returns what they have found.
-    async fn run_keys(
-        &mut self,
+    /// Carries out all operations or none, once.
+    async fn attempt(
+        &self,
         handle: &AgentHandle,
         call: &Call<'_>,
-    ) -> Result<Vec<Found>, ApiError> {
-        for left in (0..MAX_ATTEMPTS).rev() {
-            let ops: Vec<Op> = self.keys.iter().map(|(_, key)| key.op.clone()).collect();
-            let refused = match run_all(handle, call, ops).await? {
-                Ok(found) => return Ok(found),
-                Err(refused) => refused,
-            };
-            for (at, why) in refused {
-                let Some((op_index, key)) = self.keys.get_mut(at as usize) else { continue };
-                if left == 0 || !key.adapt(&why) {
-                    self.errors.push(ErrorJson { op_index: *op_index, what: key.what(&why) });
-                }
-            }
-            if !self.errors.is_empty() {
-                break;
-            }
+    ) -> Result<(Plan, KeyResults), ApiError> {
+        let ops: Vec<Op> = self.keys.iter().map(|(_, key)| key.op.clone()).collect();
+        let plan = |view: &View| catalog::plan((handle, call), view, &self.catalog);
+        if self.errors.is_empty() && self.catalog.iter().any(|(_, op)| op.is_write()) {
+            // The future is large, and most transactions have only keys.
+            return Ok(Box::pin(external::write(handle, call.caller, &ops, plan)).await?);
         }
-        Ok(Vec::new())
+        let plan = if self.catalog.is_empty() { Plan::default() } else { plan(&handle.view()).1 };
+        let is_valid = self.errors.is_empty() && plan.errors.is_empty();
+        Ok((plan, if is_valid { run_all(handle, call, ops).await? } else { Ok(Vec::new()) }))
     }
 
     /// Carries out all operations or none. Returns their results in the order of the request, or
     /// nothing if there are errors.
     async fn run(&mut self, handle: &AgentHandle, call: &Call<'_>) -> Result<Vec<Value>, ApiError> {
-        let steps =
-            catalog::plan(handle, call, std::mem::take(&mut self.catalog), &mut self.errors);
-        if !self.errors.is_empty() {
-            return Ok(Vec::new());
+        for left in (0..MAX_ATTEMPTS).rev() {
+            let (mut plan, keys) = self.attempt(handle, call).await?;
+            self.errors.append(&mut plan.errors);
+            match keys {
+                Ok(found) if self.errors.is_empty() => {
+                    let mut results = plan.finish(handle).await?;
+                    for ((op_index, key), found) in self.keys.iter().zip(&found) {
+                        results.extend(key.results(found).into_iter().map(|it| (*op_index, it)));
+                    }
+                    results.sort_by_key(|(op_index, _)| *op_index);
+                    return Ok(results.into_iter().map(|(_, result)| result).collect());
+                }
+                Ok(_) => {}
+                Err(refused) => self.note_refusals(refused, left > 0),
+            }
+            if !self.errors.is_empty() {
+                return Ok(Vec::new());
+            }
         }
-        let found = self.run_keys(handle, call).await?;
-        if !self.errors.is_empty() {
-            return Ok(Vec::new());
+        Err(ApiError::Internal("the leader refuses the transaction without a reason".into()))
+    }
+
+    /// Notes why operations on keys have failed, unless the next attempt can do better.
+    fn note_refusals(&mut self, refused: Vec<(u32, Refused)>, may_repeat: bool) {
+        for (at, why) in refused {
+            let Some((op_index, key)) = self.keys.get_mut(at as usize) else { continue };
+            if !(may_repeat && key.adapt(&why)) {
+                self.errors.push(ErrorJson { op_index: *op_index, what: key.what(&why) });
+            }
         }
-        let mut results = Vec::new();
-        for ((op_index, key), found) in self.keys.iter().zip(&found) {
-            results.extend(key.results(found).into_iter().map(|result| (*op_index, result)));
-        }
-        for (op_index, step) in steps {
-            results.extend(step.run(handle, call).await?.map(|result| (op_index, result)));
-        }
-        results.sort_by_key(|(op_index, _)| *op_index);
-        Ok(results.into_iter().map(|(_, result)| result).collect())
     }
 }
 
@@ -290,7 +299,7 @@ async fn run_all(
     handle: &AgentHandle,
     call: &Call<'_>,
     ops: Vec<Op>,
-) -> Result<Result<Vec<Found>, Vec<(u32, Refused)>>, ApiError> {
+) -> Result<KeyResults, ApiError> {
     if ops.is_empty() {
         return Ok(Ok(Vec::new()));
     }

@@ -455,6 +455,6 @@ impl<'a> Attempt<'a> {
         }
         let changes = external::replacement(&view, &extras.external);
         let changes = changes.ok_or_else(|| failed("a record of an external node is too long"))?;
-        Ok(self.handle.set_all_shared(changes).await.map_err(ApiError::from)?)
+        Ok(quorate_agent::external::replace(self.handle, changes).await.map_err(ApiError::from)?)
     }
 }

@@ -49,7 +49,10 @@ impl Deployment<'_> {
         match self.random.between(0, 9) {
             0 => return self.hold().await,
             1 => self.let_lapse().await?,
-            2..=4 => self.register(FOREVER).await.and(self.add_alias().await)?,
+            2..=4 => {
+                self.register(FOREVER).await?;
+                self.add_alias().await?;
+            }
             _ => self.register(FOREVER).await?,
         }
         for _ in 0..self.random.between(0, 4) {
@@ -123,7 +126,13 @@ impl Deployment<'_> {
 
     async fn register(&mut self, ttl: &str) -> Option<()> {
         let definition = self.definition(ttl);
-        self.change(&self.user.client, "PUT /v1/agent/service/register", &definition).await?;
+        let client = &self.user.client;
+        if self.change(client, "PUT /v1/agent/service/register", &definition).await.is_none() {
+            // With a full disk, it is in effect. Hundreds of them would fill a `packed` catalog.
+            let _ =
+                client.ask(&format!("PUT /v1/agent/service/deregister/{}", self.port), "").await;
+            return None;
+        }
         self.note(Some(self.listing.clone()), |_| {});
         Some(())
     }

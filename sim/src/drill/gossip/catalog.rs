@@ -64,7 +64,7 @@ fn publish_shared(
 ) -> Checked {
     let entries = records(p, name, numbers, size);
     note(p, None, entries.clone());
-    p.order(n, Command::SetShared { entries })
+    p.share(n, entries)
 }
 
 /// A small change needs no stream and a few datagrams. No change costs nothing.

@@ -6,7 +6,7 @@ use quorate_core::{
     Command, CommandError, CommandOutcome, Config, Durable, Event, Instant, JoinError, Label,
     Limits, Name, Node, NodeId, Pairs, Persist, Role, State, StreamAction, StreamError,
     StreamEvent, StreamId, Tuning,
-    catalog::{Body, CatalogCopy, RecordKey},
+    catalog::{Body, CatalogCopy, Entry, RecordKey, SharedRecord},
 };
 
 use crate::{
@@ -176,6 +176,22 @@ impl Pool {
             self.hosts[n].node.as_mut().ok_or(CommandError::Leaving)?.command(now, command);
         self.drain(n);
         result
+    }
+
+    /// Writes shared records as an agent does in a cluster without servers.
+    pub(super) fn share(&mut self, n: usize, entries: Vec<Entry>) -> Checked {
+        let (now, now_ms) = (self.clock(), self.now);
+        let node = self.hosts[n].node.as_mut().ok_or("it is down")?;
+        node.check_shared(now, &entries).map_err(|e| e.to_string())?;
+        let changed = entries.into_iter().filter_map(|(key, body)| {
+            let copy = node.catalog().shared(key);
+            let number = SharedRecord::next_number(copy.number, now_ms);
+            (copy.body != body).then_some(SharedRecord { key: copy.key, number, body })
+        });
+        let records = changed.collect();
+        node.merge_shared(now, records);
+        self.drain(n);
+        Ok(())
     }
 
     pub(super) fn order(&mut self, n: usize, command: Command) -> Checked {

@@ -137,7 +137,9 @@ impl Publisher {
 
     /// Whether records that belong to no agent have changed since the last call.
     pub(crate) fn take_shared_news(&mut self) -> bool {
-        std::mem::take(&mut self.shared.has_news)
+        let has_news = std::mem::take(&mut self.shared.has_news);
+        self.published.changes.jobs().note(has_news);
+        has_news
     }
 
     /// Another host has refused or ended a connection.

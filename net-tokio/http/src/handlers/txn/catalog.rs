@@ -1,14 +1,12 @@
 //! Operations on nodes, services and checks in a transaction.
 //!
-//! The catalog has no transactions: each record is spread on its own. So [`plan`] checks all
-//! operations before anything is written. Other agents can see the first changes before the last
-//! ones, and a change that another agent makes at the same moment is not noticed.
+//! [`plan`] carries them out on a private copy of the view, and collects what they write.
 
 use std::fmt;
 
-use quorate_agent::handle::AgentHandle;
-use quorate_catalog::view::View;
-use quorate_core::catalog::{Body, RecordKey};
+use quorate_agent::{external::Draft, handle::AgentHandle};
+use quorate_catalog::view::{View, shared::anticipate};
+use quorate_core::Name;
 use serde_json::{Map, Value, json};
 
 use super::error::{ErrorJson, InvalidOp};
@@ -177,145 +175,120 @@ impl CatalogOp {
         Ok(Ok(Self { verb, target, index, registration }))
     }
 
-    /// Checks the operation. `written` says what those before it in the transaction change.
-    fn step(
-        self,
+    /// Whether it changes something.
+    pub(super) fn is_write(&self) -> bool {
+        self.verb != "get"
+    }
+
+    /// Carries out the operation on `view`. Returns whether it has a result.
+    fn run(
+        &self,
         (handle, call): (&AgentHandle, &Call<'_>),
-        view: &View,
-        written: &PendingWrites,
-    ) -> Result<Step, ApiError> {
-        let Self { verb, target, index, registration: mut r } = self;
-        let now = written.find(&target);
-        let current = target.find(view).filter(|_| now.is_none());
-        let exists = current.is_some() || now == Some(true);
+        view: &mut View,
+        (draft, failed): (&mut Draft, &mut Vec<Name>),
+    ) -> Result<bool, ApiError> {
+        let Self { verb, target, index, .. } = self;
+        let mut r = self.registration.clone();
+        match target.kind {
+            Kind::Node => {}
+            Kind::Service => r.service_id.clone_from(&target.id),
+            Kind::Check => r.check_id.clone_from(&target.id),
+        }
+        register::note_reads(view, &r, draft);
+        // Of two agents that compare, only the leader can tell which one is first.
+        draft.needs_order |= verb.ends_with("cas");
+        let current = target.find(view);
+        let exists = current.is_some();
         let modified =
             current.and_then(|c| c.as_object()?.values().next()?["ModifyIndex"].as_u64());
-        let is_current = if exists { modified == Some(index) } else { index == 0 };
+        let is_current = if exists { modified == Some(*index) } else { *index == 0 };
         let conflict = |what: String| Err(ApiError::Body(what));
         // First, so that nobody else learns from another error what there is.
-        match &*verb {
+        match &**verb {
             "set" | "cas" => register::permit_write(call, view, &r)?,
-            "delete" | "delete-cas" => {
-                match target.kind {
-                    Kind::Node => {}
-                    Kind::Service => r.service_id.clone_from(&target.id),
-                    Kind::Check => r.check_id.clone_from(&target.id),
-                }
-                register::permit_removal(call, view, &r)?;
-            }
+            "delete" | "delete-cas" => register::permit_removal(call, view, &r)?,
             _ => {}
         }
-        match &*verb {
+        let writes = match &**verb {
             // What the caller may not read is left out later.
-            "get" if exists || !call.sees_node(&target.node) => Ok(Step::Get(target)),
-            "get" => conflict(format!("{target} doesn't exist")),
-            "cas" if !is_current => conflict(format!("failed to set {target}, index is stale")),
+            "get" if exists || !call.sees_node(&target.node) => Vec::new(),
+            "get" => return conflict(format!("{target} doesn't exist")),
+            "cas" if !is_current => {
+                return conflict(format!("failed to set {target}, index is stale"));
+            }
             "delete-cas" if !(exists && is_current) => {
-                conflict(format!("failed to delete {target}, index is stale"))
+                return conflict(format!("failed to delete {target}, index is stale"));
+            }
+            "set" | "cas" if r.skip_node && registered_by_name(view, &target.node).is_none() => {
+                return conflict("Missing node registration".into());
             }
             "set" | "cas" => {
-                let exists = |id: &str| {
-                    let kind = if id.is_empty() { Kind::Node } else { Kind::Service };
-                    written.exists(
-                        &CatalogItem { kind, node: target.node.clone(), id: id.into() },
-                        view,
-                    )
-                };
-                if r.skip_node && !exists("") {
-                    return conflict("Missing node registration".into());
-                }
                 register::check_datacenter(handle, &r)?;
-                let known = registered_by_name(view, &target.node);
-                let records = match known.filter(|m| m.external.is_none()) {
-                    Some(m) => register::records_for_agent(view, m, r, exists)?,
-                    None => register::records(r, exists)?,
-                };
-                Ok(Step::Write(target, records))
+                register::additions(call, view, r, draft)?
             }
             "delete" | "delete-cas" => {
-                register::check_removal(view, &r)?;
-                Ok(Step::Remove(target, Box::new(r)))
-            }
-            _ => conflict(format!("unknown {:?} verb {verb:?}", target.kind)),
-        }
-    }
-}
-
-/// What a transaction has written or removed so far. `true`: written.
-#[derive(Debug, Default)]
-struct PendingWrites(Vec<(CatalogItem, bool)>);
-
-impl PendingWrites {
-    /// Whether the transaction has written or removed this. `None`: neither.
-    fn find(&self, target: &CatalogItem) -> Option<bool> {
-        self.0.iter().rev().find_map(|(other, is_written)| {
-            let is_on_node = other.node.eq_ignore_ascii_case(&target.node);
-            let is_same = other.kind == target.kind && other.id == target.id;
-            // Everything on a node disappears with it.
-            let is_gone = other.kind == Kind::Node && !is_written;
-            (is_on_node && (is_same || is_gone)).then_some(*is_written)
-        })
-    }
-
-    fn exists(&self, target: &CatalogItem, view: &View) -> bool {
-        self.find(target).unwrap_or_else(|| target.find(view).is_some())
-    }
-}
-
-/// An operation that was checked.
-#[derive(Debug)]
-pub(super) enum Step {
-    Get(CatalogItem),
-    Write(CatalogItem, Vec<(RecordKey, Body)>),
-    Remove(CatalogItem, Box<Registration>),
-}
-
-/// Checks all operations. Adds those that fail to `errors`.
-pub(super) fn plan(
-    handle: &AgentHandle,
-    call: &Call<'_>,
-    ops: Vec<(u32, CatalogOp)>,
-    errors: &mut Vec<ErrorJson>,
-) -> Vec<(u32, Step)> {
-    let (view, mut written, mut steps) = (handle.view(), PendingWrites::default(), Vec::new());
-    for (op_index, op) in ops {
-        match op.step((handle, call), &view, &written) {
-            Ok(step) => {
-                match &step {
-                    Step::Get(_) => {}
-                    Step::Write(target, _) => written.0.push((target.clone(), true)),
-                    Step::Remove(target, _) => written.0.push((target.clone(), false)),
+                let (writes, agent) = register::deletions(view, &r)?;
+                if let Some(agent) = agent.map(|m| m.record.clone()) {
+                    view.set_member(agent.id, None);
+                    failed.push(agent.name.clone());
                 }
-                steps.push((op_index, step));
+                writes
             }
-            Err(e) => errors.push(ErrorJson { op_index, what: e.to_string() }),
-        }
+            _ => return conflict(format!("unknown {:?} verb {verb:?}", target.kind)),
+        };
+        writes.iter().for_each(|(key, body)| anticipate(view, key, body.clone()));
+        draft.writes.extend(writes);
+        Ok(!verb.starts_with("delete"))
     }
-    steps
 }
 
-impl Step {
-    /// Carries out the operation. Returns its result, if it has one.
-    ///
-    /// # Errors
-    /// The catalog is full, or the agent is leaving. Earlier changes remain.
-    pub(super) async fn run(
-        self,
-        handle: &AgentHandle,
-        call: &Call<'_>,
-    ) -> Result<Option<Value>, ApiError> {
-        let target = match self {
-            Self::Get(target) => target,
-            Self::Write(target, records) => {
-                register::write(handle, records).await?;
-                target
+/// What follows from the operations, besides their writes.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) errors: Vec<ErrorJson>,
+    results: Vec<(u32, CatalogItem, Value)>,
+    /// The failed agents to remove.
+    failed: Vec<Name>,
+}
+
+/// Decides on all operations.
+pub(super) fn plan(
+    request: (&AgentHandle, &Call<'_>),
+    view: &View,
+    ops: &[(u32, CatalogOp)],
+) -> (Draft, Plan) {
+    let (mut view, mut draft, mut plan) = (view.clone(), Draft::default(), Plan::default());
+    for &(op_index, ref op) in ops {
+        match op.run(request, &mut view, (&mut draft, &mut plan.failed)) {
+            Ok(false) => {}
+            Ok(true) => {
+                // What the caller may not read is left out.
+                let found = op.target.find(&view).filter(|it| op.target.is_seen(it, request.1));
+                plan.results.extend(found.map(|found| (op_index, op.target.clone(), found)));
             }
-            Self::Remove(_, r) => {
-                register::remove(handle, &r).await?;
-                return Ok(None);
-            }
+            Err(e) => plan.errors.push(ErrorJson { op_index, what: e.to_string() }),
+        }
+    }
+    (Draft { is_refused: !plan.errors.is_empty(), ..draft }, plan)
+}
+
+impl Plan {
+    /// Returns the results, once the draft is written. Those that are still current get the indexes
+    /// of the published view, so that a `cas` can follow.
+    pub(super) async fn finish(self, handle: &AgentHandle) -> Result<Vec<(u32, Value)>, ApiError> {
+        for name in self.failed {
+            handle.force_leave(name, false).await?;
+        }
+        let content = |found: &Value| {
+            let mut fields = found.as_object()?.values().next()?.as_object()?.clone();
+            fields.retain(|name, _| !matches!(&**name, "CreateIndex" | "ModifyIndex"));
+            Some(fields)
         };
-        // What the caller may not read is left out.
-        Ok(target.find(&handle.view()).filter(|found| target.is_seen(found, call)))
+        let view = handle.view();
+        let results = self.results.into_iter().map(|(op_index, target, planned)| {
+            let current = target.find(&view).filter(|now| content(now) == content(&planned));
+            (op_index, current.unwrap_or(planned))
+        });
+        Ok(results.collect())
     }
 }

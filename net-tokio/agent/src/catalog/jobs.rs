@@ -1,0 +1,66 @@
+//! Work on shared records, which the driver does for other tasks.
+
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering},
+};
+
+use quorate_core::{Instant, Node};
+use quorate_host::sync::Lock as _;
+use tokio::sync::{mpsc, oneshot};
+
+/// Number of jobs that wait for the driver.
+const QUEUE_CAPACITY: usize = 256;
+
+/// The driver calls what a job returns once it has published the view.
+pub(crate) type Job = Box<dyn FnOnce(&mut Node, Instant) -> Box<dyn FnOnce()> + Send>;
+
+#[derive(Debug)]
+pub(crate) struct Jobs {
+    sender: mpsc::Sender<Job>,
+    receiver: Mutex<Option<mpsc::Receiver<Job>>>,
+    revision: AtomicU64,
+    /// Held from the comparison to the write, where Raft does not order writes.
+    pub(crate) turn: tokio::sync::Mutex<()>,
+}
+
+impl Default for Jobs {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let (revision, turn) = Default::default();
+        Self { sender, receiver: Mutex::new(Some(receiver)), revision, turn }
+    }
+}
+
+impl Jobs {
+    /// The driver's end. Only the first call gets jobs.
+    pub(crate) fn receiver(&self) -> mpsc::Receiver<Job> {
+        self.receiver.locked().take().unwrap_or_else(|| mpsc::channel(1).1)
+    }
+
+    /// Runs a job. Afterwards, the view has all that the node had. `None`: no driver runs.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
+    ) -> Option<T> {
+        self.receiver.locked().is_none().then_some(())?;
+        let (reply, result) = oneshot::channel();
+        let job: Job = Box::new(move |node, now| {
+            let done = job(node, now);
+            // Sending fails if the requester has stopped waiting.
+            Box::new(move || drop(reply.send(done)))
+        });
+        self.sender.send(job).await.ok()?;
+        result.await.ok()
+    }
+
+    /// Notes whether a shared record has changed.
+    pub(crate) fn note(&self, has_changed: bool) {
+        self.revision.fetch_add(has_changed.into(), Ordering::Relaxed);
+    }
+
+    /// Increases when a shared record changes.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Relaxed)
+    }
+}

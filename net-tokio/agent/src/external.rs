@@ -1,0 +1,418 @@
+//! Writes to the catalog that no agent owns. The Raft log owns external nodes, see
+//! [`store::state::external`]. The gossiped shared records are its copy, from which agents answer.
+//!
+//! An agent decides on a write by its copy, commits it, and merges the result before it answers.
+//! The leader repairs what is left: it spreads what the copy lacks, and adopts what was written by
+//! gossip. Without servers, or with one of an earlier version, the copy is all there is.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_catalog::view::{Status, View, shared::coordinate_key};
+use quorate_core::{
+    CommandError, Node,
+    catalog::{Entry, RecordKey, RecordKind, SharedRecord, is_shared},
+};
+use quorate_host::clock::now_ms;
+use store::{
+    access::Caller,
+    client::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT},
+    manage::ops::{Binary, ListExternal, Refusal, WriteExternal},
+    server::{Request, Response},
+    state::{
+        Answer, Command, Found, Op, Outcome, Query, Refused,
+        external::{Change, GUARDS, PAGE_BYTES, Verdict},
+    },
+    versions::FORWARDING,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{handle::AgentHandle, pool::node::RequestError, servers::StoreError};
+
+/// The kinds of records that the log owns, in the order in which they depend on each other.
+/// Coordinates are measurements, and only gossiped.
+const KINDS: [RecordKind; 3] = [RecordKind::NODE, RecordKind::SERVICE, RecordKind::CHECK];
+/// Time between two looks of the leader for changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after a comparison, for each record. Comparing one takes about a twentieth of that.
+const PAUSE_PER_RECORD: Duration = Duration::from_micros(50);
+/// Time for the leader to say that a refusal comes from an outdated copy.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of tombstones in the log. An agent that was away while more records were removed brings
+/// back the oldest ones.
+const MAX_TOMBSTONES: usize = 65_536;
+/// Number of tombstones that one entry of the log drops.
+const MAX_FORGOTTEN: usize = 4096;
+
+/// Why a write to the catalog has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum WriteError {
+    /// The catalog is full, or the agent stops.
+    #[error(transparent)]
+    Node(#[from] RequestError),
+    /// The leader has not taken it.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The leader has refused it.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// Each attempt was outdated.
+    #[error(
+        "nothing was written: others keep changing the same node, or this agent's catalog is too \
+         full to follow them; try again"
+    )]
+    Contended,
+}
+
+/// What an agent has decided by a view.
+#[derive(Clone, Debug, Default)]
+pub struct Draft {
+    /// The shared records that the decision depends on, besides those that it writes.
+    pub reads: BTreeSet<RecordKey>,
+    /// In their order.
+    pub writes: Vec<Entry>,
+    /// Whether Raft has to order it, if the cluster has servers.
+    pub needs_order: bool,
+    /// Whether the request is refused. Nothing is written then, not even KV keys.
+    pub is_refused: bool,
+}
+
+impl Draft {
+    fn keys(&self) -> impl Iterator<Item = &RecordKey> {
+        self.reads.iter().chain(self.writes.iter().map(|(key, _)| key))
+    }
+}
+
+/// The results of the operations on KV keys, or why they have failed.
+pub type KeyResults = Result<Vec<Found>, Vec<(u32, Refused)>>;
+
+/// Whether the cluster has servers, and all of them can keep external nodes.
+fn has_log(view: &View) -> bool {
+    let mut servers = view.servers().filter(|m| m.status != Status::Left).peekable();
+    (servers.peek().is_some() || !view.voters().is_empty())
+        && servers.all(|m| m.record.protocol.1 >= FORWARDING)
+}
+
+async fn on_node<T: Send + 'static>(
+    handle: &AgentHandle,
+    job: impl FnOnce(&mut Node, quorate_core::Instant) -> T + Send + 'static,
+) -> Result<T, RequestError> {
+    handle.changes().jobs().run(job).await.ok_or(RequestError::Stopped)
+}
+
+/// This agent's copies of some records. Fails if it could not write `wanted`.
+async fn copies(
+    handle: &AgentHandle,
+    keys: Vec<RecordKey>,
+    wanted: Vec<Entry>,
+) -> Result<Vec<SharedRecord>, RequestError> {
+    let read = move |node: &mut Node, now| -> Result<_, CommandError> {
+        node.check_shared(now, &wanted)?;
+        Ok(keys.into_iter().map(|key| node.catalog().shared(key)).collect())
+    };
+    Ok(on_node(handle, read).await??)
+}
+
+/// Takes the records that are newer than this agent's copies. A node's coordinate goes with it.
+async fn merge(handle: &AgentHandle, records: Vec<SharedRecord>) -> Result<(), RequestError> {
+    on_node(handle, move |node, now| {
+        let gone = records.iter().filter(|r| r.key.kind == RecordKind::NODE && r.body.is_none());
+        let gone = Vec::from_iter(gone.map(|r| r.key.clone()));
+        node.merge_shared(now, records);
+        let gone = gone.into_iter().filter(|key| node.catalog().shared(key.clone()).body.is_none());
+        let entries = gone.filter_map(|key| Some((coordinate_key(key.id()).ok()?, None))).collect();
+        // It fails if the agent is leaving.
+        let _ = node.command(now, quorate_core::Command::SetShared { entries });
+    })
+    .await
+}
+
+/// Waits until this agent knows whether its cluster has servers.
+async fn await_cluster(handle: &AgentHandle) -> Result<(), StoreError> {
+    let end = Instant::now() + LEADER_TIMEOUT;
+    let is_known = |view: Arc<View>| {
+        handle.history().is_complete(view.is_synced) || view.servers().next().is_some()
+    };
+    while !is_known(handle.view()) {
+        if Instant::now() >= end {
+            let why = || "this agent has not reached its cluster yet; see its log".into();
+            return Err(StoreError::NoLeader(handle.store().trouble().unwrap_or_else(why)));
+        }
+        sleep(LEADER_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Carries out what `decide` makes of the current view, and operations on KV keys: all or none. It
+/// asks again if the view was outdated. Afterwards, this agent's view has the result.
+pub async fn write<T>(
+    handle: &AgentHandle,
+    caller: &Caller,
+    ops: &[Op],
+    decide: impl Fn(&View) -> (Draft, T),
+) -> Result<(T, KeyResults), WriteError> {
+    let (mut keys, mut turn, mut has_old_leader) = (BTreeSet::new(), None, false);
+    let end = Instant::now() + 3 * LEADER_TIMEOUT;
+    for attempt in (0_u64..).take_while(|_| Instant::now() < end) {
+        let view = handle.view();
+        let (mut draft, mut decision) = decide(&view);
+        let (needs_order, used) = (draft.needs_order, Arc::downgrade(&view));
+        drop(view);
+        if needs_order && !draft.is_refused {
+            await_cluster(handle).await?;
+        }
+        let is_logged = needs_order && !has_old_leader && has_log(&handle.view());
+        if draft.is_refused && !is_logged {
+            return Ok((decision, Ok(Vec::new())));
+        }
+        if !is_logged && turn.is_none() {
+            turn = Some(handle.changes().jobs().turn.lock().await);
+        }
+        keys.extend(draft.keys().cloned());
+        let wanted = if draft.is_refused { Vec::new() } else { draft.writes.clone() };
+        let seen = copies(handle, keys.iter().cloned().collect(), wanted).await?;
+        // The view must not be older than the copies that vouch for it.
+        if !used.ptr_eq(&Arc::downgrade(&handle.view())) {
+            (draft, decision) = decide(&handle.view());
+            if draft.needs_order != needs_order || !draft.keys().all(|key| keys.contains(key)) {
+                continue;
+            }
+        }
+        let (writes, ops) = if draft.is_refused { Default::default() } else { (draft.writes, ops) };
+        let change = Change { seen, writes, now_ms: now_ms(), forget: Vec::new() };
+        let committed = match (is_logged, draft.is_refused) {
+            (false, _) => commit_locally(handle, caller, ops, &change).await,
+            (true, false) => commit(handle, caller, ops, &change).await,
+            (true, true) => {
+                match timeout(CONFIRM_TIMEOUT, commit(handle, caller, ops, &change)).await {
+                    Ok(Ok(committed)) => Ok(committed),
+                    _ => return Ok((decision, Ok(Vec::new()))),
+                }
+            }
+        };
+        match committed {
+            Ok(Committed::Done(results)) => return Ok((decision, results)),
+            Ok(Committed::Outdated(missed)) => {
+                keys.extend(missed);
+                sleep(Duration::from_millis(attempt.saturating_sub(1).min(20))).await;
+            }
+            Err(
+                WriteError::Store(StoreError::Upgrade(_))
+                | WriteError::Refused(Refusal::Unsupported(_)),
+            ) if is_logged => has_old_leader = true,
+            Err(e) => return Err(e),
+        }
+    }
+    Err(WriteError::Contended)
+}
+
+/// What has become of one attempt.
+enum Committed {
+    Done(KeyResults),
+    /// The agent had missed changes of these records, and has them now.
+    Outdated(Vec<RecordKey>),
+}
+
+async fn write_keys(
+    handle: &AgentHandle,
+    caller: &Caller,
+    ops: Vec<Op>,
+) -> Result<KeyResults, StoreError> {
+    match handle.store().write(caller, Command::Keys(ops)).await?.1 {
+        Outcome::Found(found) => Ok(Ok(found)),
+        Outcome::Refused(why) => Ok(Err(why)),
+        _ => Err(StoreError::Unknown),
+    }
+}
+
+/// Writes a change and KV keys in one entry of the log, and takes the result.
+async fn commit(
+    handle: &AgentHandle,
+    caller: &Caller,
+    ops: &[Op],
+    change: &Change,
+) -> Result<Committed, WriteError> {
+    let (verdict, found) = if ops.is_empty() {
+        let write = WriteExternal { change: change.clone() };
+        (handle.store().run(caller, write).await??.0, Vec::new())
+    } else {
+        let mut found = match write_keys(handle, caller, [ops, &[change.to_op()]].concat()).await? {
+            Ok(found) => found,
+            refused => return Ok(Committed::Done(refused)),
+        };
+        (found.pop().as_ref().and_then(Verdict::from_found).ok_or(StoreError::Unknown)?, found)
+    };
+    match verdict {
+        Verdict::Written(number, changed) => {
+            let bodies = BTreeMap::from_iter(change.writes.iter().cloned());
+            let record = |(key, exists): (RecordKey, bool)| {
+                let body = bodies.get(&key).cloned().flatten().filter(|_| exists);
+                SharedRecord { key, number, body }
+            };
+            // It is committed. If this agent stops now, the leader spreads it.
+            let _ = merge(handle, changed.into_iter().map(record).collect()).await;
+            Ok(Committed::Done(Ok(found)))
+        }
+        Verdict::Outdated(records) => {
+            let missed = records.iter().map(|r| r.key.clone()).collect();
+            merge(handle, records).await?;
+            Ok(Committed::Outdated(missed))
+        }
+    }
+}
+
+/// Writes the KV keys, and then the change to this agent's copy.
+async fn commit_locally(
+    handle: &AgentHandle,
+    caller: &Caller,
+    ops: &[Op],
+    change: &Change,
+) -> Result<Committed, WriteError> {
+    let results = if ops.is_empty() {
+        Ok(Vec::new())
+    } else {
+        write_keys(handle, caller, ops.to_vec()).await?
+    };
+    if results.is_ok() {
+        let last = change.seen.iter().map(|copy| copy.number).max().unwrap_or(0);
+        let number = SharedRecord::next_number(last, change.now_ms);
+        let mut bodies = BTreeMap::from_iter(change.writes.iter().cloned());
+        let changed = change.seen.iter().filter_map(|copy| {
+            let body = bodies.remove(&copy.key).filter(|body| *body != copy.body)?;
+            Some(SharedRecord { key: copy.key.clone(), number, body })
+        });
+        merge(handle, changed.collect()).await?;
+    }
+    Ok(Committed::Done(results))
+}
+
+/// Cuts a list into parts of about [`PAGE_BYTES`].
+fn pages<T>(all: Vec<T>, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+    let (mut pages, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+    for item in all {
+        bytes += size(&item);
+        match pages.last_mut().filter(|_| bytes <= PAGE_BYTES) {
+            Some(page) => page.push(item),
+            None => {
+                bytes = size(&item);
+                pages.push(vec![item]);
+            }
+        }
+    }
+    pages
+}
+
+/// Writes the changes that restore a snapshot, in several entries of the log. Nothing is written if
+/// the catalog has no room for all of them.
+pub async fn replace(handle: &AgentHandle, changes: Vec<Entry>) -> Result<(), WriteError> {
+    copies(handle, Vec::new(), changes.clone()).await?;
+    let (mut owned, others): (Vec<_>, _) =
+        changes.into_iter().partition(|(key, _)| KINDS.contains(&key.kind));
+    // Removals make room. No instance appears before its checks.
+    owned.sort_by_key(|(key, body)| {
+        let rank = KINDS.iter().position(|kind| *kind == key.kind).unwrap_or(0);
+        if body.is_none() { rank } else { 2 * KINDS.len() - rank }
+    });
+    let size = |(key, body): &Entry| {
+        SharedRecord { key: key.clone(), number: 0, body: body.clone() }.size()
+    };
+    for writes in pages(owned, size) {
+        let draft = Draft { writes, needs_order: true, ..Draft::default() };
+        write(handle, &Caller::Anybody, &[], |_| (draft.clone(), ())).await.map(drop)?;
+    }
+    Ok(handle.set_all_shared(others).await?)
+}
+
+/// The keys of all external records in this agent's copy.
+async fn copied_keys(handle: &AgentHandle) -> Result<Vec<RecordKey>, RequestError> {
+    on_node(handle, |node, _| {
+        let catalog = node.catalog();
+        let all = catalog.owners().filter(|id| is_shared(*id)).flat_map(|id| catalog.records(id));
+        all.map(|(key, _)| key).filter(|key| KINDS.contains(&key.kind)).cloned().collect()
+    })
+    .await
+}
+
+/// Makes this agent's copy and the log equal: of each record, both get the newer version. Returns
+/// the number of records.
+pub async fn reconcile(handle: &AgentHandle) -> Result<usize, WriteError> {
+    if !has_log(&handle.view()) {
+        return Ok(0);
+    }
+    let mut unlisted = BTreeSet::from_iter(copied_keys(handle).await?);
+    let (mut newer, mut tombstones, mut after, mut count) = (Vec::new(), Vec::new(), None, 0);
+    loop {
+        let Binary(page) = handle.store().run(&Caller::Anybody, ListExternal { after }).await??;
+        let Some(last) = page.last() else { break };
+        (after, count) = (Some(last.key.clone()), count + page.len());
+        let keys = page.iter().map(|stored| stored.key.clone()).collect();
+        let (copies, mut missing) = (copies(handle, keys, Vec::new()).await?, Vec::new());
+        for (stored, copy) in page.into_iter().zip(copies) {
+            unlisted.remove(&stored.key);
+            if copy.supersedes(&stored) {
+                newer.push(copy);
+            } else if stored.supersedes(&copy) {
+                missing.push(stored);
+            } else if stored.body.is_none() {
+                tombstones.push((stored.number, stored.key));
+            }
+        }
+        merge(handle, missing).await?;
+    }
+    newer.extend(copies(handle, unlisted.into_iter().collect(), Vec::new()).await?);
+    let adoptions = pages(newer, SharedRecord::size).into_iter();
+    let mut changes = Vec::from_iter(adoptions.map(|seen| Change { seen, ..Change::default() }));
+    tombstones.sort_unstable();
+    tombstones.truncate(tombstones.len().saturating_sub(MAX_TOMBSTONES));
+    changes.extend(tombstones.chunks(MAX_FORGOTTEN).map(|oldest| Change {
+        forget: oldest.iter().map(|(_, key)| key.clone()).collect(),
+        ..Change::default()
+    }));
+    for mut change in changes {
+        // What others have written in the meantime needs no adoption any more.
+        while let Committed::Outdated(missed) =
+            commit(handle, &Caller::Anybody, &[], &change).await?
+        {
+            change.seen.retain(|copy| !missed.contains(&copy.key));
+        }
+    }
+    Ok(count)
+}
+
+/// The index of the last change of external nodes in the log of this server. 0: there was none.
+async fn last_change(handle: &AgentHandle) -> Option<u64> {
+    let (query, time) = (Query::Own(GUARDS.into()), POLL_INTERVAL);
+    let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
+    let Response::Answer(_, Answer::Entries(guards)) = handle.store().ask_self(request).await?
+    else {
+        return None;
+    };
+    Some(guards.iter().map(|(_, guard)| guard.modify_index).max().unwrap_or(0))
+}
+
+/// While this server leads, reconciles after each change of the log or of the copy.
+pub async fn follow(handle: AgentHandle) {
+    let mut reconciled = None;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let view = handle.view();
+        let leads = view.lead().is_some_and(|(id, _)| id == view.local_id) && has_log(&view);
+        drop(view);
+        let revision = handle.changes().jobs().revision();
+        let Some(index) = (if leads { last_change(&handle).await } else { None }) else { continue };
+        if reconciled == Some((index, revision)) {
+            continue;
+        }
+        let is_unused = index == 0 && copied_keys(&handle).await.is_ok_and(|all| all.is_empty());
+        match if is_unused { Ok(0) } else { reconcile(&handle).await } {
+            Ok(count) => {
+                reconciled = Some((index, revision));
+                sleep(PAUSE_PER_RECORD * u32::try_from(count).unwrap_or(u32::MAX)).await;
+            }
+            Err(e) => tracing::debug!(error = %e, "external nodes not reconciled: {e}"),
+        }
+    }
+}

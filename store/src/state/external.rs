@@ -1,0 +1,270 @@
+//! External nodes in the log. Agents answer from gossiped copies of these records.
+//!
+//! An agent decides on a write by its copies, and sends them along. The write counts only if none
+//! of them is outdated. A copy that is newer than the log was written by gossip, before an upgrade
+//! or by an older agent, and the log adopts it. So a removed record leaves a tombstone.
+//!
+//! A [`Change`] becomes plain operations on the cluster's own records, which servers of earlier
+//! versions apply, too. Only a transaction with KV keys has the change itself in the log: what
+//! [`plan`] does with it can never be altered.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_core::catalog::{self, Body, RecordKey, RecordKind, SharedRecord};
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use super::{
+    keys::{Entry, Found, Op, Table, Verb},
+    own::Key,
+};
+use crate::encoding::{decode, decode_all, encode};
+
+/// The records. The ID of a service or check begins with its node, so those of a node are adjacent.
+const RECORDS: &str = "external/";
+/// An empty entry for each node that has a node ID.
+const NODE_IDS: &str = "external-id/";
+/// Each change of a node or node ID rewrites one of 256 guards. A plan that has read a range of
+/// entries checks the guard, and so notices a write that the leader had not applied yet.
+pub const GUARDS: &str = "external-guard/";
+/// Size of the records in a page or in the answer to an outdated change, in bytes, about.
+pub const PAGE_BYTES: usize = 256 << 10;
+/// With an empty key, which no client can write, these flags mark a change among KV operations.
+const CHANGE_FLAGS: u64 = u64::MAX;
+
+/// What an agent wants to write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// Its copies of all records that it has read or writes.
+    pub seen: Vec<SharedRecord>,
+    /// In their order. A node is removed with all that is on it, a service with its checks.
+    pub writes: Vec<catalog::Entry>,
+    /// Its clock, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// Tombstones to drop.
+    pub forget: Vec<RecordKey>,
+}
+
+/// What has become of a [`Change`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// These records have changed, and have this number. `true`: the record exists.
+    Written(u64, Vec<(RecordKey, bool)>),
+    /// Nothing has changed, because the agent lacks these records.
+    Outdated(Vec<SharedRecord>),
+}
+
+impl Change {
+    /// The operation that adds it to a command for KV keys, behind their operations.
+    pub fn to_op(&self) -> Op {
+        Op { key: Key::default(), verb: Verb::Set(encode(self).into(), CHANGE_FLAGS) }
+    }
+
+    /// Removes that operation. The inner `None`: it is damaged.
+    pub(super) fn take(ops: &mut Vec<Op>) -> Option<Option<Self>> {
+        let Verb::Set(bytes, _) = ops.pop_if(|op| is_change(op))?.verb else { return None };
+        Some(decode_all(&bytes))
+    }
+}
+
+/// Whether an operation comes from [`Change::to_op`].
+pub(crate) fn is_change(op: &Op) -> bool {
+    op.key.is_empty() && matches!(op.verb, Verb::Set(_, CHANGE_FLAGS))
+}
+
+impl Verdict {
+    /// The result of [`Change::to_op`].
+    pub(super) fn to_found(&self) -> Found {
+        Found::Changed(Key::default(), Entry { value: encode(self).into(), ..Entry::default() })
+    }
+
+    /// Reads that result.
+    pub fn from_found(found: &Found) -> Option<Self> {
+        let Found::Changed(_, entry) = found else { return None };
+        decode(&entry.value)
+    }
+}
+
+fn place(key: &RecordKey) -> Key {
+    format!("{RECORDS}{}\0{}", key.id(), key.kind.0).into()
+}
+
+fn record(place: &str, entry: &Entry) -> Option<SharedRecord> {
+    let (id, kind) = place.strip_prefix(RECORDS)?.rsplit_once('\0')?;
+    let key = RecordKey::new(RecordKind(kind.parse().ok()?), id).ok()?;
+    Some(SharedRecord { key, number: entry.flags, body: decode(&entry.value)? })
+}
+
+fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
+    let place = place(key);
+    let found = own.get(&place).and_then(|entry| record(&place, entry));
+    found.unwrap_or_else(|| SharedRecord { key: key.clone(), number: 0, body: None })
+}
+
+/// The first records that fit into a page. There is always room for one.
+fn limited(all: impl Iterator<Item = SharedRecord>) -> Vec<SharedRecord> {
+    let mut bytes = 0;
+    all.take_while(|r| {
+        let has_room = bytes < PAGE_BYTES;
+        bytes += r.size();
+        has_room
+    })
+    .collect()
+}
+
+/// The records and tombstones behind a key. Empty: there are no more.
+pub(crate) fn page(own: &Table, after: Option<&RecordKey>) -> Vec<SharedRecord> {
+    let all = own.behind(after.map_or_else(|| RECORDS.into(), place));
+    limited(all.map_while(|(place, entry)| record(place, entry)))
+}
+
+/// The second field of a body: the node ID of a node, or the service ID of a check.
+fn reference(body: Option<&Body>) -> String {
+    body.and_then(|body| decode::<(String, String)>(body)).unwrap_or_default().1
+}
+
+/// The node ID in a record, if it is a node that has one.
+fn node_id(key: &RecordKey, body: Option<&Body>) -> Option<String> {
+    let id = (key.kind == RecordKind::NODE).then(|| reference(body).to_ascii_lowercase());
+    id.filter(|id| !id.is_empty())
+}
+
+fn node_of(key: &RecordKey) -> &str {
+    key.id().split('\0').next().unwrap_or_default()
+}
+
+fn guard(name: &str) -> Key {
+    format!("{GUARDS}{:02x}", SipHasher13::new().hash(name.as_bytes()) as u8).into()
+}
+
+/// The records as they are after a part of a change.
+struct Overlay<'a> {
+    own: &'a Table,
+    /// The copies that are newer than the log.
+    adopted: BTreeMap<RecordKey, SharedRecord>,
+    written: BTreeMap<RecordKey, Option<Body>>,
+    /// The entries that must stay as they are until the plan is applied.
+    read: BTreeSet<Key>,
+    outdated: Vec<SharedRecord>,
+}
+
+impl Overlay<'_> {
+    fn before(&self, key: &RecordKey) -> SharedRecord {
+        self.adopted.get(key).cloned().unwrap_or_else(|| stored(self.own, key))
+    }
+
+    fn body(&self, key: &RecordKey) -> Option<Body> {
+        self.written.get(key).cloned().unwrap_or_else(|| self.before(key).body)
+    }
+
+    fn compare(&mut self, copy: &SharedRecord) {
+        self.read.insert(place(&copy.key));
+        let stored = stored(self.own, &copy.key);
+        if copy.supersedes(&stored) {
+            self.adopted.insert(copy.key.clone(), copy.clone());
+        } else if copy.body != stored.body {
+            self.outdated.push(stored);
+        }
+    }
+
+    /// A node that gets a node ID replaces the others with it, so the agent has to know them.
+    fn claim(&mut self, id: &str, seen: &[SharedRecord]) {
+        self.read.insert(guard(id));
+        let prefix = format!("{NODE_IDS}{id}/");
+        let names = self.own.tree(&prefix).map(|(place, _)| &place[prefix.len()..]);
+        let holders = names.filter_map(|name| RecordKey::new(RecordKind::NODE, name).ok());
+        let unseen = holders.filter(|key| seen.iter().all(|copy| copy.key != *key));
+        self.outdated.extend(unseen.map(|key| stored(self.own, &key)));
+    }
+
+    /// Removes what is on a node, or the checks of a service. The agent may not know all of them.
+    fn remove_below(&mut self, key: &RecordKey) {
+        let (node, service) = match (key.kind, key.id().split_once('\0')) {
+            (RecordKind::NODE, _) => (key.id(), None),
+            (RecordKind::SERVICE, Some((node, service))) => (node, Some(service)),
+            _ => return,
+        };
+        self.read.insert(guard(node));
+        let prefix = format!("{RECORDS}{node}\0");
+        let stored = self.own.tree(&prefix).filter_map(|(place, entry)| record(place, entry));
+        let all = stored.map(|r| r.key).chain(self.adopted.keys().cloned());
+        let all = all.chain(self.written.keys().cloned()).filter(|key| node_of(key) == node);
+        let below = all.filter(|key| match (key.kind, service, self.body(key)) {
+            (RecordKind::SERVICE | RecordKind::CHECK, None, Some(_)) => true,
+            (RecordKind::CHECK, Some(service), Some(body)) => reference(Some(&body)) == service,
+            _ => false,
+        });
+        let removals = Vec::from_iter(below.map(|key| (key, None)));
+        self.written.extend(removals);
+    }
+}
+
+/// The operations on the cluster's own records that carry out a change. They fail if something
+/// that they depend on is written first.
+pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
+    let (adopted, written, read, outdated) = Default::default();
+    let mut all = Overlay { own, adopted, written, read, outdated };
+    change.seen.iter().for_each(|copy| all.compare(copy));
+    for (key, body) in &change.writes {
+        match node_id(key, body.as_ref()) {
+            Some(id) if node_id(key, all.body(key).as_ref()).as_ref() != Some(&id) => {
+                all.claim(&id, &change.seen);
+            }
+            _ if body.is_none() => all.remove_below(key),
+            _ => {}
+        }
+        all.written.insert(key.clone(), body.clone());
+    }
+    if !all.outdated.is_empty() {
+        return (Vec::new(), Verdict::Outdated(limited(all.outdated.into_iter())));
+    }
+    let mut written = std::mem::take(&mut all.written);
+    written.retain(|key, body| all.before(key).body != *body);
+    let stored = written.keys().map(|key| all.before(key).number);
+    let last = stored.chain(change.seen.iter().map(|copy| copy.number)).max().unwrap_or(0);
+    let number = SharedRecord::next_number(last, change.now_ms);
+    let changed = written.iter().map(|(key, body)| (key.clone(), body.is_some())).collect();
+    let Overlay { adopted: mut records, mut read, .. } = all;
+    records.extend(
+        written.into_iter().map(|(k, body)| (k.clone(), SharedRecord { key: k, number, body })),
+    );
+    let is_tombstone = |key: &&RecordKey| self::stored(own, key).body.is_none();
+    let forgotten = Vec::from_iter(change.forget.iter().filter(is_tombstone).map(place));
+    read.extend(forgotten.iter().cloned());
+    let mut writes =
+        Vec::from_iter(forgotten.into_iter().map(|key| Op { key, verb: Verb::Delete }));
+    writes.extend(operations(own, records.into_values()));
+    let unchanged = |key: Key| {
+        let verb = own.get(&key).map_or(Verb::CheckNotExists, |e| Verb::CheckIndex(e.modify_index));
+        Op { key, verb }
+    };
+    let conditions = read.into_iter().filter(|_| !writes.is_empty()).map(unchanged);
+    let mut ops = Vec::from_iter(conditions);
+    ops.extend(writes);
+    (ops, Verdict::Written(number, changed))
+}
+
+/// What stores these records.
+fn operations(own: &Table, records: impl Iterator<Item = SharedRecord>) -> Vec<Op> {
+    let (mut ops, mut guards) = (Vec::new(), BTreeSet::new());
+    let empty = || Verb::Set(Bytes::new(), 0);
+    for SharedRecord { key, number, body } in records {
+        let [old, new] = [&stored(own, &key).body, &body].map(|body| node_id(&key, body.as_ref()));
+        for (id, verb) in [(&old, Verb::Delete), (&new, empty())] {
+            if let Some(id) = id.as_ref().filter(|_| old != new) {
+                ops.push(Op { key: format!("{NODE_IDS}{id}/{}", key.id()).into(), verb });
+                guards.insert(guard(id));
+            }
+        }
+        guards.insert(guard(node_of(&key)));
+        ops.push(Op { key: place(&key), verb: Verb::Set(encode(&body).into(), number) });
+    }
+    // The same value alone would keep its index.
+    let rewrite = |key: Key| [Verb::Delete, empty()].map(|verb| Op { key: key.clone(), verb });
+    ops.extend(guards.into_iter().flat_map(rewrite));
+    ops
+}

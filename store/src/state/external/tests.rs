@@ -1,0 +1,153 @@
+//! Tests of external nodes in the log.
+
+use super::*;
+use crate::{
+    state::{Command, Outcome, Servers, State},
+    versions::{FORWARDING, OWN},
+};
+
+const NODE: RecordKind = RecordKind::NODE;
+const SERVICE: RecordKind = RecordKind::SERVICE;
+const CHECK: RecordKind = RecordKind::CHECK;
+
+fn key(kind: RecordKind, id: &str) -> RecordKey {
+    RecordKey::new(kind, &id.replace('/', "\0")).unwrap()
+}
+
+/// A record with a node ID or service ID.
+fn set(kind: RecordKind, id: &str, reference: &str) -> catalog::Entry {
+    (key(kind, id), Body::new(encode(&("name", reference))).ok())
+}
+
+struct Log(State);
+
+impl Log {
+    fn new(writes: Vec<catalog::Entry>) -> Self {
+        let mut log = Self(State::new(Servers::default()));
+        log.run(&log.change(writes));
+        log
+    }
+
+    /// The change of an agent that has the current copies of what it writes.
+    fn change(&self, writes: Vec<catalog::Entry>) -> Change {
+        let seen = writes.iter().map(|(key, _)| stored(self.0.own(), key)).collect();
+        Change { seen, writes, ..Change::default() }
+    }
+
+    fn apply(&mut self, command: &Command) -> Outcome {
+        let read = Command::from_bytes(&command.to_bytes().into()).unwrap();
+        self.0.apply(self.0.index() + 1, read).0
+    }
+
+    fn run(&mut self, change: &Change) -> Verdict {
+        let (ops, verdict) = plan(self.0.own(), change);
+        let command = Command::Own(ops);
+        assert_eq!(command.since(), OWN, "older servers apply it");
+        assert!(matches!(self.apply(&command), Outcome::Found(_)));
+        verdict
+    }
+
+    fn live(&self) -> Vec<String> {
+        let all = page(self.0.own(), None).into_iter().filter(|r| r.body.is_some());
+        all.map(|r| r.key.id().replace('\0', "/")).collect()
+    }
+}
+
+#[test]
+fn a_write_from_an_outdated_copy_gets_the_current_record() {
+    let mut log = Log::new(vec![set(NODE, "a", "")]);
+    let [first, second] = ["1", "2"].map(|id| log.change(vec![set(NODE, "a", id)]));
+    assert!(matches!(log.run(&first), Verdict::Written(n, _) if n > first.seen[0].number));
+    assert_eq!(log.run(&second), Verdict::Outdated(page(log.0.own(), None)));
+    let same = log.change(first.writes);
+    assert_eq!(plan(log.0.own(), &same).0, []);
+}
+
+#[test]
+fn a_newer_copy_is_adopted_and_an_older_one_stays_removed() {
+    let (mut log, (key, body)) = (Log::new(Vec::new()), set(NODE, "a", ""));
+    let copy = |number| Change {
+        seen: vec![SharedRecord { key: key.clone(), number, body: body.clone() }],
+        ..Change::default()
+    };
+    log.run(&copy(3));
+    assert_eq!(log.live(), ["a"]);
+    let Verdict::Written(removed, _) = log.run(&log.change(vec![(key.clone(), None)])) else {
+        panic!("it is current");
+    };
+    assert!(matches!(log.run(&copy(4)), Verdict::Outdated(_)));
+    log.run(&copy(removed + 1));
+    log.run(&Change { forget: vec![key.clone()], ..Change::default() });
+    assert_eq!(log.live(), ["a"]);
+    log.run(&log.change(vec![(key.clone(), None)]));
+    log.run(&Change { forget: vec![key.clone()], ..Change::default() });
+    assert_eq!(page(log.0.own(), None), []);
+}
+
+#[test]
+fn a_removal_takes_along_what_the_agent_does_not_know() {
+    let mut log = Log::new(vec![
+        set(NODE, "a", ""),
+        set(NODE, "ab", ""),
+        set(SERVICE, "a/db", ""),
+        set(SERVICE, "a/web", ""),
+        set(SERVICE, "ab/db", ""),
+        set(CHECK, "a/ping", "db"),
+        set(CHECK, "a/up", ""),
+    ]);
+    log.run(&log.change(vec![(key(SERVICE, "a/db"), None)]));
+    assert_eq!(log.live(), ["a", "a/up", "a/web", "ab", "ab/db"]);
+    log.run(&log.change(vec![(key(NODE, "a"), None), set(NODE, "a", "")]));
+    assert_eq!(log.live(), ["a", "ab", "ab/db"]);
+}
+
+#[test]
+fn a_plan_fails_if_it_has_missed_an_earlier_write() {
+    for (first, second) in [
+        (set(SERVICE, "a/db", ""), (key(NODE, "a"), None)),
+        (set(NODE, "b", "id"), set(NODE, "c", "ID")),
+        (set(NODE, "a", "1"), set(NODE, "a", "2")),
+    ] {
+        let mut log = Log::new(vec![set(NODE, "a", "")]);
+        let [first, second] = [first, second].map(|write| log.change(vec![write]));
+        let late = Command::Own(plan(log.0.own(), &second).0);
+        log.run(&first);
+        assert!(matches!(log.apply(&late), Outcome::Refused(_)), "{second:?}");
+    }
+}
+
+#[test]
+fn an_agent_learns_which_node_has_an_id() {
+    let mut log = Log::new(vec![set(NODE, "old", "id")]);
+    let blind = log.change(vec![set(NODE, "new", "id")]);
+    assert_eq!(log.run(&blind), Verdict::Outdated(page(log.0.own(), None)));
+    log.run(&log.change(vec![(key(NODE, "old"), None), set(NODE, "new", "id")]));
+    assert_eq!((log.live(), log.0.own().tree(NODE_IDS).count()), (vec!["new".into()], 1));
+}
+
+#[test]
+fn a_transaction_writes_keys_and_records_or_neither() {
+    let mut log = Log::new(Vec::new());
+    let change = log.change(vec![set(NODE, "a", "")]);
+    let with = |key: &str, index| {
+        let verb = Verb::Cas(Bytes::new(), 0, index);
+        Command::Keys(vec![Op { key: key.into(), verb }, change.to_op()])
+    };
+    assert_eq!((with("k", 0).since(), with("k", 0).to_bytes()[0]), (FORWARDING, 2));
+    assert!(matches!(log.apply(&with("k", 9)), Outcome::Refused(_)) && log.live().is_empty());
+    for (key, is_written) in [("k", true), ("late", false)] {
+        let Outcome::Found(found) = log.apply(&with(key, 0)) else { panic!("{key}") };
+        let verdict = Verdict::from_found(found.last().unwrap());
+        assert_eq!(matches!(verdict, Some(Verdict::Written(..))), is_written);
+        assert_eq!((log.0.keys().len(), log.live().len()), (1, 1));
+    }
+}
+
+#[test]
+fn pages_have_each_record_once() {
+    let large = |n| (key(SERVICE, &format!("a/{n}")), Body::new(vec![0; Body::MAX]).ok());
+    let log = Log::new((0..9).map(large).collect());
+    let next = |last: &Vec<SharedRecord>| Some(page(log.0.own(), Some(&last.last()?.key)));
+    let pages = std::iter::successors(Some(page(log.0.own(), None)), next);
+    assert_eq!(Vec::from_iter(pages.map(|page| page.len())), [4, 4, 1, 0]);
+}
