@@ -188,8 +188,7 @@ impl Agent {
         adopt::services(consul, &handle, dir.as_deref()).await?;
         let store = server::start(&handle, &config, sockets.server, store).await?;
         tasks.extend(migration::start(&handle, &config));
-        tasks.extend(server::schedule_snapshots(&handle, &config));
-        tasks.extend(server::follow_external_nodes(&handle));
+        tasks.extend(server::start_tasks(&handle, &config));
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));
         tasks.extend(help_others(&pool, &config, sockets.rendezvous));
         let may_move = config.pool.choose_addrs.is_some();

@@ -64,15 +64,16 @@ pub(super) async fn start(
 }
 
 /// Starts scheduled snapshots, if this is a server that has them.
-pub(super) fn schedule_snapshots(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
+fn schedule_snapshots(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
     let wanted = config.role.is_server().then(|| config.server.snapshots.clone())?;
     let dir = wanted.directory(config.data_dir.as_deref())?;
     Some(Task::start(snapshots::run(handle.clone(), wanted, dir)))
 }
 
-/// Starts to reconcile external nodes with the Raft log, if this is a server.
-pub(super) fn follow_external_nodes(handle: &AgentHandle) -> Option<Task> {
-    handle.info.role.is_server().then(|| Task::start(external::follow(handle.clone())))
+/// The same, and the task that reconciles external nodes with the Raft log.
+pub(super) fn start_tasks(handle: &AgentHandle, config: &AgentConfig) -> Vec<Task> {
+    let follow = config.role.is_server().then(|| Task::start(external::follow(handle.clone())));
+    schedule_snapshots(handle, config).into_iter().chain(follow).collect()
 }
 
 /// Answers clients of other datacenters.
