@@ -34,12 +34,27 @@ impl User {
     /// Deploys one instance after the other on this host. `lane` tells such programs apart.
     pub(super) async fn deploy(&self, lane: u16, mut random: Random) {
         let first = FIRST_PORT + self.host() as u16 * PORTS_PER_HOST;
+        let mut abandoned = None;
         for port in (first + 2 * lane..first + PORTS_PER_HOST).step_by(4) {
             self.wait_for_agent(&mut random).await;
             let (node, health) = (self.machine.name.clone(), Health::Passing);
             let listing = Listing { node, tag: String::new(), health };
             let (user, random) = (self, &mut random);
             Deployment { user, random, port, listing, status: health, alias: None }.run().await;
+            // What stays would fill the catalog of a `packed` cluster. The last instance that is
+            // still checked does stay. With a full disk, even a failed registration is in effect.
+            let is_listed = self.checks().instances.0.get(&port).map(|it| it.listing.is_some());
+            let leftover = match is_listed {
+                Some(true) => abandoned.replace(port),
+                Some(false) => None,
+                None => Some(port),
+            };
+            if let Some(port) = leftover {
+                // The next port is that of its alias.
+                self.checks().instances.0.retain(|other, _| ![port, port + 1].contains(other));
+                let line = format!("PUT /v1/agent/service/deregister/{port}");
+                let _ = self.client.ask(&line, "").await;
+            }
         }
     }
 }
@@ -126,13 +141,7 @@ impl Deployment<'_> {
 
     async fn register(&mut self, ttl: &str) -> Option<()> {
         let definition = self.definition(ttl);
-        let client = &self.user.client;
-        if self.change(client, "PUT /v1/agent/service/register", &definition).await.is_none() {
-            // With a full disk, it is in effect. Hundreds of them would fill a `packed` catalog.
-            let _ =
-                client.ask(&format!("PUT /v1/agent/service/deregister/{}", self.port), "").await;
-            return None;
-        }
+        self.change(&self.user.client, "PUT /v1/agent/service/register", &definition).await?;
         self.note(Some(self.listing.clone()), |_| {});
         Some(())
     }
