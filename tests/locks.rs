@@ -139,3 +139,36 @@ fn a_transaction_is_fenced_by_the_lock_index() {
     let second = change("acquire");
     assert_eq!([write(&first), write(&second)], [409, 200]);
 }
+
+#[test]
+fn a_session_outlasts_a_warning_and_a_restart_but_no_short_failure() {
+    let Some(lab) = lab!() else { return };
+    let start = || {
+        let a = lab.agent("agent-one", "127.0.0.11").server().start();
+        a.says("/v1/status/leader", "\"127.0.0.11:8300\"", SOON);
+        a
+    };
+    let put = |a: &Agent, path: &str, body: Value| {
+        let reply = http::request_with(a.http(), "PUT", path, body.to_string().as_bytes()).unwrap();
+        assert_eq!(reply.status, 200, "{path}: {}", reply.body);
+    };
+    let register = |a: &Agent, name: &str| {
+        put(a, "/v1/agent/check/register", json!({"Name": name, "TTL": "1h", "Status": "passing"}));
+    };
+    let a = start();
+    for name in ["warn", "fail", "deregister"] {
+        register(&a, name);
+        put(&a, "/v1/session/create", json!({"Name": name, "NodeChecks": [name]}));
+    }
+    drop(a);
+    let a = start();
+    for name in ["warn", "fail", "deregister"] {
+        assert_eq!(a.put(&format!("/v1/agent/check/{name}/{name}")).status, 200);
+        register(&a, name);
+        assert_eq!(a.put(&format!("/v1/agent/check/pass/{name}")).status, 200);
+    }
+    until("one session is left", SOON, || match a.get("/v1/session/list").json() {
+        all if all[0]["Name"] == "warn" && all[1].is_null() => Ok(()),
+        all => Err(all.to_string()),
+    });
+}

@@ -9,6 +9,7 @@
 //! - `packets` checks who sends, `convert` translates to the types of `raft`.
 //! - `transfer` sends snapshots, in parts.
 //! - `clock` is the time by which keys expire.
+//! - `locks` has what a leader writes for sessions and fencing tokens.
 //! - `report` says how a server is doing.
 //! - `leader` has the regular work of a leader: it ends sessions and lock delays, and adds and
 //!   removes servers, as `autopilot` says.
@@ -23,6 +24,7 @@ mod clock;
 mod convert;
 mod image;
 mod leader;
+mod locks;
 mod log;
 mod packets;
 mod ready;
@@ -58,6 +60,8 @@ pub(crate) use clock::MIN_STEP_MS;
 pub use convert::{HardState, LogEntry, Position, RaftMessage};
 pub use image::{Image, Snapshot, Write};
 pub use leader::Health;
+#[doc(hidden)]
+pub use leader::Judge;
 pub use packets::{Body, Packet};
 pub use report::{Progress, Role};
 pub use requests::{Ack, Refusal, Reply, Ticket};
@@ -298,6 +302,7 @@ impl Replica {
             changes: Changes::default(),
             has_stopped: false,
         };
+        replica.clock.start_after(replica.last().index);
         replica.settle();
         // The servers may have changed since the snapshot.
         replica.proceed();
@@ -309,6 +314,11 @@ impl Replica {
 
     /// One tick has passed. `health` tells the leader whether a session may go on.
     pub fn tick(&mut self, health: &dyn Fn(&crate::state::Session) -> Health) {
+        self.tick_with(Some(&|session, _| (health(session), None)));
+    }
+
+    /// The same with anchors. `None`: nothing is known about the health of sessions.
+    pub(crate) fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         if self.has_stopped {
             return;
         }
@@ -334,7 +344,7 @@ impl Replica {
         self.tick_proposals();
         self.tick_transfers();
         self.tick_clock();
-        self.review(health);
+        self.review(judge);
     }
 
     /// What membership says about all servers. If the leader has failed, the others elect a new one

@@ -44,7 +44,7 @@ use crate::{
     access::{Caller, Who},
     manage::{Manage, ReplicationStatus, Then},
     replica::{
-        Ack, Health, Image, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence, Replica,
+        Ack, Health, Image, Judge, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence, Replica,
         Settings, Snapshot, Ticket, Why, Write,
     },
     state::{Changes, Session},
@@ -149,7 +149,11 @@ pub struct Server<C> {
     /// Those that need a lock which is free in a moment.
     postponed: Vec<(Call, C)>,
     is_leaving: bool,
+    /// The term in which it was first told to stop or to leave.
+    stops_since: Option<u64>,
     has_stopped: bool,
+    /// Whether it has continued alone, and has not led since.
+    is_recovering: bool,
     /// Whether this server has no data, and waits for one that may have it.
     awaits_data: bool,
     ticks: u64,
@@ -205,7 +209,9 @@ impl<C> Server<C> {
             attempts: Attempts::default(),
             postponed: Vec::new(),
             is_leaving: false,
+            stops_since: None,
             has_stopped: false,
+            is_recovering: false,
             awaits_data: false,
             ticks: 0,
             reported_leader: None,
@@ -301,6 +307,12 @@ impl<C> Server<C> {
 
     /// One [`TICK`](crate::replica::TICK) has passed. `health` says whether a session may go on.
     pub fn tick(&mut self, health: &dyn Fn(&Session) -> Health) {
+        self.tick_with(Some(&|session, _| (health(session), None)));
+    }
+
+    /// The same with anchors. `None`: nothing is known about the health of sessions.
+    #[doc(hidden)]
+    pub fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         self.ticks += 1;
         if matches!(self.part, Part::None) && !self.has_stopped {
             self.first_start();
@@ -316,8 +328,9 @@ impl<C> Server<C> {
             }
             replica.set_clocks(wall, monotonic);
             // The other voters do not share such a view of the nodes.
-            replica.tick(if is_cut_off { &|_| Health::Good } else { health });
+            replica.tick_with(judge.filter(|_| !is_cut_off));
             replica.expire_keys();
+            self.finish_recovery();
             for (call, client) in std::mem::take(&mut self.postponed) {
                 self.handle(call, client);
             }
@@ -429,9 +442,18 @@ impl<C> Server<C> {
         if self.is_leaving && why == Why::Outdated {
             return self.report(Event::Left);
         }
-        self.has_stopped = false;
+        (self.has_stopped, self.is_recovering) = (false, why == Why::Recovery);
         self.report(Event::Replaced(why));
         self.begin(image, true);
+    }
+
+    /// The lost servers may have given out further fencing tokens.
+    fn finish_recovery(&mut self) {
+        let (wall, is_due) = (self.clock, self.is_recovering);
+        if let Some(leader) = self.running().filter(|replica| is_due && replica.is_leader()) {
+            leader.skip_lost_tokens(wall);
+            self.is_recovering = false;
+        }
     }
 
     /// Drops the replica. Its clients ask again, or learn that a write is in doubt.

@@ -6,6 +6,7 @@
 //! - `parts` reads snapshots.
 //! - `machine` applies entries to the state.
 //! - `restore` says what a snapshot without tokens replaces.
+//! - `locks` has the anchors of sessions, and the floor of fencing tokens.
 //! - `import` is the format in which the data of Consul enters the log.
 //! - `external` has the external nodes.
 //! - `write_ids` remembers the latest writes, so that none is carried out twice.
@@ -23,6 +24,7 @@ mod expiry;
 pub mod external;
 pub(crate) mod import;
 mod keys;
+mod locks;
 mod machine;
 pub mod migration;
 pub(crate) mod own;
@@ -40,6 +42,9 @@ mod write_ids;
 pub use expiry::Expiry;
 pub(crate) use keys::entry_bytes;
 pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
+#[doc(hidden)]
+pub use locks::Anchor;
+pub(crate) use locks::raise_floor;
 pub use machine::{Changes, Command, State};
 pub use own::{AGENT_CAS, Key};
 pub use parts::Contents;

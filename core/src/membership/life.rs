@@ -86,7 +86,8 @@ impl Life {
         for m in members.iter() {
             unknown.remove(&m.addr());
         }
-        let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr);
+        // One that is alive has only moved.
+        let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr) && !members.is_live(p.id);
         self.peers.retain(|p| missed(p) && cx.now < self.rejoin_until);
         if self.peers.is_empty() {
             return;

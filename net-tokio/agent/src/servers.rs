@@ -7,6 +7,7 @@
 //! - `detour` lets another server forward them.
 //! - `leader_transfer` lets another server lead, before this one stops and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
+//! - `sessions` says whether a session may go on.
 //! - `disk` writes in the background, many changes at a time.
 //! - `datacenters` passes questions to other datacenters.
 //! - `listener` accepts connections of other agents.
@@ -34,6 +35,7 @@ mod listener;
 pub mod login;
 mod replication;
 mod server;
+mod sessions;
 mod sign;
 mod stats;
 mod stream;
@@ -79,8 +81,9 @@ use login::Logins;
 use replication::PrimaryState;
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
-pub use server::{NODE_CHECK, StoreParts, StoreServer};
+pub use server::{StoreParts, StoreServer};
 pub use server::{channel, start};
+pub use sessions::{NODE_CHECK, anchor};
 pub use sign::CertifyError;
 pub(crate) use stats::{Metric, StoreStats, Summary, Value};
 pub use store::client::ReadOptions;
@@ -145,6 +148,8 @@ pub struct Store {
     is_reading: AtomicBool,
     /// What that server can confirm to the leader.
     ack: Mutex<Option<Ack>>,
+    /// The leader that it follows, and its term.
+    raft_leader: Mutex<Option<(NodeId, u64)>>,
     /// Who waits for a copy of that server's replica.
     copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
     links: Links,
@@ -188,6 +193,7 @@ impl Store {
             server,
             datacenters,
             ack: Mutex::default(),
+            raft_leader: Mutex::default(),
             copy_request: Mutex::default(),
             logins: Logins::default(),
             host: enroll::OwnHost::default(),
@@ -262,8 +268,10 @@ impl Store {
     ) -> Result<(u64, Answer, bool), StoreError> {
         if reading.blocking.is_some() {
             let (request, time) = reading.request(query.clone());
-            if let Ok(answer) = timeout(time, self.read(caller, request, time)).await {
-                return answer;
+            match timeout(time, self.read(caller, request, time)).await {
+                Ok(Err(StoreError::NoLeader(_))) if reading.is_stale => {}
+                Ok(answer) => return answer,
+                Err(_) => {}
             }
         }
         let (request, time) = reading.after_timeout().request(query);

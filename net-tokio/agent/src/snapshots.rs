@@ -19,7 +19,7 @@ use quorate_core::ClusterId;
 use quorate_host::{clock, thread::spawn_blocking};
 use store::{
     archive::{ArchiveError, Extras},
-    state::State,
+    state::{Servers, State},
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -124,8 +124,8 @@ struct Schedule<'a> {
     handle: &'a AgentHandle,
     config: SnapshotConfig,
     dir: PathBuf,
-    /// The cluster ID, and the number that stands for it in the last name.
-    cluster: Option<(ClusterId, u32)>,
+    /// The cluster ID, the number that stands for it in the last name, and its servers.
+    cluster: Option<(ClusterId, u32, Servers)>,
     /// When to save the next one. `None`: the directory was not read yet.
     due: Option<Instant>,
     /// The newest snapshot and its time since 1970, until the command has succeeded for it.
@@ -177,14 +177,19 @@ impl Schedule<'_> {
         };
         let (ReplicaCopy { cluster, last_index, state }, extras) =
             timeout(READY_TIMEOUT, current).await.map_err(|_| SnapshotError::NotReady)?;
-        let first = match self.cluster {
-            Some((known, number)) if known == cluster => number,
-            _ => u32::from_str_radix(&format!("{:.8}", cluster.to_string()), 16).unwrap_or(0),
+        let servers = state.servers().clone();
+        let (first, is_known) = match &self.cluster {
+            Some((id, number, last)) if *id == cluster => (*number, last.share_log(&servers)),
+            _ => {
+                let digits = format!("{:.8}", cluster.to_string());
+                (u32::from_str_radix(&digits, 16).unwrap_or(0), false)
+            }
         };
         let (dir, host) = (self.dir.clone(), format!("{}-{}", info.label, info.name));
-        let number =
-            spawn_blocking(move || Series::cluster(&dir, &host, first, last_index)).await?;
-        self.cluster = Some((cluster, number));
+        let unknown = (!is_known).then(|| servers.clone());
+        let find = move || Series::cluster(&dir, &host, first, (last_index, unknown.as_ref()));
+        let number = spawn_blocking(find).await?;
+        self.cluster = Some((cluster, number, servers));
         let name = format!("{}-{}-{number:08x}", info.label, info.name);
         Ok((Series::new(self.dir.clone(), &name, state.index()), state, extras))
     }

@@ -200,6 +200,24 @@ pub struct CheckRecord {
     pub more: Vec<u8>,
 }
 
+impl CheckRecord {
+    /// Sets the stamp, after `since`. It is higher than all earlier ones of the node whenever a
+    /// check is new, becomes critical or recovers. So a session cannot miss a short failure.
+    #[doc(hidden)]
+    pub fn with_stamp(self, stamp: u64) -> Self {
+        // The difference takes one byte for most checks.
+        let ahead = Some(stamp.wrapping_sub(self.since).cast_signed()).filter(|_| stamp > 0);
+        let more = ahead.and_then(|ahead| postcard::to_allocvec(&ahead).ok());
+        Self { more: more.unwrap_or_default(), ..self }
+    }
+}
+
+/// The stamp in an encoded [`CheckRecord`], or 0.
+pub(crate) fn stamp_of(body: &[u8]) -> u64 {
+    let read = postcard::from_bytes::<(CheckRef<'_>, i64)>(body);
+    read.map_or(0, |(check, ahead)| check.since.wrapping_add_signed(ahead))
+}
+
 /// What the index needs of a [`ServiceRecord`], without copies.
 pub(crate) struct ServiceRef<'a> {
     pub(crate) name: &'a str,

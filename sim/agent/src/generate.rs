@@ -7,7 +7,7 @@ use crate::{
     random::Random,
     scenario::{FEATURES, Kind, Scenario, Step},
 };
-pub use drills::generate_drills;
+pub use drills::{LINK_FAULTS, generate_drills, generate_link_fault};
 pub use procedures::generate_life;
 
 /// The steps during which a service must stay in DNS.
@@ -47,7 +47,8 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
     // Consecutive seeds go through all kinds, so that a short sweep has each.
     let general = Kind::ALL.iter().copied().filter(|kind| {
-        ![Kind::Up, Kind::Drill].contains(kind)
+        *kind != Kind::Up
+            && !kind.is_drill()
             && !CONSUL_GOALS.contains(&kind.form().0)
             && !kind.is_procedure()
     });
@@ -308,7 +309,7 @@ mod tests {
         let all: Vec<_> = (0..200)
             .chain(1000..1100)
             .map(|seed| generate(seed, seed % 2 == 1))
-            .chain([generate_drills(0)])
+            .chain([generate_drills(0), generate_link_fault(0)])
             .collect();
         for scenario in &all {
             assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));

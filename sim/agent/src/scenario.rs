@@ -103,9 +103,16 @@ steps! {
     ConsulDown "consul-down" 0 None, "Consul has no leader";
     ConsulSlow "consul-slow" 0 Some(1..=100), "PERCENT: of Consul's writes take seconds";
     Drill "drill" 1 Some(0..=DRILL_COUNT as i64 - 1), "HOST N: the Nth drill";
+    Lead "lead" 1 None, "HOST: this server takes the lead, and each host creates a session";
+    Endure "endure" 0 None, "all agents have full service for 30 s, and keep those sessions";
 }
 
 impl Kind {
+    /// Whether it needs the feature `drills`.
+    pub(crate) const fn is_drill(self) -> bool {
+        matches!(self, Self::Drill | Self::Lead | Self::Endure)
+    }
+
     /// Whether it needs the feature `operator`.
     pub(crate) const fn is_procedure(self) -> bool {
         self as usize >= Self::Add as usize && self as usize <= Self::Doctor as usize
@@ -223,9 +230,8 @@ impl Scenario {
         if kind.is_procedure() && !self.has("operator") {
             return Err(format!("the feature `operator` for `{word}`"));
         }
-        if kind == Kind::Drill && !(self.has("drills") && self.clients > 0 && !self.has("operator"))
-        {
-            return Err("the feature `drills`, a client and no `operator` for `drill`".into());
+        if kind.is_drill() && !(self.has("drills") && self.clients > 0 && !self.has("operator")) {
+            return Err(format!("the feature `drills`, a client and no `operator` for `{word}`"));
         }
         let mut step = Step::new(at_ms, kind, 0, 0);
         for host in [&mut step.host, &mut step.peer].into_iter().take(hosts) {

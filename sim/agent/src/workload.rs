@@ -77,7 +77,7 @@ impl User {
     }
 
     #[track_caller]
-    fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.checks().now()
     }
 

@@ -13,7 +13,7 @@ use std::{
 use sim_agent::{
     CONSUL_GOALS, FIRST_CONSUL_SEED, Failure, INVARIANTS, OPERATOR_INVARIANTS, Outcome, SCENARIOS,
     STEPS, Scenario, generate, generate_diagnosis, generate_drills, generate_life,
-    generate_recovery, known_failures,
+    generate_link_fault, generate_recovery, known_failures,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
@@ -50,6 +50,7 @@ pub(super) fn sweep(
 ) -> Result<bool, Error> {
     let generate = |seed| match mode {
         Some("drills") => generate_drills(seed),
+        Some("links") => generate_link_fault(seed),
         Some("recovered") => generate_recovery(seed),
         Some(mode) => generate_diagnosis(seed, mode == "faults"),
         None => days.map_or_else(|| generate(seed, is_dense), |days| generate_life(seed, days)),
@@ -120,8 +121,11 @@ fn judge(mut outcome: Outcome, is_strict: bool, needs_end: bool) -> Outcome {
 /// The steps and invariants that a sweep from the seed `first` has not reached.
 fn missed_goals(all: &[(u64, Outcome)], first: u64) -> Vec<&'static str> {
     let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
-    let goals =
-        STEPS.iter().map(|(word, _)| *word).filter(|word| *word != "drill").chain(INVARIANTS);
+    let goals = STEPS
+        .iter()
+        .map(|(word, _)| *word)
+        .filter(|word| !["drill", "lead", "endure"].contains(word))
+        .chain(INVARIANTS);
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
     let goals = goals.chain(OPERATOR_INVARIANTS.into_iter().filter(|_| first >= FIRST_CONSUL_SEED));

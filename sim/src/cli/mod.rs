@@ -117,6 +117,9 @@ enum Command {
         #[arg(long, conflicts_with_all = ["dense", "doctor", "drills"])]
         #[arg(value_parser = clap::value_parser!(u64).range(1..=3650))]
         days: Option<u64>,
+        /// Block one link or port of three servers and two clients. 210 seeds have all of them.
+        #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days"])]
+        links: bool,
         /// Skip the seeds whose cluster lacks this feature, such as invite.
         #[arg(long, value_name = "FEATURE")]
         only: Option<String>,
@@ -276,8 +279,11 @@ fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
     };
     Some(match command {
         Command::Agent { words: true, .. } => agent::words(),
-        Command::Agent { range, keep, dense, doctor, drills, days, only, strict, .. } => {
+        Command::Agent {
+            range, keep, dense, doctor, drills, days, links, only, strict, ..
+        } => {
             let mode = doctor.as_deref().or(drills.then_some("drills"));
+            let mode = mode.or(links.then_some("links"));
             agent::sweep(range, keep, *dense, (mode, *days), only.as_deref(), *strict)
         }
         Command::Run { files, trace, events, layer, run_flags }

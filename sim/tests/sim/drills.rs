@@ -28,6 +28,16 @@ fn gossip_passes_its_drills() {
     passes(Subject::Gossip, 16);
 }
 
+/// `.ci/run release` has all of them.
+#[cfg(feature = "turmoil")]
+#[test]
+fn whole_agents_serve_beside_a_blocked_link() {
+    for seed in (0..sim_agent::LINK_FAULTS).step_by(71) {
+        let scenario = sim_agent::generate_link_fault(seed);
+        assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
+    }
+}
+
 #[cfg(feature = "turmoil")]
 #[test]
 fn whole_agents_pass_each_drill() {

@@ -44,6 +44,8 @@ pub(super) struct ExpiryClock {
     connected_ticks: u64,
     /// Entries up to this index may be of any age.
     backlog_end: u64,
+    /// Entries up to this index are older than the start, at which the wall clock was read.
+    replay_end: u64,
 }
 
 impl ExpiryClock {
@@ -54,6 +56,11 @@ impl ExpiryClock {
 
     const fn set(&mut self, now: u64) {
         self.offset = Some(now.wrapping_sub(self.monotonic));
+    }
+
+    /// The log ended here when the server started.
+    pub(super) const fn start_after(&mut self, index: u64) {
+        self.replay_end = index;
     }
 
     /// Takes a reading of the host's clocks.
@@ -87,7 +94,9 @@ impl ExpiryClock {
         let Some(first) = timestamps.next() else { return };
         // They differ only in a rebase.
         let last = timestamps.next_back().unwrap_or(first);
-        self.offset = self.offset.map(|offset| offset.wrapping_add(last.wrapping_sub(first)));
+        if index > self.replay_end {
+            self.offset = self.offset.map(|offset| offset.wrapping_add(last.wrapping_sub(first)));
+        }
         let is_recent = self.connected_ticks > RECONNECTED_TICKS && index > self.backlog_end;
         self.timestamp = Some((last, is_recent));
     }

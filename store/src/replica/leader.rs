@@ -22,7 +22,9 @@ use super::{
 };
 use crate::{
     encoding::encode,
-    state::{Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, Verb},
+    state::{
+        Anchor, Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, State, Verb,
+    },
 };
 
 /// Ticks after which the sessions of a failed node end. An agent that crashes and restarts must not
@@ -52,6 +54,9 @@ pub enum Health {
     /// Its node is gone, or a check is critical.
     Bad,
 }
+
+/// Gets a session and its anchor. Returns its health, and the anchor for one that has none.
+pub type Judge<'a> = &'a dyn Fn(&Session, Option<Anchor>) -> (Health, Option<Anchor>);
 
 /// What a leader remembers as long as it leads. All times are in ticks.
 #[derive(Debug, Default)]
@@ -88,37 +93,41 @@ fn ticks(ns: u128) -> u64 {
 }
 
 impl Leader {
-    /// The sessions that are over.
+    /// The sessions that are over, and the anchors that others lack.
     fn ended_sessions(
         &mut self,
         now: u64,
-        sessions: &Sessions,
-        health: &dyn Fn(&Session) -> Health,
-    ) -> Vec<SessionId> {
+        state: &State,
+        judge: Option<Judge<'_>>,
+    ) -> (Vec<SessionId>, Vec<Op>) {
+        let sessions = state.sessions();
         self.ends.retain(|id, _| sessions.get(*id).is_some());
-        self.failed.retain(|id, _| sessions.get(*id).is_some());
+        self.failed.retain(|id, _| sessions.get(*id).is_some() && judge.is_some());
         self.complete.retain(|id| sessions.get(*id).is_some());
-        let mut over = Vec::new();
+        let (mut over, mut anchors) = (Vec::new(), Vec::new());
         for s in sessions.iter() {
             let end = now.saturating_add(lifetime(s));
             let is_late = s.ttl_ms > 0 && *self.ends.entry(s.id).or_insert(end) <= now;
-            let is_lost = match health(s) {
-                Health::Good => {
-                    self.failed.remove(&s.id);
-                    self.complete.insert(s.id);
-                    false
-                }
-                Health::CheckMissing if self.complete.contains(&s.id) => true,
-                Health::NodeFailed | Health::CheckMissing => {
-                    *self.failed.entry(s.id).or_insert(now) + FAILED_NODE_TICKS <= now
-                }
-                Health::Bad => true,
-            };
+            let anchor = Anchor::of(state.own(), s.id);
+            let is_lost =
+                judge.map(|judge| judge(s, anchor)).is_some_and(|(health, new)| match health {
+                    Health::Good => {
+                        anchors.extend(new.filter(|_| anchor.is_none()).map(|new| new.write(s.id)));
+                        self.failed.remove(&s.id);
+                        self.complete.insert(s.id);
+                        false
+                    }
+                    Health::CheckMissing if self.complete.contains(&s.id) => true,
+                    Health::NodeFailed | Health::CheckMissing => {
+                        *self.failed.entry(s.id).or_insert(now) + FAILED_NODE_TICKS <= now
+                    }
+                    Health::Bad => true,
+                });
             if is_late || is_lost {
                 over.push(s.id);
             }
         }
-        over
+        (over, anchors)
     }
 
     /// Whether the other voters are a quorum without this one. It may still vote for its own
@@ -190,7 +199,7 @@ impl Replica {
 
     /// Ends lock delays. Now and then, it also looks for sessions that are over, and for servers to
     /// add or remove.
-    pub(super) fn review(&mut self, health: &dyn Fn(&Session) -> Health) {
+    pub(super) fn review(&mut self, judge: Option<Judge<'_>>) {
         if !self.is_serving() {
             return;
         }
@@ -198,8 +207,8 @@ impl Replica {
         let Some(leader) = &mut self.leader else { return };
         let all = self.state.sessions();
         let delays = leader.ended_delays(self.now, all);
-        let sessions =
-            if is_due { leader.ended_sessions(self.now, all, health) } else { Vec::new() };
+        let reviewed = is_due.then(|| leader.ended_sessions(self.now, &self.state, judge));
+        let (sessions, anchors) = reviewed.unwrap_or_default();
         let is_abandoned = is_due && leader.is_abandoned(self.now, self.state.restoring());
         if is_abandoned {
             let (offset, part, is_last) = (0, Bytes::new(), false);
@@ -208,6 +217,9 @@ impl Replica {
         if !sessions.is_empty() || !delays.is_empty() {
             // If this is lost, the next review repeats it.
             self.propose(Ticket::NONE, &Command::End { sessions, delays });
+        }
+        if is_due {
+            self.update_anchors(anchors);
         }
         if let Some(change) = is_due.then(|| self.next_change()).flatten() {
             self.change(change);
@@ -309,6 +321,12 @@ impl Replica {
         }
     }
 
+    /// Whether it has begun to lead a moment ago.
+    pub(crate) fn is_new_leader(&self) -> bool {
+        let is_new = |(since, _)| self.now <= since + REVIEW_TICKS;
+        self.leader.as_ref().is_some_and(|leader| leader.serves_since.is_none_or(is_new))
+    }
+
     /// This server cannot write to its disk. If it leads and enough others are alive to elect a
     /// leader without it, one of them takes over. Returns `false` if they are not enough.
     pub fn disk_failed(&mut self) -> bool {
@@ -374,9 +392,11 @@ impl Replica {
             }
             leader.departing.remove(&id);
             let progress = raft.raft.prs().get(id);
+            // The library's `recent_active` is false for a moment in each election timeout.
+            let is_heard = self.heard.get(&id).is_some_and(|at| now < at + ELECTION_TICKS as u64);
             // A server that has confirmed nothing may not know yet that it was added.
             let is_close = progress.is_some_and(|p| {
-                let is_active = p.recent_active && p.matched > 0;
+                let is_active = is_heard && p.matched > 0;
                 is_active && p.matched + MAX_TRAILING_ENTRIES >= raft.raft.raft_log.committed
             });
             if !is_close {

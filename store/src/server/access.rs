@@ -205,6 +205,9 @@ impl<C> Server<C> {
         };
         let mut answer = match query {
             Query::Access(after) => self.ledger.after(state, *after),
+            Query::Snapshot if let Some(replica) = self.replica() => {
+                Answer::Copy(Box::new(replica.copy()))
+            }
             Query::Names(start, separator) => {
                 Answer::Names(state.names(start, separator, |key| sees(Kind::Key, key)))
             }

@@ -89,6 +89,7 @@ impl<C> Server<C> {
 
     fn carry_out_request(&mut self, Call { request, caller, attempt }: Call, who: Who, client: C) {
         let is_late = attempt.is_some_and(|attempt| !self.counts(&attempt));
+        self.finish_recovery();
         let has_problem = self.problem.clone();
         let newest_term = self.members.leads.values().map(|lead| lead.term).max().unwrap_or(0);
         let recovery = if request == Request::Recover { self.random() } else { 0 };
@@ -113,6 +114,7 @@ impl<C> Server<C> {
                 }
                 None => {
                     command.set_time(replica.set_clocks(wall, monotonic));
+                    replica.prepare(&command, wall);
                     replica.propose(ticket, &command);
                     self.requests.insert(ticket, Pending::Write(client, who));
                     return;
@@ -136,11 +138,7 @@ impl<C> Server<C> {
                 }
             }
             Request::Remove(_) => Response::NotLeader,
-            Request::Leave => {
-                replica.hand_over_to_leave();
-                self.is_leaving = true;
-                Response::Done
-            }
+            Request::Leave => return self.leave(client),
             Request::Retire => return self.retire(client),
             Request::LogEnd => Response::LogEnd(replica.on_disk()),
             Request::Manage(request) => {
@@ -157,10 +155,28 @@ impl<C> Server<C> {
         self.reply(client, response);
     }
 
+    /// Whether this server has got the lead on its way out, and keeps it for a moment. If it came
+    /// from one that leaves as well, they would pass it back and forth, and remove nobody.
+    fn keeps_lead(&mut self) -> bool {
+        let Some((term, is_new)) = self.replica().map(|r| (r.term(), r.is_new_leader())) else {
+            return false;
+        };
+        *self.stops_since.get_or_insert(term) < term && is_new
+    }
+
+    fn leave(&mut self, client: C) {
+        if !self.keeps_lead() {
+            self.running().into_iter().for_each(Replica::hand_over_to_leave);
+        }
+        self.is_leaving = true;
+        self.reply(client, Response::Done);
+    }
+
     /// Lets another server lead, and says whether nobody waits for this one any more.
     fn retire(&mut self, client: C) {
+        let keeps_lead = self.keeps_lead();
         let replica = self.running().filter(|replica| replica.is_serving());
-        let leads = replica.is_some_and(|replica| replica.hand_over(None));
+        let leads = keeps_lead || replica.is_some_and(|replica| replica.hand_over(None));
         let is_read = |waiting: &Pending<C>| matches!(waiting, Pending::Read(_));
         let is_needed = leads || !self.requests.values().all(is_read);
         self.reply(client, if is_needed { Response::Busy } else { Response::Done });
@@ -240,9 +256,16 @@ impl<C> Server<C> {
             Ok(who) => who,
             Err(refusal) => return self.reply(waiting.client, refusal),
         };
-        let Some(state) = self.replica().map(Replica::state) else { return };
+        let knows_all = !waiting.is_stale || self.is_current();
+        let Some(replica) = self.replica() else { return };
+        let state = replica.state();
         let (index, is_news) = match waiting.query.topic() {
             Topic::Access => (self.ledger.version(), self.ledger.is_newer_than(waiting.after)),
+            // This server may only be behind. The leader knows, and without one nothing changes.
+            _ if waiting.after > state.client_index() && !knows_all => match replica.leader() {
+                Some(_) => return self.reply(waiting.client, Response::NotLeader),
+                None => (0, false),
+            },
             topic => {
                 let index = state.index_of(&topic);
                 // An index that does not exist yet comes from another cluster.

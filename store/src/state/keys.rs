@@ -196,6 +196,9 @@ pub(super) struct Deleted {
     lock_index: u64,
 }
 
+/// What an acquisition depends on: the sessions, and a number that its lock index must exceed.
+type Locking<'a> = (&'a Sessions, u64);
+
 /// What the entries were before, to take changes back.
 type Undo = Vec<(Key, Option<Entry>)>;
 
@@ -267,7 +270,7 @@ impl Table {
         &mut self,
         index: u64,
         ops: Vec<Op>,
-        sessions: &Sessions,
+        locking: Locking<'_>,
         changed: &mut Vec<Key>,
     ) -> Result<Vec<Found>, Vec<(u32, Refused)>> {
         let (mut found, mut refused, mut undo) = (Vec::new(), Vec::new(), Undo::new());
@@ -282,7 +285,7 @@ impl Table {
                 }
                 _ => {}
             }
-            match self.run_one(index, op, sessions, &mut undo) {
+            match self.run_one(index, op, locking, &mut undo) {
                 Ok(f) => found.push(f),
                 Err(why) => refused.push((place, why)),
             }
@@ -356,7 +359,7 @@ impl Table {
         &mut self,
         index: u64,
         op: Op,
-        sessions: &Sessions,
+        (sessions, floor): Locking<'_>,
         undo: &mut Undo,
     ) -> Result<Found, Refused> {
         if op.verb.is_read() {
@@ -387,7 +390,7 @@ impl Table {
                 match new.session {
                     Some(holder) if holder != session => return Err(Refused::Held),
                     Some(_) => {}
-                    None => new.lock_index = new.lock_index.saturating_add(1),
+                    None => new.lock_index = new.lock_index.max(floor).saturating_add(1),
                 }
                 (new.value, new.flags, new.session) = (value, flags, Some(session));
             }

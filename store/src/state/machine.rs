@@ -12,8 +12,9 @@ use super::{
     external::{self, Change, Verdict, is_change},
     import::{self, IMPORT, Record},
     keys::{Entry, Found, Op, Outcome, Refused, Table, Verb},
+    locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
-    own::{Key, has_builtin_grants, is_saved},
+    own::{ANCHORS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
     restore::{self, KEEPS_ACLS},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
@@ -33,6 +34,8 @@ pub(super) const WITH_OWN: u8 = 2;
 pub(super) const WITH_EXPIRY: u8 = 3;
 /// A snapshot that also has these, and [`State::index_offset`].
 pub(super) const WITH_OFFSET: u8 = 4;
+/// The same with records that servers before [`FORWARDING`] would ignore. They have to stop.
+pub(super) const WITH_NEW_RULES: u8 = 5;
 
 /// An entry of the log: a change that clients or the leader have requested.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -231,7 +234,12 @@ impl State {
                 changes.all = is_last && outcome == Outcome::Done;
                 outcome
             }
-            Command::Own(ops) => self.run(true, ops, &mut changes),
+            Command::Own(ops) => {
+                let outcome = self.run(true, ops, &mut changes);
+                // Nobody waits for these, and they need no write of their own.
+                changes.own.retain(|key| !key.starts_with(ANCHORS));
+                outcome
+            }
             Command::Expire(now) => {
                 changes.keys = self.keys.expire(index, now);
                 Outcome::Done
@@ -244,7 +252,7 @@ impl State {
     fn run(&mut self, is_own: bool, mut ops: Vec<Op>, changes: &mut Changes) -> Outcome {
         let (name, index) = (Name::take(&mut ops), self.index);
         let result = match is_own {
-            true => self.own.run(index, ops, &self.sessions, &mut changes.own),
+            true => self.own.run(index, ops, (&self.sessions, 0), &mut changes.own),
             false => self.run_keys(ops, changes),
         };
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
@@ -270,10 +278,10 @@ impl State {
         if matches!(verdict, Some(Verdict::Outdated(_))) {
             ops.clear();
         }
-        let mut found =
-            self.keys.run(self.client_index(), ops, &self.sessions, &mut changes.keys)?;
+        let locking = (&self.sessions, locks::floor(&self.own));
+        let mut found = self.keys.run(self.client_index(), ops, locking, &mut changes.keys)?;
         // They were planned for this state, so their conditions hold.
-        let _ = self.own.run(self.index, own, &self.sessions, &mut changes.own);
+        let _ = self.own.run(self.index, own, (&self.sessions, 0), &mut changes.own);
         found.extend(verdict.as_ref().map(Verdict::to_found));
         Ok(found)
     }
@@ -310,7 +318,7 @@ impl State {
                 false => self.own.towards(&old.own, is_saved),
             };
             // These operations have no condition that could fail.
-            let _ = self.own.run(self.index, ops, &self.sessions, changed);
+            let _ = self.own.run(self.index, ops, (&self.sessions, 0), changed);
         }
         self.keys.replace(self.client_index(), old.keys, false);
         self.sessions.replace(self.client_index(), old.sessions);
@@ -356,7 +364,7 @@ impl State {
             self.sessions.assume_delays(self.client_index(), free.map(|(key, _)| key.clone()));
         }
         // These operations have no condition that could fail.
-        let _ = self.own.run(self.index, ops, &self.sessions, changed);
+        let _ = self.own.run(self.index, ops, (&self.sessions, 0), changed);
         if is_handover {
             // Clients have only seen Consul's indexes, and go on with them.
             self.keys = Table::default();
@@ -386,6 +394,16 @@ impl State {
         }
     }
 
+    pub(crate) fn with_servers(self, servers: Servers) -> Self {
+        Self { servers, ..self }
+    }
+
+    /// [`State::origin`] of the snapshot that ends with this part.
+    pub(crate) fn origin_of_restore(&self, offset: u64, last: &Bytes) -> Option<(u64, Servers)> {
+        let earlier = self.restoring.iter().filter(|_| offset > 0);
+        Self::origin(earlier.chain([last]).cloned())
+    }
+
     /// Size of all keys and values in bytes, with those of a snapshot that is being restored.
     pub(crate) fn size(&self) -> usize {
         self.keys.size() + self.restoring()
@@ -409,9 +427,11 @@ impl State {
         let parts = |format| Parts { part: vec![format], size, take };
         let (own, expiry) = (&self.own, self.keys.expiry());
         // It fails if `take` wants no more.
-        let _ = if self.has_format_of_imports() {
+        let has_new_rules = own.get(LOCK_FLOOR).is_some();
+        let _ = if has_new_rules || self.has_format_of_imports() {
             let all = (self, own, expiry, self.index_offset);
-            postcard::serialize_with_flavor(&all, parts(WITH_OFFSET))
+            let format = if has_new_rules { WITH_NEW_RULES } else { WITH_OFFSET };
+            postcard::serialize_with_flavor(&all, parts(format))
         } else if !expiry.is_empty() {
             postcard::serialize_with_flavor(&(self, own, expiry), parts(WITH_EXPIRY))
         } else if *own != Table::default() {
@@ -499,12 +519,13 @@ impl Command {
         }
     }
 
-    /// An older server would decode a restore that keeps the ACLs, and a transaction with external
-    /// nodes. It has to stop instead.
+    /// An older server would decode a restore that keeps the ACLs, a transaction with external
+    /// nodes, and the floor of lock indexes. It has to stop instead.
     fn format(&self) -> u8 {
         match self {
             Self::Restore { offset: KEEPS_ACLS.., .. } => FORMAT + 1,
             Self::Keys(ops) if ops.iter().any(is_change) => FORMAT + 1,
+            Self::Own(ops) if ops.iter().any(|op| &*op.key == LOCK_FLOOR) => FORMAT + 1,
             _ => FORMAT,
         }
     }

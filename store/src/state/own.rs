@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::versions::{IMPORTS, NAMES, OWN};
+use crate::versions::{FORWARDING, IMPORTS, NAMES, OWN};
 
 /// The name of a value. Slashes have no meaning here.
 pub type Key = Arc<str>;
@@ -20,6 +20,10 @@ pub(crate) const PAIRS: &str = "acl/pair/";
 pub const AGENT_CAS: &str = "authority/";
 /// Says that the first token was created.
 pub(crate) const FIRST: &str = "acl-first";
+/// The anchors of sessions begin with this.
+pub(super) const ANCHORS: &str = "session/";
+/// Has the number above which lock indexes go on after a loss of data.
+pub(super) const LOCK_FLOOR: &str = "lock-floor";
 
 /// Rules and CAs for connections between services begin with one of these.
 const CONNECTIONS: [&str; 6] =
@@ -29,6 +33,9 @@ const CONNECTIONS: [&str; 6] =
 pub(super) fn since(key: &str) -> u8 {
     if key.starts_with(super::migration::PREFIX) {
         return IMPORTS;
+    }
+    if key == LOCK_FLOOR {
+        return FORWARDING;
     }
     let is_new = CONNECTIONS.iter().any(|start| key.starts_with(start)) || key.starts_with(PAIRS);
     if is_new { NAMES } else { OWN }

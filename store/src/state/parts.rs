@@ -9,7 +9,7 @@ use serde::{Deserialize, de};
 
 use super::{
     keys::{Deleted, Entry, Table},
-    machine::{FORMAT, State, WITH_EXPIRY, WITH_OFFSET, WITH_OWN},
+    machine::{FORMAT, State, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
     own::{ACL_PREFIX, FIRST, Key},
     servers::Servers,
     sessions::{SessionId, Sessions},
@@ -38,7 +38,7 @@ impl State {
                 state.keys.expiry = expiry;
                 (state, own)
             }
-            WITH_OFFSET => {
+            WITH_OFFSET | WITH_NEW_RULES => {
                 let (mut state, own, expiry, offset): (Self, _, _, _) = read(source)?;
                 (state.keys.expiry, state.index_offset) = (expiry, offset);
                 (state, own)
@@ -58,7 +58,7 @@ impl State {
     pub fn inventory(
         parts: impl Iterator<Item = Bytes>,
     ) -> Option<(Contents, BTreeMap<String, usize>)> {
-        let (contents, own) = Self::outline(parts)?;
+        let (contents, own, _) = Self::outline(parts)?;
         let mut kinds = BTreeMap::new();
         let names = own.iter().filter_map(|key| key.strip_prefix(ACL_PREFIX)?.split_once('/'));
         // An entry without an ID is about the whole kind.
@@ -72,29 +72,35 @@ impl State {
     /// keeps the ACLs. A secondary datacenter has no bootstrap.
     #[doc(hidden)]
     pub fn lacks_acls(parts: impl Iterator<Item = Bytes>, is_secondary: bool) -> bool {
-        let own = Self::outline(parts).map(|(_, own)| own).unwrap_or_default();
+        let own = Self::outline(parts).map(|(_, own, _)| own).unwrap_or_default();
         let has_tokens = own.iter().filter(|key| key.starts_with("acl/token/")).count() > 1;
         !(own.is_empty() || own.contains(&FIRST.into()) || is_secondary && has_tokens)
     }
 
-    /// With the keys of the cluster's own records.
-    fn outline(parts: impl Iterator<Item = Bytes>) -> Option<(Contents, Vec<Key>)> {
+    /// The index of a snapshot, and the servers of its log. `None`: as above.
+    #[doc(hidden)]
+    pub fn origin(parts: impl Iterator<Item = Bytes>) -> Option<(u64, Servers)> {
+        Self::outline(parts).map(|(.., origin)| origin)
+    }
+
+    /// With the keys of the cluster's own records, and the origin.
+    fn outline(parts: impl Iterator<Item = Bytes>) -> Option<(Contents, Vec<Key>, (u64, Servers))> {
         /// The same as the encoding of a table of keys, and of a state.
         type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
         type Outline = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
         type Own = Keys<Vec<(Key, Skipped<Entry>)>>;
         let mut source = Source::new(parts);
-        let ((_, keys, sessions, ..), own) = match source.pop().ok()? {
+        let ((index, keys, sessions, servers, _), own) = match source.pop().ok()? {
             FORMAT => (read::<Outline>(source)?, Vec::new()),
             WITH_OWN => read::<(Outline, Own)>(source).map(|(state, own)| (state, own.0))?,
             WITH_EXPIRY => read::<(Outline, Own, Count<(Key, u64)>)>(source)
                 .map(|(state, own, _)| (state, own.0))?,
-            WITH_OFFSET => read::<(Outline, Own, Count<(Key, u64)>, u64)>(source)
+            WITH_OFFSET | WITH_NEW_RULES => read::<(Outline, Own, Count<(Key, u64)>, u64)>(source)
                 .map(|(state, own, ..)| (state, own.0))?,
             _ => return None,
         };
         let contents = Contents { keys: keys.0.number, sessions: sessions.iter().len() };
-        Some((contents, own.into_iter().map(|(key, _)| key).collect()))
+        Some((contents, own.into_iter().map(|(key, _)| key).collect(), (index, servers)))
     }
 }
 

@@ -80,6 +80,28 @@ impl Servers {
         id < self.next && !self.all.contains_key(&id)
     }
 
+    /// The same with the files of these servers, by number.
+    pub(crate) fn with_disks(&self, disks: impl Iterator<Item = (u64, u64)>) -> Self {
+        let mut servers = self.clone();
+        for (id, disk) in disks {
+            servers.all.entry(id).and_modify(|server| server.disk = disk);
+        }
+        servers
+    }
+
+    /// Whether the servers of a snapshot and those of now keep the same log. The cluster ID and the
+    /// node IDs can outlast a loss of all data, but no file does. Snapshots of version 0.5.0 may
+    /// name no file, and then the node IDs decide.
+    #[doc(hidden)]
+    pub fn share_log(&self, now: &Self) -> bool {
+        let has_disks = self.all.values().any(|server| server.disk != 0);
+        let is_same = |old: &Server, new: &Server| match has_disks {
+            true => old.disk != 0 && old.disk == new.disk,
+            false => old.node == new.node,
+        };
+        self.iter().any(|(_, old)| now.iter().any(|(_, new)| is_same(old, new)))
+    }
+
     pub(super) fn apply(&mut self, change: ServerChange) {
         match change {
             ServerChange::Add(node, disk) => {

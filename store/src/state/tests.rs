@@ -318,3 +318,21 @@ fn a_snapshot_from_before_the_bootstrap_leaves_the_acls() {
         assert_eq!(Vec::from_iter(log.state.own().tree("").map(|(key, _)| &**key)).join(" "), left);
     }
 }
+
+#[test]
+fn lock_indexes_go_on_above_the_floor_which_older_servers_cannot_skip() {
+    let mut log = Log::new();
+    let id = log.create(session(1));
+    log.op("held", Verb::Lock(text(""), 0, id)).unwrap();
+    for now_ms in [7, 3] {
+        let raise = Command::Own(vec![raise_floor(log.state.own(), now_ms)]);
+        assert_eq!((raise.since(), raise.to_bytes()[0]), (crate::versions::FORWARDING, 2));
+        log.apply(Command::from_bytes(&raise.to_bytes().into()).unwrap());
+    }
+    let (all, saved) = (log.state.to_bytes(), log.state.public().to_bytes());
+    assert_eq!((all[0], saved[0]), (machine::WITH_NEW_RULES, machine::FORMAT));
+    log.state = State::from_bytes(&all).unwrap();
+    log.set("plain", "");
+    ["held", "new"].iter().for_each(|key| log.op(key, Verb::Lock(text(""), 0, id)).unwrap());
+    assert_eq!(["held", "new", "plain"].map(|key| log.entry(key).lock_index), [1, 7001, 0]);
+}

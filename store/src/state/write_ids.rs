@@ -244,7 +244,7 @@ mod tests {
         let (outcome, _) = new.apply(2, put("1", Some(name(1, 2, 3))));
         let Command::Keys(ops) = put("1", Some(name(1, 2, 3))) else { unreachable!() };
         // As version 0.3.0 does it.
-        let old_outcome = old.keys.run(2, ops, &old.sessions, &mut Vec::new()).unwrap();
+        let old_outcome = old.keys.run(2, ops, (&old.sessions, 0), &mut Vec::new()).unwrap();
         old.index = 2;
         assert_eq!(old.to_bytes(), new.to_bytes());
         let Outcome::Found(mut found) = outcome else { panic!("{outcome:?}") };

@@ -181,8 +181,10 @@ impl Members {
         {
             cx.count(Counter::StaleClaim);
             if !claim.is_live() {
-                // Its sender may have missed that the member was removed.
-                return Verdict::Outdated;
+                // Its sender may have missed that the member was removed. If it has the same
+                // tombstone, the two would correct each other without end.
+                let is_older = compare((version, state), claim.rank()) == Order::Older;
+                return if is_older { Verdict::Outdated } else { Verdict::Ignored };
             }
             if let Some(last) = self.last_claim(claim.id())
                 && cx.may_correct()

@@ -23,12 +23,13 @@ use store::{
 const PACKET: u32 = 0;
 const REQUEST: u32 = 1;
 
-/// The numbers of requests that are not for the store. The next one is 65: the store continues its
+/// The numbers of requests that are not for the store. The next one is 66: the store continues its
 /// own list.
 const SIGN: u32 = 7;
 const PASS: u32 = 9;
 const HISTORY: u32 = 10;
 const FORWARD: u32 = 64;
+const FORWARD_HISTORY: u32 = 65;
 
 /// The same for answers.
 const SIGNED: u32 = 10;
@@ -52,6 +53,8 @@ pub(crate) enum Request {
     History(Bytes),
     /// Something for the store of this other server, which leads.
     Forward(NodeId, Call),
+    /// [`Request::History`] for this other server, which leads.
+    ForwardHistory(NodeId, Bytes),
 }
 
 /// A server's answer.
@@ -141,7 +144,7 @@ impl Request {
     pub(crate) fn since(&self) -> u8 {
         match self {
             Self::Store(call) => call.request.since(),
-            Self::Forward(..) => store::versions::FORWARDING,
+            Self::Forward(..) | Self::ForwardHistory(..) => store::versions::FORWARDING,
             Self::Sign(_) | Self::Pass(..) | Self::History(_) => SINCE,
         }
     }
@@ -199,6 +202,9 @@ pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
         Request::Sign(wanted) => return encode(&(REQUEST, number, SIGN, wanted)),
         Request::Pass(caller, passed) => (encode(&(REQUEST, number, PASS, passed)), caller, None),
         Request::History(question) => return encode(&(REQUEST, number, HISTORY, question)),
+        Request::ForwardHistory(leader, question) => {
+            return encode(&(REQUEST, number, FORWARD_HISTORY, leader, question));
+        }
     };
     // Who asks is the default if it is missing.
     if *caller != Caller::default() || attempt.is_some() {
@@ -237,6 +243,10 @@ fn decode_request(bytes: &[u8]) -> Option<Request> {
             Request::Pass(decode_caller(rest)?.0, passed)
         }
         HISTORY => Request::History(decode(rest)?.0),
+        FORWARD_HISTORY => {
+            let ((leader, question), _) = decode(rest)?;
+            Request::ForwardHistory(leader, question)
+        }
         FORWARD => {
             let (leader, rest) = decode(rest)?;
             Request::Forward(leader, decode_call(rest)?)

@@ -58,6 +58,16 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which the leader is asked again whose secret it is that somebody has chosen.
 const SECRET_CACHE_TTL: Duration = Duration::from_secs(30);
 
+/// With default allow, an agent that has never reached its cluster can be inspected and joined. It
+/// takes nothing that it would carry into the cluster, and does not show the gossip key.
+const BEFORE_THE_JOIN: &str = r#"
+    node_prefix "" { policy = "read" }
+    service_prefix "" { policy = "read" }
+    event_prefix "" { policy = "read" }
+    operator = "read"
+    keyring = "deny"
+"#;
+
 /// Why nobody can be identified.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
@@ -81,6 +91,7 @@ pub struct AclResolver {
     store: Arc<Store>,
     copy: RwLock<AclReplica>,
     deletions: Deletions,
+    started: Instant,
     /// Whether the leader has confirmed the copy since this agent started.
     is_confirmed: AtomicBool,
     /// What clients do without a rule.
@@ -134,6 +145,7 @@ impl AclResolver {
             store,
             copy: RwLock::new(copy),
             deletions: Deletions::default(),
+            started: Instant::now(),
             is_confirmed: AtomicBool::new(false),
             seen,
             traffic: Mutex::default(),
@@ -170,6 +182,19 @@ impl AclResolver {
         copy.confirmed.map(|then| clock::now().duration_since(then).unwrap_or_default())
     }
 
+    /// What default allow means for an agent without a copy. `None`: nobody may do anything.
+    fn rules_without_copy(&self) -> Option<&'static str> {
+        let view = self.published.view.load();
+        // Once there are servers, there may be rules that deny, and deleted tokens.
+        if self.config.switch.is_none_or(|switch| switch.denies) || !view.voters().is_empty() {
+            None
+        } else if self.store.history.is_complete(view.is_synced) {
+            Some("")
+        } else {
+            (self.started.elapsed() >= CATCH_UP_TIMEOUT / 2).then_some(BEFORE_THE_JOIN)
+        }
+    }
+
     /// Who has this secret, as far as the copy says.
     fn known(&self, secret: &str) -> Result<Who, AccessError> {
         let copy = self.copy();
@@ -184,14 +209,9 @@ impl AclResolver {
             return Ok(copy.book.guest("the recovery token of this agent", &rules));
         }
         if !copy.is_usable() {
-            // It has to join a cluster first. If everything is allowed by default, so is that.
-            let is_open = self.config.switch.is_some_and(|switch| !switch.denies);
-            let view = self.published.view.load();
-            // Once servers have data, there may be rules that deny, and deleted tokens.
-            let has_rules = view.leads().values().any(|lead| lead.term > 0 && lead.is_controlled);
-            return match is_open && view.lead().is_none() && !has_rules {
-                true => Ok(copy.book.guest("an agent without a cluster", "")),
-                false => {
+            return match self.rules_without_copy() {
+                Some(rules) => Ok(copy.book.guest("an agent without a cluster", rules)),
+                None => {
                     let why = self.store.trouble();
                     let why = why.unwrap_or("see its log, and acl.enabled on the servers".into());
                     Err(AccessError::NoCopy(why))
@@ -203,8 +223,7 @@ impl AclResolver {
             let all = self.chosen.locked();
             let (accessor, then) = all.get(secret)?;
             // Without a leader, it counts as long as the copy has the token.
-            let is_fresh =
-                then.elapsed() < SECRET_CACHE_TTL || self.published.view.load().lead().is_none();
+            let is_fresh = then.elapsed() < SECRET_CACHE_TTL || self.store.known_leader().is_none();
             copy.book.owner(accessor, now_ms()).filter(|_| is_fresh)
         };
         found.or_else(chosen).ok_or(AccessError::Unknown)
@@ -224,7 +243,7 @@ impl AclResolver {
                     sleep(ACL_POLL_INTERVAL).await
                 }
                 // Without a leader, nothing is newer than the copy.
-                Err(AccessError::Unknown) if self.published.view.load().lead().is_some() => {
+                Err(AccessError::Unknown) if self.store.known_leader().is_some() => {
                     return self.ask(&caller).await;
                 }
                 who => return who,
@@ -358,7 +377,7 @@ impl AclResolver {
     /// Waits until the copy contains what the leader knows now. Without a leader, nothing is newer.
     pub async fn catch_up(&self) {
         let start = Instant::now();
-        while self.published.view.load().lead().is_none() {
+        while self.store.known_leader().is_none() {
             // An agent that has just started may find one in a moment.
             if self.has_copy() || start.elapsed() > CATCH_UP_TIMEOUT {
                 return;
@@ -452,7 +471,7 @@ impl AclResolver {
     async fn ask_leader(self: &Arc<Self>, dir: Option<&Path>) {
         loop {
             // Also without ACLs: intentions and prepared queries must be here before an outage.
-            let has_leader = self.published.view.load().lead().is_some();
+            let has_leader = self.store.known_leader().is_some();
             if has_leader {
                 let (query, reading) = next_acl_query(&self.copy(), self.is_confirmed());
                 let asked = self.store.query(&Caller::Anybody, query, reading).await;

@@ -32,7 +32,7 @@ pub(super) struct Detour {
 impl Store {
     /// Sends a request to the leader, on the way that has worked last.
     pub(super) async fn deliver(&self, leader: NodeId, call: Call, time: Duration) -> Delivery {
-        // Only a stream from the leader has a whole snapshot, with the agent CAs.
+        // Only a stream from a server has a whole snapshot, with the agent CAs.
         let is_snapshot =
             matches!(call.request, server::Request::Query { query: Query::Snapshot, .. });
         let via = self.via(leader).filter(|_| !is_snapshot);
@@ -59,7 +59,7 @@ impl Store {
     }
 
     /// The server that forwards to this leader now.
-    fn via(&self, leader: NodeId) -> Option<NodeId> {
+    pub(super) fn via(&self, leader: NodeId) -> Option<NodeId> {
         let mut detour = self.detour.locked();
         let ended = detour.take_if(|d| d.leader != leader || self.links.is_open(leader));
         if let Some(ended) = ended.filter(|ended| ended.via != leader) {
@@ -75,7 +75,7 @@ impl Store {
     }
 
     /// Chooses the way after one that has failed, unless another request has done that already.
-    fn give_up(&self, leader: NodeId, failed: Option<NodeId>) {
+    pub(super) fn give_up(&self, leader: NodeId, failed: Option<NodeId>) {
         let (view, mut detour) = (self.view.load(), self.detour.locked());
         if leader == view.local_id
             || detour.map(|d| (d.leader, d.via)) != failed.map(|via| (leader, via))

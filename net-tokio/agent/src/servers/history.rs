@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use quorate_core::NodeId;
 use quorate_host::random;
 use serde::{Deserialize, Serialize};
@@ -111,15 +112,26 @@ impl Store {
 
     async fn ask_about(&self, question: &Question) -> Option<Answer> {
         let question = postcard::to_allocvec(question).ok()?;
-        let request = Request::History(question.into());
         let view = self.view.load();
         let (leader, _) = view.lead().filter(|(leader, _)| *leader != view.local_id)?;
         drop(view);
-        match self.attempt_there(leader, request, REQUEST_TIMEOUT, true).await {
+        let (to, request) = match self.via(leader) {
+            Some(via) => (via, Request::ForwardHistory(leader, question.into())),
+            None => (leader, Request::History(question.into())),
+        };
+        match self.attempt_there(to, request, REQUEST_TIMEOUT, to == leader).await {
             Delivery::Answered(Response::History(answer)) => {
                 postcard::take_from_bytes(&answer).ok().map(|(answer, _)| answer)
             }
             _ => None,
+        }
+    }
+
+    /// Asks the leader for an agent that cannot reach it.
+    pub(super) async fn forward_history(&self, leader: NodeId, question: Bytes) -> Response {
+        match self.attempt_there(leader, Request::History(question), REQUEST_TIMEOUT, true).await {
+            Delivery::Answered(response) => response,
+            delivery => Response::NoPath(matches!(delivery, Delivery::Lost)),
         }
     }
 

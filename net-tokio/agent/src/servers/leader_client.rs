@@ -54,6 +54,8 @@ impl Store {
                     let delivery = self.deliver(to, call, timeout).await;
                     if reconnects_if_lost && matches!(delivery, Delivery::Lost) {
                         self.links.replace(to, timeout);
+                        // A firewall that has forgotten one connection may have forgotten all.
+                        self.via(to).into_iter().for_each(|via| self.links.replace(via, timeout));
                     }
                     delivery
                 }
@@ -72,8 +74,13 @@ impl Store {
         }
     }
 
-    fn known_leader(&self) -> Option<KnownLeader> {
-        let (id, term) = self.view.load().lead().map(|(id, lead)| (id, lead.term))?;
+    /// The leader by gossip, or by the Raft of this server, whose gossip may be blocked.
+    pub(super) fn known_leader(&self) -> Option<KnownLeader> {
+        let view = self.view.load();
+        let told = view.lead().map(|(id, lead)| (id, lead.term));
+        let is_alive = |id| view.by_id(id).is_some_and(|m| m.status == Status::Alive);
+        let own = self.raft_leader.locked().filter(|(id, _)| is_alive(*id));
+        let (id, term) = own.into_iter().chain(told).max_by_key(|(_, term)| *term)?;
         Some(KnownLeader { id, term, knows_write_ids: self.knows(id, NAMES) })
     }
 
@@ -204,7 +211,9 @@ impl Store {
             }
             // A host that is gone does not end its connections, nor does a process that hangs.
             let view = self.view.load();
-            let is_deposed = leads && view.lead().is_some_and(|(leader, _)| leader != server);
+            let is_deposed = leads
+                && view.lead().is_some_and(|(leader, _)| leader != server)
+                && self.known_leader().is_some_and(|leader| leader.id != server);
             if is_deposed || view.by_id(server).is_none_or(|m| m.status == Status::Failed) {
                 return Delivery::Lost;
             }

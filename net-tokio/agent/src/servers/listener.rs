@@ -299,6 +299,9 @@ async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near:
             store.answer(&port.answers, &caller, *passed, is_near).await
         }
         Request::History(question) => store.answer_about_history(&question),
+        Request::ForwardHistory(leader, question) => {
+            Box::pin(store.forward_history(leader, question)).await
+        }
         Request::Sign(application) => {
             match store.keys().tls().and_then(|tls| tls.issuer.as_ref()) {
                 Some(issuer) => store.answer_application(issuer, from.ip(), &application).await,

@@ -17,7 +17,6 @@ use quorate_base::{
 use quorate_catalog::{
     doctor::report::NoticeKind,
     lead,
-    record::CheckStatus,
     topics::changed_at,
     view::{Member, MembersVersion, Status, View},
 };
@@ -26,9 +25,8 @@ use quorate_host::{clock::now_ms, fs, net::TcpListener, random, sync::Lock as _}
 use store::{
     disk::DiskError,
     manage::ops::BootstrapAcls,
-    replica::{Autopilot, Health, Image, Packet, Replica, Settings, TICK, Why},
+    replica::{Autopilot, Image, Packet, Replica, Settings, TICK, Why},
     server::{Control, Event, Lead, Output, Request, Response, Server},
-    state::{Answer, Query, Session},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -41,14 +39,13 @@ use super::{
     disk::{Found, Writer},
     leader_transfer::{older_leader, unseen_leader},
     listener::{ServerPort, listen},
+    sessions::judge,
 };
 use crate::{
     pool::node::{NodeHandle, RequestError},
     rpc::remote::Peers,
 };
 
-/// The check that says whether a node is alive.
-pub const NODE_CHECK: &str = "serfHealth";
 /// The file in the data directory.
 const FILE: &str = "store.redb";
 /// The file with which an operator lets the first token be created again, as in Consul.
@@ -293,8 +290,15 @@ impl Driver {
         let view = self.look();
         self.store.stats.look(self.server.replica());
         let is_full = self.store.history.notices.has_event(NoticeKind::LimitReached);
-        self.server.tick(&|session| health(&view, session, is_full));
+        // A saved catalog may be older than a session, and must not become its anchor.
+        let is_complete = self.node.is_complete(&view);
+        self.server.tick_with(Some(&|session, anchor| {
+            let (health, now) = judge(&view, session, anchor, is_full);
+            (health, now.filter(|_| is_complete))
+        }));
         self.store.stats.set_progress(self.server.replica());
+        let replica = self.server.replica();
+        *self.store.raft_leader.locked() = replica.and_then(|r| Some((r.leader()?, r.term())));
         self.answer_copy_request(&view);
         let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);
         if !std::mem::replace(&mut self.has_skipped_rebase, is_skipped) && is_skipped {
@@ -325,8 +329,8 @@ impl Driver {
         let mut request = self.store.copy_request.locked();
         if let Some(replica) = self.server.replica()
             && let Some(to) = request.take_if(|_| replica.is_ready() && self.node.is_complete(view))
-            && let Answer::Copy(state) = replica.state().answer(&Query::Snapshot)
         {
+            let state = Box::new(replica.copy());
             let (cluster, last_index) = (replica.identity().log_id.cluster, replica.last().index);
             // Sending fails if nobody waits any more.
             let _ = to.send(ReplicaCopy { cluster, last_index, state });
@@ -500,38 +504,4 @@ fn take_reset(path: &Path) -> Option<u64> {
         (Some(_), Ok(())) => {}
     }
     index
-}
-
-/// Whether a session may go on. `is_full`: what is missing may only have had no room here.
-fn health(view: &View, session: &Session, is_full: bool) -> Health {
-    // It may be new, and not known here yet.
-    let Some(node) = view.by_name(&session.node) else {
-        return if is_full { Health::Good } else { Health::NodeFailed };
-    };
-    if node.status == Status::Left {
-        return Health::Bad;
-    }
-    let checks = session.checks.iter().chain(&session.node_checks).chain(&session.service_checks);
-    let known = || view.services.of_node(node.record.id);
-    let mut health = Health::Good;
-    for id in checks {
-        if id == NODE_CHECK {
-            if node.status == Status::Failed {
-                health = Health::NodeFailed;
-            }
-            continue;
-        }
-        match known().and_then(|n| n.checks.get(id)) {
-            Some(check)
-                if check.status == CheckStatus::Critical && node.status == Status::Alive =>
-            {
-                return Health::Bad;
-            }
-            Some(_) => {}
-            None if node.status == Status::Alive && is_full => {}
-            None if node.status == Status::Alive => health = Health::CheckMissing,
-            None => health = Health::NodeFailed,
-        }
-    }
-    health
 }

@@ -15,10 +15,11 @@ use store::{
     server::{self, Request},
     state::{AGENT_CAS, Answer, Command, Key, Op, Query, Verb},
 };
+use tokio::time::{Instant, sleep};
 
 use crate::{
     rpc::message::{self, Response},
-    servers::{REQUEST_TIMEOUT, Store, StoreError},
+    servers::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT, Store, StoreError},
 };
 
 /// Why an agent gets no certificate from the cluster.
@@ -135,7 +136,15 @@ impl Store {
     /// The same with their private keys, for a snapshot.
     pub async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
         let entry = |(since, ca): StoredCa| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
-        Some(self.known_cas().await?.into_iter().map(entry).collect())
+        let end = Instant::now() + LEADER_TIMEOUT;
+        loop {
+            let cas = self.known_cas().await?;
+            // The CA from `init` enters the log a moment after the start. `init -restore` needs it.
+            if !cas.is_empty() || !self.is_enrolled() || Instant::now() >= end {
+                return Some(cas.into_iter().map(entry).collect());
+            }
+            sleep(LEADER_POLL_INTERVAL).await;
+        }
     }
 
     /// Adds the CAs of a snapshot to those of the cluster.

@@ -99,14 +99,19 @@ impl Store {
             let view = self.view.load_full();
             let server = match is_stale {
                 true => self.any_server(),
-                false => view.lead().map(|(leader, _)| leader),
+                false => self.known_leader().map(|leader| leader.id),
             };
             if let Some(server) = server {
                 if server == view.local_id || !knows_streams(&view, server) {
                     return None;
                 }
-                if let Some(stream) = self.links.stream(server).await {
+                // Another server asks the leader, and adds the agent CAs itself.
+                let via = if is_stale { None } else { self.via(server) };
+                if let Some(stream) = self.links.stream(via.unwrap_or(server)).await {
                     return Some(stream);
+                }
+                if !is_stale {
+                    self.give_up(server, via);
                 }
             }
             if Instant::now() >= end || obstacle(&view).is_some() {

@@ -102,13 +102,20 @@ struct SavedResult {
     /// When the check got this status, in seconds since 1970.
     #[serde(default)]
     since: u64,
+    /// What its sessions compare. Version 0.5.0 has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stamp: Option<u64>,
 }
 
 impl SavedResult {
     /// What has to be kept of a check's result.
     fn of(check: &Check) -> Option<Self> {
         let is_kept = !matches!(check.source, Source::Connection(_));
-        is_kept.then(|| Self { shown: check.shown.clone(), since: check.since })
+        is_kept.then(|| Self {
+            shown: check.shown.clone(),
+            since: check.since,
+            stamp: Some(check.stamp),
+        })
     }
 }
 
@@ -222,9 +229,10 @@ impl Stored {
                 Err(e) => dropped("check", e),
             }
         }
-        self.results
-            .into_iter()
-            .for_each(|(id, last)| registry.restore(&id, last.shown, last.since));
+        for (id, last) in self.results {
+            registry.restore(&id, last.shown, last.since);
+            registry.restore_stamp(&id, last.stamp.unwrap_or(0));
+        }
         errors
     }
 }

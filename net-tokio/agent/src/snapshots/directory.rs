@@ -2,6 +2,7 @@
 //! block.
 
 use std::{
+    collections::BTreeSet,
     io::{self, BufReader, BufWriter},
     path::{Path, PathBuf},
     time::Duration,
@@ -14,7 +15,7 @@ use quorate_host::{
 };
 use store::{
     archive::{self, ArchiveError, Extras},
-    state::State,
+    state::{Servers, State},
 };
 
 use super::SnapshotError;
@@ -51,14 +52,27 @@ impl Series {
     }
 
     /// The number in `CLUSTER` for a log that ends at this index: the last one in use from `first`
-    /// on. If that has a later index, the data was lost, and the next one begins.
-    pub(super) fn cluster(dir: &Path, host: &str, first: u32, last_index: u64) -> u32 {
+    /// on. If that has a later index, or is from another log than that of `servers`, the data was
+    /// lost, and the next one begins. `None`: no file is read.
+    pub(super) fn cluster(
+        dir: &Path,
+        host: &str,
+        first: u32,
+        (last_index, servers): (u64, Option<&Servers>),
+    ) -> u32 {
         // The save reports an error.
         let paths = fs::read_dir(dir).unwrap_or_default();
         let newest = (0..MAX_LOSSES).rev().map(|n| first.wrapping_add(n)).find_map(|number| {
             let series = Self::new(dir.into(), &format!("{host}-{number:08x}"), u64::MAX);
-            let (index, _) = paths.iter().filter_map(|path| series.parse(path)).max()?;
-            Some(number.wrapping_add(u32::from(index > last_index)))
+            let files = paths.iter().filter_map(|path| Some((series.parse(path)?, path)));
+            let files = BTreeSet::from_iter(files);
+            let ((index, _), _) = files.last()?;
+            let is_other = |now| {
+                let saved = files.iter().rev().find_map(|(_, path)| verify(path).ok());
+                saved.is_some_and(|saved| !saved.share_log(now))
+            };
+            let is_lost = *index > last_index || servers.is_some_and(is_other);
+            Some(number.wrapping_add(u32::from(is_lost)))
         });
         newest.unwrap_or(first)
     }
@@ -145,8 +159,9 @@ fn remove(file: &Path) {
     }
 }
 
-/// Reads a file as a restore does, without keeping its content in memory.
-fn verify(path: &Path) -> Result<(), SnapshotError> {
+/// Reads a file as a restore does, without keeping its content in memory. Returns the servers of
+/// its log.
+fn verify(path: &Path) -> Result<Servers, SnapshotError> {
     let file = BufReader::new(File::open(path).map_err(failed(path))?);
     let parts = thread::produce("snapshot", MAX_QUEUED_PARTS, |send| {
         if let Err(e) = archive::unpack(file, |part, _| send(Ok(part))) {
@@ -156,7 +171,8 @@ fn verify(path: &Path) -> Result<(), SnapshotError> {
     let mut error = ArchiveError::Broken("its content cannot be read".into());
     let parts = parts.map_err(failed(path))?.map_while(|part| part.map_err(|e| error = e).ok());
     // The last part comes only if the whole archive is intact.
-    State::contents(parts).map(drop).ok_or_else(|| SnapshotError::Corrupt(path.into(), error))
+    let servers = State::origin(parts).map(|(_, servers)| servers);
+    servers.ok_or_else(|| SnapshotError::Corrupt(path.into(), error))
 }
 
 #[cfg(test)]
@@ -193,11 +209,21 @@ mod tests {
     #[test]
     fn a_log_that_has_gone_back_begins_another_series() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = |last_index| Series::cluster(dir.path(), "dc1-s1", 10, last_index);
+        let cluster = |last_index| Series::cluster(dir.path(), "dc1-s1", 10, (last_index, None));
         save(dir.path(), "dc1-s1-0000000a", 900, 0);
         assert_eq!([cluster(900), cluster(5)], [10, 11]);
         save(dir.path(), "dc1-s1-0000000b", 5, 0);
         assert_eq!([cluster(5), cluster(1000), cluster(4)], [11, 11, 12]);
+    }
+
+    #[test]
+    fn another_log_begins_another_series_whatever_its_index() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = [1, 2].map(|n| Servers::new(&[quorate_core::NodeId::from_bytes([n; 16])]));
+        let series = Series::new(dir.path().into(), "dc1-s1-0000000a", 9);
+        series.save(&State::new(old.clone()), &Extras::default(), Duration::ZERO, 2).unwrap();
+        let cluster = |servers| Series::cluster(dir.path(), "dc1-s1", 10, (900, Some(servers)));
+        assert_eq!([cluster(&old), cluster(&new)], [10, 11]);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use super::{
     proxy::{is_sidecar, sidecar_id},
 };
 use crate::record::{CheckRecord, CheckStatus, ServiceRecord};
-use checks::Checks;
+use checks::{Checks, Stamps};
 use ports::Ports;
 
 pub use discovered::{Found, SyncReport};
@@ -81,6 +81,9 @@ pub struct Check<R: Runtime> {
     told: u64,
     /// When the status changed to that of `shown`, in seconds since 1970.
     pub since: u64,
+    /// See [`CheckRecord::with_stamp`].
+    #[doc(hidden)]
+    pub stamp: u64,
     /// When it was registered, or its application reported a result.
     pub reported: R::Instant,
     /// When it became critical.
@@ -103,6 +106,7 @@ impl<R: Runtime> Check<R> {
             shown,
             told: since,
             since,
+            stamp: 0,
             reported,
             critical_since,
             runner: None,
@@ -150,6 +154,7 @@ pub struct Registry<R: Runtime> {
     restored: BTreeSet<RecordKey>,
     /// The names of services from files and containers that it may announce. `None`: all.
     allowed: Option<BTreeSet<String>>,
+    stamps: Stamps,
 }
 
 impl<R: Runtime> Registry<R> {
@@ -270,7 +275,7 @@ impl<R: Runtime> Registry<R> {
         RecordKey::check(&check.id).map_err(too_long)?;
         let output = "x".repeat(SHOWN_OUTPUT);
         let outcome = Outcome { status: check.status, output };
-        record(check, &outcome, u64::MAX).encode().map_err(too_long)?;
+        record(check, &outcome, u64::MAX).with_stamp(u64::MAX / 2).encode().map_err(too_long)?;
         if let (Probe::OsService(_), Some(why)) = (&check.probe, R::LACKS_OS_SERVICES) {
             return Err(LocalError::Unsupported(check.id.clone(), why));
         }
@@ -294,8 +299,10 @@ impl<R: Runtime> Registry<R> {
             }
             is_same = old.definition == check.definition && old.source == source;
             (check.latest, check.shown) = (old.latest, old.shown);
-            (check.told, check.since) = (old.told, old.since);
+            (check.told, check.since, check.stamp) = (old.told, old.since, old.stamp);
             check.critical_since = old.critical_since;
+        } else {
+            check.stamp = self.stamps.next(check.since);
         }
         if let Ok(key) = RecordKey::check(&id) {
             if !is_same {
@@ -371,6 +378,9 @@ impl<R: Runtime> Registry<R> {
         }
         if !is_same {
             check.since = now;
+            if [old, new.status].contains(&CheckStatus::Critical) {
+                check.stamp = self.stamps.next(now);
+            }
         }
         (check.shown, check.told) = (new.clone(), now);
         self.touch_check(id);
@@ -423,6 +433,15 @@ impl<R: Runtime> Registry<R> {
             check.critical_since = shown.critical_since::<R>(check.critical_since);
             check.latest = shown.clone();
             (check.shown, check.told) = (shown, 0);
+        }
+    }
+
+    /// Restores the stamp of a check from before a restart, so that its sessions go on.
+    #[doc(hidden)]
+    pub fn restore_stamp(&mut self, id: &str, stamp: u64) {
+        self.stamps.close(stamp);
+        if let Some(check) = self.checks.get_mut(id) {
+            check.stamp = stamp;
         }
     }
 
@@ -512,6 +531,7 @@ impl<R: Runtime> Registry<R> {
 
     /// The records that have changed since the last call.
     pub fn take_changes(&mut self) -> Vec<(RecordKey, Option<Body>)> {
+        self.stamps.close(0);
         let keys = std::mem::take(&mut self.unpublished);
         keys.into_iter().map(|key| (key.clone(), self.body(&key))).collect()
     }
@@ -530,7 +550,7 @@ impl<R: Runtime> Registry<R> {
         }
         let check =
             self.checks.get(key.id()).filter(|c| !self.is_withheld(&c.definition.service_id))?;
-        record(&check.definition, &check.shown, check.since).encode().ok()
+        record(&check.definition, &check.shown, check.since).with_stamp(check.stamp).encode().ok()
     }
 
     /// The checks whose tasks may have to be started or ended.

@@ -75,6 +75,12 @@ impl Check {
         self.key.id()
     }
 
+    /// See [`CheckRecord::with_stamp`]. 0: it has none.
+    #[doc(hidden)]
+    pub fn stamp(&self) -> u64 {
+        crate::record::stamp_of(&self.body)
+    }
+
     /// The ID of the instance that it checks. Empty for a check of the node.
     pub fn service_id(&self) -> &str {
         self.service.as_ref().map_or("", RecordKey::id)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_agent::{
     handle::AgentHandle,
-    servers::{NODE_CHECK, ReadOptions},
+    servers::{NODE_CHECK, ReadOptions, anchor},
 };
 use quorate_catalog::{record::CheckStatus, view::Status};
 use quorate_host::random;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use store::{
     access::{Access, Kind},
     limits::{LimitError, MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_length},
-    state::{Answer, Behavior, Command, Query, Session, SessionId},
+    state::{Anchor, Answer, Behavior, Command, Query, Session, SessionId},
     text::{
         duration::{go_duration, parse_duration},
         reader::unsigned,
@@ -199,7 +199,7 @@ fn ttl(text: &str, shortest: Duration) -> Result<u64, ApiError> {
 }
 
 /// Checks that the node and the checks exist and work. The store itself does not know them.
-fn check(handle: &AgentHandle, s: &Session) -> Result<(), ApiError> {
+fn check(handle: &AgentHandle, s: &Session) -> Result<Anchor, ApiError> {
     let view = handle.view();
     let node = view.by_name(&s.node).filter(|m| m.status != Status::Left);
     let node = node.ok_or_else(|| ApiError::Session("Missing node registration".into()))?;
@@ -219,15 +219,15 @@ fn check(handle: &AgentHandle, s: &Session) -> Result<(), ApiError> {
             Some(_) => {}
         }
     }
-    Ok(())
+    Ok(anchor(&view, node, s))
 }
 
 /// `PUT /v1/session/create`.
 pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let session = definition(handle, call.body)?;
+    let mut session = definition(handle, call.body)?;
     // First, so that nobody else learns which nodes and checks there are.
     call.who().check(Kind::Session, &session.node, Access::Write)?;
-    check(handle, &session)?;
+    check(handle, &session)?.attach(&mut session);
     let reply = serde_json::json!({ "ID": session.id.to_string() });
     handle.store().write(call.caller, Command::CreateSession(Box::new(session))).await?;
     Ok(Reply::json(&reply, call.layout()))

@@ -34,3 +34,37 @@ pub fn generate_drills(seed: u64) -> Scenario {
     let steps = [3000, 6000].into_iter().zip(drills).map(step).collect();
     Scenario { servers, clients: 1, seed, features, steps }
 }
+
+/// Number of scenarios of [`generate_link_fault`].
+pub const LINK_FAULTS: u64 = 210;
+
+/// Three servers and two clients with one blocked link or port. [`LINK_FAULTS`] consecutive seeds
+/// have each of them, with each server as the leader.
+pub fn generate_link_fault(seed: u64) -> Scenario {
+    let (servers, hosts) = (3, 5);
+    let mut faults = Vec::new();
+    for (host, peer) in (0..hosts).flat_map(|host| (0..hosts).map(move |peer| (host, peer))) {
+        let fault = |kind, port| Step { peer, ..Step::new(4000, kind, host, port) };
+        let ports = [8301].into_iter().chain((peer < servers).then_some(8300));
+        if host == peer {
+            faults.extend(ports.map(|port| fault(Kind::Block, port)));
+        } else {
+            faults.extend(ports.chain([0]).map(|port| fault(Kind::Cut, port)));
+            faults.extend((host < peer).then(|| fault(Kind::Sever, 0)));
+        }
+    }
+    assert_eq!((faults.len() * servers) as u64, LINK_FAULTS);
+    let number = (seed % LINK_FAULTS) as usize;
+    let steps = vec![
+        Step::new(3000, Kind::Lead, number % servers, 0),
+        faults[number / servers],
+        Step::new(4000, Kind::Endure, 0, 0),
+    ];
+    Scenario {
+        servers,
+        clients: hosts - servers,
+        seed,
+        features: vec!["acl", "tls", "drills"],
+        steps,
+    }
+}

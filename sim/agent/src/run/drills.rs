@@ -24,12 +24,16 @@ mod datacenters;
 mod docker;
 mod files;
 mod health;
+mod links;
 mod members;
 mod servers;
 mod tools;
 
 use super::{STARTUP, World};
-use crate::{lock, scenario::DRILL_COUNT};
+use crate::{
+    lock,
+    scenario::{DRILL_COUNT, Kind, Step},
+};
 
 /// The error says what was seen.
 type Checked<T = ()> = Result<T, String>;
@@ -69,8 +73,12 @@ const DRILLS: [Drill; DRILL_COUNT] = [
 
 impl World {
     /// Runs a drill, and waits until the cluster is healthy again.
-    pub(super) fn drill(&mut self, number: usize, host: usize) -> Option<()> {
-        let (invariant, drill) = DRILLS[number];
+    pub(super) fn drill(&mut self, Step { kind, host, number, .. }: Step) -> Option<()> {
+        let (invariant, drill): Drill = match kind {
+            Kind::Lead => ("full-service", links::prepare),
+            Kind::Endure => ("full-service", links::serve),
+            _ => DRILLS[number as usize],
+        };
         lock(&self.checks).logs = Some(Vec::new());
         let result = drill(self, host % self.scenario.primary());
         let has_passed = result.is_ok();

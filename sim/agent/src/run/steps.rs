@@ -110,7 +110,7 @@ impl World {
         let Step { kind, host, number, .. } = step;
         let (user, has_acls) = (self.users[host].clone(), self.scenario.has("acl"));
         match kind {
-            Kind::Drill => self.drill(number as usize, host)?,
+            Kind::Drill | Kind::Lead | Kind::Endure => self.drill(step)?,
             Kind::Toggle => self.toggle(host),
             Kind::Register => self.operate(|_| async move { user.register(number).await }),
             Kind::Leave => self.leave(host, Duration::from_secs(number as u64)),

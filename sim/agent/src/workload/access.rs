@@ -370,7 +370,9 @@ impl Round<'_> {
         } else if self.may_lack_replica(host, began) {
             let holds = self.newest_match(host, asked, got) >= Some(began.floors[host]);
             return self.check("acl-decision", holds, || {
-                format!("{} [{}], with default allow and perhaps no replica", said(), rules())
+                let is_new = !self.user.scenario.keeps_disk(host);
+                let why = if is_new { "an empty disk" } else { "perhaps no replica" };
+                format!("{} [{}], with default allow and {why}", said(), rules())
             });
         }
         let (is_unknown, is_remote) = (got == Verdict::UnknownToken, host + 1 == began.due.len());

@@ -174,7 +174,9 @@ pub(super) fn replicate(c: &mut Cluster) -> Checked {
         allowed[1..].contains(&true),
         "intentions"
     );
-    ensure_eq!(c.state()?.to_bytes()[0], FORMAT_WITH_TEMPLATES, "the format of snapshots");
+    // After a recovery, it is the next one.
+    let format = FORMAT_WITH_TEMPLATES + u8::from(c.state()?.own().get("lock-floor").is_some());
+    ensure_eq!(c.state()?.to_bytes()[0], format, "the format of snapshots");
     // A prepared query ends with its session.
     let session = create_session(c, 0, 0)?;
     c.manage(

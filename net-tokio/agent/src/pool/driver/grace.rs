@@ -44,6 +44,8 @@ pub(super) struct FailureGrace {
     /// Number of members that are alive, and of those that are suspected.
     heard: usize,
     suspects: usize,
+    /// Since when any is suspected.
+    suspected: Option<Instant>,
     /// When another host last ended a connection.
     answered: Option<Instant>,
     /// If this agent is cut off: the first failure that counts for that.
@@ -83,6 +85,7 @@ impl FailureGrace {
         let ([heard_before, heard], [suspects_before, suspects]) = (count(false), count(true));
         self.heard = self.heard + heard - heard_before;
         self.suspects = self.suspects + suspects - suspects_before;
+        self.suspected = (self.suspects > 0).then(|| self.suspected.unwrap_or(now));
         let since = self.failed.remove(&id);
         if let Some(at) = since {
             self.times.remove(&(at, id));
@@ -105,7 +108,7 @@ impl FailureGrace {
         let latest = self.times.last().map_or(Instant::ZERO, |(at, _)| *at);
         let begin = Instant::ZERO + latest.since(Instant::ZERO).saturating_sub(FAILURE_WINDOW);
         let silent = || self.times.range((begin, FIRST)..);
-        let first = silent().next().map(|(at, _)| *at);
+        let first = silent().next().map(|(at, _)| *at).or(self.suspected);
         let is_answered =
             self.answered.zip(first).is_some_and(|(at, first)| at + PEER_CLOSE_WINDOW >= first);
         let is_cut_off = self.heard == 0

@@ -75,6 +75,28 @@ impl<R: Runtime> Checks<R> {
     }
 }
 
+/// Gives out the stamps of checks. They follow the clock, so they also grow across a restart.
+#[derive(Debug, Default)]
+pub(super) struct Stamps {
+    latest: u64,
+    /// Whether the latest one is not published yet. Changes share it until then.
+    is_open: bool,
+}
+
+impl Stamps {
+    pub(super) fn next(&mut self, now: u64) -> u64 {
+        if !std::mem::replace(&mut self.is_open, true) {
+            self.latest = now.max(self.latest.saturating_add(1));
+        }
+        self.latest
+    }
+
+    /// Later changes get a stamp above all so far, and above this one.
+    pub(super) fn close(&mut self, used: u64) {
+        *self = Self { latest: self.latest.max(used), is_open: false };
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,6 +13,15 @@ fn leader(w: &mut World) -> Checked<usize> {
     Ok(w.leader().flatten().ok_or("nobody leads")?)
 }
 
+pub(super) fn transfer_lead(w: &mut World, to: usize) -> Checked {
+    let id = w.get(to, "agent/self")?["Config"]["NodeID"].clone();
+    let line = format!("POST /v1/operator/raft/transfer-leader?id={}", id.as_str().unwrap_or(""));
+    w.request(to, &line, &Value::Null)?;
+    w.pass(2000)?;
+    ensure_eq!(leader(w)?, to, "the chosen leader");
+    Ok(())
+}
+
 fn write_large(w: &mut World, host: usize, key: usize, byte: u8) -> Checked {
     let line = format!("PUT /v1/kv/large/{key}");
     ensure_eq!(
@@ -142,11 +151,7 @@ pub(super) fn restart_leader(w: &mut World, host: usize) -> Checked {
     }
     w.pass(3000)?;
     let old = host % w.scenario.servers;
-    let id = w.get(old, "agent/self")?["Config"]["NodeID"].clone();
-    let line = format!("POST /v1/operator/raft/transfer-leader?id={}", id.as_str().unwrap_or(""));
-    w.request(host, &line, &Value::Null)?;
-    w.pass(2000)?;
-    ensure_eq!(leader(w)?, old, "the chosen leader");
+    transfer_lead(w, old)?;
     let backup = w.data_file(old, "store.redb")?;
     w.set_data_file(old, "store.redb.replaced", None);
     w.forget_logs();

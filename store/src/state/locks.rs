@@ -1,0 +1,78 @@
+//! What the cluster keeps for itself about sessions and locks.
+
+use quorate_core::NodeId;
+use siphasher::sip::SipHasher13;
+
+use super::{
+    keys::{Op, Table, Verb},
+    own::{ANCHORS, Key, LOCK_FLOOR},
+    sessions::{Session, SessionId},
+};
+
+const MARK: u64 = 1 << 63;
+const STAMP_BITS: u32 = 40;
+const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
+
+/// What a session was created on: the host that had its node name, and the highest stamp of its
+/// health checks. A check gets a higher stamp with each failure and each new registration.
+///
+/// A session's encoding cannot grow. So a request carries this in `create_index`, which servers
+/// overwrite, and the leader writes it as a record of its own, which older servers keep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Anchor(u64);
+
+impl Anchor {
+    /// `host`: `None` for an external node.
+    pub fn new(host: Option<NodeId>, stamp: u64) -> Self {
+        let hash = host.map_or(0, |id| SipHasher13::new().hash(id.as_bytes()));
+        Self(MARK | hash << STAMP_BITS | stamp.min(STAMP_MASK))
+    }
+
+    /// Whether both name the same host.
+    pub const fn has_host_of(self, other: Self) -> bool {
+        self.0 >> STAMP_BITS == other.0 >> STAMP_BITS
+    }
+
+    /// The highest stamp of the checks.
+    pub const fn stamp(self) -> u64 {
+        self.0 & STAMP_MASK
+    }
+
+    /// Adds it to a session that is not created yet.
+    pub const fn attach(self, session: &mut Session) {
+        session.create_index = self.0;
+    }
+
+    pub(crate) fn attached(session: &Session) -> Option<Self> {
+        (session.create_index >= MARK).then_some(Self(session.create_index))
+    }
+
+    /// That of a session. Older agents and leaders, imports and restores bring none.
+    pub(crate) fn of(own: &Table, id: SessionId) -> Option<Self> {
+        own.get(&format!("{ANCHORS}{id}")).map(|entry| Self(entry.flags))
+    }
+
+    pub(crate) fn write(self, id: SessionId) -> Op {
+        Op { key: format!("{ANCHORS}{id}").into(), verb: Verb::Set("".into(), self.0) }
+    }
+
+    /// The keys of all, with their sessions and the indexes at which they were written.
+    pub(crate) fn all(own: &Table) -> impl Iterator<Item = (&Key, SessionId, u64)> {
+        own.tree(ANCHORS).filter_map(|(key, entry)| {
+            Some((key, key.strip_prefix(ANCHORS)?.parse().ok()?, entry.modify_index))
+        })
+    }
+}
+
+/// Each acquisition gets a lock index above this one.
+pub(super) fn floor(own: &Table) -> u64 {
+    own.get(LOCK_FLOOR).map_or(0, |entry| entry.flags)
+}
+
+/// Raises [`floor`] above the lock indexes of a history that is lost. Only the clock outlasts
+/// that, so it becomes the microseconds since 1970: no lock is acquired as often, and programs
+/// that read JSON numbers as floats still get every digit.
+pub(crate) fn raise_floor(own: &Table, now_ms: u64) -> Op {
+    let floor = floor(own).max(now_ms.saturating_mul(1000));
+    Op { key: LOCK_FLOOR.into(), verb: Verb::Set("".into(), floor) }
+}
