@@ -7,17 +7,14 @@ mod screen;
 use std::{cell::RefCell, ops::ControlFlow, process::ExitCode, time::Duration};
 
 use jiff::Zoned;
-use quorate_host::{
-    process::{Signal, Signals},
-    terminal::{self, TerminalEvent, TerminalEvents},
-};
+use quorate_host::terminal::{self, TerminalEvent, TerminalEvents};
 use tokio::time::sleep;
 
 use super::{
     http::{Client, HttpError},
     watch::States,
 };
-use crate::{output, text::table};
+use crate::{output, program::Signals, text::table};
 use history::History;
 use screen::Screen;
 
@@ -112,17 +109,13 @@ pub(super) async fn run<E: ToString>(
 /// Draws the table again when the window has another size. Returns when the command has to end.
 async fn signals(live: &RefCell<Live>) -> std::io::Result<()> {
     let mut events = TerminalEvents::catch()?;
-    let mut interrupted = Signals::catch(Signal::Interrupt)?;
-    let mut terminated = Signals::catch(Signal::Terminate)?;
-    let mut closed = Signals::catch(Signal::Hangup)?;
+    let mut signals = Signals::new()?;
     loop {
         tokio::select! {
             event = events.recv() => if event == TerminalEvent::Suspended {
                 live.borrow_mut().suspend();
             },
-            _ = interrupted.recv() => return Ok(()),
-            _ = terminated.recv() => return Ok(()),
-            _ = closed.recv() => return Ok(()),
+            _ = signals.next() => return Ok(()),
         }
         live.borrow_mut().draw();
     }

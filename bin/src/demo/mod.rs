@@ -17,7 +17,7 @@ use std::{
 };
 
 use hyper::Method;
-use quorate_host::process::{KILL_COMMAND, Signal, Signals};
+use quorate_host::process::KILL_COMMAND;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::{
@@ -26,7 +26,9 @@ use crate::{
         http::HttpError,
         members::{Member, MembersError, summary},
     },
-    output, text,
+    output,
+    program::Signals,
+    text,
 };
 use addrs::AgentAddrs;
 use agents::Agents;
@@ -72,19 +74,6 @@ pub(crate) async fn serve(p: &Parsed) -> ExitCode {
     }
 }
 
-/// Resolves on SIGINT, SIGTERM or SIGHUP.
-async fn exit_signal() -> std::io::Result<()> {
-    let mut interrupt = Signals::catch(Signal::Interrupt)?;
-    let mut terminate = Signals::catch(Signal::Terminate)?;
-    let mut hangup = Signals::catch(Signal::Hangup)?;
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-        _ = hangup.recv() => {}
-    }
-    Ok(())
-}
-
 async fn run(limit: Option<Duration>) -> Result<(), DemoError> {
     let started = Instant::now();
     let over = async {
@@ -93,7 +82,7 @@ async fn run(limit: Option<Duration>) -> Result<(), DemoError> {
             None => std::future::pending().await,
         }
     };
-    let exit = exit_signal();
+    let exit = async { std::io::Result::Ok(Signals::new()?.next().await) };
     tokio::pin!(over, exit);
     let no_ports = |cause| DemoError::System { what: "cannot find free ports", cause };
     let all = addrs::choose().map_err(no_ports)?;

@@ -46,8 +46,8 @@ use catalog_requests::obey;
 use registry::{log_status, log_sync};
 use store::{StoreError, Stored};
 
-pub use probe::client_tls;
 pub(crate) use probe::run_program;
+pub use probe::{client_tls, http_status};
 #[doc(hidden)]
 pub use quorate_catalog::services::shape;
 pub use quorate_catalog::services::{

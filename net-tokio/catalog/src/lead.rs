@@ -93,12 +93,18 @@ pub fn outage(view: &View, health_index: impl Fn(&view::Member) -> u64) -> Optio
 
 /// Explains it to an operator, with what to do.
 pub fn explain(view: &View, obstacle: &Obstacle) -> String {
+    let (cause, advice) = cause_and_advice(view, obstacle);
+    format!("{cause}; {advice}")
+}
+
+pub(crate) fn cause_and_advice(view: &View, obstacle: &Obstacle) -> (String, String) {
     let (all, whole, empty, down) = match obstacle {
-        Obstacle::NoServer => return "no server is alive; start one with -server".into(),
+        Obstacle::NoServer => {
+            return ("no server is alive".into(), "start one with -server".into());
+        }
         Obstacle::Incomplete(missing) => {
-            return format!(
-                "{missing} more servers are needed to begin; see 'operator bootstrap status'"
-            );
+            let cause = format!("{missing} more servers are needed to begin");
+            return (cause, "see 'operator bootstrap status'".into());
         }
         Obstacle::Majority { voters, whole, empty, down } => (voters, whole, empty, down),
     };
@@ -117,11 +123,9 @@ pub fn explain(view: &View, obstacle: &Obstacle) -> String {
             true => "start them again",
             false => "check the network of this host first; if they are down, start them again",
         };
-        return format!(
-            "{lost} of {all} servers are down or unreachable ({}); {advice}, or see 'operator raft \
-             recover'",
-            down.join(", ")
-        );
+        let cause =
+            format!("{lost} of {all} servers are down or unreachable ({})", down.join(", "));
+        return (cause, format!("{advice}, or see 'operator raft recover'"));
     }
     let what = lost_data(&empty, &down);
     let advice = match (whole.first(), down.first()) {
@@ -137,7 +141,7 @@ pub fn explain(view: &View, obstacle: &Obstacle) -> String {
             format!("start the {which} again, which may have it")
         }
     };
-    format!("{lost} of {all} servers are missing: {what}; {advice}")
+    (format!("{lost} of {all} servers are missing: {what}"), advice)
 }
 
 /// Says which servers have lost their data, and which ones are down.

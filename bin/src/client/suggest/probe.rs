@@ -1,14 +1,15 @@
 //! Puts one question to a port, and chooses a check that does the program no harm.
 
 use std::{
+    io::ErrorKind,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
+use hyper::StatusCode;
 use net_tokio::{
     base::listening::{Protocol, covers},
-    catalog::record::CheckStatus,
-    services::{CheckDefinition, Probe, Tls, run_once},
+    services::{Probe, Tls, http_status},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -117,22 +118,18 @@ async fn get(schemes: &[&str], to: SocketAddr, path: &str) -> Answer {
             disable_redirects: true,
             tls: Tls { skip_verify: true, ..Tls::default() },
         };
-        let check = CheckDefinition { probe, timeout: PROBE_TIMEOUT, ..CheckDefinition::default() };
-        let outcome = run_once(&check, 0).await;
-        let status = outcome.output.strip_prefix(&format!("HTTP GET {url}: "));
-        let Some(status) = status.and_then(|rest| rest.get(..3)) else {
-            if outcome.output.contains("connection refused") {
-                return Answer::Refused;
-            }
-            break;
+        let status = match http_status(&probe, PROBE_TIMEOUT).await {
+            Ok(status) => status,
+            Err(Some(ErrorKind::ConnectionRefused)) => return Answer::Refused,
+            Err(_) => break,
         };
-        let note = format!("answers GET {path} with {status}.");
-        if outcome.status == CheckStatus::Passing {
+        let note = format!("answers GET {path} with {}.", status.as_u16());
+        if status.is_success() {
             return Answer::Active(Check::Http(url), note);
         }
         answer = Answer::Passive(format!("{note} An HTTP check needs a path that gives 200."));
         // Servers say this to a request without TLS.
-        if status != "400" {
+        if status != StatusCode::BAD_REQUEST {
             break;
         }
     }

@@ -10,9 +10,13 @@ mod script;
 mod tests;
 mod tls;
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, io::ErrorKind, time::Duration};
 
-use quorate_base::{connect::Limit, request::Secure};
+use hyper::StatusCode;
+use quorate_base::{
+    connect::{DialError, Limit},
+    request::{Secure, SendError},
+};
 use quorate_catalog::record::CheckStatus;
 
 use super::{CheckDefinition, CheckTls, Outcome, Probe};
@@ -64,7 +68,7 @@ async fn run_with(
     terms: ProbeContext<'_>,
 ) -> Outcome {
     let done = match &check.probe {
-        Probe::Http { .. } => http::get(&check.probe, output_bytes, terms).await,
+        Probe::Http { .. } => http::get(&check.probe, output_bytes, terms).await.map(|got| got.1),
         Probe::Tcp(target) => connect::tcp(target, None, terms).await,
         Probe::TcpTls { target, tls } => connect::tcp(target, Some(tls), terms).await,
         Probe::Udp(target) => connect::udp(target, terms).await,
@@ -87,6 +91,19 @@ async fn run_with(
         | Probe::Later(_) => Err(ProbeError::NotRunnable(check.probe.kind())),
     };
     outcome(done)
+}
+
+/// Runs an HTTP check once, and returns the status of the response.
+///
+/// # Errors
+/// There is none, for this reason if the connection has failed.
+#[doc(hidden)]
+pub async fn http_status(probe: &Probe, time: Duration) -> Result<StatusCode, Option<ErrorKind>> {
+    let terms = ProbeContext { limit: Limit::new(time), tls: None, is_confined: false };
+    http::get(probe, 0, terms).await.map(|got| got.0).map_err(|e| match e {
+        ProbeError::Http { cause: SendError::Dial(DialError::Connect(_, e)), .. } => Some(e.kind()),
+        _ => None,
+    })
 }
 
 /// Runs another program of the operator like a script check.

@@ -131,8 +131,7 @@ fn bootstrap(view: &View) -> Option<Finding> {
 fn quorum(view: &View) -> Option<Finding> {
     let obstacle = lead::members(view).obstacle()?;
     let Obstacle::Majority { empty, down, .. } = &obstacle else { return None };
-    let text = lead::explain(view, &obstacle);
-    let (cause, fix) = text.split_once("; ").unwrap_or((&text, "see docs/recovery.md"));
+    let (cause, fix) = lead::cause_and_advice(view, &obstacle);
     let lost = empty.iter().chain(down).filter_map(|id| view.member(*id));
     Some(lost.fold(Finding::fault("quorum-lost", cause, fix), Finding::on))
 }

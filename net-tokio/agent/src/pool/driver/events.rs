@@ -4,7 +4,7 @@
 
 mod bootstrap;
 
-use std::{borrow::Cow, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use quorate_core::{ClusterIdentity, Event, KeyringReport, Node, NodeId, Record};
@@ -12,12 +12,12 @@ use tracing::{Level, field};
 
 /// `member alive: NAME ADDR`
 pub(super) fn alive(record: &Record, pool: Option<&str>) {
-    emit(Level::INFO, &alive_line(record), Some(record), pool);
+    emit(level_in(pool, Level::INFO, record), &alive_line(record, Words::of(pool)), Some(record));
 }
 
 /// `member left: NAME`
 pub(super) fn left(record: &Record, pool: Option<&str>) {
-    emit(Level::INFO, &left_line(record), Some(record), pool);
+    emit(level_in(pool, Level::INFO, record), &left_line(record, Words::of(pool)), Some(record));
 }
 
 /// `cluster ID: ID`
@@ -30,6 +30,7 @@ pub(super) fn cluster(identity: &ClusterIdentity, pool: Option<&str>) {
 
 /// Logs an event of the node. The driver logs the state of this agent itself.
 pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
+    let words @ Words { member, other_key } = Words::of(pool);
     let line = match event {
         Event::Refuted { by, version } => {
             let by = name_of(node, *by);
@@ -39,27 +40,34 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
         Event::Suspected { record, .. } | Event::Failed { record } | Event::Reaped { record } => {
             match successor(node, record) {
                 Some(new) if matches!(event, Event::Reaped { .. }) => {
-                    let line = format!("member replaced: {} {} id={}", new.name, new.addr, new.id);
+                    let line =
+                        format!("{member} replaced: {} {} id={}", new.name, new.addr, new.id);
                     Some((Level::INFO, line))
                 }
                 Some(_) => None,
-                None => describe(event, node.local().record.id),
+                None => describe(event, node.local().record.id, words),
             }
         }
         Event::Degraded { record, degraded: true } if node.keys_differ(record.addr) => {
             let (name, addr) = (&record.name, record.addr);
-            Some((Level::WARN, format!("member degraded: {name} {addr} ({OTHER_KEY})")))
+            Some((Level::WARN, format!("{member} degraded: {name} {addr} ({other_key})")))
         }
-        _ => describe(event, node.local().record.id),
+        _ => describe(event, node.local().record.id, words),
     };
     if let Some((level, line)) = line {
-        // While a line is cut, there would be one each second, and the important ones among them.
-        let is_doubt = matches!(event, Event::Suspected { .. } | Event::SuspicionRefuted { .. });
-        let level = if pool.is_some() && is_doubt { Level::DEBUG } else { level };
         let subject = subject(event);
         let reaped = subject.filter(|_| matches!(event, Event::Reaped { .. }));
         let new = reaped.and_then(|gone| successor(node, gone));
-        emit(level, &line, new.as_deref().or(subject), pool);
+        let subject = new.as_deref().or(subject);
+        let level = match event {
+            // While a WAN link is cut, there would be one each second, among the important ones.
+            Event::Suspected { .. } | Event::SuspicionRefuted { .. } if pool.is_some() => {
+                Level::DEBUG
+            }
+            Event::Refused { .. } | Event::NameConflict { .. } => level,
+            _ => subject.map_or(level, |record| level_in(pool, level, record)),
+        };
+        emit(level, &line, subject);
     }
     if let Event::Suspected { record, by, evidence } = event {
         let by = name_of(node, *by);
@@ -117,23 +125,13 @@ fn name_of(node: &Node, id: NodeId) -> String {
     node.member(id).map_or_else(|| id.to_string(), |m| m.record.name.to_string())
 }
 
-/// `pool`: the own datacenter, if these are the servers of all datacenters. Tools that read
-/// `member` know only one, and of that one, the log says the same already.
-fn emit(level: Level, line: &str, member: Option<&Record>, pool: Option<&str>) {
-    let line = match pool {
-        Some(_) => &*line.replace(OTHER_KEY, OTHER_POOL_KEY),
-        None => line,
-    };
-    let other = pool.and_then(|own| Some((own, line.strip_prefix("member ")?)));
-    let (level, line) = match other {
-        None => (level, Cow::Borrowed(line)),
-        Some((own, rest)) => {
-            let name = rest.split(' ').nth(1).unwrap_or_default();
-            let is_own = name.rsplit_once('.').is_some_and(|(_, datacenter)| datacenter == own);
-            (if is_own { Level::DEBUG } else { level }, format!("server {rest}").into())
-        }
-    };
+/// `pool`: the own datacenter, in the WAN pool. Of its servers, the log says the same already.
+fn level_in(pool: Option<&str>, level: Level, member: &Record) -> Level {
+    let datacenter = member.name.as_str().rsplit_once('.').map(|(_, datacenter)| datacenter);
+    if pool.is_some() && datacenter == pool { Level::DEBUG } else { level }
+}
 
+fn emit(level: Level, line: &str, member: Option<&Record>) {
     let node = member.map(|m| field::display(&m.name));
     let addr = member.map(|m| field::display(m.addr));
     let node_id = member.map(|m| field::display(m.id));
@@ -145,27 +143,28 @@ fn emit(level: Level, line: &str, member: Option<&Record>, pool: Option<&str>) {
     }
 }
 
-fn alive_line(record: &Record) -> String {
-    format!("member alive: {} {}", record.name, record.addr)
+fn alive_line(record: &Record, Words { member, .. }: Words) -> String {
+    format!("{member} alive: {} {}", record.name, record.addr)
 }
 
-fn left_line(record: &Record) -> String {
-    format!("member left: {}", record.name)
+fn left_line(record: &Record, Words { member, .. }: Words) -> String {
+    format!("{member} left: {}", record.name)
 }
 
-fn describe(event: &Event, local: NodeId) -> Option<(Level, String)> {
+fn describe(event: &Event, local: NodeId, words: Words) -> Option<(Level, String)> {
+    let Words { member, other_key } = words;
     let info = |line| Some((Level::INFO, line));
     match event {
         Event::Alive { record } | Event::Left { record } if record.id == local => None,
-        Event::Alive { record } => info(alive_line(record)),
-        Event::Left { record } => info(left_line(record)),
+        Event::Alive { record } => info(alive_line(record, words)),
+        Event::Left { record } => info(left_line(record, words)),
         Event::Updated { record } => {
-            info(format!("member updated: {} {}", record.name, record.addr))
+            info(format!("{member} updated: {} {}", record.name, record.addr))
         }
-        Event::Suspected { record, .. } => info(format!("member suspected: {}", record.name)),
+        Event::Suspected { record, .. } => info(format!("{member} suspected: {}", record.name)),
         Event::SuspicionRefuted { record } => info(format!("suspicion refuted: {}", record.name)),
-        Event::Failed { record } => info(format!("member failed: {}", record.name)),
-        Event::Reaped { record } => info(format!("member reaped: {}", record.name)),
+        Event::Failed { record } => info(format!("{member} failed: {}", record.name)),
+        Event::Reaped { record } => info(format!("{member} reaped: {}", record.name)),
         Event::Refused { record, holder, addr } => {
             Some((Level::WARN, refused(record, *holder, *addr, local)))
         }
@@ -182,9 +181,9 @@ fn describe(event: &Event, local: NodeId) -> Option<(Level, String)> {
             };
             Some((Level::ERROR, line))
         }
-        Event::Degraded { .. } => degraded(event),
+        Event::Degraded { .. } => degraded(event, member),
         Event::KeysDiffer { addr } => {
-            Some((Level::WARN, format!("encryption keys differ: {addr} ({OTHER_KEY})")))
+            Some((Level::WARN, format!("encryption keys differ: {addr} ({other_key})")))
         }
         Event::OtherCluster { addr } => {
             Some((Level::WARN, format!("agent of another cluster ignored: {addr} ({REUSED})")))
@@ -217,6 +216,23 @@ fn describe(event: &Event, local: NodeId) -> Option<(Level, String)> {
         Event::Bootstrap { status } => bootstrap::line(status),
         Event::BootstrapConflict { server, conflict } => {
             Some((Level::ERROR, bootstrap::conflict(server, *conflict)))
+        }
+    }
+}
+
+/// What the lines of the LAN and the WAN pool say differently.
+#[derive(Clone, Copy)]
+struct Words {
+    /// Tools that read `member` know only one datacenter.
+    member: &'static str,
+    other_key: &'static str,
+}
+
+impl Words {
+    const fn of(pool: Option<&str>) -> Self {
+        match pool {
+            None => Self { member: "member", other_key: OTHER_KEY },
+            Some(_) => Self { member: "server", other_key: OTHER_POOL_KEY },
         }
     }
 }
@@ -259,18 +275,18 @@ fn keyring_line(report: &KeyringReport) -> (Level, String) {
 }
 
 /// The lines for members that can be reached only through others or over TCP.
-fn degraded(event: &Event) -> Option<(Level, String)> {
+fn degraded(event: &Event, member: &str) -> Option<(Level, String)> {
     match event {
         Event::Degraded { record, degraded: true } => {
             let line = format!(
-                "member degraded: {} {} (reachable only through other members or over TCP; check \
+                "{member} degraded: {} {} (reachable only through other members or over TCP; check \
                  that UDP is not blocked between the two hosts)",
                 record.name, record.addr
             );
             Some((Level::WARN, line))
         }
         Event::Degraded { record, degraded: false } => {
-            let line = format!("member no longer degraded: {} {}", record.name, record.addr);
+            let line = format!("{member} no longer degraded: {} {}", record.name, record.addr);
             Some((Level::INFO, line))
         }
         _ => None,
@@ -291,6 +307,7 @@ mod tests {
             ([127, 0, 0, 2], 8301).into(),
         ));
         let r = || Arc::clone(&record);
+        let describe = |event: &Event, local| describe(event, local, Words::of(None));
         let by = NodeId::from_bytes([1; 16]);
         for (event, line) in [
             (Event::Alive { record: r() }, "member alive: n2 127.0.0.2:8301"),

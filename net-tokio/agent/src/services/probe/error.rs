@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use hyper::{StatusCode, http::uri::InvalidUri};
 use quorate_base::{
     connect::{DialError, TimedOut},
-    request::HandshakeError,
+    request::{HandshakeError, SendError},
 };
 
 /// Why a health check is critical. The message becomes its output.
@@ -32,7 +32,9 @@ pub(super) enum ProbeError {
     #[error("this is not an HTTP check")]
     NotHttpCheck,
     #[error("{method} \"{url}\": {cause}")]
-    Http { method: String, url: String, cause: String },
+    Http { method: String, url: String, cause: SendError },
+    #[error("{method} \"{url}\": {status}, but the answer is not complete: {why} ({got} bytes)")]
+    HttpBody { method: String, url: String, status: StatusCode, why: String, got: usize },
     #[error("HTTP2 ping failed")]
     PingUnavailable,
     #[error("HTTP2 ping failed: {0}")]

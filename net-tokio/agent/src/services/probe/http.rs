@@ -13,15 +13,15 @@ use quorate_base::{
 use quorate_catalog::record::CheckStatus;
 use tokio::time::timeout_at;
 
-use super::{ProbeContext, ProbeError, ProbeResult, Tail, connect::words, tls::Trust};
+use super::{ProbeContext, ProbeError, Tail, connect::words, tls::Trust};
 use crate::services::Probe;
 
-/// Runs an HTTP check.
+/// Runs an HTTP check. Also returns the status of the response.
 pub(super) async fn get(
     probe: &Probe,
     output_bytes: usize,
     terms: ProbeContext<'_>,
-) -> ProbeResult {
+) -> Result<(StatusCode, (CheckStatus, String)), ProbeError> {
     let Probe::Http { url, method, headers, body, disable_redirects, tls } = probe else {
         return Err(ProbeError::NotHttpCheck);
     };
@@ -40,14 +40,16 @@ pub(super) async fn get(
     let url = url.split_once('?').filter(|_| is_confined).map_or(url.as_str(), |(url, _)| url);
     let failed = |cause| ProbeError::Http { method: method.clone(), url: url.into(), cause };
     let trust = Trust { tls, own: terms.tls, is_anonymous: is_confined };
-    let (response, _connection) =
-        send(outgoing, &trust, terms.limit).await.map_err(|e| failed(e.to_string()))?;
+    let (response, _connection) = send(outgoing, &trust, terms.limit).await.map_err(failed)?;
     let (status, can_be_endless) = (response.status(), can_be_endless(&response));
     let is_redirect = status.is_redirection() && response.headers().contains_key(LOCATION);
     if is_redirect && is_confined && !disable_redirects {
         // The container answers, so it stays in DNS.
         let why = "to another host or port; use a path that the container answers itself";
-        return Ok((CheckStatus::Warning, format!("HTTP {method} {url}: {status} {why}")));
+        return Ok((
+            status,
+            (CheckStatus::Warning, format!("HTTP {method} {url}: {status} {why}")),
+        ));
     }
     let mut text = Tail::new(output_bytes);
     let mut body = response.into_body();
@@ -63,12 +65,10 @@ pub(super) async fn get(
             Ok(Some(Err(e))) => words(&e),
             Err(_) => format!("its end did not come within {:?}", terms.limit.time),
         };
-        let got = text.total;
-        return Err(failed(format!(
-            "{status}, but the answer is not complete: {why} ({got} bytes)"
-        )));
+        let (method, url, got) = (method.clone(), url.into(), text.total);
+        return Err(ProbeError::HttpBody { method, url, status, why, got });
     }
-    Ok((rate(status), format!("HTTP {method} {url}: {status} Output: {}", text.text())))
+    Ok((status, (rate(status), format!("HTTP {method} {url}: {status} Output: {}", text.text()))))
 }
 
 /// Whether an answer is complete without an end: nothing says that it has one.
