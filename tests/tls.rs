@@ -37,6 +37,34 @@ pub(crate) fn strict(lab: &Lab, name: &str, ip: &str, certificate: &str, dir: &P
 }
 
 #[test]
+fn ca_path_adds_no_trust_to_ca_file() {
+    let Some(lab) = lab!() else { return };
+    let [own, other, many] = ["own", "other", "many"].map(|name| lab.path(name));
+    for dir in [&own, &other] {
+        fs::create_dir_all(dir).unwrap();
+        for words in ["tls ca create", "tls cert create -server", "tls cert create -cli"] {
+            make(dir, words);
+        }
+    }
+    fs::create_dir(&many).unwrap();
+    fs::copy(other.join("consul-agent-ca.pem"), many.join("other.pem")).unwrap();
+    let spec = strict(&lab, "agent-one", "127.0.0.10", "dc1-server-consul-0", &own).server();
+    let agent = spec.arg(format!("-hcl=ca_path = \"{}\"", many.display())).start();
+    agent.line("ca_path has no effect beside ca_file", SOON);
+    for (dir, code) in [(&own, 0), (&other, 1)] {
+        let out = quorate(&[
+            "members",
+            "-http-addr=https://127.0.0.10:8501",
+            "-tls-server-name=localhost",
+            &format!("-ca-file={}", own.join("consul-agent-ca.pem").display()),
+            &format!("-client-cert={}", dir.join("dc1-cli-consul-0.pem").display()),
+            &format!("-client-key={}", dir.join("dc1-cli-consul-0-key.pem").display()),
+        ]);
+        assert_eq!(out.code, Some(code), "{}", out.stderr);
+    }
+}
+
+#[test]
 fn everybody_needs_a_certificate() {
     let Some(lab) = lab!() else { return };
     let dir = lab.path("certificates");

@@ -84,7 +84,7 @@ pub fn reread() {
 pub struct TlsSettings {
     /// Certificates of CAs, in PEM (`ca_file`).
     pub ca_file: Option<PathBuf>,
-    /// A directory with such files (`ca_path`).
+    /// A directory with such files (`ca_path`). It counts only without `ca_file`.
     pub ca_path: Option<PathBuf>,
     /// Such certificates themselves.
     pub ca_text: Option<String>,

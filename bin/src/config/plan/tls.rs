@@ -39,6 +39,10 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     {
         agent.tls.grpc.verify_incoming = false;
     }
+    let all = [&agent.tls.https, &agent.tls.servers, &agent.tls.grpc];
+    if all.iter().any(|tls| tls.ca_file.is_some() && tls.ca_path.is_some()) {
+        cx.warn("ca_path has no effect beside ca_file; put all CAs into one of them");
+    }
     let name = || s.server_name.clone().unwrap_or_else(|| agent.name.as_str().to_owned());
     agent.tls.for_checks = s.has_tls_for_checks.then(name);
     let has_certificate = agent.tls.https.cert_file.is_some() || agent.tls.https.issued.is_some();

@@ -172,14 +172,14 @@ fn key(path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 impl Files {
     pub(super) fn read(settings: &TlsSettings, others: &Others) -> Result<Self, TlsError> {
-        let mut cas = Vec::new();
-        if let Some(dir) = &settings.ca_path {
+        let mut cas = Vec::from_iter(settings.ca_file.clone());
+        // As in Consul, the file takes precedence.
+        if let (None, Some(dir)) = (&settings.ca_file, &settings.ca_path) {
             let failed = |cause| TlsError::Read { path: dir.clone(), cause };
             cas = fs::read_dir(dir).map_err(failed)?;
             cas.sort();
             cas.retain(|path| !fs::is_dir(path));
         }
-        cas.extend(settings.ca_file.clone());
         let mut files = Self { bytes: vec![], cas: vec![], own: None, expires: None };
         for path in &cas {
             let bytes = read(path)?;
