@@ -161,6 +161,29 @@ fn another_user_gets_no_connections_of_a_service() {
 
 #[test]
 #[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
+fn a_migration_sends_nothing_to_another_user_on_the_port_of_consul() {
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
+    let other = Server::start(STRANGER, "127.0.0.11:7500", "stranger");
+    let consul = lab.path("consul");
+    std::fs::create_dir_all(consul.join("serf")).unwrap();
+    std::fs::write(consul.join("serf/local.snapshot"), "").unwrap();
+    let spec = lab.agent("one", "127.0.0.11").server().arg("-bootstrap-expect=1");
+    let spec = spec.arg("-consul-addr=http://127.0.0.11:7500");
+    let spec = spec.arg(format!("-consul-data-dir={}", consul.display()));
+    let mut agent = spec.start();
+    let said = agent.run(&["migrate", "start"]).stderr;
+    assert!(said.contains("uid=7003 listens there"), "{said}");
+    assert!(other.1.try_recv().is_err());
+    agent.kill();
+    // Whoever owns Consul's data is Consul.
+    std::os::unix::fs::chown(&consul, Some(STRANGER), None).unwrap();
+    spec.start().run(&["migrate", "start"]);
+    assert!(other.1.recv_timeout(SOON).unwrap().contains("X-Quorate-For-Consul"));
+}
+
+#[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
 fn a_proxy_that_starts_without_its_agent_keeps_its_token() {
     let Some(_lab) = lab!(private) else { return };
     require_virtual_addresses();

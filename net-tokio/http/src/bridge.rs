@@ -27,7 +27,8 @@ use quorate_base::{
     transport::Duplex,
 };
 use quorate_catalog::url::{self, Origin};
-use quorate_host::sync::Lock as _;
+use quorate_host::{net::TcpStream, simulated::require_os, sync::Lock as _};
+use quorate_proxy::{OwnerError, PortOwners};
 use serde::{Deserialize, Serialize};
 use store::{
     access::Caller,
@@ -96,6 +97,7 @@ pub struct Bridge {
     pub(crate) blocking_slots: Semaphore,
     pub(crate) request_slots: Semaphore,
     tls: Option<CheckTls>,
+    consul_user: Option<u32>,
     phase: watch::Sender<Phase>,
     /// The last [`Progress::is_stalled`].
     pub(crate) is_stalled: AtomicBool,
@@ -150,12 +152,20 @@ impl Bridge {
             blocking_slots: Semaphore::new(MAX_BLOCKING_QUERIES),
             request_slots: Semaphore::new(MAX_REQUESTS),
             tls,
+            consul_user: None,
             phase: watch::Sender::new(phase),
             is_stalled: AtomicBool::new(false),
             is_behind: AtomicBool::new(true),
             deleted_tokens: Mutex::default(),
             registrations: RwLock::default(),
         }
+    }
+
+    /// Also trusts this user on Consul's port, beside those whom the CLI trusts with a token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_consul_user(self, consul_user: Option<u32>) -> Self {
+        Self { consul_user, ..self }
     }
 
     /// The last phase that this agent has heard of. Only the final one is certain to be current.
@@ -249,6 +259,9 @@ impl Bridge {
         let to = url::parse(url).and_then(|url| Origin::of(&url))?;
         let stream = dial(&to.address(), limit).await?;
         stream.set_nodelay()?;
+        if !to.is_tls && require_os().is_ok() {
+            self.check_owner(&stream)?;
+        }
         let mut stream: Box<dyn Duplex> = Box::new(stream);
         if to.is_tls {
             let settings = Tls::default();
@@ -257,6 +270,22 @@ impl Bridge {
         }
         let (sender, task) = begin_http1(stream).await?;
         Ok(Connection { url: url.into(), sender, task: task.into(), last_used: Instant::now() })
+    }
+
+    /// While Consul is down, any user can listen on its port, and would get the tokens.
+    fn check_owner(&self, stream: &TcpStream) -> Result<(), Cause> {
+        let mut peer = stream.peer_addr()?;
+        // The private port has no listener of its own.
+        peer.set_port(self.redirect.as_ref().map_or(peer.port(), |to| to.consul_port));
+        match PortOwners::default().confirm_agent(stream.local_addr()?, peer, true) {
+            Err(OwnerError::Untrusted(user)) if Some(user) == self.consul_user => Ok(()),
+            Err(OwnerError::Untrusted(user)) => Err(format!(
+                "uid={user} listens there, and gets no token (if that is Consul, set \
+                 QUORATE_AGENT_USER={user} for this agent)"
+            )
+            .into()),
+            other => Ok(other?),
+        }
     }
 }
 

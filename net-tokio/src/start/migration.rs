@@ -55,9 +55,10 @@ pub(super) fn bridge(
     let Some((port, origin)) = origin.and_then(|at| Some((at.port.parse().ok()?, at))) else {
         return Err(refused("-consul-addr must be a URL such as http://127.0.0.1:8500"));
     };
-    let (Some(dir), Some(_)) = (&config.data_dir, &config.consul_data_dir) else {
+    let (Some(dir), Some(consul_dir)) = (&config.data_dir, &config.consul_data_dir) else {
         return Err(refused("-consul-addr needs -consul-data-dir and -data-dir"));
     };
+    let consul_user = fs::owner(consul_dir).ok().map(|(user, _)| user);
     let phase = if fs::exists(dir.join(FINISHED)) { Phase::Finished } else { Phase::NotStarted };
     let mut own = config.http.addrs.iter().chain(&config.http.https_addrs);
     let redirect = own.any(|own| own.port() == port).then(|| add_ports(config, port));
@@ -69,7 +70,8 @@ pub(super) fn bridge(
         }
         reserve([&redirect.api[..], &redirect.dns].concat());
     }
-    Ok(Some(Arc::new(Bridge::new(&origin, redirect, tls.for_consul(), phase))))
+    let bridge = Bridge::new(&origin, redirect, tls.for_consul(), phase);
+    Ok(Some(Arc::new(bridge.with_consul_user(consul_user))))
 }
 
 /// Adds a second port to each address that Consul has.
