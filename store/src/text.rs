@@ -21,6 +21,8 @@ use serde_json::{Map, Value};
 
 /// Most levels of nested values. It limits the recursion of the readers.
 const MAX_DEPTH: usize = 100;
+/// Less than the first group of a UUID.
+const MAX_SHOWN_BYTES: usize = 7;
 
 /// A value in a configuration file.
 #[derive(Clone, Debug, PartialEq)]
@@ -217,6 +219,11 @@ impl<'a> Scanner<'a> {
 
 pub(crate) fn error<T>(at: usize, what: impl Into<String>) -> Result<T, SyntaxError> {
     Err(SyntaxError { at, what: what.into() })
+}
+
+/// A word for a message. A longer one may be a secret that lacks its quotes.
+fn shown(word: &str) -> &str {
+    if word.len() <= MAX_SHOWN_BYTES { word } else { "..." }
 }
 
 /// Checks the depth of a value that starts at `at`.

@@ -7,6 +7,7 @@
 use super::{
     Entry, Scanner, SyntaxError, Tree, check_depth, error,
     json::{self, LastComma},
+    shown,
 };
 
 /// Parses a document.
@@ -135,7 +136,9 @@ impl<'a> Reader<'a> {
                          off, write true or false"
                     ),
                 ),
-                word => error(start, format!("write strings in double quotes: \"{word}\"")),
+                word => {
+                    error(start, format!("write strings in double quotes: \"{}\"", shown(word)))
+                }
             },
             _ => self.scan.expected("a value"),
         }
@@ -186,7 +189,7 @@ impl<'a> Reader<'a> {
             let is_octal = digits.len() > 1 && digits.starts_with('0');
             integer(digits, if is_octal { 8 } else { 10 }).map(Tree::Int)
         };
-        let word = &self.scan.text[start..self.scan.at];
+        let word = shown(&self.scan.text[start..self.scan.at]);
         number.map_or_else(|| error(start, format!("'{word}' is not a valid number")), Ok)
     }
 

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{Entry, Scanner, SyntaxError, Tree, check_depth, error};
+use super::{Entry, Scanner, SyntaxError, Tree, check_depth, error, shown};
 
 /// Whether a comma may follow the last item of a list or an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +129,10 @@ impl Reader<'_> {
                 (Some(n), _) => Tree::Int(n),
                 (None, n) => Tree::Float(n.unwrap_or(f64::INFINITY)),
             }),
-            _ => error(start, format!("'{word}' is not a value; write strings in double quotes")),
+            _ => {
+                let word = shown(word);
+                error(start, format!("'{word}' is not a value; write strings in double quotes"))
+            }
         }
     }
 }
@@ -174,6 +177,7 @@ mod tests {
             ("{\"a\": 1,}", 8, "remove the comma before '}'"),
             ("[1 2]", 3, "expected ',' or ']', found '2'"),
             ("[1", 2, "expected ',' or ']', found the end of the file"),
+            ("[f1e2d3c4-2222]", 1, "'...' is not a value; write strings in double quotes"),
             ("[010]", 1, "'010' is not a value; write strings in double quotes"),
             ("[\"a\n\"]", 1, "the string has no closing quote on its line"),
             ("[\"\\q\"]", 1, "invalid escape"),

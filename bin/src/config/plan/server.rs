@@ -109,7 +109,9 @@ pub(super) fn check_snapshots(agent: &AgentConfig, cx: &mut Context<'_>) -> Resu
         && (program.is_empty() || !args.iter().any(|arg| arg.contains(FILE_PLACEHOLDER)))
     {
         let allowed = r#"a list with {} for the file, such as ["rsync", "{}", "backup:quorate/"]"#;
-        return invalid("snapshots.command", program.clone(), allowed);
+        // A whole command line in one string can have a password.
+        let shown = program.split_once(' ').map(|(name, _)| format!("{name} ..."));
+        return invalid("snapshots.command", shown.unwrap_or_else(|| program.clone()), allowed);
     }
     if config.directory(agent.data_dir.as_deref()).is_none() {
         return invalid(
