@@ -18,6 +18,9 @@ pub(super) const MAX_QUERY_BYTES: usize = 4096;
 /// Pause after a socket error.
 pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
+/// The root name, the type OPT, a UDP size of 1232 bytes, version 0, and no options.
+const EMPTY_OPT: [u8; 11] = [0, 0, 41, 4, 208, 0, 0, 0, 0, 0, 0];
+
 /// How to handle a packet, according to its header.
 enum Screened {
     Ignore,
@@ -55,13 +58,24 @@ fn first_name_is_compressed(packet: &[u8]) -> bool {
     false
 }
 
-/// A FORMERR reply that consists of a header, with the ID, opcode and RD flag of the query.
-fn form_error(head: &[u8; 12]) -> [u8; 12] {
-    let mut reply = [0; 12];
-    reply[..2].copy_from_slice(&head[..2]);
-    reply[2] = 0x80 | (head[2] & 0x79);
-    reply[3] = 1;
-    reply
+/// Whether an OPT record follows the only question.
+fn has_opt(packet: &[u8]) -> Option<bool> {
+    let (head, mut rest) = packet.split_first_chunk::<12>()?;
+    while let Some((&length @ 1.., labels)) = rest.split_first() {
+        rest = labels.get(usize::from(length)..)?;
+    }
+    Some(head[4..] == [0, 1, 0, 0, 0, 0, 0, 1] && rest.get(5..8)? == &EMPTY_OPT[..3])
+}
+
+/// Writes a FORMERR reply with the ID, opcode and RD flag of the query. Without an OPT record, a
+/// client would take this for a server without EDNS (RFC 6891 §7).
+fn form_error(packet: &[u8], out: &mut Vec<u8>) {
+    let Some(head) = packet.first_chunk::<12>() else { return };
+    let has_opt = has_opt(packet).unwrap_or(false);
+    out.extend([head[0], head[1], 0x80 | (head[2] & 0x79), 1, 0, 0, 0, 0, 0, 0, 0, has_opt.into()]);
+    if has_opt {
+        out.extend(EMPTY_OPT);
+    }
 }
 
 /// A reply that waits for another server. Empty: there is none.
@@ -91,7 +105,7 @@ pub(super) fn reply_to(
     };
     let Some(request) = request else {
         count(&counters.dns_drop_malformed);
-        out.extend(form_error(packet.first_chunk()?));
+        form_error(packet, out);
         return None;
     };
     count(&counters.dns_queries);

@@ -197,6 +197,8 @@ async fn serve_connection(
     responder: &Arc<Responder>,
     relay: Option<&Arc<Relay>>,
 ) -> io::Result<()> {
+    // The reply to a second query must not wait for the ACK of the first.
+    stream.set_nodelay()?;
     let (mut stream, writer) = stream.into_split();
     let writer = Arc::new(Mutex::new(writer));
     let mut waiting = JoinSet::new();

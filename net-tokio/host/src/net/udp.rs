@@ -201,6 +201,8 @@ struct OsSocket {
     socket: UdpSocket,
     /// An IPv6 socket needs IPv4 addresses in their mapped form.
     is_v6: bool,
+    /// Other sockets name no source address. On macOS, that would bind them to all addresses.
+    is_wildcard: bool,
 }
 
 impl OsSocket {
@@ -208,13 +210,14 @@ impl OsSocket {
         let socket = UdpSocket::from_std(bind(addr, Type::DGRAM, Protocol::UDP)?.into())?;
         let is_v6 = socket.local_addr()?.is_ipv6();
         sys::prepare_udp(&socket, is_v6)?;
-        Ok(Self { socket, is_v6 })
+        Ok(Self { socket, is_v6, is_wildcard: addr.ip().is_unspecified() })
     }
 
     fn send_now(&self, bytes: &[u8], to: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
         use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
         // An address of the other family cannot be the source.
         let source = source.filter(|s| s.is_ipv4() == to.ip().to_canonical().is_ipv4());
+        let source = source.filter(|_| self.is_wildcard);
         // What the system says about an address that this host does not have.
         let is_gone = |e: &io::Error| {
             matches!(e.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable)
@@ -270,6 +273,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_bound_socket_names_no_source_address() {
+        let server = DatagramSocket::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        server.send(b"x", client.local_addr().unwrap(), Some([127, 0, 0, 2].into())).await.unwrap();
+        assert_eq!(client.recv_from(&mut [0; 1]).await.unwrap().1, server.local_addr().unwrap());
     }
 
     #[tokio::test]

@@ -44,8 +44,9 @@ pub const HAS_LINUX_SOCKET_OPTIONS: bool = true;
 pub(super) const SEARCH_ONLY: OFlags = OFlags::PATH;
 /// Whether a dual-stack socket takes an IPv4 source address as `IPV6_PKTINFO`.
 pub(super) const MAPS_SOURCE_ADDRESS: bool = true;
-/// The send buffer to ask for, so that every datagram fits.
-pub(super) const UDP_SEND_BUFFER: Option<usize> = None;
+/// The send buffer to ask for. Datagrams to a neighbor that does not answer ARP count against it,
+/// and can fill one of the default size. `net.core.wmem_max` limits it.
+pub(super) const UDP_SEND_BUFFER: Option<usize> = Some(4 << 20);
 
 /// If this system lacks a feature: a message that says so, and what to use instead.
 pub const fn lacks(feature: Feature) -> Option<&'static str> {

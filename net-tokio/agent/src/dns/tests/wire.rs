@@ -94,6 +94,15 @@ async fn both_transports_answer_with_the_right_flags() {
     assert!(TcpStream::connect(addrs.1).await.is_err(), "still listening");
 }
 
+#[tokio::test]
+async fn a_malformed_edns_option_gets_formerr_with_edns() {
+    let b = serve(DnsConfig::default(), view(members())).await;
+    let packet = b"\0\x07\0\0\0\x01\0\0\0\0\0\x01\x06consul\0\0\x01\0\x01\
+        \0\0\x29\x04\xd0\0\0\0\0\0\x04\xfd\xe9\0\x09";
+    let reply = Message::from_vec(&send_udp(b.udp, packet).await).unwrap();
+    assert_eq!((reply.metadata.response_code, reply.edns.is_some()), (ResponseCode::FormErr, true));
+}
+
 /// Found by fuzzing: the reply repeated the question, where the pointer had another meaning.
 #[tokio::test]
 async fn a_compressed_question_is_malformed() {

@@ -92,7 +92,8 @@ impl Addresses {
         SocketAddrV6::new(field::<16>(&self.peer, 8).into(), port, 0, scope).into()
     }
 
-    /// Also clears the index of the interface, so that the reply follows the routes.
+    /// Also clears the index of the interface, so that the reply follows the routes. A link-local
+    /// source address needs it.
     fn take_local(&mut self) -> Option<IpAddr> {
         let PacketInfo { header, data } = &mut self.local;
         let (ip, index) = match (header.cmsg_level, header.cmsg_type) {
@@ -100,7 +101,9 @@ impl Addresses {
             (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => (IpAddr::from(field::<16>(data, 0)), 16),
             _ => return None,
         };
-        data[index..index + 4].fill(0);
+        if !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+            data[index..index + 4].fill(0);
+        }
         Some(ip.to_canonical()).filter(|ip| !ip.is_multicast())
     }
 
