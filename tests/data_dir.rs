@@ -190,6 +190,30 @@ fn a_full_disk() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn the_proxy_of_a_host_starts_again_on_a_full_disk() {
+    let Some(lab) = lab!(private) else { return };
+    let disk = lab.path("disk");
+    mount_tmpfs(&disk, "size=16m");
+    let data = format!("-data-dir={}", disk.join("data").display());
+    let server = lab.agent("agent-one", "127.0.0.10").server().arg("-bootstrap-expect=1").start();
+    let agent = lab.agent("agent-two", "127.0.0.11").arg("-join=127.0.0.10").arg(data).start();
+    server.sees(&[("agent-one", "alive"), ("agent-two", "alive")], SOON);
+    let start = |port: u16| {
+        let (http, port) = (format!("-http-addr={}", agent.http()), format!("-listen=:{port}"));
+        let words = ["connect", "proxy", "-virtual=false", &http, &port];
+        crate::support::process::Process::start(crate::support::binary::path(), &words)
+    };
+    for port in [8503, 8504] {
+        let _proxy = start(port);
+        crate::support::eventually("the proxy listens", SOON, || {
+            std::net::TcpStream::connect(("127.0.0.11", port)).is_ok()
+        });
+        fill(&disk);
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn a_disk_that_fills_up_while_the_agent_runs() {
     let Some(lab) = lab!(private) else { return };
     let disk = lab.path("disk");

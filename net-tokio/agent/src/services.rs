@@ -240,7 +240,11 @@ impl Local {
         let name = service.record.name.clone();
         // It also cleans up if the caller is gone before this has finished.
         let held = Held { local: Arc::clone(self), id, source };
-        self.define(|r| r.put_service(service, source, true)).await?;
+        match self.define(|r| r.put_service(service, source, true)).await {
+            // It is never saved, so a full disk is no obstacle.
+            Err(LocalError::NotSaved(_)) => {}
+            done => done?,
+        }
         let id = &held.id;
         tracing::info!(
             service = %name, service_id = %id,

@@ -400,5 +400,13 @@ async fn register(handle: &AgentHandle, port: u16) -> Result<(), ProxyConfigErro
     let fields =
         ServiceFields { name, port, checks: vec![check, complete], ..ServiceFields::default() };
     let service = ServiceDefinition::new(fields)?;
-    handle.local().register(service, true).await.map_err(ProxyConfigError::Register)
+    match handle.local().register(service, true).await {
+        // On a full disk, it is in effect all the same.
+        Ok(()) | Err(services::LocalError::NotSaved(_)) => Ok(()),
+        Err(e) => {
+            // The attempt has changed the registry, which would start the next one at once.
+            tokio::time::sleep(LEAF_POLL_INTERVAL).await;
+            Err(ProxyConfigError::Register(e))
+        }
+    }
 }

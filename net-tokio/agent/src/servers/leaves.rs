@@ -60,6 +60,8 @@ pub struct Leaf {
     pub index: u64,
     /// The CA that has signed it, and the host for which.
     root: String,
+    /// When it has come, in seconds since 1970. After a clock step, the index can be far ahead.
+    received: u64,
 }
 
 /// Without the key.
@@ -72,8 +74,7 @@ impl fmt::Debug for Leaf {
 impl Leaf {
     /// When half of its life is over, in seconds since 1970.
     fn half(&self) -> u64 {
-        let begin = self.index / 1000;
-        begin + self.content.end.saturating_sub(begin) / 2
+        self.received + self.content.end.saturating_sub(self.received) / 2
     }
 
     /// Whether half of its life is over, another CA signs, or it is not valid yet because a
@@ -82,7 +83,7 @@ impl Leaf {
         let is_old = now > self.half();
         // As long as the clocks differ, the next one would be no better.
         let life = self.content.end.saturating_sub(self.content.begin);
-        let may_repeat = now > self.index / 1000 + MIN_RENEWAL_SECONDS.min(life / 3);
+        let may_repeat = now.abs_diff(self.received) > MIN_RENEWAL_SECONDS.min(life / 3);
         root != self.root || (is_old || self.content.begin > now) && may_repeat
     }
 }
@@ -183,7 +184,8 @@ impl Leaves {
         let leaves = saved.into_iter().flatten().filter_map(|saved| {
             let (service, key, certificate, root, index) = saved;
             let content = read_authority(&certificate).filter(|content| content.end > now)?;
-            Some((service, Arc::new(Leaf { key, certificate, content, index, root })))
+            let received = now.min(index / 1000);
+            Some((service, Arc::new(Leaf { key, certificate, content, index, root, received })))
         });
         self.known().leaves = leaves.collect();
         // It is opened once.
@@ -318,6 +320,7 @@ async fn apply(
         content,
         index: now_ms(),
         root: root.to_owned(),
+        received: now_ms() / 1000,
     })
 }
 
@@ -358,7 +361,7 @@ mod tests {
         let certificate = params.self_signed(&key).unwrap().pem();
         let content = read_authority(&certificate).unwrap();
         let (key, root, index) = (key.serialize_pem(), "r".to_owned(), now_ms() - age * 1000);
-        Arc::new(Leaf { key, certificate, content, index, root })
+        Arc::new(Leaf { key, certificate, content, index, root, received: index / 1000 })
     }
 
     #[tokio::test(start_paused = true)]
@@ -421,7 +424,10 @@ mod tests {
                 pem: String::new(),
             };
             let (key, certificate, root) = (String::new(), String::new(), "one".to_owned());
-            let leaf = Leaf { key, certificate, content, index: NOW * 1000, root };
+            // The index is from a clock that was a year ahead.
+            let index = (NOW + 365 * 86_400) * 1000;
+            let leaf = Leaf { key, certificate, content, index, root, received: NOW };
+            assert!(leaf.is_due("one", NOW - 2 * 86_400), "not valid yet: {life}");
             assert!(!leaf.is_due("one", NOW + life / 2), "{life}");
             assert!(leaf.is_due("one", NOW + life / 2 + 1), "{life}");
             assert!(leaf.is_due("two", NOW), "{life}");

@@ -56,6 +56,8 @@ async fn a_new_service_that_cannot_be_saved_is_not_registered() {
     let replaced = local.register(service("old", vec![]), false).await;
     assert!(matches!(replaced, Err(LocalError::NotSaved(_))), "{replaced:?}");
     assert_eq!(local.registry().services().keys().collect::<Vec<_>>(), ["old"]);
+    // A connection holds this one, not the disk.
+    drop(local.hold(service("held", vec![])).await.unwrap());
     std::fs::create_dir(&missing).unwrap();
     assert_eq!(local.register(service("new", checks()), false).await, Ok(()));
     assert_eq!(local.registry().services().keys().collect::<Vec<_>>(), ["new", "old"]);
