@@ -30,6 +30,7 @@ pub(crate) const CONNECT: Ignored = on("use a feature of its service mesh that q
     "connect.enable_mesh_gateway_wan_federation", "connect.enable_serverless_plugin",
     "connect.proxy", "connect.proxy_defaults",
     "connect.test_ca_leaf_root_change_spread",
+    "connect.virtual_ip_cidr_v4", "connect.virtual_ip_cidr_v6",
     "locality",
     "ports.expose_max_port", "ports.expose_min_port",
     "ports.proxy_max_port", "ports.proxy_min_port", "xds",
@@ -86,7 +87,8 @@ pub(crate) const IGNORED: &[Ignored] = &[
         keys: &["tls_prefer_server_cipher_suites"],
     },
     on("connect several datacenters", &[
-        "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6", "peering",
+        "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6",
+        "federation_state_anti_entropy_sync_interval", "peering",
         "primary_gateways", "primary_gateways_interval",
     ]),
     on("spread news among datacenters in another way", &[
@@ -130,6 +132,8 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "http_config.write_timeout", "max_query_time", "rpc", "use_streaming_backend",
     ]),
     on("limit requests and connections", &[
+        "limits.grpc_max_conns_per_client", "limits.http_max_request_body_size",
+        "limits.rpc_max_header_bytes",
         "limits.https_handshake_timeout", "limits.request_limits", "limits.rpc_client_timeout",
         "limits.rpc_handshake_timeout", "limits.rpc_max_burst", "limits.rpc_max_conns_per_client",
         "limits.rpc_rate", "limits.txn_max_req_len",
@@ -172,7 +176,7 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "license_update_base_time", "license_update_max_time", "reporting",
     ]),
     on("connect to HashiCorp's cloud", &["cloud"]),
-    on("try new features", &["experiments"]),
+    on("try new features", &["experiments", "feature_gates", "token_dirs"]),
     on("log its parts at different levels", &["log_sublevels"]),
     on("listen for commands of old versions", &["addresses.rpc", "ports.rpc"]),
     on("remove processes that have ended", &["reap"]),

@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 
 use super::{
-    policy,
+    names, policy,
     request::{Managed, PlanContext},
 };
 use crate::{
     access::{
         records::{Grants, NodeIdentity, ServiceIdentity},
-        templates::{TemplatedPolicy, is_identity},
+        templates::{MAX_IDENTITY_BYTES, TemplatedPolicy, is_identity},
     },
     text::reader::{self, BodyError, Field, from_object},
 };
@@ -85,7 +85,7 @@ impl Given {
         let has = |id: &str| cx.acls.policy_name(id).is_some();
         let by_name = |name: &str| policy::by_name(cx, name);
         let policies = resolve("policy", self.policies, has, by_name)?;
-        let only = "Only alphanumeric characters, '-' and '_' are allowed";
+        let rule = |name| names::rule(name, MAX_IDENTITY_BYTES);
         for s in &self.services {
             let name = &s.service_name;
             if name.is_empty() {
@@ -94,7 +94,7 @@ impl Given {
                 return Err(Managed::failed(what));
             }
             if !is_identity(name) {
-                let what = format!("Service identity {name:?} has an invalid name. {only}");
+                let what = format!("Service identity {name:?} has an invalid name. {}", rule(name));
                 return Err(Managed::failed(what));
             }
         }
@@ -104,7 +104,8 @@ impl Given {
                 (_, "") => "datacenter",
                 (name, _) if !is_identity(name) => {
                     return Err(Managed::failed(format!(
-                        "Node identity has an invalid name. {only}"
+                        "Node identity has an invalid name. {}",
+                        rule(name)
                     )));
                 }
                 _ => continue,

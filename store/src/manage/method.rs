@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{
     binding,
-    names::{INVALID, is_name},
+    names::{is_name, rule},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, answer, content,
         decoding, delete, done, indexed, save,
@@ -88,7 +88,7 @@ fn problem(m: &Method, lifetime: Duration) -> Option<String> {
     let invalid = |what: &str| Some(format!("Invalid Auth Method: {what}"));
     match () {
         () if m.name.is_empty() => invalid("no Name is set"),
-        () if !is_name(&m.name, 128) => invalid(INVALID),
+        () if !is_name(&m.name, 128) => invalid(&format!("invalid Name. {}", rule(&m.name, 128))),
         () if !matches!(m.kind.as_str(), "jwt" | "kubernetes") => {
             invalid("Type should be one of: [jwt kubernetes]")
         }

@@ -9,10 +9,6 @@ use crate::{
     state::{Entry, Key, Op, Verb},
 };
 
-/// What is wrong with a name.
-pub(super) const INVALID: &str =
-    "invalid Name. Only alphanumeric characters, '-' and '_' are allowed";
-
 const PREFIX: &str = "acl-name/";
 
 /// The entry that says that a name is taken. Letter case does not count.
@@ -52,6 +48,16 @@ pub(super) fn is_name(text: &str, longest: usize) -> bool {
     (1..=longest).contains(&text.len()) && text.chars().all(is_good)
 }
 
+/// What a name must be. It begins with Consul's words.
+pub(super) fn rule(name: &str, longest: usize) -> String {
+    let only = "Only alphanumeric characters, '-' and '_' are allowed";
+    if name.len() > longest {
+        format!("{only}, and at most {longest} of them")
+    } else {
+        only.into()
+    }
+}
+
 /// Checks the ID and the name of a policy or role that a client writes. Returns the ID, and the
 /// entry if there is one. `what`: `Policy` or `Role`, and the length of its longest name. `owner`:
 /// the ID of the one that has this name.
@@ -68,7 +74,7 @@ pub(super) fn identify<'a>(
         () if name.is_empty() => format!("Invalid {what}: no Name is set"),
         // A name from Consul can have a slash.
         () if !is_name(name, longest) && owner.as_ref() != Some(&id) => {
-            format!("Invalid {what}: {INVALID}")
+            format!("Invalid {what}: invalid Name. {}", rule(name, longest))
         }
         () if !is_uuid(&id) => format!("{what} ID invalid UUID"),
         () if !creates && known.is_none() => format!("cannot find {kind} {id}"),
