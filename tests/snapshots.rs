@@ -172,6 +172,8 @@ fn a_snapshot_restores_everything_onto_a_new_server() {
     }
     eventually("the old CA comes first", SOON, || agent_cas(&new).starts_with(&saved_cas));
     assert_eq!((agent_cas(&new).len(), active(&new)), (2, root));
+    // The new server has neither the old name nor most of the client's join addresses.
+    done(&client.run(&["join", "127.0.0.12"]), "Successfully joined");
     eventually("the client reads", SOON, || client.get("/v1/kv/color?raw").body == "red");
     done(&new.run(&["intention", "create", "-deny", "shop", "db"]), "Created");
     for source in ["web", "shop"] {
