@@ -260,8 +260,9 @@ fn the_simulator_is_deterministic() {
 }
 
 #[test]
-fn the_paths_in_architecture_md_exist() {
-    let text = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("UTF-8");
+fn the_paths_in_the_code_map_and_the_formats_exist() {
+    let read = |page| fs::read_to_string(root().join(page)).expect("UTF-8");
+    let text = read("ARCHITECTURE.md") + &read("docs/formats.md");
     let quoted = text.split('`').skip(1).step_by(2);
     let from_root = ["core/", "store/src/", "net-tokio/", "bin/", "sim/", "fuzz/"];
     let paths = quoted.filter(|q| from_root.iter().any(|dir| q.starts_with(dir)));

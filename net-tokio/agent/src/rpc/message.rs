@@ -1,7 +1,7 @@
 //! Messages on the server port: what agents ask each other, and packets between servers.
 //!
 //! A message may grow at its end: older versions skip what follows the part that they know, and
-//! newer ones take the default for what is missing. `ARCHITECTURE.md` has the rules.
+//! newer ones take the default for what is missing. `docs/formats.md` has the rules.
 //!
 //! Most requests are for the store, and so is their encoding. Each kind has a number. Up to version
 //! 0.3.0, the store and the agents shared one list of them.
