@@ -208,7 +208,8 @@ impl Operator {
         self.erase_data(machine);
         let host = self.host(machine);
         host.services.clear();
-        host.is_founder = false;
+        // Until `join`, it may know neither a member nor the gossip key, so it cannot invite.
+        (host.is_founder, host.is_adrift) = (false, true);
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)?;
         if self.repeat_join(machine)? { Some(()) } else { self.discard(machine) }
