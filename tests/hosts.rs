@@ -69,6 +69,8 @@ fn join_replaces_the_tokens_of_any_running_host() {
     for ((host, role), agent) in [(&s1, "-server"), (&s2, "-server"), (&c1, "")].iter().zip(&agents)
     {
         old.push(secret(host, "host"));
+        // A power failure after the last rotation can leave this file.
+        fs::write(host.file("cluster/host-token.new"), secret(host, "host")).unwrap();
         host.ok(&format!("{} -rotate", s1.invite(role)));
         agent.line("the agent restarts with its new secrets", SOON);
         host.ok("acl token read -self");

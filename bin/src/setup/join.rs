@@ -204,13 +204,20 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         is_returning: true,
     };
     let installation = installation(site, &agent, &old.token);
-    if !rotates && !fs::exists(site.dir.join(NEW_HOST_TOKEN)) {
+    // An attempt that has got this far lacks only the restarts. Its secrets are not new any more.
+    let pending = site.dir.join(NEW_HOST_TOKEN);
+    let is_in_place = layout::read_own(&pending).is_ok_and(|token| token == old.token);
+    if is_in_place {
+        fs::remove_guarded(&pending).map_err(file_error(&pending))?;
+    }
+    if !rotates && !fs::exists(&pending) {
         // The old secrets go only to servers of the CAs that this host has trusted before.
         match contact.request(&trusted, &old, Some(&installation)).await {
             Ok(grant) => {
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
-                return follow_servers(site, (invitation, &contact), &grant);
+                let change = follow_servers(site, (invitation, &contact), &grant)?;
+                return Ok(if is_in_place { Change::Secrets } else { change });
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
             // It has missed a rotation of the agent CA.
