@@ -240,6 +240,8 @@ impl Site {
     pub(super) fn clean_up(&mut self) {
         for path in self.created.drain(..).rev() {
             let _ = fs::remove_guarded(&path).or_else(|_| fs::remove_dir(&path));
+            // A power failure would bring it back.
+            let _ = path.parent().map(|dir| fs::open_guarded(dir)?.sync_all());
         }
     }
 
