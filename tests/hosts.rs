@@ -43,6 +43,15 @@ fn an_evicted_live_server_stays_out_until_it_joins_again() {
     let (old_key, old) = (key(), ["host", "management"].map(|kind| secret(&s2, kind)));
     s1.fails("force-leave -evict s1", "cannot evict itself");
     s1.fails("force-leave -evict s3", "No node found");
+    for (has, lacks) in [("keyring", "acl"), ("acl", "keyring")] {
+        let rules = lab.write("rules", &format!("operator = \"write\"\n{has} = \"write\""));
+        s1.ok(&format!("acl policy create -name={has} -rules=@{}", rules.display()));
+        let token = s1.ok(&format!("acl token create -policy-name={has} -format=json"));
+        let token: serde_json::Value = serde_json::from_str(&token).unwrap();
+        let line = format!("force-leave -evict -token={} s2", token["SecretID"].as_str().unwrap());
+        s1.fails(&line, &format!("lacks permission '{lacks}:write'"));
+        s2.ok("acl token read -self");
+    }
 
     s1.ok("force-leave -evict s2");
     assert!(has_voters(&s1, 1) && key() != old_key);
@@ -77,6 +86,11 @@ fn join_replaces_the_tokens_of_any_running_host() {
         s1.ok("kv put a 1");
     }
     old.iter().for_each(|secret| is_revoked(&s1, secret));
+    // An interrupted rotation has left this file, and a proxy with the old token.
+    fs::write(c1.file("cluster/restart-pending"), "").unwrap();
+    for verb in ["Restart", "Start"] {
+        assert!(c1.ok(&s1.invite("")).contains(&format!("{verb} the agent and the proxy")));
+    }
     assert_eq!(s2.ok("acl token list").matches("token of").count(), 5);
     s1.ok("doctor");
 }

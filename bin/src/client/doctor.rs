@@ -2,12 +2,14 @@
 
 use std::{
     io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied},
+    path::Path,
     process::{ExitCode, Stdio},
     time::Duration,
 };
 
 use net_tokio::catalog::doctor::{Diagnosis, Finding, Severity, listed};
 use quorate_host::{fs, simulated::require_os};
+use store::access::revocations::host_tag;
 use tokio::{process::Command, time::timeout};
 
 use super::{
@@ -20,6 +22,7 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
+        layout::{DATA_DIR, HOST_TOKEN, REMOVED, read_own},
         validate::{Warning, validate},
     },
     output,
@@ -118,6 +121,10 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     let correct = format!("correct that, and {start}");
     // Another user may not read the files.
     let is_packaged = dir.is_none() && is_local && fs::read_dir(CONFIG_DIR).is_ok();
+    if is_packaged && is_removed() {
+        let fix = "run 'quorate join' here with a new invitation, or stop the agent";
+        return down("this host was removed or replaced, so its agent waits".into(), fix.into());
+    }
     if is_packaged && let Some(why) = last_exit().await {
         return down(format!("the agent has exited: {why}"), correct);
     }
@@ -136,6 +143,13 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
         Some(why) => down(format!("no agent answers, and its configuration fails: {why}"), correct),
         None => down(refusal, format!("{start}; 'journalctl -u quorate' shows why it stopped")),
     }
+}
+
+/// Whether the agent of the package has learned that its host was removed.
+fn is_removed() -> bool {
+    let read = |dir: &str, name| read_own(&Path::new(dir).join(name)).ok();
+    let tag = read(CONFIG_DIR, HOST_TOKEN).map(|token| host_tag(&token).to_string());
+    tag.is_some() && tag == read(DATA_DIR, REMOVED)
 }
 
 /// The error with which the last run of the service has ended.

@@ -33,6 +33,8 @@ pub(crate) const MANAGEMENT_TOKEN: &str = "cluster/management-token";
 /// The next secrets of a host, until `join` has put them in place.
 pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";
 pub(crate) const NEW_MANAGEMENT_TOKEN: &str = "cluster/management-token.new";
+/// It exists until the agent and the proxy have restarted with new secrets.
+pub(crate) const RESTART_PENDING: &str = "cluster/restart-pending";
 /// It exists until `init -restore` begins to send its snapshot.
 pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
 /// In the data directory: `init` has created a cluster here.

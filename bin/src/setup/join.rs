@@ -28,7 +28,7 @@ use crate::{
         error::ConfigError,
         layout::{
             self, ADDRESS, CA, HOST_TOKEN, MANAGEMENT_TOKEN, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN,
-            REMOVED, SERVERS, SETTINGS,
+            REMOVED, RESTART_PENDING, SERVERS, SETTINGS,
         },
         settings::Settings,
     },
@@ -40,21 +40,13 @@ const MAX_INVITATION_BYTES: u64 = 64 << 10;
 /// Time between two attempts of an agent, plus up to as much at random.
 const RETRY_BACKOFF_MS: u64 = 1500;
 
-/// What `join` has changed on a host that was set up.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Change {
-    Nothing,
-    Servers,
-    Secrets,
-}
-
 pub(super) async fn run(p: &Parsed) -> Result {
     let invitation = read_invitation(p)?;
     let mut site = Site::open(p)?;
     let role = if invitation.is_server { "server" } else { "client" };
-    let mut change = Change::Nothing;
+    let mut has_changed = false;
     if site.is_enrolled() {
-        change = repair(&mut site, &invitation, p.is_on("rotate")).await?;
+        has_changed = repair(&mut site, &invitation, p.is_on("rotate")).await?;
         print(&format!("This host is a {role} of the cluster.\n"));
     } else {
         site.check_unused(invitation.is_server)?;
@@ -69,11 +61,16 @@ pub(super) async fn run(p: &Parsed) -> Result {
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
     }
     site.share()?;
-    match Service::start(p, &site.dir, change != Change::Nothing).await? {
-        Some(service) if change == Change::Secrets => {
+    let pending = site.dir.join(RESTART_PENDING);
+    let has_new_secrets = fs::exists(&pending);
+    let service = Service::start(p, &site.dir, has_changed || has_new_secrets).await?;
+    if has_new_secrets {
+        if let Some(service) = &service {
             service.restart_proxy().await?;
-            service.finish().await
         }
+        fs::remove_guarded(&pending).map_err(file_error(&pending))?;
+    }
+    match service {
         Some(service) => service.finish().await,
         None => Ok(()),
     }
@@ -179,8 +176,9 @@ fn rejected(site: &Site, rejection: Rejection) -> SetupError {
 }
 
 /// Makes a host that is set up agree with its cluster. The invitation is used only for new secrets:
-/// if the cluster does not confirm the old ones, or with `rotates`.
-async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Result<Change> {
+/// if the cluster does not confirm the old ones, or with `rotates`. Returns whether the
+/// configuration has changed.
+async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Result<bool> {
     if site.settings.server != invitation.is_server {
         return Err(site.in_use("this host has another role than the invitation"));
     }
@@ -228,15 +226,16 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         }
     }
     let old = HostRequest { management: agent.access.management.or(old.management), ..old };
-    renew(site, (invitation, &contact), &old, &installation).await.map(|()| Change::Secrets)
+    renew(site, (invitation, &contact), &old, &installation).await.map(|()| true)
 }
 
-/// Writes the CAs of the servers, and their addresses if this host knows none of them.
+/// Writes the CAs of the servers, and their addresses if this host knows none of them. Returns
+/// whether it has written those.
 fn follow_servers(
     site: &Site,
     (invitation, contact): (&Invitation, &Contact),
     grant: &Grant,
-) -> Result<Change> {
+) -> Result<bool> {
     let path = site.dir.join(CA);
     let own = layout::read_own(&path).map_err(file_error(&path))?;
     let [known, mut new] =
@@ -247,9 +246,9 @@ fn follow_servers(
     }
     let current = addresses(invitation, grant);
     if current.iter().any(|(_, rpc)| site.settings.agent.enrollment.servers.contains(rpc)) {
-        return Ok(Change::Nothing);
+        return Ok(false);
     }
-    site.write(SERVERS, &template::servers(&current)).map(|()| Change::Servers)
+    site.write(SERVERS, &template::servers(&current)).map(|()| true)
 }
 
 /// Enrolls a host with new secrets, and puts them in the place of the `old` ones. The file with the
@@ -294,6 +293,7 @@ async fn renew(
             }
         })?;
     follow_servers(site, (invitation, contact), &grant)?;
+    site.write(RESTART_PENDING, "")?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));
     if let Some((old, new)) = old.management.as_ref().zip(new.management.as_ref()) {
         settings = settings.replace(&quoted(old), &quoted(new));

@@ -6,7 +6,10 @@ use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, pool::node::RequestError};
 use quorate_catalog::view::{Status, View};
 use quorate_core::{CommandError, Name, NodeId};
-use store::manage::ops::{ListHosts, RemoveHost};
+use store::{
+    access::{Access, Whole},
+    manage::ops::{ListHosts, RemoveHost},
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -66,6 +69,10 @@ async fn remove_voter(handle: &AgentHandle, call: &Call<'_>, id: NodeId) {
 
 /// Revokes the tokens of a host that may be alive, and waits for it to leave.
 async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Result<(), ApiError> {
+    // The gossip key is rotated afterwards, when the rest cannot be undone.
+    for what in [Whole::Acl, Whole::Keyring] {
+        call.who().check_whole(what, Access::Write)?;
+    }
     let refuse = |why: &str| Err(ApiError::Parameter(why.into()));
     if !handle.store().is_enrolled() {
         return refuse("only a cluster from 'quorate init' can evict a host; use -prune");
