@@ -273,6 +273,10 @@ pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
         })),
         None => {
             draft.needs_order = true;
+            // This agent may have missed a rename, and would go on with the former name.
+            let id = known.and_then(|m| m.external.as_ref()?.id.parse().ok());
+            let holders = id.into_iter().flat_map(|id| view.hosts.with_given_id(id));
+            draft.reads.extend(holders.flat_map(|m| node_key(m.record.name.as_str())));
             draft
                 .reads
                 .extend(keys.map(|key| key_on(name, &key)).chain([node_key(name)]).flatten());
