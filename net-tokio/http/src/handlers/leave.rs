@@ -8,7 +8,7 @@ use quorate_catalog::view::{Status, View};
 use quorate_core::{CommandError, Name, NodeId};
 use store::{
     access::{Access, Whole},
-    manage::ops::{ListHosts, RemoveHost},
+    manage::ops::{HostSummary, ListHosts, RemoveHost},
 };
 use tokio::time::{sleep, timeout};
 
@@ -49,8 +49,21 @@ async fn node_id(handle: &AgentHandle, call: &Call<'_>) -> Option<NodeId> {
     if known.is_some() || !prunes(call) || !handle.store().is_enrolled() {
         return known;
     }
-    let list = handle.store().run(call.caller, ListHosts { node: Some(call.param.into()) });
-    timeout(VOTER_TIMEOUT, list).await.ok()?.ok()?.ok()?.first()?.voter()
+    let list = handle.store().run(call.caller, ListHosts { node: None });
+    let hosts = timeout(VOTER_TIMEOUT, list).await.ok()?.ok()?.ok()?;
+    let view = handle.view();
+    let missing = view.voters().into_iter().filter(|id| view.member(*id).is_none());
+    let gone = hosts.iter().filter(|host| host.server && view.member_by_name(&host.node).is_none());
+    voter_of(call.param, &Vec::from_iter(gone), missing.collect())
+}
+
+/// Which of the voters that are no members belongs to one of the servers that are none. A server
+/// may have died before it reported its node ID. If only one has, the remaining voter is its.
+fn voter_of(name: &str, gone: &[&HostSummary], mut missing: Vec<NodeId>) -> Option<NodeId> {
+    let host = gone.iter().find(|host| host.node.eq_ignore_ascii_case(name))?;
+    missing.retain(|id| gone.iter().all(|other| other.voter() != Some(*id)));
+    let unreported = gone.iter().filter(|other| other.voter().is_none()).count();
+    host.voter().or_else(|| missing.pop().filter(|_| missing.is_empty() && unreported == 1))
 }
 
 /// Removes a pruned server from Raft. The leader cannot tell it from one that it has not met yet.
@@ -169,4 +182,25 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
             ""
         };
     Ok(Reply::text(Content::Text, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_has_not_reported_its_node_id_gets_the_only_voter_that_is_left() {
+        let [x, y] = [1, 2].map(|n| NodeId::from_bytes([n; 16]));
+        let server = |node: &str, id: Option<NodeId>| HostSummary {
+            node: node.into(),
+            node_id: id.map(|id| id.to_string()),
+            ..HostSummary::default()
+        };
+        let (a, b, c) = (server("a", Some(x)), server("b", None), server("c", None));
+        assert_eq!(voter_of("A", &[&a, &b], vec![x, y]), Some(x));
+        assert_eq!(voter_of("b", &[&a, &b], vec![x, y]), Some(y));
+        assert_eq!(voter_of("b", &[&b], vec![x, y]), None);
+        assert_eq!(voter_of("b", &[&b, &c], vec![y]), None);
+        assert_eq!(voter_of("c", &[&b], vec![y]), None);
+    }
 }
