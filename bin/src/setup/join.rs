@@ -204,8 +204,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     let installation = installation(site, &agent, &old.token);
     // An attempt that has got this far lacks only the restarts. Its secrets are not new any more.
     let pending = site.dir.join(NEW_HOST_TOKEN);
-    let is_in_place = layout::read_own(&pending).is_ok_and(|token| token == old.token);
-    if is_in_place {
+    if layout::read_own(&pending).is_ok_and(|token| token == old.token) {
         fs::remove_guarded(&pending).map_err(file_error(&pending))?;
     }
     if !rotates && !fs::exists(&pending) {
@@ -214,8 +213,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
             Ok(grant) => {
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
-                let change = follow_servers(site, (invitation, &contact), &grant)?;
-                return Ok(if is_in_place { Change::Secrets } else { change });
+                return follow_servers(site, (invitation, &contact), &grant);
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
             // It has missed a rotation of the agent CA.
