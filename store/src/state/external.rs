@@ -6,7 +6,7 @@
 //!
 //! A [`Change`] becomes plain operations on the cluster's own records, which servers of earlier
 //! versions apply, too. Only a transaction with KV keys has the change itself in the log: what
-//! [`plan`] does with it can never be altered.
+//! `plan` does with it can never be altered.
 
 #[cfg(test)]
 mod tests;
