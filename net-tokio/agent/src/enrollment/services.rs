@@ -34,7 +34,7 @@ const VERSION: u32 = 3;
 /// Stands for the tag of the host's token, so that a new one takes over from the old one.
 const HOST: u64 = 0;
 /// Shortest time between two decisions.
-const PAUSE: Duration = Duration::from_millis(20);
+const MIN_DECISION_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of services in the report for `doctor`.
 const MAX_NOTICES: usize = 16;
 
@@ -97,7 +97,7 @@ impl ServiceGuard {
                 let secrets = tokens.borrow_and_update().clone();
                 let new = self.decide(&names, &secrets);
                 decided.send_if_modified(|old| std::mem::replace(old, new) != *old);
-                sleep(PAUSE).await;
+                sleep(MIN_DECISION_INTERVAL).await;
                 let is_confirmed = self.handle.access().is_confirmed();
                 tokio::select! {
                     biased;
