@@ -6,7 +6,10 @@ use bytes::Bytes;
 use quorate_core::{ClusterId, NodeId, PROTOCOL_VERSIONS};
 use store::{
     access::Caller,
-    manage::Manage,
+    manage::{
+        Manage,
+        ops::{Operation, Refusal},
+    },
     replica::{Body, Health, Image, LogEntry, Packet, Presence, Replica, Settings, Write},
     server::{Call, Control, Event, Lead, Member, Members, Output, Request, Response, Server},
     state::{Command, Op, Outcome, Query, State, Verb},
@@ -414,11 +417,27 @@ impl Cluster {
         Ok(())
     }
 
-    /// A request of the HTTP API, such as `PUT /v1/acl/token`.
+    /// Runs an operation of the leader with the token that has this secret.
+    pub(super) fn run<O: Operation>(
+        &mut self,
+        secret: &str,
+        operation: O,
+    ) -> Checked<Result<O::Output, Refusal>> {
+        let request = operation.encode([0; 32].map(|_| self.draws.bits() as u8));
+        let call = Call { caller: Caller::new(secret), ..Request::Manage(request.into()).into() };
+        match self.ask(call)? {
+            Response::Managed(_, managed) => Ok(managed.decode::<O>()),
+            Response::Denied(why) => Ok(Err(Refusal::Denied(why))),
+            other => Err(format!("an operation gets {other:?}")),
+        }
+    }
+
+    /// A request of the HTTP API, such as `PUT /v1/acl/token`. An item follows after a space.
     pub(super) fn route(&mut self, line: &str, body: &serde_json::Value) -> Manage {
-        let (method, path) = line.split_once(' ').unwrap_or_default();
+        let mut words = line.split(' ');
+        let [method, path, item] = [(); 3].map(|()| words.next().unwrap_or_default().to_owned());
         let (random, body) = ([0; 32].map(|_| self.draws.bits() as u8), body.to_string().into());
-        Manage { method: method.into(), path: path.into(), body, random, ..Manage::default() }
+        Manage { method, path, item, body, random, ..Manage::default() }
     }
 
     pub(super) fn manage(

@@ -14,7 +14,7 @@ use store::{
 use super::cluster::Cluster;
 use crate::drill::{Checked, choose};
 
-fn secret(c: &mut Cluster) -> String {
+pub(super) fn secret(c: &mut Cluster) -> String {
     SessionId::from_random([0; 16].map(|_| c.draws.bits() as u8)).to_string()
 }
 
@@ -28,7 +28,12 @@ fn status(c: &mut Cluster, secret: &str, request: Manage) -> Checked<u16> {
 }
 
 /// A new host with an invitation of its own.
-fn invite(c: &mut Cluster, node: &str, is_server: bool, uses: Option<u64>) -> Checked<HostRequest> {
+pub(super) fn invite(
+    c: &mut Cluster,
+    node: &str,
+    is_server: bool,
+    uses: Option<u64>,
+) -> Checked<HostRequest> {
     let (invitation, operator) = (secret(c), c.control.management.clone().unwrap_or_default());
     let terms = InvitationTerms { is_server, ttl_ms: 40_000, uses, services: Vec::new() };
     let wrong = choose(
@@ -50,7 +55,7 @@ fn invite(c: &mut Cluster, node: &str, is_server: bool, uses: Option<u64>) -> Ch
 }
 
 /// `is_alive`: what gossip says about the member with the host's name.
-fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool>) -> Checked<u16> {
+pub(super) fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool>) -> Checked<u16> {
     let random = [0; 32].map(|_| c.draws.bits() as u8);
     status(
         c,
@@ -59,7 +64,7 @@ fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool>) -> Check
     )
 }
 
-fn has_tokens(c: &mut Cluster, host: &HostRequest, is_due: bool) -> Checked {
+pub(super) fn has_tokens(c: &mut Cluster, host: &HostRequest, is_due: bool) -> Checked {
     for secret in host.management.iter().chain([&host.token]) {
         let read = c.route("GET /v1/acl/token/self", &Value::Null);
         ensure_eq!(status(c, secret, read)? == 200, is_due, "a token of {} works", host.node);

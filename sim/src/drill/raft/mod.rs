@@ -5,8 +5,10 @@ mod client;
 mod cluster;
 mod data;
 mod expiry;
+mod external;
 mod faults;
 mod hosts;
+mod records;
 mod servers;
 
 use store::{
@@ -22,11 +24,11 @@ use crate::{
 };
 use cluster::{Cluster, node};
 
-const DRILLS_PER_RUN: usize = 18;
+const DRILLS_PER_RUN: usize = 20;
 const KV_QUOTA_BYTES: usize = 200_000;
 
 /// The first ones also work with a single server.
-const DRILLS: [Drill<Cluster>; 30] = [
+const DRILLS: [Drill<Cluster>; 33] = [
     ("raft-rest", data::rest),
     ("write-cost", data::write),
     ("wake-up", data::block),
@@ -40,6 +42,9 @@ const DRILLS: [Drill<Cluster>; 30] = [
     ("leader-permits", access::permit),
     ("acl-updates", access::replicate),
     ("admission", hosts::enroll),
+    ("host-record", records::revoke),
+    ("host-record", records::revoke),
+    ("external-log", external::write),
     ("request-retry", client::retry),
     ("full-disk", faults::fill_disk),
     ("power-failure", faults::lose_power),
@@ -58,7 +63,7 @@ const DRILLS: [Drill<Cluster>; 30] = [
     ("old-server", servers::downgrade),
     ("expiry-time", expiry::spare),
 ];
-const FOR_ONE_SERVER: usize = 17;
+const FOR_ONE_SERVER: usize = 20;
 
 pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     let size = choose(&mut draws, &[1, 3, 3, 3, 5, 5]);

@@ -1,0 +1,168 @@
+//! The record of an enrolled host, from its enrollment to its removal and a restore.
+
+use serde_json::{Value, json};
+use store::{
+    manage::{
+        HostRequest,
+        ops::{
+            ConfirmServer, EnrollHost, HostSummary, ListHosts, ReadOwnToken, Refusal, RemoveHost,
+            RestoreAgentCas, ServerReport, proof_of,
+        },
+    },
+    server::Response,
+    state::{AGENT_CAS, Answer, Command, Query},
+};
+
+use super::{
+    cluster::{Cluster, read},
+    hosts::{has_tokens, invite, request, secret},
+};
+use crate::drill::{Checked, choose};
+
+const CA: &str = "the agent CA with its key";
+
+fn operator(c: &Cluster) -> String {
+    c.control.management.clone().unwrap_or_default()
+}
+
+fn record(c: &mut Cluster, node: &str) -> Checked<Option<HostSummary>> {
+    let all = c.run(&operator(c), ListHosts { node: None })?.map_err(|e| e.to_string())?;
+    let one = c.run(&operator(c), ListHosts { node: Some(node.to_uppercase()) })?;
+    let (one, listed) = (one.map_err(|e| e.to_string())?, all.iter().find(|h| h.node == node));
+    ensure_eq!(one.first().map(|h| &h.id), listed.map(|h| &h.id), "the record of {node}");
+    Ok(listed.cloned())
+}
+
+/// An operator can change the services of a host, but cannot take its DNS away.
+fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
+    let (path, node) = (format!("/v1/acl/policy/{{}} {}", host.id), &host.node);
+    ensure!(c.manage(&format!("DELETE {path}"), &Value::Null).is_err(), "its policy is deleted");
+    let own = format!("node {node:?} {{ policy = \"write\" }}\n");
+    let services = "service_prefix \"\" { policy = \"read\" }\n\
+                    service \"db\" { policy = \"write\" }\n\
+                    service \"db-sidecar-proxy\" { policy = \"write\" }\n";
+    let both = format!("{own}{services}");
+    for (rules, datacenters, is_due) in [
+        (&*own, json!([]), false),
+        (services, json!([]), false),
+        (&both, json!(["dc2"]), false),
+        (&both, json!(["dc2", "dc1"]), true),
+        (&both, json!([]), true),
+    ] {
+        let policy = json!({"Name": node, "Rules": rules, "Datacenters": datacenters});
+        let result = c.manage(&format!("PUT {path}"), &policy);
+        ensure_eq!(result.is_ok(), is_due, "{policy} gets {result:?}");
+    }
+    let services = record(c, node)?.map(|host| host.services);
+    ensure_eq!(services, Some(vec!["db".to_owned()]), "its services");
+    Ok(())
+}
+
+/// Only a server that has the agent CA records its node ID. Its initial token is created once.
+fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
+    let cas = vec![(format!("{AGENT_CAS}1").into(), CA.to_owned())];
+    c.run(&operator(c), RestoreAgentCas { cas })?.map_err(|e| e.to_string())?;
+    let (id, initial, is_server) = (secret(c), secret(c), host.management.is_some());
+    let report = |c: &mut Cluster, ca: &str| {
+        let (node_id, initial) = (id.clone(), Some(initial.clone()));
+        let report = ServerReport { node_id, ca: proof_of(ca), initial };
+        Checked::Ok(c.run(&host.token, ConfirmServer { report })?.is_ok())
+    };
+    ensure_eq!([report(c, "another")?, report(c, CA)?], [false, is_server], "its reports");
+    let recorded = record(c, &host.node)?.and_then(|host| host.node_id);
+    ensure_eq!(recorded.as_ref(), is_server.then_some(&id), "its node ID");
+    let holder = HostRequest { token: initial.clone(), management: None, ..host.clone() };
+    has_tokens(c, &holder, is_server)?;
+    if let Ok(token) = c.run(&initial, ReadOwnToken {})? {
+        c.manage(&format!("DELETE /v1/acl/token/{{}} {}", token.accessor), &Value::Null)?;
+        report(c, CA)?;
+    }
+    has_tokens(c, &holder, false)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ending {
+    Removal,
+    /// Another host takes its name.
+    Replacement,
+    /// It enrolls again, with new secrets.
+    Rotation,
+    /// An operator deletes its token.
+    Deletion,
+}
+
+fn enroll(c: &mut Cluster, host: &HostRequest, former: Option<&str>) -> Checked<Option<Refusal>> {
+    let (host, former) = ((host.clone(), Some(former.is_some())), former.map(proof_of));
+    Ok(c.run("", EnrollHost { host, former, obstacle: None })?.err())
+}
+
+/// Returns the host that then has its name.
+fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<HostRequest>> {
+    let old = record(c, &host.node)?.ok_or("no record")?;
+    if ending == Ending::Deletion {
+        c.manage(&format!("DELETE /v1/acl/token/{{}} {}", old.id), &Value::Null)?;
+        let lacks = record(c, &host.node)?.map(|host| host.lacks);
+        ensure_eq!(lacks, Some(vec!["token".to_owned()]), "what it lacks");
+        return Ok(None);
+    } else if ending == Ending::Removal {
+        for (node, was_enrolled) in [(&*host.node, true), (&host.node, true), ("nobody", false)] {
+            let removed = c.run(&operator(c), RemoveHost { node: node.to_uppercase() })?;
+            ensure_eq!(removed, Ok(was_enrolled), "the removal of {node}");
+        }
+        return Ok(None);
+    }
+    let is_returning = ending == Ending::Rotation;
+    let heir = HostRequest { is_returning, ..invite(c, &host.node, old.server, Some(1))? };
+    if is_returning {
+        let clone = enroll(c, &heir, Some("another token"))?;
+        ensure!(matches!(clone, Some(Refusal::Conflict(_))), "a clone gets {clone:?}");
+    }
+    ensure_eq!(enroll(c, &heir, is_returning.then_some(&host.token))?, None, "{ending:?}");
+    let node_id = record(c, &host.node)?.and_then(|new| new.node_id);
+    ensure_eq!(node_id, old.node_id.filter(|_| is_returning), "the node ID after {ending:?}");
+    has_tokens(c, &heir, true).map(|()| Some(heir))
+}
+
+/// The secrets of a host end with its record, and no restore brings them back.
+pub(super) fn revoke(c: &mut Cluster) -> Checked {
+    if c.control.switch.is_none() {
+        return Ok(());
+    }
+    let (name, is_server) = (format!("record-{}", c.now), c.draws.percent(50));
+    let uses = (is_server || c.draws.percent(50)).then_some(1);
+    let host = invite(c, &name, is_server, uses)?;
+    ensure_eq!(request(c, &host, None)?, 200, "the enrollment");
+    let first = record(c, &name)?.ok_or("no record")?;
+    let facts = (first.server, first.ephemeral, first.lacks.len());
+    ensure_eq!(facts, (is_server, uses.is_none(), 0), "{first:?}");
+    edit_policy(c, &first)?;
+    confirm(c, &host)?;
+    let Response::Answer(_, Answer::Copy(saved)) =
+        c.ask(c.call(read(Query::Snapshot, false, None)))?
+    else {
+        return Err("no snapshot".into());
+    };
+    let endings = [Ending::Removal, Ending::Replacement, Ending::Rotation, Ending::Deletion];
+    let ending = choose(&mut c.draws, &endings);
+    let heir = end(c, &host, ending)?;
+    let management = host.management.clone().filter(|_| ending != Ending::Deletion);
+    let revoked = HostRequest { management, ..host.clone() };
+    let is_removed = ending != Ending::Deletion && !(ending == Ending::Rotation && is_server);
+    for is_restored in [false, true] {
+        if is_restored {
+            c.write(Command::Restore { offset: 0, part: saved.to_bytes().into(), is_last: true })?;
+        }
+        has_tokens(c, &revoked, false)
+            .map_err(|why| format!("{why}, after {ending:?}; restored: {is_restored}"))?;
+        let status = enroll(c, &host, None)?.map(|refusal| refusal.status());
+        ensure_eq!(status, Some(if is_removed { 410 } else { 403 }), "a return after {ending:?}");
+        c.wait(1000)?;
+        let is_kept = record(c, &name)?.is_some_and(|now| now.id == first.id);
+        ensure_eq!(is_kept, ending == Ending::Deletion, "its record after {ending:?}");
+        let own = c.state()?.own();
+        let stored = ["acl/token", "acl/policy", "revoked", "acl/revoked"]
+            .map(|kind| own.get(&format!("{kind}/{}", first.id)).is_some());
+        ensure_eq!(stored, [false, is_kept, true, true], "token, policy and revocations");
+    }
+    heir.map_or(Ok(()), |heir| has_tokens(c, &heir, false))
+}
