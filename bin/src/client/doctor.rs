@@ -15,6 +15,7 @@ use tokio::{process::Command, time::timeout};
 use super::{
     error::CommandResult,
     http::{Client, HttpError, TransportError},
+    refusal::Refusal,
     request::{get_raw, with_query},
 };
 use crate::{
@@ -81,6 +82,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 async fn not_examined(p: &Parsed, e: HttpError) -> Finding {
+    let is_unknown = Refusal::of(&e) == Refusal::UnknownToken;
     match e {
         HttpError::Transport { url, cause: cause @ TransportError::Refused(..), .. } => {
             let hosts = ["//127.0.0.1:", "//localhost", "//[::1]:"];
@@ -96,7 +98,7 @@ async fn not_examined(p: &Parsed, e: HttpError) -> Finding {
             let fix = "upgrade it, or name a newer one with -http-addr";
             Finding::advice("agent-too-old", "this agent is too old to examine its cluster", fix)
         }
-        HttpError::Status { code: 403, body } if body.contains(store::manage::UNKNOWN_TOKEN) => {
+        HttpError::Status { body, .. } if is_unknown => {
             let fix = "set -token or CONSUL_HTTP_TOKEN to a token that exists; if it is this \
                        host's own, run 'quorate join' with a new invitation";
             Finding::fault("permission-denied", body, fix)

@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{
     http::{Client, HttpError},
+    refusal::Refusal,
     request::{CHANGE_TIMEOUT, with_query},
 };
 use crate::{cli::parse::Parsed, text::escape};
@@ -142,7 +143,9 @@ impl Keys<'_> {
     pub(super) async fn can_expire(&self) -> Result<bool, HttpError> {
         // No agent writes a key without a name, and this is no valid time.
         match self.put("", &[("ttl", Some("0"))], Vec::new()).await {
-            Err(HttpError::Status { code: 400, body }) => Ok(body.contains("?ttl")),
+            Err(e @ HttpError::Status { code: 400, .. }) => {
+                Ok(Refusal::of(&e) == Refusal::InvalidTtl)
+            }
             other => other.map(|_| false),
         }
     }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     error::{CommandResult, Context as _},
     http::{Client, HttpError, TransportError},
+    refusal::Refusal,
     request::CHANGE_TIMEOUT,
 };
 use crate::{
@@ -257,8 +258,7 @@ async fn change(client: &Client, step: Step, path: &str) -> Result {
         // A cluster that cannot reach Consul would refuse KV requests from now on.
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
             // While copies stall, only a start makes a new token known.
-            Err(MigrateError::Http(HttpError::Status { code: 403, body }))
-                if body.contains(store::manage::UNKNOWN_TOKEN) => {}
+            Err(MigrateError::Http(e)) if Refusal::of(&e) == Refusal::UnknownToken => {}
             other => drop(other?),
         }
     }

@@ -12,6 +12,7 @@
 //! - `watch` waits for changes.
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share, and `error` says why a command fails.
+//! - `refusal` decodes the agent's errors.
 //! - `http` sends the requests.
 //! - `addr` parses addresses of agents, and `user_file` opens the files that a user names.
 
@@ -46,6 +47,7 @@ mod migrate;
 mod monitor;
 pub(crate) mod options;
 mod raft;
+mod refusal;
 mod request;
 mod rtt;
 mod services;
@@ -187,18 +189,17 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
     let prune = if p.is_on("prune") { "?prune" } else { "" };
     let path = format!("/v1/agent/force-leave/{}{prune}", escape(name));
     let still_votes = raft::stays_voter(client, name).await;
-    match client.send(Method::PUT, &path, CHANGE_TIMEOUT).await.context("Error force leaving")? {
-        // Another member is alive. Scripts remove a name before they use it again, so this is
-        // no error.
-        said if said.starts_with(b"Warning: ") => {
+    let said = client.send(Method::PUT, &path, CHANGE_TIMEOUT).await;
+    let said = said.context("Error force leaving")?;
+    match refusal::Refusal::of_force_leave(&said) {
+        // Scripts remove a name before they use it again, so this is no error.
+        Some(refusal::Refusal::MemberAlive) => {
             output::note(&format!("{}\n", String::from_utf8_lossy(&said)));
             Ok(ExitCode::SUCCESS)
         }
-        // Only an agent that was told to remove itself has something else to say.
-        said if !said.is_empty() => {
-            Err(format!("Error force leaving: {}", String::from_utf8_lossy(&said)).into())
-        }
-        _ => {
+        // The agent was told to remove itself.
+        Some(_) => Err(format!("Error force leaving: {}", String::from_utf8_lossy(&said)).into()),
+        None => {
             still_votes.inspect(|warning| output::note(&format!("{warning}\n")));
             Ok(ExitCode::SUCCESS)
         }

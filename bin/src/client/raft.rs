@@ -12,8 +12,9 @@ use tokio::time::sleep;
 
 use super::{
     error::{CommandResult, Context as _},
-    http::{Client, HttpError},
+    http::Client,
     members::Member,
+    refusal::Refusal,
     request::{CHANGE_TIMEOUT, get, with_query},
 };
 use crate::{cli::parse::Parsed, output, text::table};
@@ -93,8 +94,11 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
             }
             None => None,
         },
-        Err(HttpError::Status { body, .. }) => lost_data(&body),
-        Err(_) => None,
+        // Servers without data are alive, so the member list does not show what is wrong.
+        Err(e) => match Refusal::of(&e) {
+            Refusal::LostData(servers) => Some(servers.to_owned()),
+            _ => None,
+        },
     };
     let found = get::<Configuration>(client, &format!("{CONFIGURATION}?stale")).await;
     let found = found.context("Error listing the servers")?;
@@ -118,13 +122,6 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
 /// Whether the servers have a leader. `None` if the agent does not answer.
 async fn has_leader(client: &Client) -> Option<bool> {
     get::<String>(client, "/v1/status/leader").await.ok().map(|leader| !leader.is_empty())
-}
-
-/// The part of an error that names servers without data. They are alive, so the member list does
-/// not show what is wrong.
-fn lost_data(error: &str) -> Option<String> {
-    let (reason, _) = error.strip_prefix("No cluster leader: ")?.rsplit_once("; ")?;
-    reason.contains(" lost ").then(|| reason.to_owned())
 }
 
 /// Says which servers are lost, and what a recovery means. `reason`: what the agent says about
@@ -200,9 +197,8 @@ mod tests {
         let (servers, mut members) = cluster(&[alive, failed, alive]);
         let text = plan(None, &servers, &members);
         assert!(text.starts_with("2 of 3 servers are alive, but"), "{text}");
-        let error = "No cluster leader: 2 of 3 servers are missing: server-0 has lost its data, \
-                     server-1 is down; to continue with the data of server-2, run it there";
-        let text = plan(lost_data(error).as_deref(), &servers, &members);
+        let reason = "2 of 3 servers are missing: server-0 has lost its data, server-1 is down";
+        let text = plan(Some(reason), &servers, &members);
         assert!(text.starts_with(
             "2 of 3 servers are missing: server-0 has lost its data, server-1 is down.\n\nIf you"
         ));

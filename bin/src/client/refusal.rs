@@ -1,0 +1,62 @@
+//! Decodes the refusals on which commands act.
+//!
+//! The HTTP API sends errors as plain text, as Consul does. So the words below are part of its
+//! format, and no other module looks into the body of an error.
+
+use store::manage::UNKNOWN_TOKEN;
+
+use super::http::HttpError;
+
+/// What an agent has refused.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Refusal<'a> {
+    UnknownToken,
+    /// The agent knows the parameter `ttl`, and refuses its value.
+    InvalidTtl,
+    /// There is no leader, because the named servers have lost their data.
+    LostData(&'a str),
+    /// The member that `force-leave` names is alive.
+    MemberAlive,
+    Other,
+}
+
+impl<'a> Refusal<'a> {
+    pub(super) fn of(error: &'a HttpError) -> Self {
+        let HttpError::Status { code, body } = error else { return Self::Other };
+        let obstacle = body.strip_prefix("No cluster leader: ").and_then(|o| o.rsplit_once("; "));
+        match (code, obstacle) {
+            (403, _) if body.contains(UNKNOWN_TOKEN) => Self::UnknownToken,
+            (400, _) if body.contains("?ttl") => Self::InvalidTtl,
+            (_, Some((servers, _advice))) if servers.contains(" lost ") => Self::LostData(servers),
+            _ => Self::Other,
+        }
+    }
+
+    /// `force-leave` refuses with the status 200, and with a body.
+    pub(super) fn of_force_leave(body: &[u8]) -> Option<Self> {
+        let refusal = if body.starts_with(b"Warning: ") { Self::MemberAlive } else { Self::Other };
+        (!body.is_empty()).then_some(refusal)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusals_of_released_versions_are_decoded() {
+        let lost = "2 of 3 servers are missing: s0 has lost its data, s1 is down";
+        let no_leader = format!("No cluster leader: {lost}; to continue with the data of s2, ...");
+        for (code, body, refusal) in [
+            (403, "ACL not found", Refusal::UnknownToken),
+            (403, "Permission denied", Refusal::Other),
+            (400, "Invalid value for ?ttl: it is too short", Refusal::InvalidTtl),
+            (400, "Missing key name", Refusal::Other),
+            (500, &no_leader, Refusal::LostData(lost)),
+            (500, "No cluster leader: 2 of 3 servers are down; start them", Refusal::Other),
+        ] {
+            let error = HttpError::Status { code, body: body.to_owned() };
+            assert_eq!(Refusal::of(&error), refusal, "{body}");
+        }
+    }
+}
