@@ -233,7 +233,9 @@ fn services_stay_in_dns_with_expired_certificates_and_errors_say_what_to_do() {
     server.line("certificate has expired: ", SOON);
     assert_eq!(client.run(&["join", "127.0.0.10"]).code, Some(0));
     client.sees(&[("agent-one", "alive"), ("agent-two", "alive")], SOON);
-    assert_eq!(client.dig("web.service.consul", RecordType::A).answers().len(), 1);
+    eventually("the catalog follows the members", SOON, || {
+        client.dig("web.service.consul", RecordType::A).answers().len() == 1
+    });
     let get = client.run(&["kv", "get", "a"]);
     let want = "8300 fails: its certificate has expired; put a new one into its cert_file";
     assert!(get.stderr.contains(want), "{}", get.stderr);
