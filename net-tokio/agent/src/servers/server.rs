@@ -200,6 +200,8 @@ struct Driver {
     members: MembersVersion,
     is_announcing: Arc<AtomicBool>,
     has_skipped_rebase: bool,
+    /// The tick from which it may ask an unseen leader to hand over.
+    relieves_from: u64,
     ticks: u64,
     started: Instant,
 }
@@ -222,6 +224,7 @@ impl Driver {
             members: view.members_version(),
             is_announcing: Arc::default(),
             has_skipped_rebase: false,
+            relieves_from: 0,
             ticks: 0,
             started: Instant::now(),
             node,
@@ -313,9 +316,11 @@ impl Driver {
         {
             self.store.relieve(leader);
         }
-        if self.ticks.is_multiple_of(UNSEEN_LEADER_TICKS)
+        // A leader that can still send refutes its failure soon, so no tick is left out.
+        if self.ticks >= self.relieves_from
             && let Some(leader) = self.server.replica().and_then(|r| unseen_leader(&view, r))
         {
+            self.relieves_from = self.ticks + UNSEEN_LEADER_TICKS;
             self.store.relieve(leader);
         }
         if self.ticks.is_multiple_of(CLEANUP_TICKS) {
