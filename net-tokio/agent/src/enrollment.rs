@@ -1,12 +1,14 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
 //! - `services` decides which services a host announces.
+//! - `members` prunes the members of removed hosts.
 //! - `client` talks to the servers.
 //! - `token` is the invitation as people copy it.
 //!
 //! This file keeps a running agent enrolled.
 
 mod client;
+mod members;
 mod services;
 mod token;
 
@@ -94,6 +96,7 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     let mut tasks = Vec::new();
     if handle.info.role.is_server() {
         tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
+        tasks.push(Task::start(members::prune_removed(handle.clone())));
         let own = |secret| Task::start(enroll_self(handle.clone(), host.clone(), secret));
         tasks.extend(access.management.clone().map(own));
         let report = report_server(handle.clone(), host.token.clone(), access.management.clone());

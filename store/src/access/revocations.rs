@@ -87,6 +87,12 @@ impl Revocations {
         self.by_hash.contains_key(hash)
     }
 
+    /// The names, in lower case, of hosts that were removed or replaced.
+    pub fn removed_nodes(&self) -> impl Iterator<Item = &str> {
+        let removed = self.by_accessor.values().filter(|one| one.reason == Reason::Removed);
+        removed.map(|one| one.node.as_str())
+    }
+
     /// The [`host_tag`] of each.
     pub fn tags(&self) -> impl Iterator<Item = u64> {
         self.by_hash.keys().filter_map(|hash| tag(hash))
