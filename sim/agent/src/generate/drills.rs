@@ -8,7 +8,7 @@ use crate::{
 /// The least number of servers, and the features, without which a drill does nothing.
 const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     match drill {
-        15 | 16 => (3, &[]),
+        15 | 16 | 28 => (3, &[]),
         17 | 18 => (1, &["acl"]),
         19 => (1, &["wan"]),
         20 => (1, &["wan", "acl"]),

@@ -22,6 +22,7 @@ macro_rules! ensure_eq {
 mod access;
 mod datacenters;
 mod docker;
+mod external;
 mod files;
 mod health;
 mod links;
@@ -69,6 +70,8 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("saved-catalog", files::save_catalog),
     ("leaf-kept", files::keep_leaf),
     ("intention", access::match_intentions),
+    ("external-copy", external::follow),
+    ("snapshot-failover", servers::save_without_leader),
 ];
 
 impl World {

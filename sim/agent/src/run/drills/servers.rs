@@ -101,6 +101,29 @@ pub(super) fn grow(w: &mut World, host: usize) -> Checked {
     delete_large(w, host)
 }
 
+/// `snapshot save` waits for the next leader, and with `-stale` for none.
+pub(super) fn save_without_leader(w: &mut World, _: usize) -> Checked {
+    if w.scenario.servers < 3 {
+        return Ok(());
+    }
+    let (client, old) = (w.scenario.primary() - 1, leader(w)?);
+    let saves = |w: &mut World, path: &str, time| {
+        let began = w.ms();
+        let status = w.send((client, MANAGEMENT), &format!("GET /v1/snapshot{path}"), "")?.status;
+        ensure!(w.ms() - began <= time, "GET /v1/snapshot{path} takes {} ms", w.ms() - began);
+        Ok(status == 200)
+    };
+    if w.scenario.has("wan") {
+        ensure!(saves(w, "?dc=dc2", 1000)?, "no snapshot of the other datacenter");
+    }
+    w.kill(old);
+    ensure!(saves(w, "", 3000)?, "no snapshot after the leader was killed");
+    w.kill((old + 1) % w.scenario.servers);
+    w.pass(6000)?;
+    ensure_eq!([saves(w, "?stale", 500)?, saves(w, "", 500)?], [true, false], "without a quorum");
+    Ok(())
+}
+
 fn fails_with(w: &mut World, host: usize, texts: &[String], time: u64) -> Checked {
     let began = w.ms();
     let error = w.put(host, "kv/ready", Value::Null).err().unwrap_or_default();

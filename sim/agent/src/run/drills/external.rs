@@ -1,0 +1,85 @@
+//! The copies that agents have of external nodes follow the log.
+
+use serde_json::{Value, json};
+
+use super::{Checked, World};
+use crate::cluster::MANAGEMENT;
+
+const NODE_ID: &str = "eeeeeeee-0000-4000-8000-000000000001";
+
+/// Registers an instance of `far`. Its own agent has it at once.
+fn register(w: &mut World, host: usize, node: &str, port: u16, due: &[u16]) -> Checked {
+    let service = json!({"Service": "far", "Port": port});
+    let check = json!({"CheckID": "up", "ServiceID": "far", "Status": "passing"});
+    let id = if port < 10 { NODE_ID } else { "" };
+    let body =
+        json!({"ID": id, "Node": node, "Address": "192.0.2.1", "Service": service, "Check": check});
+    w.put(host, "catalog/register", body)?;
+    w.resolves(host, "far.service", due)
+}
+
+fn all_resolve(w: &mut World, time: u64, due: &[u16]) -> Checked {
+    let hosts = w.scenario.primary();
+    w.within(time, |w| (0..hosts).try_for_each(|host| w.resolves(host, "far.service", due)))
+}
+
+/// A transaction writes its KV key exactly if its `cas` on the catalog wins.
+fn transact(w: &mut World, host: usize) -> Checked {
+    let index = w.get(host, "catalog/service/far")?[0]["ModifyIndex"].clone();
+    for (port, status) in [(2, 200), (3, 409)] {
+        let service = json!({"ID": "far", "Service": "far", "Port": port, "ModifyIndex": index});
+        let body = json!([
+            {"KV": {"Verb": "set", "Key": format!("far/{port}")}},
+            {"Service": {"Verb": "cas", "Node": "box", "Service": service}},
+        ]);
+        let response = w.send((host, MANAGEMENT), "PUT /v1/txn", body.to_string())?;
+        ensure_eq!(response.status, status, "a transaction that gets {}", response.text());
+        w.resolves(host, "far.service", &[2])?;
+    }
+    ensure_eq!(w.get(host, "kv/far/?keys")?, json!(["far/2"]), "the keys of transactions");
+    w.request(host, "DELETE /v1/kv/far/?recurse", &Value::Null).map(drop)
+}
+
+/// The node ID moves to a new name, and nothing stays under the old one.
+fn rename(w: &mut World, host: usize) -> Checked {
+    let coordinate = json!({"Vec": vec![0.001; 8], "Error": 1, "Adjustment": 0, "Height": 0.001});
+    w.put(host, "coordinate/update", json!({"Node": "box", "Coord": coordinate}))?;
+    register(w, host, "renamed", 4, &[4])?;
+    ensure_eq!(w.get(host, "catalog/node/box")?, Value::Null, "the former name");
+    w.put(host, "catalog/register", json!({"Node": "box", "Address": "192.0.2.1"}))?;
+    let left = (w.get(host, "health/node/box")?, w.get(host, "coordinate/node/box").ok());
+    ensure_eq!(left, (json!([]), None), "the checks and the coordinate of a new node");
+    w.put(host, "catalog/deregister", json!({"Node": "box"})).map(drop)
+}
+
+/// Acknowledged writes reach all agents, also after every copy was lost, and after a restore.
+pub(super) fn follow(w: &mut World, host: usize) -> Checked {
+    let (other, client) = (w.neighbor(host), w.scenario.primary() - 1);
+    register(w, host, "box", 1, &[1])?;
+    all_resolve(w, 700, &[1])?;
+    transact(w, other)?;
+    rename(w, host)?;
+    let snapshot = w.send((host, MANAGEMENT), "GET /v1/snapshot", "")?.body;
+    // The client has saved a copy, and misses the removal.
+    all_resolve(w, 700, &[4])?;
+    w.terminate(client)?;
+    w.put(0, "catalog/deregister", json!({"Node": "renamed"}))?;
+    register(w, 0, "other", 10, &[10])?;
+    for server in 0..w.scenario.servers {
+        w.power_off(server);
+        w.set_data_file(server, "catalog", None);
+    }
+    (0..=client).for_each(|host| w.start(host));
+    all_resolve(w, 20_000, &[10])?;
+    (0..=client).try_for_each(|host| w.serves(host))?;
+    let restored = w.send((other, MANAGEMENT), "PUT /v1/snapshot", snapshot)?;
+    ensure_eq!(restored.status, 200, "a restore that gets {}", restored.text());
+    all_resolve(w, 1000, &[4])?;
+    w.put(host, "catalog/deregister", json!({"Node": "renamed"}))?;
+    all_resolve(w, 700, &[])?;
+    w.pass(6000)?;
+    let before = w.syncs(0);
+    w.pass(3000)?;
+    ensure!(w.syncs(0) - before <= 4, "{} syncs without a change", w.syncs(0) - before);
+    Ok(())
+}
