@@ -67,8 +67,8 @@ where
         Self { dir, has_own, is_server, names, apply, saved, is_damaged: false, asked }
     }
 
-    /// Never returns. `meets_unknown_ca` says whether a server has a certificate from a CA that
-    /// this agent does not know, as it does after all servers were replaced.
+    /// Never returns. `meets_unknown_ca` says whether a server and this agent do not know each
+    /// other's CAs, as after all servers were replaced.
     pub async fn run(mut self, meets_unknown_ca: impl Fn() -> bool) {
         let (mut failures, mut next) = (0, Instant::now());
         loop {

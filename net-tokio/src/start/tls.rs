@@ -118,7 +118,8 @@ impl Tls {
             let is_server = handle.info.role.is_server();
             let renewal = Renewal::new(dir, has_own, is_server, names, apply);
             let store = Arc::clone(handle.store());
-            tasks.push(Task::start(renewal.run(move || store.meets_unknown_ca())));
+            let has_other_cas = move || store.meets_unknown_ca() || store.is_distrusted();
+            tasks.push(Task::start(renewal.run(has_other_cas)));
         }
         tasks
     }

@@ -122,6 +122,12 @@ impl Failures {
         self.recent().contains_key(&(ip.to_canonical(), Some(LinkError::UnknownCa)))
     }
 
+    /// Whether the agent at this address has closed connections for longer than it takes to start.
+    pub(crate) fn keeps_closing(&self, ip: IpAddr) -> bool {
+        let (key, recent) = ((ip.to_canonical(), Some(LinkError::Closed)), self.recent());
+        recent.get(&key).is_some_and(|failure| failure.at.elapsed() >= STARTUP_GRACE)
+    }
+
     /// A connection with this address works.
     pub(crate) fn clear(&self, ip: IpAddr) {
         self.recent().retain(|(other, _), _| *other != ip.to_canonical());

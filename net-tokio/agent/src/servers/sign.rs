@@ -175,6 +175,15 @@ impl Store {
         servers.any(|at| self.keys().failures.has_unknown_ca(at.ip()))
     }
 
+    /// Whether the leader seems not to know the CA of this agent's certificate, as after the
+    /// restore of a snapshot from before a rotation.
+    #[doc(hidden)]
+    pub fn is_distrusted(&self) -> bool {
+        let view = self.view.load();
+        let leader = view.lead().and_then(|(id, _)| View::server_addr(view.member(id)?));
+        leader.is_some_and(|at| self.keys().failures.keeps_closing(at.ip()))
+    }
+
     /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
     /// of all CAs. Without a key, only the CAs that this agent knows as a server.
     pub async fn certify(&self, application: &Application) -> Result<String, CertifyError> {

@@ -9,6 +9,7 @@ use super::{
     Operator, PATIENCE, SHORT_PATIENCE,
     hosts::BOOT_TIME,
     is_known,
+    machines::SERVERS,
     model::{Defect, Host, REAP_HOURS, Status},
 };
 use crate::cluster::MANAGEMENT;
@@ -45,8 +46,10 @@ impl Finding {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
         let is_symptom = ["check-failing", "mesh-failing"].contains(&self.id.as_str());
-        // The conflict of node IDs is reported for a while after it has ended.
-        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned;
+        // A conflict is reported for a while after it has ended.
+        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
+            || self.id == "duplicate-name"
+                && !matches!(defect, Defect::Cloned | Defect::ForeignToken);
         self.is_fault && (is_named && !is_symptom && !is_past || is_about_others)
     }
 
@@ -156,6 +159,7 @@ impl Operator {
             }
             Defect::Down if is_reaped || host.is_adrift || host.is_unseen => return None,
             Defect::Adrift => return None,
+            Defect::ForeignToken if host.is_adrift => return None,
             Defect::NoToken if !host.is_confirmed => {
                 "a host that has started without a token".into()
             }
@@ -219,6 +223,7 @@ impl Operator {
             self.stop(machine)?;
             self.erase_data(machine);
             self.host(machine).services.clear();
+            self.host(machine).is_adrift = !self.lists_a_member(machine);
             self.rename_copy(machine, host.name)?;
         } else if fix.contains("another -node") && host.status == Status::Copy {
             self.stop(machine)?;
@@ -231,6 +236,13 @@ impl Operator {
             return Some(false);
         }
         Some(true)
+    }
+
+    /// Whether the file that `join` has written has the address of another host that works.
+    fn lists_a_member(&self, machine: usize) -> bool {
+        let file = self.read(machine, SERVERS).unwrap_or_default();
+        let is_listed = |other: &usize| file.contains(&format!("{}:", self.world.leases[*other]));
+        self.model.machines(|host| host.is_enrolled() && host.is_up()).iter().any(is_listed)
     }
 
     /// Starts a clone that has a node ID of its own now.
