@@ -24,7 +24,7 @@ use quorate_host::{
 use tokio::{
     io::AsyncReadExt as _,
     sync::watch,
-    time::{interval, sleep, timeout},
+    time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
 use super::{
@@ -207,6 +207,8 @@ impl RunningProxy<'_> {
         self.is_in_charge = true;
         notify(&[NotifyState::Ready]);
         let (mut ticks, mut heir): (_, Handover) = (interval(TICK), Box::pin(pending()));
+        // After a pause of the host, one tick makes up for all.
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let id = loop {
             tokio::select! {
                 Ok(()) = self.changes.changed() => self.update(),
