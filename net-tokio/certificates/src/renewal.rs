@@ -3,7 +3,10 @@
 
 use std::{error::Error, path::PathBuf, time::Duration};
 
-use quorate_base::persist::{checksum::Checksum, read_file, replace_file};
+use quorate_base::persist::{
+    checksum::{Checksum, Damaged},
+    read_file, replace_file,
+};
 use quorate_host::thread::spawn_blocking;
 use rcgen::PublicKeyData as _;
 use tokio::time::{Instant, sleep};
@@ -96,7 +99,11 @@ where
         let path = self.dir.join(ISSUED);
         let read = spawn_blocking(move || read_file(&path, MAX_BYTES).ok().flatten()).await;
         let bytes = read.ok().flatten().unwrap_or_default();
-        let content = Checksum::LINE.verify(&bytes);
+        let is_whole = bytes.is_empty() || bytes.trim_ascii_end().ends_with(b"-----");
+        let content = match Checksum::LINE.verify(&bytes) {
+            Ok(None) if !is_whole => Err(Damaged),
+            verified => verified,
+        };
         if let Some(e) = content.err().filter(|_| !self.is_damaged) {
             let path = self.dir.join(ISSUED);
             tracing::warn!(
