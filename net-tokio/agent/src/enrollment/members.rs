@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_catalog::view::Status;
-use quorate_core::Name;
+use quorate_core::{Name, NodeId};
 use store::{
     manage::{EnrolledHost, HOSTS},
     server::{Request, Response},
@@ -15,22 +15,22 @@ use tokio::time::sleep;
 
 use crate::handle::AgentHandle;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The failed members whose names a removed host has had, if this server leads.
-fn suspects(handle: &AgentHandle) -> Vec<Name> {
+/// The failed members with the name of a removed host that this server has never seen alive, if it
+/// leads. One that it has seen may be a successor, whose record a restore has taken away.
+fn suspects(handle: &AgentHandle, seen: &mut BTreeSet<NodeId>) -> Vec<Name> {
     let view = handle.view();
-    if view.count(Status::Failed) == 0 || view.lead().is_none_or(|(id, _)| id != view.local_id) {
+    let named: Vec<_> = handle.access().with_book(|acls| {
+        acls.revoked().removed_nodes().filter_map(|node| view.member_by_name(node)).collect()
+    });
+    seen.retain(|id| view.member(*id).is_some());
+    seen.extend(named.iter().filter(|m| m.status != Status::Failed).map(|m| m.record.id));
+    let Some((_, lead)) = view.lead().filter(|(id, _)| *id == view.local_id) else {
         return Vec::new();
-    }
-    let failed = view.members().filter(|m| m.status == Status::Failed).map(|m| &m.record.name);
-    handle.access().with_book(|acls| {
-        let removed = BTreeSet::from_iter(acls.revoked().removed_nodes());
-        failed
-            .filter(|name| removed.contains(&*name.as_str().to_ascii_lowercase()))
-            .cloned()
-            .collect()
-    })
+    };
+    let is_unseen = |id: &NodeId| !seen.contains(id) && !lead.voters.contains(id);
+    named.into_iter().filter(|m| is_unseen(&m.record.id)).map(|m| m.record.name.clone()).collect()
 }
 
 /// Whether an enrolled host has a name. `None`: this server does not lead any more.
@@ -46,9 +46,10 @@ async fn has_record(handle: &AgentHandle, name: &Name) -> Option<bool> {
 
 /// While this server leads, prunes the failed members of removed hosts.
 pub(super) async fn prune_removed(handle: AgentHandle) {
+    let mut seen = BTreeSet::new();
     loop {
         sleep(POLL_INTERVAL).await;
-        for name in suspects(&handle) {
+        for name in suspects(&handle, &mut seen) {
             if has_record(&handle, &name).await == Some(false) {
                 // It fails if the member has gone in the meantime.
                 let _ = handle.force_leave(name, true).await;

@@ -46,10 +46,8 @@ impl Finding {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
         let is_symptom = ["check-failing", "mesh-failing"].contains(&self.id.as_str());
-        // A conflict is reported for a while after it has ended.
-        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
-            || self.id == "duplicate-name"
-                && !matches!(defect, Defect::Cloned | Defect::ForeignToken);
+        // The conflict of node IDs is reported for a while after it has ended.
+        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned;
         self.is_fault && (is_named && !is_symptom && !is_past || is_about_others)
     }
 
@@ -87,7 +85,9 @@ impl Operator {
         let began = self.world.now();
         loop {
             let all = self.findings(server, flags)?;
-            if let Some(found) = all.iter().find(|finding| matches(finding)) {
+            // Of several findings about a host, the operator begins with one that names a command.
+            let named = all.iter().filter(|finding| matches(finding));
+            if let Some(found) = named.min_by_key(|finding| finding.command("").is_none()) {
                 return self.check("missed-cause", true, String::new).map(|_| Some(found.clone()));
             }
             let message = format!("doctor does not name {what}: {}", summary(&all));
@@ -108,6 +108,7 @@ impl Operator {
             self.repair_quorum(are_gone)?;
             self.settle()?;
         }
+        self.model.promote_clones();
         let mut all = self.model.machines(|_| true);
         // Whoever is logged in at a host begins with that one.
         all.sort_by_key(|other| *other != machine);
@@ -150,7 +151,10 @@ impl Operator {
     /// The fault that `doctor` has to name. `None`: the manual does not say that it can see it.
     fn visible_fault(&self, host: &Host, defect: Defect) -> Option<String> {
         let is_reaped = host.hours_down >= REAP_HOURS;
+        let may_be_pruned = !self.model.state.records.contains(&host.name)
+            && self.model.revoked.iter().any(|revoked| revoked.grant.node == host.name);
         Some(match defect {
+            Defect::Down | Defect::NoToken if may_be_pruned && !host.is_confirmed => return None,
             Defect::Down if host.terms.is_server && is_reaped => {
                 "a server that has been down for three days".into()
             }

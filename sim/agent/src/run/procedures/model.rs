@@ -57,6 +57,12 @@ pub(super) struct Revoked {
     pub(super) is_recorded: bool,
 }
 
+impl Revoked {
+    fn is_deleted(&self) -> bool {
+        self.history.contains("was deleted")
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Invitation {
     pub(super) id: String,
@@ -255,6 +261,18 @@ impl Model {
         2 * self.live_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
     }
 
+    /// A clone whose original is down has taken its place, as a host that has moved does.
+    pub(super) fn promote_clones(&mut self) {
+        for clone in self.machines(|host| host.status == Status::Clone && host.is_up()) {
+            let token = self.hosts[&clone].token.clone();
+            let is_original = |h: &Host| h.is_enrolled() && !h.is_running && h.token == token;
+            if let Some(original) = self.machines(is_original).pop() {
+                self.hosts.entry(original).and_modify(|host| host.status = Status::Clone);
+                self.hosts.entry(clone).and_modify(|host| host.status = Status::Enrolled);
+            }
+        }
+    }
+
     /// Adds the tokens of a host. Other ones with its name end.
     pub(super) fn enroll(&mut self, host: &Host) {
         let is_own = |secret: &String| host.secrets().any(|own| own == secret);
@@ -322,7 +340,10 @@ impl Model {
         let saved = std::mem::take(&mut self.state.revoked);
         self.revoked.iter_mut().for_each(|r| r.is_recorded |= saved.contains(&r.secret));
         for revoked in self.revoked.iter().filter(|revoked| revoked.is_recorded) {
-            self.state.grants.remove(&revoked.secret);
+            // The record of a removed host does not come back either.
+            if self.state.grants.remove(&revoked.secret).is_some() && !revoked.is_deleted() {
+                self.state.records.remove(&revoked.grant.node);
+            }
         }
         self.revoked.extract_if(.., |r| self.state.grants.contains_key(&r.secret)).collect()
     }

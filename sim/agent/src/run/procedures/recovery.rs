@@ -13,7 +13,7 @@ use super::{
     access::REACTION_TIME,
     enrollment::RETAINED,
     machines::RETRY_INTERVAL,
-    model::{Defect, Host, State, Status},
+    model::{Defect, Grant, Host, State, Status, Terms},
 };
 use crate::cluster::{DATA_DIR, MANAGEMENT, SNAPSHOT_DIR, SNAPSHOT_FILE};
 
@@ -90,7 +90,12 @@ impl Operator {
                         .state
                         .grants
                         .retain(|old, g| g.node != host.name || !is_replaced(old));
-                    self.model.state.grants.insert(secret.clone(), grant.clone());
+                    // So it does with its policy.
+                    let terms = Terms { is_limited: false, ..grant.terms };
+                    self.model
+                        .state
+                        .grants
+                        .insert(secret.clone(), Grant { terms, ..grant.clone() });
                 }
             }
         }
