@@ -86,8 +86,9 @@ impl Life {
         for m in members.iter() {
             unknown.remove(&m.addr());
         }
-        // One that is alive has only moved.
-        let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr) && !members.is_live(p.id);
+        // One that is alive has only moved. One that was removed would return as failed.
+        let is_known = |id: NodeId| members.is_live(id) || members.tombstone(id).is_some();
+        let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr) && !is_known(p.id);
         self.peers.retain(|p| missed(p) && cx.now < self.rejoin_until);
         if self.peers.is_empty() {
             return;
@@ -155,7 +156,8 @@ impl Life {
         let mut peers: Vec<Arc<Record>> = live.take(SAVED_PEERS).map(record).collect();
         if peers.len() < SAVED_PEERS {
             let failed = members.iter().filter(|m| m.state() == State::Failed).map(record);
-            let unmet = self.peers.iter().filter(|p| members.get(p.id).is_none());
+            let is_unmet = |id| members.get(id).is_none() && members.tombstone(id).is_none();
+            let unmet = self.peers.iter().filter(|p| is_unmet(p.id));
             let mut rest: Vec<Arc<Record>> = failed.chain(unmet.cloned()).collect();
             rest.sort_by_key(|p| p.id);
             rest.truncate(SAVED_PEERS - peers.len());

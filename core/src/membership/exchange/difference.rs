@@ -16,6 +16,7 @@ use crate::{
     bounded::BoundedVec,
     digest::{self, is_set},
     identity::{NodeId, Version},
+    membership::context::{Action, Reason},
     membership::members::Members,
     merge::{Order, compare, stays_removed},
     record::State,
@@ -77,14 +78,16 @@ pub(crate) fn answer_want(members: &Members, w: &Want) -> Vec<Message> {
     claims(w.ids.iter().filter_map(|id| members.claim(*id))).collect()
 }
 
-/// Failed and left members that the other side has removed from its list. Keeping them would make
-/// the digests differ forever.
-pub(crate) fn to_forget(members: &Members, f: &Forgotten) -> Vec<NodeId> {
-    let outdated = |s: &&Summary| {
-        let gone = members.get(s.id).filter(|m| !m.is_live());
-        gone.is_some_and(|m| stays_removed((s.version, s.state), m.claim.rank()))
+/// What to do about members that the other side has removed from its list. Keeping failed and left
+/// ones would make the digests differ forever. One that counts as alive here is probed, because its
+/// observers have forgotten it.
+pub(crate) fn on_forgotten(members: &Members, f: &Forgotten) -> Vec<Action> {
+    let action = |s: &Summary| {
+        let m =
+            members.get(s.id).filter(|m| stays_removed((s.version, s.state), m.claim.rank()))?;
+        Some(if m.is_live() { Action::Probe(s.id, Reason::Doubt) } else { Action::Remove(s.id) })
     };
-    f.items.iter().filter(outdated).map(|s| s.id).collect()
+    f.items.iter().filter_map(action).collect()
 }
 
 impl Difference {

@@ -271,9 +271,7 @@ impl Exchange {
                 }
             }
             (_, Message::Forgotten(f)) => {
-                for id in difference::to_forget(members, &f) {
-                    cx.act(Action::Remove(id));
-                }
+                difference::on_forgotten(members, &f).into_iter().for_each(|action| cx.act(action));
             }
             (Kind::Serve, Message::Buckets(theirs)) => {
                 cx.say(id, &difference::answer_buckets(members, &theirs));
