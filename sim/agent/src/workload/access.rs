@@ -368,9 +368,10 @@ impl Round<'_> {
         if got != Verdict::Allowed {
             self.state.borrow_mut().refused_at.insert(host, began.at);
         } else if self.may_lack_replica(host, began) {
-            let holds = self.newest_match(host, asked, got) >= Some(began.floors[host]);
+            let is_new = !self.user.scenario.keeps_disk(host);
+            let holds = self.newest_match(host, asked, got) >= Some(began.floors[host])
+                || is_new && probe.is_open_before_the_join();
             return self.check("acl-decision", holds, || {
-                let is_new = !self.user.scenario.keeps_disk(host);
                 let why = if is_new { "an empty disk" } else { "perhaps no replica" };
                 format!("{} [{}], with default allow and {why}", said(), rules())
             });

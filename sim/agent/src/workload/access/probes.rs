@@ -100,6 +100,15 @@ impl Probe {
         self.decider == Decider::Agent && matches!(self.sign, Sign::Shows(_))
     }
 
+    /// Whether default allow permits it at an agent that has never reached its cluster.
+    pub(super) fn is_open_before_the_join(&self) -> bool {
+        let is_open = |need: &Need| {
+            matches!(need, Need::Item("agent", ..))
+                || matches!(need, Need::Item("node" | "service" | "event" | "operator", _, Read))
+        };
+        self.decider == Decider::Agent && self.needs.iter().all(is_open)
+    }
+
     /// What has happened, for a message.
     pub(super) fn text(&self, host: usize, got: Verdict) -> String {
         format!("n{} says {got:?} to {} {}", host + 1, self.line, self.body).trim().into()
