@@ -63,7 +63,7 @@ pub(crate) fn has_host_proxy(scenario: &Scenario) -> bool {
 
 /// Number of instances of `cache`.
 pub(crate) fn caches(scenario: &Scenario) -> usize {
-    let has_any = scenario.has("mesh") && has_administrators(scenario);
+    let has_any = scenario.has("mesh") && has_administrators(scenario) && !scenario.has("drills");
     if has_any { scenario.primary().min(CACHE_WEIGHTS.len()) } else { 0 }
 }
 

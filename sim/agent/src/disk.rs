@@ -48,6 +48,8 @@ struct Inode {
     synced: Vec<u8>,
     unsynced: Vec<Change>,
     modified: Option<SystemTime>,
+    /// Whether a program has created it for all users.
+    is_public: bool,
 }
 
 /// See the module documentation.
@@ -60,6 +62,8 @@ pub(crate) struct Disk {
     pub(crate) is_full: bool,
     /// How often a file was synced.
     pub(crate) syncs: u64,
+    /// How many writes have found no space.
+    pub(crate) refused: u64,
     /// The power fails when this reaches zero.
     pub(crate) operations_left: Option<u32>,
 }
@@ -84,7 +88,7 @@ impl Disk {
             Some(inode) => *inode,
             None if write.is_none() && self.directories.contains(path) => return Ok(None),
             None if options.create && has_parent => {
-                self.inodes.push(Inode::default());
+                self.inodes.push(Inode { is_public: !options.secret, ..Inode::default() });
                 self.names.insert(path.into(), self.inodes.len() - 1);
                 self.inodes.len() - 1
             }
@@ -129,6 +133,7 @@ impl Disk {
     fn change(&mut self, inode: usize, end: usize, change: Change) -> io::Result<()> {
         let inode = &mut self.inodes[inode];
         if self.is_full && end > inode.current.len().next_multiple_of(BLOCK_BYTES) {
+            self.refused += 1;
             return Err(ErrorKind::StorageFull.into());
         }
         change.apply(&mut inode.current);
@@ -182,6 +187,12 @@ impl Disk {
         self.names.retain(|name, _| !name.starts_with(path));
         self.synced_names.retain(|name, _| !name.starts_with(path));
         self.directories.retain(|name| !name.starts_with(path));
+    }
+
+    /// The files below a directory that all users can read.
+    pub(crate) fn readable_by_all(&self, dir: &Path) -> Vec<PathBuf> {
+        let public = self.names.iter().filter(|(_, inode)| self.inodes[**inode].is_public);
+        public.map(|(path, _)| path).filter(|path| path.starts_with(dir)).cloned().collect()
     }
 
     pub(crate) fn content(&self, path: &Path) -> Option<Vec<u8>> {

@@ -5,33 +5,45 @@ use crate::{
     scenario::{DRILL_COUNT, Kind, Scenario, Step},
 };
 
+const NEEDS_ONE_SERVER: usize = 30;
+/// The drills that do nothing in a cluster from `init`.
+const NEED_OWN_SETTINGS: [usize; 5] = [10, 18, 19, 20, 31];
+
 /// The least number of servers, and the features, without which a drill does nothing.
 const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     match drill {
         15 | 16 | 28 => (3, &[]),
-        17 | 18 => (1, &["acl"]),
+        17 | 18 | 33 => (1, &["acl"]),
         19 => (1, &["wan"]),
         20 => (1, &["wan", "acl"]),
         21 => (1, &["tls"]),
-        22 => (1, &["invite"]),
+        22 | 29 | 30 => (1, &["invite"]),
+        31 => (1, &["mesh", "acl"]),
         _ => (1, &[]),
     }
 }
 
-/// Two drills in a small cluster. Consecutive seeds begin with each drill in turn.
+/// Three drills in a small cluster. Consecutive seeds begin with each drill in turn. The features
+/// that the first one needs come before those of the others.
 pub fn generate_drills(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "drills");
-    let drills = [seed, random.bits()].map(|n| (n % DRILL_COUNT as u64) as usize);
-    let [first, second] = drills.map(needs);
-    let servers = random.pick(&[1, 1, 3]).max(first.0).max(second.0);
+    let drills = [seed, random.bits(), random.bits()].map(|n| (n % DRILL_COUNT as u64) as usize);
+    let [first, second, _] = drills.map(needs);
+    let servers = match drills[0] {
+        NEEDS_ONE_SERVER => 1,
+        _ => random.pick(&[1, 1, 3]).max(first.0).max(second.0),
+    };
     let is_needed = |word: &&str| first.1.contains(word) || second.1.contains(word);
-    let optional = [("acl", 40), ("tls", 30), ("wan", 15), ("replication", 50), ("invite", 0)];
-    let chosen = optional.into_iter().filter(|(word, p)| random.percent(*p) || is_needed(word));
+    let optional =
+        [("acl", 40), ("tls", 30), ("wan", 15), ("replication", 50), ("invite", 15), ("mesh", 0)];
+    let fits = |word: &str| word != "invite" || !NEED_OWN_SETTINGS.contains(&drills[0]);
+    let chosen =
+        optional.into_iter().filter(|(w, p)| (random.percent(*p) || is_needed(w)) && fits(w));
     let features = chosen.map(|(word, _)| word).chain(["drills"]).collect();
     let step = |(at_ms, drill): (u64, usize)| {
         Step::new(at_ms, Kind::Drill, random.between(0, servers as u64) as usize, drill as i64)
     };
-    let steps = [3000, 6000].into_iter().zip(drills).map(step).collect();
+    let steps = [3000, 6000, 9000].into_iter().zip(drills).map(step).collect();
     Scenario { servers, clients: 1, seed, features, steps }
 }
 

@@ -22,11 +22,14 @@ macro_rules! ensure_eq {
 mod access;
 mod datacenters;
 mod docker;
+mod enrolled;
 mod external;
 mod files;
 mod health;
 mod links;
 mod members;
+mod mesh;
+mod secrets;
 mod servers;
 mod tools;
 
@@ -72,6 +75,11 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("intention", access::match_intentions),
     ("external-copy", external::follow),
     ("snapshot-failover", servers::save_without_leader),
+    ("limited-host", enrolled::withhold),
+    ("missed-ca", enrolled::miss_cas),
+    ("proxy-follows", mesh::follow),
+    ("private-files", secrets::guard),
+    ("deleted-token", secrets::delete_token),
 ];
 
 impl World {

@@ -38,8 +38,10 @@ use crate::{
     scenario::{Kind, Step},
     workload::echo,
 };
+pub(super) use access::new_agent_ca;
 use audit::Subject;
 use machines::CommandLine;
+pub(super) use machines::SETTINGS;
 use model::{Host, Model, REAP_HOURS, State, Status, Terms};
 
 /// The invariants that only this feature checks. docs/simulator.md says what they mean.

@@ -26,7 +26,7 @@ fn start(p: &mut Pool, n: usize) -> Checked {
 }
 
 /// Starts a host, which joins and gets a service.
-fn enter(p: &mut Pool, n: usize, via: usize, time: u64) -> Checked {
+pub(super) fn enter(p: &mut Pool, n: usize, via: usize, time: u64) -> Checked {
     start(p, n)?;
     p.join(n, via, time)?.map_err(|e| e.to_string())?;
     publish(p, n, "web", 0..1, 80)
@@ -147,7 +147,7 @@ pub(super) fn refuse(p: &mut Pool) -> Checked {
     Ok(())
 }
 
-fn forget_records(p: &mut Pool, n: usize) {
+pub(super) fn forget_records(p: &mut Pool, n: usize) {
     let id = p.id(n);
     p.model.retain(|(owner, _), _| *owner != id);
 }

@@ -1,6 +1,7 @@
 //! Drills for the gossip protocol: the results, times and costs in docs/protocol.md.
 
 mod catalog;
+mod lists;
 mod members;
 mod pool;
 
@@ -15,7 +16,7 @@ use crate::{
 };
 use pool::Pool;
 
-const DRILLS_PER_RUN: usize = 12;
+const DRILLS_PER_RUN: usize = 14;
 /// Times after which members that have failed or left are reaped, in milliseconds.
 const FAILED_KEPT: u64 = 60_000;
 const LEFT_KEPT: u64 = 20_000;
@@ -23,7 +24,7 @@ const CATALOG_BYTES: usize = 2 << 20;
 /// What a record counts towards that limit besides its ID and its body.
 const RECORD_OVERHEAD: usize = 128;
 
-const DRILLS: [Drill<Pool>; 15] = [
+const DRILLS: [Drill<Pool>; 18] = [
     ("gossip-rest", members::rest),
     ("gossip-cost", members::retag),
     ("join-result", members::refuse),
@@ -31,6 +32,9 @@ const DRILLS: [Drill<Pool>; 15] = [
     ("leave", members::leave),
     ("reap", members::reap),
     ("rejoin", members::rejoin),
+    ("rejoin", lists::remember),
+    ("anti-entropy", lists::heal),
+    ("member-limit", lists::overflow),
     ("gossip-cost", catalog::register),
     ("gossip-cost", catalog::burst),
     ("anti-entropy", catalog::miss),

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use quorate_core::{
-    Command, CommandError, CommandOutcome, Config, Durable, Event, Instant, JoinError, Label,
-    Limits, Name, Node, NodeId, Pairs, Persist, Role, State, StreamAction, StreamError,
-    StreamEvent, StreamId, Tuning,
+    ClusterIdentity, Command, CommandError, CommandOutcome, Config, Durable, Event, Instant,
+    JoinError, Label, Limits, Name, Node, NodeId, Pairs, Persist, Role, State, StreamAction,
+    StreamError, StreamEvent, StreamId, Tuning,
     catalog::{Body, CatalogCopy, Entry, RecordKey, SharedRecord},
 };
 
@@ -43,6 +43,8 @@ pub(super) struct Host {
     pub(super) node: Option<Box<Node>>,
     /// Its field `durable` is the disk.
     pub(super) config: Config,
+    /// The cluster ID on that disk.
+    cluster: ClusterIdentity,
     /// What an agent would have in its index.
     pub(super) index: Records,
     pub(super) events: Vec<Event>,
@@ -92,7 +94,9 @@ impl Pool {
             limits: Arc::clone(&self.limits),
         };
         let (node, index, events, cost, is_cut, is_deaf, resets, streams) = Default::default();
-        let host = Host { node, config, index, events, cost, is_cut, is_deaf, resets, streams };
+        let cluster = ClusterIdentity::default();
+        let host =
+            Host { node, config, cluster, index, events, cost, is_cut, is_deaf, resets, streams };
         self.hosts.push(host);
         Ok(n)
     }
@@ -100,6 +104,7 @@ impl Pool {
     pub(super) fn start(&mut self, n: usize, copy: CatalogCopy) -> Checked {
         let (seed, config) = ([0; 32].map(|_| self.draws.bits() as u8), &self.hosts[n].config);
         let mut node = Node::new(config.clone(), seed, self.clock()).map_err(|e| e.to_string())?;
+        node.restore_cluster(self.hosts[n].cluster.clone());
         if self.draws.percent(50) {
             node.pack_records_from(0);
         }
@@ -260,6 +265,7 @@ impl Pool {
         self.inputs += 1;
         while let Some(write) = node.poll_persist() {
             self.hosts[n].cost.writes += 1;
+            self.hosts[n].cluster = node.cluster().clone();
             self.network.push((n, Input::Written(Box::new(write))));
         }
         let mut bytes = Vec::new();

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use store::{
     access::{Access, AclReplica, Caller, Kind},
+    manage::{ROUTES, Right},
     replica::Presence,
     server::{Call, Request, Response},
     state::{Answer, Command, Found, Outcome, Query, Verb},
@@ -49,6 +50,18 @@ fn is_allowed(c: &mut Cluster, caller: &Caller, request: Request) -> Checked<boo
     })
 }
 
+/// A token without rules for ACLs and operators gets no route that needs one.
+fn refuse_routes(c: &mut Cluster, caller: &Caller) -> Checked {
+    let guarded = ROUTES.iter().filter(|r| matches!(r.right, Right::Acl(_) | Right::Operator(_)));
+    for route in guarded.skip(c.draws.below(4) as usize).step_by(4) {
+        let request = Request::Manage(Box::new(route.request([0; 32])));
+        let response = c.ask(Call { caller: caller.clone(), ..request.into() })?;
+        let is_denied = matches!(&response, Response::Managed(_, managed) if managed.status == 403);
+        ensure!(is_denied, "{} {} gets {response:?}", route.method, route.pattern);
+    }
+    Ok(())
+}
+
 /// Each kind of request needs its permission. Lists leave out what the token may not read.
 pub(super) fn permit(c: &mut Cluster) -> Checked {
     let Some(switch) = c.control.switch else { return Ok(()) };
@@ -85,6 +98,7 @@ pub(super) fn permit(c: &mut Cluster) -> Checked {
     ] {
         ensure_eq!(is_allowed(c, &caller, request.clone())?, is_due, "{request:?} with {rules:?}");
     }
+    refuse_routes(c, &caller)?;
     if sessions == "write" { Ok(()) } else { end_session(c, id) }
 }
 

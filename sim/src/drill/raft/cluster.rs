@@ -1,6 +1,9 @@
 //! Raft servers on a network without loss, whose gossip is as fast as a drill says.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, VecDeque},
+};
 
 use bytes::Bytes;
 use quorate_core::{ClusterId, NodeId, PROTOCOL_VERSIONS};
@@ -12,7 +15,7 @@ use store::{
     },
     replica::{Body, Health, Image, LogEntry, Packet, Presence, Replica, Settings, Write},
     server::{Call, Control, Event, Lead, Member, Members, Output, Request, Response, Server},
-    state::{Command, Op, Outcome, Query, State, Verb},
+    state::{Anchor, Command, Op, Outcome, Query, SessionId, State, Verb},
 };
 
 use crate::{
@@ -71,6 +74,9 @@ pub(super) struct Cluster {
     pub(super) control: Control,
     /// What gossip says about all sessions.
     pub(super) health: Health,
+    /// What they depend on now, and the anchor with which each was last judged.
+    pub(super) anchor: Option<Anchor>,
+    pub(super) judged: RefCell<BTreeMap<SessionId, Option<Anchor>>>,
     pub(super) cost: Cost,
     /// Whether a clock has stepped while a key had a TTL.
     pub(super) has_stepped: bool,
@@ -140,6 +146,8 @@ impl Cluster {
             size,
             control,
             health: Health::Good,
+            anchor: None,
+            judged: RefCell::default(),
             cost: Cost::default(),
             part_loss: 0,
             has_stepped: false,
@@ -278,7 +286,10 @@ impl Cluster {
             }
             if self.now % TICK == host.phase {
                 server.set_problem(host.is_full.then(|| "full".into()));
-                server.tick(&|_| self.health);
+                server.tick_with(Some(&|session, anchor| {
+                    self.judged.borrow_mut().insert(session.id, anchor);
+                    (self.health, self.anchor)
+                }));
             }
             self.drain(n)?;
         }

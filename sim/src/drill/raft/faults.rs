@@ -171,8 +171,11 @@ pub(super) fn lose_quorum(c: &mut Cluster) -> Checked {
     ensure_eq!(c.hosts[last].reports, vec![Event::Leaderless(obstacle); minutes + 1], "the log");
     if c.draws.percent(50) {
         ensure_eq!(c.ask_at(last, Request::Recover, 0)?, Response::Done, "a recovery");
+        let now = c.wall_clock(last);
         c.within(500, |c| c.leader().map(drop))?;
         c.fill(2)?;
+        let token = super::locks::fencing_token(c)?;
+        ensure!(token > 1000 * now, "the lost servers may have given out the token {token}");
     }
     lost.iter().for_each(|n| c.start(*n));
     Ok(())

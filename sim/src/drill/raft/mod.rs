@@ -8,6 +8,7 @@ mod expiry;
 mod external;
 mod faults;
 mod hosts;
+mod locks;
 mod records;
 mod servers;
 
@@ -24,11 +25,11 @@ use crate::{
 };
 use cluster::{Cluster, node};
 
-const DRILLS_PER_RUN: usize = 20;
+const DRILLS_PER_RUN: usize = 22;
 const KV_QUOTA_BYTES: usize = 200_000;
 
 /// The first ones also work with a single server.
-const DRILLS: [Drill<Cluster>; 33] = [
+const DRILLS: [Drill<Cluster>; 35] = [
     ("raft-rest", data::rest),
     ("write-cost", data::write),
     ("wake-up", data::block),
@@ -45,6 +46,8 @@ const DRILLS: [Drill<Cluster>; 33] = [
     ("host-record", records::revoke),
     ("host-record", records::revoke),
     ("external-log", external::write),
+    ("session-anchor", locks::anchor),
+    ("fencing-token", locks::restore),
     ("request-retry", client::retry),
     ("full-disk", faults::fill_disk),
     ("power-failure", faults::lose_power),
@@ -63,7 +66,7 @@ const DRILLS: [Drill<Cluster>; 33] = [
     ("old-server", servers::downgrade),
     ("expiry-time", expiry::spare),
 ];
-const FOR_ONE_SERVER: usize = 20;
+const FOR_ONE_SERVER: usize = 22;
 
 pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     let size = choose(&mut draws, &[1, 3, 3, 3, 5, 5]);

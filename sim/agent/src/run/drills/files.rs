@@ -169,6 +169,11 @@ pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
     let lines = w.logged(host, "[WARN]") + w.logged(host, "[ERROR]");
     ensure!((3..25).contains(&lines), "{lines} log lines about a full disk");
     ensure_eq!(w.logged(host, "[ERROR] data directory"), 1, "errors about the state files");
+    ensure_eq!(w.logged(host, "access rules not saved"), 1, "warnings about the ACL replica");
+    let refused = lock(&w.machines[host].disk).refused;
+    w.pass(10_000)?;
+    let attempts = lock(&w.machines[host].disk).refused - refused;
+    ensure!(attempts <= 30, "{attempts} writes in 10 s meet the full disk");
     let files = w.data_files(host, "");
     ensure!(!files.iter().any(|name| name.ends_with(".tmp")), "remains take space: {files:?}");
     let before = w.resolve(host, &format!("{name}.service"))?;
@@ -265,7 +270,8 @@ pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
 
 /// Without servers, a service keeps a certificate that is due, but none that has expired.
 pub(super) fn keep_leaf(w: &mut World, _: usize) -> Checked {
-    let (host, path) = (w.scenario.primary() - 1, format!("agent/connect/ca/leaf/s{}", w.ms()));
+    let (host, name) = (w.scenario.primary() - 1, format!("s{}", w.ms()));
+    let path = format!("agent/connect/ca/leaf/{name}");
     let serial = |w: &mut World| Ok::<_, String>(w.get(host, &path)?["SerialNumber"].clone());
     let first = serial(w)?;
     w.reconfigure(host, json!({}))?;
@@ -277,6 +283,12 @@ pub(super) fn keep_leaf(w: &mut World, _: usize) -> Checked {
     w.jump(Duration::from_secs(20 * 3600));
     w.pass(8000)?;
     ensure!([serial(w)?, serial(w)?] == [first.clone(), first.clone()], "it is not kept");
+    let is_named = |w: &mut World, is_due: bool| {
+        let problems = w.get(host, "quorate/problems")?.to_string();
+        ensure_eq!(problems.contains(&name), is_due, "{name} is among {problems}");
+        Ok(())
+    };
+    w.within(3000, |w| is_named(w, true))?;
     if !w.scenario.has("tls") && w.random.percent(50) {
         w.jump(Duration::from_secs(32 * 3600));
         w.pass(3000)?;
@@ -286,5 +298,6 @@ pub(super) fn keep_leaf(w: &mut World, _: usize) -> Checked {
     w.within(25_000, |w| {
         ensure!(serial(w)? != first, "it is not renewed");
         Ok(())
-    })
+    })?;
+    w.within(3000, |w| is_named(w, false))
 }

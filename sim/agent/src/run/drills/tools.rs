@@ -108,6 +108,13 @@ impl World {
         Ok(())
     }
 
+    /// Whether `doctor` has a finding, as it should.
+    pub(super) fn finds(&mut self, host: usize, id: &str, is_due: bool) -> Checked {
+        let findings = self.get(host, "quorate/doctor")?["Findings"].to_string();
+        ensure_eq!(findings.contains(&format!("{id:?}")), is_due, "{id} is among {findings}");
+        Ok(())
+    }
+
     /// Another host of the first datacenter.
     pub(super) fn neighbor(&self, host: usize) -> usize {
         (host + 1) % self.scenario.primary()

@@ -53,6 +53,12 @@ fn with_pem(settings: &str, key: &str, pem: &str) -> String {
     format!("{before}{begin}{pem}END_OF_PEM{after}")
 }
 
+/// What puts a new agent CA into the settings of a server.
+pub(in crate::run) fn new_agent_ca(name: &str) -> impl Fn(String) -> String + use<> {
+    let (certificate, key) = new_ca(name);
+    move |text| with_pem(&with_pem(&text, "root_cert", &certificate), "private_key", &key)
+}
+
 impl Operator {
     /// Runs a command that prints JSON with the operator's own token.
     fn query(&mut self, line: &str) -> Option<Value> {
@@ -229,11 +235,9 @@ impl Operator {
             return Some(());
         }
         self.model.agent_ca += 1;
-        let (certificate, key) = new_ca(&format!("Agent CA {}", self.model.agent_ca));
+        let edit = new_agent_ca(&format!("Agent CA {}", self.model.agent_ca));
         for server in servers {
-            self.edit_settings(server, |text| {
-                with_pem(&with_pem(&text, "root_cert", &certificate), "private_key", &key)
-            });
+            self.edit_settings(server, &edit);
             self.restart(server)?;
             self.world.wait(RETRY_INTERVAL)?;
             self.insist(server, &format!("kv put -token={MANAGEMENT} ready 1"))?;

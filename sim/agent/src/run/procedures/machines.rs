@@ -22,7 +22,7 @@ use crate::{
     run::{Program, World},
 };
 
-pub(super) const SETTINGS: &str = "/etc/quorate.d/cluster.hcl";
+pub(in crate::run) const SETTINGS: &str = "/etc/quorate.d/cluster.hcl";
 pub(super) const SERVERS: &str = "/etc/quorate.d/cluster-servers.hcl";
 pub(super) const HOST_TOKEN: &str = "/etc/quorate.d/cluster/host-token";
 pub(super) const MANAGEMENT_TOKEN: &str = "/etc/quorate.d/cluster/management-token";

@@ -1,0 +1,80 @@
+//! What an agent keeps on its disk about secrets, and what it does with files of newer versions.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{Checked, World, access::create_token};
+use crate::{
+    cluster::{DATA_DIR, MANAGEMENT},
+    lock,
+};
+
+/// The files that tell nothing.
+const PUBLIC: [&str; 6] = ["node-id", "state.0", "state.1", "cluster", "address", "founder"];
+/// Where the version of a sealed file is, and its complement.
+const VERSION_AT: usize = 8;
+const COMPLEMENT_AT: usize = 12;
+
+/// Only the agent's user reads its files. It changes nothing in those of a newer version.
+pub(super) fn guard(w: &mut World, host: usize) -> Checked {
+    w.get(host, "agent/connect/ca/leaf/web")?;
+    w.pass(6000)?;
+    w.terminate(host)?;
+    let mut open = lock(&w.machines[host].disk).readable_by_all(Path::new(DATA_DIR));
+    open.retain(|path| !PUBLIC.iter().any(|name| path.ends_with(name)));
+    ensure!(open.is_empty(), "everybody can read {open:?}");
+    let name = w.random.pick(&["state.0", "state.1"]);
+    let mut file = w.data_file(host, name)?;
+    file[VERSION_AT] += 100;
+    w.set_data_file(host, name, Some(file.clone()));
+    w.bring_up(host)?;
+    ensure!(w.logged(host, "is damaged") > 0, "a damaged version is not named");
+    w.terminate(host)?;
+    let intact = w.data_file(host, name)?;
+    file[COMPLEMENT_AT] = !file[VERSION_AT];
+    w.set_data_file(host, name, Some(file.clone()));
+    w.start(host);
+    let output = w.exits(host, 2000)?;
+    ensure!(output.contains("newer") && w.data_file(host, name)? == file, "it says {output}");
+    w.set_data_file(host, name, Some(intact));
+    Ok(())
+}
+
+/// A token that an agent has refused stays deleted there, however soon and often the power fails.
+pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
+    if !w.scenario.has("acl") {
+        return Ok(());
+    }
+    let host = w.scenario.primary() - 1;
+    let rules = r#"agent_prefix "n" { policy = "read" }"#;
+    let (kept, deleted) = (create_token(w, 0, rules)?, create_token(w, 0, rules)?);
+    let decides = |w: &mut World, due: [u16; 2]| {
+        let mut status = |secret: &str| w.send((host, secret), "GET /v1/agent/self", "");
+        ensure_eq!([status(&kept[1])?.status, status(&deleted[1])?.status], due, "two tokens");
+        Ok(())
+    };
+    let snapshot = w.send((0, MANAGEMENT), "GET /v1/snapshot", "")?.body;
+    w.pass(3000)?;
+    // The replica was saved a moment ago, so the next one waits.
+    w.put(0, "acl/token", json!({}))?;
+    let pause = w.random.between(0, 8) * 20;
+    w.pass(pause)?;
+    w.request(host, &format!("DELETE /v1/acl/token/{}", deleted[0]), &Value::Null)?;
+    for _ in 0..2 {
+        w.power_off(host);
+        w.set_isolated(host, true);
+        w.bring_up(host)?;
+        decides(w, [200, 403])?;
+        w.pass(1000)?;
+    }
+    w.power_off(host);
+    w.send((0, MANAGEMENT), "PUT /v1/snapshot", snapshot)?;
+    w.heal();
+    w.bring_up(host)?;
+    w.within(10_000, |w| decides(w, [200, 200]))?;
+    w.put(0, "acl/token", json!({}))?;
+    w.pass(3000)?;
+    ensure!(w.data_file(host, "deleted-tokens.json").is_err(), "the list of deletions stays");
+    Ok(())
+}
