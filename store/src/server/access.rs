@@ -372,7 +372,7 @@ impl<C> Server<C> {
     }
 
     /// What removes the queries whose session has ended.
-    fn ended_queries(&self) -> Vec<Op> {
+    pub(super) fn ended_queries(&self) -> Vec<Op> {
         let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
         let has_ended = |query: &&Prepared| !has_session(state, query);
         let ended = self.ledger.acls.queries().iter().filter(has_ended).take(MAX_REMOVED_RECORDS);

@@ -205,6 +205,17 @@ impl<C> Server<C> {
             self.copying.note(news, self.clock);
         }
         let ticket = self.next_ticket();
+        // A query whose session has just ended must not keep its name from another one.
+        let needs_names = request.is_about(manage::ops::Subject::Queries) && !request.is_read();
+        let ended = if needs_names { self.ended_queries() } else { Vec::new() };
+        if !ended.is_empty()
+            && self.problem.is_none()
+            && let Some(replica) = self.running()
+        {
+            replica.propose(ticket, &Command::Own(ended));
+            self.requests.insert(ticket, Pending::Plan(client, caller, request));
+            return;
+        }
         let Some(state) = self.replica().map(Replica::state) else { return };
         let cx = self.plan_context(state, &who, &caller);
         let response = match (manage::plan(&cx, &request), self.problem.clone()) {
@@ -321,7 +332,7 @@ impl<C> Server<C> {
             }
             (Pending::Repeat(client, call), Reply::Current) => return self.repeat(*call, client),
             // Somebody else may have written what it depends on in the meantime.
-            (Pending::Plan(client, caller, request), Reply::Current)
+            (Pending::Plan(client, caller, request), Reply::Current | Reply::Applied(..))
             | (
                 Pending::Manage(client, caller, request, _),
                 Reply::Applied(_, Outcome::Refused(_)),

@@ -191,12 +191,17 @@ pub(super) fn replicate(c: &mut Cluster) -> Checked {
     // After a recovery, it is the next one.
     let format = FORMAT_WITH_TEMPLATES + u8::from(c.state()?.own().get("lock-floor").is_some());
     ensure_eq!(c.state()?.to_bytes()[0], format, "the format of snapshots");
-    // A prepared query ends with its session.
-    let session = create_session(c, 0, 0)?;
-    c.manage(
-        "POST /v1/query",
-        &json!({"Name": name, "Session": session.to_string(), "Service": {"Service": "s"}}),
-    )?;
+    // A prepared query ends with its session, and leaves its name free at once.
+    let mut session = create_session(c, 0, 0)?;
+    for is_last in [false, true] {
+        let query =
+            json!({"Name": name, "Session": session.to_string(), "Service": {"Service": "s"}});
+        c.manage("POST /v1/query", &query)?;
+        if !is_last {
+            let next = create_session(c, 0, 0)?;
+            end_session(c, std::mem::replace(&mut session, next))?;
+        }
+    }
     for exists in [true, false] {
         c.wait(600)?;
         update(c, &mut replica)?;
