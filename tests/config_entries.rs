@@ -92,6 +92,8 @@ fn what_is_refused_is_named() {
         (service, r#"{"Destination": {"Port": 1}}"#.into(), "no terminating gateways"),
         (service, r#"{"Namespace": "team"}"#.into(), "no namespaces"),
         (service, r#"{"MaxInboundConnections": "many"}"#.into(), "must be a whole number"),
+        (service, r#"{"UpstreamConfig": {"Defaults": {"Limits": "x"}}}"#.into(), "Limits must be"),
+        ("proxy-defaults", r#"{"AccessLogs": {"Enabled": "yes"}}"#.into(), "Enabled must be"),
         (service, r#"{"Expose": {"Pathes": [1]}}"#.into(), r#"config key "Expose.Pathes""#),
         (service, r#"{"UpstreamConfig": {"Overrides": [{"Peer": "b"}]}}"#.into(), "peering"),
         ("proxy-defaults", r#"{"Config": {"envoy_cluster_json": "{}"}}"#.into(), "replacements"),

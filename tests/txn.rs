@@ -222,6 +222,14 @@ fn a_node_id_moves_to_a_new_name() {
         assert_eq!(nodes(second), ["new"]);
         eventually("the old name is gone", SOON, || nodes(first) == ["new"]);
     }
+    let get = json!([{ "Node": { "Verb": "get", "Node": { "ID": ID } } }]);
+    assert_eq!(put(&client, "/v1/txn", &get).1["Results"][0]["Node"]["Node"], "new");
+    // A healthy node keeps its name.
+    let check = json!({ "CheckID": "serfHealth", "Status": "passing" });
+    let body = json!({ "Node": "new", "SkipNodeUpdate": true, "Check": check });
+    assert_eq!(put(&client, "/v1/catalog/register", &body).0, 200);
+    assert_eq!(register(&client, "new", &ID.replace('a', "b")), 400);
+    assert_eq!(register(&client, "new", ID), 200);
 }
 
 #[test]

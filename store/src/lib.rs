@@ -22,6 +22,7 @@
 //! - [`authority`] signs certificates for services.
 //! - [`intentions`] say which service may connect to which.
 //! - [`mesh`] has the settings of config entries and upstreams.
+//! - `shape` has the types of what records keep as JSON.
 //! - [`addresses`] has the virtual addresses of services.
 //! - [`pairs`] are the services that were seen to connect to each other.
 //! - [`login`] gives tokens to those who have one of another system.
@@ -58,6 +59,8 @@ pub mod pairs;
 pub mod prepared;
 pub mod replica;
 pub mod server;
+#[doc(hidden)]
+pub mod shape;
 pub mod state;
 pub mod text;
 pub mod versions;

@@ -55,6 +55,8 @@ enum Shape {
     Flag,
     /// A whole number up to this one.
     Number(u64),
+    /// A duration, which is kept in nanoseconds.
+    Time,
     /// Permissions of a file, as octal digits.
     FileMode,
     /// An object of strings.
@@ -111,6 +113,27 @@ const DEFAULTS: &[(&str, Shape)] = &[
     ("EnvoyExtensions", Needs(Unsupported::EnvoyExtensions)),
 ];
 
+const LIMITS: Settings = Settings(&[&[
+    ("MaxConnections", COUNT),
+    ("MaxPendingRequests", COUNT),
+    ("MaxConcurrentRequests", COUNT),
+]]);
+const PASSIVE_HEALTH_CHECK: Settings = Settings(&[&[
+    ("Interval", Time),
+    ("BaseEjectionTime", Time),
+    ("MaxFailures", COUNT),
+    ("EnforcingConsecutive5xx", COUNT),
+    ("MaxEjectionPercent", COUNT),
+]]);
+const ACCESS_LOGS: Settings = Settings(&[&[
+    ("Enabled", Flag),
+    ("DisableListenerLogs", Flag),
+    ("Type", Text),
+    ("Path", Text),
+    ("JSONFormat", Text),
+    ("TextFormat", Text),
+]]);
+
 const UPSTREAM_CONFIG: Settings = Settings(&[&[
     ("Name", Text),
     ("Namespace", Namespace),
@@ -120,8 +143,8 @@ const UPSTREAM_CONFIG: Settings = Settings(&[&[
     ("EnvoyClusterJSON", Needs(Unsupported::EnvoyOverride("EnvoyClusterJSON"))),
     ("Protocol", Text),
     ("ConnectTimeoutMs", COUNT),
-    ("Limits", Opaque),
-    ("PassiveHealthCheck", Opaque),
+    ("Limits", Object(LIMITS)),
+    ("PassiveHealthCheck", Object(PASSIVE_HEALTH_CHECK)),
     ("BalanceOutboundConnections", Text),
     MESH_GATEWAY,
 ]]);
@@ -156,7 +179,7 @@ pub const PROXY_DEFAULTS: Settings = Settings(&[
     DEFAULTS,
     &[
         ("Config", ProxyConfig),
-        ("AccessLogs", Opaque),
+        ("AccessLogs", Object(ACCESS_LOGS)),
         ("FailoverPolicy", Needs(Unsupported::Resolvers)),
         ("PrioritizeByLocality", Needs(Unsupported::Resolvers)),
     ],
@@ -249,6 +272,10 @@ impl Shape {
                 let number = number.filter(|number| *number <= max).map(Value::from);
                 number
                     .ok_or_else(|| format!("{name} must be a whole number from 0 to {max}").into())
+            }
+            Time => {
+                let nanoseconds = field.duration()?.unwrap_or_default().as_nanos();
+                Ok(i64::try_from(nanoseconds).map_err(|_| format!("{name} is too long"))?.into())
             }
             Pairs => {
                 let mut pairs = block(field).object()?;

@@ -2,10 +2,9 @@
 
 use net_tokio::services::{
     CheckDefinition, CheckFields, PortFields, ServiceDefinition, ServiceFields, proxy_settings,
-    shape,
 };
 use serde_json::json;
-use store::text::Tree;
+use store::{shape, text::Tree};
 
 use super::{
     error::{ConfigError, Place},

@@ -48,8 +48,6 @@ use store::{StoreError, Stored};
 
 pub(crate) use probe::run_program;
 pub use probe::{client_tls, http_status};
-#[doc(hidden)]
-pub use quorate_catalog::services::shape;
 pub use quorate_catalog::services::{
     AddressFields, CheckDefinition, CheckFields, DefinitionError, Fields, LocalError, MIN_INTERVAL,
     NODE_MAINTENANCE, OUTPUT_LIMIT, PortFields, Probe, SERVICE_MAINTENANCE, ServiceDefinition,

@@ -2,7 +2,6 @@
 //!
 //! - [`fields`] has what they ask for, and [`definition`] checks it.
 //! - [`proxy`] has the rules for sidecars, and [`unsupported`] what of Consul's mesh is refused.
-//! - `shape` has the types of what records keep as JSON.
 //! - [`registry`] has those of this agent, and [`output`] shortens what its checks print.
 
 pub mod definition;
@@ -12,8 +11,6 @@ pub mod listening;
 pub mod output;
 pub mod proxy;
 pub mod registry;
-#[doc(hidden)]
-pub mod shape;
 mod target;
 pub mod unsupported;
 

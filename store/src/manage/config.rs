@@ -16,6 +16,7 @@ use crate::{
     access::{Access, AclState, Denied, Kind, Who, Whole},
     intentions::{ALL, Intention},
     mesh::{self, Settings},
+    shape,
     state::{Entry, State, own::key},
     text::reader::{self, BodyError},
 };
@@ -97,6 +98,7 @@ fn json(kind: &str, name: &str, entry: &Entry) -> Value {
     for (field, value) in content::<Map<String, Value>>(entry) {
         found[field] = value;
     }
+    shape::CONFIG_ENTRY.repair("", &mut found);
     found["CreateIndex"] = entry.create_index.into();
     found["ModifyIndex"] = entry.modify_index.into();
     found

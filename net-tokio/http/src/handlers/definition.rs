@@ -3,11 +3,9 @@
 use quorate_agent::services::{
     CheckFields, Fields, Outcome, ServiceFields, Slot, WeightFields, proxy_settings,
 };
-use quorate_catalog::{
-    record::{CheckRecord, CheckStatus, NodeRecord},
-    services::shape::{self, Shape},
-};
+use quorate_catalog::record::{CheckRecord, CheckStatus, NodeRecord};
 use serde_json::{Map, Value};
+use store::shape::{self, Shape};
 
 use crate::{
     body::{BodyError, Field, is_empty, object, read, registered},

@@ -6,14 +6,16 @@ use std::borrow::Cow;
 use quorate_agent::services::{Check as OwnCheck, Registry};
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord},
-    services::shape,
     view::{AgentInfo, Check, Instance, Member, View},
 };
 use quorate_core::catalog::Body;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
-use store::access::{Access, Kind};
-use store::text::duration::go_duration;
+use store::{
+    access::{Access, Kind},
+    shape,
+    text::duration::go_duration,
+};
 
 use crate::{
     call::Call,

@@ -7,10 +7,11 @@ use hyper::StatusCode;
 use quorate_agent::{
     external::{self, Draft},
     handle::AgentHandle,
+    servers::NODE_CHECK,
     services::{SERVICE_MAINTENANCE, ServiceDefinition},
 };
 use quorate_catalog::{
-    record::{CheckRecord, NodeRecord, ServiceRecord},
+    record::{CheckRecord, CheckStatus, NodeRecord, ServiceRecord},
     view::{
         Member, Status, View,
         shared::{
@@ -301,6 +302,7 @@ pub(crate) fn additions(
     let records = match known.filter(|m| m.external.is_none()) {
         Some(m) => records_for_agent(view, m, r, exists)?,
         None => {
+            check_reserved(view, &r)?;
             for old in renamed(view, &r) {
                 let name = old.record.name.as_str();
                 draft.reads.extend(node_key(name));
@@ -312,6 +314,19 @@ pub(crate) fn additions(
     };
     writes.extend(records.into_iter().map(|(key, body)| (key, Some(body))));
     Ok(writes)
+}
+
+/// As in Consul, a node with a healthy `serfHealth` keeps its name from another node ID.
+fn check_reserved(view: &View, r: &Registration) -> Result<(), ApiError> {
+    let Some(m) = view.hosts.by_name(&r.node.name).filter(|_| !r.skip_node) else { return Ok(()) };
+    let id = m.external.as_ref().map_or("", |node| &node.id);
+    let check = view.services.of_node(m.record.id).and_then(|n| n.checks.get(NODE_CHECK));
+    let is_other = !id.is_empty() && !r.node.id.is_empty() && !id.eq_ignore_ascii_case(&r.node.id);
+    if is_other && check.is_some_and(|check| check.status != CheckStatus::Critical) {
+        let name = &r.node.name;
+        return Err(ApiError::Body(format!("Node name {name} is reserved by node {id}")));
+    }
+    Ok(())
 }
 
 /// The external nodes whose ID a registration gives to another name. As in Consul, they are removed

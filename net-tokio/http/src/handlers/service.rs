@@ -4,12 +4,11 @@ use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use quorate_catalog::{
     record::{CheckStatus, NamedPort, ServiceRecord},
-    services::shape,
     view::{AgentInfo, Instance, Member, View},
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use store::text::filter::parse_bool;
+use store::{shape, text::filter::parse_bool};
 
 use crate::{
     call::Call,

@@ -76,7 +76,8 @@ impl<'a> SessionJson<'a> {
             id: s.id.to_string(),
             name: &s.name,
             node: &s.node,
-            lock_delay: s.lock_delay_ns,
+            // Go's durations have a sign.
+            lock_delay: s.lock_delay_ns.min(i64::MAX.unsigned_abs()),
             behavior: match s.behavior {
                 Behavior::Release => "release",
                 Behavior::Delete => "delete",

@@ -94,7 +94,7 @@ impl CatalogItem {
 }
 
 /// An operation as the client wrote it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct CatalogOp {
     verb: String,
     target: CatalogItem,
@@ -166,13 +166,26 @@ impl CatalogOp {
         };
         let target =
             CatalogItem { kind, node: registration.node.name.clone(), id: id.unwrap_or_default() };
-        if target.node.is_empty() {
+        let is_by_id = kind == Kind::Node && verb == "get" && !registration.node.id.is_empty();
+        if target.node.is_empty() && !is_by_id {
             return Ok(Err(InvalidOp::MissingNode));
         }
         if target.id.is_empty() && kind != Kind::Node {
             return Ok(Err(InvalidOp::MissingId { kind: name.to_ascii_lowercase() }));
         }
         Ok(Ok(Self { verb, target, index, registration }))
+    }
+
+    /// As in Consul, `get` finds a node by its ID if it has one.
+    fn resolve(&self, view: &View) -> Self {
+        let mut op = self.clone();
+        if let Ok(id) = self.registration.node.id.parse()
+            && !self.is_write()
+        {
+            let holder = view.hosts.with_given_id(id).next().or_else(|| view.member(id));
+            op.target.node = holder.map_or(id.to_string(), |m| m.record.name.to_string());
+        }
+        op
     }
 
     /// Whether it changes something.
@@ -259,6 +272,7 @@ pub(super) fn plan(
 ) -> (Draft, Plan) {
     let (mut view, mut draft, mut plan) = (view.clone(), Draft::default(), Plan::default());
     for &(op_index, ref op) in ops {
+        let op = op.resolve(&view);
         match op.run(request, &mut view, (&mut draft, &mut plan.failed)) {
             Ok(false) => {}
             Ok(true) => {

@@ -2,12 +2,12 @@
 //! strictly, so one field of another type would hide all services from it.
 
 use serde_json::Value;
-use store::text::{
+
+use crate::text::{
     duration::parse_duration,
     reader::{plain_name, whole},
 };
-
-use Shape::{Duration, Flag, List, Map, Number, Object, Text};
+use Shape::{Count, Duration, Flag, List, Map, Nanoseconds, Number, Object, Text};
 
 /// A type of JSON values. All of them allow `null`.
 #[derive(Debug)]
@@ -16,10 +16,14 @@ pub enum Shape {
     Text,
     /// A whole number.
     Number,
+    /// One from 0 to 2³² - 1.
+    Count,
     /// `true` or `false`.
     Flag,
     /// A string such as `10s`, or nanoseconds.
     Duration,
+    /// Only the latter.
+    Nanoseconds,
     /// An array.
     List(&'static Self),
     /// An object with any names.
@@ -74,9 +78,33 @@ pub const DEFINITION: Shape = Object(&[
     ("TLSSkipVerify TCPUseTLS GRPCUseTLS H2PingUseTLS DisableRedirects", Flag),
     ("Interval Timeout TTL DeregisterCriticalServiceAfter", Duration),
     ("IntervalDuration TimeoutDuration DeregisterCriticalServiceAfterDuration", Duration),
-    ("OutputMaxSize", Number),
+    ("OutputMaxSize", Count),
     ("ScriptArgs", List(&Text)),
     ("Header", Map(&List(&Text))),
+]);
+
+const UPSTREAM_CONFIG: Shape = Object(&[
+    ("Peer EnvoyListenerJSON EnvoyClusterJSON", Text),
+    ("Limits", Object(&[("MaxConnections MaxPendingRequests MaxConcurrentRequests", Number)])),
+    (
+        "PassiveHealthCheck",
+        Object(&[
+            ("Interval BaseEjectionTime", Nanoseconds),
+            ("MaxFailures EnforcingConsecutive5xx MaxEjectionPercent", Count),
+        ]),
+    ),
+]);
+
+/// The settings of config entries that may be stored with any type.
+pub(crate) const CONFIG_ENTRY: Shape = Object(&[
+    ("ExternalSNI", Text),
+    ("Destination RateLimits FailoverPolicy PrioritizeByLocality", Object(&[])),
+    (
+        "UpstreamConfig",
+        Object(&[("Defaults", UPSTREAM_CONFIG), ("Overrides", List(&UPSTREAM_CONFIG))]),
+    ),
+    ("AccessLogs", ACCESS_LOGS),
+    ("EnvoyExtensions", List(&EXTENSION)),
 ]);
 
 /// A field of the wrong type.
@@ -85,7 +113,7 @@ pub const DEFINITION: Shape = Object(&[
 pub struct Mismatch {
     name: String,
     expected: &'static str,
-    /// Whether it was `80` for `"80"` or the like. Any other value becomes `null`.
+    /// Whether it was `80` for `"80"` or the like. Any other value becomes `null` or `0s`.
     pub is_converted: bool,
 }
 
@@ -97,7 +125,10 @@ impl Shape {
         let (expected, converted): (_, Option<Value>) = match (self, &mut *value) {
             (_, Value::Null) | (Text, Value::String(_)) | (Flag, Value::Bool(_)) => return None,
             (Duration, Value::String(text)) if is_duration(text) => return None,
-            (Number | Duration, Value::Number(n)) if whole(n).is_some() => {
+            (Count, Value::Number(n)) if n.as_u64().is_some_and(|n| n <= u32::MAX.into()) => {
+                return None;
+            }
+            (Number | Duration | Nanoseconds, Value::Number(n)) if whole(n).is_some() => {
                 *n = whole(n)?.into();
                 return None;
             }
@@ -116,13 +147,22 @@ impl Shape {
                 ("a string", (v.is_number() || v.is_boolean()).then(|| v.to_string().into()))
             }
             (Number, v) => ("a whole number", parsed::<i64>(v)),
+            (Count, v) => ("a whole number of 0 or more", parsed::<u32>(v)),
+            (Nanoseconds, v) => ("a number of nanoseconds", nanoseconds(v)),
             (Flag, v) => ("true or false", parsed::<bool>(v)),
             (Duration, _) => ("a duration such as \"10s\"", None),
             (List(_), _) => ("a list", None),
+            // In JSON that was made of HCL, a block is a list with one object.
+            (Object(_), Value::Array(all)) if all.len() == 1 && all[0].is_object() => {
+                let found = self.repair(name, &mut all[0]);
+                ("an object", found.is_none_or(|found| found.is_converted).then(|| all.remove(0)))
+            }
             (Map(_) | Object(_), _) => ("an object", None),
         };
         let found = Mismatch { name: name.into(), expected, is_converted: converted.is_some() };
-        *value = converted.unwrap_or_default();
+        // Go's client cannot read `null` as a duration.
+        let nothing = if matches!(self, Duration) { "0s".into() } else { Value::Null };
+        *value = converted.unwrap_or(nothing);
         Some(found)
     }
 
@@ -143,6 +183,10 @@ impl Shape {
 fn is_duration(text: &str) -> bool {
     parse_duration(text.strip_prefix('-').unwrap_or(text)).is_ok()
         && !text.get(1..).is_some_and(|rest| rest.contains(['+', '-']))
+}
+
+fn nanoseconds(value: &Value) -> Option<Value> {
+    i64::try_from(parse_duration(value.as_str()?).ok()?.as_nanos()).ok().map(Into::into)
 }
 
 fn parsed<T: std::str::FromStr + Into<Value>>(value: &Value) -> Option<Value> {
@@ -170,7 +214,19 @@ mod tests {
             ),
             (PROXY, json!({ "Config": { "Mode": 1 } }), json!({ "Config": { "Mode": 1 } }), None),
             (PROXY, json!("text"), Value::Null, Some(false)),
-            (DEFINITION, json!({ "Interval": "10" }), json!({ "Interval": null }), Some(false)),
+            (DEFINITION, json!({ "Interval": "10" }), json!({ "Interval": "0s" }), Some(false)),
+            (
+                DEFINITION,
+                json!({ "OutputMaxSize": -1 }),
+                json!({ "OutputMaxSize": null }),
+                Some(false),
+            ),
+            (
+                UPSTREAM_CONFIG,
+                json!({ "PassiveHealthCheck": [{ "interval": "1s" }], "Limits": "x", "Peer": {} }),
+                json!({ "PassiveHealthCheck": { "interval": 1_000_000_000 }, "Limits": null, "Peer": null }),
+                Some(false),
+            ),
             (
                 DEFINITION,
                 json!({ "Header": { "A": [1] } }),
