@@ -74,6 +74,8 @@ pub(crate) enum Action {
     SpreadEvent(EventKey, Arc<[u8]>),
     /// Another member sent an event or query that is known here.
     EventReceived(EventKey),
+    /// A member has answered only over a stream, so no digest of its catalog arrives.
+    MissDigest(NodeId),
     /// Remove a member from the list. Its version stays remembered.
     Remove(NodeId),
     /// Probe a member.

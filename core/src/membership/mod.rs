@@ -490,6 +490,7 @@ impl Node {
             Action::SpreadEvent(key, message) => self.spread.push_event(cx, key, message),
             Action::EventReceived(key) => self.spread.received_event(cx, members, key),
             Action::Remove(id) => self.remove(id),
+            Action::MissDigest(id) => self.sharing.miss_digest(cx, members, id),
             Action::Probe(id, reason) => self.detect.probe(cx, members, id, reason),
             Action::Contact(addr) => self.exchange.contact(cx, members, addr, None),
             Action::Verified(id) => {

@@ -323,6 +323,13 @@ impl Sharing {
         }
     }
 
+    /// Without datagrams, only a comparison shows whether a member has other records.
+    pub(crate) fn miss_digest(&mut self, cx: &mut Context, members: &Members, from: NodeId) {
+        if understands(cx, members, from) {
+            self.on_digest(cx, members, CatalogDigest { from, root: !self.catalog.digest() });
+        }
+    }
+
     /// Compares the catalog with one that differed, unless the difference is gone.
     pub(crate) fn on_compare_timer(&mut self, cx: &mut Context, members: &Members) {
         if let Some(d) = self.differing.take()

@@ -330,6 +330,7 @@ impl Probes {
             cx.count(Counter::ProbesRescued);
             if by_stream {
                 cx.count(Counter::ProbesByStream);
+                cx.act(Action::MissDigest(p.target));
             }
         }
         let first = a.cookie & REPEATED == 0;

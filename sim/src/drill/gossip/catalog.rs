@@ -138,6 +138,19 @@ pub(super) fn miss(p: &mut Pool) -> Checked {
     p.within(REPAIR, have_records)?;
     let bytes = p.total(|c| c.stream_bytes);
     ensure!(bytes < 60_000, "{bytes} bytes repair two small changes");
+    if p.draws.percent(30) {
+        // It gets no datagram for long, and asks over streams.
+        p.hosts[deaf].is_deaf = true;
+        p.wait(10_000);
+        publish(p, owner, "large", 0..2, 70)?;
+        p.within(15_000, |p| {
+            let is_known = |(name, body)| p.hosts[deaf].index.get(name) == Some(body);
+            ensure!(p.model.iter().all(is_known), "an agent without UDP has an old catalog");
+            Ok(())
+        })?;
+        p.hosts[deaf].is_deaf = false;
+        p.wait(20_000);
+    }
     publish(p, owner, "large", 0..60, 0)
 }
 
