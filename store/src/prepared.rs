@@ -328,6 +328,12 @@ impl Queries {
         self.places.get(place).map(String::as_str)
     }
 
+    /// Whether a query ends with this session.
+    #[doc(hidden)]
+    pub fn is_bound_to(&self, session: &str) -> bool {
+        self.iter().any(|query| query.session.eq_ignore_ascii_case(session))
+    }
+
     /// Whether names of queries end with a dot and this name.
     #[must_use]
     pub fn has_below(&self, name: &str) -> bool {

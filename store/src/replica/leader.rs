@@ -24,6 +24,7 @@ use crate::{
     encoding::encode,
     state::{
         Anchor, Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, State, Verb,
+        external,
     },
 };
 
@@ -123,7 +124,11 @@ impl Leader {
                     }
                     Health::Bad => true,
                 });
-            if is_late || is_lost {
+            // The log knows that before the copy by which the judge decides.
+            let checks = s.checks.iter().chain(&s.node_checks).chain(&s.service_checks);
+            let is_removed = anchor.is_some_and(|anchor| anchor.has_host_of(Anchor::new(None, 0)))
+                && external::has_removed(state.own(), &s.node, checks);
+            if is_late || is_lost || is_removed {
                 over.push(s.id);
             }
         }

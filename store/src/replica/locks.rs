@@ -43,7 +43,7 @@ impl Replica {
         self.write_own(ops);
     }
 
-    fn write_own(&mut self, ops: impl IntoIterator<Item = Op>) {
+    pub(crate) fn write_own(&mut self, ops: impl IntoIterator<Item = Op>) {
         let ops = Vec::from_iter(ops);
         if !ops.is_empty() {
             self.propose(Ticket::NONE, &Command::Own(ops));

@@ -320,7 +320,7 @@ impl<C> Server<C> {
             let value = serde_json::to_vec(&switch).unwrap_or_default().into();
             ops.push(Op { key: key("switch", ""), verb: Verb::Set(value, 0) });
         }
-        ops.extend(self.ended_queries());
+        ops.extend(self.ended_queries(&[]));
         ops.extend(self.replica().and_then(|r| self.control.autopilot.first(r.state())));
         if !acls.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
             return ops;
@@ -371,10 +371,12 @@ impl<C> Server<C> {
         ops
     }
 
-    /// What removes the queries whose session has ended.
-    pub(super) fn ended_queries(&self) -> Vec<Op> {
+    /// What removes the queries whose session has ended, or is one of these.
+    pub(super) fn ended_queries(&self, ending: &[SessionId]) -> Vec<Op> {
         let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
-        let has_ended = |query: &&Prepared| !has_session(state, query);
+        let has_ended = |query: &&Prepared| {
+            !has_session(state, query) || query.session.parse().is_ok_and(|id| ending.contains(&id))
+        };
         let ended = self.ledger.acls.queries().iter().filter(has_ended).take(MAX_REMOVED_RECORDS);
         ended.flat_map(removal).collect()
     }

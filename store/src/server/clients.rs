@@ -59,6 +59,12 @@ impl<C> Server<C> {
     }
 
     fn carry_out_if(&mut self, permitted: Result<Who, Response>, call: Call, client: C) {
+        if let (Ok(_), Request::Write(Command::End { sessions, .. })) = (&permitted, &call.request)
+        {
+            // Who learns that a session has ended must not find its queries.
+            let ops = self.ended_queries(sessions);
+            self.running().into_iter().for_each(|replica| replica.write_own(ops.clone()));
+        }
         match permitted.and_then(|who| self.check_quotas(&call.request).map(|()| who)) {
             Ok(who) => self.carry_out_request(call, who, client),
             Err(refusal) => self.reply(client, refusal),
@@ -207,7 +213,7 @@ impl<C> Server<C> {
         let ticket = self.next_ticket();
         // A query whose session has just ended must not keep its name from another one.
         let needs_names = request.is_about(manage::ops::Subject::Queries) && !request.is_read();
-        let ended = if needs_names { self.ended_queries() } else { Vec::new() };
+        let ended = if needs_names { self.ended_queries(&[]) } else { Vec::new() };
         if !ended.is_empty()
             && self.problem.is_none()
             && let Some(replica) = self.running()

@@ -105,6 +105,18 @@ fn stored(own: &Table, key: &RecordKey) -> SharedRecord {
     found.unwrap_or_else(|| SharedRecord { key: key.clone(), number: 0, body: None })
 }
 
+/// Whether an external node, or one of these checks on it, has a tombstone.
+pub(crate) fn has_removed<'a>(
+    own: &Table,
+    node: &str,
+    checks: impl Iterator<Item = &'a String>,
+) -> bool {
+    let node = node.to_ascii_lowercase();
+    let checks = checks.map(|id| RecordKey::new(RecordKind::CHECK, &format!("{node}\0{id}")));
+    let mut all = checks.chain([RecordKey::new(RecordKind::NODE, &node)]).flatten();
+    all.any(|key| own.get(&place(&key)).is_some() && stored(own, &key).body.is_none())
+}
+
 /// The first records that fit into a page. There is always room for one.
 fn limited(all: impl Iterator<Item = SharedRecord>) -> Vec<SharedRecord> {
     let mut bytes = 0;

@@ -241,6 +241,9 @@ pub(crate) async fn destroy(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     let id = if is_id { holder(call.param) } else { session_id(call.param)? };
     let sessions = vec![id];
     handle.store().write(call.caller, Command::End { sessions, delays: Vec::new() }).await?;
+    if handle.access().with_book(|acls| acls.queries().is_bound_to(call.param)) {
+        handle.access().catch_up().await;
+    }
     Ok(Reply::json(&true, call.layout()))
 }
 

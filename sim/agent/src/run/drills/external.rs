@@ -52,13 +52,33 @@ fn rename(w: &mut World, host: usize) -> Checked {
     w.put(host, "catalog/deregister", json!({"Node": "box"})).map(drop)
 }
 
+/// A session ends at once with its external node, or with its check there.
+fn end_session(w: &mut World, host: usize) -> Checked {
+    let check = json!({"CheckID": "up", "Status": "passing"});
+    w.put(
+        host,
+        "catalog/register",
+        json!({"Node": "Held", "Address": "192.0.2.1", "Check": check}),
+    )?;
+    let session = w.put(host, "session/create", json!({"Node": "Held", "NodeChecks": ["up"]}))?;
+    let path = format!("session/info/{}", session["ID"].as_str().unwrap_or_default());
+    let pause = w.random.pick(&[0, 1500]);
+    w.pass(pause)?;
+    ensure!(w.get(host, &path)?[0].is_object(), "a session on an external node has ended");
+    let id = w.random.pick(&["", "up"]);
+    w.put(host, "catalog/deregister", json!({"Node": "Held", "CheckID": id}))?;
+    w.pass(700)?;
+    ensure_eq!(w.get(host, &path)?[0], Value::Null, "the session after the removal of {id:?}");
+    w.put(host, "catalog/deregister", json!({"Node": "Held"})).map(drop)
+}
+
 /// Acknowledged writes reach all agents, also after every copy was lost, and after a restore.
 pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     let (other, client) = (w.neighbor(host), w.scenario.primary() - 1);
     register(w, host, "box", 1, &[1])?;
     all_resolve(w, 700, &[1])?;
     transact(w, other)?;
-    rename(w, host)?;
+    rename(w, host).and_then(|()| end_session(w, other))?;
     let snapshot = w.send((host, MANAGEMENT), "GET /v1/snapshot", "")?.body;
     // The client has saved a copy, and misses the removal.
     all_resolve(w, 700, &[4])?;
