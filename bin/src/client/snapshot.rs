@@ -198,6 +198,9 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
         verified(BufReader::new(&mut file))?;
         file.rewind().context("Error reading snapshot file")?;
     }
+    // Without a place to show the token, it would be lost.
+    let shown = quorate_host::process::write_stderr("Creating the first token.\n");
+    shown.context("Error writing to standard error")?;
     let first = bootstrap(p, client).await.map_err(|e| match e {
         HttpError::Status { code: 401 | 403, .. } => {
             format!("Error bootstrapping ACLs: {e} (with a token or without ACLs, omit -bootstrap)")
