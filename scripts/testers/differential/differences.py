@@ -40,7 +40,16 @@ ALLOWED = {
         r"/(register|txn).* \| then /v1/(agent/checks|health/state/any) \S*/ServiceName "
     ),
     "Consul 1.8 matches the service filter of an event against IDs, not names": (
-        r"/event/fire/\S*service=web.* \| then .* quorate \[{"
+        r"/event/fire/\S*service=\w.* \| then .* quorate \[{"
+    ),
+    "documented: a service or check needs the rights of its service, not only of its node": (
+        "/(deregister|check/register|txn).* quorate (403|409) .*lacks .*:write.* consul 200"
+    ),
+    "Consul checks the names in the deletion of something that does not exist": (
+        '/v1/txn .*"delete.* quorate 200 .* consul 409 .*(Permission denied|Must provide service name)'
+    ),
+    "Consul matches a template in any letter case, but cuts its name off only in the same one": (
+        r"/query/\S*(WEB|GEO|Q)\S*/(execute|explain).* \| \S*/Service\S* \| "
     ),
     "Consul swallows the error of a cas on a missing node or service": (
         '/v1/txn .*"cas".* quorate 409 .*Missing (node|service).* consul 200'
