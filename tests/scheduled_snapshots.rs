@@ -52,10 +52,11 @@ fn one_command_restores_a_scheduled_snapshot_onto_new_servers_with_acls() {
     let restore = |file| new.run(&["snapshot", "restore", "-bootstrap", &token, file]);
     assert!(restore(damaged.to_str().unwrap()).stderr.starts_with("Error verifying snapshot"));
     let out = restore(backup);
-    assert_eq!((&*out.stdout, out.stderr.lines().count()), ("Restored snapshot\n", 1));
-    assert!(out.stderr.starts_with("If this is interrupted, repeat it with -token="), "{out:?}");
+    assert_eq!((&*out.stdout, out.stderr.lines().count()), ("Restored snapshot\n", 2));
+    let advice = "Creating the first token.\nIf this is interrupted, repeat it with -token=";
+    assert!(out.stderr.starts_with(advice), "{out:?}");
     eventually("the old token reads", SOON, || new.get(&key).status == 200);
-    assert!(restore(backup).stderr.starts_with("Error bootstrapping ACLs"));
+    assert!(restore(backup).stderr.contains("\nError bootstrapping ACLs"));
     assert!(backups.iter().all(|file| file.exists()));
 }
 
