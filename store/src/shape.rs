@@ -224,7 +224,11 @@ mod tests {
             (
                 UPSTREAM_CONFIG,
                 json!({ "PassiveHealthCheck": [{ "interval": "1s" }], "Limits": "x", "Peer": {} }),
-                json!({ "PassiveHealthCheck": { "interval": 1_000_000_000 }, "Limits": null, "Peer": null }),
+                json!({
+                    "PassiveHealthCheck": { "interval": 1_000_000_000 },
+                    "Limits": null,
+                    "Peer": null,
+                }),
                 Some(false),
             ),
             (

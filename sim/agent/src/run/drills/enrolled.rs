@@ -20,7 +20,8 @@ fn limit(w: &mut World, host: usize, is_limited: bool) -> Checked {
         rules.filter(|l| !l.starts_with("service")).flat_map(|l| [l, "\n"]).collect();
     let all = if is_limited { "read" } else { "write" };
     policy["Rules"] = json!(format!(
-        "{others}service_prefix \"\" {{ policy = {all:?} }}\nservice \"web\" {{ policy = \"write\" }}"
+        "{others}service_prefix \"\" {{ policy = {all:?} }}\n\
+         service \"web\" {{ policy = \"write\" }}"
     ));
     w.put(0, &path, policy).map(drop)
 }

@@ -46,7 +46,8 @@ fn change_token(w: &mut World) -> Checked {
     let host = w.scenario.primary() - 1;
     let rules = |web: &str, db: &str| {
         format!(
-            "service_prefix \"web\" {{ policy = {web:?} }}\nservice_prefix \"db\" {{ policy = {db:?} }}\n\
+            "service_prefix \"web\" {{ policy = {web:?} }}\n\
+             service_prefix \"db\" {{ policy = {db:?} }}\n\
              node_prefix \"n\" {{ policy = \"read\" }}\nagent_prefix \"n\" {{ policy = \"read\" }}"
         )
     };
