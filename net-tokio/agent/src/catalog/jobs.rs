@@ -1,8 +1,11 @@
 //! Work on shared records, which the driver does for other tasks.
 
-use std::sync::{
-    Mutex,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    panic::RefUnwindSafe,
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use quorate_core::{Instant, Node};
@@ -23,6 +26,9 @@ pub(crate) struct Jobs {
     /// Held from the comparison to the write, where Raft does not order writes.
     pub(crate) turn: tokio::sync::Mutex<()>,
 }
+
+// The public handles that contain it promise this. `turn` guards no data.
+impl RefUnwindSafe for Jobs {}
 
 impl Default for Jobs {
     fn default() -> Self {
