@@ -159,9 +159,13 @@ fn connections_outlive_a_failed_agent_but_not_a_dead_host() {
     db.line("listening on", SOON);
     eventually("db is known", SOON, || one.run(&["catalog", "services"]).stdout.contains("in\n"));
     let _web = proxy(&one, "-sidecar-for=web");
-    eventually("web listens", SOON, || outer.exists());
     let [mut idle, mut asking, mut answering] = [(); 3].map(|()| {
-        let ends = [UnixStream::connect(&outer).unwrap(), service.accept().unwrap().0];
+        let mut program = None;
+        eventually("web listens", SOON, || {
+            program = UnixStream::connect(&outer).ok();
+            program.is_some()
+        });
+        let ends = [program.unwrap(), service.accept().unwrap().0];
         ends.iter().for_each(|end| end.set_read_timeout(Some(SOON)).unwrap());
         ends
     });
