@@ -230,6 +230,37 @@ fn a_node_id_moves_to_a_new_name() {
     assert_eq!(put(&client, "/v1/catalog/register", &body).0, 200);
     assert_eq!(register(&client, "new", &ID.replace('a', "b")), 400);
     assert_eq!(register(&client, "new", ID), 200);
+    // An agent keeps its ID.
+    let own: Value = serde_json::from_str(&client.get("/v1/catalog/node/one").body).unwrap();
+    assert_eq!(register(&client, "other", own["Node"]["ID"].as_str().unwrap()), 400);
+}
+
+#[test]
+fn records_are_refused_where_consul_refuses_them_or_readers_would_stop() {
+    let Some(lab) = lab!() else { return };
+    let (_specs, [_server, client]) = server_and_client(&lab);
+    let nested = |levels| (0..levels).fold(json!(1), |inner, _| json!([inner]));
+    let proxy = |levels| {
+        let proxy = json!({ "DestinationServiceName": "db", "Config": { "a": nested(levels) } });
+        json!({ "Kind": "connect-proxy", "Port": 1, "Proxy": proxy })
+    };
+    let meta = |key: &str| json!({ "Meta": { key: "1" } });
+    for (fields, status) in
+        [(proxy(65), 400), (meta("consul-a"), 400), (meta("consul"), 200), (proxy(64), 200)]
+    {
+        let (mut local, mut service) = (fields.clone(), fields);
+        (local["Name"], service["Service"]) = ("web".into(), "web".into());
+        let external = json!({ "Node": "ext", "Address": "192.0.2.1", "Service": service });
+        assert_eq!(put(&client, "/v1/agent/service/register", &local).0, status, "{local}");
+        assert_eq!(put(&client, "/v1/catalog/register", &external).0, status, "{external}");
+    }
+    let query = json!({ "Name": "web", "Service": { "Service": "web" } }).to_string();
+    http::request_with(client.http(), "POST", "/v1/query", query.as_bytes()).expect("an answer");
+    eventually("the query works", SOON, || client.get("/v1/query/web/execute").status == 200);
+    let bare = json!({ "Node": "bare" });
+    assert_eq!(put(&client, "/v1/catalog/register", &bare).0, 400);
+    let set = json!([{ "Node": { "Verb": "set", "Node": bare } }]);
+    assert_eq!(put(&client, "/v1/txn", &set).0, 200);
 }
 
 #[test]

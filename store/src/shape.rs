@@ -7,11 +7,16 @@ use crate::text::{
     duration::parse_duration,
     reader::{plain_name, whole},
 };
-use Shape::{Count, Duration, Flag, List, Map, Nanoseconds, Number, Object, Text};
+use Shape::{Any, Count, Duration, Flag, List, Map, Nanoseconds, Number, Object, Text};
+
+/// Levels of a value without a type. Responses add their own, and many readers stop at 128.
+const MAX_DEPTH: usize = 64;
 
 /// A type of JSON values. All of them allow `null`.
 #[derive(Debug)]
 pub enum Shape {
+    /// Anything that is not nested too deeply.
+    Any,
     /// A string.
     Text,
     /// A whole number.
@@ -124,6 +129,7 @@ impl Shape {
         let is_converted = |found: &Mismatch| found.is_converted;
         let (expected, converted): (_, Option<Value>) = match (self, &mut *value) {
             (_, Value::Null) | (Text, Value::String(_)) | (Flag, Value::Bool(_)) => return None,
+            (Any, v) if depth(v) <= MAX_DEPTH => return None,
             (Duration, Value::String(text)) if is_duration(text) => return None,
             (Count, Value::Number(n)) if n.as_u64().is_some_and(|n| n <= u32::MAX.into()) => {
                 return None;
@@ -139,8 +145,7 @@ impl Shape {
                     .min_by_key(is_converted);
             }
             (Map(_) | Object(_), Value::Object(all)) => {
-                let found =
-                    all.iter_mut().filter_map(|(name, v)| self.field(name)?.repair(name, v));
+                let found = all.iter_mut().filter_map(|(name, v)| self.field(name).repair(name, v));
                 return found.min_by_key(is_converted);
             }
             (Text, v) => {
@@ -151,6 +156,7 @@ impl Shape {
             (Nanoseconds, v) => ("a number of nanoseconds", nanoseconds(v)),
             (Flag, v) => ("true or false", parsed::<bool>(v)),
             (Duration, _) => ("a duration such as \"10s\"", None),
+            (Any, _) => ("nested at most 64 levels deep", None),
             (List(_), _) => ("a list", None),
             // In JSON that was made of HCL, a block is a list with one object.
             (Object(_), Value::Array(all)) if all.len() == 1 && all[0].is_object() => {
@@ -166,17 +172,25 @@ impl Shape {
         Some(found)
     }
 
-    fn field(&self, name: &str) -> Option<&Self> {
+    fn field(&self, name: &str) -> &Self {
         match self {
-            Map(shape) => Some(shape),
+            Map(shape) => shape,
             Object(fields) => {
                 // Go folds the case of all letters, so the Kelvin sign is a `k`.
                 let name = plain_name(&name.to_uppercase().to_lowercase());
                 let has = |names: &str| names.split(' ').any(|one| one.eq_ignore_ascii_case(&name));
-                fields.iter().find(|(names, _)| has(names)).map(|(_, shape)| shape)
+                fields.iter().find(|(names, _)| has(names)).map_or(&Any, |(_, shape)| shape)
             }
-            _ => None,
+            _ => &Any,
         }
+    }
+}
+
+fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(all) => 1 + all.iter().map(depth).max().unwrap_or(0),
+        Value::Object(all) => 1 + all.values().map(depth).max().unwrap_or(0),
+        _ => 0,
     }
 }
 

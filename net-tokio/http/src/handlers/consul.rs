@@ -31,8 +31,8 @@ impl ExternalNodes {
         if r.skip_node && !exists("") {
             return Err(ApiError::Body("its node is left out".into()));
         }
-        let skip_node = r.skip_node || r.node.address.is_empty();
-        for (key, body) in register::records(definition::Registration { skip_node, ..r }, exists)? {
+        let r = definition::Registration { is_address_optional: true, ..r };
+        for (key, body) in register::records(r, exists)? {
             self.extras.external.push((key.kind.0, key.id().into(), Bytes::copy_from_slice(&body)));
         }
         self.known.insert((node, service));

@@ -33,7 +33,16 @@ pub(crate) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
     if let Some(how) = misplaced.filter(|_| fields.name.is_none()) {
         return Err(ApiError::Body(format!("Missing service name; {how}")));
     }
-    Ok(fields)
+    check_meta(&fields).map(|()| fields)
+}
+
+/// Fails if a key of the metadata is reserved. Consul's mesh gateways set the one exception.
+pub(crate) fn check_meta(fields: &ServiceFields) -> Result<(), ApiError> {
+    let mut keys = fields.meta.iter().map(|(key, _)| key);
+    match keys.find(|key| key.starts_with("consul-") && *key != "consul-wan-federation") {
+        Some(key) => Err(ApiError::Body(format!("Meta {key:.128}: the prefix is reserved"))),
+        None => Ok(()),
+    }
 }
 
 /// Reads a field of a service. Returns whether there is such a field.
@@ -141,6 +150,8 @@ pub(crate) struct Registration {
     pub(crate) datacenter: String,
     /// Whether only services and checks are to be changed.
     pub(crate) skip_node: bool,
+    /// As in Consul, a transaction can write a node without an address.
+    pub(crate) is_address_optional: bool,
     pub(crate) service: Option<ServiceFields>,
     /// The checks, with their IDs.
     pub(crate) checks: Vec<(String, CheckRecord)>,

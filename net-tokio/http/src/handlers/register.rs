@@ -32,7 +32,7 @@ use store::{
 use crate::{
     call::Call,
     error::ApiError,
-    handlers::definition::{Registration, registration},
+    handlers::definition::{Registration, check_meta, registration},
     ownership::{Ownership, registered_by_name},
     reply::Reply,
 };
@@ -84,7 +84,7 @@ pub(crate) fn records(
     let (mut records, mut new_service) = (Vec::new(), None);
     // As in Consul, a node without an address can appear with its first service or check.
     if !r.skip_node || !exists("") {
-        check_node(&r.node, !r.skip_node)?;
+        check_node(&r.node, !r.skip_node && !r.is_address_optional)?;
         records.push((node_key(&name).map_err(invalid)?, r.node.encode().map_err(invalid)?));
     }
     if let Some(service) = r.service {
@@ -298,6 +298,7 @@ pub(crate) fn additions(
         "" => known.is_some(),
         _ => of_node.is_some_and(|n| n.instance(service).is_some()),
     };
+    r.service.iter().try_for_each(check_meta)?;
     let mut writes = Vec::new();
     let records = match known.filter(|m| m.external.is_none()) {
         Some(m) => records_for_agent(view, m, r, exists)?,
@@ -316,8 +317,13 @@ pub(crate) fn additions(
     Ok(writes)
 }
 
-/// As in Consul, a node with a healthy `serfHealth` keeps its name from another node ID.
+/// A running agent keeps its node ID. As in Consul, a node with a healthy `serfHealth` keeps its
+/// name from another node ID.
 fn check_reserved(view: &View, r: &Registration) -> Result<(), ApiError> {
+    let holder = r.node.id.parse().ok().and_then(|id| view.member(id));
+    if holder.is_some_and(|m| m.external.is_none() && m.status == Status::Alive) {
+        return Err(ApiError::Body(format!("Node ID {} belongs to an agent", r.node.id)));
+    }
     let Some(m) = view.hosts.by_name(&r.node.name).filter(|_| !r.skip_node) else { return Ok(()) };
     let id = m.external.as_ref().map_or("", |node| &node.id);
     let check = view.services.of_node(m.record.id).and_then(|n| n.checks.get(NODE_CHECK));

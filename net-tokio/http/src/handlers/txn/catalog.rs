@@ -201,7 +201,7 @@ impl CatalogOp {
         (draft, failed): (&mut Draft, &mut Vec<Name>),
     ) -> Result<bool, ApiError> {
         let Self { verb, target, index, .. } = self;
-        let mut r = self.registration.clone();
+        let mut r = Registration { is_address_optional: true, ..self.registration.clone() };
         match target.kind {
             Kind::Node => {}
             Kind::Service => r.service_id.clone_from(&target.id),
