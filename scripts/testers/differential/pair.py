@@ -16,6 +16,7 @@ from .steps import AGENTS, NODES, Step
 # difference waits for so long. While a sequence shrinks, differences are expected.
 SETTLE, QUICK_SETTLE = 15.0, 2.0
 MAX_WATCHES = 4
+DNS_ATTEMPTS = 20
 
 CATALOG = ["catalog/nodes", "health/state/any", *(f"catalog/node-services/{n}" for n in NODES)]
 STORE = ["session/list", "kv/?recurse", "query"]
@@ -110,6 +111,15 @@ class Pair:
         )
         return [Difference("response", step, *found) for found in compare(left, right)]
 
+    def compare_step(self, step: Step) -> list[Difference]:
+        """Of instances with one address and port, DNS shows a random one. So a lookup is repeated."""
+        if step.method == "RACE":
+            return self.race(step)
+        for _ in range(DNS_ATTEMPTS if step.method == "DNS" else 1):
+            if not (found := self.ask(step)):
+                break
+        return found
+
     def compare_state(self, write: Step, path: str, agent: str) -> list[Difference]:
         """Repeats a read until both sides agree, because some effects are asynchronous."""
         read, start = Step("GET", f"/v1/{path}", agent=agent), time.monotonic()
@@ -173,7 +183,7 @@ class Pair:
             for number, step in enumerate(steps):
                 self.steps_run += 1
                 self.settle = QUICK_SETTLE if is_quick else SETTLE
-                found = self.race(step) if step.method == "RACE" else self.ask(step)
+                found = self.compare_step(step)
                 found = [difference for difference in found if not difference.is_cosmetic()][:3]
                 if step.method == "WATCH":
                     watches.append(Watch(step, *self.sides))

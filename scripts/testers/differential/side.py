@@ -156,6 +156,9 @@ class Side:
         body = step.body
         if body is not None and not isinstance(body, str):
             body = self.fill(json.dumps(body), step.agent)
+            if self.name == "consul" and step.area in ("catalog", "txn"):
+                # It would take empty metadata and none for different nodes, and ask for node:write.
+                body = re.sub(r', "(Node)?Meta": \{\}', "", body)
         secrets = {"root": ROOT, "anonymous": ""}
         secret = secrets.get(step.token, self.ids.get(f"{step.token}-secret", UNKNOWN))
         path = self.fill(step.path, step.agent).replace(" ", "%20")

@@ -17,7 +17,7 @@ from .history import CLIENTS, HOSTS, SERVERS, Op, Outcome, now
 
 WEB_PORT, ECHO_PORT, VAULT_PORT = 7000, 7001, 7002
 MESH_USER = "nobody"
-DISK_SIZE = "160m"  # a scheduled snapshot needs 64 MiB of free space
+DISK_SIZE = "512m"  # room for an hour of writes, and for scheduled snapshots of them
 # The hosts that begin with the older binary, if there is one. The first one runs `init`.
 OLDER_HOSTS = ("s1", "s2", "c1")
 
