@@ -19,6 +19,8 @@ pub const HOST_TOKEN: &str = "host-token";
 #[doc(hidden)]
 pub const SERVICE_WITHHELD: &str = "service-not-announced";
 
+const REJOIN: &str = "run 'quorate join' there with a new invitation";
+
 pub(super) fn withheld(service: &str) -> Finding {
     let cause = format!("{service} is not in the catalog: no token of its host may write it");
     let fix = "allow it in the host's ACL policy, set token in its definition, or remove that";
@@ -35,8 +37,7 @@ pub(super) fn removal(survey: &Survey) -> &'static str {
 
 /// A host lacks a token or its policy.
 pub(super) fn lacks(part: &str) -> Finding {
-    let fix = "run 'quorate join' there with a new invitation";
-    Finding::fault(HOST_TOKEN, format!("the cluster has no {part} for this host"), fix)
+    Finding::fault(HOST_TOKEN, format!("the cluster has no {part} for this host"), REJOIN)
 }
 
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Findings) {
@@ -45,6 +46,12 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Findin
         match view.member_by_name(&host.node).filter(|m| m.status != Status::Left) {
             Some(m) if m.status == Status::Alive => {
                 found.0.extend(host.lacks.first().map(|part| lacks(part).on(m)));
+            }
+            // It may run, but without a token it gets no new gossip key or certificate.
+            _ if !host.lacks.is_empty() => {
+                let fix = format!("start the host if it is off, and {REJOIN}; {removal}");
+                let nodes = [host.node.clone()].into();
+                found.add(Finding { nodes, fix, ..lacks(&host.lacks[0]) });
             }
             None if !host.ephemeral => {
                 let cause = "it is no member, but is enrolled, so its secrets are not revoked";

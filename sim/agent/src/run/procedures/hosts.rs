@@ -7,7 +7,7 @@ use super::{
     machines::{Output, RETRY_INTERVAL, SERVERS},
     model::{Defect, Host, Status, Terms},
 };
-use crate::cluster::MANAGEMENT;
+use crate::{cluster::MANAGEMENT, disk::Disk, process::VPN_FILE};
 
 /// Time in which an agent that starts has found its cluster, if it can.
 pub(super) const BOOT_TIME: Duration = Duration::from_secs(8);
@@ -215,13 +215,23 @@ impl Operator {
         if self.repeat_join(machine)? { Some(()) } else { self.discard(machine) }
     }
 
+    /// Gives a machine the disk of another one. With a VPN, it has two addresses that its agent has
+    /// never had, so the operator chooses one, as the agent's error asks.
+    fn attach_disk(&mut self, machine: usize, disk: Disk) {
+        self.swap_disk(machine, disk);
+        if self.read(machine, VPN_FILE).is_some() {
+            let setting = format!("bind_addr = \"{}\"\n", self.world.leases[machine]);
+            self.write(machine, "/etc/quorate.d/bind.hcl", setting);
+        }
+    }
+
     /// A free machine boots from a copy of a client's disk.
     pub(super) fn copy(&mut self, original: usize, machine: usize) -> Option<()> {
         let host = self.working_host(original).filter(|host| !host.terms.is_server);
         let Some(host) = host.filter(|_| self.vacate(machine)) else { return Some(()) };
         let mut disk = self.disk(original).clone();
         disk.lose_power(&mut self.world.random);
-        self.swap_disk(machine, disk);
+        self.attach_disk(machine, disk);
         self.model.hosts.insert(machine, Host { status: Status::Clone, ..host });
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)
@@ -234,7 +244,7 @@ impl Operator {
         let old = self.old_disks.get(&former).filter(fits).cloned();
         let Some((disk, mut host)) = old.filter(|_| self.vacate(machine)) else { return Some(()) };
         self.old_disks.remove(&former);
-        self.swap_disk(machine, disk);
+        self.attach_disk(machine, disk);
         host.status = match host.status {
             status @ (Status::LockedOut | Status::Elsewhere) => status,
             _ => Status::Removed,
