@@ -114,6 +114,13 @@ pub struct SoaConfig {
     pub min_ttl_s: u32,
 }
 
+impl SoaConfig {
+    /// Refresh, retry and expiry. They are signed in a record.
+    fn timers(&self) -> [i32; 3] {
+        [self.refresh_s, self.retry_s, self.expire_s].map(|s| i32::try_from(s).unwrap_or(i32::MAX))
+    }
+}
+
 impl Default for SoaConfig {
     fn default() -> Self {
         Self { refresh_s: 3600, retry_s: 600, expire_s: 86_400, min_ttl_s: 0 }

@@ -49,7 +49,7 @@ pub struct Context {
 }
 
 /// The records of a reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
     /// The response code.
     pub code: ResponseCode,
@@ -94,17 +94,7 @@ pub enum Outcome {
 impl Answer {
     /// An answer without records.
     pub fn bare(code: ResponseCode) -> Self {
-        Self {
-            code,
-            authoritative: false,
-            authentic: false,
-            truncated: false,
-            is_sample: false,
-            answers: Vec::new(),
-            authorities: Vec::new(),
-            additionals: Vec::new(),
-            options: Vec::new(),
-        }
+        Self { code, ..Self::default() }
     }
 
     /// An answer without records, for a name that exists.
@@ -139,8 +129,7 @@ pub fn answer(
             reverse(zone, view, (q, ip), cx, who).map_or_else(outside, Outcome::Reply)
         }
         ParsedName::Inside(domain, apex, target) => {
-            let a = Lookup { zone, view, domain, apex, q, cx, who };
-            a.inside(target, prepared)
+            Lookup { zone, view, domain, apex, q, cx, who }.inside(target, prepared)
         }
     }
 }
@@ -180,21 +169,12 @@ fn reverse(
     Some(reply)
 }
 
-/// The SOA record with this owner.
 fn soa(zone: &Zone, domain: &Domain, owner: Name, cx: Context) -> Record {
     let below = |label| domain.child([label]).unwrap_or_else(|| domain.apex.clone());
-    let soa = &zone.config.soa;
-    let timer = |s: u32| i32::try_from(s).unwrap_or(i32::MAX);
-    let data = SOA::new(
-        below("ns"),
-        below("hostmaster"),
-        cx.now_unix_s,
-        timer(soa.refresh_s),
-        timer(soa.retry_s),
-        timer(soa.expire_s),
-        soa.min_ttl_s,
-    );
-    Record::from_rdata(owner, soa.min_ttl_s, RData::SOA(data))
+    let [server, mailbox] = ["ns", "hostmaster"].map(below);
+    let ([refresh, retry, expire], ttl_s) = (zone.config.soa.timers(), zone.config.soa.min_ttl_s);
+    let data = SOA::new(server, mailbox, cx.now_unix_s, refresh, retry, expire, ttl_s);
+    Record::from_rdata(owner, ttl_s, RData::SOA(data))
 }
 
 /// The IP address of a member for this type of question. `None`: it has a host name.
@@ -232,21 +212,12 @@ pub(super) fn meta_text<'a>(key: &'a str, value: &'a str) -> [&'a str; 3] {
 
 /// An A or AAAA record.
 pub fn address(name: Name, ttl_s: u32, ip: IpAddr) -> Record {
-    let data = match ip {
-        IpAddr::V4(ip) => RData::A(ip.into()),
-        IpAddr::V6(ip) => RData::AAAA(ip.into()),
-    };
-    Record::from_rdata(name, ttl_s, data)
+    Record::from_rdata(name, ttl_s, ip.into())
 }
 
 /// Whether a question of this type asks for this kind of address.
 pub fn wants(kind: RecordType, ip: IpAddr) -> bool {
-    match kind {
-        RecordType::ANY => true,
-        RecordType::A => ip.is_ipv4(),
-        RecordType::AAAA => ip.is_ipv6(),
-        _ => false,
-    }
+    kind == RecordType::ANY || version(kind) == Some(ip.is_ipv4())
 }
 
 /// A question about a name in one of the agent's domains.
@@ -269,20 +240,6 @@ pub(super) fn sees(who: &Who, m: &Member) -> bool {
 impl<'a> Lookup<'a> {
     fn inside(&self, target: QueryTarget, prepared: Option<&Prepared>) -> Outcome {
         let Self { zone, cx, .. } = self;
-        let other = match &target {
-            QueryTarget::Virtual(name) if self.who.may(Kind::Service, name, Access::Read) => {
-                Some(target.clone())
-            }
-            // Another datacenter wants to know what its query finds here.
-            _ if prepared.is_some() || !cx.is_complete => None,
-            QueryTarget::Elsewhere(_) | QueryTarget::Datacenter(_) | QueryTarget::Prepared(_) => {
-                Some(target.clone())
-            }
-            QueryTarget::Service(_) if zone.config.fallback_datacenters.is_empty() => None,
-            QueryTarget::Service(_) if zone.names_datacenter(self.domain, self.q.name) => None,
-            QueryTarget::Service(_) => Some(target.clone()),
-            _ => None,
-        };
         let found = match &target {
             // Some instances are not enough: a load balancer would drop all others.
             QueryTarget::Service(_) | QueryTarget::Prepared(_) if !cx.is_complete => None,
@@ -299,26 +256,25 @@ impl<'a> Lookup<'a> {
             | QueryTarget::Nothing => None,
         };
         let found = found.or_else(|| self.has_below(&target).then(Answer::found));
-        let mut reply = found.unwrap_or_else(|| match cx.is_complete {
-            true => Answer { code: ResponseCode::NXDomain, ..Answer::found() },
-            false => Answer { code: ResponseCode::ServFail, ..Answer::found() },
-        });
+        let code = if cx.is_complete { ResponseCode::NXDomain } else { ResponseCode::ServFail };
+        let mut reply = found.unwrap_or_else(|| Answer { code, ..Answer::found() });
         if reply.answers.is_empty() {
             reply.authorities.push(self.soa());
         }
-        match other {
-            Some(QueryTarget::Service(_)) if reply.code == ResponseCode::NXDomain => {
-                Outcome::FallBack(reply)
+        let falls_back = reply.code == ResponseCode::NXDomain
+            && !zone.config.fallback_datacenters.is_empty()
+            && !zone.names_datacenter(self.domain, self.q.name);
+        match target {
+            QueryTarget::Virtual(name) if self.who.may(Kind::Service, &name, Access::Read) => {
+                Outcome::Virtual(name, reply)
             }
+            // Another datacenter wants to know what its query finds here.
+            _ if prepared.is_some() || !cx.is_complete => Outcome::Reply(reply),
+            QueryTarget::Service(_) if falls_back => Outcome::FallBack(reply),
             // As in Consul, the domain is the same everywhere.
-            Some(QueryTarget::Elsewhere(name)) if reply.answers.is_empty() => {
-                Outcome::Pass(name, reply)
-            }
-            Some(QueryTarget::Virtual(name)) => Outcome::Virtual(name, reply),
-            Some(QueryTarget::Datacenter(name)) => Outcome::Datacenter(name, reply),
-            Some(QueryTarget::Prepared(name)) if reply.answers.is_empty() => {
-                Outcome::Prepared(name, reply)
-            }
+            QueryTarget::Elsewhere(name) => Outcome::Pass(name, reply),
+            QueryTarget::Datacenter(name) => Outcome::Datacenter(name, reply),
+            QueryTarget::Prepared(name) => Outcome::Prepared(name, reply),
             _ => Outcome::Reply(reply),
         }
     }
@@ -364,32 +320,22 @@ impl<'a> Lookup<'a> {
     fn apex(&self) -> Answer {
         let ttl_s = self.zone.config.node_ttl_s;
         let owner = self.q.name;
-        let (mut servers, mut glue) = (Vec::new(), Vec::new());
         let is_domain = self.q.name == &self.domain.apex;
-        for m in self.view.live_servers().filter(|m| is_domain && sees(self.who, m)) {
-            let Some(name) = node_name(self.zone, self.domain, m) else { continue };
-            let data = RData::NS(NS(name.clone()));
-            servers.push(Record::from_rdata(owner.clone(), ttl_s, data));
-            glue.push(address(name, ttl_s, m.record.addr.ip()));
-            if servers.len() == MAX_NAME_SERVERS {
-                break;
-            }
-        }
+        let records = |m: &Member| {
+            let name = node_name(self.zone, self.domain, m)?;
+            let server = Record::from_rdata(owner.clone(), ttl_s, RData::NS(NS(name.clone())));
+            Some((server, address(name, ttl_s, m.record.addr.ip())))
+        };
+        let seen = self.view.live_servers().filter(|m| is_domain && sees(self.who, m));
+        let (servers, glue): (Vec<_>, _) = seen.filter_map(records).take(MAX_NAME_SERVERS).unzip();
         let soa = soa(self.zone, self.domain, owner.clone(), self.cx);
-        let mut reply = Answer { additionals: glue, ..Answer::found() };
-        match self.q.kind {
-            RecordType::SOA => {
-                reply.answers.push(soa);
-                reply.authorities = servers;
-            }
-            RecordType::NS => reply.answers = servers,
-            RecordType::ANY => {
-                reply.answers.push(soa);
-                reply.answers.append(&mut servers);
-            }
+        let (answers, authorities) = match self.q.kind {
+            RecordType::SOA => (vec![soa], servers),
+            RecordType::NS => (servers, Vec::new()),
+            RecordType::ANY => ([soa].into_iter().chain(servers).collect(), Vec::new()),
             _ => return Answer::found(),
-        }
-        reply
+        };
+        Answer { answers, authorities, additionals: glue, ..Answer::found() }
     }
 
     pub(super) fn find_node(&self, name: &str) -> Option<&'a Member> {
@@ -420,9 +366,7 @@ impl<'a> Lookup<'a> {
         }
         if matches!(self.q.kind, RecordType::TXT | RecordType::ANY) {
             reply.answers.extend(self.meta(member));
-        } else if matches!(self.q.kind, RecordType::A | RecordType::AAAA)
-            && self.zone.config.node_meta_txt
-        {
+        } else if version(self.q.kind).is_some() && self.zone.config.node_meta_txt {
             reply.additionals.extend(self.meta(member));
         }
         Some(reply)

@@ -39,7 +39,6 @@ const RECORD_BYTES: u16 = 16;
 /// A service, and some of its instances.
 type Selected<'a> = (&'a Service, Cow<'a, Instances>);
 
-/// A healthy instance.
 #[derive(Clone, Copy)]
 pub(super) struct Healthy<'a> {
     member: &'a Member,
@@ -144,10 +143,8 @@ impl<'a> Lookup<'a> {
             RecordType::AAAA => !service.is_ipv4() || self.view.has_ipv6(),
             _ => false,
         };
-        Some(write(
-            &mut healthy.take_while(|_| has_records),
-            self.zone.config.service_ttl.of(service.name()),
-        ))
+        let ttl_s = self.zone.config.service_ttl.of(service.name());
+        Some(write(&mut healthy.take_while(|_| has_records), ttl_s))
     }
 
     /// `None`: a prepared query finds nothing here.
@@ -192,7 +189,8 @@ impl<'a> Lookup<'a> {
             ServiceName::Plain(text) => self.tagged(text),
             // As in Consul, a tag does not matter.
             ServiceName::Secure(text) => {
-                readings(text).find_map(|(name, _)| self.secure_instances(name))
+                let service = readings(text).find_map(|(name, _)| self.readable(name, true));
+                service.map(|service| (service, Cow::Borrowed(service.instances())))
             }
         };
         found.map(|found| (found, None)).or_else(|| {
@@ -225,11 +223,6 @@ impl<'a> Lookup<'a> {
         (!all.is_empty()).then_some((service, all))
     }
 
-    /// Those to which clients of a service connect with certificates.
-    fn secure_instances(&self, name: &str) -> Option<Selected<'_>> {
-        self.readable(name, true).map(|service| (service, Cow::Borrowed(service.instances())))
-    }
-
     fn readable(&self, name: &str, is_secure: bool) -> Option<&Service> {
         let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
         self.view.services.get_if(name, is_secure, sees)
@@ -243,10 +236,8 @@ impl<'a> Lookup<'a> {
     ) -> bool {
         let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
         // `TAG.NAME`, of which the tag has further labels in front.
-        let mut tagged = readings(above).filter_map(|(name, tag)| {
-            let service = self.readable(name, false)?;
-            Some((service, tag?))
-        });
+        let mut tagged =
+            readings(above).filter_map(|(name, tag)| self.readable(name, false).zip(tag));
         let is_end = |(service, tag): (&Service, &str)| {
             // Whole tags can follow it.
             let (unknown, _) = split_tags(service, tag);
@@ -306,10 +297,7 @@ impl<'a> Lookup<'a> {
         };
         let status = self.view.health(instance);
         let member = self.view.by_id(instance.node).filter(|_| status <= worst)?;
-        if !sees(self.who, member) {
-            return None;
-        }
-        Some(Healthy::new(&self.cx, (member, instance), status))
+        sees(self.who, member).then(|| Healthy::new(&self.cx, (member, instance), status))
     }
 
     /// The number of instances in an answer. If there are more, the answer is truncated.

@@ -282,8 +282,7 @@ impl Reply<'_> {
         self.out[owner..].make_ascii_lowercase();
         let domain = self.out.len() - 1 - domain.labels.iter().map(|l| l.len() + 1).sum::<usize>();
         let hosts: [&[u8]; 2] = [b"\x02ns", b"\x0ahostmaster"];
-        let timer = |seconds: u32| seconds.min(i32::MAX.unsigned_abs());
-        let [refresh, retry, expire] = [soa.refresh_s, soa.retry_s, soa.expire_s].map(timer);
+        let [refresh, retry, expire] = soa.timers().map(i32::cast_unsigned);
         let numbers = [cx.now_unix_s, refresh, retry, expire, soa.min_ttl_s].map(u32::to_be_bytes);
         let length = hosts.iter().map(|host| host.len() + 2).sum::<usize>() + size_of_val(&numbers);
         self.head(Section::Authority, RecordType::SOA, soa.min_ttl_s, length);

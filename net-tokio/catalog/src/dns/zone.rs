@@ -209,7 +209,8 @@ impl Zone {
     fn without_port(&self, texts: &[&str]) -> (usize, QueryTarget) {
         let nothing = (texts.len(), QueryTarget::Nothing);
         let kind = texts.iter().rposition(|t| KINDS.contains(t));
-        let kind = kind.or_else(|| self.connect_kind(texts)).or_else(|| self.virtual_kind(texts));
+        let kind = kind.or_else(|| self.mesh_kind(texts, "connect").filter(|at| *at > 0));
+        let kind = kind.or_else(|| self.mesh_kind(texts, "virtual"));
         let Some(at) = kind else { return self.without_kind(texts) };
         let parts = &texts[..at];
         let target = match (self.place(&texts[at + 1..]), texts[at], parts) {
@@ -234,18 +235,12 @@ impl Zone {
         (at, target)
     }
 
-    /// The place of `connect` in `[TAG.]NAME.connect`. A datacenter can have this name, too.
-    fn connect_kind(&self, labels: &[&str]) -> Option<usize> {
-        let at = labels.iter().rposition(|label| *label == "connect")?;
-        let is_kind = at > 0 && !labels[at - 1].starts_with('_') && self.datacenter != "connect";
-        is_kind.then_some(at)
-    }
-
-    /// The same for `NAME.virtual`.
-    fn virtual_kind(&self, labels: &[&str]) -> Option<usize> {
-        let at = labels.iter().rposition(|label| *label == "virtual")?;
+    /// The place of the kind in `[TAG.]NAME.connect` or `NAME.virtual`. A datacenter can have
+    /// these names, too.
+    fn mesh_kind(&self, labels: &[&str], kind: &str) -> Option<usize> {
+        let at = labels.iter().rposition(|label| *label == kind)?;
         let is_service = at > 0 && labels[at - 1].starts_with('_');
-        (!is_service && self.datacenter != "virtual").then_some(at)
+        (!is_service && self.datacenter != kind).then_some(at)
     }
 
     /// Whether a name in a domain ends with this datacenter.
@@ -361,17 +356,15 @@ fn encoded_address(hex: &str) -> Option<IpAddr> {
 
 /// Parses the name of a reverse lookup (RFC 1035 §3.5, RFC 3596 §2.5).
 fn reverse(labels: &[&[u8]]) -> Option<IpAddr> {
-    match labels {
-        [d @ .., kind, arpa] if d.len() == 4 && kind == b"in-addr" && arpa == b"arpa" => {
-            let mut octets = [0; 4];
-            for (octet, label) in octets.iter_mut().zip(d.iter().rev()) {
-                let text = std::str::from_utf8(label).ok()?;
-                let digits = text.bytes().all(|b| b.is_ascii_digit());
-                *octet = text.parse().ok().filter(|_| digits)?;
-            }
-            Some(IpAddr::from(octets))
+    let octet = |label: &[u8]| -> Option<u8> {
+        let is_decimal = label.iter().all(u8::is_ascii_digit);
+        std::str::from_utf8(label).ok().filter(|_| is_decimal)?.parse().ok()
+    };
+    match *labels {
+        [d, c, b, a, b"in-addr", b"arpa"] => {
+            Some([octet(a)?, octet(b)?, octet(c)?, octet(d)?].into())
         }
-        [d @ .., kind, arpa] if d.len() == 32 && kind == b"ip6" && arpa == b"arpa" => {
+        [ref d @ .., b"ip6", b"arpa"] if d.len() == 32 => {
             let bits = d.iter().rev().try_fold(0_u128, |sum, label| match label[..] {
                 [c] => Some(sum << 4 | u128::from(char::from(c).to_digit(16)?)),
                 _ => None,
