@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 
 use store::manage::ops::HostSummary;
 
-use finding::Findings;
 pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed};
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
 use report::{Survey, is_expected};
@@ -38,10 +37,8 @@ pub fn diagnose_hosts(
     enrolled: Option<&[HostSummary]>,
     may_read: &dyn Fn(&Finding) -> bool,
 ) -> Diagnosis {
-    let mut found = Findings::default();
-    let isolation = network::isolation(survey);
-    let is_connected = isolation.is_none();
-    found.0.extend(isolation);
+    let mut found = Vec::from_iter(network::isolation(survey));
+    let is_connected = found.is_empty();
     hosts::causes(survey, &mut found);
     if is_connected {
         hosts::conflicts(survey, &mut found);
@@ -52,7 +49,7 @@ pub fn diagnose_hosts(
     }
     hosts::configuration(survey, &mut found);
     let mut merged = BTreeMap::<_, Finding>::new();
-    for one in found.0.into_iter().filter(may_read) {
+    for one in found.into_iter().filter(may_read) {
         let key = (one.severity, one.id.clone(), one.cause.clone(), one.fix.clone());
         let same = merged.entry(key).or_insert_with(|| one.clone());
         same.nodes.extend(one.nodes);

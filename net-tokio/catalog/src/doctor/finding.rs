@@ -90,20 +90,10 @@ pub struct Diagnosis {
     pub findings: Vec<Finding>,
 }
 
-/// What the rules have found so far.
-#[derive(Default)]
-pub(super) struct Findings(pub(super) Vec<Finding>);
-
-impl Findings {
-    pub(super) fn add(&mut self, finding: Finding) {
-        self.0.push(finding);
-    }
-
-    /// Whether a fault of this node is known.
-    pub(super) fn blames(&self, m: &Member) -> bool {
-        let name = m.record.name.as_str();
-        self.0.iter().any(|f| f.severity == Severity::Fault && f.nodes.contains(name))
-    }
+/// Whether a fault of this node is among the findings.
+pub(super) fn blames(found: &[Finding], m: &Member) -> bool {
+    let name = m.record.name.as_str();
+    found.iter().any(|f| f.severity == Severity::Fault && f.nodes.contains(name))
 }
 
 /// The first few of some names, and how many more there are.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::BUILD_TAG;
 
 use super::{
-    finding::{Finding, Findings},
-    report::{NoticeKind, Port, Report, Response, Survey, is_networked},
+    finding::{Finding, blames},
+    report::{NoticeKind, Report, Response, Survey, is_networked},
 };
 use crate::view::{Member, Status};
 
@@ -21,22 +21,22 @@ const MAX_ACL_AGE_SECONDS: u64 = 120;
 const DENY: &str = "set acl { enabled = true, default_policy = \"deny\" } on the servers";
 
 /// The faults that no other one explains.
-pub(super) fn causes(survey: &Survey, found: &mut Findings) {
+pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in survey.reports() {
         let fix = "free space in data_dir, or repair its disk: df -h; journalctl -u quorate";
         let (free, total) = report.disk.unwrap_or((u64::MAX, u64::MAX));
         let has_failed = survey.view.leads().get(&m.record.id).is_some_and(|l| l.disk_failed);
         if free < FULL_DISK_BYTES {
-            found.add(Finding::fault("disk-full", "the disk of data_dir is full", fix).on(m));
+            found.push(Finding::fault("disk-full", "the disk of data_dir is full", fix).on(m));
         } else if has_failed {
-            found.add(Finding::fault("disk-failed", "it cannot write its Raft log", fix).on(m));
+            found.push(Finding::fault("disk-failed", "it cannot write its Raft log", fix).on(m));
         } else if free < LOW_DISK_BYTES.min(total / 20) {
             let cause = "the disk of data_dir has less than 5% free";
-            found.add(Finding::advice("disk-low", cause, fix).on(m));
+            found.push(Finding::advice("disk-low", cause, fix).on(m));
         }
         let fix = "replace the file, as with 'quorate tls cert create'; with auto_encrypt, the \
                    log says why it is not renewed";
-        found.0.extend(report.certificate.as_ref().map(|(left, warning)| match left {
+        found.extend(report.certificate.as_ref().map(|(left, warning)| match left {
             0 => Finding::fault("certificate-expired", warning, fix).on(m),
             _ => Finding::advice("certificate-expiring", warning, fix).on(m),
         }));
@@ -44,7 +44,7 @@ pub(super) fn causes(survey: &Survey, found: &mut Findings) {
     clocks(survey, found);
 }
 
-fn clocks(survey: &Survey, found: &mut Findings) {
+fn clocks(survey: &Survey, found: &mut Vec<Finding>) {
     let all = survey.agents().filter_map(|(m, response)| match response {
         Response::Report(_, ahead) => Some((m, *ahead)),
         _ => None,
@@ -61,13 +61,13 @@ fn clocks(survey: &Survey, found: &mut Findings) {
         if ms > MAX_SKEW_MS {
             let seconds = ms.saturating_add(500) / 1000;
             let cause = format!("its clock is {seconds} s {side} the other hosts");
-            found.add(Finding::fault("clock-skew", cause, "timedatectl set-ntp true").on(m));
+            found.push(Finding::fault("clock-skew", cause, "timedatectl set-ntp true").on(m));
         }
     }
 }
 
 /// Agents that share a name or an ID.
-pub(super) fn conflicts(survey: &Survey, found: &mut Findings) {
+pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
     let view = &survey.view;
     let named = |name: &str, addr: &str| {
         let cause = format!("the agent at {addr} uses the node name {name}, too");
@@ -79,7 +79,7 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Findings) {
         let holder = view.member_by_name(m.record.name.as_str()).map(|h| h.record.id);
         if holder != Some(m.record.id) && running.iter().any(|h| Some(h.record.id) == holder) {
             let finding = named(m.record.name.as_str(), &m.record.addr.to_string());
-            found.add(finding.on(m).observable());
+            found.push(finding.on(m).observable());
         }
     }
     // An agent that is a member now was repaired.
@@ -100,26 +100,26 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Findings) {
                  that agent, rename its data_dir and keep it, and start it without -node-id",
             ),
         };
-        found.0.extend(view.member_by_name(name).map(|m| finding.on(m).observable()));
+        found.extend(view.member_by_name(name).map(|m| finding.on(m).observable()));
     }
 }
 
-pub(super) fn configuration(survey: &Survey, found: &mut Findings) {
+pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
     let mut versions = BTreeMap::<_, Vec<&Member>>::new();
     let upgrade = "install the current package there, and run 'systemctl restart quorate'";
     for (m, _) in survey.agents().filter(|(_, r)| matches!(r, Response::TooOld)) {
         let cause = "not examined: its version or its -protocol is too old";
-        found.add(Finding::advice("agent-too-old", cause, upgrade).on(m).observable());
+        found.push(Finding::advice("agent-too-old", cause, upgrade).on(m).observable());
     }
-    let has_leader = survey.view.lead().is_some() && !survey.has_failed_test(Port::Server);
+    let has_leader = survey.reaches_leader();
     for (m, report) in survey.reports() {
         let build = m.record.tags.get(BUILD_TAG).unwrap_or_default();
         let numbers: Vec<u32> = build.split(['.', '-']).map_while(|n| n.parse().ok()).collect();
         versions.entry((numbers, build)).or_default().push(m);
-        if report.acl_age > MAX_ACL_AGE_SECONDS && has_leader && !found.blames(m) {
+        if report.acl_age > MAX_ACL_AGE_SECONDS && has_leader && !blames(found, m) {
             let cause = "the leader has not confirmed its copy of the ACLs for over 2 minutes, so \
                          deleted tokens may still work there";
-            found.add(Finding::fault("acl-stale", cause, "systemctl restart quorate").on(m));
+            found.push(Finding::fault("acl-stale", cause, "systemctl restart quorate").on(m));
         }
         security(m, report, found);
     }
@@ -127,13 +127,13 @@ pub(super) fn configuration(survey: &Survey, found: &mut Findings) {
     for ((_, build), members) in versions {
         let cause = format!("it runs version {build}, and others run {newest}");
         let finding = Finding::advice("mixed-versions", cause, upgrade).observable();
-        found.add(members.into_iter().fold(finding, Finding::on));
+        found.push(members.into_iter().fold(finding, Finding::on));
     }
 }
 
-fn security(m: &Member, report: &Report, found: &mut Findings) {
+fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
     let mut advise = |applies: bool, id, cause: &str, fix: &str| {
-        found.0.extend(applies.then(|| Finding::advice(id, cause, fix).on(m)));
+        found.extend(applies.then(|| Finding::advice(id, cause, fix).on(m)));
     };
     let is_networked = is_networked(m);
     advise(

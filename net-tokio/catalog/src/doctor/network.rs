@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::NodeId;
 
 use super::{
-    finding::{Finding, Findings, listed},
+    finding::{Finding, blames, listed},
     records::removal,
     report::{NoticeKind, Port, PortTest, Reach, Response, Survey},
 };
@@ -47,7 +47,7 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     Some(finding.on(own).observable())
 }
 
-pub(super) fn examine(survey: &Survey, found: &mut Findings) {
+pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     let mut inbound = BTreeMap::<NodeId, Inbound<'_>>::new();
     for (from, report) in survey.reports() {
         let known = |test: &&PortTest| test.reach != Reach::Unknown && test.port != Port::Unknown;
@@ -65,19 +65,18 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
         let link = bad_link(&tests);
         if let Some(test) = link {
             bad_links.insert(m.record.id);
-            found.add(blocked(survey, test, "from other agents").on(m));
+            found.push(blocked(survey, test, "from other agents").on(m));
         }
         match response {
             _ if link.is_some_and(|test| test.reach == Reach::Lossy) => {}
             // Anybody can cause such a notice, so it only explains why a member refuses.
             Response::Missing(Reach::Rejected) if other_keys.contains(&m.address()) => {
                 let cause = "the agent at its address has another gossip key, or none";
-                let is_enrolled = survey.reports().any(|(_, report)| report.is_enrolled);
-                let fix = if is_enrolled { FETCH_KEY } else { SET_KEY };
-                found.add(Finding::fault("gossip-key-mismatch", cause, fix).on(m).observable());
+                let fix = if survey.is_enrolled() { FETCH_KEY } else { SET_KEY };
+                found.push(Finding::fault("gossip-key-mismatch", cause, fix).on(m).observable());
             }
             Response::Missing(reach) => {
-                found.add(silent(survey, m, *reach, &tests).on(m).observable());
+                found.push(silent(survey, m, *reach, &tests).on(m).observable());
             }
             _ => {
                 let is_open = |test: &PortTest| {
@@ -92,7 +91,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
     for (m, _) in survey.reports().filter(|(m, _)| m.status == Status::Failed) {
         if !survey.has_failed_test(Port::Gossip) {
             let cause = "the agent answers, but gossip counts it as failed";
-            found.add(Finding::fault("member-failed", cause, READ_LOG).on(m).observable());
+            found.push(Finding::fault("member-failed", cause, READ_LOG).on(m).observable());
         }
     }
     datacenters(survey, found);
@@ -157,7 +156,7 @@ fn ports(
     survey: &Survey,
     all: Vec<(&Member, Inbound<'_>)>,
     bad_links: &BTreeSet<NodeId>,
-    found: &mut Findings,
+    found: &mut Vec<Finding>,
 ) {
     let mut by_source = BTreeMap::new();
     let expired = survey.reports().filter(|(_, r)| matches!(r.certificate, Some((0, _))));
@@ -178,12 +177,12 @@ fn ports(
                 let (.., targets) = by_source.entry(key).or_insert((*from, *test, Vec::new()));
                 targets.push(&to.record.name);
             } else if named.insert(test.port) {
-                found.add(blocked(survey, test, "from other agents").on(to));
+                found.push(blocked(survey, test, "from other agents").on(to));
             }
         }
     }
     for (from, test, targets) in by_source.into_values() {
-        found.add(blocked(survey, test, &format!("of {}", listed(targets))).on(from));
+        found.push(blocked(survey, test, &format!("of {}", listed(targets))).on(from));
     }
 }
 
@@ -228,30 +227,33 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
 }
 
 /// Nobody asks the servers of other datacenters, so a firewall looks like an outage.
-fn datacenters(survey: &Survey, found: &mut Findings) {
+fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
     let fix = "run 'quorate doctor' in that datacenter, and open the ports 8300 and 8302 between \
                all servers; 'quorate members -wan' lists them";
     for (m, report) in survey.reports() {
-        let remote = |t: &&PortTest| t.port == Port::Wan && survey.view.member(t.to).is_none();
-        let fails = |t: &&PortTest| matches!(t.reach, Reach::Refused | Reach::Unreachable);
+        if blames(found, m) {
+            continue;
+        }
+        let mut failed = Vec::new();
+        let is_remote = |t: &&PortTest| t.port == Port::Wan && survey.view.member(t.to).is_none();
+        for test in report.tests.iter().filter(is_remote) {
+            match test.reach {
+                Reach::Refused | Reach::Unreachable => failed.push(test.addr),
+                Reach::NoDatagrams | Reach::NoLargeDatagrams | Reach::Lossy => {
+                    let end = format!("of {} in another datacenter", test.addr.ip());
+                    let finding = blocked(survey, test, &end).on(m);
+                    found.push(Finding { is_observable: false, ..finding });
+                }
+                _ => {}
+            }
+        }
         let silent = report.notices.iter().filter(|n| n.kind == NoticeKind::SilentDatacenter);
-        let silent = listed(silent.map(|notice| &notice.subject));
-        let failed = listed(report.tests.iter().filter(remote).filter(fails).map(|t| t.addr));
-        let is_explained = found.blames(m);
-        let drops = |t: &&PortTest| {
-            matches!(t.reach, Reach::NoDatagrams | Reach::NoLargeDatagrams | Reach::Lossy)
+        let silent: Vec<_> = silent.map(|notice| &notice.subject).collect();
+        let cause = match (&silent[..], &failed[..]) {
+            ([], []) => continue,
+            ([], _) => format!("it does not reach {} in another datacenter", listed(failed)),
+            _ => format!("no server of the datacenter {} answers", listed(silent)),
         };
-        for test in report.tests.iter().filter(remote).filter(drops).filter(|_| !is_explained) {
-            let end = format!("of {} in another datacenter", test.addr.ip());
-            found.add(Finding { is_observable: false, ..blocked(survey, test, &end) }.on(m));
-        }
-        let cause = match (&*silent, &*failed) {
-            ("", "") => continue,
-            ("", _) => format!("it does not reach {failed} in another datacenter"),
-            _ => format!("no server of the datacenter {silent} answers"),
-        };
-        if !is_explained {
-            found.add(Finding::fault("wan-unreachable", cause, fix).on(m));
-        }
+        found.push(Finding::fault("wan-unreachable", cause, fix).on(m));
     }
 }

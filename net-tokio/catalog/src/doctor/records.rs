@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 
 use store::manage::ops::HostSummary;
 
-use super::{
-    finding::{Finding, Findings},
-    report::Survey,
-};
+use super::{finding::Finding, report::Survey};
 use crate::view::Status;
 
 /// The ID of a host without its credentials, and the subject of its notice.
@@ -29,7 +26,7 @@ pub(super) fn withheld(service: &str) -> Finding {
 
 /// The advice for a host that does not answer.
 pub(super) fn removal(survey: &Survey) -> &'static str {
-    match survey.reports().any(|(_, report)| report.is_enrolled) {
+    match survey.is_enrolled() {
         true => "if it is gone for good, run 'quorate force-leave -evict NODE'",
         false => "if it is gone for good, run 'quorate force-leave NODE'",
     }
@@ -40,12 +37,12 @@ pub(super) fn lacks(part: &str) -> Finding {
     Finding::fault(HOST_TOKEN, format!("the cluster has no {part} for this host"), REJOIN)
 }
 
-pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Findings) {
+pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
     let (view, removal) = (&survey.view, removal(survey));
     for host in hosts {
         match view.member_by_name(&host.node).filter(|m| m.status != Status::Left) {
             Some(m) if m.status == Status::Alive => {
-                found.0.extend(host.lacks.first().map(|part| lacks(part).on(m)));
+                found.extend(host.lacks.first().map(|part| lacks(part).on(m)));
             }
             // It may run, but without a token it gets no new gossip key or certificate.
             _ if !host.lacks.is_empty() => {
@@ -57,7 +54,7 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Findin
                 let cause = "it is no member, but is enrolled, so its secrets are not revoked";
                 let new = if host.server { Finding::fault } else { Finding::advice };
                 let finding = new("host-missing", cause, format!("start the host; {removal}"));
-                found.add(Finding { nodes: [host.node.clone()].into(), ..finding });
+                found.push(Finding { nodes: [host.node.clone()].into(), ..finding });
             }
             _ => {}
         }
@@ -65,14 +62,14 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Findin
     let names: BTreeSet<_> = hosts.iter().map(|host| &host.node).collect();
     for (m, report) in survey.reports() {
         if report.is_enrolled && !names.contains(&m.record.name.as_str().to_ascii_lowercase()) {
-            found.add(lacks("token").on(m));
+            found.push(lacks("token").on(m));
         }
     }
     for id in view.voters().into_iter().filter(|id| view.member(*id).is_none()) {
         if hosts.iter().all(|host| host.voter() != Some(id)) {
             let cause = format!("the voter {id} is neither a member nor an enrolled host");
             let fix = format!("quorate operator raft remove-peer -id={id}");
-            found.add(Finding::fault("voter-unknown", cause, fix).observable());
+            found.push(Finding::fault("voter-unknown", cause, fix).observable());
         }
     }
 }

@@ -226,7 +226,14 @@ impl Survey {
         all.filter(move |(_, notice)| notice.kind == kind)
     }
 
-    /// Whether a test of such a port has failed.
+    pub(super) fn is_enrolled(&self) -> bool {
+        self.reports().any(|(_, report)| report.is_enrolled)
+    }
+
+    pub(super) fn reaches_leader(&self) -> bool {
+        self.view.lead().is_some() && !self.has_failed_test(Port::Server)
+    }
+
     pub(super) fn has_failed_test(&self, port: Port) -> bool {
         let mut all = self.reports().flat_map(|(_, report)| &report.tests);
         all.any(|test| test.port == port && !matches!(test.reach, Reach::Works | Reach::Unknown))

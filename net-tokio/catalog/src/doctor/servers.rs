@@ -6,7 +6,7 @@ use quorate_core::Role;
 use store::server::Obstacle;
 
 use super::{
-    finding::{Finding, Findings, listed},
+    finding::{Finding, blames, listed},
     report::{NoticeKind, Port, Report, Snapshots, Survey, is_networked},
 };
 use crate::{
@@ -19,49 +19,49 @@ const MAX_LAG: u64 = 100;
 /// Seconds that a snapshot and its command may take.
 const SNAPSHOT_SECONDS: u64 = 660;
 
-pub(super) fn examine(survey: &Survey, found: &mut Findings) {
+pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     let view = &*survey.view;
-    found.0.extend(split(view).map(Finding::observable));
+    found.extend(split(view).map(Finding::observable));
     let is_explained = survey.has_failed_test(Port::Server);
     if let Some(finding) = bootstrap(view).or_else(|| quorum(view)).or_else(|| reaped_quorum(view))
     {
-        return found.add(finding.observable());
+        return found.push(finding.observable());
     }
     if view.leader().is_none() {
-        if !is_explained && !view.live_servers().any(|m| found.blames(m)) {
+        if !is_explained && !view.live_servers().any(|m| blames(found, m)) {
             let cause = "the servers have elected no leader, so keys cannot be changed";
             let fix = "run 'quorate operator bootstrap status' and 'quorate monitor' on a server";
-            found.add(Finding::fault("no-leader", cause, fix).observable());
+            found.push(Finding::fault("no-leader", cause, fix).observable());
         }
         return;
     }
     let voters = view.voters().len();
     let is_networked = view.servers().any(is_networked);
-    if is_networked && voters < 3 && !view.servers().any(|m| found.blames(m)) {
+    if is_networked && voters < 3 && !view.servers().any(|m| blames(found, m)) {
         let cause = format!("keys cannot be changed if one server fails (voters: {voters})");
-        let fix = match survey.reports().any(|(_, report)| report.is_enrolled) {
+        let fix = match survey.is_enrolled() {
             true => "run three servers: 'quorate invite -server' prints the command for a new one",
             false => "run three servers: quorate agent -server -retry-join=ADDRESS",
         };
-        found.add(Finding::advice("no-failure-tolerance", cause, fix).observable());
+        found.push(Finding::advice("no-failure-tolerance", cause, fix).observable());
     }
     let servers: Vec<_> = survey.reports().filter(|(m, _)| m.record.role.is_server()).collect();
     for (m, report) in &servers {
-        if is_explained || found.blames(m) {
+        if is_explained || blames(found, m) {
             continue;
         } else if report.lag > MAX_LAG {
             let cause = format!("it is {} Raft entries behind the leader", report.lag);
             let fix = "wait if it is new; otherwise check its disk and load: iostat -x 1";
-            found.add(Finding::fault("server-lagging", cause, fix).on(m));
+            found.push(Finding::fault("server-lagging", cause, fix).on(m));
         }
-        found.0.extend(snapshots(report).map(|finding| finding.on(m)));
+        found.extend(snapshots(report).map(|finding| finding.on(m)));
     }
     let expected = survey.agents().filter(|(m, _)| m.record.role.is_server()).count();
     let is_known = is_networked && expected > 0 && servers.len() == expected;
     if is_known && servers.iter().all(|(_, report)| report.snapshots.is_none()) {
         let fix = "set snapshots { interval = \"1h\" } on the servers (docs/recovery.md)";
         let finding = Finding::advice("no-snapshots", "no server saves scheduled snapshots", fix);
-        found.add(servers.iter().map(|(m, _)| *m).fold(finding, Finding::on));
+        found.push(servers.iter().map(|(m, _)| *m).fold(finding, Finding::on));
     }
 }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{
-    finding::{CHECK_FAILING, DNS_DENIED, Finding, Findings},
+    finding::{CHECK_FAILING, DNS_DENIED, Finding},
     records::{HOST_TOKEN, SERVICE_WITHHELD, lacks, withheld},
-    report::{Notice, NoticeKind, Port, Survey},
+    report::{Notice, NoticeKind, Survey},
 };
 use crate::{
     record::CheckStatus,
@@ -15,8 +15,8 @@ use crate::{
 /// Services that a sentence names. Reports are cut, so the number of the others is unknown.
 const MAX_NAMED: usize = 5;
 
-pub(super) fn examine(survey: &Survey, found: &mut Findings) {
-    let has_leader = survey.view.lead().is_some() && !survey.has_failed_test(Port::Server);
+pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
+    let has_leader = survey.reaches_leader();
     for (m, report) in survey.reports() {
         for Notice { kind, subject, detail } in &report.notices {
             let finding = match kind {
@@ -53,13 +53,13 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
                 ),
                 _ => continue,
             };
-            found.add(finding.on(m));
+            found.push(finding.on(m));
         }
         if let Some(domain) = &report.unresolved_domain {
             let cause = format!("programs on the host do not resolve names in .{domain}");
             let fix = "run '/usr/lib/quorate/names add' there, or forward the domain to the agent \
                        in the host's DNS server (docs/install.md)";
-            found.add(Finding::advice("dns-not-forwarded", cause, fix).on(m));
+            found.push(Finding::advice("dns-not-forwarded", cause, fix).on(m));
         }
         if let hidden @ [_, ..] = &report.hidden_from_dns[..] {
             let names = hidden[..hidden.len().min(MAX_NAMED)].join(", ");
@@ -70,7 +70,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
             );
             let fix = "create a token that may, and run 'quorate acl set-agent-token dns SECRET'";
             let finding = Finding::advice(DNS_DENIED, cause, fix).on(m);
-            found.add(Finding { services: hidden.iter().cloned().collect(), ..finding });
+            found.push(Finding { services: hidden.iter().cloned().collect(), ..finding });
         }
     }
     checks(&survey.view, found);
@@ -78,7 +78,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Findings) {
 }
 
 /// Critical health checks, outside of maintenance.
-fn checks(view: &View, found: &mut Findings) {
+fn checks(view: &View, found: &mut Vec<Finding>) {
     let is_planned = |check: &Check| {
         ["_node_maintenance", "_service_maintenance:"].iter().any(|id| check.id().starts_with(id))
     };
@@ -89,22 +89,21 @@ fn checks(view: &View, found: &mut Findings) {
         }
         let failing = |what: &str| {
             let cause = format!("a health check of {what} is critical");
-            Finding::fault(CHECK_FAILING, cause, "'quorate why' shows the reason")
-                .on(m)
-                .observable()
+            let fix = "'quorate why' shows the reason";
+            Finding::fault(CHECK_FAILING, cause, fix).on(m).observable()
         };
-        found.0.extend((node.status() == CheckStatus::Critical).then(|| failing("the node")));
+        found.extend((node.status() == CheckStatus::Critical).then(|| failing("the node")));
         for instance in node.instances.iter().filter(|i| i.status == CheckStatus::Critical) {
             if !instance.checks().iter().any(|check| is_planned(check)) {
                 let name = instance.record().name;
-                found.add(failing(&name).about(&name));
+                found.push(failing(&name).about(&name));
             }
         }
     }
 }
 
 /// Both proxies count a failed connection. That of the destination is nearer to the cause.
-fn mesh(survey: &Survey, found: &mut Findings) {
+fn mesh(survey: &Survey, found: &mut Vec<Finding>) {
     let (view, mut explained) = (&survey.view, BTreeSet::new());
     let kinds = [NoticeKind::InboundFails, NoticeKind::OutboundFails];
     for (m, notice) in kinds.into_iter().flat_map(|kind| survey.notices(kind)) {
@@ -128,6 +127,6 @@ fn mesh(survey: &Survey, found: &mut Findings) {
             ),
         };
         let cause = format!("connections of {from} to {to} fail: {why}");
-        found.add(Finding::fault("mesh-failing", cause, fix).on(m).about(to).about(from));
+        found.push(Finding::fault("mesh-failing", cause, fix).on(m).about(to).about(from));
     }
 }
