@@ -107,14 +107,6 @@ pub fn basic(url: &Uri) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Checks that a URL is complete.
-///
-/// # Errors
-/// What is wrong with it.
-pub(crate) fn check_url(url: &str) -> Result<(), UrlError> {
-    Origin::of(&parse(url)?).map(drop)
-}
-
 /// Splits `host:port`. Without a host, it is this one.
 pub fn host_and_port(target: &str) -> Result<(&str, u16), UrlError> {
     let (host, port) = target.rsplit_once(':').ok_or(UrlError::NoPort)?;

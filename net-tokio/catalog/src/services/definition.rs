@@ -5,6 +5,7 @@
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use store::limits::MAX_NAME_BYTES;
 
 use super::{
@@ -122,7 +123,7 @@ pub enum Probe {
     OsService(String),
     /// A check of a later version, as it was saved. It keeps its last status.
     #[serde(untagged)]
-    Later(serde_json::Value),
+    Later(Value),
 }
 
 /// How a check verifies the certificate of a server.
@@ -296,7 +297,7 @@ impl ServiceDefinition {
             Ok(TaggedAddress { name, address, port: port(at.port)? })
         });
         let tagged = tagged.collect::<Result<_, _>>()?;
-        let text = |text: String| serde_json::Value::from(text).to_string();
+        let text = |text: String| Value::from(text).to_string();
         let native = fields.native.then_some(true.into());
         let connect = [
             ("Native", native),
@@ -310,10 +311,7 @@ impl ServiceDefinition {
             ("SocketPath", fields.socket_path.map(text)),
             ("Proxy", fields.proxy),
             ("Ports", serde_json::to_string(&ports).ok().filter(|_| !ports.is_empty())),
-            (
-                "Connect",
-                (!connect.is_empty()).then(|| serde_json::Value::from(connect).to_string()),
-            ),
+            ("Connect", (!connect.is_empty()).then(|| Value::from(connect).to_string())),
         ];
         let extra = extra.into_iter().filter_map(|(name, json)| Some((name.to_owned(), json?)));
         let extra = extra.collect();

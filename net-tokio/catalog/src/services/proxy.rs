@@ -56,13 +56,6 @@ fn settings(proxy: Option<&String>) -> Map<String, Value> {
     proxy.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
-impl ServiceDefinition {
-    /// Lets this proxy be deregistered together with its service.
-    pub fn mark_as_sidecar(&mut self) {
-        self.record.extra.push((MARK.into(), "true".into()));
-    }
-}
-
 /// Checks what a proxy needs.
 pub(super) fn check(service: &ServiceFields) -> Result<(), DefinitionError> {
     if service.kind.as_deref() != Some(PROXY) {
@@ -147,6 +140,11 @@ pub(crate) fn is_sidecar(record: &ServiceRecord) -> bool {
 }
 
 impl ServiceDefinition {
+    /// Lets this proxy be deregistered together with its service.
+    pub fn mark_as_sidecar(&mut self) {
+        self.record.extra.push((MARK.into(), "true".into()));
+    }
+
     /// Gives a proxy its port, also in its checks and addresses.
     pub fn set_port(&mut self, port: u16) {
         self.record.port = port;

@@ -198,12 +198,11 @@ impl<R: Runtime> Registry<R> {
         replace_checks: bool,
     ) -> Result<(), LocalError> {
         let all = self.with_proxies(vec![service])?;
-        all.iter().try_for_each(|s| admit_service(&s.id, &s.record).map(drop))?;
+        let keys = all.iter().map(admit_service).collect::<Result<Vec<_>, _>>()?;
         all.iter().flat_map(|s| &s.checks).try_for_each(|c| self.admit(c, source))?;
         self.check_count(&all, &[])?;
         self.check_room(&all, &[])?;
-        for service in all {
-            let key = admit_service(&service.id, &service.record)?;
+        for (key, service) in keys.into_iter().zip(all) {
             self.write_service(key, service, source, replace_checks);
         }
         Ok(())
@@ -216,11 +215,10 @@ impl<R: Runtime> Registry<R> {
         source: Source,
         replace_checks: bool,
     ) {
-        self.displace_found(&id, source);
+        // Checks that Docker or Nomad has given an earlier service say nothing about this one.
+        self.remove_checks_of(&id, |c| matches!(c.source, Source::Found(_)) && c.source != source);
         if replace_checks {
-            let is_old = |c: &&Check<R>| !checks.iter().any(|new| new.id == c.definition.id);
-            let old = self.checks.of(&id).filter(is_old).map(|c| c.definition.id.clone());
-            old.collect::<Vec<_>>().iter().for_each(|id| drop(self.remove_check(id)));
+            self.remove_checks_of(&id, |c| !checks.iter().any(|new| new.id == c.definition.id));
         }
         self.restored.remove(&key);
         let service = Service { record, source, first_tags: None };
@@ -339,9 +337,7 @@ impl<R: Runtime> Registry<R> {
         let Some(old) = self.services.remove(id) else { return false };
         self.ports.remove(old.record.port);
         RecordKey::service(id).into_iter().for_each(|key| self.touch(key));
-        let checks = self.checks.of(id);
-        let checks: Vec<_> = checks.map(|c| c.definition.id.clone()).collect();
-        checks.iter().for_each(|id| drop(self.remove_check(id)));
+        self.remove_checks_of(id, |_| true);
         let proxy = sidecar_id(id);
         if self.services.get(&proxy).is_some_and(|s| is_sidecar(&s.record)) {
             self.remove_service(&proxy);
@@ -353,6 +349,26 @@ impl<R: Runtime> Registry<R> {
     pub fn remove_check(&mut self, id: &str) -> Option<Check<R>> {
         self.touch_check(id);
         self.checks.remove(id)
+    }
+
+    fn remove_checks_of(&mut self, service: &str, is_old: impl Fn(&Check<R>) -> bool) {
+        let old = self.checks.of(service).filter(|c| is_old(c)).map(|c| c.definition.id.clone());
+        old.collect::<Vec<_>>().iter().for_each(|id| drop(self.remove_check(id)));
+    }
+
+    /// Removes the checks of a source, except those with these IDs.
+    fn retain_checks(&mut self, source: Source, ids: &BTreeSet<&str>) {
+        let own = self.checks.iter().filter(|(_, c)| c.source == source).map(|(id, _)| id);
+        let old: Vec<_> = own.filter(|id| !ids.contains(id.as_str())).cloned().collect();
+        old.iter().for_each(|id| drop(self.remove_check(id)));
+    }
+
+    /// The same for services. Returns the IDs of the removed ones.
+    fn retain_services(&mut self, source: Source, ids: &BTreeSet<&str>) -> Vec<String> {
+        let own = self.services.iter().filter(|(_, s)| s.source == source).map(|(id, _)| id);
+        let old: Vec<_> = own.filter(|id| !ids.contains(id.as_str())).cloned().collect();
+        old.iter().for_each(|id| _ = self.remove_service(id));
+        old
     }
 
     /// Stores a result. Returns the change if others should know it.
@@ -471,26 +487,11 @@ impl<R: Runtime> Registry<R> {
             return errors;
         }
         let own = services.iter().flat_map(|s| &s.checks);
-        let wanted: BTreeSet<&str> = own.chain(&checks).map(|c| c.id.as_str()).collect();
-        let is_old =
-            |c: &&Check<R>| c.source == Source::File && !wanted.contains(c.definition.id.as_str());
-        let old = self.checks.values().filter(is_old).map(|c| c.definition.id.clone());
-        old.collect::<Vec<_>>().iter().for_each(|id| drop(self.remove_check(id)));
-        let wanted: BTreeSet<&str> = services.iter().map(|s| s.id.as_str()).collect();
-        let is_old = |(id, s): &(&String, &Service)| {
-            s.source == Source::File && !wanted.contains(id.as_str())
-        };
-        let old = self.services.iter().filter(is_old).map(|(id, _)| id.clone());
-        for id in old.collect::<Vec<_>>() {
-            self.remove_service(&id);
-        }
+        self.retain_checks(Source::File, &own.chain(&checks).map(|c| c.id.as_str()).collect());
+        self.retain_services(Source::File, &services.iter().map(|s| s.id.as_str()).collect());
 
         for mut service in services {
-            let is_known = |c: &CheckDefinition| {
-                let known = self.checks.get(&c.id);
-                known.is_some_and(|k| k.source == Source::File && k.definition == *c)
-            };
-            service.checks.retain(|c| !is_known(c));
+            service.checks.retain(|check| !self.has_from_file(check));
             let is_same = |s: &&Service| {
                 s.source == Source::File && s.first_tags.as_ref() == Some(&service.record.tags)
             };
@@ -502,12 +503,16 @@ impl<R: Runtime> Registry<R> {
             }
         }
         for check in checks {
-            let known = self.checks.get(&check.id);
-            if !known.is_some_and(|k| k.source == Source::File && k.definition == check) {
+            if !self.has_from_file(&check) {
                 errors.extend(self.put_check(check, Source::File).err());
             }
         }
         errors
+    }
+
+    fn has_from_file(&self, check: &CheckDefinition) -> bool {
+        let known = self.checks.get(&check.id);
+        known.is_some_and(|known| known.source == Source::File && known.definition == *check)
     }
 
     /// What is wrong with definitions in files.
@@ -524,7 +529,7 @@ impl<R: Runtime> Registry<R> {
             id.is_empty() || old || ids.contains(id)
         };
         let alone = checks.iter().filter(move |c| !exists(&c.service_id));
-        let long = services.iter().filter_map(|s| admit_service(&s.id, &s.record).err());
+        let long = services.iter().filter_map(|s| admit_service(s).err());
         let crowd = self.room_for_files(services, checks).err();
         refused.chain(alone.map(LocalError::of_nothing)).chain(long).chain(crowd).collect()
     }
@@ -567,13 +572,11 @@ impl<R: Runtime> Registry<R> {
 }
 
 /// The key of a service, if it may exist.
-fn admit_service(id: &str, record: &ServiceRecord) -> Result<RecordKey, LocalError> {
-    let too_long = |e| LocalError::TooLong(id.to_owned(), e);
-    record.encode().map_err(too_long)?;
-    RecordKey::service(id).map_err(too_long)
+fn admit_service(service: &ServiceDefinition) -> Result<RecordKey, LocalError> {
+    let key = service.record.encode().and_then(|_| RecordKey::service(&service.id));
+    key.map_err(|e| LocalError::TooLong(service.id.clone(), e))
 }
 
-/// The record of a check.
 fn record(check: &CheckDefinition, shown: &Outcome, since: u64) -> CheckRecord {
     CheckRecord {
         name: check.name.clone(),

@@ -1,17 +1,18 @@
 //! Checks the target of a health check.
 
 use super::Probe;
-use crate::url::{check_url, host_and_port};
+use crate::url::{Origin, host_and_port, parse};
 
 impl Probe {
     /// Why this check can never pass: its target is not complete. `None`: it may pass.
     pub fn fault(&self) -> Option<String> {
-        match self {
-            Self::Http { url, .. } => check_url(url).err().map(|e| e.to_string()),
+        let error = match self {
+            Self::Http { url, .. } => parse(url).and_then(|url| Origin::of(&url)).err(),
             Self::Tcp(target) | Self::TcpTls { target, .. } | Self::Udp(target) => {
-                host_and_port(target).err().map(|e| e.to_string())
+                host_and_port(target).err()
             }
             _ => None,
-        }
+        };
+        error.map(|e| e.to_string())
     }
 }

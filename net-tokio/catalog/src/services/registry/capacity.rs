@@ -31,11 +31,9 @@ impl<R: Runtime> Registry<R> {
         let mut free = self.ports.free(first.max(1), last).filter(|port| !new.contains(port));
         let mut all = Vec::with_capacity(services.len());
         for mut service in services {
-            let Some(mut proxy) = service.sidecar.take() else {
-                all.push(service);
-                continue;
-            };
+            let proxy = service.sidecar.take();
             all.push(service);
+            let Some(mut proxy) = proxy else { continue };
             if proxy.record.port == 0 {
                 let old = self.services.get(&proxy.id).map(|old| old.record.port);
                 let old = old.filter(|port| (first..=last).contains(port));

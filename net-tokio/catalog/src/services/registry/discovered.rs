@@ -84,25 +84,9 @@ impl<R: Runtime> Registry<R> {
                 Err(why) => done.refused.push(format!("service not registered: id={id}: {why}")),
             }
         }
-        let own = self.services.iter().filter(|(_, service)| service.source == source);
-        let old = own.map(|(id, _)| id).filter(|id| !services.contains(id.as_str()));
-        for id in old.cloned().collect::<Vec<_>>() {
-            self.remove_service(&id);
-            done.deregistered.push(id);
-        }
-        let own = self.checks.iter().filter(|(_, check)| check.source == source);
-        let old = own.map(|(id, _)| id).filter(|id| !checks.contains(id.as_str()));
-        old.cloned().collect::<Vec<_>>().iter().for_each(|id| drop(self.remove_check(id)));
+        done.deregistered = self.retain_services(source, &services);
+        self.retain_checks(source, &checks);
         done
-    }
-
-    /// Removes the checks that Docker or Nomad has given a service, before `source` takes its ID.
-    /// They say nothing about the new service.
-    pub(super) fn displace_found(&mut self, id: &str, source: Source) {
-        let is_foreign = |of: Source| matches!(of, Source::Found(_)) && of != source;
-        let old = self.checks.of(id).filter(|check| is_foreign(check.source));
-        let old: Vec<_> = old.map(|check| check.definition.id.clone()).collect();
-        old.iter().for_each(|id| drop(self.remove_check(id)));
     }
 
     fn put_found(

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
     /// Number of services with each port.
