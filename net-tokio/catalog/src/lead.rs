@@ -70,10 +70,8 @@ pub fn broken_disks(view: &View) -> Option<String> {
 pub fn outage(view: &View, health_index: impl Fn(&view::Member) -> u64) -> Option<(u64, String)> {
     let Some(obstacle) = members(view).obstacle() else {
         let voters = view.voters();
-        let writes = |id: &&NodeId| {
-            let is_alive = view.by_id(**id).is_some_and(|m| m.status == Status::Alive);
-            is_alive && view.leads().get(*id).is_none_or(|lead| !lead.disk_failed)
-        };
+        let has_failed_disk = |id| view.leads().get(&id).is_some_and(|lead| lead.disk_failed);
+        let writes = |id: &&NodeId| view.is_alive(**id) && !has_failed_disk(**id);
         let is_enough = 2 * voters.iter().filter(writes).count() > voters.len();
         return broken_disks(view).filter(|_| !is_enough).map(|why| (0, why));
     };

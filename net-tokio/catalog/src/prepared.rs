@@ -33,10 +33,8 @@ pub fn instances<'a>(
 
 fn fits(view: &View, who: &Who, (m, i): (&Member, &Instance), wanted: &Wanted) -> bool {
     let record = i.record();
-    let has_tag = |tag: &String| match tag.strip_prefix('!') {
-        Some(tag) => !record.tags.iter().any(|known| known.eq_ignore_ascii_case(tag)),
-        None => record.tags.iter().any(|known| known.eq_ignore_ascii_case(tag)),
-    };
+    let has = |tag: &str| record.tags.iter().any(|known| known.eq_ignore_ascii_case(tag));
+    let has_tag = |tag: &String| tag.strip_prefix('!').map_or_else(|| has(tag), |tag| !has(tag));
     let mut node_meta = wanted.node_meta.iter().flatten();
     let mut service_meta = wanted.service_meta.iter().flatten();
     let worst = if wanted.only_passing { CheckStatus::Passing } else { CheckStatus::Warning };

@@ -284,7 +284,7 @@ mod status {
     }
 }
 
-fn encode<T: Serialize>(fields: &T, more: &[u8]) -> Result<Body, TooLong> {
+pub(crate) fn encode<T: Serialize>(fields: &T, more: &[u8]) -> Result<Body, TooLong> {
     let mut bytes = postcard::to_allocvec(fields).unwrap_or_default();
     bytes.extend_from_slice(more);
     Body::new(bytes)

@@ -36,12 +36,10 @@ pub use services::{
     Address, BulkLoad, Check, Instance, Instances, OfNode, Service, ServiceListing, Services,
 };
 
-pub use member::{Member, Status};
-pub use member::{OUTSIDE_TAG, version_tag};
+pub use member::{Member, OUTSIDE_TAG, Status, version_tag};
 pub use members::Place;
-pub use server::SERF_PROTOCOL;
 pub(crate) use server::server_service;
-pub use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, SERVER_SERVICE};
+pub use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, SERF_PROTOCOL, SERVER_SERVICE};
 
 /// The label of the pool in which the servers of all datacenters are. No datacenter has this name.
 pub const ALL_DATACENTERS: &str = "*";
@@ -280,7 +278,7 @@ impl View {
         leader(&self.members.leads, self.cluster(), |id| self.is_alive(id))
     }
 
-    fn is_alive(&self, id: NodeId) -> bool {
+    pub(crate) fn is_alive(&self, id: NodeId) -> bool {
         self.by_id(id).is_some_and(|m| m.status == Status::Alive)
     }
 

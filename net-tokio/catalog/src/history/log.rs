@@ -27,6 +27,8 @@ const REJOIN_SECONDS: u64 = 60;
 /// Times from the first to before the second one, in seconds since 1970.
 pub type Span = (u64, u64);
 
+type Entry<'a> = (&'a Key, &'a Change);
+
 /// The first possible change at some time.
 fn first(at: u64) -> Key {
     Key { at, what: What::Event(EventId::from_bytes([0; 16])), node: NodeId::from_bytes([0; 16]) }
@@ -70,13 +72,17 @@ fn size(change: &Change) -> usize {
     OVERHEAD + change.after.as_ref().map_or(0, |body| body.len())
 }
 
+/// `None`: this is no state of a node.
+fn has_failed(body: &Option<Body>) -> Option<bool> {
+    Some(NodeState::decode(body.as_ref()?)?.has_failed)
+}
+
 impl Log {
     /// Adds the latest change of something, unless it says nothing new. Of several changes in a
     /// second, the last one counts.
     pub fn add(&mut self, key: Key, mut change: Change) {
-        let last = self.times_of(&key.what, key.node).next_back();
-        let last = last.and_then(|at| self.changes.get(&Key { at, ..key.clone() }));
-        if change.before == change.after || last.is_some_and(|last| last.after == change.after) {
+        let last = self.changes_of(&key.what, key.node).next_back().map(|(_, last)| &last.after);
+        if change.before == change.after || last == Some(&change.after) {
             return;
         }
         if let Some(earlier) = self.changes.get(&key) {
@@ -92,42 +98,31 @@ impl Log {
 
     fn make_room(&mut self) {
         while self.bytes > MAX_BYTES {
-            let Some((oldest, _)) = self.changes.first_key_value() else { break };
-            let oldest = oldest.clone();
+            let Some(oldest) = self.changes.keys().next().cloned() else { break };
             (self.since, self.is_full) = (oldest.at + 1, true);
             self.take(&oldest);
         }
     }
 
-    fn times_of(&self, what: &What, node: NodeId) -> impl DoubleEndedIterator<Item = u64> {
+    /// The changes of one thing, the oldest first.
+    fn changes_of(&self, what: &What, node: NodeId) -> impl DoubleEndedIterator<Item = Entry<'_>> {
         let of = |at| (what.clone(), node, at);
-        self.times.range(of(0)..=of(u64::MAX)).map(|(.., at)| *at)
+        let times = self.times.range(of(0)..=of(u64::MAX)).cloned();
+        times.filter_map(|(what, node, at)| self.changes.get_key_value(&Key { at, what, node }))
     }
 
     /// The second since 1970 at which a node has failed that has not come back. 0: it is unknown.
     pub fn failed_since(&self, node: NodeId) -> u64 {
-        let has_failed = |body: &Option<Body>| {
-            body.as_ref().and_then(NodeState::decode).is_some_and(|state| state.has_failed)
-        };
-        let mut since = 0;
-        for at in self.times_of(&What::Node, node).rev() {
-            match self.changes.get(&Key { at, what: What::Node, node }) {
-                Some(change) if has_failed(&change.after) => since = at,
-                _ => break,
-            }
-        }
-        since
+        let latest = self.changes_of(&What::Node, node).rev();
+        let failed = latest.take_while(|(_, change)| has_failed(&change.after) == Some(true));
+        failed.last().map_or(0, |(key, _)| key.at)
     }
 
     /// Since which second a node was away that has come back around this `second`.
     pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
-        let is_up = |body: &Option<Body>| {
-            body.as_ref().and_then(NodeState::decode).is_some_and(|state| !state.has_failed)
-        };
-        let changes = self.times_of(&What::Node, node).rev().filter_map(|at| {
-            let change = self.changes.get(&Key { at, what: What::Node, node })?;
-            Some((at, is_up(&change.before), is_up(&change.after)))
-        });
+        let is_up = |body| has_failed(body) == Some(false);
+        let changes = self.changes_of(&What::Node, node).rev();
+        let changes = changes.map(|(key, c)| (key.at, is_up(&c.before), is_up(&c.after)));
         let mut changes = changes.skip_while(|(at, was_up, is_up)| {
             *at > second + REJOIN_SECONDS || *at + REJOIN_SECONDS >= second && (*was_up || !*is_up)
         });
@@ -175,15 +170,11 @@ impl Log {
 
     /// Removes the changes of something that repeat what the one before them says.
     fn tidy(&mut self, what: &What, node: NodeId) {
-        let mut last = None;
-        for at in self.times_of(what, node).collect::<Vec<_>>() {
-            let key = Key { at, what: what.clone(), node };
-            let after = self.changes.get(&key).map(|change| change.after.clone());
-            if last == after {
-                self.remove(&key);
-            }
-            last = after;
-        }
+        let all: Vec<_> = self.changes_of(what, node).collect();
+        let runs = all.chunk_by(|(_, a), (_, b)| a.after == b.after);
+        let repeated: Vec<_> =
+            runs.flat_map(|run| &run[1..]).map(|&(key, _)| key.clone()).collect();
+        repeated.iter().for_each(|key| self.remove(key));
     }
 
     /// The changes in a span, the oldest first.

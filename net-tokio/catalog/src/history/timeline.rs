@@ -22,11 +22,7 @@ pub type SeesNode<'a> = &'a dyn Fn(&str) -> bool;
 fn count(view: &View, service: &str, sees: SeesNode<'_>) -> Counts {
     let mut counts = Counts::default();
     let Some(service) = view.services.listing(service) else { return counts };
-    let column = |status| match status {
-        CheckStatus::Passing => 0,
-        CheckStatus::Warning => 1,
-        CheckStatus::Critical => 2,
-    };
+    let column = |status: CheckStatus| status as usize;
     let sees = |node: &NodeId| sees(view.by_id(*node).map_or("", |m| m.record.name.as_str()));
     service.nodes().filter(sees).for_each(|node| counts[column(view.node_health(node))] += 1);
     for instance in view.services.failing(service).into_iter().filter(|i| sees(&i.node)) {
@@ -34,40 +30,6 @@ fn count(view: &View, service: &str, sees: SeesNode<'_>) -> Counts {
         counts[column(view.health(instance))] += 1;
     }
     counts
-}
-
-/// Goes back from a view, second by second.
-struct Walk {
-    view: View,
-    /// The states that are known so far, by the name of the service in lower case. The latest comes
-    /// first.
-    rows: BTreeMap<String, Vec<(u64, Counts)>>,
-    /// What the services have now.
-    counts: BTreeMap<String, Counts>,
-}
-
-impl Walk {
-    fn services_on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<String> {
-        nodes.iter().flat_map(|node| self.view.services.names_on(*node)).collect()
-    }
-
-    /// Takes back the changes of a second.
-    fn back(&mut self, at: u64, changes: Vec<(Key, Change)>, sees: SeesNode<'_>) {
-        let nodes: BTreeSet<NodeId> = changes.iter().map(|(key, _)| key.node).collect();
-        let mut names = self.services_on(&nodes);
-        let states = changes
-            .into_iter()
-            .map(|(Key { what, node, .. }, change)| (what, node, change.before, self.view.index));
-        self.view = restore(&self.view, states.collect());
-        names.extend(self.services_on(&nodes));
-        for name in names {
-            let before = count(&self.view, &name, sees);
-            let after = self.counts.insert(name.clone(), before).unwrap_or_default();
-            if before != after {
-                self.rows.entry(name).or_default().push((at, after));
-            }
-        }
-    }
 }
 
 impl Log {
@@ -96,18 +58,27 @@ pub fn rows(
     sees: SeesNode<'_>,
 ) -> Vec<Row> {
     let names = now.services.listings().map(|s| s.name().to_ascii_lowercase());
-    let counts = names.map(|name| (name.clone(), count(now, &name, sees))).collect();
-    let mut walk = Walk { view: now.clone(), rows: BTreeMap::new(), counts };
+    let mut counts: BTreeMap<_, _> =
+        names.map(|name| (name.clone(), count(now, &name, sees))).collect();
+    // The states of each service, the latest first.
+    let (mut rows, mut view) = (BTreeMap::<_, Vec<_>>::new(), now.clone());
     for second in changes.chunk_by(|(a, _), (b, _)| a.at == b.at) {
         let at = second[0].0.at;
-        walk.back(at, second.to_vec(), sees);
-        if at >= to {
-            walk.rows.clear();
+        let undo = |(key, change): (Key, Change)| (key.what, key.node, change.before, view.index);
+        let earlier = restore(&view, second.iter().cloned().map(undo).collect());
+        let nodes: BTreeSet<_> = second.iter().map(|(key, _)| key.node).collect();
+        let names_on = |node| [&view, &earlier].map(|view| view.services.names_on(node).0);
+        for name in BTreeSet::from_iter(nodes.into_iter().flat_map(names_on).flatten()) {
+            let before = count(&earlier, &name, sees);
+            let after = counts.insert(name.clone(), before).unwrap_or_default();
+            if before != after && at < to {
+                rows.entry(name).or_default().push((at, after));
+            }
         }
+        view = earlier;
     }
-    let Walk { rows, counts, .. } = walk;
     let row = |(name, first): (String, Counts)| {
-        let mut states = rows.get(&name).cloned().unwrap_or_default();
+        let mut states = rows.remove(&name).unwrap_or_default();
         states.push((from, first));
         states.reverse();
         (name, states)

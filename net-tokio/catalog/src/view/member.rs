@@ -117,26 +117,19 @@ impl Member {
 
     /// Its IP address or host name for those in other datacenters, if that is another one.
     pub fn outside(&self) -> Option<&str> {
-        match &self.external {
-            Some(node) => {
-                let wan = node.tagged_addresses.iter().find(|(name, _)| name == "wan");
-                wan.map(|(_, address)| address.as_str())
-            }
-            None => self.record.tags.get(OUTSIDE_TAG),
-        }
+        self.tagged_address(if self.external.is_some() { "wan" } else { OUTSIDE_TAG })
+    }
+
+    /// A member has these addresses among its tags.
+    fn tagged_address(&self, tag: &str) -> Option<&str> {
+        let Some(node) = &self.external else { return self.record.tags.get(tag) };
+        let found = node.tagged_addresses.iter().find(|(name, _)| name == tag);
+        found.map(|(_, address)| address.as_str())
     }
 
     /// Its IP address of this version. `None`: it has none.
     pub fn ip_of(&self, is_v4: bool) -> Option<IpAddr> {
-        let tag = version_tag(is_v4);
-        let given = match &self.external {
-            Some(node) => {
-                let mut all = node.tagged_addresses.iter();
-                all.find(|(name, _)| name == tag).map(|(_, address)| address.as_str())
-            }
-            None => self.record.tags.get(tag),
-        };
-        let given = given.and_then(|text| text.parse().ok());
+        let given = self.tagged_address(version_tag(is_v4)).and_then(|text| text.parse().ok());
         given.or_else(|| self.ip()).filter(|ip| ip.is_ipv4() == is_v4)
     }
 

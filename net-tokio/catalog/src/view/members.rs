@@ -38,7 +38,6 @@ impl Ord for Listed {
     }
 }
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Members {
     list: Tree<Listed, ()>,
@@ -94,10 +93,10 @@ pub(super) fn ip_key(ip: IpAddr) -> u32 {
     }
 }
 
-/// The nodes that an index has under a hash, sorted by ID.
-pub(super) fn candidates<V: Clone>(
-    index: &Tree<(u32, NodeId), V>,
-    key: u32,
+/// The nodes that an index has under a key, sorted by ID.
+pub(super) fn candidates<K: Copy + Ord, V: Clone>(
+    index: &Tree<(K, NodeId), V>,
+    key: K,
 ) -> impl Iterator<Item = NodeId> {
     let all = index.iter_from((key, NodeId::from_bytes([0; 16])));
     all.map_while(move |((found, id), _)| (*found == key).then_some(*id))

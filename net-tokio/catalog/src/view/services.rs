@@ -12,11 +12,7 @@ mod packing;
 mod service;
 mod unpacked;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use quorate_core::{
     NodeId,
@@ -118,28 +114,9 @@ impl NodeChange {
     }
 }
 
-/// Moves by service, in lower case, each with the name as it was written.
-type ByName = BTreeMap<String, (String, Vec<Move>)>;
-
-/// The moves of the instances that have changed.
-#[derive(Default)]
-struct Moves {
-    services: ByName,
-    /// By the service that clients with certificates reach there.
-    secure: ByName,
-}
-
-impl Moves {
-    fn add(&mut self, instance: &Arc<Instance>, is_added: bool, is_own: bool, is_packed: bool) {
-        let add_to = |all: &mut ByName, name: &str| {
-            let (written, moves) = all.entry(name.to_ascii_lowercase()).or_default();
-            name.clone_into(written);
-            moves.push(Move { instance: Arc::clone(instance), is_added, is_own, is_packed });
-        };
-        add_to(&mut self.services, instance.name_and_tags().0);
-        instance.offers().into_iter().for_each(|name| add_to(&mut self.secure, &name));
-    }
-}
+/// Moves by service: whether it is among the secure ones, and its name in lower case. Each has the
+/// name as it was written.
+type Moves = BTreeMap<(bool, String), (String, Vec<Move>)>;
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]
@@ -202,21 +179,10 @@ impl Services {
         nodes.flat_map(|node| node.instances.iter()).find(|i| i.ip() == Some(ip))
     }
 
-    /// The names of the services on a node, in lower case.
-    pub(crate) fn names_on(&self, node: NodeId) -> BTreeSet<String> {
-        let mut names = BTreeSet::new();
-        self.visit_names(node, |name, _| names.extend([name.to_ascii_lowercase()]));
-        names
-    }
-
     /// Adds the topics that depend on the health of a node, and, with `is_entry`, on its address
     /// and metadata.
     pub fn touch(&self, node: NodeId, is_entry: bool, touched: &mut Touched) {
-        let (mut names, mut offered) = (BTreeSet::new(), BTreeSet::new());
-        self.visit_names(node, |name, offers| {
-            offered.extend(offers.map(|name| name.to_ascii_lowercase()));
-            names.insert(name.to_ascii_lowercase());
-        });
+        let (names, offered) = self.names_on(node);
         if is_entry && !names.is_empty() {
             touched.change(Topic::Services);
         }
@@ -261,10 +227,8 @@ impl Services {
             self.follow(node, name(node), change, &mut moves, touched);
             to_pack.extend(packed(node).map(|records| (node, records)));
         }
-        for (is_secure, all) in [(false, moves.services), (true, moves.secure)] {
-            for (key, (name, moves)) in all {
-                self.change_service((is_secure, key), &name, &moves, touched);
-            }
+        for (key, (name, moves)) in moves {
+            self.change_service(key, &name, &moves, touched);
         }
         to_pack.into_iter().for_each(|(node, records)| self.pack_node(node, records, index));
     }
@@ -322,7 +286,14 @@ impl Services {
                 new_ip.into_iter().for_each(|ip| self.addresses.count((ip_key(ip), id), true));
             }
             for (instance, is_added) in [(before, false), (now, true)] {
-                instance.into_iter().for_each(|i| moves.add(i, is_added, !same_body, is_packed));
+                let Some(instance) = instance else { continue };
+                for (is_secure, name) in instance.services() {
+                    let key = (is_secure, name.to_ascii_lowercase());
+                    let (written, moves) = moves.entry(key).or_default();
+                    (*name).clone_into(written);
+                    let instance = Arc::clone(instance);
+                    moves.push(Move { instance, is_added, is_own: !same_body, is_packed });
+                }
             }
         }
         // A node that is gone has no name here, and its topics are forgotten already.
@@ -378,23 +349,18 @@ impl Services {
             service.is_empty()
         });
         self.complete_if_missed(&key, is_secure);
+        let note = if is_gone { Touched::forget } else { Touched::change };
         if is_secure {
-            let topic = Topic::Connect(key);
-            return if is_gone { touched.forget(topic) } else { touched.change(topic) };
+            return note(touched, Topic::Connect(key));
         }
         let has_own = moves.iter().any(|m| m.is_own);
         if has_own {
             touched.change(Topic::Services);
         }
-        if is_gone {
-            touched.forget(Topic::Instances(key.clone()));
-            touched.forget(Topic::Service(key));
-            return;
+        if has_own || is_gone {
+            note(touched, Topic::Instances(key.clone()));
         }
-        if has_own {
-            touched.change(Topic::Instances(key.clone()));
-        }
-        touched.change(Topic::Service(key));
+        note(touched, Topic::Service(key));
     }
 }
 

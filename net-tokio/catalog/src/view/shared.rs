@@ -22,9 +22,9 @@ use quorate_core::{
 use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 
-use super::{Instance, Member, OfNode, Status, View};
+use super::{Instance, Member, Status, View};
 use crate::{
-    record::{NodeRecord, ServiceRecord},
+    record::{NodeRecord, ServiceRecord, encode},
     topics::Touched,
 };
 
@@ -48,8 +48,7 @@ pub fn coordinate_key(node: &str) -> Result<RecordKey, TooLong> {
 
 /// The content of the record of a coordinate.
 pub fn coordinate_body(c: &Coordinate) -> Result<Body, TooLong> {
-    let fields = (c.vec_ns, c.height_ns, c.adjustment_ns, c.error_ppm);
-    Body::new(postcard::to_allocvec(&fields).unwrap_or_default())
+    encode(&(c.vec_ns, c.height_ns, c.adjustment_ns, c.error_ppm), &[])
 }
 
 fn coordinate(body: &Body) -> Option<Coordinate> {
@@ -236,10 +235,7 @@ impl Shared {
                 }
                 Some(About::Coordinate(node)) => {
                     news.coordinates = true;
-                    match body.as_ref().and_then(coordinate) {
-                        Some(new) => self.coordinates.insert_mut(node, new),
-                        None => drop(self.coordinates.remove_mut(&node)),
-                    }
+                    set(&mut self.coordinates, &node, body.as_ref().and_then(coordinate));
                 }
                 Some(About::On((owner, key))) => seen.push(RecordChange { owner, key, body }),
                 Some(About::Removal(target)) => {
@@ -311,10 +307,10 @@ pub fn anticipate(view: &mut View, key: &RecordKey, body: Option<Body>) {
     view.services.apply(change, index, |_| None, &mut Touched::default());
 }
 
-fn set<T>(all: &mut Requests<T>, target: &RecordOnNode, new: Option<T>) {
+pub(super) fn set<K: Clone + Ord, T>(all: &mut RedBlackTreeMapSync<K, T>, key: &K, new: Option<T>) {
     match new {
-        Some(new) => all.insert_mut(target.clone(), new),
-        None => drop(all.remove_mut(target)),
+        Some(new) => all.insert_mut(key.clone(), new),
+        None => drop(all.remove_mut(key)),
     }
 }
 
@@ -346,24 +342,20 @@ pub fn ask_for_tags(
         from.push(now);
     }
     let tags = NewTags { generation: agent.record.version.generation, from, to };
-    let body = Body::new(postcard::to_allocvec(&tags).unwrap_or_default())?;
+    let body = encode(&tags, &[])?;
     Ok((tags_key(&target)?, body))
 }
 
 /// The record that asks an agent to remove one of its services or checks. `None`: its key would be
 /// too long, so such a service does not exist.
 pub fn ask_to_remove(agent: &Member, key: RecordKey) -> Option<(RecordKey, Body)> {
-    let generation = agent.record.version.generation;
-    let body = Body::new(postcard::to_allocvec(&generation).unwrap_or_default());
+    let body = encode(&agent.record.version.generation, &[]);
     removal_key(&(agent.record.id, key)).ok().zip(body.ok())
 }
 
 /// The services and checks of a node.
 pub fn keys_of(view: &View, node: NodeId) -> Vec<RecordKey> {
-    let node = view.services.of_node(node).into_iter();
-    let keys = |n: &OfNode| {
-        let checks = n.checks.iter().map(|c| c.key().clone());
-        n.instances.iter().map(|i| i.key().clone()).chain(checks).collect::<Vec<_>>()
-    };
-    node.flat_map(keys).collect()
+    let Some(node) = view.services.of_node(node) else { return Vec::new() };
+    let checks = node.checks.iter().map(|c| c.key());
+    node.instances.iter().map(|i| i.key()).chain(checks).cloned().collect()
 }

@@ -13,28 +13,15 @@ pub use counting::steps;
 
 #[cfg(feature = "testing")]
 mod counting {
-    use std::cell::Cell;
+    use std::{cell::Cell, iter::Inspect};
 
     thread_local! {
         static STEPS: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// An iterator that counts what it returns.
-    #[derive(Clone)]
-    pub(crate) struct Counted<I>(I);
-
     /// Passes an iterator on, and counts what it returns.
-    pub(crate) const fn counted<I: Iterator>(all: I) -> Counted<I> {
-        Counted(all)
-    }
-
-    impl<I: Iterator> Iterator for Counted<I> {
-        type Item = I::Item;
-
-        fn next(&mut self) -> Option<I::Item> {
-            STEPS.set(STEPS.get() + 1);
-            self.0.next()
-        }
+    pub(crate) fn counted<I: Iterator>(all: I) -> Inspect<I, fn(&I::Item)> {
+        all.inspect(|_| STEPS.set(STEPS.get() + 1))
     }
 
     /// The number of steps that this takes.

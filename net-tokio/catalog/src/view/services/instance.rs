@@ -1,6 +1,6 @@
 //! An instance of a service.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{borrow::Cow, net::IpAddr, sync::Arc};
 
 use quorate_core::{
     NodeId,
@@ -132,6 +132,12 @@ impl Instance {
     /// The service to which clients with certificates connect here.
     pub(super) fn offers(&self) -> Option<String> {
         self.has_extra.then(|| self.record().offers())?
+    }
+
+    /// The services that list it: its own, and with `true` the one that it offers.
+    pub(super) fn services(&self) -> impl Iterator<Item = (bool, Cow<'_, str>)> {
+        let offered = self.offers().map(|name| (true, name.into()));
+        [(false, self.name_and_tags().0.into())].into_iter().chain(offered)
     }
 
     /// Its own checks, sorted by ID. Those of the node apply as well.

@@ -44,7 +44,6 @@ fn rows(all: &UnpackedRecords, index: u64) -> Vec<Row<'_>> {
     rows
 }
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedNode {
     pub(super) records: PackedRecords,

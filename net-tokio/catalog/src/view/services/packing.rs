@@ -118,14 +118,22 @@ impl Services {
         }
     }
 
-    /// Shows the name of each instance on a node, and what it offers to clients with certificates.
-    pub(super) fn visit_names(&self, node: NodeId, mut visit: impl FnMut(&str, Option<String>)) {
-        for instance in self.nodes.get(&node).into_iter().flat_map(|n| n.instances.iter()) {
-            visit(instance.name_and_tags().0, instance.offers());
+    /// The services on a node, and those that they offer to clients with certificates. The names
+    /// are in lower case.
+    pub(crate) fn names_on(&self, node: NodeId) -> (BTreeSet<String>, BTreeSet<String>) {
+        let (mut names, mut offered) = (BTreeSet::new(), BTreeSet::new());
+        let mut add = |name: &str, offers: Option<String>| {
+            names.insert(name.to_ascii_lowercase());
+            offered.extend(offers.map(|name| name.to_ascii_lowercase()));
+        };
+        if let Some(plain) = self.nodes.get(&node) {
+            plain.instances.iter().for_each(|i| add(i.name_and_tags().0, i.offers()));
         }
-        let Some(all) = self.packed.get(&node).map(|p| p.records.unpack()) else { return };
-        let services = all.iter().filter(|r| r.kind == RecordKind::SERVICE);
-        services.filter_map(|r| ServiceRef::decode(r.body)).for_each(|s| visit(s.name, s.offers()));
+        if let Some(all) = self.packed.get(&node).map(|p| p.records.unpack()) {
+            let own = all.iter().filter(|r| r.kind == RecordKind::SERVICE);
+            own.filter_map(|r| ServiceRef::decode(r.body)).for_each(|s| add(s.name, s.offers()));
+        }
+        (names, offered)
     }
 
     /// The service with its instances on packed nodes.
@@ -214,14 +222,12 @@ impl Services {
 
     fn relocate(&mut self, node: &OfNode, is_packed: bool) {
         for instance in node.instances.iter() {
-            let mut relocate = |is_secure, name: &str| {
-                self.edit(is_secure, name, |service| {
+            for (is_secure, name) in instance.services() {
+                self.edit(is_secure, &name, |service| {
                     service.write(instance, false, !is_packed);
                     service.write(instance, true, is_packed);
                 });
-            };
-            relocate(false, instance.name_and_tags().0);
-            instance.offers().into_iter().for_each(|name| relocate(true, &name));
+            }
         }
     }
 
