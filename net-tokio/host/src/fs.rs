@@ -81,11 +81,10 @@ impl File {
     }
 
     fn with(path: &Path, write: Option<WriteOptions>) -> io::Result<Self> {
-        if let Some(host) = current() {
-            return Ok(Self(Inner::Simulated(host.open(path, write)?, AtomicU64::new(0))));
-        }
-        let file = sys::open(path, write)?;
-        Ok(Self(Inner::Os(file)))
+        Ok(Self(match current() {
+            Some(host) => Inner::Simulated(host.open(path, write)?, AtomicU64::new(0)),
+            None => Inner::Os(sys::open(path, write)?),
+        }))
     }
 
     /// Its length and the like.

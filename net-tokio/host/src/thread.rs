@@ -51,8 +51,7 @@ impl<T> Future for Blocking<T> {
 
 /// Runs work that may block, such as disk access. It may wait for a task only with [`send`].
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
-    let (work, result) = keeping_result(work);
-    Blocking { task: start(None, work), result }
+    keeping_result(None, work)
 }
 
 /// The same for work that reads all items of a [`channel`].
@@ -67,26 +66,24 @@ pub fn spawn_consumer<I: Send + 'static, T: Send + 'static>(
     let collect = Box::pin(async move {
         while items.recv().await.is_some_and(|item| sender.send(item).is_ok()) {}
     });
-    let (work, result) = keeping_result(move || work(&mut all.into_iter()));
-    Blocking { task: start(Some(collect), work), result }
+    keeping_result(Some(collect), move || work(&mut all.into_iter()))
 }
 
-type Erased = Box<dyn FnOnce() + Send>;
-
 fn keeping_result<T: Send + 'static>(
+    before: Option<Work>,
     work: impl FnOnce() -> T + Send + 'static,
-) -> (Erased, Arc<Mutex<Option<T>>>) {
+) -> Blocking<T> {
     let result = Arc::new(Mutex::new(None));
     let slot = Arc::clone(&result);
     let work = move || {
         let done = work();
         *slot.locked() = Some(done);
     };
-    (Box::new(work), result)
+    Blocking { task: start(before, Box::new(work)), result }
 }
 
 /// `before`: what a simulated host waits for first.
-fn start(before: Option<Work>, work: Erased) -> JoinHandle<()> {
+fn start(before: Option<Work>, work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
     if current().is_none() {
         return tokio::task::spawn_blocking(work);
     }

@@ -39,9 +39,9 @@ pub(super) enum HopError {
     )]
     LooksLocal,
     #[error(transparent)]
-    Owner(OwnerError),
+    Owner(#[from] OwnerError),
     #[error(transparent)]
-    Connect(std::io::Error),
+    Connect(#[from] std::io::Error),
     #[error("no answer in time")]
     Timeout,
 }
@@ -111,9 +111,6 @@ impl<'a> Backend<'a> {
 
     /// Connects the service `source` to the first address that answers. `patience`: the time for
     /// each address.
-    ///
-    /// # Errors
-    /// Why there is no connection.
     pub(super) async fn connect<N: Network>(
         &self,
         (setup, owners): (&Setup, &PortOwners),
@@ -135,28 +132,21 @@ impl<'a> Backend<'a> {
                 }
                 other => other.map_err(HopError::Owner),
             };
-            let checked = match before {
-                Ok(before) => match timeout(patience, N::connect(address, from)).await {
-                    Ok(Ok(socket)) => {
-                        let confirm = |ends: (SocketAddr, SocketAddr)| {
-                            // A host name can resolve to one.
-                            if is_virtual(setup, ends.1.ip()) {
-                                return Err(HopError::Virtual);
-                            }
-                            owners.confirm(&self.claim, ends, before).map_err(HopError::Owner)
-                        };
-                        socket.ends().map_or(Ok(()), confirm).map(|()| socket)
-                    }
-                    other => {
-                        let e = other.ok().and_then(Result::err);
-                        failed = Some(at(e.map_or(HopError::Timeout, HopError::Connect)));
-                        continue;
-                    }
-                },
-                Err(why) => Err(why),
+            let attempt = async {
+                let before = before?;
+                let connected = timeout(patience, N::connect(address, from)).await;
+                let socket = connected.map_err(|_| HopError::Timeout)??;
+                match socket.ends() {
+                    // A host name can resolve to one.
+                    Some((_, to)) if is_virtual(setup, to.ip()) => return Err(HopError::Virtual),
+                    Some(ends) => owners.confirm(&self.claim, ends, before)?,
+                    None => {}
+                }
+                Ok(socket)
             };
-            match checked {
+            match attempt.await {
                 Ok(socket) => return Ok(socket),
+                Err(why @ (HopError::Timeout | HopError::Connect(_))) => failed = Some(at(why)),
                 Err(why) => refused = Some(at(why)),
             }
         }

@@ -125,19 +125,18 @@ impl Callers {
             }
             let now = now.filter(|unit| accounts::is_dedicated(unit));
             let before = old.remove(id).filter(|(port, _)| *port == one.port).map(|(_, unit)| unit);
+            let is_container = |unit: &str| !unit.ends_with(".service");
+            // Anybody can take a port while its service restarts. Only containers get new names.
             let holder = match (before, now) {
-                // Anybody can take a port while its service restarts. Only containers get new
-                // names.
+                (Some(before), Some(now)) if is_container(&before) && is_container(&now) => {
+                    Some(now)
+                }
                 (Some(before), Some(now)) if before != now => {
-                    let is_replaced =
-                        [&before, &now].iter().all(|unit| !unit.ends_with(".service"));
-                    if !is_replaced {
-                        warnings.push(format!(
-                            "port of a service held by another unit: {name} unit={now} (only \
-                             {before} connects as {name}; set connect.unit to change that)"
-                        ));
-                    }
-                    Some(if is_replaced { now } else { before })
+                    warnings.push(format!(
+                        "port of a service held by another unit: {name} unit={now} (only {before} \
+                         connects as {name}; set connect.unit to change that)"
+                    ));
+                    Some(before)
                 }
                 (before, now) => before.or(now),
             };
@@ -157,9 +156,8 @@ impl Callers {
         from: SocketAddrV4,
         to: SocketAddrV4,
     ) -> Result<(String, String), String> {
-        self.identify(setup, from, to)
-            .map(|caller| (caller.name, caller.about))
-            .map_err(|e| e.to_string())
+        let caller = self.identify(setup, from, to).map_err(|e| e.to_string())?;
+        Ok((caller.name, caller.about))
     }
 
     /// Who has opened a connection to a virtual address. Call it at once: the control group of a
@@ -197,9 +195,7 @@ impl Callers {
             None if self.is_container(*from.ip()) => {
                 services(setup, |_, _, one| one.address.parse() == Ok(*from.ip()))
             }
-            None => {
-                return Err(CallerError::Foreign);
-            }
+            None => return Err(CallerError::Foreign),
         };
         if found.iter().any(|name| setup.services.contains_key(*name)) {
             found.retain(|name| setup.services.contains_key(*name));

@@ -10,7 +10,6 @@
 
 use std::time::Duration;
 
-use quorate_host::net::proxy;
 pub use quorate_host::net::proxy::Delivery;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
@@ -30,9 +29,4 @@ pub(super) fn keep_alive(stream: &TcpStream) {
         TcpKeepalive::new().with_time(idle).with_interval(interval).with_retries(probes);
     // This fails only if the connection is gone already.
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
-}
-
-/// Asks the kernel. Only Linux tells.
-pub(super) fn of(stream: &TcpStream) -> Delivery {
-    proxy::delivery(stream, PEER_TIMEOUT)
 }

@@ -102,12 +102,8 @@ impl Destinations {
 
     /// Those that are known.
     pub fn known(&self) -> Vec<Destination> {
-        self.all
-            .locked()
-            .iter()
-            .filter(|(_, one)| one.targets.is_known())
-            .map(|(to, _)| to.clone())
-            .collect()
+        let all = self.all.locked();
+        all.iter().filter(|(_, one)| one.targets.is_known()).map(|(to, _)| to.clone()).collect()
     }
 
     /// Forgets those that nobody uses.

@@ -84,9 +84,6 @@ fn algorithms() -> Arc<CryptoProvider> {
 impl Identity {
     /// Reads a key, its certificate, and the CAs of services, all in PEM. `before`: the
     /// identity that this one replaces, or stays if nothing has changed.
-    ///
-    /// # Errors
-    /// What is wrong with them.
     pub(super) fn renew(
         before: Option<&Arc<Self>>,
         texts: [&String; 3],

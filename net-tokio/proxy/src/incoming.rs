@@ -95,9 +95,8 @@ impl Proxy {
         }
         let wanted = (sidecar, &opening.selectors[..]);
         let known = (&*state, &*self.port_owners);
-        let (local, inbound) = match connect::<N>(known, (name, service, own), wanted, &source)
-            .await
-        {
+        let connected = connect::<N>(known, (name, service, own), wanted, &source).await;
+        let (local, inbound) = match connected {
             Ok(connected) => connected,
             Err(why) => {
                 pair.failed.fetch_add(1, Relaxed);

@@ -89,7 +89,6 @@ impl Pair {
 /// The side, the destination and the source.
 type Key = (Side, String, String);
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pairs: Mutex<BTreeMap<Key, Arc<Pair>>>,

@@ -59,8 +59,7 @@ mod tests;
 mod tls;
 
 pub use callers::{Caller, CallerError, Callers, Holders};
-pub use delivery::Delivery;
-pub use delivery::PEER_KEEPALIVE;
+pub use delivery::{Delivery, PEER_KEEPALIVE};
 pub use port_owners::{OwnerConflict, OwnerError, PortOwner, PortOwners};
 pub use socket::{Network, Socket, Stream, System, prepare, watch};
 pub use state::Proxy;

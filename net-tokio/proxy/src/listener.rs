@@ -20,7 +20,6 @@ use super::socket::{Stream, prepare, watch};
 /// The system may allow fewer connections to wait.
 const BACKLOG: i32 = 4096;
 
-/// See the module documentation.
 pub(super) enum Listener {
     Os(WatchedListener),
     Simulated(TcpListener),

@@ -57,11 +57,8 @@ impl Proxy {
             Ok(opening) if allows(&targets, source) => {
                 let host = peer_host(&opening.tls);
                 // Its rules are followed as long as somebody has it.
-                pair.carry(
-                    Pipe::new(socket, opening),
-                    host,
-                    (Arc::clone(&targets), self.connections().add()),
-                );
+                let kept = (Arc::clone(&targets), self.connections().add());
+                pair.carry(Pipe::new(socket, opening), host, kept);
                 self.recheck_host(host);
                 // The rules may have changed in the meantime.
                 if !allows(&targets, source) || self.setup().is_denied(source) {

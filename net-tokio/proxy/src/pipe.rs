@@ -138,7 +138,6 @@ enum FlowState {
     Broken,
 }
 
-/// See the module documentation.
 pub(super) struct Pipe<P: Socket, S: Socket> {
     plain: P,
     secure: S,

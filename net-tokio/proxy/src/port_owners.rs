@@ -192,9 +192,6 @@ impl PortOwners {
     }
 
     /// Checks one of the processes that listen on the addresses of an instance (`all`).
-    ///
-    /// # Errors
-    /// Why it gets no connections.
     pub(super) fn check(
         &self,
         claim: &Claim<'_>,
@@ -221,9 +218,6 @@ impl PortOwners {
 
     /// Checks who has got a connection, before anything is sent. `before`: who listened a moment
     /// ago.
-    ///
-    /// # Errors
-    /// Why it must not be used.
     pub(super) fn confirm(
         &self,
         claim: &Claim<'_>,

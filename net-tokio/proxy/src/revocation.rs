@@ -90,9 +90,6 @@ impl Proxy {
 
     /// Decides whether a program may connect under its name at all. `patience`: the time to learn
     /// the intentions of its destination.
-    ///
-    /// # Errors
-    /// A line for the log.
     pub(super) async fn screen(
         &self,
         caller: &Caller,
@@ -111,12 +108,10 @@ impl Proxy {
         let known = targets.latest().map_err(|why| ScreenError::NoIntentions(name.clone(), why))?;
         let rules = known.reach.rules.as_ref();
         let is_denied = |one| rules.is_none_or(|rules| rules.sources.get(one) == Some(&false));
-        match caller.candidates.iter().any(is_denied) {
-            true => Err(ScreenError::Ambiguous(
-                caller.candidates.join(" and "),
-                known.reach.service.clone(),
-            )),
-            false => Ok(()),
+        if caller.candidates.iter().any(is_denied) {
+            let services = caller.candidates.join(" and ");
+            return Err(ScreenError::Ambiguous(services, known.reach.service.clone()));
         }
+        Ok(())
     }
 }

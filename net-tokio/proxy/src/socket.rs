@@ -130,7 +130,7 @@ impl Socket for Stream {
 
     fn delivery(&self) -> Delivery {
         match self {
-            Self::Tcp(stream) => delivery::of(stream),
+            Self::Tcp(stream) => proxy::delivery(stream, delivery::PEER_TIMEOUT),
             Self::Unix(_) | Self::Simulated(_) => Delivery::Complete,
         }
     }

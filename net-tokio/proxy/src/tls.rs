@@ -71,17 +71,14 @@ macro_rules! steps {
         loop {
             let status = connection.process_tls_records(&mut input[used..]);
             used += status.discard;
-            let state = match (status.state, failed.take()) {
-                (Ok(state), before) => {
-                    failed = before;
-                    state
-                }
+            let state = match status.state {
+                Ok(state) => state,
+                Err(_) if let Some(first) = failed.take() => break Err(first),
                 // There may be a message about it for the other side.
-                (Err(e), None) => {
+                Err(e) => {
                     failed = Some(e);
                     continue;
                 }
-                (Err(_), Some(first)) => break Err(first),
             };
             match state {
                 ConnectionState::ReadTraffic(mut traffic) => {
@@ -102,23 +99,16 @@ macro_rules! steps {
                 _ if let Some(e) = failed.take() => break Err(e),
                 ConnectionState::PeerClosed => next = Next::Ended,
                 ConnectionState::WriteTraffic(mut traffic) => {
-                    let more = |e| match e {
-                        EncryptError::InsufficientSize(e) => Ok(Err(e)),
-                        e @ EncryptError::EncryptExhausted => {
-                            Err(rustls::Error::General(e.to_string()))
-                        }
+                    let mut encrypt = |free: &mut [u8]| match $say {
+                        Some(Say::Data(data)) => traffic.encrypt(data, free),
+                        Some(Say::End) => traffic.queue_close_notify(free),
+                        None => Ok(0),
                     };
-                    match $say {
-                        Some(Say::Data(data)) => {
-                            $out.add(|free| traffic.encrypt(data, free).map(Ok).or_else(more))?;
-                        }
-                        Some(Say::End) => {
-                            $out.add(|free| {
-                                traffic.queue_close_notify(free).map(Ok).or_else(more)
-                            })?;
-                        }
-                        None => {}
-                    }
+                    $out.add(|free| match encrypt(free) {
+                        Ok(written) => Ok(Ok(written)),
+                        Err(EncryptError::InsufficientSize(e)) => Ok(Err(e)),
+                        Err(e) => Err(rustls::Error::General(e.to_string())),
+                    })?;
                     let is_ended = next == Next::Ended;
                     break Ok((used, if is_ended { next } else { Next::Ready }));
                 }
