@@ -48,7 +48,7 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
             _ if !host.lacks.is_empty() => {
                 let fix = format!("start the host if it is off, and {REJOIN}; {removal}");
                 let nodes = [host.node.clone()].into();
-                found.add(Finding { nodes, fix, ..lacks(&host.lacks[0]) });
+                found.push(Finding { nodes, fix, ..lacks(&host.lacks[0]) });
             }
             None if !host.ephemeral => {
                 let cause = "it is no member, but is enrolled, so its secrets are not revoked";

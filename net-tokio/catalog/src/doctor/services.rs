@@ -80,7 +80,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
 /// Critical health checks, outside of maintenance.
 fn checks(view: &View, found: &mut Vec<Finding>) {
     let is_planned = |check: &Check| {
-        ["_node_maintenance", "_service_maintenance:"].iter().any(|id| check.id().starts_with(id))
+        check.id() == "_node_maintenance" || check.id().starts_with("_service_maintenance:")
     };
     for m in view.nodes().filter(|m| m.status == Status::Alive) {
         let Some(node) = view.services.notable_of(m.record.id) else { continue };

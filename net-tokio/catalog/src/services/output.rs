@@ -47,8 +47,9 @@ pub(super) fn abridge(text: &mut String, max: usize) {
     const MARK: &str = " …";
     /// Longest part of a word that is left out.
     const MAX_CUT_BYTES: usize = 40;
-    if text.len() > max && text.starts_with(TRACEBACK) {
-        let head = format!("{}{MARK}\n", text.lines().next().unwrap_or_default());
+    let first = text.lines().next().unwrap_or_default();
+    if text.len() > max && first.starts_with(TRACEBACK) && first.len() < max / 2 {
+        let head = format!("{first}{MARK}\n");
         let start = text.ceil_char_boundary(text.len() + head.len().min(max) - max);
         *text = head + &text[start..];
     } else if text.len() > max {
@@ -78,6 +79,15 @@ mod tests {
         assert_eq!(gist(log), "ERROR: cannot connect to mx1");
         let page = "HTTP GET http://a: 503 Service Unavailable Output: <html>\nError 503\n</html>";
         assert_eq!(gist(page), page.lines().next().unwrap());
+    }
+
+    #[test]
+    fn a_traceback_is_abridged_however_long_its_first_line_is() {
+        for first in [10, 139, 140, 300, 70_000] {
+            let mut text = format!("{TRACEBACK}{}\n{}", "x".repeat(first), "y\n".repeat(300));
+            abridge(&mut text, SHOWN_OUTPUT);
+            assert!(text.len() <= SHOWN_OUTPUT, "{first}: {}", text.len());
+        }
     }
 
     #[test]
