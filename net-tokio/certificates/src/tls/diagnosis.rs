@@ -36,17 +36,17 @@ pub const UNKNOWN_CA: &str = "is not from an authority in ca_file, or one betwee
 
 /// Whether a certificate was refused because it is one of a CA.
 pub fn is_self_signed(e: &CertificateError) -> bool {
-    is_other(e, "CaUsedAsEndEntity")
+    is_other(e, &webpki::Error::CaUsedAsEndEntity)
 }
 
 /// Whether it was refused because its format is older than version 3.
 pub fn has_old_version(e: &CertificateError) -> bool {
-    is_other(e, "UnsupportedCertVersion")
+    is_other(e, &webpki::Error::UnsupportedCertVersion)
 }
 
-/// Whether it is an error that the library knows only by its name.
-fn is_other(e: &CertificateError, name: &str) -> bool {
-    matches!(e, CertificateError::Other(OtherError(e)) if e.to_string().contains(name))
+/// Whether it is this error of webpki, for which rustls has no variant.
+fn is_other(e: &CertificateError, cause: &webpki::Error) -> bool {
+    matches!(e, CertificateError::Other(OtherError(e)) if e.downcast_ref() == Some(cause))
 }
 
 /// What is wrong with a certificate.
