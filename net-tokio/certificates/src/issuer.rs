@@ -106,9 +106,8 @@ impl Issuer {
         let kind = if application.is_server { "server" } else { "client" };
         let name = format!("{kind}.{}", self.domain);
         let is_free = |name: &&String| !is_reserved(name, &self.zones, application.is_server);
-        let given = application.names.iter().filter(is_free);
-        let mut names: Vec<String> = vec![name.clone()];
-        names.extend(given.cloned());
+        let mut names = vec![name.clone()];
+        names.extend(application.names.iter().filter(is_free).cloned());
         let key = SubjectPublicKeyInfo::from_der(&application.key)?;
         let mut pem = signer.sign(&key, names, &name, self.settings.lifetime)?;
         known.iter().for_each(|(_, ca)| pem.push_str(ca.certificate()));

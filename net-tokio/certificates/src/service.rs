@@ -9,13 +9,11 @@ use rcgen::{
 };
 use store::authority::{Leaf, Made, Order, Root, acme_life};
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use x509_parser::{
-    certificate::X509Certificate, oid_registry::OID_X509_EXT_NAME_CONSTRAINTS, x509::X509Version,
-};
+use x509_parser::{certificate::X509Certificate, oid_registry::OID_X509_EXT_NAME_CONSTRAINTS};
 
 use crate::tls::{
     CaError, CaSigner, EARLY, check_signed, for_agent, for_authority, is_same_ca, is_valid_now,
-    new_key, pem,
+    may_sign, new_key, pem,
     signer::{is_self_issued, key_id, parse},
 };
 
@@ -82,10 +80,8 @@ fn create(id: &str, trust_domain: &str, life: Duration) -> Result<(String, Strin
 fn check(signer: &CaSigner, domain: &str) -> Result<(), CaError> {
     for der in signer.chain() {
         let ca = parse(der)?;
-        let may_sign = (ca.is_ca() || ca.version() == X509Version::V1)
-            && ca.key_usage().is_ok_and(|usage| usage.is_none_or(|u| u.value.key_cert_sign()));
         let (name, valid) = (ca.subject(), ca.validity());
-        if !may_sign {
+        if !may_sign(&ca) {
             return Err(CaError::NotCa(name.to_string()));
         }
         if !is_valid_now(valid) {
@@ -156,17 +152,13 @@ fn sign(
     let signer = CaSigner::from_pem(&root.certificate, &root.key)?;
     let (now, mut chain) = (clock::now(), intermediates(root, &signer));
     let is_acme = !leaf.names.is_empty();
-    let wanted = Duration::from_millis(if is_acme {
-        acme_life(order.lifetimes.1)
-    } else {
-        order.lifetimes.1
-    });
-    let life = wanted.min(end_of(&signer)?.duration_since(now).unwrap_or_default());
-    let params = match is_acme {
-        true => for_acme(leaf, order, life),
-        false => for_service(root, &leaf.service, order, domain),
+    let wanted_ms = if is_acme { acme_life(order.lifetimes.1) } else { order.lifetimes.1 };
+    let left = end_of(&signer)?.duration_since(now).unwrap_or_default();
+    let life = Duration::from_millis(wanted_ms).min(left);
+    let mut params = match is_acme {
+        true => for_acme(leaf, order, life)?,
+        false => for_service(root, &leaf.service, order, domain)?,
     };
-    let mut params = params?;
     if let Some(host) = host {
         // The end of a public key is random, and each certificate has a new one.
         let random = &leaf.key[leaf.key.len().saturating_sub(HOST_SERIAL_RANDOM_BYTES)..];

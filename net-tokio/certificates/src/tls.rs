@@ -18,7 +18,7 @@ mod verifier;
 
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, io,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
@@ -38,13 +38,14 @@ use tokio_rustls::{
         pki_types::{CertificateDer, ServerName, pem::PemObject},
     },
 };
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+use x509_parser::prelude::GeneralName;
 
 use files::{Expiry, Files, ForCheck, client, is_valid, server};
 
 pub(crate) use ca::public_key;
 pub use ca::{Authority, EARLY, for_agent, for_authority, new_key};
 pub use ca::{IssuedAuthority, issued_authorities, read_authority};
+pub(crate) use direct::may_sign;
 pub use files::trusting;
 pub use host::{client_builder, is_valid_now, server_builder, trusted_by_host};
 
@@ -184,8 +185,8 @@ pub(crate) fn is_due(issued: &str) -> bool {
 /// The host names and addresses in the first certificate of this text.
 pub fn names_in(issued: &str) -> Vec<String> {
     let Ok(der) = CertificateDer::from_pem_slice(issued.as_bytes()) else { return Vec::new() };
-    let parsed = X509Certificate::from_der(&der).ok();
-    let names = parsed.as_ref().and_then(|(_, c)| c.subject_alternative_name().ok().flatten());
+    let parsed = signer::parse(&der).ok();
+    let names = parsed.as_ref().and_then(|c| c.subject_alternative_name().ok().flatten());
     let ip = |bytes: &[u8]| match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
         _ => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
@@ -316,14 +317,13 @@ impl Certificates {
                         tracing::info!("new certificates in use");
                     }
                 }
+                Err(why) if refused.as_ref() == Some(&why) => {}
                 Err(why) => {
-                    if refused.as_ref() != Some(&why) {
-                        tracing::warn!(
-                            error = %why,
-                            "new certificates not used: {why} (the old ones stay)"
-                        );
-                        refused = Some(why);
-                    }
+                    tracing::warn!(
+                        error = %why,
+                        "new certificates not used: {why} (the old ones stay)"
+                    );
+                    refused = Some(why);
                 }
             }
         }
@@ -339,7 +339,7 @@ impl Certificates {
     ///
     /// # Errors
     /// The handshake failed, or took too long.
-    pub async fn accept(&self, stream: TcpStream) -> std::io::Result<(Box<dyn Duplex>, bool)> {
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, bool)> {
         let (stream, peer) = self.accept_peer(stream).await?;
         Ok((stream, peer.is_some() || !self.settings.verify_incoming))
     }
@@ -348,9 +348,9 @@ impl Certificates {
     pub async fn accept_peer(
         &self,
         stream: TcpStream,
-    ) -> std::io::Result<(Box<dyn Duplex>, Option<PeerCertificate>)> {
+    ) -> io::Result<(Box<dyn Duplex>, Option<PeerCertificate>)> {
         let server = self.loaded.load().server.clone();
-        let server = server.ok_or_else(|| std::io::Error::other("there is no certificate"))?;
+        let server = server.ok_or_else(|| io::Error::other("there is no certificate"))?;
         let accepted =
             timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream)).await??;
         let peer = accepted.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
@@ -366,7 +366,7 @@ impl Certificates {
         &self,
         stream: impl Duplex + 'static,
         name: &str,
-    ) -> std::io::Result<Box<dyn Duplex>> {
+    ) -> io::Result<Box<dyn Duplex>> {
         self.begin(self.loaded.load().client.clone(), stream, name).await
     }
 
@@ -375,9 +375,9 @@ impl Certificates {
         &self,
         stream: TcpStream,
         name: &str,
-    ) -> std::io::Result<Box<dyn Duplex>> {
+    ) -> io::Result<Box<dyn Duplex>> {
         let client = client(&self.settings, &self.loaded.load().files, true);
-        self.begin(client.map_err(std::io::Error::other)?.map(Arc::new), stream, name).await
+        self.begin(client.map_err(io::Error::other)?.map(Arc::new), stream, name).await
     }
 
     async fn begin(
@@ -385,13 +385,13 @@ impl Certificates {
         client: Option<Arc<ClientConfig>>,
         stream: impl Duplex + 'static,
         name: &str,
-    ) -> std::io::Result<Box<dyn Duplex>> {
+    ) -> io::Result<Box<dyn Duplex>> {
         let missing = || {
             let why = "this agent has no certificate from the cluster yet; see its log";
-            std::io::Error::new(std::io::ErrorKind::NotFound, why)
+            io::Error::new(io::ErrorKind::NotFound, why)
         };
         let client = client.ok_or_else(missing)?;
-        let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let connecting = TlsConnector::from(client).connect(name, stream);
         Ok(Box::new(timeout(HANDSHAKE_TIMEOUT, connecting).await??))
     }
@@ -409,7 +409,7 @@ impl PeerCertificate {
 }
 
 /// Whether the other side begins with TLS. It stays in the connection.
-pub async fn is_tls(stream: &TcpStream) -> std::io::Result<bool> {
+pub async fn is_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
     Ok(first == [FIRST_BYTE])

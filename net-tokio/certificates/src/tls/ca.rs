@@ -12,9 +12,7 @@ use rcgen::{
 };
 use sha2::{Digest, Sha256};
 
-use super::{
-    CaSigner, TlsError, check_signed, files::validity, host::unix_time, pem, signer::parse,
-};
+use super::{CaSigner, TlsError, check_signed, files::validity, now, pem, signer::parse};
 
 /// Validity begins this much earlier: the clocks of other hosts may be slow.
 pub const EARLY: Duration = Duration::from_secs(60 * 60);
@@ -119,9 +117,8 @@ impl Authority {
     /// [`TlsError::Authority`]: it cannot sign for agents.
     pub fn read(certificate: &str, key: &str) -> Result<Self, TlsError> {
         let wrong = |e: &dyn std::fmt::Display| TlsError::Authority(e.to_string());
-        let (certificate, key) = CaSigner::from_pem(certificate, key)
-            .map_err(|e| TlsError::Authority(e.to_string()))?
-            .to_pem();
+        let (certificate, key) =
+            CaSigner::from_pem(certificate, key).map_err(|e| wrong(&e))?.to_pem();
         let made = Self::from_pem(&(key + &certificate));
         let made = made.ok_or_else(|| wrong(&"root_cert has no certificate"))?;
         // What it signs tells whether others will accept it.
@@ -201,7 +198,7 @@ pub fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
     // A key comes with the certificate of this agent.
     let has_own = issued.contains("PRIVATE KEY-----");
     let parts = issued.split_inclusive("-----END CERTIFICATE-----\n").skip(usize::from(has_own));
-    let now = unix_time().as_secs();
+    let now = now();
     parts.filter_map(read_authority).filter(|a| (a.begin..a.end).contains(&now)).collect()
 }
 

@@ -13,10 +13,11 @@ use tokio_rustls::rustls::{
 use x509_parser::{
     certificate::X509Certificate,
     extensions::ParsedExtension,
-    prelude::FromDer,
     time::ASN1Time,
     x509::{SubjectPublicKeyInfo, X509Version},
 };
+
+use super::signer::parse;
 
 /// What a certificate is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,13 +43,12 @@ impl Direct {
         side: Side,
         now: UnixTime,
     ) -> bool {
-        let Ok((_, own)) = X509Certificate::from_der(certificate) else { return false };
+        let Ok(own) = parse(certificate) else { return false };
         let now =
             i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
         let Some(now) = now.filter(|now| own.validity().is_valid_at(*now)) else { return false };
         let is_known = |ca: &CertificateDer<'_>| {
-            let parsed = X509Certificate::from_der(ca);
-            *ca == *certificate || parsed.is_ok_and(|(_, ca)| self.has_signed(&ca, &own, now))
+            *ca == *certificate || parse(ca).is_ok_and(|ca| self.has_signed(&ca, &own, now))
         };
         is_for(&own, side) && self.cas.iter().any(is_known)
     }
@@ -59,13 +59,11 @@ impl Direct {
         certificate: &X509Certificate<'_>,
         now: ASN1Time,
     ) -> bool {
-        let may_sign = ca.key_usage().is_ok_and(|u| u.is_none_or(|u| u.value.key_cert_sign()));
         // Nothing here would check to which names it is limited.
         let is_limited = !ca.name_constraints().is_ok_and(|limits| limits.is_none());
         ca.subject().as_raw() == certificate.issuer().as_raw()
-            && (ca.version() == X509Version::V1 || ca.is_ca())
             && ca.validity().is_valid_at(now)
-            && may_sign
+            && may_sign(ca)
             && !is_limited
             && is_signed(
                 self.algorithms.all,
@@ -87,7 +85,7 @@ impl Direct {
     ) -> Result<HandshakeSignatureValid, Error> {
         let scheme = self.algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
         if let (Err(Error::InvalidCertificate(_)), Some((_, all))) = (&verified, scheme)
-            && let Ok((_, own)) = X509Certificate::from_der(certificate)
+            && let Ok(own) = parse(certificate)
             && is_signed(
                 &all[..all.len().min(count)],
                 own.public_key(),
@@ -99,6 +97,12 @@ impl Direct {
         }
         verified
     }
+}
+
+/// Whether a certificate is that of a CA that may sign others.
+pub(crate) fn may_sign(ca: &X509Certificate<'_>) -> bool {
+    (ca.version() == X509Version::V1 || ca.is_ca())
+        && ca.key_usage().is_ok_and(|usage| usage.is_none_or(|u| u.value.key_cert_sign()))
 }
 
 /// Whether the owner of this key has signed a message with one of the algorithms.
@@ -138,8 +142,7 @@ pub(super) fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) 
     if parsed.is_ok_and(|parsed| verify_server_name(&parsed, name).is_ok()) {
         return true;
     }
-    let (Ok((_, own)), ServerName::DnsName(host)) = (X509Certificate::from_der(certificate), name)
-    else {
+    let (Ok(own), ServerName::DnsName(host)) = (parse(certificate), name) else {
         return false;
     };
     let host: &str = host.as_ref();

@@ -10,7 +10,7 @@ use quorate_base::{persist::checksum::Checksum, text::decode};
 use quorate_host::fs;
 use tokio_rustls::rustls::{
     ClientConfig, Error, InconsistentKeys, NamedGroup, RootCertStore, ServerConfig,
-    SupportedProtocolVersion,
+    SupportedCipherSuite, SupportedProtocolVersion,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
@@ -18,15 +18,15 @@ use tokio_rustls::rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
-use x509_parser::{certificate::X509Certificate, prelude::FromDer};
 
 use super::{
     EARLY, Others, TlsSettings,
     diagnosis::about,
     direct::Direct,
     host::{client_builder, server_builder, trusted_by_host, unix_time},
-    keys,
+    keys, now,
     pem::{self, PemError},
+    signer::parse,
     verifier::{Anybody, Clients, Names, Servers},
 };
 
@@ -118,7 +118,6 @@ pub(super) struct Files {
     pub(super) expires: Option<Expiry>,
 }
 
-/// When a certificate expires.
 #[derive(Clone, Debug)]
 pub(super) struct Expiry {
     pub(super) file: PathBuf,
@@ -130,13 +129,12 @@ pub(super) struct Expiry {
 
 /// Whether the clock of this host is in the validity of a certificate.
 pub(super) fn is_valid(certificate: &[u8]) -> bool {
-    let now = unix_time().as_secs();
-    validity(certificate).is_some_and(|(begin, end)| (begin..end).contains(&now))
+    validity(certificate).is_some_and(|(begin, end)| (begin..end).contains(&now()))
 }
 
 /// When the validity of a certificate begins and ends, in seconds since 1970.
 pub(super) fn validity(certificate: &[u8]) -> Option<(u64, u64)> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let parsed = parse(certificate).ok()?;
     let (begin, end) = (parsed.validity().not_before, parsed.validity().not_after);
     Some((begin.timestamp().try_into().ok()?, end.timestamp().try_into().ok()?))
 }
@@ -154,7 +152,6 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
         .map_err(|cause| TlsError::Read { path: path.to_owned(), cause })
 }
 
-/// The certificates in a file.
 fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let missing = || TlsError::Missing { path: path.to_owned(), what: "certificate" };
     // People save such files on Windows, too.
@@ -239,12 +236,12 @@ impl Files {
     /// `name`: the one that it needs.
     pub(super) fn problem(&self, name: Option<&str>) -> Option<String> {
         let (own, Expiry { file, at, .. }) = (self.own.as_ref()?, self.expires.as_ref()?);
-        if *at <= unix_time().as_secs() {
+        if *at <= now() {
             return Some(format!("the certificate in {} has expired", file.display()));
         }
         let names = if name.is_some() { Names::Host } else { Names::Any };
         let name = ServerName::try_from(name.unwrap_or("localhost")).ok()?;
-        let verifier = self.servers(provider(&TlsSettings::default()).ok()?, names).ok()??;
+        let verifier = self.servers(keys::provider().into(), names).ok()??;
         let (own, others) = own.cert.split_first()?;
         let checked = verifier.verify_server_cert(own, others, &name, &[], unix_time());
         let why = match checked.err()? {
@@ -262,7 +259,7 @@ impl Files {
         // A node can have a name that no certificate has.
         let name = ServerName::try_from(name.to_owned());
         let names = name.map_or(Names::Host, Names::HostOr);
-        self.servers(provider(&TlsSettings::default())?, names)
+        self.servers(keys::provider().into(), names)
     }
 
     /// Verifies servers. `None`: there are no CAs.
@@ -282,16 +279,14 @@ impl Files {
 
     /// The CAs. `None`: there are none.
     fn roots(&self) -> Option<Arc<RootCertStore>> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(self.cas.iter().cloned());
-        Some(Arc::new(roots)).filter(|roots| !roots.is_empty())
+        Some(roots(self.cas.iter().cloned())).filter(|roots| !roots.is_empty())
     }
 }
 
-/// The CAs that this host trusts.
-fn host_roots() -> Arc<RootCertStore> {
+/// Those of the CAs that the library can parse.
+fn roots<'a>(cas: impl IntoIterator<Item = CertificateDer<'a>>) -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted_by_host());
+    roots.add_parsable_certificates(cas);
     Arc::new(roots)
 }
 
@@ -299,16 +294,13 @@ fn host_roots() -> Arc<RootCertStore> {
 fn provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, TlsError> {
     let mut provider = keys::provider();
     if !settings.cipher_suites.is_empty() {
-        let name = |suite: &_| format!("{suite:?}");
-        let old = |suite: &tokio_rustls::rustls::SupportedCipherSuite| suite.version() == &TLS12;
-        let known: Vec<_> = provider.cipher_suites.iter().filter(|s| old(s)).copied().collect();
-        let wanted = |s: &tokio_rustls::rustls::SupportedCipherSuite| {
-            settings.cipher_suites.iter().any(|given| given.trim() == name(&s.suite()))
-        };
-        provider.cipher_suites.retain(|s| !old(s) || wanted(s));
+        let name = |s: &SupportedCipherSuite| format!("{:?}", s.suite());
+        let old = |s: &SupportedCipherSuite| s.version() == &TLS12;
+        let known: Vec<_> = provider.cipher_suites.iter().filter(|s| old(s)).map(name).collect();
+        let wanted = |name: String| settings.cipher_suites.iter().any(|given| given.trim() == name);
+        provider.cipher_suites.retain(|s| !old(s) || wanted(name(s)));
         if !provider.cipher_suites.iter().any(old) {
-            let names: Vec<_> = known.iter().map(|s| name(&s.suite())).collect();
-            return Err(TlsError::Ciphers(names.join(", ")));
+            return Err(TlsError::Ciphers(known.join(", ")));
         }
     }
     Ok(Arc::new(provider))
@@ -379,10 +371,9 @@ fn servers(
 pub fn trusting(
     cas: Vec<CertificateDer<'static>>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-    let (provider, mut roots) = (Arc::new(keys::provider()), RootCertStore::empty());
-    roots.add_parsable_certificates(cas.iter().cloned());
+    let provider = Arc::new(keys::provider());
     let algorithms = provider.signature_verification_algorithms;
-    servers(Arc::new(roots), Direct { cas, algorithms }, provider, Names::Host)
+    servers(roots(cas.iter().cloned()), Direct { cas, algorithms }, provider, Names::Host)
 }
 
 /// For outgoing connections. `None`: there is no CA to trust. `is_stranger`: without the
@@ -407,7 +398,7 @@ pub(super) fn client(
         let verifier = match files.servers(Arc::clone(&provider), names.clone())? {
             Some(verifier) => verifier,
             None if settings.trusts_host => {
-                servers(host_roots(), files.direct(&provider), provider, names)?
+                servers(roots(trusted_by_host()), files.direct(&provider), provider, names)?
             }
             None => {
                 let needs = settings.verify_outgoing && settings.issued.is_none();
@@ -430,10 +421,9 @@ pub(super) fn client(
 /// this name.
 pub fn check_signed(ca: &str, certificate: &str) -> Result<(), TlsError> {
     let library = |e: &dyn std::fmt::Display| TlsError::Library(e.to_string());
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(pem::certificates(ca).unwrap_or_default());
-    let provider = provider(&TlsSettings::default())?;
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+    let roots = roots(pem::certificates(ca).unwrap_or_default());
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots, keys::provider().into()).build();
     let made = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| library(&e))?;
     let checked = verifier.map_err(|e| library(&e))?.verify_client_cert(&made, &[], unix_time());
     checked.map(|_| ()).map_err(TlsError::from)

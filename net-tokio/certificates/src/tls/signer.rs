@@ -48,7 +48,6 @@ pub fn is_same_ca(a: &[u8], b: &[u8]) -> bool {
     a.subject().as_raw() == b.subject().as_raw() && a.public_key().raw == b.public_key().raw
 }
 
-/// Whether a certificate names itself as its issuer.
 pub(crate) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
     certificate.subject().as_raw() == certificate.issuer().as_raw()
 }

@@ -124,8 +124,7 @@ impl ServerCertVerifier for Servers {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.library.verify_server_cert(certificate, others, name, ocsp, now);
-        let e = match verified {
+        let e = match self.library.verify_server_cert(certificate, others, name, ocsp, now) {
             Err(Error::InvalidCertificate(e)) => e,
             other => return other,
         };
@@ -142,13 +141,12 @@ impl ServerCertVerifier for Servers {
             Names::Host => has_name(certificate, name),
             Names::HostOr(other) => has_name(certificate, name) || has_name(certificate, other),
         };
+        if is_named {
+            return Ok(ServerCertVerified::assertion());
+        }
         let (expected, presented) = (name.to_owned(), Vec::new());
-        let e = if is_other_name {
-            e
-        } else {
-            CertificateError::NotValidForNameContext { expected, presented }
-        };
-        is_named.then(ServerCertVerified::assertion).ok_or(Error::InvalidCertificate(e))
+        let unnamed = CertificateError::NotValidForNameContext { expected, presented };
+        Err(Error::InvalidCertificate(if is_other_name { e } else { unnamed }))
     }
 
     signatures!(library, direct);
