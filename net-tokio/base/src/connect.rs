@@ -123,9 +123,9 @@ where
                     Ok(done) => return Ok(done),
                     Err(e) => (e, others.await),
                 },
-                done = &mut others => match (done, own) {
-                    (Ok(done), _) => return Ok(done),
-                    (others, own) => match own.await {
+                done = &mut others => match done {
+                    Ok(done) => return Ok(done),
+                    others => match own.await {
                         Ok(done) => return Ok(done),
                         Err(e) => (e, others),
                     }

@@ -78,7 +78,6 @@ impl Forwarder {
     }
 }
 
-/// A reply over UDP.
 enum Reply {
     Whole(Message),
     /// `None`: it cannot be decoded.
@@ -87,7 +86,7 @@ enum Reply {
 
 /// Replaces the ID of the query by a random one. Attackers who cannot see the query then cannot
 /// forge a reply.
-fn with_random_id(raw: &[u8]) -> io::Result<(u16, Vec<u8>)> {
+pub(crate) fn with_random_id(raw: &[u8]) -> io::Result<(u16, Vec<u8>)> {
     let mut id = [0; 2];
     random::fill(&mut id).map_err(io::Error::other)?;
     let mut packet = raw.to_vec();

@@ -149,19 +149,13 @@ pub enum PersistError {
     Random(random::Error),
 }
 
-impl PersistError {
-    /// Whether the disk is full.
-    fn is_full(&self) -> bool {
-        let is_full = |e: &io::Error| {
-            matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-        };
-        matches!(self, Self::Io { source, .. } if is_full(source))
-    }
+fn is_disk_full(e: &io::Error) -> bool {
+    matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 fn io_advice(e: &io::Error, path: &Path) -> String {
     let advice = match e.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free some space there",
+        _ if is_disk_full(e) => "free some space there",
         // Names of users in a container mean nothing on the host, where the directory is.
         io::ErrorKind::PermissionDenied => {
             let user = quorate_host::user::own_label();
@@ -256,15 +250,13 @@ impl DataDir {
         // operator wrote it.
         let keys_proven = dir.keys.is_some();
         let mut durable = stored.unwrap_or_else(|| Durable { keys_proven, ..Durable::new(id) });
-        if durable.id != id {
-            durable.id = id;
-        }
+        durable.id = id;
         if file_id != Some(id) {
             // The slots first: `settle_id` can finish a change that stops between the two.
             if dir.slots.iter().any(Option::is_some) {
                 dir.save(&durable)?;
             }
-            dir.write_file(NODE_ID, format!("{id}\n").as_bytes())?;
+            replace_file(&dir.path, NODE_ID, format!("{id}\n").as_bytes(), false)?;
         }
         Ok((dir, durable))
     }
@@ -279,8 +271,7 @@ impl DataDir {
     /// # Errors
     /// [`PersistError::Io`], [`PersistError::TooLarge`]: the state saved before is still there.
     pub fn save(&mut self, state: &Durable) -> Result<(), PersistError> {
-        let newest = self.newest();
-        let first = newest.map_or(0, |slot| 1 - slot);
+        let first = self.newest().map_or(0, |slot| 1 - slot);
         self.write_slot(first, state)?;
         let vital = |h: &Held| (h.id, h.generation) == (state.id, state.generation);
         let agrees = |h: &Held| vital(h) && h.bootstrap == state.bootstrap;
@@ -297,17 +288,19 @@ impl DataDir {
     }
 
     fn write_slot(&mut self, slot: usize, state: &Durable) -> Result<(), PersistError> {
-        let last = self.newest().and_then(|i| self.slots[i].as_ref()).map_or(0, |h| h.sequence);
+        let last = self.slots.iter().flatten().map(|h| h.sequence).max().unwrap_or(0);
         let sequence = last.saturating_add(1);
-        let bytes = format::encode(sequence, state)?;
-        match self.write_file(SLOTS[slot], &bytes) {
-            Err(e) if e.is_full() && has_space(&self.path.join(SLOTS[slot]), bytes.len()) => {
+        let (path, bytes) = (self.path.join(SLOTS[slot]), format::encode(sequence, state)?);
+        match replace_file(&self.path, SLOTS[slot], &bytes, false) {
+            Err(ref e @ PersistError::Io { ref source, .. })
+                if is_disk_full(source) && has_space(&path, bytes.len()) =>
+            {
                 if !self.is_full {
                     tracing::error!(error = %e, "{e}");
                 }
                 self.is_full = true;
                 self.slots[slot] = None;
-                overwrite(&self.path.join(SLOTS[slot]), &bytes)?;
+                overwrite(&path, &bytes)?;
             }
             written => {
                 written?;
@@ -316,11 +309,6 @@ impl DataDir {
         }
         self.slots[slot] = Some(Held::new(sequence, state));
         Ok(())
-    }
-
-    /// Replaces a file as a whole, on stable storage when this returns.
-    fn write_file(&self, name: &str, bytes: &[u8]) -> Result<(), PersistError> {
-        replace_file(&self.path, name, bytes, false)
     }
 
     /// Reads both slots; the newest state, its generation raised if a slot is damaged.
@@ -347,22 +335,20 @@ impl DataDir {
                 }
             }
         }
-        match best {
-            None if faults.is_empty() => Ok(None),
-            None => Err(PersistError::Damaged { path: self.path.clone(), faults }),
-            Some((_, mut state)) => {
-                if !faults.is_empty() {
-                    state.generation = state.generation.saturating_add(DAMAGE_STEP);
-                    tracing::warn!(
-                        path = %self.path.display(),
-                        "{}: using the other copy; the generation goes up by {DAMAGE_STEP} to be \
-                         above any that was used",
-                        self.path.display()
-                    );
-                }
-                Ok(Some(state))
-            }
+        let state = best.map(|(_, state)| state);
+        if faults.is_empty() {
+            return Ok(state);
         }
+        let mut state =
+            state.ok_or_else(|| PersistError::Damaged { path: self.path.clone(), faults })?;
+        state.generation = state.generation.saturating_add(DAMAGE_STEP);
+        tracing::warn!(
+            path = %self.path.display(),
+            "{}: using the other copy; the generation goes up by {DAMAGE_STEP} to be above any \
+             that was used",
+            self.path.display()
+        );
+        Ok(Some(state))
     }
 
     /// The id in the file `node-id`. What is not a UUID is an error unless `given` replaces it.
@@ -421,14 +407,12 @@ pub fn replace_file_with(
 ) -> Result<(), PersistError> {
     let path = dir.join(name);
     let tmp = dir.join(format!("{name}.tmp"));
-    if secret {
-        // What an earlier crash left behind may have other rights.
-        match fs::remove_file(&tmp) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                return Err(io_error("remove", &tmp, e));
-            }
-            _ => {}
-        }
+    // What an earlier crash left behind may have other rights.
+    if secret
+        && let Err(e) = fs::remove_file(&tmp)
+        && e.kind() != io::ErrorKind::NotFound
+    {
+        return Err(io_error("remove", &tmp, e));
     }
     let f = File::open_with(&tmp, WriteOptions { secret, ..WriteOptions::NEW });
     let f = f.map_err(|e| io_error("create", &tmp, e))?;
@@ -444,6 +428,10 @@ pub fn replace_file_with(
         let _ = fs::remove_file(&tmp);
         return Err(e);
     }
+    sync_dir(dir)
+}
+
+fn sync_dir(dir: &Path) -> Result<(), PersistError> {
     File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error("sync", dir, e))
 }
 

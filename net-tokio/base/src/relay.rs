@@ -15,11 +15,9 @@ use std::{
     time::Duration,
 };
 
-use quorate_host::net::{interface_index, resolver_config};
 use quorate_host::{
     fs,
-    net::{TcpStream, UdpClient, source_for},
-    random,
+    net::{TcpStream, UdpClient, interface_index, resolver_config, source_for},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -29,7 +27,7 @@ use tokio::{
 };
 use tracing::debug;
 
-use crate::forward::MAX_FORWARDS;
+use crate::forward::{MAX_FORWARDS, with_random_id};
 
 /// The DNS servers of this host.
 pub const SERVERS: &str = "/etc/resolv.conf";
@@ -133,9 +131,7 @@ async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Op
 
 /// Sends a query with a random ID, and returns the reply with the ID of the query.
 async fn exchange(server: SocketAddr, query: &[u8], is_tcp: bool) -> io::Result<Vec<u8>> {
-    let mut sent = query.to_vec();
-    let id = sent.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?;
-    random::fill(id).map_err(io::Error::other)?;
+    let (_, sent) = with_random_id(query)?;
     let mut reply = if is_tcp {
         over_tcp(server, &sent).await?
     } else {

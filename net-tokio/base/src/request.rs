@@ -226,12 +226,11 @@ fn request(
         }
     }
     let authorization = url::basic(url).filter(|_| given(AUTHORIZATION.as_str()).is_none());
-    for (name, value) in
-        [(AUTHORIZATION, authorization), (PROXY_AUTHORIZATION, way.authorization.clone())]
-    {
-        if let Some(value) = value {
-            request = request.header(name, value);
-        }
+    if let Some(value) = authorization {
+        request = request.header(AUTHORIZATION, value);
+    }
+    if let Some(value) = &way.authorization {
+        request = request.header(PROXY_AUTHORIZATION, value);
     }
     let is_of_connection = |name: &str| {
         ["host", "connection", "keep-alive", "transfer-encoding", "upgrade"].contains(&name)

@@ -35,15 +35,13 @@ impl Checksum {
         self.0.len() + DIGITS + self.1.len()
     }
 
-    fn trailer(self, hasher: &SipHasher24) -> String {
-        format!("{}{:016x}{}", self.0, hasher.finish(), self.1)
+    fn trailer(self, sum: u64) -> String {
+        format!("{}{sum:016x}{}", self.0, self.1)
     }
 
     /// The checksum of a text, to be appended to it.
     pub fn of(self, content: &[u8]) -> String {
-        let mut hasher = SipHasher24::new();
-        hasher.write(content);
-        self.trailer(&hasher)
+        self.trailer(SipHasher24::new().hash(content))
     }
 
     fn is_trailer(self, end: &[u8]) -> bool {
@@ -72,12 +70,11 @@ impl Checksum {
         }
         let mut hashed = Hashed { out: io::sink(), hasher: SipHasher24::new() };
         io::copy(&mut file.take(length), &mut hashed)?;
-        let is_intact = end == self.trailer(&hashed.hasher).as_bytes();
+        let is_intact = end == self.trailer(hashed.hasher.finish()).as_bytes();
         if is_intact { Ok(true) } else { Err(io::Error::other(Damaged)) }
     }
 }
 
-/// Hashes what is written.
 struct Hashed<W> {
     out: W,
     hasher: SipHasher24,
@@ -126,11 +123,9 @@ impl serde_json::ser::Formatter for OpenEnded {
 /// Writes a structure as a JSON object with [`Checksum::JSON`].
 pub fn write_json(out: impl Write, value: &impl Serialize) -> io::Result<()> {
     let mut hashed = Hashed { out, hasher: SipHasher24::new() };
-    value.serialize(&mut serde_json::Serializer::with_formatter(
-        &mut hashed,
-        OpenEnded::default(),
-    ))?;
-    hashed.out.write_all(Checksum::JSON.trailer(&hashed.hasher).as_bytes())
+    let mut json = serde_json::Serializer::with_formatter(&mut hashed, OpenEnded::default());
+    value.serialize(&mut json)?;
+    hashed.out.write_all(Checksum::JSON.trailer(hashed.hasher.finish()).as_bytes())
 }
 
 /// The same into memory.

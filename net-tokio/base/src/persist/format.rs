@@ -15,7 +15,6 @@
 //! left over.
 
 use std::{
-    fmt,
     hash::Hasher,
     io::{self, Read, Write},
     net::SocketAddr,
@@ -47,27 +46,20 @@ const CHECKSUM: usize = 8;
 const KEY: [u8; 16] = *b"quorate state v1";
 
 /// What is wrong with a slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SlotFault {
     /// Shorter or longer than it says.
+    #[error("cut short or overlong at {0} bytes")]
     Length(usize),
     /// Does not begin as a slot does.
+    #[error("not a state file")]
     Magic,
     /// The checksum does not fit the bytes.
+    #[error("the checksum is wrong")]
     Checksum,
     /// The bytes are as they were written, but are not a state.
+    #[error("the content is not a state")]
     Payload,
-}
-
-impl fmt::Display for SlotFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Length(n) => write!(f, "cut short or overlong at {n} bytes"),
-            Self::Magic => f.write_str("not a state file"),
-            Self::Checksum => f.write_str("the checksum is wrong"),
-            Self::Payload => f.write_str("the content is not a state"),
-        }
-    }
 }
 
 pub(super) fn encode(sequence: u64, state: &Durable) -> Result<Vec<u8>, PersistError> {
@@ -153,17 +145,16 @@ pub(super) fn seal<T: Serialize>(
 /// to be intact. Returns the version.
 pub(super) fn unseal_from(mut file: impl Read, mut take: impl FnMut(&[u8])) -> io::Result<u32> {
     const CHUNK_BYTES: usize = 1 << 20;
-    let fault = |fault: SlotFault| io::Error::other(fault.to_string());
     let (mut sum, mut chunk, mut total) = (SipHasher24::new_with_key(&KEY), Vec::new(), 0);
     let mut read = |chunk: &mut Vec<u8>, wanted: usize, is_last: bool| {
         chunk.clear();
         total += file.by_ref().take(wanted as u64 + u64::from(is_last)).read_to_end(chunk)?;
-        if chunk.len() == wanted { Ok(()) } else { Err(fault(SlotFault::Length(total))) }
+        if chunk.len() == wanted { Ok(()) } else { Err(io::Error::other(SlotFault::Length(total))) }
     };
     read(&mut chunk, HEAD, false)?;
     let Some((&[version, _, len, ..], _)) = chunk.strip_prefix(&MAGIC).map(<[u8]>::as_chunks)
     else {
-        return Err(fault(SlotFault::Magic));
+        return Err(io::Error::other(SlotFault::Magic));
     };
     sum.write(&chunk);
     let mut left = u32::from_le_bytes(len) as usize;
@@ -175,7 +166,7 @@ pub(super) fn unseal_from(mut file: impl Read, mut take: impl FnMut(&[u8])) -> i
     }
     read(&mut chunk, CHECKSUM, true)?;
     if chunk != sum.finish().to_le_bytes() {
-        return Err(fault(SlotFault::Checksum));
+        return Err(io::Error::other(SlotFault::Checksum));
     }
     Ok(u32::from_le_bytes(version))
 }
@@ -278,7 +269,5 @@ fn decode_whole<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 pub(super) fn checksum(bytes: &[u8]) -> u64 {
-    let mut h = SipHasher24::new_with_key(&KEY);
-    h.write(bytes);
-    h.finish()
+    SipHasher24::new_with_key(&KEY).hash(bytes)
 }

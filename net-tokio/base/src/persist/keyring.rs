@@ -10,7 +10,9 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::wire::{Key, KeyError, Keyring};
 use quorate_host::fs;
 
-use super::{DataDir, PersistError, checksum::Checksum, io_error, read_file, replace_file};
+use super::{
+    DataDir, PersistError, checksum::Checksum, io_error, read_file, replace_file, sync_dir,
+};
 use crate::text;
 
 /// Where the keys are, in the data directory.
@@ -127,9 +129,7 @@ impl DataDir {
     fn write_keys(&mut self, folder: &Path, ring: &Keyring) -> Result<(), PersistError> {
         fs::create_dir_all(folder).map_err(|e| io_error("create", folder, e))?;
         // Also where it was there: who made it may have died before this.
-        fs::File::open(&self.path)
-            .and_then(|d| d.sync_all())
-            .map_err(|e| io_error("sync", &self.path, e))?;
+        sync_dir(&self.path)?;
         replace_file(folder, FILE, &print(ring), true)?;
         self.keys = Some(ring.clone());
         Ok(())

@@ -10,6 +10,13 @@ use super::PersistError;
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
+/// Runs `write` once on a thread that may block.
+pub(super) async fn on_thread(
+    write: impl FnOnce() -> Result<(), PersistError> + Send + 'static,
+) -> Result<(), PersistError> {
+    spawn_blocking(write).await.unwrap_or_else(|e| Err(PersistError::Thread(e.to_string())))
+}
+
 /// Runs `write` on a thread that may block, until it succeeds. It should write the latest content
 /// each time. `report` gets the first error.
 pub async fn write_until_saved(
@@ -19,10 +26,7 @@ pub async fn write_until_saved(
     let (write, mut report, mut backoff) = (Arc::new(write), Some(report), FIRST_BACKOFF);
     loop {
         let write = Arc::clone(&write);
-        let written = spawn_blocking(move || write()).await;
-        let Err(e) = written.unwrap_or_else(|e| Err(PersistError::Thread(e.to_string()))) else {
-            return;
-        };
+        let Err(e) = on_thread(move || write()).await else { return };
         if let Some(report) = report.take() {
             report(e);
         }

@@ -6,9 +6,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{
-    ClusterIdentity, Durable, Instant, Persist, PersistToken, catalog::Catalog, wire::Keyring,
-};
+use quorate_core::{ClusterIdentity, Instant, Persist, PersistToken, catalog::Catalog};
 use quorate_host::{sync::Lock as _, thread::spawn_blocking};
 use tokio::{
     sync::{mpsc, watch},
@@ -16,7 +14,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{DataDir, PersistError, catalog::CatalogFile};
+use super::{DataDir, PersistError, catalog::CatalogFile, retry::on_thread};
 use crate::task;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -101,15 +99,22 @@ async fn run(
     while queue.changed().await.is_ok() {
         loop {
             let next = queue.borrow_and_update().clone();
-            let Some(p) = next else { break };
+            let Some(Persist { token, state, keys }) = next else { break };
             let identity = cluster.borrow().clone();
             if saved_cluster.as_ref() != Some(&identity) {
                 saved_cluster = save_cluster(&dir, identity).await;
             }
-            match save(&dir, p.state, p.keys).await {
+            let dir = Arc::clone(&dir);
+            let save = move || {
+                // A poisoned lock: the directory's state is as after a failed save.
+                let mut dir = dir.locked();
+                keys.iter().try_for_each(|k| dir.save_keys(k))?;
+                dir.save(&state)
+            };
+            match on_thread(save).await {
                 Ok(()) => {
                     pause = FIRST_PAUSE;
-                    if done.send(p.token).await.is_err() {
+                    if done.send(token).await.is_err() {
                         return;
                     }
                     break;
@@ -133,32 +138,9 @@ async fn save_cluster(
     let dir = Arc::clone(dir);
     let saved = spawn_blocking(move || {
         let dir = dir.locked();
-        let failed = |e: &PersistError| {
-            tracing::warn!(
-                error = %e,
-                "the cluster ID is not saved: {e}"
-            )
-        };
+        let failed =
+            |e: &PersistError| tracing::warn!(error = %e, "the cluster ID is not saved: {e}");
         dir.save_cluster(&identity).inspect_err(failed).ok().map(|()| identity)
     });
     saved.await.ok().flatten()
-}
-
-/// One save on a thread that may block.
-async fn save(
-    dir: &Arc<Mutex<DataDir>>,
-    state: Durable,
-    keys: Option<Keyring>,
-) -> Result<(), PersistError> {
-    let dir = Arc::clone(dir);
-    let saved = spawn_blocking(move || {
-        // A poisoned lock: the directory's state is as after a failed save.
-        let mut dir = dir.locked();
-        keys.iter().try_for_each(|k| dir.save_keys(k))?;
-        dir.save(&state)
-    });
-    match saved.await {
-        Ok(result) => result,
-        Err(e) => Err(PersistError::Thread(e.to_string())),
-    }
 }

@@ -26,7 +26,6 @@ use crate::{
 
 type Stream = Box<dyn Duplex>;
 
-/// The proxies of an agent.
 #[derive(Debug, Default)]
 pub(super) struct Proxies {
     /// For `http://`, and for `https://`.
@@ -58,7 +57,6 @@ enum Exception {
     },
 }
 
-/// A connection for a request.
 pub(super) struct HttpConnection {
     pub(super) stream: Stream,
     /// Whether the server speaks HTTP/2 on it.
@@ -83,15 +81,13 @@ impl Proxies {
             both.find_map(|name| variable(&name).filter(|value| !value.trim().is_empty()))
         };
         let proxy = |name| {
-            let proxy = Proxy::parse(get(name)?.trim());
-            proxy
-                .inspect_err(|e| {
-                    tracing::warn!(
-                        variable = %name, error = %e,
-                        "{name} in the environment is ignored: {e}"
-                    )
-                })
-                .ok()
+            let ignored = |e: &String| {
+                tracing::warn!(
+                    variable = %name, error = %e,
+                    "{name} in the environment is ignored: {e}"
+                );
+            };
+            Proxy::parse(get(name)?.trim()).inspect_err(ignored).ok()
         };
         // In programs that a web server starts, clients choose this variable.
         let http = if get("REQUEST_METHOD").is_some() { None } else { proxy("HTTP_PROXY") };
@@ -110,7 +106,6 @@ impl Proxies {
         (!is_here && !is_exception()).then_some(proxy)
     }
 
-    /// Opens a connection for a request.
     pub(super) async fn open(
         &self,
         url: &Uri,
@@ -132,10 +127,8 @@ impl Proxies {
             let is_read_by_proxy = reader.is_some();
             return Ok(HttpConnection { stream, is_http2: false, is_read_by_proxy, authorization });
         }
-        let Secured { stream, is_http2 } = tls
-            .start(stream, &to.host, &["h2", "http/1.1"], limit)
-            .await
-            .map_err(SendError::Tls)?;
+        let secured = tls.start(stream, &to.host, &["h2", "http/1.1"], limit).await;
+        let Secured { stream, is_http2 } = secured.map_err(SendError::Tls)?;
         Ok(HttpConnection { stream, is_http2, is_read_by_proxy: false, authorization: None })
     }
 }
@@ -167,11 +160,8 @@ impl Proxy {
             return limit.wait("no answer", self.socks(stream, to)).await?;
         }
         if self.target.is_tls {
-            stream = tls
-                .start(stream, &self.target.host, &["http/1.1"], limit)
-                .await
-                .map_err(SendError::Tls)?
-                .stream;
+            let secured = tls.start(stream, &self.target.host, &["http/1.1"], limit).await;
+            stream = secured.map_err(SendError::Tls)?.stream;
         }
         if to.is_tls { limit.wait("no answer", self.tunnel(stream, to)).await? } else { Ok(stream) }
     }
