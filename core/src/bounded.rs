@@ -18,8 +18,15 @@ pub struct TooLong {
     pub max: usize,
 }
 
+impl TooLong {
+    pub(crate) const fn check(len: usize, max: usize) -> Result<(), Self> {
+        if len > max { Err(Self { len, max }) } else { Ok(()) }
+    }
+}
+
 /// At most `N` elements.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(transparent)]
 pub struct BoundedVec<T, const N: usize>(Vec<T>);
 
 impl<T, const N: usize> BoundedVec<T, N> {
@@ -31,7 +38,7 @@ impl<T, const N: usize> BoundedVec<T, N> {
     /// # Errors
     /// [`TooLong`].
     pub fn new(v: Vec<T>) -> Result<Self, TooLong> {
-        if v.len() > N { Err(TooLong { len: v.len(), max: N }) } else { Ok(Self(v)) }
+        TooLong::check(v.len(), N).map(|()| Self(v))
     }
 
     /// The first `N` elements.
@@ -43,6 +50,24 @@ impl<T, const N: usize> BoundedVec<T, N> {
     /// The elements.
     pub fn into_inner(self) -> Vec<T> {
         self.0
+    }
+
+    /// Splits a list into as few parts as possible.
+    pub(crate) fn parts(all: &[T]) -> impl Iterator<Item = Self>
+    where
+        T: Clone,
+    {
+        all.chunks(N).map(|part| Self(part.to_vec()))
+    }
+
+    /// The same with at least one part, and whether each is the last one.
+    pub(crate) fn parts_with_last(all: &[T]) -> impl Iterator<Item = (Self, bool)>
+    where
+        T: Clone,
+    {
+        let count = all.len().div_ceil(N).max(1);
+        let parts = Self::parts(all).chain([Self::default()]);
+        (1..=count).zip(parts).map(move |(n, part)| (part, n == count))
     }
 }
 
@@ -57,12 +82,6 @@ impl<T, const N: usize> Deref for BoundedVec<T, N> {
 
     fn deref(&self) -> &[T] {
         &self.0
-    }
-}
-
-impl<T: Serialize, const N: usize> Serialize for BoundedVec<T, N> {
-    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(s)
     }
 }
 
@@ -97,7 +116,8 @@ impl<'de, T: Deserialize<'de>, const N: usize> Deserialize<'de> for BoundedVec<T
 }
 
 /// At most `N` bytes of UTF-8.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(transparent)]
 pub struct BoundedString<const N: usize>(String);
 
 impl<const N: usize> BoundedString<N> {
@@ -110,7 +130,7 @@ impl<const N: usize> BoundedString<N> {
     /// [`TooLong`].
     pub fn new(s: impl Into<String>) -> Result<Self, TooLong> {
         let s = s.into();
-        if s.len() > N { Err(TooLong { len: s.len(), max: N }) } else { Ok(Self(s)) }
+        TooLong::check(s.len(), N).map(|()| Self(s))
     }
 
     /// The text.
@@ -133,12 +153,6 @@ impl<const N: usize> fmt::Display for BoundedString<N> {
     }
 }
 
-impl<const N: usize> Serialize for BoundedString<N> {
-    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        s.serialize_str(&self.0)
-    }
-}
-
 impl<'de, const N: usize> Deserialize<'de> for BoundedString<N> {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         Self::new(String::deserialize(d)?).map_err(de::Error::custom)
@@ -158,7 +172,7 @@ impl<const N: usize> BoundedBytes<N> {
     /// # Errors
     /// [`TooLong`].
     pub fn new(v: Vec<u8>) -> Result<Self, TooLong> {
-        if v.len() > N { Err(TooLong { len: v.len(), max: N }) } else { Ok(Self(v)) }
+        TooLong::check(v.len(), N).map(|()| Self(v))
     }
 }
 

@@ -61,12 +61,7 @@ impl Coordinate {
 
     /// Without the adjustments, nanoseconds.
     pub(crate) fn raw_distance_ns(&self, other: &Self) -> i64 {
-        self.length_to(other) + self.height_ns + other.height_ns
-    }
-
-    /// The distance of the points, nanoseconds.
-    pub(crate) fn length_to(&self, other: &Self) -> i64 {
-        length(&self.minus(other))
+        length(&self.minus(other)) + self.height_ns + other.height_ns
     }
 
     /// From `other`'s point to this one.
@@ -75,7 +70,6 @@ impl Coordinate {
     }
 }
 
-/// The length of a vector.
 pub(crate) fn length(v: &[i64; DIMENSIONS]) -> i64 {
     // Below 2^30, a second, eight squares stay below 2^63: nearly all are that short.
     if v.iter().all(|x| x.unsigned_abs() < 1 << 30) {

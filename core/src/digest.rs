@@ -17,7 +17,6 @@ pub(crate) const BUCKETS: usize = 256;
 /// First half of the key of all hashes: the same on every member.
 const KEY: u64 = 0x71_75_6f_72_61_74_65;
 
-/// See the module documentation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Digest {
     buckets: Box<[u64; BUCKETS]>,
@@ -63,7 +62,6 @@ impl Fingerprint {
         Self { bucket: hash_of(owner), hash: h.finish() }
     }
 
-    /// The member's bucket.
     pub(crate) fn bucket(self) -> usize {
         usize::from(self.bucket)
     }
@@ -86,14 +84,12 @@ pub(crate) fn is_set(bits: &[u64; 4], n: usize) -> bool {
 }
 
 impl Digest {
-    /// Adds a member.
     pub(crate) fn add(&mut self, f: Fingerprint) {
         let b = &mut self.buckets[f.bucket()];
         *b = b.wrapping_add(f.hash);
         self.root = self.root.wrapping_add(f.hash);
     }
 
-    /// Removes a member.
     pub(crate) fn remove(&mut self, f: Fingerprint) {
         let b = &mut self.buckets[f.bucket()];
         *b = b.wrapping_sub(f.hash);

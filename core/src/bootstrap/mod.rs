@@ -135,6 +135,9 @@ pub enum Outcome {
     Abort,
 }
 
+/// The highest round that a server has seen, and the last outcome that it has accepted.
+type Vote = (Ballot, Option<(Ballot, Outcome)>);
+
 /// A server's state in the agreement.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Stage {
@@ -184,7 +187,7 @@ impl Memory {
             .is_none_or(|a| !a.voters.is_empty() && a.voters.windows(2).all(|w| w[0].id < w[1].id))
     }
 
-    fn promised(&self, cluster: ClusterId) -> Option<(Ballot, Option<(Ballot, Outcome)>)> {
+    fn promised(&self, cluster: ClusterId) -> Option<Vote> {
         match &self.stage {
             Stage::Promised { attempt, ballot, accepted } if attempt.cluster == cluster => {
                 Some((*ballot, *accepted))
@@ -236,7 +239,6 @@ impl Agreement {
         self.heard.get(&id)
     }
 
-    /// Stores the state that a server sent.
     pub(crate) fn hear(&mut self, id: NodeId, memory: Memory) {
         self.heard.insert(id, memory);
     }
@@ -297,22 +299,17 @@ impl Agreement {
         Some(self.stay(Stage::Promised { attempt, ballot, accepted: None }))
     }
 
-    /// Continues the attempt that this server has promised.
     fn progress(
         &self,
         attempt: &Arc<Attempt>,
         ballot: Ballot,
         accepted: Option<(Ballot, Outcome)>,
     ) -> Option<Memory> {
-        if self.is_final_elsewhere(attempt) {
-            return Some(self.commit(attempt));
+        let decided = self.decided(attempt);
+        if decided == Some(Outcome::Commit) || self.is_final_elsewhere(attempt) {
+            return Some(self.stay(Stage::Final { attempt: Arc::clone(attempt), voter: true }));
         }
-        match self.decided(attempt) {
-            Some(Outcome::Commit) => return Some(self.commit(attempt)),
-            Some(Outcome::Abort) => return Some(self.next_epoch(Stage::Free)),
-            None => {}
-        }
-        if self.is_vetoed(attempt) {
+        if decided == Some(Outcome::Abort) || self.is_vetoed(attempt) {
             return Some(self.next_epoch(Stage::Free));
         }
         let promised = |ballot, accepted| {
@@ -320,14 +317,14 @@ impl Agreement {
             Some(self.stay(Stage::Promised { attempt, ballot, accepted }))
         };
         // Other servers have accepted an outcome or a higher round.
-        let told = self.votes(attempt).filter_map(|(_, v)| v.1).max_by_key(|a| a.0);
+        let told = self.votes(attempt).filter_map(|v| v.1).max_by_key(|a| a.0);
         if let Some((b, outcome)) = told
             && b >= ballot
             && accepted.is_none_or(|(own, _)| own < b)
         {
             return promised(b, Some((b, outcome)));
         }
-        let highest = self.votes(attempt).map(|(_, v)| v.0).max().unwrap_or(ballot);
+        let highest = self.votes(attempt).map(|v| v.0).max().unwrap_or(ballot);
         if highest > ballot {
             return promised(highest, accepted);
         }
@@ -346,31 +343,28 @@ impl Agreement {
         if ballot == Ballot::ZERO {
             return Some(Outcome::Commit);
         }
-        let there = || self.votes(attempt).filter(|(_, v)| v.0 == ballot);
+        let there = || self.votes(attempt).filter(|v| v.0 == ballot);
         if !attempt.majority(there().count()) {
             return None;
         }
-        let bound = there().filter_map(|(_, v)| v.1).max_by_key(|a| a.0).map(|a| a.1);
+        let bound = there().filter_map(|v| v.1).max_by_key(|a| a.0).map(|a| a.1);
         let free = if self.all_promised(attempt) { Outcome::Commit } else { Outcome::Abort };
         Some(bound.unwrap_or(free))
     }
 
     /// The outcome that a majority accepted in the same round.
     fn decided(&self, attempt: &Attempt) -> Option<Outcome> {
-        self.votes(attempt).filter_map(|(_, v)| v.1).find_map(|a| {
-            let same = self.votes(attempt).filter(|(_, v)| v.1 == Some(a)).count();
+        self.votes(attempt).filter_map(|v| v.1).find_map(|a| {
+            let same = self.votes(attempt).filter(|v| v.1 == Some(a)).count();
             attempt.majority(same).then_some(a.1)
         })
     }
 
-    /// The servers that promised the attempt, with their rounds and accepted outcomes.
-    fn votes<'a>(
-        &'a self,
-        attempt: &'a Attempt,
-    ) -> impl Iterator<Item = (NodeId, (Ballot, Option<(Ballot, Outcome)>))> + 'a {
+    /// The votes of the servers that promised the attempt.
+    fn votes(&self, attempt: &Attempt) -> impl Iterator<Item = Vote> {
         attempt.voters.iter().filter_map(|v| {
             let memory = if v.id == self.me { &self.memory } else { self.heard.get(&v.id)? };
-            Some((v.id, memory.promised(attempt.cluster)?))
+            memory.promised(attempt.cluster)
         })
     }
 
@@ -385,9 +379,8 @@ impl Agreement {
     }
 
     fn is_vetoed(&self, attempt: &Attempt) -> bool {
-        let others = attempt.voters.iter().filter(|v| v.id != self.me);
-        let heard = others.filter_map(|v| Some((v, self.heard.get(&v.id)?)));
-        heard.into_iter().any(|(v, m)| m.vetoes(attempt.cluster, v))
+        let mut others = attempt.voters.iter().filter(|v| v.id != self.me);
+        others.any(|v| self.heard.get(&v.id).is_some_and(|m| m.vetoes(attempt.cluster, v)))
     }
 
     /// Begins an attempt. It must include this server.
@@ -404,7 +397,7 @@ impl Agreement {
     /// Begins a new round to determine the outcome of the promised attempt.
     pub(crate) fn recover(&self) -> Option<Memory> {
         let Stage::Promised { attempt, ballot, accepted } = &self.memory.stage else { return None };
-        let highest = self.votes(attempt).map(|(_, v)| v.0).max().unwrap_or(*ballot);
+        let highest = self.votes(attempt).map(|v| v.0).max().unwrap_or(*ballot);
         let ballot = Ballot { round: highest.round.checked_add(1)?, owner: self.me };
         let (attempt, accepted) = (Arc::clone(attempt), *accepted);
         Some(self.stay(Stage::Promised { attempt, ballot, accepted }))
@@ -416,10 +409,6 @@ impl Agreement {
             Stage::Free | Stage::Promised { .. } => Some(self.stay(Stage::Stale)),
             Stage::Final { .. } | Stage::Stale => None,
         }
-    }
-
-    fn commit(&self, attempt: &Arc<Attempt>) -> Memory {
-        self.stay(Stage::Final { attempt: Arc::clone(attempt), voter: true })
     }
 
     fn stay(&self, stage: Stage) -> Memory {

@@ -83,12 +83,11 @@ pub struct BootstrapStatus {
 impl BootstrapStatus {
     /// The names of the awaited servers, or their IDs if the names are unknown.
     pub fn awaited_names(&self) -> Vec<String> {
-        let Self { awaited, .. } = self;
         let text = |(id, name): &(NodeId, Option<Name>)| match name {
             Some(name) => name.to_string(),
             None => id.to_string(),
         };
-        awaited.iter().map(text).collect()
+        self.awaited.iter().map(text).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The name of a record, and its content in bytes.
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::{borrow::Cow, sync::Arc, vec::Vec};
 use core::{fmt, ops::Deref};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
@@ -62,9 +62,7 @@ impl RecordKey {
     /// # Errors
     /// [`TooLong`]: the ID has more than [`RecordKey::MAX_ID`] bytes.
     pub fn new(kind: RecordKind, id: &str) -> Result<Self, TooLong> {
-        if id.len() > Self::MAX_ID {
-            return Err(TooLong { len: id.len(), max: Self::MAX_ID });
-        }
+        TooLong::check(id.len(), Self::MAX_ID)?;
         Ok(Self { kind, id: id.into() })
     }
 
@@ -102,31 +100,15 @@ impl Serialize for RecordKey {
     }
 }
 
-/// Is decoded with one allocation.
-struct RecordId(Arc<str>);
-
-impl<'de> Deserialize<'de> for RecordId {
-    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl de::Visitor<'_> for Text {
-            type Value = RecordId;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("the ID of a record")
-            }
-
-            fn visit_str<E: de::Error>(self, id: &str) -> Result<RecordId, E> {
-                RecordKey::service(id).map(|key| RecordId(key.id)).map_err(E::custom)
-            }
-        }
-        d.deserialize_str(Text)
-    }
-}
+/// Borrows from the input, so that a key is decoded with one allocation.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct RecordId<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl<'de> Deserialize<'de> for RecordKey {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let (kind, RecordId(id)) = Deserialize::deserialize(d)?;
-        Ok(Self { kind, id })
+        Self::new(kind, &id).map_err(de::Error::custom)
     }
 }
 
@@ -144,9 +126,7 @@ impl Body {
     /// # Errors
     /// [`TooLong`]: it has more than [`Body::MAX`] bytes.
     pub fn new(bytes: Vec<u8>) -> Result<Self, TooLong> {
-        if bytes.len() > Self::MAX {
-            return Err(TooLong { len: bytes.len(), max: Self::MAX });
-        }
+        TooLong::check(bytes.len(), Self::MAX)?;
         Ok(Self(bytes.into()))
     }
 }
@@ -174,9 +154,7 @@ impl Serialize for Body {
 impl<'de> Deserialize<'de> for Body {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let bytes = <&[u8]>::deserialize(d)?;
-        if bytes.len() > Self::MAX {
-            return Err(de::Error::custom(TooLong { len: bytes.len(), max: Self::MAX }));
-        }
+        TooLong::check(bytes.len(), Self::MAX).map_err(de::Error::custom)?;
         Ok(Self(bytes.into()))
     }
 }

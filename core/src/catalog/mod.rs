@@ -51,8 +51,13 @@ pub use set::{Entry, Top};
 pub use shared::SharedRecord;
 pub use shared::{is_shared, shared_owner};
 
-use self::{own::OwnRecords, packed::Templates, replica::Replica, set::Set};
-pub(crate) use self::{own::Publication, set::size};
+pub(crate) use self::own::Publication;
+use self::{
+    own::OwnRecords,
+    packed::Templates,
+    replica::Replica,
+    set::{Set, size},
+};
 use crate::{
     bounded::BoundedVec,
     digest::{Digest, Fingerprint},
@@ -234,7 +239,6 @@ impl Catalog {
         &self.digest
     }
 
-    /// The newest change of an owner.
     pub(crate) fn top(&self, owner: NodeId) -> Top {
         self.sets.get(&owner).map(Replica::top).unwrap_or_default()
     }
@@ -321,7 +325,6 @@ impl Catalog {
         is_changed
     }
 
-    /// Forgets the records of an owner.
     pub(crate) fn forget(&mut self, owner: NodeId) {
         if self.sets.contains_key(&owner) {
             self.change_replica(owner, |set, _| {
@@ -437,7 +440,7 @@ fn fingerprint(owner: NodeId, set: &Replica) -> Option<Fingerprint> {
     counts.then(|| Fingerprint::of_records(owner, set.top().number, set.top().hash))
 }
 
-fn total_size(entries: &[Entry]) -> usize {
+pub(crate) fn total_size(entries: &[Entry]) -> usize {
     entries.iter().filter_map(|(key, body)| Some(size(key, body.as_ref()?))).sum()
 }
 

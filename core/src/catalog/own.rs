@@ -40,7 +40,6 @@ pub(crate) enum Publication {
     Announce(Records),
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct OwnRecords {
     /// Changes that are not published yet.

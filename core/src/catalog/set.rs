@@ -52,7 +52,6 @@ struct Stored {
     body: Body,
 }
 
-/// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Set {
     top: Top,
@@ -78,17 +77,15 @@ pub(super) fn hash_of(RecordRef { kind, id, body }: RecordRef<'_>) -> u64 {
 }
 
 /// Estimated memory that a record takes, in bytes.
-pub(crate) fn size(key: &RecordKey, body: &Body) -> usize {
+pub(super) fn size(key: &RecordKey, body: &Body) -> usize {
     OVERHEAD + key.id().len() + body.len()
 }
 
 impl Set {
-    /// The newest change.
     pub(super) const fn top(&self) -> Top {
         self.top
     }
 
-    /// Number of records.
     pub(super) fn len(&self) -> usize {
         self.records.len()
     }

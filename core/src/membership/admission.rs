@@ -52,10 +52,9 @@ pub(crate) enum Screened {
     ForeignNotMe(NotMe),
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
-    identity: ClusterIdentity,
+    pub(super) identity: ClusterIdentity,
     started: Instant,
     /// Whether this node had members but no cluster ID at the last tick.
     lacked_id: bool,
@@ -66,14 +65,6 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    pub(crate) const fn identity(&self) -> &ClusterIdentity {
-        &self.identity
-    }
-
-    pub(crate) fn restore(&mut self, identity: ClusterIdentity) {
-        self.identity = identity;
-    }
-
     /// This node takes part from now on. A quorum of an earlier run counts at once.
     pub(crate) fn start(&mut self, cx: &mut Context, memory: &Memory) {
         self.started = cx.now;
@@ -183,7 +174,7 @@ impl Admission {
         let screened = match wire::messages(body).next() {
             Some(Ok(Some(Message::Ping(p)))) if p.target != Mark::new(p.cookie, me) => {
                 let not_me = NotMe { cookie: p.cookie, from: members.sender() };
-                cx.send(Outgoing::Refusal { to: from, not_me });
+                cx.send(from, Outgoing::Refusal { not_me });
                 Screened::Foreign
             }
             Some(Ok(Some(Message::Ping(_)))) if self.identity.id().is_none() => {

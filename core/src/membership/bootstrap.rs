@@ -76,7 +76,6 @@ struct Peer {
     conflicts: Vec<BootstrapConflict>,
 }
 
-/// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Bootstrap {
     agreement: Agreement,
@@ -117,10 +116,6 @@ const fn server_addr(r: &Record) -> Option<SocketAddr> {
         Role::Server { port, .. } => Some(SocketAddr::new(r.addr.ip(), port)),
         Role::Client => None,
     }
-}
-
-fn jitter(cx: &mut Context, below: Duration) -> Duration {
-    cx.rng.part_of(below)
 }
 
 impl Bootstrap {
@@ -193,15 +188,14 @@ impl Bootstrap {
         let peers = &mut self.peers;
         self.agreement.retain(|id| peers.contains_key(id));
         let is_final = matches!(self.agreement.memory().stage, Stage::Final { .. });
-        let mut to: Vec<NodeId> = peers.keys().copied().collect();
+        let mut to = Vec::new();
+        for (id, p) in peers {
+            if !is_final || p.answered.is_none() && p.checks < MAX_CHECKS {
+                p.checks += u8::from(is_final);
+                to.push(*id);
+            }
+        }
         if is_final {
-            to.retain(|id| {
-                peers.get_mut(id).is_some_and(|p| {
-                    let ask = p.answered.is_none() && p.checks < MAX_CHECKS;
-                    p.checks += u8::from(ask);
-                    ask
-                })
-            });
             to.truncate(MAX_REPORTS);
         } else if to.len() > MAX_REPORTS {
             // The lowest IDs become the voters. The others take turns.
@@ -252,7 +246,7 @@ impl Bootstrap {
     fn report_to(&self, cx: &mut Context, members: &Members, id: NodeId) {
         let Some(to) = members.addr(id) else { return };
         let echo = self.peers.get(&id).map_or(0, |p| p.cookie);
-        cx.send(Outgoing::BootstrapReport { to, id, echo });
+        cx.send(to, Outgoing::BootstrapReport { id, echo });
     }
 
     /// The report that is sent now. It asks for an answer unless there is a recent one.
@@ -270,7 +264,6 @@ impl Bootstrap {
         BootstrapReport { from: members.sender(), cookie: self.cookies[0], echo, ask, memory }
     }
 
-    /// A report arrived.
     pub(crate) fn on_report(&mut self, cx: &mut Context, members: &Members, r: BootstrapReport) {
         if !cx.is_running() {
             return;
@@ -299,7 +292,7 @@ impl Bootstrap {
         }
         if r.ask && members.me().role.is_server() && self.answers_left > 0 {
             self.answers_left -= 1;
-            cx.send(Outgoing::BootstrapReport { to: record.addr, id, echo: r.cookie });
+            cx.send(record.addr, Outgoing::BootstrapReport { id, echo: r.cookie });
         }
         self.advance(cx, members);
     }
@@ -376,7 +369,7 @@ impl Bootstrap {
     pub(crate) fn persisted(&mut self, cx: &mut Context, members: &Members, token: PersistToken) {
         let Some((_, memory)) = self.writing.take_if(|w| w.0 <= token) else { return };
         if matches!(self.memory().stage, Stage::Promised { .. }) && memory.stage == Stage::Free {
-            self.propose_after = cx.now + RETRY_BACKOFF + jitter(cx, 2 * RETRY_BACKOFF);
+            self.propose_after = cx.now + RETRY_BACKOFF + cx.rng.part_of(2 * RETRY_BACKOFF);
         }
         let stale = match &memory.stage {
             Stage::Final { attempt, voter: false } => attempt.voter(members.my_id()).is_some(),
@@ -389,7 +382,7 @@ impl Bootstrap {
             cx.event(Event::BootstrapConflict { server, conflict });
         }
         self.progress = cx.now;
-        self.patience = STALL_TIMEOUT + jitter(cx, STALLED_STEP / 2);
+        self.patience = STALL_TIMEOUT + cx.rng.part_of(STALLED_STEP / 2);
         for id in self.peers.keys().take(MAX_REPORTS) {
             self.report_to(cx, members, *id);
         }

@@ -29,7 +29,6 @@ pub(crate) enum Owner {
     Hedge(StreamId),
 }
 
-/// An open stream.
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) remote: SocketAddr,
@@ -37,7 +36,11 @@ pub(crate) struct Stream {
     /// Whether messages wait in the buffer until the owner has decided something.
     pub(crate) paused: bool,
     pub(super) reader: FrameReader,
-    pub(super) head: Head,
+    /// Progress with the heads that both sides begin with.
+    pub(super) head_sent: bool,
+    pub(super) head_received: bool,
+    /// The other side belongs to another datacenter.
+    pub(super) foreign: bool,
     /// Encrypts what this side sends.
     pub(super) cipher: Option<StreamCipher>,
     /// The key of an encrypted stream, and this side's part of the stream keys.
@@ -48,15 +51,6 @@ pub(crate) struct Stream {
     pub(super) cluster: Option<Box<ClusterHello>>,
 }
 
-/// Progress with the heads that both sides begin with.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Head {
-    pub(super) sent: bool,
-    pub(super) received: bool,
-    /// The other side belongs to another datacenter.
-    pub(super) foreign: bool,
-}
-
 impl Stream {
     pub(super) fn new(remote: SocketAddr, owner: Owner) -> Self {
         Self {
@@ -64,7 +58,9 @@ impl Stream {
             owner,
             paused: false,
             reader: FrameReader::default(),
-            head: Head::default(),
+            head_sent: false,
+            head_received: false,
+            foreign: false,
             cipher: None,
             key: None,
             connected: false,

@@ -16,6 +16,7 @@ use crate::{
     cluster::ClusterStamp,
     config::Config,
     durable::{Durable, Persist, PersistToken},
+    error::JoinError,
     event::Event,
     identity::NodeId,
     stats::{Counter, Stats},
@@ -98,19 +99,19 @@ pub(crate) enum Action {
 #[derive(Debug)]
 pub(crate) enum Outgoing {
     /// A ping, with the suspicion if its target is suspected or gone.
-    Ping { to: SocketAddr, target: NodeId, cookie: Cookie },
+    Ping { target: NodeId, cookie: Cookie },
     /// A heartbeat for an observer.
-    Heartbeat { to: SocketAddr, id: NodeId, next_ms: u32, steady: bool },
+    Heartbeat { id: NodeId, next_ms: u32, steady: bool },
     /// A message. If `piggyback` names the receiver, updates fill the rest of the datagram.
-    Message { to: SocketAddr, message: Message, piggyback: Option<NodeId> },
+    Message { message: Message, piggyback: Option<NodeId> },
     /// The known claim about a member.
-    Claim { to: SocketAddr, about: NodeId },
+    Claim { about: NodeId },
     /// This server's state in the bootstrap agreement.
-    BootstrapReport { to: SocketAddr, id: NodeId, echo: Cookie },
+    BootstrapReport { id: NodeId, echo: Cookie },
     /// Updates only.
-    Gossip { to: SocketAddr, id: NodeId, topic: Topic },
+    Gossip { id: NodeId, topic: Topic },
     /// The answer to a ping of another cluster.
-    Refusal { to: SocketAddr, not_me: NotMe },
+    Refusal { not_me: NotMe },
 }
 
 impl Outgoing {
@@ -138,7 +139,6 @@ const CORRECTIONS_PER: Duration = Duration::from_millis(200);
 /// Number of events for which memory is kept while none wait.
 const EVENTS_KEPT: usize = 16;
 
-/// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Context {
     /// The time of the current input.
@@ -158,11 +158,11 @@ pub(crate) struct Context {
     /// The state to keep on disk. Change it, then call [`Context::persist`].
     pub(crate) durable: Durable,
     tokens: u64,
-    unsaved: Option<Persist>,
+    pub(super) unsaved: Option<Persist>,
     corrections_left: u32,
     corrections_refill: Instant,
     pub(super) actions: VecDeque<Action>,
-    pub(super) datagrams: VecDeque<Outgoing>,
+    pub(super) datagrams: VecDeque<(SocketAddr, Outgoing)>,
     pub(super) stream_actions: VecDeque<StreamAction>,
     events: VecDeque<Event>,
     events_lost: u64,
@@ -223,23 +223,29 @@ impl Context {
         self.stats.count(c);
     }
 
+    /// Counts an invalid message on a stream. Returns the error that ends the stream.
+    pub(crate) const fn malformed(&mut self) -> JoinError {
+        self.count(Counter::DropMalformed);
+        JoinError::NotQuorate
+    }
+
     /// Leaves work for another part.
     pub(crate) fn act(&mut self, a: Action) {
         self.actions.push_back(a);
     }
 
     /// Queues a datagram.
-    pub(crate) fn send(&mut self, o: Outgoing) {
+    pub(crate) fn send(&mut self, to: SocketAddr, o: Outgoing) {
         if self.datagrams.len() >= self.config.limits.transmits {
             self.count(Counter::QueueOverflow);
         } else {
-            self.datagrams.push_back(o);
+            self.datagrams.push_back((to, o));
         }
     }
 
     /// Queues a message without updates.
     pub(crate) fn reply(&mut self, to: SocketAddr, message: Message) {
-        self.send(Outgoing::Message { to, message, piggyback: None });
+        self.send(to, Outgoing::Message { message, piggyback: None });
     }
 
     /// Whether another correction may be sent now.
@@ -305,11 +311,6 @@ impl Context {
         token
     }
 
-    pub(super) const fn next_persist(&mut self) -> Option<Persist> {
-        self.unsaved.take()
-    }
-
-    /// The keyring of an encrypted node.
     pub(crate) fn keyring(&self) -> Option<&Keyring> {
         self.envelope.encryptor().map(|e| e.ring())
     }

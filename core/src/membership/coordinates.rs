@@ -68,7 +68,6 @@ impl Coordinates {
         self.peers.iter().filter_map(|(id, p)| Some((*id, p.place.coordinate()?)))
     }
 
-    /// A member was removed from the list.
     pub(crate) fn remove(&mut self, id: NodeId) {
         self.peers.remove(&id);
     }

@@ -31,7 +31,6 @@ const MAX_AHEAD: u64 = 1 << 32;
 /// The limit for the events of the first exchange, since the cluster may be old.
 const MAX_AHEAD_AT_JOIN: u64 = 1 << 62;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     clock: u64,
@@ -90,11 +89,10 @@ impl Events {
         queued: usize,
     ) -> Result<CommandOutcome, CommandError> {
         let size = name.len() + payload.len();
-        let name = match (name.is_empty(), EventName::new(name)) {
-            (true, _) => return Err(CommandError::EventName(0)),
-            (_, Err(e)) => return Err(CommandError::EventName(e.len)),
-            (false, Ok(name)) => name,
-        };
+        let name = EventName::new(name).map_err(|e| CommandError::EventName(e.len))?;
+        if name.is_empty() {
+            return Err(CommandError::EventName(0));
+        }
         if size > EVENT_BYTES {
             return Err(CommandError::EventTooLarge(size));
         }
@@ -107,13 +105,8 @@ impl Events {
         Ok(CommandOutcome::Fired { id, time })
     }
 
-    /// An event arrived by gossip.
-    pub(crate) fn on_event(&mut self, cx: &mut Context, e: UserEvent) {
-        self.receive(cx, e, true);
-    }
-
     /// Remembers an event. `report`: also reports and spreads it.
-    fn receive(&mut self, cx: &mut Context, e: UserEvent, report: bool) {
+    pub(crate) fn receive(&mut self, cx: &mut Context, e: UserEvent, report: bool) {
         if !e.is_valid() {
             cx.count(Counter::DropMalformed);
             return;
@@ -151,11 +144,9 @@ impl Events {
     fn events_where(&self, want: impl Fn(&EventKey) -> bool, out: &mut Vec<Message>) {
         let wanted = self.window.iter().filter(|(key, _)| want(key));
         let all: Vec<UserEvent> = wanted.map(|(_, (e, _))| (**e).clone()).collect();
-        let frame = |part: &[UserEvent]| Message::Events(BoundedVec::truncated(part.to_vec()));
-        out.extend(all.chunks(64).map(frame));
+        out.extend(BoundedVec::parts(&all).map(Message::Events));
     }
 
-    /// A message about events arrived in an exchange.
     pub(crate) fn on_stream_message(&mut self, cx: &mut Context, id: StreamId, m: Message) {
         match m {
             Message::Events(all) => {

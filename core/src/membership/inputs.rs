@@ -57,7 +57,7 @@ impl Node {
         let screened = self.admission.screen(cx, members, from, &body);
         if screened != Screened::Admitted {
             if let Screened::ForeignNotMe(n) = &screened {
-                self.detect.on_not_me(cx, members, n);
+                self.detect.probes.on_not_me(cx, members, n);
             }
             if screened != Screened::Foreign {
                 self.exchange.on_invitation(cx, members, from);
@@ -91,38 +91,39 @@ impl Node {
             return true;
         }
         let (cx, members) = (&mut self.cx, &mut self.members);
-        match Message::decode(tag, body) {
-            Err(_) => return false,
-            Ok(None) => cx.count(Counter::UnknownTag),
-            Ok(Some(m)) => match m {
-                Message::Ping(p) => {
-                    let place = Place::from(&self.coordinates.own());
-                    let place = Some(place).filter(|_| cx.config.tuning.coordinates);
-                    let root = members.digest().root().wrapping_add(self.events.digest());
-                    self.detect.on_ping(cx, members, from, &p, root, place);
-                }
-                Message::Heartbeat(h) => self.detect.on_heartbeat(cx, members, from, &h),
-                Message::Ack(a) => self.on_ack(from, &a, None, false),
-                Message::PlacedAck(_) if cx.config.tuning.protocol.1 < 2 => {
-                    cx.count(Counter::UnknownTag);
-                }
-                Message::PlacedAck(a) => self.on_ack(from, &a.ack, Some(a.place), false),
-                Message::NotMe(n) => self.detect.on_not_me(cx, members, &n),
-                Message::ProbeRequest(r) => self.detect.on_probe_request(cx, members, from, &r),
-                Message::Nack(n) => self.detect.on_nack(cx, members, &n),
-                Message::Leave(l) => self.life.on_leave(cx, members, from, l),
-                Message::LeaveAck(a) => {
-                    self.life.on_leave_ack(cx, a);
-                    self.end_confirmed_leave();
-                }
-                Message::BootstrapReport(r) => self.bootstrap.on_report(cx, members, r),
-                Message::UserEvent(e) => self.events.on_event(cx, e),
-                Message::Records(r) => self.sharing.on_gossip(cx, members, from, r),
-                Message::CatalogDigest(d) => self.sharing.on_digest(cx, members, d),
-                Message::ClusterStamp(_) => {}
-                // The other messages belong on streams.
-                _ => return false,
-            },
+        let Ok(decoded) = Message::decode(tag, body) else { return false };
+        let Some(m) = decoded else {
+            cx.count(Counter::UnknownTag);
+            return true;
+        };
+        match m {
+            Message::Ping(p) => {
+                let place = Place::from(&self.coordinates.own());
+                let place = Some(place).filter(|_| cx.config.tuning.coordinates);
+                let root = members.digest().root().wrapping_add(self.events.digest());
+                self.detect.on_ping(cx, members, from, &p, root, place);
+            }
+            Message::Heartbeat(h) => self.detect.on_heartbeat(cx, members, from, &h),
+            Message::Ack(a) => self.on_ack(from, &a, None, false),
+            Message::PlacedAck(_) if cx.config.tuning.protocol.1 < 2 => {
+                cx.count(Counter::UnknownTag);
+            }
+            Message::PlacedAck(a) => self.on_ack(from, &a.ack, Some(a.place), false),
+            Message::NotMe(n) => self.detect.probes.on_not_me(cx, members, &n),
+            Message::ProbeRequest(r) => self.detect.probes.on_request(cx, members, from, &r),
+            Message::Nack(n) => self.detect.probes.on_nack(cx, members, &n),
+            Message::Leave(l) => self.life.on_leave(cx, members, from, l),
+            Message::LeaveAck(a) => {
+                self.life.on_leave_ack(cx, a);
+                self.end_confirmed_leave();
+            }
+            Message::BootstrapReport(r) => self.bootstrap.on_report(cx, members, r),
+            Message::UserEvent(e) => self.events.receive(cx, e, true),
+            Message::Records(r) => self.sharing.on_gossip(cx, members, from, r),
+            Message::CatalogDigest(d) => self.sharing.on_digest(cx, members, d),
+            Message::ClusterStamp(_) => {}
+            // The other messages belong on streams.
+            _ => return false,
         }
         true
     }
@@ -152,7 +153,7 @@ impl Node {
     }
 
     fn on_timer(&mut self, t: Timer) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let (cx, members, detect) = (&mut self.cx, &mut self.members, &mut self.detect);
         self.admission.note_quorum(cx, members, self.bootstrap.status().quorum.is_some());
         match t {
             Timer::Gossip(Topic::Membership) => self.spread.on_timer(cx, members),
@@ -169,7 +170,7 @@ impl Node {
             }
             Timer::Reap => {
                 self.life.on_reap_timer(cx, members);
-                self.detect.forget_old(cx);
+                detect.suspicions.history.forget_old(cx.now);
             }
             Timer::SavePeers => self.life.save_peers(cx, members),
             Timer::Rejoin => self.life.on_rejoin_timer(cx, members),
@@ -188,18 +189,20 @@ impl Node {
                     self.fail_stream(id, JoinError::TimedOut);
                 }
             }
-            Timer::Probe
-            | Timer::ProbeRepeat(_)
-            | Timer::ProbeLate(_)
-            | Timer::ProbeNack(_)
-            | Timer::ProbeSilent(_)
-            | Timer::ProbeEnd(_)
-            | Timer::FinalProbe(_)
-            | Timer::Suspicion(_)
-            | Timer::Isolation
-            | Timer::Observers
-            | Timer::Overdue(_)
-            | Timer::KeepAlive => self.detect.on_timer(cx, members, t),
+            Timer::Probe => detect.on_probe_timer(cx, members),
+            Timer::ProbeRepeat(c) => detect.probes.on_repeat(cx, members, c),
+            Timer::ProbeLate(c) => detect.probes.on_late(cx, members, c),
+            Timer::ProbeNack(c) => detect.probes.on_nack_timer(cx, members, c),
+            Timer::ProbeSilent(c) => detect.probes.on_silent_timer(cx, members, c),
+            Timer::ProbeEnd(c) => {
+                detect.probes.on_end(cx, members, c, detect.isolation.is_isolated());
+            }
+            Timer::FinalProbe(id) => detect.suspicions.on_final_probe(cx, members, id),
+            Timer::Suspicion(id) => detect.suspicions.on_timeout(cx, members, id),
+            Timer::Isolation => detect.isolation.on_timer(cx, members),
+            Timer::Observers => detect.liveness.on_timer(cx, members),
+            Timer::Overdue(id) => detect.on_overdue(cx, members, id),
+            Timer::KeepAlive => detect.liveness.on_keep_alive_timer(cx),
         }
     }
 
@@ -229,7 +232,7 @@ impl Node {
             self.exchange.replace_stream(first, id);
         }
         if let Some(Owner::Probe(cookie)) = self.cx.streams.get(&id).map(|s| s.owner) {
-            self.detect.on_connected(&mut self.cx, &self.members, cookie);
+            self.detect.probes.on_connected(&mut self.cx, &self.members, cookie);
         }
         // The first message on an encrypted stream depends on the other side's head.
         if !self.cx.send_encrypted_head(id) {
@@ -248,7 +251,7 @@ impl Node {
                 (purpose, rest)
             }
             Owner::Probe(cookie) => {
-                let Some(target) = self.detect.target(cookie) else { return };
+                let Some(target) = self.detect.probes.target(cookie) else { return };
                 (Purpose::Probe { cookie, target }, Vec::new())
             }
             Owner::Liveness(target) => (Purpose::Liveness { target }, Vec::new()),
@@ -256,7 +259,7 @@ impl Node {
                 let Some((target, request)) = self.keyrings.greeting(id) else { return };
                 (Purpose::Keys { target }, alloc::vec![request])
             }
-            Owner::Catalog => (Purpose::Catalog, self.sharing.greeting(id)),
+            Owner::Catalog => (Purpose::Catalog, Vec::from_iter(self.sharing.greeting(id))),
             Owner::Unknown | Owner::Hedge(_) => return,
         };
         let record = (**self.members.me()).clone();
@@ -276,7 +279,7 @@ impl Node {
                 Ok(None) => return,
                 Ok(Some(Received::Ready)) => self.greet(id),
                 Ok(Some(Received::Message(m))) => match self.on_stream_message(id, m) {
-                    Ok(true) => self.complete_stream(id),
+                    Ok(true) => self.close_stream(id, Ok(())),
                     Ok(false) => {}
                     Err(why) => self.fail_stream(id, why),
                 },
@@ -290,15 +293,12 @@ impl Node {
     /// Handles a message. Returns whether the stream has done its work.
     fn on_stream_message(&mut self, id: StreamId, m: Message) -> Result<bool, JoinError> {
         let (cx, members) = (&mut self.cx, &mut self.members);
-        let Some(s) = cx.streams.get(&id) else { return Ok(false) };
+        let is_enabled = admission::is_enabled(cx);
+        let Some(s) = cx.streams.get_mut(&id) else { return Ok(false) };
         let (owner, remote) = (s.owner, s.remote);
         match (owner, m) {
-            (_, Message::ClusterHello(_)) if !admission::is_enabled(cx) => {}
-            (Owner::Unknown, Message::ClusterHello(theirs)) => {
-                if let Some(s) = cx.streams.get_mut(&id) {
-                    s.cluster = Some(theirs.into());
-                }
-            }
+            (_, Message::ClusterHello(_)) if !is_enabled => {}
+            (Owner::Unknown, Message::ClusterHello(theirs)) => s.cluster = Some(theirs.into()),
             (Owner::Exchange, Message::ClusterHello(theirs)) if !id.is_accepted() => {
                 self.admission.on_admitted(cx, members, id, &theirs)?;
             }
@@ -309,7 +309,7 @@ impl Node {
             ) => self.events.on_stream_message(cx, id, m),
             (Owner::Exchange, Message::CatalogDigest(_)) => self.sharing.on_promise(cx),
             (Owner::Exchange, m) => return self.exchange.on_message(cx, members, id, m),
-            (Owner::Liveness(_), m) => return self.detect.on_liveness_message(cx, id, &m),
+            (Owner::Liveness(_), m) => return self.detect.liveness.on_message(cx, id, &m),
             (Owner::Keyring, m) => return self.keyrings.on_message(cx, members, id, m),
             (Owner::Catalog, m) => return self.sharing.on_message(cx, members, id, m),
             (Owner::Probe(cookie), Message::StreamAck(a)) if a.cookie == cookie => {
@@ -317,10 +317,7 @@ impl Node {
                 self.on_ack(remote, &a, None, true);
             }
             (Owner::Probe(_), Message::Reject(_)) => return Err(JoinError::Unavailable),
-            _ => {
-                cx.count(Counter::DropMalformed);
-                return Err(JoinError::NotQuorate);
-            }
+            _ => return Err(cx.malformed()),
         }
         Ok(false)
     }
@@ -351,7 +348,7 @@ impl Node {
                 self.admission.on_accepted(cx, members, id);
                 exchange::introduce(cx, h.record, remote, true);
                 self.run_actions();
-                self.detect.on_liveness_hello(&mut self.cx, &self.members, id, from, target);
+                self.detect.liveness.on_hello(&mut self.cx, &self.members, id, from, target);
             }
             Purpose::Keys { target } => self.keyrings.on_hello(cx, members, id, target),
             Purpose::Catalog => self.sharing.on_hello(cx, members, id),
@@ -379,10 +376,8 @@ impl Node {
             _ => self.cx.count(Counter::DropCluster),
         }
         self.cx.say(id, &[Message::Reject(Reject::Cluster)]);
-        if let Some(s) = self.cx.close(id) {
-            // A join that had to wait has a session.
-            self.on_stream_end(id, &s, Err(JoinError::Unavailable));
-        }
+        // A join that had to wait has a session.
+        self.close_stream(id, Err(JoinError::Unavailable));
     }
 
     /// Continues joins of other members that had to wait.
@@ -404,19 +399,16 @@ impl Node {
                 let (name, label) = (self.members.me().name.clone(), self.cx.config.label.clone());
                 self.cx.say_last(id, Message::Reject(Reject::Label { name, label }));
             }
-            Message::Reject(r) => {
-                let why = exchange::rejected(&self.members, r);
-                self.fail_stream(id, why);
-            }
+            Message::Reject(r) => self.fail_stream(id, exchange::rejected(&self.members, r)),
             _ => self.fail_stream(id, JoinError::NotQuorate),
         }
     }
 
     // ---- the end of a stream ----
 
-    fn complete_stream(&mut self, id: StreamId) {
+    fn close_stream(&mut self, id: StreamId, result: Result<(), JoinError>) {
         if let Some(s) = self.cx.close(id) {
-            self.on_stream_end(id, &s, Ok(()));
+            self.on_stream_end(id, &s, result);
         }
     }
 
@@ -430,9 +422,9 @@ impl Node {
     }
 
     fn on_stream_failed(&mut self, id: StreamId, e: StreamError) {
-        let Some(s) = self.cx.lost(id) else { return };
+        let Some(s) = self.cx.forget_stream(id) else { return };
         if let Owner::Probe(cookie) = s.owner {
-            self.detect.on_probe_stream_failed(&mut self.cx, &self.members, cookie, e);
+            self.detect.probes.on_stream_failed(&mut self.cx, &self.members, cookie, e);
         } else {
             self.on_stream_end(id, &s, Err(JoinError::Stream(e)));
         }
@@ -457,9 +449,7 @@ impl Node {
                 let waiting = self.exchange.take_referred(cx);
                 self.resume_joins(waiting);
             }
-            Owner::Liveness(other) => {
-                self.detect.on_liveness_end(cx, members, id, other, &result);
-            }
+            Owner::Liveness(other) => self.detect.on_liveness_end(cx, members, id, other, &result),
             Owner::Keyring => self.keyrings.on_end(cx, members, id, result),
             Owner::Catalog => self.sharing.on_end(cx, members, id, result.is_ok()),
             Owner::Unknown | Owner::Probe(_) | Owner::Hedge(_) => {}
@@ -468,10 +458,10 @@ impl Node {
 
     /// Closes the streams whose keys were derived from a removed key.
     pub(super) fn close_streams_without_key(&mut self) {
-        for key in self.keyrings.take_removed() {
+        for key in core::mem::take(&mut self.keyrings.removed) {
             for id in self.cx.streams_where(|s| s.uses_key(key)) {
                 if let Some(Owner::Liveness(_)) = self.cx.streams.get(&id).map(|s| s.owner) {
-                    self.detect.renew_liveness(&mut self.cx, id);
+                    self.detect.liveness.renew(&mut self.cx, id);
                 } else {
                     self.fail_stream(id, JoinError::Key);
                 }

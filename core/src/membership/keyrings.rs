@@ -64,6 +64,13 @@ struct Operation {
     retry_until: Instant,
 }
 
+impl Operation {
+    /// The request for the next member.
+    fn request(&self) -> KeyOp {
+        if self.checking { KeyOp::List } else { self.op.clone() }
+    }
+}
+
 /// Who waits until a changed keyring is on disk.
 #[derive(Debug)]
 enum Waiter {
@@ -73,7 +80,6 @@ enum Waiter {
     Own,
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Keyrings {
     count: u64,
@@ -82,7 +88,7 @@ pub(crate) struct Keyrings {
     /// The member at the other end of each stream that this node opened.
     members: BTreeMap<StreamId, NodeId>,
     /// Keys that were removed. Streams that depend on them are closed.
-    removed: Vec<KeyId>,
+    pub(super) removed: Vec<KeyId>,
 }
 
 fn own_keys(cx: &Context) -> Vec<Key> {
@@ -142,11 +148,6 @@ impl Keyrings {
         Ok(Some(cx.persist()))
     }
 
-    /// Takes the keys whose streams have to be closed.
-    pub(crate) fn take_removed(&mut self) -> Vec<KeyId> {
-        core::mem::take(&mut self.removed)
-    }
-
     /// As [`Keyrings::change`]. Removing a key that is not there succeeds.
     fn carry_out(
         &mut self,
@@ -194,16 +195,11 @@ impl Keyrings {
         Ok(id)
     }
 
-    /// The request for the next member.
-    fn request(&self) -> Option<KeyOp> {
-        self.running.as_ref().map(|r| if r.checking { KeyOp::List } else { r.op.clone() })
-    }
-
     /// Asks the members that were not asked yet. After the last answer, the next round begins.
     pub(crate) fn proceed(&mut self, cx: &mut Context, members: &Members) {
         while let Some(r) = &mut self.running {
             if !cx.is_running() {
-                return self.end(cx, members, false, Some(&KeyFailure::Leaving));
+                return self.end(cx, members, false);
             }
             if r.waiting.is_empty() && r.asked.is_empty() {
                 // This includes members that joined in the meantime.
@@ -220,35 +216,24 @@ impl Keyrings {
                 return;
             }
             let Some(id) = r.waiting.pop_front() else { return };
-            self.ask(cx, members, id);
+            r.asked.insert(id);
+            let op = r.request();
+            self.ask(cx, members, id, &op);
         }
     }
 
-    fn ask(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
-        let Some(op) = self.request() else { return };
+    fn ask(&mut self, cx: &mut Context, members: &Members, id: NodeId, op: &KeyOp) {
         if id == members.my_id() {
-            match self.carry_out(cx, members, &op) {
-                Ok(Some(token)) => {
-                    self.unsaved.push((token, Waiter::Own));
-                    self.wait_for(id);
-                }
+            match self.carry_out(cx, members, op) {
+                Ok(Some(token)) => self.unsaved.push((token, Waiter::Own)),
                 Ok(None) => self.answered(id, Ok(own_keys(cx))),
                 Err(e) => self.answered(id, Err(e.into())),
             }
             return;
         }
         match members.addr(id).and_then(|to| cx.open(to, Owner::Keyring, ANSWER_TIMEOUT)) {
-            Some(stream) => {
-                self.members.insert(stream, id);
-                self.wait_for(id);
-            }
+            Some(stream) => drop(self.members.insert(stream, id)),
             None => self.answered(id, Err(KeyFailure::NoAnswer(JoinError::Unavailable))),
-        }
-    }
-
-    fn wait_for(&mut self, id: NodeId) {
-        if let Some(r) = &mut self.running {
-            r.asked.insert(id);
         }
     }
 
@@ -272,7 +257,7 @@ impl Keyrings {
                 }
             }
             if r.answers.values().any(Result::is_err) {
-                self.end(cx, members, true, None);
+                self.end(cx, members, true);
                 return true;
             }
             r.checking = false;
@@ -287,25 +272,17 @@ impl Keyrings {
             cx.timers.set(Timer::Keyring, cx.now + RETRY.0);
             return true;
         }
-        self.end(cx, members, false, None);
+        self.end(cx, members, false);
         true
     }
 
-    /// Reports the result. `missing`: the reason for members without an answer.
-    fn end(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        cancelled: bool,
-        missing: Option<&KeyFailure>,
-    ) {
+    /// Reports the result. Only a leave ends an operation before all members have answered.
+    fn end(&mut self, cx: &mut Context, members: &Members, cancelled: bool) {
         let Some(mut r) = self.running.take() else { return };
         cx.timers.stop(Timer::Keyring);
         self.unsaved.retain(|(_, w)| matches!(w, Waiter::Stream(_)));
-        if let Some(why) = missing {
-            let unanswered = r.asked.into_iter().chain(r.waiting);
-            r.answers.extend(unanswered.map(|id| (id, Err(why.clone()))));
-        }
+        let unanswered = r.asked.into_iter().chain(r.waiting);
+        r.answers.extend(unanswered.map(|id| (id, Err(KeyFailure::Leaving))));
         let mut report =
             KeyringReport { members: r.answers.len(), cancelled, ..KeyringReport::default() };
         for (id, answer) in r.answers {
@@ -323,7 +300,7 @@ impl Keyrings {
 
     /// The target and the request of a stream that this node opened.
     pub(crate) fn greeting(&self, id: StreamId) -> Option<(NodeId, Message)> {
-        Some((*self.members.get(&id)?, Message::KeyRequest(self.request()?)))
+        Some((*self.members.get(&id)?, Message::KeyRequest(self.running.as_ref()?.request())))
     }
 
     /// A member wants to see or change this node's keyring.
@@ -374,10 +351,7 @@ impl Keyrings {
                 Ok(true)
             }
             (Some(_), Message::Reject(r)) => Err(exchange::rejected(members, r)),
-            _ => {
-                cx.count(Counter::DropMalformed);
-                Err(JoinError::NotQuorate)
-            }
+            _ => Err(cx.malformed()),
         }
     }
 
@@ -408,10 +382,7 @@ impl Keyrings {
         let saved: Vec<_> = self.unsaved.extract_if(.., |(t, _)| *t <= token).collect();
         for (_, waiter) in saved {
             match waiter {
-                Waiter::Stream(id) => {
-                    let reply = reply(cx);
-                    cx.say_last(id, reply);
-                }
+                Waiter::Stream(id) => cx.say_last(id, reply(cx)),
                 Waiter::Own => {
                     self.answered(members.my_id(), Ok(own_keys(cx)));
                     self.proceed(cx, members);

@@ -9,7 +9,7 @@ use alloc::{
 use core::{net::SocketAddr, time::Duration};
 
 use super::{
-    context::{Action, Context, LocalState, Origin, Outgoing, Reason},
+    context::{Action, Context, LocalState, Origin, Reason},
     members::{Member, Members, differs},
     timers::Timer,
 };
@@ -39,7 +39,6 @@ const LEAVE_CONFIRMATIONS: (usize, usize) = (6, 3);
 /// Time between two requests for a confirmation.
 const LEAVE_REPEAT: Duration = Duration::from_millis(100);
 
-/// A leave in progress.
 #[derive(Debug)]
 struct Leaving {
     /// Members that have not confirmed yet.
@@ -49,7 +48,6 @@ struct Leaving {
     enough: usize,
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Life {
     /// Peers of an earlier run that were not met in this one.
@@ -183,17 +181,11 @@ impl Life {
 
     pub(crate) fn on_reap_timer(&self, cx: &mut Context, members: &Members) {
         self.arm_reap(cx);
-        let (failed, left) =
-            (cx.config.tuning.reconnect_timeout, cx.config.tuning.tombstone_timeout);
-        let now = cx.now;
+        let (now, t) = (cx.now, &cx.config.tuning);
+        let (failed, left) = (t.reconnect_timeout, t.tombstone_timeout);
         for m in members.gone().take_while(|m| now.since(m.since) >= failed.min(left)) {
-            let gone_for = cx.now.since(m.since);
-            let over = match m.state() {
-                State::Failed => gone_for >= failed,
-                State::Left => gone_for >= left,
-                State::Alive | State::Suspect => false,
-            };
-            if over {
+            let timeout = if m.state() == State::Failed { failed } else { left };
+            if now.since(m.since) >= timeout {
                 cx.act(Action::Remove(m.claim.id()));
             }
         }
@@ -216,14 +208,10 @@ impl Life {
                 CommandError::UnknownMember(name)
             });
         };
-        let (id, to) = (m.claim.id(), m.addr());
-        let statement = Statement::Left { by: members.my_id(), prune };
-        let claim = Packed::new(Claim { record: m.claim.record.clone(), statement });
-        cx.reply(to, Message::Claim((**claim).clone()));
-        cx.act(Action::Learn(claim, Origin::Own));
+        declare(cx, m, Statement::Left { by: members.my_id(), prune });
         if prune {
             // It may have left already. Then the claim is not news.
-            cx.act(Action::Remove(id));
+            cx.act(Action::Remove(m.claim.id()));
         }
         Ok(())
     }
@@ -232,10 +220,7 @@ impl Life {
     pub(crate) fn suspect(cx: &mut Context, members: &Members, id: NodeId) {
         let Some(m) = members.get(id).filter(|m| m.claim.is_live()) else { return };
         let (by, evidence) = (members.my_id(), Evidence::Unreachable);
-        let statement = Statement::Suspect { by, evidence, confirmations: 0 };
-        let claim = Packed::new(Claim { record: m.claim.record.clone(), statement });
-        cx.reply(m.addr(), Message::Claim((**claim).clone()));
-        cx.act(Action::Learn(claim, Origin::Own));
+        declare(cx, m, Statement::Suspect { by, evidence, confirmations: 0 });
     }
 
     // ---- leaving ----
@@ -255,7 +240,6 @@ impl Life {
         self.on_leave_timer(cx, members);
     }
 
-    /// Whether the leave is confirmed by enough members.
     pub(crate) fn is_leave_confirmed(&self) -> bool {
         self.leaving.as_ref().is_some_and(|l| l.confirmed >= l.enough)
     }
@@ -281,7 +265,6 @@ impl Life {
         }
     }
 
-    /// The leave is complete.
     pub(crate) fn end_leave(&mut self, cx: &mut Context) {
         let Some(l) = self.leaving.take() else { return };
         cx.state = LocalState::Left;
@@ -298,12 +281,15 @@ impl Life {
             return;
         }
         cx.act(Action::Learn(Packed::new(l.claim), Origin::Datagram(from)));
-        cx.send(Outgoing::Message {
-            to: from,
-            message: Message::LeaveAck(LeaveAck { cookie: l.cookie, from: members.my_id() }),
-            piggyback: None,
-        });
+        cx.reply(from, Message::LeaveAck(LeaveAck { cookie: l.cookie, from: members.my_id() }));
     }
+}
+
+/// Takes what an operator says about a member, and tells the member, so that it can refute it.
+fn declare(cx: &mut Context, m: &Member, statement: Statement) {
+    let claim = Claim { record: Arc::clone(&m.claim.record), statement };
+    cx.reply(m.addr(), Message::Claim(claim.clone()));
+    cx.act(Action::Learn(Packed::new(claim), Origin::Own));
 }
 
 #[cfg(test)]

@@ -185,12 +185,12 @@ impl Node {
     /// Keeps received claims in memory that other nodes of this process use, too. That changes
     /// nothing that the node does.
     pub fn share_claims(&mut self, shared: Arc<dyn wire::SharedClaims>) {
-        self.members.share(shared);
+        self.members.shared = Some(shared);
     }
 
     /// Takes what [`Node::cluster`] was in an earlier run. Call it before the first input.
     pub fn restore_cluster(&mut self, identity: ClusterIdentity) {
-        self.admission.restore(identity);
+        self.admission.identity = identity;
     }
 
     // ---- reading ----
@@ -198,7 +198,7 @@ impl Node {
     /// The cluster that this node belongs to. Save it with each [`Node::poll_persist`]. A node that
     /// has lost it gets it back from the members that it knows.
     pub const fn cluster(&self) -> &ClusterIdentity {
-        self.admission.identity()
+        &self.admission.identity
     }
 
     /// All members except this node, sorted by ID.
@@ -266,12 +266,12 @@ impl Node {
 
     /// The members that observe this one over a liveness connection.
     pub fn observers(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.detect.observers()
+        self.detect.liveness.observers()
     }
 
     /// Live members that this node can reach only through others or over streams, sorted by ID.
     pub fn degraded(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.detect.degraded()
+        self.detect.degraded.iter()
     }
 
     /// The newest protocol version that a member and this node both speak. `None` for an unknown
@@ -340,26 +340,21 @@ impl Node {
 
     fn run_command(&mut self, c: Command) -> Result<CommandOutcome, CommandError> {
         let (cx, members) = (&mut self.cx, &mut self.members);
-        let queued = self.spread.queued_events();
+        let mut join = |addr, intent| {
+            self.exchange.join(cx, members, addr, intent).map(CommandOutcome::Joining)
+        };
         match c {
-            Command::Join { addr } => {
-                let join = self.exchange.join(cx, members, addr, Intent::Join);
-                return join.map(CommandOutcome::Joining);
-            }
-            Command::AutoJoin { addr, is_fallback } => {
-                let intent = if is_fallback { Intent::Fallback } else { Intent::AutoJoin };
-                return self.exchange.join(cx, members, addr, intent).map(CommandOutcome::Joining);
-            }
-            Command::JoinNode { addr, id } => {
-                let join = self.exchange.join(cx, members, addr, Intent::Node(id));
-                return join.map(CommandOutcome::Joining);
-            }
+            Command::Join { addr } => return join(addr, Intent::Join),
+            Command::AutoJoin { addr, is_fallback: true } => return join(addr, Intent::Fallback),
+            Command::AutoJoin { addr, is_fallback: false } => return join(addr, Intent::AutoJoin),
+            Command::JoinNode { addr, id } => return join(addr, Intent::Node(id)),
             Command::Leave => self.begin_leave(),
             Command::ForceLeave { name, prune } => {
                 self.life.force_leave(cx, members, name, prune)?;
             }
             Command::Suspect(id) => Life::suspect(cx, members, id),
             Command::UserEvent { name, payload } => {
+                let queued = self.spread.queued_events();
                 return self.events.fire(cx, members.my_id(), name, payload, queued);
             }
             Command::SetTags(tags) => {
@@ -415,7 +410,7 @@ impl Node {
         }
         match members.learn(cx, claim, origin) {
             Verdict::Changed(c) => self.on_change(&c),
-            Verdict::Known if self.detect.confirm(cx, members, claim) => {
+            Verdict::Known if self.detect.suspicions.confirm(cx, members, claim) => {
                 self.spread.push(cx, id, Arc::clone(claim.message()));
             }
             Verdict::Known if matches!(origin, Origin::Datagram(_)) => {
@@ -431,7 +426,7 @@ impl Node {
         if let Origin::Datagram(to) = origin
             && self.cx.may_correct()
         {
-            self.cx.send(Outgoing::Claim { to, about });
+            self.cx.send(to, Outgoing::Claim { about });
         }
     }
 
@@ -444,7 +439,9 @@ impl Node {
         self.detect.on_change(cx, members, c);
         self.bootstrap.on_change(cx, members, c);
         self.life.on_change(cx);
-        self.sharing.on_change(c);
+        if c.after.state() == State::Left {
+            self.sharing.forget(c.id());
+        }
         if c.may_free_name() {
             members.settle_name(cx, c.id());
         }
@@ -491,7 +488,7 @@ impl Node {
             Action::EventReceived(key) => self.spread.received_event(cx, members, key),
             Action::Remove(id) => self.remove(id),
             Action::MissDigest(id) => self.sharing.miss_digest(cx, members, id),
-            Action::Probe(id, reason) => self.detect.probe(cx, members, id, reason),
+            Action::Probe(id, reason) => drop(self.detect.probes.start(cx, members, id, reason)),
             Action::Contact(addr) => self.exchange.contact(cx, members, addr, None),
             Action::Verified(id) => {
                 members.verified(cx, id);

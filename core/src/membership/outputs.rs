@@ -1,7 +1,6 @@
 //! What the driver takes from a node after each input.
 
 use alloc::vec::Vec;
-use core::net::SocketAddr;
 
 use super::{Node, context::Outgoing, sharing, spread::Topic};
 use crate::{
@@ -20,14 +19,14 @@ impl Node {
     /// Writes the next datagram into `buf`, which is cleared first.
     pub fn poll_transmit(&mut self, now: Instant, buf: &mut Vec<u8>) -> Option<Transmit> {
         self.cx.now = now;
-        while let Some(next) = self.cx.datagrams.pop_front() {
+        while let Some((to, next)) = self.cx.datagrams.pop_front() {
             self.cx.envelope.begin(buf);
             let empty = buf.len();
             let stamp = match next {
                 Outgoing::Refusal { .. } => Some(self.admission.refusal_stamp()),
                 _ => self.admission.stamp(&self.cx, &self.members, next.receiver()),
             };
-            let to = self.write(next, buf);
+            self.write(next, buf);
             if buf.len() == empty {
                 continue;
             }
@@ -45,10 +44,10 @@ impl Node {
         None
     }
 
-    fn write(&mut self, o: Outgoing, buf: &mut Vec<u8>) -> SocketAddr {
+    fn write(&mut self, o: Outgoing, buf: &mut Vec<u8>) {
         let (cx, members) = (&self.cx, &self.members);
         match o {
-            Outgoing::Ping { to, target, cookie } => {
+            Outgoing::Ping { target, cookie } => {
                 let (from, mark) = (members.sender(), wire::Mark::new(cookie, target));
                 let ping = wire::Ping { cookie, from, target: mark, root: self.digest() };
                 wire::append_message(&Message::Ping(ping), buf);
@@ -63,57 +62,42 @@ impl Node {
                     }
                 }
                 self.piggyback(target, buf);
-                self.append_catalog_digest(target, buf);
-                to
             }
-            Outgoing::Heartbeat { to, id, next_ms, steady } => {
+            Outgoing::Heartbeat { id, next_ms, steady } => {
                 let (from, root) = (members.sender(), self.digest());
                 let heartbeat = wire::Heartbeat { from, root, next_ms, steady };
                 wire::append_message(&Message::Heartbeat(heartbeat), buf);
                 self.piggyback(id, buf);
-                self.append_catalog_digest(id, buf);
-                to
             }
-            Outgoing::Message { to, message, piggyback } => {
+            Outgoing::Message { message, piggyback } => {
                 wire::append_message(&message, buf);
                 if let Some(id) = piggyback {
                     self.piggyback(id, buf);
-                    self.append_catalog_digest(id, buf);
                 }
-                to
             }
-            Outgoing::Refusal { to, not_me } => {
-                wire::append_message(&Message::NotMe(not_me), buf);
-                to
-            }
-            Outgoing::Claim { to, about } => {
+            Outgoing::Refusal { not_me } => wire::append_message(&Message::NotMe(not_me), buf),
+            Outgoing::Claim { about } => {
                 let claim = members.claim(about).or_else(|| members.last_claim(about));
                 claim.into_iter().for_each(|c| buf.extend_from_slice(c.message()));
-                to
             }
-            Outgoing::BootstrapReport { to, id, echo } => {
+            Outgoing::BootstrapReport { id, echo } => {
                 let report = self.bootstrap.report(cx, members, id, echo);
                 wire::append_message(&Message::BootstrapReport(report), buf);
-                to
             }
-            Outgoing::Gossip { to, id, topic: Topic::Membership } => {
-                self.piggyback(id, buf);
-                to
+            Outgoing::Gossip { id, topic: Topic::Membership } => {
+                self.spread.fill(cx, members, id, buf);
             }
-            Outgoing::Gossip { to, id, topic: Topic::Catalog } => {
+            Outgoing::Gossip { id, topic: Topic::Catalog } => {
                 if sharing::understands(cx, members, id) {
                     self.records.fill(cx, members, id, buf);
                 }
-                to
             }
         }
     }
 
+    /// Fills the rest of a datagram with updates, and with the digest of the catalog.
     fn piggyback(&mut self, to: NodeId, buf: &mut Vec<u8>) {
         self.spread.fill(&self.cx, &self.members, to, buf);
-    }
-
-    fn append_catalog_digest(&self, to: NodeId, buf: &mut Vec<u8>) {
         if let Some(d) = self.sharing.digest(&self.cx, &self.members, to)
             && buf.len() + sharing::DIGEST_BYTES <= self.cx.datagram_room()
         {
@@ -138,7 +122,7 @@ impl Node {
 
     /// The newest state to write to disk, if it was not taken yet.
     pub const fn poll_persist(&mut self) -> Option<Persist> {
-        self.cx.next_persist()
+        self.cx.unsaved.take()
     }
 
     /// The next event, in order.

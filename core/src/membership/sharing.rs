@@ -30,12 +30,12 @@ use super::{
     connection::Owner,
     context::{Action, Context},
     events::encode,
-    members::{Change, Members, common_version},
+    members::{Members, common_version},
     timers::Timer,
 };
 use crate::{
     bounded::BoundedVec,
-    catalog::{Catalog, Entry, Learned, Publication, Records, Top, is_shared, size},
+    catalog::{Catalog, Entry, Learned, Publication, Records, Top, is_shared, total_size},
     digest::{bucket, is_set},
     error::{CommandError, JoinError},
     identity::NodeId,
@@ -90,7 +90,6 @@ struct Session {
     is_unsure: bool,
 }
 
-/// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Sharing {
     catalog: Catalog,
@@ -196,7 +195,6 @@ impl Sharing {
 
     // ---- gossip ----
 
-    /// Records arrived by gossip.
     pub(crate) fn on_gossip(
         &mut self,
         cx: &mut Context,
@@ -250,13 +248,6 @@ impl Sharing {
         learned
     }
 
-    /// A member has changed. Records of members that left are forgotten.
-    pub(crate) fn on_change(&mut self, c: &Change) {
-        if c.after.state() == State::Left {
-            self.forget(c.id());
-        }
-    }
-
     /// A member left, or was removed from the list.
     pub(crate) fn forget(&mut self, owner: NodeId) {
         self.catalog.forget(owner);
@@ -302,7 +293,6 @@ impl Sharing {
         (root != 0 && understands(cx, members, to)).then_some(Message::CatalogDigest(digest))
     }
 
-    /// A member sent its digest.
     pub(crate) fn on_digest(&mut self, cx: &mut Context, members: &Members, d: CatalogDigest) {
         if d.root == self.catalog.digest() {
             self.differing = None;
@@ -391,16 +381,12 @@ impl Sharing {
     // ---- streams ----
 
     /// The first message on a stream that this node opened.
-    pub(crate) fn greeting(&mut self, id: StreamId) -> Vec<Message> {
-        let first = match self.sessions.get_mut(&id) {
-            Some(s) if s.theirs.is_some() => {
-                let buckets = self.catalog.buckets().buckets().to_vec();
-                Some(Message::Buckets(BoundedVec::truncated(buckets)))
-            }
-            Some(s) => ask(&self.catalog, s),
-            None => None,
-        };
-        first.into_iter().collect()
+    pub(crate) fn greeting(&mut self, id: StreamId) -> Option<Message> {
+        let s = self.sessions.get_mut(&id)?;
+        if s.theirs.is_none() {
+            return ask(&self.catalog, s);
+        }
+        Some(Message::Buckets(BoundedVec::truncated(self.catalog.buckets().buckets().to_vec())))
     }
 
     /// A member wants to compare or fetch records.
@@ -429,7 +415,7 @@ impl Sharing {
             Message::Buckets(theirs) if id.is_accepted() => {
                 let bits = self.catalog.buckets().differing(&theirs);
                 let here = self.catalog.tops().filter(|(owner, _)| is_set(&bits, bucket(*owner)));
-                cx.say(id, &tops(bits, here.collect()));
+                cx.say(id, &tops(bits, &here.collect::<Vec<_>>()));
             }
             Message::Tops(t) => self.on_tops(cx, members, id, &t),
             Message::WantRecords(all) => {
@@ -442,10 +428,7 @@ impl Sharing {
             Message::Done(()) if !id.is_accepted() => return Ok(true),
             Message::Done(()) => s.done = true,
             Message::Reject(_) => return Err(JoinError::Unavailable),
-            _ => {
-                cx.count(Counter::DropMalformed);
-                return Err(JoinError::NotQuorate);
-            }
+            _ => return Err(cx.malformed()),
         }
         Ok(self.proceed(cx, id))
     }
@@ -468,15 +451,14 @@ impl Sharing {
         }
         if let Some(theirs) = &mut s.theirs {
             theirs.extend(t.items.iter().copied());
-            if t.last {
-                let theirs = s.theirs.take().unwrap_or_default();
-                let is_newer = |(owner, top): &(NodeId, Top)| {
-                    is_set(&t.bits, bucket(*owner)) && theirs.get(owner) < Some(top)
-                };
-                let newer: Vec<_> = self.catalog.tops().filter(is_newer).collect();
-                if !newer.is_empty() {
-                    cx.say(id, &tops(t.bits, newer));
-                }
+        }
+        if let Some(theirs) = s.theirs.take_if(|_| t.last) {
+            let is_newer = |(owner, top): &(NodeId, Top)| {
+                is_set(&t.bits, bucket(*owner)) && theirs.get(owner) < Some(top)
+            };
+            let newer: Vec<_> = self.catalog.tops().filter(is_newer).collect();
+            if !newer.is_empty() {
+                cx.say(id, &tops(t.bits, &newer));
             }
         }
         if disputed {
@@ -490,8 +472,7 @@ impl Sharing {
         let is_comparison = s.compared.is_some() || id.is_accepted();
         if r.more {
             parts.extend(r.entries.into_inner());
-            let bytes: usize = parts.iter().filter_map(|(k, b)| Some(size(k, b.as_ref()?))).sum();
-            if bytes <= cx.config.limits.catalog_bytes {
+            if total_size(&parts) <= cx.config.limits.catalog_bytes {
                 s.asked.insert(r.owner, parts);
             } else {
                 cx.count(Counter::DropFull);
@@ -545,7 +526,6 @@ impl Sharing {
         id.is_accepted()
     }
 
-    /// A stream has ended.
     pub(crate) fn on_end(&mut self, cx: &mut Context, members: &Members, id: StreamId, ok: bool) {
         let Some(s) = self.sessions.remove(&id) else { return };
         if let Some(before) = s.compared.filter(|_| ok) {
@@ -567,28 +547,18 @@ fn announce(cx: &mut Context, r: Records) {
 
 /// Asks for the next owners, if any are left.
 fn ask(catalog: &Catalog, s: &mut Session) -> Option<Message> {
-    let next: Vec<(NodeId, bool)> = s.wanted.iter().take(BATCH).map(|(o, w)| (*o, *w)).collect();
-    if next.is_empty() {
-        return None;
+    let mut next = Vec::with_capacity(s.wanted.len().min(BATCH));
+    for (owner, whole) in core::iter::from_fn(|| s.wanted.pop_first()).take(BATCH) {
+        s.asked.insert(owner, Vec::new());
+        next.push((owner, if whole { 0 } else { catalog.top(owner).number }));
     }
-    let known =
-        |(owner, whole): (NodeId, bool)| (owner, if whole { 0 } else { catalog.top(owner).number });
-    for (owner, _) in &next {
-        s.wanted.remove(owner);
-        s.asked.insert(*owner, Vec::new());
-    }
-    Some(Message::WantRecords(BoundedVec::truncated(next.into_iter().map(known).collect())))
+    (!next.is_empty()).then(|| Message::WantRecords(BoundedVec::truncated(next)))
 }
 
 /// Changes in as few messages as possible, at least one.
-fn tops(bits: [u64; 4], all: Vec<(NodeId, Top)>) -> Vec<Message> {
-    let mut parts: Vec<Vec<_>> = all.chunks(1024).map(<[_]>::to_vec).collect();
-    let last = parts.pop().unwrap_or_default();
-    let message =
-        |items, last| Message::Tops(Tops { bits, items: BoundedVec::truncated(items), last });
-    let mut say: Vec<Message> = parts.into_iter().map(|p| message(p, false)).collect();
-    say.push(message(last, true));
-    say
+fn tops(bits: [u64; 4], all: &[(NodeId, Top)]) -> Vec<Message> {
+    let message = |(items, last)| Message::Tops(Tops { bits, items, last });
+    BoundedVec::parts_with_last(all).map(message).collect()
 }
 
 #[cfg(test)]

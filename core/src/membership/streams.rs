@@ -24,7 +24,6 @@ const PAUSED_BYTES: usize = 1 << 20;
 /// with 500 ms they begin after 0.5, 1.5 and 3.5 s. A kernel repeats a lost SYN after 1, 3 and 7 s.
 const HEDGES: u32 = 3;
 
-/// What arrived on a stream.
 #[derive(Debug)]
 pub(crate) enum Received {
     /// An encrypted stream that this side opened is ready for the first message.
@@ -130,7 +129,7 @@ impl Context {
     fn say_encrypted_head(&mut self, id: StreamId, key: KeyId) -> Salt {
         let salt = self.rng.salt();
         if let Some(s) = self.streams.get_mut(&id) {
-            (s.key, s.head.sent) = (Some((key, salt)), true);
+            (s.key, s.head_sent) = (Some((key, salt)), true);
         }
         let bytes = wire::encrypted_stream_head(&self.config.label, key, &salt);
         self.write(id, bytes);
@@ -150,29 +149,26 @@ impl Context {
     /// The next thing that arrived on a stream, if it is complete.
     pub(super) fn next_received(&mut self, id: StreamId) -> Result<Option<Received>, JoinError> {
         let Some(s) = self.streams.get_mut(&id).filter(|s| !s.paused) else { return Ok(None) };
-        if !s.head.received {
+        if !s.head_received {
             let own = self.config.label.as_str().as_bytes();
             match s.reader.label() {
                 Ok(None) => return Ok(None),
-                Ok(Some(theirs)) => s.head.foreign = theirs != own,
+                Ok(Some(theirs)) => s.foreign = theirs != own,
                 Err(_) => {
                     self.count(Counter::DropNotOurs);
                     return Err(JoinError::NotQuorate);
                 }
             }
-            s.head.received = true;
+            s.head_received = true;
             if self.agree_on_encryption(id)? {
                 return Ok(Some(Received::Ready));
             }
         }
         let Some(s) = self.streams.get_mut(&id) else { return Ok(None) };
         match s.reader.next_message() {
-            Ok(m) if s.head.foreign => Ok(m.map(Received::Foreign)),
+            Ok(m) if s.foreign => Ok(m.map(Received::Foreign)),
             Ok(m) => Ok(m.map(Received::Message)),
-            Err(_) => {
-                self.count(Counter::DropMalformed);
-                Err(JoinError::NotQuorate)
-            }
+            Err(_) => Err(self.malformed()),
         }
     }
 
@@ -225,12 +221,10 @@ impl Context {
         self.stream_actions.push_back(StreamAction::Write { id, bytes });
     }
 
-    /// Sends messages.
     pub(crate) fn say(&mut self, id: StreamId, messages: &[Message]) {
         let Some(s) = self.streams.get_mut(&id) else { return };
         let mut bytes = Vec::new();
-        if !s.head.sent {
-            s.head.sent = true;
+        if !core::mem::replace(&mut s.head_sent, true) {
             bytes = wire::stream_head(&self.config.label);
         }
         for m in messages {
@@ -248,7 +242,8 @@ impl Context {
         self.close(id);
     }
 
-    fn forget_stream(&mut self, id: StreamId) -> Option<Stream> {
+    /// Forgets a stream without telling the driver.
+    pub(super) fn forget_stream(&mut self, id: StreamId) -> Option<Stream> {
         self.timers.stop(Timer::Stream(id));
         let s = self.streams.remove(&id)?;
         if s.owner == Owner::Exchange && !s.connected {
@@ -259,25 +254,16 @@ impl Context {
 
     /// Closes a stream after everything was sent.
     pub(crate) fn close(&mut self, id: StreamId) -> Option<Stream> {
-        let s = self.forget_stream(id);
-        if s.is_some() {
-            self.stream_actions.push_back(StreamAction::Close { id });
-        }
-        s
+        let s = self.forget_stream(id)?;
+        self.stream_actions.push_back(StreamAction::Close { id });
+        Some(s)
     }
 
     /// Closes a stream at once.
     pub(crate) fn abort(&mut self, id: StreamId) -> Option<Stream> {
-        let s = self.forget_stream(id);
-        if s.is_some() {
-            self.stream_actions.push_back(StreamAction::Abort { id });
-        }
-        s
-    }
-
-    /// Forgets a stream that the driver has closed.
-    pub(super) fn lost(&mut self, id: StreamId) -> Option<Stream> {
-        self.forget_stream(id)
+        let s = self.forget_stream(id)?;
+        self.stream_actions.push_back(StreamAction::Abort { id });
+        Some(s)
     }
 }
 

@@ -9,7 +9,6 @@ use crate::user::{EVENT_WINDOW, EventId};
 /// Lamport time and ID, ordered by age.
 pub(crate) type EventKey = (u64, EventId);
 
-/// Whether an event was seen before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Seen {
     Never,
@@ -54,10 +53,10 @@ impl<T> Window<T> {
         if self.items.insert(key, item).is_none() {
             self.digest = self.digest.wrapping_add(hash(&key));
         }
-        while self.items.len() > EVENT_WINDOW {
-            if let Some((old, _)) = self.items.pop_first() {
-                self.digest = self.digest.wrapping_sub(hash(&old));
-            }
+        if self.items.len() > EVENT_WINDOW
+            && let Some((old, _)) = self.items.pop_first()
+        {
+            self.digest = self.digest.wrapping_sub(hash(&old));
         }
     }
 

@@ -67,7 +67,8 @@ pub enum KeyError {
 }
 
 /// A key shared by all agents of a cluster: 16, 24 or 32 bytes.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct Key(Vec<u8>);
 
 impl fmt::Debug for Key {
@@ -134,7 +135,6 @@ impl Keyring {
         self.0.first().map_or(KeyId([0; 4]), |k| k.0)
     }
 
-    /// The key with this ID.
     pub(crate) fn get(&self, id: KeyId) -> Option<&Key> {
         self.0.iter().find(|k| k.0 == id).map(|k| &k.1)
     }
@@ -169,15 +169,12 @@ impl Keyring {
     /// # Errors
     /// [`KeyError::Unknown`], [`KeyError::Primary`].
     pub fn remove(&mut self, key: &Key) -> Result<(), KeyError> {
-        let at = self.keys().position(|k| k == key);
-        match at {
-            None => Err(KeyError::Unknown),
-            Some(0) => Err(KeyError::Primary),
-            Some(at) => {
-                self.0.remove(at);
-                Ok(())
-            }
+        let at = self.keys().position(|k| k == key).ok_or(KeyError::Unknown)?;
+        if at == 0 {
+            return Err(KeyError::Primary);
         }
+        self.0.remove(at);
+        Ok(())
     }
 }
 
@@ -282,12 +279,15 @@ fn datagram_cipher(key: &Key, boot: &Salt) -> ChaCha20Poly1305 {
     key.cipher(boot, "quorate 1 datagram")
 }
 
-/// Splits an encryption head into key ID, boot ID and counter.
-fn split_head(head: &[u8]) -> Option<(KeyId, Salt, u64)> {
-    let (id, rest) = head.split_first_chunk::<4>()?;
-    let (boot, rest) = rest.split_first_chunk::<SALT_BYTES>()?;
-    let counter = rest.first_chunk::<8>()?;
-    Some((KeyId(*id), *boot, u64::from_le_bytes(*counter)))
+/// Returns key ID, boot ID and counter from the end of the first `head` bytes of a datagram, and
+/// takes its authentication tag.
+fn split_datagram(head: usize, bytes: &mut Vec<u8>) -> Option<(KeyId, Salt, u64, Vec<u8>)> {
+    let rest = bytes.get(head.checked_sub(ENCRYPTION_HEAD_BYTES)?..head)?;
+    let (&id, rest) = rest.split_first_chunk::<4>()?;
+    let (&boot, rest) = rest.split_first_chunk::<SALT_BYTES>()?;
+    let counter = u64::from_le_bytes(*rest.first_chunk()?);
+    let end = bytes.len().checked_sub(TAG_BYTES).filter(|end| *end >= head)?;
+    Some((KeyId(id), boot, counter, bytes.split_off(end)))
 }
 
 impl Encryptor {
@@ -371,11 +371,7 @@ impl Encryptor {
 
     /// Decrypts everything after the first `head` bytes in place and removes the tag.
     pub(super) fn open(&mut self, head: usize, bytes: &mut Vec<u8>) -> Result<(), DecryptError> {
-        let start = head.checked_sub(ENCRYPTION_HEAD_BYTES).ok_or(DecryptError::Key)?;
-        let parts = bytes.get(start..head).and_then(split_head);
-        let (id, boot, counter) = parts.ok_or(DecryptError::Key)?;
-        let body_end = bytes.len().checked_sub(TAG_BYTES).filter(|end| *end >= head);
-        let tag = bytes.split_off(body_end.ok_or(DecryptError::Key)?);
+        let (id, boot, counter, tag) = split_datagram(head, bytes).ok_or(DecryptError::Key)?;
         let known = self.peers.get(&boot).filter(|p| p.key == id);
         let is_own = boot == self.boot || self.earlier.contains(&boot);
         if known.is_some_and(|p| !p.window.is_new(counter)) || is_own {
@@ -443,13 +439,8 @@ fn take_oldest<T>(all: &mut BTreeMap<Salt, T>, heard: fn(&T) -> Instant) -> Vec<
 
 /// Decrypts a datagram without replay protection, for traces.
 pub(super) fn peek(ring: &Keyring, head: usize, bytes: &mut Vec<u8>) -> bool {
-    let Some(start) = head.checked_sub(ENCRYPTION_HEAD_BYTES) else { return false };
-    let Some((id, boot, counter)) = bytes.get(start..head).and_then(split_head) else {
-        return false;
-    };
-    let end = bytes.len().checked_sub(TAG_BYTES).filter(|end| *end >= head);
-    let (Some(end), Some(key)) = (end, ring.get(id)) else { return false };
-    let tag = bytes.split_off(end);
+    let Some((id, boot, counter, tag)) = split_datagram(head, bytes) else { return false };
+    let Some(key) = ring.get(id) else { return false };
     let (front, body) = bytes.split_at_mut(head);
     decrypt(&datagram_cipher(key, &boot), counter, front, body, &tag)
 }

@@ -76,10 +76,7 @@ pub fn stream_head(label: &Label) -> Vec<u8> {
 
 /// The first bytes of an encrypted stream: the key to use, and this side's part of the stream keys.
 pub fn encrypted_stream_head(label: &Label, key: KeyId, salt: &Salt) -> Vec<u8> {
-    let mut out = head(MODE_ENCRYPTED, label);
-    out.extend_from_slice(&key.0);
-    out.extend_from_slice(salt);
-    out
+    [&head(MODE_ENCRYPTED, label)[..], &key.0, salt].concat()
 }
 
 /// Splits the head off: (whether the packet is encrypted, label, rest).

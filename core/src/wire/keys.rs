@@ -31,12 +31,6 @@ pub enum KeyReply {
     Refused(KeyError),
 }
 
-impl Serialize for Key {
-    fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        self.reveal().serialize(s)
-    }
-}
-
 impl<'de> Deserialize<'de> for Key {
     fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let bytes: Vec<u8> = BoundedVec::<u8, KEY_BYTES>::deserialize(d)?.into_inner();

@@ -41,11 +41,9 @@ impl Degraded {
         directly: bool,
     ) {
         let Some(m) = members.get(id).filter(|m| m.is_live()) else { return };
-        let before = self.0.get(&id).copied().unwrap_or(0);
+        let before = self.0.remove(&id).unwrap_or(0);
         let after = if directly { 0 } else { before.saturating_add(1) };
-        if after == 0 {
-            self.0.remove(&id);
-        } else {
+        if after > 0 {
             self.0.insert(id, after);
         }
         let (was, is) = (before >= DEGRADED_AFTER_PROBES, after >= DEGRADED_AFTER_PROBES);
@@ -66,7 +64,6 @@ impl Degraded {
         }
     }
 
-    /// A member is gone.
     pub(crate) fn forget(&mut self, cx: &mut Context, id: NodeId) {
         if self.0.remove(&id).is_some_and(|n| n >= DEGRADED_AFTER_PROBES) {
             cx.stats.degraded = self.iter().count();

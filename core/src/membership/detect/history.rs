@@ -34,7 +34,6 @@ impl Trouble {
     }
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct History(BTreeMap<NodeId, Trouble>);
 
@@ -76,7 +75,6 @@ impl History {
         self.0.get(&id).map_or((0, false), |t| (t.flaps(now), t.is_slow(now)))
     }
 
-    /// Forgets members without recent trouble.
     pub(crate) fn forget_old(&mut self, now: Instant) {
         self.0.retain(|_, t| t.flaps(now) > 0 || t.is_slow(now));
     }

@@ -14,11 +14,12 @@ use siphasher::sip::SipHasher13;
 
 use super::health;
 use crate::{
+    error::JoinError,
     identity::NodeId,
     membership::{
         connection::Owner,
         context::{Action, Context, Outgoing, Reason},
-        members::{Change, Members},
+        members::{Change, Member, Members},
         timers::Timer,
     },
     stats::Counter,
@@ -65,37 +66,23 @@ struct Observed {
     steady: bool,
 }
 
-/// See the module documentation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Liveness {
     observers: BTreeMap<NodeId, Observer>,
     observed: BTreeMap<NodeId, Observed>,
-    retry: Duration,
+    /// The last wait after a failed attempt. Zero after one that succeeded.
+    backoff: Duration,
     /// Members that did not accept. They are asked again at `retry_at`.
     unavailable: Vec<NodeId>,
     retry_at: Instant,
-    probes_left: u32,
-}
-
-impl Default for Liveness {
-    fn default() -> Self {
-        Self {
-            observers: BTreeMap::new(),
-            observed: BTreeMap::new(),
-            retry: RETRY.0,
-            unavailable: Vec::new(),
-            retry_at: Instant::ZERO,
-            probes_left: PROBES_AFTER_BREAK,
-        }
-    }
+    /// Probes after broken streams in this probe interval.
+    probes_started: u32,
 }
 
 /// The preference of `member` for `observer`. All members agree on it.
 fn weight(member: NodeId, observer: NodeId) -> u64 {
-    let mut both = [0; 32];
-    both[..16].copy_from_slice(member.as_bytes());
-    both[16..].copy_from_slice(observer.as_bytes());
-    SipHasher13::new_with_keys(0x71_75_6f_72_61_74_65, 6).hash(&both)
+    let both = [*member.as_bytes(), *observer.as_bytes()];
+    SipHasher13::new_with_keys(0x71_75_6f_72_61_74_65, 6).hash(both.as_flattened())
 }
 
 impl Liveness {
@@ -104,8 +91,7 @@ impl Liveness {
         self.observers.iter().filter(|(_, o)| o.accepted.is_some()).map(|(id, _)| *id)
     }
 
-    /// Whether this node observes a member.
-    pub(crate) fn observes(&self, id: NodeId) -> bool {
+    fn observes(&self, id: NodeId) -> bool {
         self.observed.contains_key(&id)
     }
 
@@ -181,11 +167,11 @@ impl Liveness {
         if !cx.is_running() {
             return;
         }
-        let again = cx.now + self.retry;
+        let wait = (self.backoff * 2).clamp(RETRY.0, RETRY.1);
+        let again = cx.now + wait;
         cx.timers.set_if_idle(Timer::Observers, again);
         if self.unavailable.is_empty() {
-            self.retry_at = again;
-            self.retry = (self.retry * 2).min(RETRY.1);
+            (self.retry_at, self.backoff) = (again, wait);
         }
         if let Some(id) = observer.filter(|id| !self.unavailable.contains(id)) {
             self.unavailable.push(id);
@@ -195,21 +181,6 @@ impl Liveness {
     }
 
     // ---- the watched side ----
-
-    /// An observer has accepted. `false` if another member answered.
-    pub(crate) fn on_accepted(&mut self, cx: &mut Context, id: StreamId, s: Sender) -> bool {
-        let Some(o) = self.observers.get_mut(&s.id).filter(|o| o.stream == id) else {
-            return false;
-        };
-        (o.accepted, o.served) = (Some(s.version.generation), cx.now);
-        self.retry = RETRY.0;
-        cx.timers.stop(Timer::Stream(id));
-        cx.timers.set_if_idle(Timer::KeepAlive, cx.now + KEEP_ALIVE);
-        if self.observers.len() > cx.config.tuning.observers {
-            Self::arm(cx);
-        }
-        true
-    }
 
     /// Sends a heartbeat to the observer that has waited longest. `false` if there is none.
     pub(crate) fn beat(&mut self, cx: &mut Context, members: &Members, steady: bool) -> bool {
@@ -221,7 +192,7 @@ impl Liveness {
             Some(to) if members.version_with(cx, id) >= Some(HEARTBEAT_VERSION) => {
                 let next = health::scaled(cx, cx.config.tuning.probe_interval) * turns;
                 let next_ms = u32::try_from(next.as_millis()).unwrap_or(u32::MAX);
-                cx.send(Outgoing::Heartbeat { to, id, next_ms, steady });
+                cx.send(to, Outgoing::Heartbeat { id, next_ms, steady });
             }
             _ => cx.act(Action::Probe(id, Reason::Contact)),
         }
@@ -248,9 +219,8 @@ impl Liveness {
         from: Sender,
         target: NodeId,
     ) {
-        let same_run = |m: &crate::membership::members::Member| {
-            m.is_live() && m.claim.version().generation == from.version.generation
-        };
+        let same_run =
+            |m: &Member| m.is_live() && m.claim.version().generation == from.version.generation;
         let known = members.get(from.id).is_some_and(same_run);
         let room = self.observes(from.id) || self.observed.len() < cx.config.limits.watched;
         let wanted = cx.config.tuning.observers > 0 && target == members.my_id();
@@ -266,16 +236,10 @@ impl Liveness {
             dismiss(cx, old.stream);
         }
         cx.say(id, &[Message::Watching(members.sender())]);
-        self.on_keep_alive(cx, id);
+        expect_keep_alive(cx, id);
         wait_long(cx, from.id);
     }
 
-    /// The watched member is still there.
-    pub(crate) fn on_keep_alive(&self, cx: &mut Context, id: StreamId) {
-        cx.timers.set(Timer::Stream(id), cx.now + KEEP_ALIVE * MISSED_KEEP_ALIVES);
-    }
-
-    /// A live member sent a heartbeat.
     pub(crate) fn on_heartbeat(&mut self, cx: &mut Context, h: &Heartbeat) {
         let Some(o) = self.observed.get_mut(&h.from.id) else { return };
         o.steady = h.steady;
@@ -291,13 +255,43 @@ impl Liveness {
         }
     }
 
-    /// An observed member was not heard in time. Returns whether it was steady until now.
-    pub(crate) fn on_overdue(&mut self, cx: &mut Context, id: NodeId) -> bool {
+    /// A member was not heard in time. Returns whether it was steady until now, if it is observed.
+    pub(crate) fn on_overdue(&mut self, cx: &mut Context, id: NodeId) -> Option<bool> {
+        let o = self.observed.get_mut(&id)?;
         wait_long(cx, id);
-        self.observed.get_mut(&id).is_some_and(|o| core::mem::take(&mut o.steady))
+        Some(core::mem::take(&mut o.steady))
     }
 
     // ---- both sides ----
+
+    /// Returns whether the stream has ended as agreed.
+    pub(crate) fn on_message(
+        &mut self,
+        cx: &mut Context,
+        id: StreamId,
+        m: &Message,
+    ) -> Result<bool, JoinError> {
+        match m {
+            Message::Watching(s) if !id.is_accepted() => {
+                // Another member may have answered.
+                let asked = self.observers.get_mut(&s.id).filter(|o| o.stream == id);
+                let o = asked.ok_or(JoinError::NotQuorate)?;
+                (o.accepted, o.served) = (Some(s.version.generation), cx.now);
+                self.backoff = Duration::ZERO;
+                cx.timers.stop(Timer::Stream(id));
+                cx.timers.set_if_idle(Timer::KeepAlive, cx.now + KEEP_ALIVE);
+                if self.observers.len() > cx.config.tuning.observers {
+                    Self::arm(cx);
+                }
+                cx.act(Action::Verified(s.id));
+            }
+            Message::KeepAlive(()) if id.is_accepted() => expect_keep_alive(cx, id),
+            Message::Done(()) => return Ok(true),
+            Message::Reject(_) => return Err(JoinError::Unavailable),
+            _ => return Err(cx.malformed()),
+        }
+        Ok(false)
+    }
 
     /// A stream ended without being dismissed. Returns the member to probe at once, if it broke.
     pub(crate) fn on_end(
@@ -320,19 +314,18 @@ impl Liveness {
             return None;
         }
         cx.count(Counter::WatchesBroken);
-        if self.probes_left == 0 || !cx.is_running() {
+        if self.probes_started >= PROBES_AFTER_BREAK || !cx.is_running() {
             return None;
         }
-        self.probes_left -= 1;
+        self.probes_started += 1;
         Some(other)
     }
 
     /// A new probe interval begins.
     pub(crate) const fn refill(&mut self) {
-        self.probes_left = PROBES_AFTER_BREAK;
+        self.probes_started = 0;
     }
 
-    /// A member changed.
     pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
         let (id, generation) = (c.id(), c.after.version().generation);
         if !c.is_live() || c.restarted() {
@@ -373,6 +366,10 @@ impl Liveness {
         all.observers.into_values().for_each(|o| o.dismiss(cx));
         all.observed.into_values().for_each(|o| dismiss(cx, o.stream));
     }
+}
+
+fn expect_keep_alive(cx: &mut Context, id: StreamId) {
+    cx.timers.set(Timer::Stream(id), cx.now + KEEP_ALIVE * MISSED_KEEP_ALIVES);
 }
 
 /// Expects to hear from an observed member within two turns. Older members need that long.

@@ -17,8 +17,8 @@ mod timeout;
 use core::{net::SocketAddr, time::Duration};
 
 use self::{
-    degraded::Degraded, history::History, isolation::Isolation, liveness::Liveness, pause::Delays,
-    probe::Probes, suspicion::Suspicions,
+    degraded::Degraded, isolation::Isolation, liveness::Liveness, pause::Delays, probe::Probes,
+    suspicion::Suspicions,
 };
 use super::{
     context::{Action, Context, Outgoing, Reason},
@@ -30,13 +30,11 @@ use crate::{
     error::JoinError,
     event::Event,
     identity::NodeId,
-    record::{Claim, State},
+    record::State,
     stats::Counter,
     stream::{StreamError, StreamId},
     time::Instant,
-    wire::{
-        Ack, Cookie, Heartbeat, Mark, Message, Nack, NotMe, Ping, PlacedAck, ProbeRequest, Sender,
-    },
+    wire::{Ack, Heartbeat, Mark, Message, NotMe, Ping, PlacedAck, Sender},
 };
 pub(crate) use probe::Answered;
 
@@ -51,15 +49,13 @@ const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// A round trip is slow if it takes longer than the probe interval divided by this.
 const SLOW_RTT_DIVISOR: u32 = 16;
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
-    probes: Probes,
-    suspicions: Suspicions,
-    history: History,
-    liveness: Liveness,
-    degraded: Degraded,
-    isolation: Isolation,
+    pub(super) probes: Probes,
+    pub(super) suspicions: Suspicions,
+    pub(super) liveness: Liveness,
+    pub(super) degraded: Degraded,
+    pub(super) isolation: Isolation,
     delays: Delays,
     /// The member that had its turn last. Turns follow the ring of IDs from a random place on.
     probed: Option<NodeId>,
@@ -78,38 +74,13 @@ impl Detector {
         self.isolation.start(cx);
     }
 
-    /// This node leaves.
     pub(crate) fn stop(&mut self, cx: &mut Context) {
         self.probes.cancel_all(cx);
         cx.timers.stop(Timer::Probe);
         self.liveness.stop(cx);
     }
 
-    pub(crate) fn observers(&self) -> impl Iterator<Item = NodeId> {
-        self.liveness.observers()
-    }
-
-    pub(crate) fn degraded(&self) -> impl Iterator<Item = NodeId> {
-        self.degraded.iter()
-    }
-
-    /// Forgets members that have caused no trouble lately.
-    pub(crate) fn forget_old(&mut self, cx: &Context) {
-        self.history.forget_old(cx.now);
-    }
-
     // ---- probing ----
-
-    /// Probes a member.
-    pub(crate) fn probe(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        id: NodeId,
-        reason: Reason,
-    ) {
-        self.probes.start(cx, members, id, reason);
-    }
 
     /// A member was heard, so this node is not isolated.
     fn heard(&mut self, cx: &mut Context, members: &Members) {
@@ -126,7 +97,7 @@ impl Detector {
 
     /// Sends a heartbeat, and a regular probe every other time. After a probe that did not go well,
     /// the next one follows at once.
-    fn on_probe_timer(&mut self, cx: &mut Context, members: &Members) {
+    pub(crate) fn on_probe_timer(&mut self, cx: &mut Context, members: &Members) {
         let interval = health::scaled(cx, cx.config.tuning.probe_interval);
         cx.timers.set(Timer::Probe, cx.now + interval);
         self.liveness.refill();
@@ -182,7 +153,7 @@ impl Detector {
             Some(place) => Message::PlacedAck(PlacedAck { ack, place }),
             None => Message::Ack(ack),
         };
-        cx.send(Outgoing::Message { to: from, message, piggyback: Some(id).filter(|_| known) });
+        cx.send(from, Outgoing::Message { message, piggyback: Some(id).filter(|_| known) });
         correct_sender(cx, members, from, p.from);
         if known {
             self.liveness.on_ping(cx, members, id);
@@ -190,7 +161,6 @@ impl Detector {
         }
     }
 
-    /// A heartbeat arrived.
     pub(crate) fn on_heartbeat(
         &mut self,
         cx: &mut Context,
@@ -227,9 +197,8 @@ impl Detector {
             health::better(cx);
             let round_trip = answered.round_trip.filter(|_| directly);
             self.may_rest = round_trip.is_some() && cx.stats.awareness == 0;
-            if round_trip
-                .is_none_or(|took| took > cx.config.tuning.probe_interval / SLOW_RTT_DIVISOR)
-            {
+            let slow = cx.config.tuning.probe_interval / SLOW_RTT_DIVISOR;
+            if round_trip.is_none_or(|took| took > slow) {
                 self.troubled = Some(cx.now);
             }
         }
@@ -243,115 +212,20 @@ impl Detector {
         Some(answered).filter(|_| known)
     }
 
-    pub(crate) fn on_not_me(&mut self, cx: &mut Context, members: &Members, n: &NotMe) {
-        self.probes.on_not_me(cx, members, n);
-    }
-
-    pub(crate) fn on_nack(&mut self, cx: &mut Context, members: &Members, n: &Nack) {
-        self.probes.on_nack(cx, members, n);
-    }
-
-    pub(crate) fn on_probe_request(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        from: SocketAddr,
-        r: &ProbeRequest,
-    ) {
-        self.probes.on_request(cx, members, from, r);
-    }
-
     // ---- changes ----
 
-    /// A member changed.
     pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
-        let id = c.id();
-        if c.is_live() && c.after.state() == State::Suspect {
-            self.history.suspected(cx.now, id);
-            self.suspicions.start(cx, members, &self.history, &c.after);
-            self.degraded.silent(id);
-        } else {
-            self.suspicions.stop(cx, id);
-        }
-        if c.state_before() == Some(State::Failed) && c.is_live() {
-            let flaps = self.history.came_back(cx.now, id);
-            if flaps > timeout::FREE_FLAPS {
-                cx.count(Counter::FlapsDamped);
-            }
-        }
-        if c.is_refutation() {
-            self.history.refuted(cx.now, id);
+        self.suspicions.on_change(cx, members, c);
+        if c.after.state() == State::Suspect {
+            self.degraded.silent(c.id());
         }
         if c.was_live() && !c.is_live() {
-            self.degraded.forget(cx, id);
+            self.degraded.forget(cx, c.id());
         }
         self.liveness.on_change(cx, members, c);
     }
 
-    /// Another member reports a suspicion that is known. Returns whether that is news.
-    pub(crate) fn confirm(&mut self, cx: &mut Context, members: &Members, claim: &Claim) -> bool {
-        self.suspicions.confirm(cx, members, &self.history, claim)
-    }
-
     // ---- streams ----
-
-    /// The stream of a probe is connected.
-    pub(crate) fn on_connected(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
-        self.probes.on_connected(cx, members, cookie);
-    }
-
-    /// The stream of a probe failed.
-    pub(crate) fn on_probe_stream_failed(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        cookie: Cookie,
-        e: StreamError,
-    ) {
-        self.probes.on_stream_failed(cx, members, cookie, e);
-    }
-
-    /// The target of a running probe, for the first message on its stream.
-    pub(crate) fn target(&self, cookie: Cookie) -> Option<NodeId> {
-        self.probes.target(cookie)
-    }
-
-    /// A member wants to be observed.
-    pub(crate) fn on_liveness_hello(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        id: StreamId,
-        from: Sender,
-        target: NodeId,
-    ) {
-        self.liveness.on_hello(cx, members, id, from, target);
-    }
-
-    /// A message arrived on a liveness connection. Returns whether the stream has ended as agreed.
-    pub(crate) fn on_liveness_message(
-        &mut self,
-        cx: &mut Context,
-        id: StreamId,
-        m: &Message,
-    ) -> Result<bool, JoinError> {
-        match m {
-            Message::Watching(s) if !id.is_accepted() => {
-                if !self.liveness.on_accepted(cx, id, *s) {
-                    return Err(JoinError::NotQuorate);
-                }
-                cx.act(Action::Verified(s.id));
-            }
-            Message::KeepAlive(()) if id.is_accepted() => self.liveness.on_keep_alive(cx, id),
-            Message::Done(()) => return Ok(true),
-            Message::Reject(_) => return Err(JoinError::Unavailable),
-            _ => {
-                cx.count(Counter::DropMalformed);
-                return Err(JoinError::NotQuorate);
-            }
-        }
-        Ok(false)
-    }
 
     /// A liveness connection ended without being dismissed by this node. If it broke, the process
     /// at the other end may have died: its kernel and other members are asked at once. If it was
@@ -374,39 +248,16 @@ impl Detector {
         }
     }
 
-    /// The keys of a liveness connection are no longer valid.
-    pub(crate) fn renew_liveness(&mut self, cx: &mut Context, id: StreamId) {
-        self.liveness.renew(cx, id);
-    }
-
     // ---- time ----
 
-    /// Handles a timer of this part.
-    pub(crate) fn on_timer(&mut self, cx: &mut Context, members: &Members, t: Timer) {
-        match t {
-            Timer::Probe => self.on_probe_timer(cx, members),
-            Timer::ProbeRepeat(c) => self.probes.on_repeat(cx, members, c),
-            Timer::ProbeLate(c) => self.probes.on_late(cx, members, c),
-            Timer::ProbeNack(c) => self.probes.on_nack_timer(cx, members, c),
-            Timer::ProbeSilent(c) => self.probes.on_silent_timer(cx, members, c),
-            Timer::ProbeEnd(c) => {
-                self.probes.on_end(cx, members, c, self.isolation.is_isolated());
-            }
-            Timer::FinalProbe(id) => self.suspicions.on_final_probe(cx, members, id),
-            Timer::Suspicion(id) => self.suspicions.on_timeout(cx, members, id),
-            Timer::Isolation => self.isolation.on_timer(cx, members),
-            Timer::Observers => self.liveness.on_timer(cx, members),
-            Timer::KeepAlive => self.liveness.on_keep_alive_timer(cx),
-            Timer::Overdue(id) if self.liveness.observes(id) => {
-                // A missing packet proves nothing, so the probe does not count as a regular one.
-                let was_steady = self.liveness.on_overdue(cx, id);
-                if was_steady && self.is_calm(cx) && !cx.config.tuning.silent.is_zero() {
-                    self.probes.start_urgent(cx, members, id);
-                } else {
-                    self.probes.start(cx, members, id, Reason::Doubt);
-                }
-            }
-            _ => {}
+    /// An observed member was not heard in time. A missing packet proves nothing, so the probe does
+    /// not count as a regular one.
+    pub(crate) fn on_overdue(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
+        let Some(was_steady) = self.liveness.on_overdue(cx, id) else { return };
+        if was_steady && self.is_calm(cx) && !cx.config.tuning.silent.is_zero() {
+            self.probes.start_urgent(cx, members, id);
+        } else {
+            self.probes.start(cx, members, id, Reason::Doubt);
         }
     }
 
@@ -477,7 +328,7 @@ fn correct_sender(cx: &mut Context, members: &Members, to: SocketAddr, s: Sender
         && m.claim.version() >= s.version
         && cx.may_correct()
     {
-        cx.send(Outgoing::Claim { to, about: s.id });
+        cx.send(to, Outgoing::Claim { about: s.id });
     }
 }
 

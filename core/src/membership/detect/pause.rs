@@ -13,49 +13,37 @@ const MAX_DELAY_CREDIT: Duration = Duration::from_secs(30);
 /// Credit for pauses: the cost of one, and the maximum. It grows with time.
 const PAUSE_CREDIT: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
 
-/// See the module documentation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Delays {
-    credit: Duration,
+    /// The used part of each credit.
+    spent: Duration,
     updated: Instant,
-    pause_credit: Duration,
+    pause_spent: Duration,
     pause_updated: Instant,
     /// Whether the pause credit was used up. Then all of it must return before the next pause
     /// counts.
     always_late: bool,
 }
 
-impl Default for Delays {
-    fn default() -> Self {
-        Self {
-            credit: MAX_DELAY_CREDIT,
-            updated: Instant::ZERO,
-            pause_credit: PAUSE_CREDIT.1,
-            pause_updated: Instant::ZERO,
-            always_late: false,
-        }
-    }
-}
-
 impl Delays {
     /// The part of a short delay that extends all deadlines.
     pub(crate) fn extension(&mut self, now: Instant, delay: Duration) -> Duration {
-        self.credit = (self.credit + now.since(self.updated) / 2).min(MAX_DELAY_CREDIT);
+        self.spent = self.spent.saturating_sub(now.since(self.updated) / 2);
         self.updated = now;
-        let granted = delay.min(self.credit);
-        self.credit -= granted;
+        let granted = delay.min(MAX_DELAY_CREDIT - self.spent);
+        self.spent += granted;
         granted
     }
 
     /// Whether a long delay counts as a pause. It does not if the process is always late.
     pub(crate) fn is_pause(&mut self, now: Instant) -> bool {
         let (cost, max) = PAUSE_CREDIT;
-        self.pause_credit = (self.pause_credit + now.since(self.pause_updated)).min(max);
+        self.pause_spent = self.pause_spent.saturating_sub(now.since(self.pause_updated));
         self.pause_updated = now;
-        self.always_late &= self.pause_credit < max;
-        self.always_late |= self.pause_credit < cost;
+        self.always_late &= !self.pause_spent.is_zero();
+        self.always_late |= self.pause_spent + cost > max;
         if !self.always_late {
-            self.pause_credit -= cost;
+            self.pause_spent += cost;
         }
         !self.always_late
     }

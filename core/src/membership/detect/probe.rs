@@ -69,7 +69,6 @@ struct Probe {
     urgent: bool,
 }
 
-/// A probe that was answered.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answered {
     pub(crate) target: NodeId,
@@ -78,19 +77,8 @@ pub(crate) struct Answered {
     pub(crate) round_trip: Option<Duration>,
 }
 
-/// The running probes.
 #[derive(Debug, Default)]
 pub(crate) struct Probes(BTreeMap<Cookie, Probe>);
-
-fn new_cookie(cx: &mut Context) -> Cookie {
-    cx.rng.u64() & !REPEATED
-}
-
-/// Time between two pings of one probe.
-fn repeat_after(cx: &Context) -> Option<Duration> {
-    let t = &cx.config.tuning;
-    (t.ping_repeats > 0).then(|| t.probe_timeout / (t.ping_repeats + 1))
-}
 
 /// Time between two pings of an urgent probe.
 fn urgent_step(cx: &Context) -> Duration {
@@ -101,22 +89,16 @@ fn is_unresponsive(m: &Member) -> bool {
     matches!(m.claim.statement, Statement::Suspect { evidence: Evidence::Unresponsive, .. })
 }
 
-fn is_unreachable(r: &NackReason) -> bool {
-    *r == NackReason::Unreachable
-}
-
 impl Probes {
     #[cfg(test)]
     pub(crate) fn is_probed(&self, id: NodeId) -> bool {
         self.0.values().any(|p| p.target == id)
     }
 
-    /// The target of a running probe.
     pub(crate) fn target(&self, cookie: Cookie) -> Option<NodeId> {
         self.0.get(&cookie).map(|p| p.target)
     }
 
-    /// Starts a probe of a member.
     pub(crate) fn start(
         &mut self,
         cx: &mut Context,
@@ -130,7 +112,7 @@ impl Probes {
         if reason == Reason::Doubt && self.0.values().any(doubted) {
             return None;
         }
-        let cookie = self.add(cx, target, m.addr(), Requester::Own(reason))?;
+        let (cookie, _) = self.add(cx, target, m.addr(), Requester::Own(reason))?;
         if reason != Reason::Contact {
             cx.count(Counter::Probes);
             let late = health::scaled(cx, cx.config.tuning.probe_timeout);
@@ -138,7 +120,7 @@ impl Probes {
         }
         let end = health::scaled(cx, cx.config.tuning.probe_interval);
         cx.timers.set(Timer::ProbeEnd(cookie), cx.now + end);
-        cx.send(Outgoing::Ping { to: m.addr(), target, cookie });
+        cx.send(m.addr(), Outgoing::Ping { target, cookie });
         // A slow process gets slower with each packet it has to read.
         if !is_unresponsive(m) {
             self.arm_repeat(cx, cookie);
@@ -152,12 +134,12 @@ impl Probes {
         target: NodeId,
         addr: SocketAddr,
         requester: Requester,
-    ) -> Option<Cookie> {
+    ) -> Option<(Cookie, &mut Probe)> {
         if self.0.len() >= MAX_PROBES {
             cx.count(Counter::ProbesDropped);
             return None;
         }
-        let cookie = new_cookie(cx);
+        let cookie = cx.rng.u64() & !REPEATED;
         let probe = Probe {
             target,
             addr,
@@ -172,8 +154,7 @@ impl Probes {
             after_break: false,
             urgent: false,
         };
-        self.0.insert(cookie, probe);
-        Some(cookie)
+        Some((cookie, self.0.entry(cookie).insert_entry(probe).into_mut()))
     }
 
     /// Probes a member whose liveness connection broke. Helpers and a stream are tried at once.
@@ -208,7 +189,7 @@ impl Probes {
         let Some(p) = self.0.get_mut(&cookie) else { return };
         p.urgent &= p.stream.is_some()
             && p.nacks.len() == p.helpers.len()
-            && p.found.iter().chain(p.nacks.iter().map(|n| &n.1)).all(is_unreachable);
+            && p.findings().all(|r| r == NackReason::Unreachable);
         if p.urgent
             && let Some(p) = self.end(cx, cookie)
         {
@@ -223,7 +204,9 @@ impl Probes {
             let lacking = if p.late { cx.config.tuning.indirect_checks - asked } else { 0 };
             urgent_step(cx) / (1 + 3 * lacking)
         });
-        if let Some(after) = urgent.or_else(|| repeat_after(cx)) {
+        let t = &cx.config.tuning;
+        let usual = || (t.ping_repeats > 0).then(|| t.probe_timeout / (t.ping_repeats + 1));
+        if let Some(after) = urgent.or_else(usual) {
             let after = health::scaled(cx, after);
             cx.timers.set(Timer::ProbeRepeat(cookie), cx.now + after);
         }
@@ -234,13 +217,13 @@ impl Probes {
     pub(crate) fn on_repeat(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let has_left = |id| members.get(id).is_some_and(|m| m.state() == State::Left);
         let Some(p) = self.0.get(&cookie).filter(|p| !has_left(p.target)) else { return };
-        cx.send(Outgoing::Ping { to: p.addr, target: p.target, cookie: cookie | REPEATED });
+        cx.send(p.addr, Outgoing::Ping { target: p.target, cookie: cookie | REPEATED });
         self.arm_repeat(cx, cookie);
     }
 
     /// There is no ack yet: asks helpers and opens a stream, for the rest of the interval.
     pub(crate) fn on_late(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
-        let Some(p) = self.0.get(&cookie) else { return };
+        let Some(p) = self.0.get_mut(&cookie) else { return };
         let (target, addr, urgent) = (p.target, p.addr, p.urgent);
         if members.get(target).is_none_or(|m| m.state() == State::Left) {
             self.end(cx, cookie);
@@ -259,12 +242,10 @@ impl Probes {
             let Some(to) = members.addr(*id) else { continue };
             let request = ProbeRequest { cookie, from, target, addr, budget_ms };
             let message = Message::ProbeRequest(request);
-            cx.send(Outgoing::Message { to, message, piggyback: Some(*id) });
+            cx.send(to, Outgoing::Message { message, piggyback: Some(*id) });
         }
         let stream = cx.open(addr, Owner::Probe(cookie), rest);
-        if let Some(p) = self.0.get_mut(&cookie) {
-            (p.late, p.helpers, p.stream) = (true, helpers, stream);
-        }
+        (p.late, p.helpers, p.stream) = (true, helpers, stream);
     }
 
     /// Time is up.
@@ -277,7 +258,10 @@ impl Probes {
     ) {
         let Some(p) = self.end(cx, cookie) else { return };
         let counts = match p.requester {
-            Requester::Own(Reason::Regular) => p.misses_nacks(),
+            // A helper did not even report that it got no answer, or there was none.
+            Requester::Own(Reason::Regular) => {
+                p.helpers.is_empty() || p.nacks.len() < p.helpers.len()
+            }
             Requester::Own(Reason::Doubt) => p.helpers.is_empty(),
             _ => false,
         };
@@ -286,8 +270,7 @@ impl Probes {
             // it is isolated, they say nothing.
             health::worse(cx);
         }
-        let evidence = p.evidence();
-        p.fail(cx, members, evidence);
+        p.fail(cx, members, p.evidence());
     }
 
     fn end(&mut self, cx: &mut Context, cookie: Cookie) -> Option<Probe> {
@@ -386,12 +369,9 @@ impl Probes {
         let Some(p) = self.0.get_mut(&cookie) else { return };
         if e == StreamError::Reset && !p.reopened {
             (p.reopened, p.found) = (true, None);
-            let addr = p.addr;
             let limit = health::scaled(cx, cx.config.tuning.probe_interval);
-            let stream = cx.open(addr, Owner::Probe(cookie), limit);
-            if let Some(p) = self.0.get_mut(&cookie) {
-                p.stream = stream;
-            }
+            let stream = cx.open(p.addr, Owner::Probe(cookie), limit);
+            p.stream = stream;
             self.arm_repeat(cx, cookie);
             if stream.is_some() {
                 return;
@@ -446,16 +426,13 @@ impl Probes {
             return;
         }
         let requester = Requester::Member { to: from, cookie: r.cookie, reported: false };
-        let Some(cookie) = self.add(cx, r.target, r.addr, requester) else { return };
+        let Some((cookie, p)) = self.add(cx, r.target, r.addr, requester) else { return };
         cx.count(Counter::Relays);
         let budget = Duration::from_millis(r.budget_ms.clamp(BUDGET_MS.0, BUDGET_MS.1).into());
         if cx.config.tuning.graded_evidence && !cx.is_busy() {
-            let stream = cx.open(r.addr, Owner::Probe(cookie), budget);
-            if let Some(p) = self.0.get_mut(&cookie) {
-                p.stream = stream;
-            }
+            p.stream = cx.open(r.addr, Owner::Probe(cookie), budget);
         }
-        cx.send(Outgoing::Ping { to: r.addr, target: r.target, cookie });
+        cx.send(r.addr, Outgoing::Ping { target: r.target, cookie });
         self.arm_repeat(cx, cookie);
         let report = budget * cx.config.tuning.nack_percent / 100;
         cx.timers.set(Timer::ProbeNack(cookie), cx.now + report);
@@ -480,6 +457,11 @@ impl Probes {
 }
 
 impl Probe {
+    /// What the stream and the helpers found.
+    fn findings(&self) -> impl Iterator<Item = NackReason> {
+        self.found.into_iter().chain(self.nacks.iter().map(|n| n.1))
+    }
+
     fn refused_twice(&self) -> bool {
         let refused =
             |n: &(NodeId, NackReason)| matches!(n.1, NackReason::Refused | NackReason::NotMe);
@@ -497,18 +479,10 @@ impl Probe {
         self.refused_twice() || self.after_break && self.refused_without_helpers()
     }
 
-    /// Whether a helper did not even report that it got no answer, or there was none.
-    fn misses_nacks(&self) -> bool {
-        self.helpers.is_empty() || self.nacks.len() < self.helpers.len()
-    }
-
     fn evidence(&self) -> Evidence {
-        let unresponsive = |r: NackReason| r == NackReason::Unresponsive;
         if self.refused_twice() || self.refused_without_helpers() {
             Evidence::Refused
-        } else if self.found.is_some_and(unresponsive)
-            || self.nacks.iter().any(|n| unresponsive(n.1))
-        {
+        } else if self.findings().any(|r| r == NackReason::Unresponsive) {
             Evidence::Unresponsive
         } else {
             Evidence::Unreachable
@@ -516,7 +490,7 @@ impl Probe {
     }
 
     /// The member did not answer: suspects it, and tells it so.
-    fn fail(self, cx: &mut Context, members: &Members, evidence: Evidence) {
+    fn fail(&self, cx: &mut Context, members: &Members, evidence: Evidence) {
         let Requester::Own(Reason::Regular | Reason::Doubt) = self.requester else { return };
         let Some(m) = members.get(self.target).filter(|m| m.state() != State::Left) else { return };
         cx.count(Counter::ProbesFailed);

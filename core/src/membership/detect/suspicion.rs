@@ -5,13 +5,13 @@ use core::time::Duration;
 
 use super::{
     history::History,
-    timeout::{Case, suspicion_timeout},
+    timeout::{Case, FREE_FLAPS, suspicion_timeout},
 };
 use crate::{
     identity::NodeId,
     membership::{
         context::{Action, Context, Origin, Outgoing, Reason},
-        members::Members,
+        members::{Change, Members},
         timers::Timer,
     },
     record::{Claim, Evidence, State, Statement},
@@ -58,39 +58,41 @@ const fn weight(e: Evidence, confirmations: u8) -> u8 {
     }
 }
 
-/// The current suspicions.
 #[derive(Debug, Default)]
-pub(crate) struct Suspicions(BTreeMap<NodeId, Suspicion>);
+pub(crate) struct Suspicions {
+    all: BTreeMap<NodeId, Suspicion>,
+    pub(crate) history: History,
+}
 
 impl Suspicions {
-    /// A member is suspected now.
-    pub(crate) fn start(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        history: &History,
-        claim: &Claim,
-    ) {
-        let Statement::Suspect { by, evidence, confirmations } = claim.statement else { return };
-        let (started, by, final_probe) = (cx.now, alloc::vec![by], false);
-        let s = Suspicion { started, evidence, confirmations, by, final_probe };
-        self.0.insert(claim.id(), s);
-        self.set_timers(cx, members, history, claim.id());
+    pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
+        let id = c.id();
+        if let Statement::Suspect { by, evidence, confirmations } = c.after.statement {
+            self.history.suspected(cx.now, id);
+            let (started, by, final_probe) = (cx.now, alloc::vec![by], false);
+            self.all.insert(id, Suspicion { started, evidence, confirmations, by, final_probe });
+            self.set_timers(cx, members, id);
+        } else {
+            self.stop(cx, id);
+        }
+        if c.state_before() == Some(State::Failed) && c.is_live() {
+            let flaps = self.history.came_back(cx.now, id);
+            if flaps > FREE_FLAPS {
+                cx.count(Counter::FlapsDamped);
+            }
+        }
+        if c.is_refutation() {
+            self.history.refuted(cx.now, id);
+        }
     }
 
     /// Another member reports the same suspicion. Returns whether that is news.
-    pub(crate) fn confirm(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        history: &History,
-        claim: &Claim,
-    ) -> bool {
+    pub(crate) fn confirm(&mut self, cx: &mut Context, members: &Members, claim: &Claim) -> bool {
         let Statement::Suspect { by, evidence, confirmations } = claim.statement else {
             return false;
         };
         let k = cx.config.tuning.suspicion_confirmations as usize;
-        let Some(s) = self.0.get_mut(&claim.id()) else { return false };
+        let Some(s) = self.all.get_mut(&claim.id()) else { return false };
         let stronger = weight(evidence, confirmations) > weight(s.evidence, s.confirmations);
         let another = !s.by.contains(&by) && s.by.len() <= k;
         if stronger {
@@ -101,16 +103,16 @@ impl Suspicions {
             s.by.push(by);
         }
         if stronger || another {
-            self.set_timers(cx, members, history, claim.id());
+            self.set_timers(cx, members, claim.id());
         }
         stronger || another
     }
 
-    fn set_timers(&self, cx: &mut Context, members: &Members, history: &History, id: NodeId) {
-        let Some(s) = self.0.get(&id) else { return };
+    fn set_timers(&self, cx: &mut Context, members: &Members, id: NodeId) {
+        let Some(s) = self.all.get(&id) else { return };
         let others = u32::try_from(s.by.len()).unwrap_or(u32::MAX).saturating_sub(1);
         let own = s.by.first() == Some(&members.my_id());
-        let (flaps, slow) = history.of(s.started, id);
+        let (flaps, slow) = self.history.of(s.started, id);
         let case = Case {
             evidence: s.evidence,
             confirmations: u32::from(s.confirmations) + others,
@@ -136,7 +138,7 @@ impl Suspicions {
     /// the suspicion and the ack the refutation. Otherwise, the one member that missed a refutation
     /// would declare the failure, and all others would believe it.
     pub(crate) fn on_final_probe(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
-        let Some(s) = self.0.get_mut(&id) else { return };
+        let Some(s) = self.all.get_mut(&id) else { return };
         s.final_probe = true;
         if s.is_repeated(members) {
             let interval = cx.config.tuning.probe_interval;
@@ -164,11 +166,11 @@ impl Suspicions {
         let statement = Statement::Failed { by: members.my_id() };
         cx.act(Action::Learn(Packed::new(Claim { record, statement }), Origin::Own));
         // If the member is alive after all, it should be the first to know.
-        cx.send(Outgoing::Claim { to, about: id });
+        cx.send(to, Outgoing::Claim { about: id });
     }
 
-    pub(crate) fn stop(&mut self, cx: &mut Context, id: NodeId) {
-        if self.0.remove(&id).is_some() {
+    fn stop(&mut self, cx: &mut Context, id: NodeId) {
+        if self.all.remove(&id).is_some() {
             cx.timers.stop(Timer::Suspicion(id));
             cx.timers.stop(Timer::FinalProbe(id));
         }
@@ -176,6 +178,6 @@ impl Suspicions {
 
     /// Extends all suspicions. Their timers were extended already.
     pub(crate) fn shift(&mut self, by: Duration) {
-        self.0.values_mut().for_each(|s| s.started = s.started + by);
+        self.all.values_mut().for_each(|s| s.started = s.started + by);
     }
 }

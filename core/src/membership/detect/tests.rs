@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Cookie, NotMe, Outgoing};
+use super::{NotMe, Outgoing};
 use crate::{
     membership::tests::*,
-    wire::{Ack, Nack, NackReason, ProbeRequest},
+    wire::{Ack, Cookie, Nack, NackReason, ProbeRequest},
 };
 
 fn is_failed(e: &Event) -> bool {
@@ -19,7 +19,7 @@ fn suspicion(by: usize, evidence: Evidence, confirmations: u8) -> Statement {
 /// Has n0 probe a host, and returns the cookie of the ping.
 fn probe(w: &mut World, of: usize) -> Cookie {
     w.act(0, Action::Probe(id(of), Reason::Doubt));
-    let cookie = |o: &Outgoing| match o {
+    let cookie = |(_, o): &(_, Outgoing)| match o {
         Outgoing::Ping { target, cookie, .. } if *target == id(of) => Some(*cookie),
         _ => None,
     };

@@ -14,12 +14,11 @@ use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
 
 use crate::{
     bounded::BoundedVec,
-    digest::{self, is_set},
-    identity::{NodeId, Version},
+    digest::is_set,
+    identity::NodeId,
     membership::context::{Action, Reason},
     membership::members::Members,
     merge::{Order, compare, stays_removed},
-    record::State,
     wire::{ClaimList, Forgotten, Message, Mismatch, Packed, Summaries, Summary, Want},
 };
 
@@ -48,32 +47,25 @@ pub(crate) fn claims<'a>(
 }
 
 fn forgotten(all: &[Summary]) -> impl Iterator<Item = Message> {
-    let frame = |part: &[Summary]| Forgotten { items: BoundedVec::truncated(part.to_vec()) };
-    all.chunks(1024).map(move |part| Message::Forgotten(frame(part)))
+    BoundedVec::parts(all).map(|items| Message::Forgotten(Forgotten { items }))
 }
 
 /// Answers the hashes of the opener with everything in differing buckets.
 pub(crate) fn answer_buckets(members: &Members, theirs: &[u64]) -> Vec<Message> {
     let bits = members.digest().differing(theirs);
-    let differs = |id: NodeId| is_set(&bits, digest::bucket(id));
-    let summary = |(id, version, state): (NodeId, Version, State)| Summary { id, version, state };
-    let removed = members.tombstones().filter(|t| differs(t.0)).map(summary);
+    let summary = |c: &Arc<Packed>| {
+        let differs = is_set(&bits, c.fingerprint().bucket());
+        differs.then(|| Summary { id: c.id(), version: c.version(), state: c.state() })
+    };
+    let removed: Vec<Summary> = members.tombstones().filter_map(summary).collect();
+    let here: Vec<Summary> = members.claims().filter_map(summary).collect();
+    let summaries = |(items, last)| Message::Summaries(Summaries { items, last });
     let mut say = alloc::vec![Message::Mismatch(Mismatch { bits })];
-    say.extend(forgotten(&removed.collect::<Vec<_>>()));
-    let here = members.claims().filter(|c| is_set(&bits, c.fingerprint().bucket()));
-    let here: Vec<Summary> = here.map(|c| summary((c.id(), c.version(), c.state()))).collect();
-    let mut parts = here.chunks(1024).peekable();
-    loop {
-        let items = BoundedVec::truncated(parts.next().unwrap_or_default().to_vec());
-        let last = parts.peek().is_none();
-        say.push(Message::Summaries(Summaries { items, last }));
-        if last {
-            return say;
-        }
-    }
+    say.extend(forgotten(&removed));
+    say.extend(BoundedVec::parts_with_last(&here).map(summaries));
+    say
 }
 
-/// Answers a request for records.
 pub(crate) fn answer_want(members: &Members, w: &Want) -> Vec<Message> {
     claims(w.ids.iter().filter_map(|id| members.claim(*id))).collect()
 }
@@ -107,9 +99,7 @@ impl Difference {
         self.offered.extend(missing);
         let mut say: Vec<Message> =
             claims(&self.offered).chain(forgotten(&self.forgotten)).collect();
-        for ids in self.wanted.chunks(2048) {
-            say.push(Message::Want(Want { ids: BoundedVec::truncated(ids.to_vec()) }));
-        }
+        say.extend(BoundedVec::parts(&self.wanted).map(|ids| Message::Want(Want { ids })));
         say.push(Message::Done(()));
         *self = Self::default();
         say

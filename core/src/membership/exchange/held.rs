@@ -95,8 +95,7 @@ impl Exchange {
         let Some(Session { kind: Kind::Held { holder, .. }, .. }) = self.sessions.get(&id) else {
             return false;
         };
-        let holder = *holder;
-        self.refuse_held(cx, members, holder);
+        self.refuse_held(cx, members, *holder);
         true
     }
 }

@@ -32,7 +32,6 @@ const CLAIMS_PER_SECOND: u32 = 16_384;
 const GATHER: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 const SECOND: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct JoinStorm {
     /// The agents of the crowd that gathers here, in the order in which they came.

@@ -42,7 +42,6 @@ pub(super) struct Joins {
 }
 
 impl Joins {
-    /// Reports the result of a join.
     pub(super) fn finish(
         &mut self,
         cx: &mut Context,
@@ -66,7 +65,7 @@ impl Joins {
         let may_work = match &result {
             Ok(_) | Err(JoinError::NameTaken { .. } | JoinError::IdTaken { .. }) => false,
             Err(JoinError::Closed | JoinError::Stream(StreamError::Reset)) => {
-                is_referred || !stream.head.received
+                is_referred || !stream.head_received
             }
             Err(_) => is_referred,
         };

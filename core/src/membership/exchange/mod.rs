@@ -86,7 +86,6 @@ enum Kind {
     Waiting(Box<Hello>),
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Exchange {
     sessions: BTreeMap<StreamId, Session>,
@@ -293,10 +292,7 @@ impl Exchange {
             (Kind::Full | Kind::Referred | Kind::Differences(_), Message::Done(())) => {
                 return Ok(true);
             }
-            _ => {
-                cx.count(Counter::DropMalformed);
-                return Err(JoinError::NotQuorate);
-            }
+            _ => return Err(cx.malformed()),
         }
         Ok(false)
     }
@@ -319,15 +315,11 @@ impl Exchange {
         if complete {
             cx.count(Counter::Syncs);
         }
-        if complete && matches!(s.kind, Kind::Full | Kind::Referred) && !id.is_accepted() {
-            self.crowd.has_list = true;
-        }
         if complete && !id.is_accepted() {
+            self.crowd.has_list |= matches!(s.kind, Kind::Full | Kind::Referred);
             cx.list_expected_until = Instant::ZERO;
         }
-        if self.sync == Some(id) {
-            self.sync = None;
-        }
+        self.sync.take_if(|sync| *sync == id);
         if let Some(join) = s.join {
             let is_referred = matches!(s.kind, Kind::Referred);
             self.joins.on_end(cx, join, stream, is_referred, result.map(|()| s.learned));
@@ -491,10 +483,7 @@ fn learn_all(
 ) -> Result<usize, JoinError> {
     let mut live = 0;
     for body in all.bodies() {
-        let Ok(claim) = body.and_then(|b| members.decode(b)) else {
-            cx.count(Counter::DropMalformed);
-            return Err(JoinError::NotQuorate);
-        };
+        let claim = body.and_then(|b| members.decode(b)).map_err(|_| cx.malformed())?;
         live += usize::from(claim.is_live());
         cx.act(Action::Learn(claim, Origin::Stream { spread }));
     }

@@ -40,12 +40,10 @@ impl Change {
         self.after.is_live()
     }
 
-    /// The state before the change.
     pub(crate) fn state_before(&self) -> Option<State> {
         self.before.as_ref().map(|b| b.state())
     }
 
-    /// Whether the member has restarted.
     pub(crate) fn restarted(&self) -> bool {
         let generation = self.after.version().generation;
         self.before.as_ref().is_some_and(|b| b.version().generation < generation)
@@ -75,11 +73,8 @@ impl Change {
 
     /// Whether other members should hear of it from this node.
     pub(crate) const fn spreads(&self) -> bool {
-        let known_there = matches!(
-            self.origin,
-            Origin::Stream { spread: false } | Origin::Introduction { spread: false }
-        );
-        !known_there
+        use Origin::{Introduction, Stream};
+        !matches!(self.origin, Stream { spread: false } | Introduction { spread: false })
     }
 }
 

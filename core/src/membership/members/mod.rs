@@ -63,7 +63,6 @@ struct Tombstone {
     since: Instant,
 }
 
-/// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Members {
     /// This node's claim about itself.
@@ -91,7 +90,8 @@ pub(crate) struct Members {
     revision: u64,
     /// Members that the driver has not been told of since they changed.
     changed: BTreeSet<NodeId>,
-    shared: Option<Arc<dyn SharedClaims>>,
+    /// Where claims are decoded, if other nodes of this process use them, too.
+    pub(super) shared: Option<Arc<dyn SharedClaims>>,
 }
 
 /// Number of different tags and metadata that new members are compared with.
@@ -136,17 +136,11 @@ impl Members {
         }
     }
 
-    /// Claims are decoded there from now on.
-    pub(crate) fn share(&mut self, shared: Arc<dyn SharedClaims>) {
-        self.shared = Some(shared);
-    }
-
     /// This node's record.
     pub(crate) fn me(&self) -> &Arc<Record> {
         &self.me.record
     }
 
-    /// This node's ID.
     pub(crate) fn my_id(&self) -> NodeId {
         self.me.id()
     }
@@ -212,7 +206,6 @@ impl Members {
         self.all.get(id)
     }
 
-    /// The address of a member.
     pub(crate) fn addr(&self, id: NodeId) -> Option<SocketAddr> {
         self.get(id).map(Member::addr)
     }
@@ -288,7 +281,6 @@ impl Members {
         self.revision
     }
 
-    /// A member has changed.
     fn touch(&mut self, id: NodeId) {
         self.revision += 1;
         self.changed.insert(id);
@@ -309,8 +301,9 @@ impl Members {
         self.tombstones.get(&id).map(|t| &t.claim)
     }
 
-    pub(crate) fn tombstones(&self) -> impl Iterator<Item = (NodeId, Version, State)> {
-        self.tombstones.iter().map(|(id, t)| (*id, t.claim.version(), t.claim.state()))
+    /// The last claims about all removed members.
+    pub(crate) fn tombstones(&self) -> impl Iterator<Item = &Arc<Packed>> {
+        self.tombstones.values().map(|t| &t.claim)
     }
 
     // ---- choosing members ----

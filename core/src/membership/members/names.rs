@@ -81,8 +81,7 @@ impl Members {
         let reached = self.named(&one.name).filter(|m| m.is_live() && m.verified);
         let others = reached.map(|m| &m.claim.record).filter(|r| r.id != id);
         let me = core::iter::once(self.me()).filter(|me| me.name.eq_ignore_case(&one.name));
-        let conflicts: Vec<&Arc<Record>> = others.chain(me).collect();
-        for two in conflicts {
+        for two in others.chain(me) {
             let first = one.name_order() < two.name_order();
             let (holder, other) = if first { (one, two) } else { (two, one) };
             let (holder, other) = (Arc::clone(holder), Arc::clone(other));

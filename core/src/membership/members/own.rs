@@ -10,7 +10,7 @@ use super::Members;
 use crate::{
     durable::PersistToken,
     event::Event,
-    identity::{NodeId, Version},
+    identity::Version,
     membership::context::{Action, Context},
     merge::{LARGEST_STEP, Order, compare, is_refutable},
     record::{Claim, Record, State, Statement},
@@ -207,7 +207,7 @@ pub(crate) fn publish(cx: &mut Context, members: &mut Members, version: Version)
 
 /// Announces that this node leaves.
 pub(crate) fn publish_leave(cx: &mut Context, members: &mut Members) {
-    let by: NodeId = members.my_id();
+    let by = members.my_id();
     let (record, statement) = (Arc::clone(members.me()), Statement::Left { by, prune: false });
     members.set_me(Packed::new(Claim { record, statement }));
     cx.act(Action::Spread(Arc::clone(&members.me)));

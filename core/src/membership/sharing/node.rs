@@ -33,8 +33,7 @@ impl Node {
     /// input. Several changes of one record count as one. While the first comparison runs, those of
     /// other agents wait for its end: an index is built much faster from all of them at once.
     pub fn poll_record(&mut self) -> Option<RecordChange> {
-        let only_own = self.sharing.first_comparison().is_some();
-        self.sharing.catalog.next_change(only_own)
+        self.sharing.catalog.next_change(self.is_comparing())
     }
 
     /// Whether [`Node::poll_record`] holds back the records of others.
@@ -68,7 +67,7 @@ impl Node {
         &mut self,
         mut take: impl FnMut(NodeId, Option<&Name>, &PackedRecords) -> bool,
     ) {
-        if self.sharing.first_comparison().is_none() {
+        if !self.is_comparing() {
             let name = |id| self.members.get(id).map(|m| &m.claim.record.name);
             self.sharing.catalog.report_packed(|owner, all| take(owner, name(owner), all));
         }

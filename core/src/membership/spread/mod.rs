@@ -37,7 +37,6 @@ pub(crate) enum Topic {
     Catalog,
 }
 
-/// See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Spread {
     topic: Topic,
@@ -58,12 +57,10 @@ impl Spread {
         Self { topic, ..Self::default() }
     }
 
-    /// Number of updates about members that wait.
     pub(crate) fn queued_claims(&self) -> usize {
         self.members.len()
     }
 
-    /// Number of events that wait.
     pub(crate) fn queued_events(&self) -> usize {
         self.events.len()
     }
@@ -77,7 +74,6 @@ impl Spread {
         self.arm(cx);
     }
 
-    /// Queues an event.
     pub(crate) fn push_event(&mut self, cx: &mut Context, key: EventKey, message: Arc<[u8]>) {
         if !self.events.push(key, message, EVENT_QUEUE) {
             cx.count(Counter::QueueOverflow);
@@ -193,7 +189,7 @@ impl Spread {
 
     fn gossip_to(&self, cx: &mut Context, members: &Members, id: NodeId) {
         if let Some(to) = members.addr(id) {
-            cx.send(Outgoing::Gossip { to, id, topic: self.topic });
+            cx.send(to, Outgoing::Gossip { id, topic: self.topic });
         }
     }
 }

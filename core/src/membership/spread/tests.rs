@@ -47,7 +47,7 @@ fn a_burst_of_updates_leaves_in_few_datagrams() {
     for i in 50..110 {
         w.learn(0, forged(i), Origin::Datagram(addr(1)));
     }
-    let gossip = |o: &&super::Outgoing| matches!(o, super::Outgoing::Gossip { .. });
+    let gossip = |o: &&(_, super::Outgoing)| matches!(o.1, super::Outgoing::Gossip { .. });
     let sent = w.hosts[0].node.cx.datagrams.iter().filter(gossip).count();
     let t = Tuning::default();
     assert!((1..=t.immediate_rounds as usize * t.gossip_fanout).contains(&sent), "{sent}");
