@@ -258,7 +258,7 @@ impl Tuning {
         }
         let (min, max) = self.protocol;
         if min > max || min < PROTOCOL_VERSIONS.0 || max > PROTOCOL_VERSIONS.1 {
-            return Err(ConfigError::Tuning("this agent speaks protocol versions 1 to 5"));
+            return Err(ConfigError::Tuning("this agent speaks protocol versions 1 to 6"));
         }
         Ok(())
     }
