@@ -27,50 +27,33 @@ pub(super) const fn by_handler(fields: &'static [Field]) -> Option<Filterable> {
     Some(Filterable { place: None, fields })
 }
 
+/// The fields of an object, in the order in which errors list them. Names in a row share its type.
+macro_rules! fields {
+    ($($($name:ident),+: $kind:expr;)+) => { &[$($(Field(stringify!($name), $kind)),+),+] };
+}
+
 /// A member, with the names and numbers of Serf.
-pub(crate) const MEMBER: &[Field] = &[
-    Field("Name", Text),
-    Field("Addr", Text),
-    Field("Port", Number),
-    Field("Tags", Map),
-    Field("Status", Number),
-    Field("ProtocolMin", Number),
-    Field("ProtocolMax", Number),
-    Field("ProtocolCur", Number),
-    Field("DelegateMin", Number),
-    Field("DelegateMax", Number),
-    Field("DelegateCur", Number),
-];
+pub(crate) const MEMBER: &[Field] = fields! {
+    Name, Addr: Text;
+    Port: Number;
+    Tags: Map;
+    Status, ProtocolMin, ProtocolMax, ProtocolCur, DelegateMin, DelegateMax, DelegateCur: Number;
+};
 
 /// A rule for who may connect to whom.
-pub(crate) const INTENTION: &[Field] = &[
-    Field("ID", Text),
-    Field("Description", Text),
-    Field("SourceNS", Text),
-    Field("SourceName", Text),
-    Field("DestinationNS", Text),
-    Field("DestinationName", Text),
-    Field("SourceType", Text),
-    Field("Action", Text),
-    Field("DefaultAddr", Text),
-    Field("DefaultPort", Number),
-    Field("Meta", Map),
-    Field("Precedence", Number),
-    Field("CreateIndex", Number),
-    Field("ModifyIndex", Number),
-];
+pub(crate) const INTENTION: &[Field] = fields! {
+    ID, Description, SourceNS, SourceName, DestinationNS, DestinationName, SourceType, Action: Text;
+    DefaultAddr: Text;
+    DefaultPort: Number;
+    Meta: Map;
+    Precedence, CreateIndex, ModifyIndex: Number;
+};
 
-/// A node.
-pub(crate) const NODE: &[Field] = &[
-    Field("ID", Text),
-    Field("Node", Text),
-    Field("Address", Text),
-    Field("Datacenter", Text),
-    Field("TaggedAddresses", Map),
-    Field("Meta", Map),
-    Field("Partition", Text),
-    Field("PeerName", Text),
-];
+pub(crate) const NODE: &[Field] = fields! {
+    ID, Node, Address, Datacenter: Text;
+    TaggedAddresses, Meta: Map;
+    Partition, PeerName: Text;
+};
 
 const WEIGHTS: &[Field] = &[Field("Passing", Number), Field("Warning", Number)];
 
@@ -80,102 +63,75 @@ const PORTS: &[Field] = &[Field("Name", Text), Field("Port", Number), Field("Def
 const ADDRESSES: &[Field] = &[Field("Address", Text), Field("Port", Number)];
 
 /// What only proxies between services have. Filters exclude them.
-pub(crate) const PROXY: &[Field] = &[
-    Field("DestinationServiceName", Text),
-    Field("DestinationServiceID", Text),
-    Field("LocalServiceAddress", Text),
-    Field("LocalServicePort", Number),
-    Field("LocalServiceSocketPath", Text),
-    Field("Mode", Text),
-    Field("Upstreams", List(UPSTREAM)),
-    Field("MeshGateway", Object(GATEWAY)),
-    Field("TransparentProxy", Object(&[Field("OutboundListenerPort", Number)])),
-    Field("Expose", Object(&[Field("Checks", Bool), Field("Paths", List(PATH))])),
-];
+pub(crate) const PROXY: &[Field] = fields! {
+    DestinationServiceName, DestinationServiceID, LocalServiceAddress: Text;
+    LocalServicePort: Number;
+    LocalServiceSocketPath, Mode: Text;
+    Upstreams: List(UPSTREAM);
+    MeshGateway: Object(GATEWAY);
+    TransparentProxy: Object(&[Field("OutboundListenerPort", Number)]);
+    Expose: Object(&[Field("Checks", Bool), Field("Paths", List(PATH))]);
+};
 
 const GATEWAY: &[Field] = &[Field("Mode", Text)];
-const UPSTREAM: &[Field] = &[
-    Field("DestinationType", Text),
-    Field("DestinationNamespace", Text),
-    Field("DestinationPartition", Text),
-    Field("DestinationPeer", Text),
-    Field("DestinationName", Text),
-    Field("Datacenter", Text),
-    Field("LocalBindAddress", Text),
-    Field("LocalBindPort", Number),
-    Field("LocalBindSocketPath", Text),
-    Field("LocalBindSocketMode", Text),
-    Field("MeshGateway", Object(GATEWAY)),
-];
-const PATH: &[Field] = &[
-    Field("ListenerPort", Number),
-    Field("Path", Text),
-    Field("LocalPathPort", Number),
-    Field("Protocol", Text),
-    Field("ParsedFromCheck", Bool),
-];
+const UPSTREAM: &[Field] = fields! {
+    DestinationType, DestinationNamespace, DestinationPartition, DestinationPeer: Text;
+    DestinationName, Datacenter, LocalBindAddress: Text;
+    LocalBindPort: Number;
+    LocalBindSocketPath, LocalBindSocketMode: Text;
+    MeshGateway: Object(GATEWAY);
+};
+const PATH: &[Field] = fields! {
+    ListenerPort: Number;
+    Path: Text;
+    LocalPathPort: Number;
+    Protocol: Text;
+    ParsedFromCheck: Bool;
+};
 /// Whether a service is its own proxy.
 pub(crate) const CONNECT: &[Field] = &[Field("Native", Bool)];
 
 /// A service of a node.
-pub(crate) const SERVICE: &[Field] = &[
-    Field("Kind", Text),
-    Field("ID", Text),
-    Field("Service", Text),
-    Field("Tags", Texts),
-    Field("Address", Text),
-    Field("TaggedAddresses", MapOf(ADDRESSES)),
-    Field("Meta", Map),
-    Field("Port", Number),
-    Field("Ports", List(PORTS)),
-    Field("Weights", Object(WEIGHTS)),
-    Field("EnableTagOverride", Bool),
-    Field("Proxy", Object(PROXY)),
-    Field("Connect", Object(CONNECT)),
-    Field("SocketPath", Text),
-    Field("PeerName", Text),
-];
+pub(crate) const SERVICE: &[Field] = fields! {
+    Kind, ID, Service: Text;
+    Tags: Texts;
+    Address: Text;
+    TaggedAddresses: MapOf(ADDRESSES);
+    Meta: Map;
+    Port: Number;
+    Ports: List(PORTS);
+    Weights: Object(WEIGHTS);
+    EnableTagOverride: Bool;
+    Proxy: Object(PROXY);
+    Connect: Object(CONNECT);
+    SocketPath, PeerName: Text;
+};
 
 /// A service together with its node, in one object.
-pub(crate) const CATALOG_SERVICE: &[Field] = &[
-    Field("ID", Text),
-    Field("Node", Text),
-    Field("Address", Text),
-    Field("Datacenter", Text),
-    Field("TaggedAddresses", Map),
-    Field("NodeMeta", Map),
-    Field("ServiceKind", Text),
-    Field("ServiceID", Text),
-    Field("ServiceName", Text),
-    Field("ServiceTags", Texts),
-    Field("ServiceAddress", Text),
-    Field("ServiceTaggedAddresses", MapOf(ADDRESSES)),
-    Field("ServiceWeights", Object(WEIGHTS)),
-    Field("ServiceMeta", Map),
-    Field("ServicePort", Number),
-    Field("ServicePorts", List(PORTS)),
-    Field("ServiceEnableTagOverride", Bool),
-    Field("ServiceProxy", Object(PROXY)),
-    Field("ServiceConnect", Object(CONNECT)),
-    Field("ServiceSocketPath", Text),
-    Field("PeerName", Text),
-];
+pub(crate) const CATALOG_SERVICE: &[Field] = fields! {
+    ID, Node, Address, Datacenter: Text;
+    TaggedAddresses, NodeMeta: Map;
+    ServiceKind, ServiceID, ServiceName: Text;
+    ServiceTags: Texts;
+    ServiceAddress: Text;
+    ServiceTaggedAddresses: MapOf(ADDRESSES);
+    ServiceWeights: Object(WEIGHTS);
+    ServiceMeta: Map;
+    ServicePort: Number;
+    ServicePorts: List(PORTS);
+    ServiceEnableTagOverride: Bool;
+    ServiceProxy: Object(PROXY);
+    ServiceConnect: Object(CONNECT);
+    ServiceSocketPath, PeerName: Text;
+};
 
-/// A health check.
-pub(crate) const CHECK: &[Field] = &[
-    Field("Node", Text),
-    Field("CheckID", Text),
-    Field("Name", Text),
-    Field("Status", Text),
-    Field("Notes", Text),
-    Field("Output", Text),
-    Field("ServiceID", Text),
-    Field("ServiceName", Text),
-    Field("ServiceTags", Texts),
-    Field("Type", Text),
-    Field("ExposedPort", Number),
-    Field("PeerName", Text),
-];
+pub(crate) const CHECK: &[Field] = fields! {
+    Node, CheckID, Name, Status, Notes, Output, ServiceID, ServiceName: Text;
+    ServiceTags: Texts;
+    Type: Text;
+    ExposedPort: Number;
+    PeerName: Text;
+};
 
 /// A service with its node and their checks.
 pub(crate) const INSTANCE: &[Field] =
