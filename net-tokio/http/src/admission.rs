@@ -2,7 +2,7 @@
 //!
 //! A read-only client changes nothing, and gets no secret with which it could write elsewhere.
 
-use std::{borrow::Cow, net::IpAddr};
+use std::borrow::Cow;
 
 use hyper::{Method, http::request::Parts};
 use serde_json::Value;
@@ -19,6 +19,7 @@ use crate::{
     reply::{Layout, Reply},
     router::route_of,
     state::ServerState,
+    upload::Origin,
 };
 
 /// The answer for a path in `http_config.block_endpoints`, as in Consul.
@@ -49,10 +50,10 @@ pub(super) enum Admitted {
 /// Fails if a request is kept from this client.
 pub(super) async fn admit(
     server: &ServerState,
-    (from, is_tls): (Option<IpAddr>, bool),
+    Origin { ip, is_tls }: Origin,
     head: &Parts,
 ) -> Result<Admitted, ApiError> {
-    let (config, info) = (server.config(), &server.info);
+    let (config, info) = (&server.config, &server.info);
     let site = Site {
         response_headers: &config.headers,
         allowed_hosts: &config.allowed_hosts,
@@ -66,7 +67,7 @@ pub(super) async fn admit(
         Page::Rebindable if writes_without_origin(head) => None,
         Page::Rebindable => Box::pin(restrict_rebindable(server, &site, head)).await?,
     };
-    let restriction = if config.may_write(from) { restriction } else { Some(READ_ONLY) };
+    let restriction = if config.may_write(ip) { restriction } else { Some(READ_ONLY) };
     decide(config, restriction, &head.method, head.uri.path())
 }
 

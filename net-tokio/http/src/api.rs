@@ -20,7 +20,7 @@ use store::{
     state::migration::Phase,
     text::{filter::Filter, pattern::Budget},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{
     blocking::{self, check_member},
@@ -31,7 +31,7 @@ use crate::{
     error::{ApiError, MomentError},
     forward,
     handlers::{
-        acme::{self, Orders, Origin},
+        acme::{self, Orders},
         history,
         join::is_wan,
         leader, snapshot, ui,
@@ -46,7 +46,7 @@ use crate::{
     state::{ServerState, until_stopped},
     tenancy,
     timed_filter::TimedFilter,
-    upload::Upload,
+    upload::{Origin, Upload},
 };
 
 /// Parameters that do not change the reply of a handler.
@@ -80,15 +80,13 @@ impl Api {
     ) -> Self {
         let counters = Arc::clone(&config.metrics.http);
         let (cache, memory) = (Cache::default(), RequestMemory::new());
-        let state = ServerState::new(handle, config, stop);
+        let state = ServerState { handle, config, started: Instant::now(), stop };
         Self { state, counters, cache, memory, orders: Orders::default() }
     }
 
     /// Refuses a request without reading all of it, so the connection has to be closed.
     pub(crate) fn refuse(&self, e: ApiError) -> Reply {
-        let reply = Reply::from(e).closing();
-        self.count(&reply);
-        reply
+        self.counted(Reply::from(e).closing())
     }
 
     /// Answers a request.
@@ -113,9 +111,7 @@ impl Api {
         body: (&'a [u8], Option<&'a Upload>),
     ) -> BoxFuture<'a, Reply> {
         Box::pin(async move {
-            let reply = self.route(method, uri, headers, body).await.unwrap_or_else(Reply::from);
-            self.count(&reply);
-            reply
+            self.counted(self.route(method, uri, headers, body).await.unwrap_or_else(Reply::from))
         })
     }
 
@@ -127,33 +123,26 @@ impl Api {
         }
     }
 
-    /// Counts a reply.
-    pub(crate) fn count(&self, reply: &Reply) {
+    pub(crate) fn counted(&self, reply: Reply) -> Reply {
         count(&self.counters.http_requests);
         if reply.status.is_client_error() {
             count(&self.counters.http_client_errors);
         } else if reply.status.is_server_error() {
             count(&self.counters.http_server_errors);
         }
+        reply
     }
 
-    /// Answers a request whose path has no route.
-    fn without_route(
-        &self,
-        found: &RouteMatch<'_>,
-        uri: &Uri,
-        path: &str,
-    ) -> Result<Reply, ApiError> {
+    fn without_route(&self, found: &RouteMatch<'_>, uri: &Uri, path: &str) -> Reply {
         match *found {
-            RouteMatch::Incomplete(name) => Err(ApiError::MissingParameter(name.to_owned())),
-            RouteMatch::NotSupported => Err(ApiError::NotSupported(path.to_owned())),
+            RouteMatch::Incomplete(name) => ApiError::MissingParameter(name.to_owned()).into(),
+            RouteMatch::NotSupported => ApiError::NotSupported(path.to_owned()).into(),
             RouteMatch::Moved => {
                 let query = uri.query().map(|q| format!("?{q}")).unwrap_or_default();
-                let moved = Reply::empty(StatusCode::MOVED_PERMANENTLY);
-                Ok(moved.with_header("location", format!("{path}/{query}")))
+                Reply::moved(format!("{path}/{query}"))
             }
-            RouteMatch::Unknown if path.starts_with("/ui") && !self.config().ui => Ok(ui::is_off()),
-            RouteMatch::Unknown | RouteMatch::Found(..) => Ok(Reply::empty(StatusCode::NOT_FOUND)),
+            RouteMatch::Unknown if path.starts_with("/ui") && !self.config.ui => ui::is_off(),
+            RouteMatch::Unknown | RouteMatch::Found(..) => Reply::empty(StatusCode::NOT_FOUND),
         }
     }
 
@@ -169,14 +158,12 @@ impl Api {
             return Ok(Reply::empty(StatusCode::MISDIRECTED_REQUEST));
         }
         let path = &*plain(uri.path());
-        if let Some(page) =
-            Some(path).filter(|_| self.config().ui).and_then(|p| ui::find(method, p))
-        {
+        if let Some(page) = self.config.ui.then(|| ui::find(method, path)).flatten() {
             return Ok(page.serve(&Permit::check(routes::UI, self, &Caller::Anybody, "").await?));
         }
         let (resource, raw) = match find(path) {
             RouteMatch::Found(resource, raw) => (resource, raw),
-            other => return self.without_route(&other, uri, path),
+            other => return Ok(self.without_route(&other, uri, path)),
         };
         let allow = Some(resource.allow);
         if method == Method::OPTIONS {
@@ -197,7 +184,7 @@ impl Api {
             return Ok(if translates { forward::translated(self, &dc, reply) } else { reply });
         }
         let body = &route.decoded(body);
-        let bridge = self.config().bridge.as_deref().filter(|b| b.phase() != Phase::Finished);
+        let bridge = self.config.bridge.as_deref().filter(|b| b.phase() != Phase::Finished);
         let (param, query, has_hidden) = (&*param, &query, &AtomicBool::new(false));
         let answer = || async move {
             let permit = &Permit::check(route.permission, self, caller, param).await?;
@@ -301,10 +288,8 @@ impl Api {
                     None => (view, call.past),
                 };
                 let call = &Call { past, ..*call };
-                let known_leader = view.leader().is_some();
-                let meta = Some(ReadMeta { index, known_leader });
                 let reply = self.read(read, &view, index, path, call);
-                let reply = Reply { meta, ..reply.filtered(filter, call.layout()) };
+                let reply = reply.filtered(filter, call.layout()).with_index(index, &view);
                 // Every answer comes from the agent's own copy. Consul has one of services only.
                 let is_cached = route.has(Flag::Cached) && call.query.has("cached");
                 Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
@@ -312,8 +297,7 @@ impl Api {
             Handler::Run(run) | Handler::Shared(run) => {
                 let reply = run(self, call).await?;
                 let is_filtered = call.has_hidden.load(Ordering::Relaxed);
-                let reply = Reply { is_filtered, ..reply };
-                Ok(reply.filtered(filter, call.layout()))
+                Ok(Reply { is_filtered, ..reply }.filtered(filter, call.layout()))
             }
             Handler::Manage(route) => Box::pin(leader::answer(self, route, call)).await,
         }
@@ -333,10 +317,9 @@ impl Api {
             (false, _) => self.view(),
             (true, Some(all)) => all.node().view(),
             // As in Consul, a client knows no server of other datacenters.
-            (true, None) => return Ok(Reply::json(&(), call.layout())),
+            (true, None) => return Ok(call.reply(&())),
         };
-        let known_leader = view.leader().is_some();
-        let meta = index.map(|index| ReadMeta { index, known_leader });
+        let meta = index.map(|index| ReadMeta::new(index, &view));
         Ok(Reply { meta, ..self.read(read, &view, 0, path, call) })
     }
 
@@ -377,21 +360,17 @@ impl Api {
         let mut key = path.to_owned() + &call.query.without(&NEUTRAL_PARAMETERS);
         key.extend(call.filter.and(call.query.get("filter")));
         key += &format!("#{}", call.past.lessons());
-        self.cache.reply(
-            (call.permit.cache_key(), key),
-            Version { members: view.members_version(), index },
-            make,
-        )
+        let version = Version { members: view.members_version(), index };
+        self.cache.reply((call.permit.cache_key(), key), version, make)
     }
 
     /// Waits for an answer. Fails if the server stops first, so that clients keep what they have.
     async fn unless_stopped<T>(&self, answer: impl Future<Output = T>) -> Result<T, ApiError> {
-        let mut stop = self.stopped();
         tokio::select! {
             // In this order, because the answer to `agent/leave` waits for the end, too.
             biased;
             answer = answer => Ok(answer),
-            () = until_stopped(&mut stop) => Err(ApiError::Stopped),
+            () = until_stopped(self.stop.clone()) => Err(ApiError::Stopped),
         }
     }
 }

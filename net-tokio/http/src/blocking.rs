@@ -11,7 +11,7 @@ use quorate_host::random;
 
 use crate::{
     error::ApiError,
-    query::{Blocking, JITTER_DIVISOR, Query},
+    query::{JITTER_DIVISOR, Query},
 };
 
 /// The datacenters that may answer if no instance here is healthy.
@@ -27,7 +27,7 @@ pub(super) async fn wait_for_change(
     topic: &Topic,
 ) -> Result<u64, ApiError> {
     let changes = handle.changes();
-    if let Some(Blocking { index, wait }) = query.blocking()? {
+    if let Some((index, wait)) = query.blocking()? {
         let wait = if query.has(FALLBACK_PARAMETER) { wait.min(MAX_FALLBACK_WAIT) } else { wait };
         changes.wait(topic, index, wait + jitter(wait)).await;
     }

@@ -7,7 +7,6 @@ use crate::error::ApiError;
 
 pub(super) use store::text::reader::{BodyError, Field, each, is_empty};
 
-/// The object in a body.
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     reader::object(body).map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))
 }

@@ -110,7 +110,6 @@ pub struct Bridge {
     pub registrations: RwLock<()>,
 }
 
-/// A request to Consul.
 #[derive(Clone, Copy)]
 pub(crate) struct ConsulRequest<'a> {
     pub(crate) method: &'a str,

@@ -30,7 +30,6 @@ pub(crate) struct Version {
 /// The rights of the one who has asked, and the path with its parameters.
 pub(crate) type Key = ((u64, u64), String);
 
-/// Cached replies.
 #[derive(Debug)]
 pub(crate) struct Cache(Mutex<BoundedCache<Key, (Version, Reply)>>);
 
@@ -49,7 +48,10 @@ impl Cache {
         // Computed without the lock, so that other requests do not wait. Two requests may compute
         // the same reply.
         let reply = make();
-        self.put(key, version, &reply);
+        if reply.status.is_success() {
+            let bytes = key.1.len() + reply.body.len();
+            self.0.locked().insert(key, (version, reply.clone()), bytes);
+        }
         reply
     }
 
@@ -57,14 +59,6 @@ impl Cache {
         let mut replies = self.0.locked();
         let (at, reply) = replies.get(key)?;
         (at == version).then(|| reply.clone())
-    }
-
-    fn put(&self, key: Key, version: Version, reply: &Reply) {
-        if reply.status.is_success() {
-            let bytes = key.1.len() + reply.body.len();
-            let mut replies = self.0.locked();
-            replies.insert(key, (version, reply.clone()), bytes);
-        }
     }
 }
 

@@ -3,10 +3,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_agent::{catalog::history::History, handle::AgentHandle};
-use store::access::{Access, Caller, Denied, Kind, Who};
+use serde::Serialize;
+use store::access::{Access, Caller, Kind, Who};
 
 use crate::{
-    error::ApiError, permit::Permit, query::Query, reply::Layout, timed_filter::TimedFilter,
+    error::ApiError,
+    permit::Permit,
+    query::Query,
+    reply::{Layout, Reply},
+    timed_filter::TimedFilter,
     upload::Upload,
 };
 
@@ -42,7 +47,7 @@ impl<'a> Call<'a> {
 
     /// Repeats the ACL check. A token can change or be deleted while its blocking query waits.
     pub(crate) async fn check_again(&self, handle: &AgentHandle) -> Result<Permit, ApiError> {
-        Permit::check(self.permit.permission(), handle, self.caller, self.param).await
+        Permit::check(self.permit.permission, handle, self.caller, self.param).await
     }
 
     /// Whether the caller may read a node.
@@ -70,16 +75,13 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Fails if the caller may not change a service, or a node if there is none.
-    pub(crate) fn may_change(&self, service: &str, node: &str) -> Result<(), Denied> {
-        match service {
-            "" => self.who().check(Kind::Node, node, Access::Write),
-            service => self.who().check(Kind::Service, service, Access::Write),
-        }
-    }
-
     /// The requested layout of JSON.
     pub(crate) fn layout(&self) -> Layout {
         if self.query.has("pretty") { Layout::Pretty } else { Layout::Compact }
+    }
+
+    /// A reply with status 200, and JSON in that layout.
+    pub(crate) fn reply(&self, value: &impl Serialize) -> Reply {
+        Reply::json(value, self.layout())
     }
 }

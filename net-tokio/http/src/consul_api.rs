@@ -125,9 +125,8 @@ impl ConsulApi<'_> {
     pub(crate) async fn hosts(self) -> Result<BTreeSet<String>, MigrationError> {
         let all: Vec<Value> = self.read("agent/members").await?;
         if all.is_empty() {
-            return Err(
-                failed("the token sees no members in Consul; use a management token").into()
-            );
+            let why = "the token sees no members in Consul; use a management token";
+            return Err(failed(why).into());
         }
         let present = all.iter().filter(|member| member["Status"] != LEFT);
         Ok(present.map(|member| text(&member["Name"]).to_lowercase()).collect())

@@ -3,6 +3,7 @@
 use hyper::StatusCode;
 use quorate_agent::{
     catalog::events::FilterError as EventFilterError,
+    external::WriteError,
     handle::AgentHandle,
     pool::{near::Unknown, node::RequestError},
     servers::{StoreError, access::AccessError},
@@ -272,6 +273,10 @@ pub enum ApiError {
 const BUSY: StatusCode = StatusCode::TOO_MANY_REQUESTS;
 
 impl ApiError {
+    pub(super) fn internal(why: impl ToString) -> Self {
+        Self::Internal(why.to_string())
+    }
+
     /// The agent has not heard from its cluster.
     pub(super) fn no_cluster(handle: &AgentHandle) -> Self {
         let advice = || "see the log for the reason, or ask another agent".into();
@@ -365,13 +370,12 @@ impl From<Unknown> for ApiError {
     }
 }
 
-impl From<quorate_agent::external::WriteError> for ApiError {
-    fn from(e: quorate_agent::external::WriteError) -> Self {
-        use quorate_agent::external::WriteError;
+impl From<WriteError> for ApiError {
+    fn from(e: WriteError) -> Self {
         match e {
             WriteError::Node(e) => e.into(),
             WriteError::Store(e) => e.into(),
-            WriteError::Refused(_) | WriteError::Contended => Self::Internal(e.to_string()),
+            WriteError::Refused(_) | WriteError::Contended => Self::internal(e),
         }
     }
 }

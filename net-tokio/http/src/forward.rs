@@ -25,7 +25,6 @@ use crate::{
     reply::Reply,
 };
 
-/// The header with the token.
 pub(super) const TOKEN_HEADER: &str = "x-consul-token";
 
 /// The datacenter that a body names.
@@ -40,40 +39,30 @@ pub(super) fn pass<'a>(
     handle: &'a AgentHandle,
     caller: &'a Caller,
     datacenter: &'a str,
-    request: (&'a Method, &'a Uri, &'a HeaderMap, &'a [u8]),
+    (method, uri, headers, body): (&'a Method, &'a Uri, &'a HeaderMap, &'a [u8]),
 ) -> BoxFuture<'a, Result<Reply, ApiError>> {
-    Box::pin(send(handle, caller, datacenter, request))
-}
-
-async fn send(
-    handle: &AgentHandle,
-    caller: &Caller,
-    datacenter: &str,
-    (method, uri, headers, body): (&Method, &Uri, &HeaderMap, &[u8]),
-) -> Result<Reply, ApiError> {
-    let caller = &handle.access().elsewhere(caller).await;
-    let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-    // Whoever has no token must not get the one that the other agent uses itself.
-    let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
-    let headers = [(ACCEPT.as_str(), accepted), (TOKEN_HEADER, Some(token))];
-    let headers = headers.into_iter().filter_map(|(name, v)| Some((name.into(), v?.into())));
-    let asked = Asked::Http {
-        method: method.to_string(),
-        target: target(uri),
-        headers: headers.collect(),
-        body: Bytes::copy_from_slice(body),
-    };
-    let Replied::Http { status, headers, body } =
-        handle.store().pass(caller, datacenter, asked).await?
-    else {
-        return Err(ApiError::Internal("another datacenter has answered something else".into()));
-    };
-    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-    let mut all = HeaderMap::new();
-    for (name, value) in read(headers) {
-        all.append(name, value);
-    }
-    Ok(Reply { body, headers: Some(Arc::new(all)), ..Reply::empty(status) })
+    Box::pin(async move {
+        let caller = &handle.access().elsewhere(caller).await;
+        let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+        // Whoever has no token must not get the one that the other agent uses itself.
+        let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
+        let headers = [(ACCEPT.as_str(), accepted), (TOKEN_HEADER, Some(token))];
+        let headers = headers.into_iter().filter_map(|(name, v)| Some((name.into(), v?.into())));
+        let asked = Asked::Http {
+            method: method.to_string(),
+            target: target(uri),
+            headers: headers.collect(),
+            body: Bytes::copy_from_slice(body),
+        };
+        let Replied::Http { status, headers, body } =
+            handle.store().pass(caller, datacenter, asked).await?
+        else {
+            return Err(ApiError::internal("another datacenter has answered something else"));
+        };
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+        let headers = Some(Arc::new(read(headers).collect()));
+        Ok(Reply { body, headers, ..Reply::empty(status) })
+    })
 }
 
 /// The path and the parameters without the token, which is in a header.
@@ -100,12 +89,8 @@ pub(super) async fn fall_back(
     call: &Call<'_>,
     reply: Reply,
 ) -> Result<Reply, ApiError> {
-    let named: Vec<String> = call
-        .query
-        .all(FALLBACK_PARAMETER)
-        .flat_map(|names| names.split(','))
-        .map(str::to_owned)
-        .collect();
+    let named = call.query.all(FALLBACK_PARAMETER).flat_map(|names| names.split(','));
+    let named: Vec<String> = named.map(str::to_owned).collect();
     check_failover(FALLBACK_PARAMETER, named.len())
         .map_err(|e| ApiError::Parameter(e.to_string()))?;
     if named.is_empty() || !reply.status.is_success() || has_healthy(&reply.body) {
@@ -157,13 +142,11 @@ fn translate(value: &mut Value) {
                     Value::Object(parts) => (parts.get("Address"), parts.get("Port")),
                     text => (Some(text), None),
                 };
-                let mut set = |name: &str, new: Option<&Value>| {
+                for (name, new) in [("Address", address), ("Port", port)] {
                     if let Some(new) = new.filter(|new| **new != 0) {
                         fields.insert(format!("{start}{name}"), new.clone());
                     }
-                };
-                set("Address", address);
-                set("Port", port);
+                }
             }
             fields.values_mut().for_each(translate);
         }

@@ -93,7 +93,9 @@ mod tests {
             }
             assert_eq!(text, list);
         }
-        for (content, text) in [(Content::Archive, &*list), (Content::Json, "[]")] {
+        for (content, text) in
+            [(Content::Other("application/x-gzip"), &*list), (Content::Json, "[]")]
+        {
             assert!(!answer(content, text, "gzip").headers().contains_key(CONTENT_ENCODING));
         }
     }

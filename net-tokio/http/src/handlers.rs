@@ -18,7 +18,6 @@
 //! - `service` lists instances.
 //! - `health` lists health checks.
 //! - `nodes` selects nodes, and `incremental` only what has changed.
-//! - `host_details` has what only Linux tells about the host.
 //! - `definition` parses services and checks, and `content_hash` hashes them.
 
 pub(crate) mod acme;
@@ -38,7 +37,6 @@ pub(crate) mod event;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod host;
-mod host_details;
 mod incremental;
 pub(crate) mod intentions;
 pub(crate) mod invitation;

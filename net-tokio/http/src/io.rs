@@ -3,7 +3,6 @@
 //! quotes in an address as they are.
 
 use std::{
-    future::Future,
     io::{self, IoSlice},
     pin::Pin,
     task::{Context, Poll, ready},
@@ -59,14 +58,10 @@ fn escaped(request: &[u8]) -> Option<Vec<u8>> {
 }
 
 impl<'a, T> ClientIo<'a, T> {
-    pub(super) fn new(io: T, limit: Duration) -> Self {
-        let (head, stalled, half_closed) = (None, None, None);
+    /// `head` lets reads fail if there is no memory for a large request head.
+    pub(super) fn new(io: T, limit: Duration, head: Option<&'a HeadMemory<'a>>) -> Self {
+        let (stalled, half_closed) = (None, None);
         Self { io, limit, head, stalled, unanswered: false, half_closed, rest: Vec::new() }
-    }
-
-    /// Lets reads fail if there is no memory for a large request head.
-    pub(super) fn limited_by(self, head: &'a HeadMemory<'a>) -> Self {
-        Self { head: Some(head), ..self }
     }
 
     /// `is_interim`: the client has not sent its whole request yet (status 100).
@@ -165,7 +160,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_fails_if_the_client_does_not_read() {
         let (server, _client) = duplex(8);
-        let mut io = ClientIo::new(server, Duration::from_secs(30));
+        let mut io = ClientIo::new(server, Duration::from_secs(30), None);
         let e = io.write_all(&[0; 64]).await.unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::TimedOut);
     }
@@ -173,7 +168,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn quotes_in_an_address_are_escaped_but_no_body_changes() {
         let (server, mut client) = duplex(4096);
-        let mut io = ClientIo::new(server, Duration::from_secs(30));
+        let mut io = ClientIo::new(server, Duration::from_secs(30), None);
         let body = "PUT \"<a>\" HTTP/1.1\r\n\"";
         for (sent, seen, answer) in [
             (
@@ -201,7 +196,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_to_a_slow_client_succeeds() {
         let (server, mut client) = duplex(8);
-        let mut io = ClientIo::new(server, Duration::from_secs(30));
+        let mut io = ClientIo::new(server, Duration::from_secs(30), None);
         let reader = tokio::spawn(async move {
             let mut got = [0; 64];
             for part in got.chunks_mut(8) {

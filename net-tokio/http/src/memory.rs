@@ -1,12 +1,15 @@
 //! Limits the memory that all open requests hold together: their heads, bodies and filters.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use tokio::{
-    sync::{Semaphore, SemaphorePermit},
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
 
@@ -21,36 +24,37 @@ const EXEMPT_BYTES: usize = 16 << 10;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Dropping it releases the memory.
-type Reservation<'a> = Option<SemaphorePermit<'a>>;
+type Reservation = Option<OwnedSemaphorePermit>;
 
 /// The memory that is left, with a permit for each byte.
 #[derive(Debug)]
-pub(super) struct RequestMemory(Semaphore);
+pub(super) struct RequestMemory(Arc<Semaphore>);
 
 fn permits(bytes: usize) -> Option<u32> {
     (bytes > EXEMPT_BYTES).then(|| u32::try_from(bytes.min(TOTAL_BYTES)).unwrap_or(u32::MAX))
 }
 
 /// Releases what a reservation has beyond so many bytes.
-pub(super) fn shrink(reservation: Reservation<'_>, bytes: usize) -> Reservation<'_> {
+pub(super) fn shrink(reservation: Reservation, bytes: usize) -> Reservation {
     reservation?.split(permits(bytes)? as usize)
 }
 
 impl RequestMemory {
     pub(super) fn new() -> Self {
-        Self(Semaphore::new(TOTAL_BYTES))
+        Self(Arc::new(Semaphore::new(TOTAL_BYTES)))
     }
 
     /// Reserves memory that is in use already.
-    pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, ApiError> {
-        let reserved = permits(bytes).map(|permits| self.0.try_acquire_many(permits));
+    pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, ApiError> {
+        let reserved =
+            permits(bytes).map(|count| Arc::clone(&self.0).try_acquire_many_owned(count));
         reserved.transpose().map_err(|_| ApiError::RequestMemory(TOTAL_BYTES >> 20))
     }
 
     /// Waits for memory.
-    pub(super) async fn wait_for(&self, bytes: usize) -> Result<Reservation<'_>, ApiError> {
+    pub(super) async fn wait_for(&self, bytes: usize) -> Result<Reservation, ApiError> {
         let Some(permits) = permits(bytes) else { return Ok(None) };
-        match timeout(QUEUE_TIMEOUT, self.0.acquire_many(permits)).await {
+        match timeout(QUEUE_TIMEOUT, Arc::clone(&self.0).acquire_many_owned(permits)).await {
             Ok(Ok(permit)) => Ok(Some(permit)),
             _ => Err(ApiError::RequestMemory(TOTAL_BYTES >> 20)),
         }
@@ -66,15 +70,14 @@ pub(super) struct HeadMemory<'a> {
     /// Bytes that were read since the previous reply.
     read: AtomicUsize,
     is_complete: AtomicBool,
-    is_reserved: AtomicBool,
-    is_refused: AtomicBool,
+    /// What the first large head has got.
+    reserved: OnceLock<Result<Reservation, ApiError>>,
 }
 
 impl<'a> HeadMemory<'a> {
     pub(super) fn new(memory: &'a RequestMemory, max_bytes: usize) -> Self {
-        let [is_complete, is_reserved, is_refused] = [false; 3].map(AtomicBool::new);
-        let (max_bytes, read) = (max_bytes.min(TOTAL_BYTES), AtomicUsize::new(0));
-        Self { memory, max_bytes, read, is_complete, is_reserved, is_refused }
+        let (read, is_complete, reserved) = Default::default();
+        Self { memory, max_bytes, read, is_complete, reserved }
     }
 
     /// Says that the head is complete, or that the next one begins.
@@ -86,22 +89,15 @@ impl<'a> HeadMemory<'a> {
     /// How many bytes may be read now. `None`: the head is large, and there is no memory for it.
     /// Larger reads of a body would make the buffer grow, too.
     pub(super) fn next_read(&self) -> Option<usize> {
-        if self.is_complete.load(Relaxed) || self.is_reserved.load(Relaxed) {
+        if self.is_complete.load(Relaxed) || matches!(self.reserved.get(), Some(Ok(Some(_)))) {
             return Some(EXEMPT_BYTES);
         }
         let left = EXEMPT_BYTES.saturating_sub(self.read.load(Relaxed));
         if left > 0 {
             return Some(left);
         }
-        let Ok(reservation) = self.memory.reserve(self.max_bytes) else {
-            self.is_refused.store(true, Relaxed);
-            return None;
-        };
-        if let Some(permit) = reservation {
-            permit.forget();
-            self.is_reserved.store(true, Relaxed);
-        }
-        Some(EXEMPT_BYTES)
+        let reserved = self.reserved.get_or_init(|| self.memory.reserve(self.max_bytes));
+        reserved.is_ok().then_some(EXEMPT_BYTES)
     }
 
     pub(super) fn count_read(&self, bytes: usize) {
@@ -110,15 +106,7 @@ impl<'a> HeadMemory<'a> {
 
     /// The error for the client, if its head was refused.
     pub(super) fn refusal(&self) -> Option<ApiError> {
-        self.is_refused.load(Relaxed).then_some(ApiError::RequestMemory(TOTAL_BYTES >> 20))
-    }
-}
-
-impl Drop for HeadMemory<'_> {
-    fn drop(&mut self) {
-        if *self.is_reserved.get_mut() {
-            self.memory.0.add_permits(self.max_bytes);
-        }
+        self.reserved.get()?.as_ref().err().cloned()
     }
 }
 

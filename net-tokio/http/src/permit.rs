@@ -85,7 +85,8 @@ impl Permission {
 /// [`Permit::check`] makes one.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    permission: Permission,
+    /// What was checked.
+    pub(crate) permission: Permission,
     who: Who,
 }
 
@@ -106,11 +107,6 @@ impl Permit {
             permission.check(handle, &who, param)?;
             Ok(Self { permission, who })
         })
-    }
-
-    /// What was checked.
-    pub(crate) const fn permission(&self) -> Permission {
-        self.permission
     }
 
     /// The caller, for the checks that are left to the handler.

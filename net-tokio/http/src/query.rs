@@ -26,14 +26,7 @@ const MAX_CLOCK_SKEW_SECONDS: u64 = 60;
 /// The decoded parameters of a query string, in their order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Query {
-    pairs: Vec<(String, String)>,
-}
-
-/// A blocking query: waits for a change after `index`, but no longer than `wait`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Blocking {
-    pub(crate) index: u64,
-    pub(crate) wait: Duration,
+    pub(crate) pairs: Vec<(String, String)>,
 }
 
 impl Query {
@@ -52,11 +45,6 @@ impl Query {
             pairs.push((key, value));
         }
         Ok(Self { pairs })
-    }
-
-    /// All parameters.
-    pub(crate) fn pairs(&self) -> &[(String, String)] {
-        &self.pairs
     }
 
     /// The same query, but it does not block.
@@ -114,14 +102,13 @@ impl Query {
         }
     }
 
-    /// The parameters of a blocking query. `None` if the query does not block.
-    pub(crate) fn blocking(&self) -> Result<Option<Blocking>, ApiError> {
+    /// The index after which a blocking query waits for a change, and for how long. `None` if the
+    /// query does not block.
+    pub(crate) fn blocking(&self) -> Result<Option<(u64, Duration)>, ApiError> {
         let wait = self.wait()?;
-        let index = match self.get("index") {
-            None => 0,
-            Some(text) => text.parse().map_err(|_| ApiError::Index(text.to_owned()))?,
-        };
-        Ok((index > 0).then_some(Blocking { index, wait }))
+        let text = self.get("index").unwrap_or("0");
+        let index = text.parse().map_err(|_| ApiError::Index(text.to_owned()))?;
+        Ok((index > 0).then_some((index, wait)))
     }
 }
 
@@ -143,7 +130,7 @@ mod tests {
         let blocking = |text| Query::parse(text).unwrap().blocking();
         assert_eq!(blocking("wait=10s").unwrap(), None);
         assert_eq!(blocking("index=0&wait=10s").unwrap(), None);
-        let b = |index, wait| Some(Blocking { index, wait });
+        let b = |index, wait| Some((index, wait));
         assert_eq!(blocking("index=7").unwrap(), b(7, DEFAULT_WAIT));
         assert_eq!(blocking("index=7&wait=0s").unwrap(), b(7, DEFAULT_WAIT));
         assert_eq!(blocking("index=7&wait=2h").unwrap(), b(7, MAX_WAIT));

@@ -14,11 +14,11 @@ use hyper::{
         HeaderValue, X_CONTENT_TYPE_OPTIONS,
     },
 };
+use quorate_catalog::view::View;
 use quorate_host::sync::Lock as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, ser::PrettyFormatter};
-use store::manage::ops::Refusal;
-use store::text::filter::retain;
+use store::{manage::ops::Refusal, text::filter::retain};
 use tokio::sync::mpsc;
 
 use crate::{error::ApiError, timed_filter::TimedFilter};
@@ -37,24 +37,17 @@ pub(crate) enum Layout {
 }
 
 /// The type of the body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Content {
     Json,
-    /// Plain text.
     Text,
-    /// Certificates in PEM.
-    Certificates,
-    /// The text format of OpenMetrics.
-    OpenMetrics,
-    /// The older text format of Prometheus.
-    Prometheus,
     /// The value of a key. Browsers must not run it.
     Raw,
     /// A file of the web interface, with its type. It may load nothing from elsewhere.
     Page(&'static str),
-    /// A compressed archive.
-    Archive,
-    /// No body.
+    /// Any other media type.
+    Other(&'static str),
+    #[default]
     Empty,
 }
 
@@ -66,8 +59,14 @@ pub(crate) struct ReadMeta {
     pub(crate) known_leader: bool,
 }
 
+impl ReadMeta {
+    pub(crate) fn new(index: u64, view: &View) -> Self {
+        Self { index, known_leader: view.leader().is_some() }
+    }
+}
+
 /// A reply. Clones share the body.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Reply {
     pub(crate) status: StatusCode,
     pub(crate) content: Content,
@@ -102,21 +101,15 @@ impl Stream {
     }
 }
 
-impl PartialEq for Stream {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.parts, &other.parts)
-    }
-}
-
-impl Eq for Stream {}
-
 impl Reply {
     /// A reply without a body.
     pub(crate) fn empty(status: StatusCode) -> Self {
-        let (content, body) = (Content::Empty, Bytes::new());
-        let (meta, allow, header, headers, stream) = (None, None, None, None, None);
-        let (is_filtered, close) = (false, false);
-        Self { status, content, body, meta, allow, header, headers, is_filtered, close, stream }
+        Self { status, ..Self::default() }
+    }
+
+    /// A permanent redirect.
+    pub(crate) fn moved(to: String) -> Self {
+        Self::empty(StatusCode::MOVED_PERMANENTLY).with_header("location", to)
     }
 
     /// A text whose parts follow over time. The reply ends when the sender is dropped.
@@ -130,7 +123,7 @@ impl Reply {
     pub(crate) fn archive(parts: mpsc::Receiver<Bytes>) -> Self {
         let parts = Arc::new(Mutex::new(Some(parts)));
         let stream = Some(Stream { parts, is_file: true });
-        Self { stream, ..Self::text(Content::Archive, "") }
+        Self { stream, ..Self::text(Content::Other("application/x-gzip"), "") }
     }
 
     /// A reply with status 200 and a text.
@@ -152,19 +145,21 @@ impl Reply {
     /// Keeps only the elements that match the filter, in the list or object at a JSON pointer.
     pub(crate) fn filtered(self, filter: Option<(&TimedFilter, &str)>, layout: Layout) -> Self {
         let (Some((filter, place)), Content::Json) = (filter, self.content) else { return self };
-        match serde_json::from_slice::<Value>(&self.body) {
-            Ok(mut all) => {
-                if let Some(elements) = all.pointer_mut(place) {
-                    retain(elements, &|element| filter.matches(element));
-                }
-                if let Err(e) = filter.check() {
-                    return e.into();
-                }
-                let Self { meta, is_filtered, .. } = self;
-                Self { meta, is_filtered, ..Self::json(&all, layout) }
-            }
-            Err(e) => ApiError::Internal(e.to_string()).into(),
+        let mut all = match serde_json::from_slice::<Value>(&self.body) {
+            Ok(all) => all,
+            Err(e) => return ApiError::internal(e).into(),
+        };
+        if let Some(elements) = all.pointer_mut(place) {
+            retain(elements, &|element| filter.matches(element));
         }
+        let Self { meta, is_filtered, .. } = self;
+        let kept = |()| Self { meta, is_filtered, ..Self::json(&all, layout) };
+        filter.check().map_or_else(Self::from, kept)
+    }
+
+    /// Adds the headers of a read.
+    pub(crate) fn with_index(self, index: u64, view: &View) -> Self {
+        Self { meta: Some(ReadMeta::new(index, view)), ..self }
     }
 
     /// Adds a header. Its name must be in lower case.
@@ -247,7 +242,7 @@ pub(super) fn to_json<T: Serialize>(
             "the answer is too large; the limit is {} MiB, so ask for a part of it",
             limit >> 20
         ))),
-        Err(e) => Err(ApiError::Internal(e.to_string())),
+        Err(e) => Err(ApiError::internal(e)),
     }
 }
 
@@ -264,14 +259,8 @@ impl From<Reply> for Response<Full<Bytes>> {
         let content = match reply.content {
             Content::Json => Some("application/json"),
             Content::Text => Some("text/plain; charset=utf-8"),
-            Content::Certificates => Some("application/pem-certificate-chain"),
-            Content::OpenMetrics => {
-                Some("application/openmetrics-text; version=1.0.0; charset=utf-8")
-            }
-            Content::Prometheus => Some("text/plain; version=0.0.4; charset=utf-8"),
             Content::Raw => Some("text/plain"),
-            Content::Page(kind) => Some(kind),
-            Content::Archive => Some("application/x-gzip"),
+            Content::Page(kind) | Content::Other(kind) => Some(kind),
             Content::Empty => None,
         };
         if let Some(content) = content {

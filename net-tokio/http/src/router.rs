@@ -33,13 +33,6 @@ const NOT_SUPPORTED: &[&str] = &[
     "/v1/peerings",
 ];
 
-/// Whether the path, or a part of it, is in this list.
-fn is_not_supported(path: &str) -> bool {
-    NOT_SUPPORTED.iter().any(|known| {
-        path.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    })
-}
-
 /// The routes of a path, with the value of its `Allow` header.
 #[derive(Debug)]
 pub(crate) struct Resource {
@@ -78,11 +71,8 @@ fn build() -> matchit::Router<Resource> {
     }
     let mut router = matchit::Router::new();
     for (pattern, routes) in by_pattern {
-        let mut allow = String::from("OPTIONS");
-        for route in &routes {
-            allow.push(',');
-            allow.push_str(route.method.as_str());
-        }
+        let methods = Vec::from_iter(routes.iter().map(|route| route.method.as_str()));
+        let allow = format!("OPTIONS,{}", methods.join(","));
         // Leaked once for each path, so that replies can borrow it.
         let resource = Resource { routes, allow: allow.leak() };
         if let Err(e) = router.insert(pattern, resource) {
@@ -115,7 +105,10 @@ pub(crate) fn find(path: &str) -> RouteMatch<'_> {
     if ROUTES.iter().any(|r| r.pattern.strip_suffix('/') == Some(path)) {
         return RouteMatch::Moved;
     }
-    if is_not_supported(path) { RouteMatch::NotSupported } else { RouteMatch::Unknown }
+    let is_below = |known: &&str| {
+        path.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    if NOT_SUPPORTED.iter().any(is_below) { RouteMatch::NotSupported } else { RouteMatch::Unknown }
 }
 
 /// The route that a request will get.
@@ -191,12 +184,8 @@ pub(crate) fn without_secrets(uri: &Uri) -> String {
         let is_secret = percent_decode(name).is_none_or(|name| name == "token");
         if is_secret { "token=..." } else { pair }
     };
-    match uri.query() {
-        Some(query) => {
-            format!("{path}?{}", query.split('&').map(shown).collect::<Vec<_>>().join("&"))
-        }
-        None => path,
-    }
+    let Some(query) = uri.query() else { return path };
+    format!("{path}?{}", query.split('&').map(shown).collect::<Vec<_>>().join("&"))
 }
 
 #[cfg(test)]

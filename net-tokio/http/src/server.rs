@@ -34,7 +34,7 @@ use crate::{
     error::ApiError,
     forward,
     gzip::compressed,
-    handlers::acme::{self, Origin},
+    handlers::acme,
     io::ClientIo,
     memory::{self, HeadMemory},
     path::without_empty_parts,
@@ -44,7 +44,7 @@ use crate::{
     socket::{Accepted, Acceptor, Listener},
     state::until_stopped,
     stream_body::StreamBody,
-    upload::{DRAIN_TIMEOUT, MAX_BUFFERED_SNAPSHOT_BYTES, Peer, Upload, collect},
+    upload::{DRAIN_TIMEOUT, MAX_BUFFERED_SNAPSHOT_BYTES, Origin, Peer, Upload, collect},
 };
 
 /// Pause after a failed accept, for example because of too many open files.
@@ -65,7 +65,6 @@ const MIN_HEAD_BYTES: usize = 8192;
 /// A running HTTP server. Dropping it stops it without finishing open requests.
 #[derive(Debug)]
 pub struct HttpServer {
-    stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
     streams: HttpStreams,
 }
@@ -78,15 +77,11 @@ impl HttpServer {
 
     /// The same, also on a simulated host.
     pub fn start_on(handle: AgentHandle, listeners: Vec<Acceptor>, config: HttpConfig) -> Self {
-        let (stop, stopped) = watch::channel(false);
         let limit =
             ConnectionLimit::new(config.max_connections).per_address(config.max_per_address);
-        let api = Arc::new(Api::new(handle, config, stopped.clone()));
-        let listeners = listeners.into_iter().map(|listener| {
-            task::spawn(listen(listener, Arc::clone(&api), limit.clone(), stopped.clone()))
-        });
-        let tasks = listeners.collect();
-        Self { streams: HttpStreams { api, _stop: stop.clone(), stopped }, stop, tasks }
+        let streams = HttpStreams::new(handle, config);
+        let start = |on| task::spawn(listen(on, Arc::clone(&streams.api), limit.clone()));
+        Self { tasks: listeners.into_iter().map(start).collect(), streams }
     }
 
     /// The counters since the start.
@@ -103,7 +98,7 @@ impl HttpServer {
     /// [`HttpConfig::shutdown_grace`] to finish.
     pub async fn shutdown(self) {
         // This fails if all tasks have ended already.
-        let _ = self.stop.send(true);
+        let _ = self.streams.stop.send(true);
         for task in self.tasks {
             // This fails only if the task has panicked, which is in the log.
             let _ = task.await;
@@ -115,9 +110,8 @@ impl HttpServer {
 #[derive(Clone)]
 pub struct HttpStreams {
     api: Arc<Api>,
-    /// Keeps the channel open. It is never used to stop the streams.
-    _stop: watch::Sender<bool>,
-    stopped: watch::Receiver<bool>,
+    /// Keeps the channel open. Only [`HttpServer::shutdown`] sends.
+    stop: watch::Sender<bool>,
 }
 
 store::shows!(HttpStreams {});
@@ -126,7 +120,7 @@ impl HttpStreams {
     /// Creates a server without sockets. The caller has to limit the number of streams.
     pub fn new(handle: AgentHandle, config: HttpConfig) -> Self {
         let (stop, stopped) = watch::channel(false);
-        Self { api: Arc::new(Api::new(handle, config, stopped.clone())), _stop: stop, stopped }
+        Self { api: Arc::new(Api::new(handle, config, stopped)), stop }
     }
 
     /// Answers a request that another agent has passed on.
@@ -148,17 +142,12 @@ impl HttpStreams {
         let (head, body) = match Limited::new(body, MAX_BUFFERED_SNAPSHOT_BYTES).collect().await {
             Ok(body) => (head, body.to_bytes()),
             Err(_) => {
-                let (head, body) =
-                    Response::from(Reply::from(ApiError::Internal(SNAPSHOT_TOO_LARGE.into())))
-                        .into_parts();
-                (head, body.collect().await.map(|body| body.to_bytes()).unwrap_or_default())
+                let reply = Reply::from(ApiError::internal(SNAPSHOT_TOO_LARGE));
+                (Response::from(reply.clone()).into_parts().0, reply.body)
             }
         };
-        Replied::Http {
-            status: head.status.as_u16(),
-            headers: forward::written(&head.headers),
-            body,
-        }
+        let (status, headers) = (head.status.as_u16(), forward::written(&head.headers));
+        Replied::Http { status, headers, body }
     }
 
     /// Serves one stream until it is closed.
@@ -166,7 +155,7 @@ impl HttpStreams {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        self.serve_boxed(Box::new(stream), Peer::Client(None, false)).await;
+        self.serve_boxed(Box::new(stream), Peer::Client(Origin { ip: None, is_tls: false })).await;
     }
 
     /// Serves a stream of a gRPC port. `ip`: the address of the client, unless it uses a Unix
@@ -175,39 +164,32 @@ impl HttpStreams {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        self.serve_boxed(Box::new(stream), Peer::Proxy(ip, is_tls)).await;
+        self.serve_boxed(Box::new(stream), Peer::Proxy(Origin { ip, is_tls })).await;
     }
 
     /// Whether `http_config.allow_write_http_from` has the client of a gRPC port.
     pub fn may_write(&self, ip: Option<IpAddr>) -> bool {
-        self.api.config().may_write(ip)
+        self.api.config.may_write(ip)
     }
 
     /// Answers requests for snapshots that another agent passes on. `is_near`: it is in this
     /// datacenter.
     pub async fn serve_snapshots(&self, stream: DuplexStream, is_near: bool) {
-        let from = Peer::Agent { is_near };
-        self.serve_boxed(Box::new(stream), from).await;
+        self.serve_boxed(Box::new(stream), Peer::Agent { is_near }).await;
     }
 
     /// Keeps the server from being compiled again in the calling crate.
     #[inline(never)]
     fn serve_boxed(&self, stream: Box<dyn Duplex>, from: Peer) -> BoxFuture<'_, ()> {
-        Box::pin(serve_stream(stream, from, &self.api, self.stopped.clone()))
+        Box::pin(serve_stream(stream, from, &self.api))
     }
 }
 
 type ReplyBody = Either<Full<Bytes>, StreamBody>;
 
-async fn listen(
-    listener: Acceptor,
-    api: Arc<Api>,
-    limit: ConnectionLimit,
-    stopped: watch::Receiver<bool>,
-) {
+async fn listen(listener: Acceptor, api: Arc<Api>, limit: ConnectionLimit) {
     let mut connections = JoinSet::new();
     let refusals = ConnectionLimit::new(MAX_PENDING_REFUSALS);
-    let mut stop = stopped.clone();
     let mut warned: Option<Instant> = None;
     let mut warn = |line: &str| {
         if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
@@ -217,7 +199,7 @@ async fn listen(
     };
     loop {
         let accepted = tokio::select! {
-            () = until_stopped(&mut stop) => break,
+            () = until_stopped(api.stop.clone()) => break,
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
             accepted = listener.accept() => accepted,
         };
@@ -232,8 +214,7 @@ async fn listen(
         };
         if let Some(permit) = limit.admit(from) {
             count(&api.counters.http_connections);
-            let client = (stream, from);
-            connections.spawn(serve(client, Arc::clone(&api), permit, stopped.clone()));
+            connections.spawn(serve(stream, from, Arc::clone(&api), permit));
         } else {
             count(&api.counters.http_connections_refused);
             warn(&format!(
@@ -249,28 +230,23 @@ async fn listen(
     drop(listener);
     let all = async { while connections.join_next().await.is_some() {} };
     // Connections that are still open are dropped with the set.
-    let _ = timeout(api.config().shutdown_grace, all).await;
+    let _ = timeout(api.config.shutdown_grace, all).await;
 }
 
-async fn serve(
-    (stream, from): (Accepted, IpAddr),
-    api: Arc<Api>,
-    _permit: Permit,
-    stop: watch::Receiver<bool>,
-) {
-    let (stream, from): (Box<dyn Duplex>, _) = match stream {
-        Accepted::Tcp(stream, None) => (Box::new(stream), Peer::Client(Some(from), false)),
+async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
+    let (stream, ip, is_tls): (Box<dyn Duplex>, _, _) = match stream {
+        Accepted::Tcp(stream, None) => (Box::new(stream), Some(from), false),
         Accepted::Tcp(stream, Some(tls)) => match Box::pin(begin_tls(stream, &tls)).await {
-            Ok(stream) => (stream, Peer::Client(Some(from), true)),
+            Ok(stream) => (stream, Some(from), true),
             Err(e) => {
                 count(&api.counters.http_connections_broken);
                 tracing::debug!(error = %e, "https: connection failed: {e}");
                 return;
             }
         },
-        Accepted::Unix(stream) => (Box::new(stream), Peer::Client(None, false)),
+        Accepted::Unix(stream) => (Box::new(stream), None, false),
     };
-    serve_stream(stream, from, &api, stop).await;
+    serve_stream(stream, Peer::Client(Origin { ip, is_tls }), &api).await;
 }
 
 /// Begins TLS, or tells a client that speaks plain HTTP what is wrong.
@@ -308,16 +284,11 @@ async fn send_refusal(mut stream: Box<dyn Duplex>, why: ApiError) -> io::Result<
 }
 
 /// The stream is in a box, so that hyper's server is compiled only once.
-async fn serve_stream(
-    mut stream: Box<dyn Duplex>,
-    from: Peer,
-    api: &Api,
-    mut stop: watch::Receiver<bool>,
-) {
-    let config = api.config();
+async fn serve_stream(mut stream: Box<dyn Duplex>, from: Peer, api: &Api) {
+    let config = &api.config;
     let head_bytes = config.head_bytes.max(MIN_HEAD_BYTES);
     let head = HeadMemory::new(&api.memory, head_bytes);
-    let io = TokioIo::new(ClientIo::new(&mut stream, config.write_timeout).limited_by(&head));
+    let io = TokioIo::new(ClientIo::new(&mut stream, config.write_timeout, Some(&head)));
     let service = service_fn(|request| {
         // Not in the future: hyper goes on reading before it polls that.
         head.set_complete(true);
@@ -335,7 +306,7 @@ async fn serve_stream(
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
             result = connection.as_mut() => result,
-            () = until_stopped(&mut stop) => {
+            () = until_stopped(api.stop.clone()) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
@@ -361,9 +332,7 @@ async fn respond(
     let reply = match from {
         Peer::Proxy(..) if !is_for_proxies(&head) => api.refuse(ApiError::Closed(NOT_FOR_PROXIES)),
         _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, &head, body)).await,
-        Peer::Client(ip, is_tls) | Peer::Proxy(ip, is_tls) => {
-            answer(api, Origin { ip, is_tls }, &head, body).await
-        }
+        Peer::Client(client) | Peer::Proxy(client) => answer(api, client, &head, body).await,
         Peer::Agent { .. } => api.refuse(ApiError::BodyBroken),
     };
     tracing::debug!(
@@ -372,15 +341,16 @@ async fn respond(
         head.method,
         without_secrets(&head.uri),
         match from {
-            Peer::Client(Some(ip), _) | Peer::Proxy(Some(ip), _) => ip.to_string(),
-            Peer::Client(None, _) | Peer::Proxy(None, _) => "a socket".to_owned(),
+            Peer::Client(Origin { ip, .. }) | Peer::Proxy(Origin { ip, .. }) => {
+                ip.map_or_else(|| "a socket".to_owned(), |ip| ip.to_string())
+            }
             Peer::Agent { .. } => "an agent".to_owned(),
         },
         start.elapsed()
     );
     let whole = reply.body.clone();
     let mut response = response(api, reply);
-    for (name, value) in &api.config().headers {
+    for (name, value) in &api.config.headers {
         response.headers_mut().entry(name).or_insert_with(|| value.clone());
     }
     if let Some(small) = compressed(&mut response, &whole, &head.headers) {
@@ -403,7 +373,7 @@ fn is_snapshot(uri: &Uri) -> bool {
 
 /// Answers a client.
 async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply {
-    let config = api.config();
+    let config = &api.config;
     let announced = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());
     let bytes = announced.unwrap_or(usize::MAX).min(config.body_bytes);
     let memory = match Box::pin(api.memory.wait_for(bytes)).await {
@@ -412,35 +382,30 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
     };
     let body = collect(body, config.body_bytes, config.body_timeout).await;
     let _memory = memory::shrink(memory, body.as_ref().map_or(0, Vec::len));
-    match body {
-        Ok(body) => match admit(api, (from.ip, from.is_tls), head).await {
-            Ok(_) if head.uri.path().starts_with(acme::PATH_PREFIX) => {
-                Box::pin(api.acme(from, head, &body)).await
-            }
-            Ok(admitted) => {
-                admitted.apply(api.answer(&head.method, &head.uri, &head.headers, &body).await)
-            }
-            Err(e) => {
-                let reply = Reply::from(e);
-                api.count(&reply);
-                reply
-            }
-        },
+    let body = match body {
+        Ok(body) => body,
         Err(e) => {
             count(&api.counters.http_bodies_refused);
-            api.refuse(e)
+            return api.refuse(e);
         }
+    };
+    match admit(api, from, head).await {
+        Ok(_) if head.uri.path().starts_with(acme::PATH_PREFIX) => {
+            Box::pin(api.acme(from, head, &body)).await
+        }
+        Ok(admitted) => {
+            admitted.apply(api.answer(&head.method, &head.uri, &head.headers, &body).await)
+        }
+        Err(e) => api.counted(e.into()),
     }
 }
 
 /// Answers a request for a snapshot. Its body is read while it arrives.
 async fn exchange(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Reply {
-    let config = api.config();
+    let config = &api.config;
     let upload = Upload::new(body, from, config.body_timeout);
     let admitted = match from {
-        Peer::Client(ip, is_tls) | Peer::Proxy(ip, is_tls) => {
-            admit(api, (ip, is_tls), head).await.map(drop)
-        }
+        Peer::Client(client) | Peer::Proxy(client) => admit(api, client, head).await.map(drop),
         // The agent that passes it on has its own rules.
         Peer::Agent { .. } => Ok(()),
     };
@@ -456,7 +421,7 @@ async fn exchange(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Reply 
 fn response(api: &Api, reply: Reply) -> Response<ReplyBody> {
     let stream = reply.stream.as_ref().and_then(|s| Some((s.take()?, s.is_file)));
     Response::from(reply).map(|body| match stream {
-        Some((parts, is_file)) => Either::Right(StreamBody::new(parts, is_file, api.stopped())),
+        Some((parts, is_file)) => Either::Right(StreamBody::new(parts, is_file, api.stop.clone())),
         None => Either::Left(body),
     })
 }

@@ -16,10 +16,11 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The agent, with the settings and the lifetime of its HTTP server.
 pub(crate) struct ServerState {
-    handle: AgentHandle,
-    config: HttpConfig,
-    started: Instant,
-    stop: watch::Receiver<bool>,
+    pub(crate) handle: AgentHandle,
+    pub(crate) config: HttpConfig,
+    pub(crate) started: Instant,
+    /// Becomes true when the server stops.
+    pub(crate) stop: watch::Receiver<bool>,
 }
 
 /// Most handlers need only the agent.
@@ -32,28 +33,6 @@ impl Deref for ServerState {
 }
 
 impl ServerState {
-    pub(crate) fn new(
-        handle: AgentHandle,
-        config: HttpConfig,
-        stop: watch::Receiver<bool>,
-    ) -> Self {
-        Self { handle, config, started: Instant::now(), stop }
-    }
-
-    pub(crate) fn config(&self) -> &HttpConfig {
-        &self.config
-    }
-
-    /// Becomes true when the server stops.
-    pub(crate) fn stopped(&self) -> watch::Receiver<bool> {
-        self.stop.clone()
-    }
-
-    /// The time since the server started.
-    pub(super) fn uptime(&self) -> Duration {
-        self.started.elapsed()
-    }
-
     pub(super) async fn stats(&self) -> Result<Box<Stats>, ApiError> {
         let stats = timeout(STATS_TIMEOUT, self.handle.stats()).await;
         stats.map_err(|_| ApiError::Busy)?.ok_or(ApiError::Stopped)
@@ -61,7 +40,7 @@ impl ServerState {
 }
 
 /// Waits until the server stops.
-pub(crate) async fn until_stopped(stop: &mut watch::Receiver<bool>) {
+pub(crate) async fn until_stopped(mut stop: watch::Receiver<bool>) {
     // Drop the guard in the result at once, because it locks the channel.
     let _ = stop.wait_for(|&stop| stop).await.map(drop);
 }

@@ -28,10 +28,9 @@ impl StreamBody {
     pub(super) fn new(
         parts: mpsc::Receiver<Bytes>,
         is_file: bool,
-        mut stop: watch::Receiver<bool>,
+        stop: watch::Receiver<bool>,
     ) -> Self {
-        let stopped = Box::pin(async move { until_stopped(&mut stop).await });
-        Self { parts, is_file, stopped }
+        Self { parts, is_file, stopped: Box::pin(until_stopped(stop)) }
     }
 }
 

@@ -17,13 +17,20 @@ const MAX_DRAIN_BYTES: usize = 32 << 20;
 /// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
 pub(super) const MAX_BUFFERED_SNAPSHOT_BYTES: usize = 1 << 30;
 
+/// A client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    /// `None`: it uses a Unix socket.
+    pub(crate) ip: Option<IpAddr>,
+    pub(crate) is_tls: bool,
+}
+
 /// Who sends a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Peer {
-    /// A client, with its address unless it uses a Unix socket, and whether it uses TLS.
-    Client(Option<IpAddr>, bool),
-    /// The same on a gRPC port, which has only the paths for proxies.
-    Proxy(Option<IpAddr>, bool),
+    Client(Origin),
+    /// A client on a gRPC port, which has only the paths for proxies.
+    Proxy(Origin),
     /// Another agent, which passes on a request for a snapshot.
     Agent {
         /// Whether it is in this datacenter.
@@ -58,14 +65,11 @@ impl Upload {
 }
 
 /// Reads a request body. Data beyond the limit is discarded. `pause`: maximum time without data.
-pub(super) async fn collect<B>(
-    body: B,
+pub(super) async fn collect(
+    mut body: impl Body<Data = Bytes> + Unpin,
     limit_bytes: usize,
     pause: Duration,
-) -> Result<Vec<u8>, ApiError>
-where
-    B: Body<Data = Bytes> + Unpin,
-{
+) -> Result<Vec<u8>, ApiError> {
     if body.is_end_stream() {
         return Ok(Vec::new());
     }
@@ -75,29 +79,25 @@ where
         return Err(too_large);
     }
     let mut deadline = Instant::now() + pause;
-    let (mut body, mut bytes, mut kept) = (body, 0usize, Vec::new());
+    let (mut bytes, mut kept) = (0usize, Vec::new());
     loop {
-        match timeout_at(deadline, body.frame()).await {
-            Err(_) if bytes > limit_bytes => return Err(too_large),
+        let frame = match timeout_at(deadline, body.frame()).await {
+            Err(_) | Ok(None) if bytes > limit_bytes => return Err(too_large),
             Err(_) => return Err(ApiError::BodyTimeout),
-            Ok(None) if bytes > limit_bytes => return Err(too_large),
             Ok(None) => return Ok(kept),
-            Ok(Some(Err(_))) => return Err(ApiError::BodyBroken),
-            Ok(Some(Ok(frame))) => {
-                let before = bytes;
-                let data = frame.into_data().unwrap_or_default();
-                bytes = bytes.saturating_add(data.len());
-                if bytes > limit_bytes.max(MAX_DRAIN_BYTES) {
-                    return Err(too_large);
-                }
-                if bytes <= limit_bytes {
-                    kept.extend_from_slice(&data);
-                    deadline = Instant::now() + pause;
-                } else if before <= limit_bytes {
-                    kept = Vec::new();
-                    deadline = Instant::now() + DRAIN_TIMEOUT;
-                }
-            }
+            Ok(Some(frame)) => frame.map_err(|_| ApiError::BodyBroken)?,
+        };
+        let (before, data) = (bytes, frame.into_data().unwrap_or_default());
+        bytes = bytes.saturating_add(data.len());
+        if bytes > limit_bytes.max(MAX_DRAIN_BYTES) {
+            return Err(too_large);
+        }
+        if bytes <= limit_bytes {
+            kept.extend_from_slice(&data);
+            deadline = Instant::now() + pause;
+        } else if before <= limit_bytes {
+            kept = Vec::new();
+            deadline = Instant::now() + DRAIN_TIMEOUT;
         }
     }
 }

@@ -25,28 +25,22 @@ mod message;
 mod orders;
 mod renewal;
 
+use std::sync::Arc;
+
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use hyper::{
-    HeaderMap, Method, StatusCode,
-    header::{
-        ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, LINK, LOCATION, RETRY_AFTER,
-    },
-    http::request::Parts,
-};
+use hyper::{Method, StatusCode, header::HeaderName, http::request::Parts};
 use quorate_agent::handle::AgentHandle;
 use serde_json::json;
 
-use crate::{call::Call, error::ApiError, permit::Permit, reply::Reply};
-use context::{AcmeBody, AcmeContext, AcmeResponse, base_url, not_found};
+use crate::{call::Call, error::ApiError, permit::Permit, reply::Reply, upload::Origin};
+use context::{AcmeContext, AcmeResponse, base_url, not_found};
 use message::{Problem, SignedRequest, binding_key, decode, malformed};
 
-pub(crate) use context::Origin;
 pub(crate) use orders::Orders;
 
 /// All paths begin with this.
 pub(crate) const PATH_PREFIX: &str = "/acme/";
 
-/// Answers a request.
 pub(crate) async fn answer(
     handle: &AgentHandle,
     _: &Permit,
@@ -60,15 +54,10 @@ pub(crate) async fn answer(
     let path = head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
     let done = match (&head.method, path.split_once('/').unwrap_or((path, ""))) {
         (&Method::GET | &Method::HEAD, ("directory", "")) => Ok(server.directory()),
-        (&Method::HEAD, ("nonce", "")) => Ok(AcmeResponse::new(StatusCode::OK, AcmeBody::Nothing)),
-        (&Method::GET, ("nonce", "")) => {
-            Ok(AcmeResponse::new(StatusCode::NO_CONTENT, AcmeBody::Nothing))
-        }
+        (&Method::HEAD, ("nonce", "")) => Ok(AcmeResponse::empty(StatusCode::OK)),
+        (&Method::GET, ("nonce", "")) => Ok(AcmeResponse::empty(StatusCode::NO_CONTENT)),
         (&Method::GET, ("renewal", id)) => server.renewal_info(id),
-        (&Method::POST, resource) => match server.signed(path, body) {
-            Ok(signed) => server.post(resource, &signed).await,
-            Err(problem) => Err(problem),
-        },
+        (&Method::POST, _) => server.post(path, body).await,
         _ => Err(malformed("this path needs a signed POST; begin at /acme/directory")
             .with_status(StatusCode::METHOD_NOT_ALLOWED)),
     };
@@ -79,55 +68,38 @@ impl AcmeContext<'_> {
     fn directory(&self) -> AcmeResponse {
         let base = &self.base;
         let needs_token = self.handle.access().is_controlled();
-        AcmeResponse::json(
-            StatusCode::OK,
-            json!({
-                "newNonce": format!("{base}/nonce"),
-                "newAccount": format!("{base}/account"),
-                "newOrder": format!("{base}/order"),
-                "revokeCert": format!("{base}/revoke"),
-                "keyChange": format!("{base}/key-change"),
-                "renewalInfo": format!("{base}/renewal"),
-                "meta": { "externalAccountRequired": needs_token },
-            }),
-        )
+        AcmeResponse::json(&json!({
+            "newNonce": format!("{base}/nonce"),
+            "newAccount": format!("{base}/account"),
+            "newOrder": format!("{base}/order"),
+            "revokeCert": format!("{base}/revoke"),
+            "keyChange": format!("{base}/key-change"),
+            "renewalInfo": format!("{base}/renewal"),
+            "meta": { "externalAccountRequired": needs_token },
+        }))
     }
 
     fn reply(&self, done: AcmeResponse) -> Reply {
-        let kind = match (&done.body, done.status.is_success()) {
-            (AcmeBody::Nothing, _) => None,
-            (AcmeBody::Certificate(_), _) => Some("application/pem-certificate-chain"),
-            (AcmeBody::Json(_), true) => Some("application/json"),
-            (AcmeBody::Json(_), false) => Some("application/problem+json"),
-        };
-        let mut headers = HeaderMap::new();
-        let mut set = |name: HeaderName, value: &str| {
-            if let Ok(value) = HeaderValue::from_str(value) {
-                headers.insert(name, value);
-            }
-        };
-        set(HeaderName::from_static("replay-nonce"), &self.orders.nonce());
-        set(CACHE_CONTROL, "no-store");
         let up = done.up.map(|url| format!("<{url}>;rel=\"up\", ")).unwrap_or_default();
-        set(LINK, &format!("{up}<{}/directory>;rel=\"index\"", self.base));
-        kind.into_iter().for_each(|kind| set(CONTENT_TYPE, kind));
-        done.location.iter().for_each(|at| set(LOCATION, at));
-        done.retry_after.iter().for_each(|seconds| set(RETRY_AFTER, &seconds.to_string()));
-        if done.status == StatusCode::METHOD_NOT_ALLOWED {
-            set(ALLOW, "POST");
-        }
-        let body = match done.body {
-            AcmeBody::Nothing => String::new(),
-            AcmeBody::Json(value) => value.to_string(),
-            AcmeBody::Certificate(pem) => pem,
-        };
-        let headers = Some(std::sync::Arc::new(headers));
-        Reply { body: body.into(), headers, ..Reply::empty(done.status) }
+        let headers = [
+            ("replay-nonce", Some(self.orders.nonce())),
+            ("cache-control", Some("no-store".into())),
+            ("link", Some(format!("{up}<{}/directory>;rel=\"index\"", self.base))),
+            ("content-type", done.content_type.map(String::from)),
+            ("location", done.location),
+            ("retry-after", done.retry_after.map(|seconds| seconds.to_string())),
+            ("allow", (done.status == StatusCode::METHOD_NOT_ALLOWED).then(|| "POST".into())),
+        ];
+        let headers = headers.into_iter().filter_map(|(name, value)| {
+            Some((HeaderName::from_static(name), value?.parse().ok()?))
+        });
+        let headers = Some(Arc::new(headers.collect()));
+        Reply { body: done.body.into(), headers, ..Reply::empty(done.status) }
     }
 
     /// Reads a POST, and checks all but its signature.
     fn signed(&self, path: &str, body: &[u8]) -> Result<SignedRequest, Problem> {
-        let kind = self.head.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        let kind = self.head.headers.get("content-type").and_then(|kind| kind.to_str().ok());
         let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().trim();
         if !kind.eq_ignore_ascii_case("application/jose+json") {
             return Err(malformed("Content-Type must be application/jose+json")
@@ -148,11 +120,9 @@ impl AcmeContext<'_> {
         Ok(signed)
     }
 
-    async fn post(
-        &self,
-        resource: (&str, &str),
-        signed: &SignedRequest,
-    ) -> Result<AcmeResponse, Problem> {
+    async fn post(&self, path: &str, body: &[u8]) -> Result<AcmeResponse, Problem> {
+        let signed = &self.signed(path, body)?;
+        let resource = path.split_once('/').unwrap_or((path, ""));
         match resource {
             ("account", "") => return self.new_account(signed).await,
             ("revoke", "") => return self.revoke(signed).await,
@@ -161,7 +131,7 @@ impl AcmeContext<'_> {
         let (by, payload) = (&self.requester(signed).await?, &signed.payload()?);
         match resource {
             ("directory", "") => Ok(self.directory()),
-            ("nonce", "") => Ok(AcmeResponse::new(StatusCode::NO_CONTENT, AcmeBody::Nothing)),
+            ("nonce", "") => Ok(AcmeResponse::empty(StatusCode::NO_CONTENT)),
             ("account", id) => self.update_account(by, id, payload).await,
             ("key-change", "") => self.change_key(by, signed).await,
             ("orders", id) => self.list_orders(by, id),
@@ -169,12 +139,12 @@ impl AcmeContext<'_> {
             ("order", id) => self.with_order(by, id, |order| Ok(self.show_order(order))),
             ("authorization", item) => {
                 let shown = self.authorization(by, item, payload["status"] == "deactivated")?;
-                Ok(AcmeResponse::json(StatusCode::OK, shown))
+                Ok(AcmeResponse::json(&shown))
             }
             ("challenge", item) => {
                 let shown = self.authorization(by, item, false)?["challenges"][0].take();
                 let up = Some(format!("{}/authorization/{item}", self.base));
-                Ok(AcmeResponse { up, ..AcmeResponse::json(StatusCode::OK, shown) })
+                Ok(AcmeResponse { up, ..AcmeResponse::json(&shown) })
             }
             ("finalize", id) => self.finalize(by, id, payload).await,
             ("certificate", id) => self.certificate(by, id),
@@ -187,16 +157,14 @@ impl AcmeContext<'_> {
 pub(crate) async fn key(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let gate = handle.access();
     if !gate.is_controlled() {
-        return Ok(Reply::json(&json!({ "KeyID": "", "HMACKey": "" }), call.layout()));
+        return Ok(call.reply(&json!({ "KeyID": "", "HMACKey": "" })));
     }
     let accessor = call.who().accessor();
     let hash = gate.with_book(|acls| acls.hash_of(accessor));
-    let none = || {
-        ApiError::Closed(
-            "this token cannot get certificates over ACME: it needs a SecretID that the servers \
-             have chosen",
-        )
-    };
-    let key = URL_SAFE_NO_PAD.encode(binding_key(&hash.ok_or_else(none)?));
-    Ok(Reply::json(&json!({ "KeyID": accessor, "HMACKey": key }), call.layout()))
+    let none = ApiError::Closed(
+        "this token cannot get certificates over ACME: it needs a SecretID that the servers have \
+         chosen",
+    );
+    let key = URL_SAFE_NO_PAD.encode(binding_key(&hash.ok_or(none)?));
+    Ok(call.reply(&json!({ "KeyID": accessor, "HMACKey": key })))
 }

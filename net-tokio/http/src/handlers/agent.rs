@@ -1,21 +1,16 @@
 //! `/v1/agent` and `/v1/status`: members, this agent and the leader.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use hyper::StatusCode;
-use quorate_agent::{
-    handle::AgentHandle,
-    services::{Probe, Registry},
-};
+use quorate_agent::{handle::AgentHandle, servers::access::AgentTokens};
 use quorate_catalog::{
     consul::MemberJson,
     lead::obstacle,
     view::{AgentInfo, CONSUL_VERSION, Status, View},
 };
-use quorate_core::{Coordinate, Role, Stats};
-use serde::Serialize;
+use quorate_core::{Role, Stats};
 use serde_json::{Value, json};
-use store::replica::Progress;
 use tokio::sync::oneshot;
 
 use crate::{
@@ -50,35 +45,22 @@ pub(crate) fn members(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let members: Vec<_> = members.map(member).collect();
     // The index says nothing about changes of these answers.
     if with_degraded || ["filter", "wan"].iter().any(|name| call.query.has(name)) {
-        return Reply::json(&members, call.layout());
+        return call.reply(&members);
     }
     changed(view, call, members, |member| member.changed)
 }
 
 /// `GET /v1/status/leader`.
 pub(crate) fn leader(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    Reply::json(&view.leader().map(|a| a.to_string()).unwrap_or_default(), call.layout())
+    call.reply(&view.leader().map(|a| a.to_string()).unwrap_or_default())
 }
 
 /// `GET /v1/status/peers`.
 pub(crate) fn peers(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let peers: Vec<_> = view.peers().iter().map(ToString::to_string).collect();
-    Reply::json(&peers, call.layout())
+    call.reply(&peers)
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ConfigJson<'a> {
-    datacenter: &'a str,
-    primary_datacenter: &'a str,
-    node_name: &'a str,
-    #[serde(rename = "NodeID")]
-    node_id: String,
-    revision: &'a str,
-    server: bool,
-    version: String,
-    build_date: &'static str,
-}
 /// The header in the answer of `agent/reload` that names changed settings which need a restart.
 pub const RESTART_REQUIRED: &str = "x-quorate-restart-required";
 
@@ -145,35 +127,8 @@ fn xds(info: &AgentInfo) -> Option<Value> {
     Some(json!({ "SupportedProxies": { "envoy": [ENVOY_VERSION] }, "Port": port, "Ports": ports }))
 }
 
-/// Sections with keys and values, as printed by `quorate info`.
-type InfoSections = BTreeMap<&'static str, BTreeMap<&'static str, String>>;
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SelfJson<'a> {
-    config: ConfigJson<'a>,
-    debug_config: Value,
-    coord: CoordinateJson,
-    member: Option<MemberJson<'a>>,
-    stats: InfoSections,
-    meta: Option<MetaJson<'a>>,
-    #[serde(rename = "xDS", skip_serializing_if = "Option::is_none")]
-    xds: Option<Value>,
-}
-
-/// What an agent knows about itself besides its view.
-pub(crate) struct RuntimeInfo<'a> {
-    pub(crate) stats: &'a Stats,
-    pub(crate) coordinate: &'a Coordinate,
-    /// What the operator has to do soon.
-    pub(crate) warnings: Vec<String>,
-    /// If access control is on: the age of this agent's copy of tokens and policies, if it has one.
-    pub(crate) access: Option<Option<Duration>>,
-    /// Number of datacenters.
-    pub(crate) datacenters: usize,
-    /// How far the log of this server is.
-    pub(crate) log: Option<Progress>,
-}
+/// Keys and values, as printed by `quorate info`.
+type Section = BTreeMap<&'static str, String>;
 
 /// `GET /v1/agent/self`.
 pub(crate) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
@@ -183,39 +138,45 @@ pub(crate) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, 
         Some(all) => all.by_distance().await.len().max(1),
         None => 1,
     };
-    let (view, registry) = (server.view(), server.local().registry());
-    let warnings =
-        server.config().metrics.certificates.iter().filter_map(|tls| tls.warning()).collect();
-    let gate = server.access();
-    let access = gate.is_controlled().then(|| gate.age());
-    let log = server.store().stats.progress();
-    let facts = RuntimeInfo { stats: &stats, coordinate: &own, warnings, access, datacenters, log };
-    let info = &server.info;
-    let member = view.local();
-    let value = SelfJson {
-        config: ConfigJson {
-            datacenter: info.label.as_str(),
-            primary_datacenter: info.label.as_str(),
-            node_name: info.name.as_str(),
-            node_id: info.id.to_string(),
-            revision: &info.revision,
-            server: info.role.is_server(),
-            version: version_text(info),
-            build_date: BUILD_DATE,
+    let (view, info) = (&server.view(), &server.info);
+    let mut sections = BTreeMap::from([
+        ("agent", agent_section(server)),
+        ("bootstrap", bootstrap::section(view)),
+        ("build", build_section(info)),
+        ("consul", consul_section(server, view, datacenters)),
+        ("runtime", runtime_section()),
+        ("serf_lan", serf_section(view, info, &stats)),
+    ]);
+    if info.role.is_server() {
+        let log = server.store().stats.progress();
+        sections.insert("raft", raft::section(view, is_leader(view), log));
+    }
+    let mut shown = json!({
+        "Config": {
+            "Datacenter": info.label.as_str(),
+            "PrimaryDatacenter": info.label.as_str(),
+            "NodeName": info.name.as_str(),
+            "NodeID": info.id.to_string(),
+            "Revision": info.revision,
+            "Server": info.role.is_server(),
+            "Version": version_text(info),
+            "BuildDate": BUILD_DATE,
         },
-        debug_config: debug_config(info),
-        coord: facts.coordinate.into(),
-        member: member.map(|m| MemberJson::new(&view, m)),
-        stats: sections(&view, info, &registry, &facts),
-        meta: member.map(MetaJson::new),
-        xds: xds(info),
-    };
-    Ok(Reply::json(&value, call.layout()))
+        "DebugConfig": debug_config(info),
+        "Coord": CoordinateJson::from(&own),
+        "Member": view.local().map(|m| MemberJson::new(view, m)),
+        "Stats": sections,
+        "Meta": view.local().map(MetaJson),
+    });
+    if let Some(xds) = xds(info) {
+        shown["xDS"] = xds;
+    }
+    Ok(call.reply(&shown))
 }
 
 /// `PUT /v1/agent/reload`.
 pub(crate) async fn reload(server: &ServerState, _: &Call<'_>) -> Result<Reply, ApiError> {
-    let Some(to) = &server.config().reload else {
+    let Some(to) = &server.config.reload else {
         return Err(ApiError::Reload("this agent cannot reload its configuration".into()));
     };
     let (tx, done) = oneshot::channel();
@@ -238,69 +199,54 @@ pub(crate) fn version(_: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
         "HumanVersion": version_text(info),
         "FIPS": "",
     });
-    Reply::json(&version, call.layout())
+    call.reply(&version)
 }
 
-fn sections(
-    view: &View,
-    info: &AgentInfo,
-    local: &Registry,
-    facts: &RuntimeInfo<'_>,
-) -> InfoSections {
-    let checks = |is_wanted: &dyn Fn(&Probe) -> bool| {
-        let found = local.checks().values().filter(|c| is_wanted(&c.definition.probe));
-        found.count().to_string()
-    };
-    let leader = view.leader();
-    let is_leader = leader.is_some() && view.local().and_then(View::server_addr) == leader;
-    let leader_text = leader.map(|a| a.to_string()).unwrap_or_default();
-    let servers = view.live_servers().count();
-    let mut consul = BTreeMap::from([
-        ("acl", if facts.access.is_some() { "enabled" } else { "disabled" }.to_owned()),
-        ("known_servers", servers.to_string()),
-        ("server", info.role.is_server().to_string()),
+fn is_leader(view: &View) -> bool {
+    view.leader().is_some_and(|leader| view.local().and_then(View::server_addr) == Some(leader))
+}
+
+fn agent_section(server: &ServerState) -> Section {
+    let local = server.local().registry();
+    let checks =
+        |kind| local.checks().values().filter(|c| c.definition.probe.kind() == kind).count();
+    let mut section = Section::from([
+        ("check_monitors", checks("script").to_string()),
+        ("check_ttls", checks("ttl").to_string()),
+        ("checks", local.checks().len().to_string()),
+        ("services", local.services().len().to_string()),
     ]);
-    if let Some(Some(age)) = facts.access {
-        consul.insert("acl_copy_age", format!("{}s", age.as_secs()));
+    let certificates = server.config.metrics.certificates.iter();
+    let warnings: Vec<_> = certificates.filter_map(|tls| tls.warning()).collect();
+    section.extend((!warnings.is_empty()).then(|| ("warning", warnings.join("; "))));
+    section
+}
+
+fn consul_section(handle: &AgentHandle, view: &View, datacenters: usize) -> Section {
+    let (leader, has_acls) = (view.leader(), handle.access().is_controlled());
+    let mut section = Section::from([
+        ("acl", if has_acls { "enabled" } else { "disabled" }.to_owned()),
+        ("server", handle.info.role.is_server().to_string()),
+    ]);
+    if let Some(age) = handle.access().age().filter(|_| has_acls) {
+        section.insert("acl_copy_age", format!("{}s", age.as_secs()));
     }
-    let mut out = InfoSections::from([
-        ("bootstrap", bootstrap::section(view)),
-        ("build", build_section(info)),
-        ("runtime", runtime_section()),
-        ("serf_lan", serf_section(view, info, facts.stats)),
-        (
-            "agent",
-            BTreeMap::from([
-                ("check_monitors", checks(&|probe| probe.kind() == "script")),
-                ("check_ttls", checks(&|probe| probe.kind() == "ttl")),
-                ("checks", checks(&|_| true)),
-                ("services", local.services().len().to_string()),
-            ]),
-        ),
-    ]);
-    if let Role::Server { bootstrap, .. } = info.role {
-        consul.remove("known_servers");
-        consul.insert("bootstrap", bootstrap.to_string());
-        consul.insert("known_datacenters", facts.datacenters.to_string());
-        consul.insert("leader", is_leader.to_string());
-        consul.insert("leader_addr", leader_text);
-        out.insert("raft", raft::section(view, is_leader, facts.log));
+    if let Role::Server { bootstrap, .. } = handle.info.role {
+        section.insert("bootstrap", bootstrap.to_string());
+        section.insert("known_datacenters", datacenters.to_string());
+        section.insert("leader", is_leader(view).to_string());
+        section.insert("leader_addr", leader.map(|a| a.to_string()).unwrap_or_default());
+    } else {
+        section.insert("known_servers", view.live_servers().count().to_string());
     }
     // Without initial voters, the section `bootstrap` says more.
-    if leader.is_none()
-        && !view.voters().is_empty()
-        && let Some(why) = obstacle(view)
-    {
-        consul.insert("no_leader", why);
+    if leader.is_none() && !view.voters().is_empty() {
+        section.extend(obstacle(view).map(|why| ("no_leader", why)));
     }
-    out.insert("consul", consul);
-    if let Some(agent) = out.get_mut("agent").filter(|_| !facts.warnings.is_empty()) {
-        agent.insert("warning", facts.warnings.join("; "));
-    }
-    out
+    section
 }
 
-fn build_section(info: &AgentInfo) -> BTreeMap<&'static str, String> {
+fn build_section(info: &AgentInfo) -> Section {
     let (version, prerelease) = info.version.split_once('-').unwrap_or((&info.version, ""));
     BTreeMap::from([
         ("prerelease", prerelease.to_owned()),
@@ -309,7 +255,7 @@ fn build_section(info: &AgentInfo) -> BTreeMap<&'static str, String> {
     ])
 }
 
-fn runtime_section() -> BTreeMap<&'static str, String> {
+fn runtime_section() -> Section {
     let cpus = quorate_host::thread::parallelism();
     BTreeMap::from([
         ("arch", go_arch(std::env::consts::ARCH).to_owned()),
@@ -318,7 +264,7 @@ fn runtime_section() -> BTreeMap<&'static str, String> {
     ])
 }
 
-fn serf_section(view: &View, info: &AgentInfo, stats: &Stats) -> BTreeMap<&'static str, String> {
+fn serf_section(view: &View, info: &AgentInfo, stats: &Stats) -> Section {
     let version = view.local().map(|m| m.record.version).unwrap_or_default();
     let (oldest, newest) = view.local().map(|m| m.record.protocol).unwrap_or_default();
     BTreeMap::from([
@@ -366,22 +312,20 @@ pub(crate) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<R
         }
         Ok(is_token)
     })?;
-    match call.param {
-        "default" | "acl_token" => handle.access().set_token(|all| all.default.clone_from(&token)),
-        "dns" => handle.access().set_token(|all| all.dns.clone_from(&token)),
+    let slot: fn(&mut AgentTokens) -> &mut Option<String> = match call.param {
+        "default" | "acl_token" => |all| &mut all.default,
+        "dns" => |all| &mut all.dns,
         "master" | "agent_master" | "agent_recovery" | "recovery" | "acl_agent_master_token" => {
-            handle.access().set_token(|all| all.recovery.clone_from(&token))
+            |all| &mut all.recovery
         }
-        "replication" | "acl_replication_token" => {
-            handle.access().set_token(|all| all.replication.clone_from(&token))
-        }
+        "replication" | "acl_replication_token" => |all| &mut all.replication,
         // Agents of this cluster need none for their own requests.
-        "agent" | "acl_agent_token" | "config_file_service_registration" => Ok(()),
-        other => {
-            let other = other.escape_debug();
-            return Err(ApiError::NoToken(other.to_string()));
+        "agent" | "acl_agent_token" | "config_file_service_registration" => {
+            return Ok(Reply::empty(StatusCode::OK));
         }
-    }
-    .map_err(|e| ApiError::Internal(format!("the token was not written to disk: {e}")))?;
+        other => return Err(ApiError::NoToken(other.escape_debug().to_string())),
+    };
+    let saved = handle.access().set_token(|all| slot(all).clone_from(&token));
+    saved.map_err(|e| ApiError::Internal(format!("the token was not written to disk: {e}")))?;
     Ok(Reply::empty(StatusCode::OK))
 }

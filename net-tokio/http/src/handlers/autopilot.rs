@@ -10,7 +10,7 @@ use quorate_catalog::{
     view::{Member, Status, View},
 };
 use quorate_core::BUILD_TAG;
-use serde::Serialize;
+use serde_json::json;
 use store::{
     manage::ops::ReadAutopilot,
     replica::{Autopilot, Position},
@@ -20,43 +20,13 @@ use store::{
 
 use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply};
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServerJson {
-    #[serde(rename = "ID")]
-    id: String,
-    name: String,
-    address: String,
-    serf_status: &'static str,
-    version: String,
-    leader: bool,
-    /// How long the server took to answer. For the leader, it is 0 as in Consul.
-    last_contact: String,
-    last_term: u64,
-    last_index: u64,
-    healthy: bool,
-    voter: bool,
-    stable_since: String,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct HealthJson {
-    healthy: bool,
-    failure_tolerance: usize,
-    servers: Vec<ServerJson>,
-}
-
-impl HealthJson {
-    fn new(servers: Vec<ServerJson>) -> Self {
-        let voters = || servers.iter().filter(|s| s.voter);
-        let needed = voters().count() / 2 + 1;
-        Self {
-            healthy: servers.iter().all(|s| s.healthy),
-            failure_tolerance: voters().filter(|s| s.healthy).count().saturating_sub(needed),
-            servers,
-        }
-    }
+/// Whether all servers are healthy, and how many more voters may fail. `servers`: whether each one
+/// is healthy, and whether it votes.
+fn summary(servers: &[(bool, bool)]) -> (bool, usize) {
+    let voters = || servers.iter().filter(|(_, is_voter)| *is_voter);
+    let needed = voters().count() / 2 + 1;
+    let tolerance = voters().filter(|(is_healthy, _)| *is_healthy).count().saturating_sub(needed);
+    (servers.iter().all(|(is_healthy, _)| *is_healthy), tolerance)
 }
 
 /// Whether a server has what the leader has, apart from what is being written.
@@ -78,7 +48,7 @@ pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let Answer::Servers(all) = answer else {
-        return Err(ApiError::Internal("the leader did not list the servers".into()));
+        return Err(ApiError::internal("the leader did not list the servers"));
     };
     let wanted = wanted(handle, call).await;
     let view = handle.view();
@@ -96,28 +66,32 @@ pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         let text = |of: &dyn Fn(&Member) -> String| member.map(of).unwrap_or_default();
         let is_leader = leader == Some(s.node);
         let (last, time) = end.unwrap_or_default();
-
-        ServerJson {
-            id: s.node.to_string(),
-            name: text(&|m| m.record.name.to_string()),
-            address: text(&|m| View::server_addr(m).map(|a| a.to_string()).unwrap_or_default()),
-            serf_status: member.map_or("none", |m| m.status.as_str()),
-            version: text(&|m| m.record.tags.get(BUILD_TAG).unwrap_or_default().to_owned()),
-            leader: is_leader,
-            last_contact: go_duration(if is_leader { Duration::ZERO } else { time }),
-            last_term: last.term,
-            last_index: last.index,
-            healthy: end.is_some()
-                && time <= wanted.last_contact_threshold
-                && keeps_up(&wanted, last, latest)
-                && !disk_failed(s.node),
-            voter: s.is_voter,
-            stable_since: timestamp(changed_at(member.map_or(0, |m| m.check_index)).as_secs()),
-        }
+        let is_healthy = end.is_some()
+            && time <= wanted.last_contact_threshold
+            && keeps_up(&wanted, last, latest)
+            && !disk_failed(s.node);
+        let shown = json!({
+            "ID": s.node.to_string(),
+            "Name": text(&|m| m.record.name.to_string()),
+            "Address": text(&|m| View::server_addr(m).map(|a| a.to_string()).unwrap_or_default()),
+            "SerfStatus": member.map_or("none", |m| m.status.as_str()),
+            "Version": text(&|m| m.record.tags.get(BUILD_TAG).unwrap_or_default().to_owned()),
+            "Leader": is_leader,
+            // How long the server took to answer. For the leader, it is 0 as in Consul.
+            "LastContact": go_duration(if is_leader { Duration::ZERO } else { time }),
+            "LastTerm": last.term,
+            "LastIndex": last.index,
+            "Healthy": is_healthy,
+            "Voter": s.is_voter,
+            "StableSince": timestamp(changed_at(member.map_or(0, |m| m.check_index)).as_secs()),
+        });
+        (shown, (is_healthy, s.is_voter))
     });
-    let health = HealthJson::new(servers.collect());
-    let status = if health.healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-    Ok(Reply { status, ..Reply::json(&health, call.layout()) })
+    let (servers, states): (Vec<_>, Vec<_>) = servers.unzip();
+    let (is_healthy, tolerance) = summary(&states);
+    let shown = json!({ "Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers });
+    let status = if is_healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+    Ok(Reply { status, ..call.reply(&shown) })
 }
 
 #[cfg(test)]
@@ -126,29 +100,11 @@ mod tests {
 
     #[test]
     fn a_server_that_is_down_or_behind_is_not_healthy() {
-        let server = |healthy, voter| ServerJson {
-            id: String::new(),
-            name: String::new(),
-            address: String::new(),
-            serf_status: "alive",
-            version: String::new(),
-            leader: false,
-            last_contact: go_duration(Duration::from_micros(1500)),
-            last_term: 0,
-            last_index: 0,
-            healthy,
-            voter,
-            stable_since: String::new(),
-        };
-        let of = |all: &[(bool, bool)]| {
-            let health = HealthJson::new(all.iter().map(|(h, v)| server(*h, *v)).collect());
-            (health.healthy, health.failure_tolerance)
-        };
-        assert_eq!(of(&[(true, true)]), (true, 0));
-        assert_eq!(of(&[(true, true); 3]), (true, 1));
-        assert_eq!(of(&[(true, true), (true, true), (false, true)]), (false, 0));
-        assert_eq!(of(&[(true, true), (true, false)]), (true, 0));
-        assert_eq!(server(true, true).last_contact, "1.5ms");
+        assert_eq!(summary(&[(true, true)]), (true, 0));
+        assert_eq!(summary(&[(true, true); 3]), (true, 1));
+        assert_eq!(summary(&[(true, true), (true, true), (false, true)]), (false, 0));
+        assert_eq!(summary(&[(true, true), (true, false)]), (true, 0));
+        assert_eq!(go_duration(Duration::from_micros(1500)), "1.5ms");
         let at = |term, index| Position { term, index };
         let wanted = Autopilot { max_trailing_logs: 50, ..Autopilot::default() };
         assert!(keeps_up(&wanted, at(2, 100), at(2, 150)));

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_catalog::view::{AgentInfo, Member, View};
-use quorate_core::NodeId;
+use quorate_catalog::view::{AgentInfo, View};
 
 use crate::{
     call::Call,
@@ -11,19 +10,14 @@ use crate::{
     responses::{Bootstrap, Voter},
 };
 
-fn member(view: &View, id: NodeId) -> Option<&Member> {
-    view.members().find(|m| m.record.id == id)
-}
-
 fn json(view: &View) -> Bootstrap {
     let b = view.bootstrap();
-    let name = |id: NodeId| member(view, id).map_or("", |m| m.record.name.as_str());
     let quorum = b.quorum.as_ref();
     let voters = quorum.map_or(&[][..], |q| &q.voters).iter().map(|v| Voter {
         id: v.id.to_string(),
-        node: name(v.id).into(),
+        node: view.member(v.id).map_or("", |m| m.record.name.as_str()).into(),
         address: view.voter_addr(v).to_string(),
-        status: member(view, v.id).map_or("unknown", |m| m.status.as_str()).into(),
+        status: view.member(v.id).map_or("unknown", |m| m.status.as_str()).into(),
     });
     Bootstrap {
         state: b.state.to_string(),
@@ -39,7 +33,7 @@ fn json(view: &View) -> Bootstrap {
 
 /// `GET /v1/operator/bootstrap`.
 pub(crate) fn status(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    Reply::json(&json(view), call.layout())
+    call.reply(&json(view))
 }
 
 /// The section `bootstrap` of `/v1/agent/self`.

@@ -8,7 +8,6 @@ use quorate_certificates::{
     tls::{ISSUED, IssuedAuthority, issued_authorities, key_type, pem, read_authority, signer},
 };
 use quorate_host::fs;
-use serde::Serialize;
 use serde_json::{Value, json};
 use store::{
     access::{Access, Kind},
@@ -25,61 +24,29 @@ use crate::{
     state::ServerState,
 };
 
-/// The reply.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RootsJson {
-    #[serde(rename = "ActiveRootID")]
-    active: String,
-    trust_domain: String,
-    roots: Vec<RootJson>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RootJson {
-    #[serde(rename = "ID")]
-    id: String,
-    name: String,
-    serial_number: u64,
-    #[serde(rename = "SigningKeyID")]
-    signing_key_id: String,
-    external_trust_domain: String,
-    not_before: String,
-    not_after: String,
-    root_cert: String,
-    intermediate_certs: Option<Vec<String>>,
-    active: bool,
-    private_key_type: &'static str,
-    private_key_bits: u32,
-    create_index: u64,
-    modify_index: u64,
-}
-
-impl RootJson {
-    fn new(root: Option<&Root>, a: IssuedAuthority, active: bool) -> Self {
-        let domain = root.map_or("", |root| root.domain.as_str());
-        let index = root.and_then(|root| root.index).unwrap_or(1);
-        let key = pem::certificates(&a.pem).ok();
-        let key = key.and_then(|all| key_type(signer::parse(&all[0]).ok()?.public_key().raw));
-        let (private_key_type, private_key_bits) = key.unwrap_or_default();
-        Self {
-            id: a.id,
-            name: a.name,
-            serial_number: a.serial.iter().take(7).fold(0, |n, byte| n << 8 | u64::from(*byte)),
-            signing_key_id: a.key_id,
-            external_trust_domain: domain.split('.').next().unwrap_or_default().to_owned(),
-            not_before: timestamp(a.begin),
-            not_after: timestamp(a.end),
-            root_cert: a.pem,
-            intermediate_certs: None,
-            active,
-            private_key_type,
-            private_key_bits,
-            create_index: index,
-            modify_index: index,
-        }
-    }
+/// A CA in Consul's format. `root`: its record, if it signs for services.
+fn root_json(ca: &IssuedAuthority, root: Option<&Root>, is_active: bool) -> Value {
+    let domain = root.map_or("", |root| root.domain.as_str());
+    let index = root.and_then(|root| root.index).unwrap_or(1);
+    let key = pem::certificates(&ca.pem).ok();
+    let key = key.and_then(|all| key_type(signer::parse(&all[0]).ok()?.public_key().raw));
+    let (key_type, key_bits) = key.unwrap_or_default();
+    json!({
+        "ID": ca.id,
+        "Name": ca.name,
+        "SerialNumber": ca.serial.iter().take(7).fold(0_u64, |n, byte| n << 8 | u64::from(*byte)),
+        "SigningKeyID": ca.key_id,
+        "ExternalTrustDomain": domain.split('.').next().unwrap_or_default(),
+        "NotBefore": timestamp(ca.begin),
+        "NotAfter": timestamp(ca.end),
+        "RootCert": ca.pem,
+        "IntermediateCerts": null,
+        "Active": is_active,
+        "PrivateKeyType": key_type,
+        "PrivateKeyBits": key_bits,
+        "CreateIndex": index,
+        "ModifyIndex": index,
+    })
 }
 
 /// `GET /v1/connect/ca/roots`. The CAs of agents follow, for programs that ask agents over
@@ -91,7 +58,7 @@ pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
     };
     let query = call.query;
     let with_agents = !query.has("services-only") || query.get("services-only") == Some("false");
-    let dir = server.config().data_dir.as_deref().filter(|_| with_agents);
+    let dir = server.config.data_dir.as_deref().filter(|_| with_agents);
     let text = dir.and_then(|dir| fs::read_to_string(dir.join(ISSUED)).ok());
     let issued = issued_authorities(&text.unwrap_or_default());
     server.access().catch_up().await;
@@ -102,23 +69,22 @@ pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
     };
     let last = signing.len().saturating_sub(1);
     let own = signing.iter().enumerate().filter_map(|(place, root)| {
-        Some(RootJson::new(Some(root), read_authority(&root.certificate)?, place == last))
+        Some((read_authority(&root.certificate)?, Some(root), place == last))
     });
-    let own: Vec<RootJson> = own.collect();
-    let is_first = own.is_empty();
-    let count = issued.len();
+    let mut all = Vec::from_iter(own);
+    let (is_first, count) = (all.is_empty(), issued.len());
     let others = issued.into_iter().enumerate();
-    let others = others.map(|(n, a)| RootJson::new(None, a, is_first && n + 1 == count));
-    let roots: Vec<RootJson> = own.into_iter().chain(others).collect();
+    all.extend(others.map(|(n, ca)| (ca, None, is_first && n + 1 == count)));
     if call.query.get("pem").is_some_and(|value| value != "false") {
-        let pem: String = roots.into_iter().map(|root| root.root_cert).collect();
-        return Ok(Reply::text(Content::Certificates, pem));
+        let pem: String = all.into_iter().map(|(ca, ..)| ca.pem).collect();
+        return Ok(Reply::text(Content::Other("application/pem-certificate-chain"), pem));
     }
-    let active = roots.iter().find(|root| root.active).map(|root| root.id.clone());
-    let trust_domain = signing.last().map(|root| root.domain.clone()).unwrap_or_default();
-    let found = RootsJson { active: active.unwrap_or_default(), trust_domain, roots };
-    let meta = Some(ReadMeta { index, known_leader: server.view().leader().is_some() });
-    Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
+    let found = json!({
+        "ActiveRootID": all.iter().find(|(.., is_active)| *is_active).map_or("", |(ca, ..)| &ca.id),
+        "TrustDomain": signing.last().map_or("", |root| &root.domain),
+        "Roots": Vec::from_iter(all.iter().map(|(ca, root, active)| root_json(ca, *root, *active))),
+    });
+    Ok(call.reply(&found).with_index(index, &server.view()))
 }
 
 /// `GET /v1/agent/connect/ca/leaf/{service}`: a certificate with its key. With `index`, the request
@@ -127,18 +93,16 @@ pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let service = call.param;
     let waiting = call.query.blocking()?;
     let start = Instant::now();
-    let leaf = loop {
+    let (leaf, root) = loop {
         let root = handle.access().roots().await?.pop().ok_or(ApiError::NoAuthority)?;
         let wanted = (service, root.id.as_str());
         let leaf = handle.store().leaves.get(handle.store(), wanted, call.caller).await?;
-        match &waiting {
-            Some(w) if leaf.index == w.index && start.elapsed() < w.wait + jitter(w.wait) => {
-                sleep(LEAF_POLL_INTERVAL).await;
-            }
-            _ => break (leaf, root),
+        let is_known = |(index, wait)| leaf.index == index && start.elapsed() < wait + jitter(wait);
+        if !waiting.is_some_and(is_known) {
+            break (leaf, root);
         }
+        sleep(LEAF_POLL_INTERVAL).await;
     };
-    let (leaf, root) = leaf;
     let serial: Vec<String> = leaf.content.serial.iter().map(|b| format!("{b:02x}")).collect();
     let found = json!({
         "SerialNumber": serial.join(":"),
@@ -152,17 +116,15 @@ pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         "ModifyIndex": leaf.index,
     });
     let meta = Some(ReadMeta { index: leaf.index, known_leader: true });
-    Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
+    Ok(Reply { meta, ..call.reply(&found) })
 }
 
 /// The service in the name of a certificate.
 fn service_in(uri: &str) -> Result<&str, ApiError> {
     let wrong =
         |what| ApiError::Parameter(format!("Bad request: ClientCertURI not a valid {what}"));
-    let (_, path) = uri
-        .strip_prefix("spiffe://")
-        .and_then(|rest| rest.split_once('/'))
-        .ok_or_else(|| wrong("Connect identifier"))?;
+    let parts = uri.strip_prefix("spiffe://").and_then(|rest| rest.split_once('/'));
+    let (_, path) = parts.ok_or_else(|| wrong("Connect identifier"))?;
     match path.split('/').collect::<Vec<_>>()[..] {
         ["ns", _, "dc", _, "svc", service] if !service.is_empty() => Ok(service),
         _ => Err(wrong("Service identifier")),
@@ -203,5 +165,5 @@ pub(crate) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<R
         };
         json!({ "Authorized": acls.may_connect(source, &target), "Reason": reason })
     });
-    Ok(Reply::json(&found, call.layout()))
+    Ok(call.reply(&found))
 }

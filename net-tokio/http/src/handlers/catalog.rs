@@ -45,7 +45,7 @@ pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let services = Some(all.collect::<BTreeMap<_, _>>());
         NodeServices { node: Some(NodeJson::new(view, m)), services }
     });
-    Reply::json(&found, call.layout())
+    call.reply(&found)
 }
 
 /// `GET /v1/catalog/node-services/NAME`: the same with a list of services.
@@ -57,5 +57,5 @@ pub(crate) fn node_services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Repl
         all.into_iter().map(ServiceJson::new).collect::<Vec<_>>()
     };
     let node = found.map(|m| NodeJson::new(view, m));
-    Reply::json(&NodeServices { node, services: found.map(all) }, call.layout())
+    call.reply(&NodeServices { node, services: found.map(all) })
 }

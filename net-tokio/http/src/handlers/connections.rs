@@ -15,11 +15,10 @@ use store::{
 };
 
 use crate::{
-    blocking,
     call::Call,
     error::ApiError,
-    handlers::intentions::{line, obstacle, settle},
-    reply::{ReadMeta, Reply},
+    handlers::intentions::{line, obstacle, settle, settle_if_led},
+    reply::Reply,
     responses::{Connections, Dependent, LeftOut, Peer, SuggestedIntention, Suggestion},
 };
 
@@ -166,22 +165,17 @@ impl<'a> VisibleTraffic<'a> {
 
 /// `GET /v1/quorate/connections/{service}`.
 pub(crate) async fn of_service(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // Without a leader, the copy that this agent has counts, or nothing is known.
-    if handle.view().lead().is_some() {
-        handle.access().catch_up().await;
-    }
-    let index = blocking::wait_for_change(handle, call.query, &Topic::Pairs).await?;
+    let index = settle_if_led(handle, call, &Topic::Pairs).await?;
     let permit = &call.check_again(handle).await?;
     let found =
         with_known(handle, &Call { permit, ..*call }, |known| known.connections(call.param));
-    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
-    Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
+    Ok(call.reply(&found).with_index(index, &handle.view()))
 }
 
 /// `GET /v1/quorate/suggestions`.
 pub(crate) async fn suggest(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     settle(handle, call).await?;
-    Ok(Reply::json(&with_known(handle, call, |known| known.suggestion()), call.layout()))
+    Ok(call.reply(&with_known(handle, call, |known| known.suggestion())))
 }
 
 #[cfg(test)]

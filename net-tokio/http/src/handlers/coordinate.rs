@@ -14,13 +14,14 @@ use quorate_catalog::{
 use quorate_core::{Coordinate, DIMENSIONS};
 use serde::Serialize;
 use serde_json::{Map, Value};
+use store::access::{Access, Kind};
 
 use crate::{
     blocking,
     body::{self, each},
     call::Call,
     error::ApiError,
-    reply::{ReadMeta, Reply},
+    reply::Reply,
 };
 
 /// A Vivaldi coordinate in seconds.
@@ -66,14 +67,12 @@ pub(crate) fn listed<'a>(
     known: &Coordinates,
     name: Option<&str>,
 ) -> Vec<NodeJson<'a>> {
-    let mut members: Vec<&Member> = view.nodes().filter(|m| m.status != Status::Left).collect();
-    members.sort_by(|a, b| a.record.name.cmp(&b.record.name));
     let wanted = |m: &Member| name.is_none_or(|n| m.record.name.as_str().eq_ignore_ascii_case(n));
-    members
-        .into_iter()
-        .filter(|m| wanted(m))
-        .filter_map(|m| Some(NodeJson::new(m.record.name.as_str(), known.of(m.record.id)?)))
-        .collect()
+    let mut members =
+        Vec::from_iter(view.nodes().filter(|m| m.status != Status::Left && wanted(m)));
+    members.sort_by(|a, b| a.record.name.cmp(&b.record.name));
+    let json = |m: &'a Member| Some(NodeJson::new(m.record.name.as_str(), known.of(m.record.id)?));
+    members.into_iter().filter_map(json).collect()
 }
 
 /// `GET /v1/coordinate/nodes` and `/v1/coordinate/node/NAME`. The latter returns 404 if the
@@ -89,11 +88,9 @@ pub(crate) async fn nodes(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     if call.query.get("segment").is_some() {
         nodes.clear();
     }
-    let meta = Some(ReadMeta { index, known_leader: view.leader().is_some() });
-    if name.is_some() && nodes.is_empty() {
-        return Ok(Reply { meta, ..Reply::empty(StatusCode::NOT_FOUND) });
-    }
-    Ok(Reply { meta, ..Reply::json(&nodes, call.layout()) })
+    let is_unknown = name.is_some() && nodes.is_empty();
+    let reply = if is_unknown { Reply::empty(StatusCode::NOT_FOUND) } else { call.reply(&nodes) };
+    Ok(reply.with_index(index, &view))
 }
 
 /// Reads a coordinate in seconds.
@@ -141,10 +138,10 @@ pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         }
         Ok(true)
     })?;
-    let bad = |what: String| ApiError::Body(what);
+    let bad = ApiError::Body;
     let new = new.ok_or_else(|| bad("Coord is missing".into()))?;
     let view = handle.view();
-    call.may_change("", &node)?;
+    call.who().check(Kind::Node, &node, Access::Write)?;
     let host = view.by_name(&node).ok_or_else(|| bad(format!("there is no node '{node}'")))?;
     if host.external.is_none() {
         return Err(bad(format!("the agent of '{node}' measures its coordinate itself")));

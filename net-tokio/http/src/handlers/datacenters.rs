@@ -2,8 +2,7 @@
 
 use hyper::{Method, Uri};
 use quorate_agent::{handle::AgentHandle, servers::Datacenter};
-use quorate_core::Coordinate;
-use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::{
     call::Call,
@@ -38,19 +37,12 @@ pub(crate) async fn names(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         return Ok(reply);
     }
     let all = known(handle).await;
-    Ok(match all.iter().map(|datacenter| datacenter.name.as_str()).collect::<Vec<_>>() {
-        names if names.is_empty() => Reply::json(&[handle.info.label.as_str()], call.layout()),
-        names => Reply::json(&names, call.layout()),
-    })
+    let names = Vec::from_iter(all.iter().map(|datacenter| datacenter.name.as_str()));
+    Ok(call.reply(&if names.is_empty() { vec![handle.info.label.as_str()] } else { names }))
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct DatacenterJson<'a> {
-    datacenter: &'a str,
-    #[serde(rename = "AreaID")]
-    area_id: &'static str,
-    coordinates: Vec<NodeJson<'a>>,
+fn datacenter_json(name: &str, servers: &[NodeJson<'_>]) -> Value {
+    json!({ "Datacenter": name, "AreaID": "wan", "Coordinates": servers })
 }
 
 /// `GET /v1/coordinate/datacenters`: where the servers of each datacenter are.
@@ -61,21 +53,14 @@ pub(crate) async fn coordinates(handle: &AgentHandle, call: &Call<'_>) -> Result
     }
     let all = known(handle).await;
     if !all.is_empty() {
-        let all: Vec<_> = all.iter().map(DatacenterJson::of).collect();
-        return Ok(Reply::json(&all, call.layout()));
+        let all = all.iter().map(|datacenter| {
+            let servers = datacenter.servers.iter().map(|(name, at)| NodeJson::new(name, at));
+            datacenter_json(&datacenter.name, &Vec::from_iter(servers))
+        });
+        return Ok(call.reply(&Vec::from_iter(all)));
     }
     let view = handle.view();
     let mut coordinates = coordinate::listed(&view, &own.1, None);
     coordinates.retain(|n| view.by_name(n.node).is_some_and(|m| m.record.role.is_server()));
-    let own =
-        DatacenterJson { datacenter: handle.info.label.as_str(), area_id: "wan", coordinates };
-    Ok(Reply::json(&[own], call.layout()))
-}
-
-impl<'a> DatacenterJson<'a> {
-    fn of(d: &'a Datacenter) -> Self {
-        let node = |(name, at): &'a (String, Coordinate)| NodeJson::new(name, at);
-        let coordinates = d.servers.iter().map(node).collect();
-        Self { datacenter: &d.name, area_id: "wan", coordinates }
-    }
+    Ok(call.reply(&[datacenter_json(handle.info.label.as_str(), &coordinates)]))
 }

@@ -13,9 +13,6 @@ use crate::{
 };
 
 /// Reads the body of `agent/service/register`.
-///
-/// # Errors
-/// [`ApiError::Body`]
 pub(crate) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
     let mut fields = ServiceFields::default();
     let mut misplaced = None;
@@ -80,9 +77,8 @@ fn service_field(
 
 /// The JSON that a record keeps, if all its fields have their types.
 fn typed(shape: &Shape, name: &str, mut value: Value) -> Result<String, BodyError> {
-    shape
-        .repair(name, &mut value)
-        .map_or_else(|| Ok(value.to_string()), |e| Err(e.to_string().into()))
+    let mistake = shape.repair(name, &mut value);
+    mistake.map_or_else(|| Ok(value.to_string()), |e| Err(e.to_string().into()))
 }
 
 /// Reads whether a service uses certificates itself, and the proxy that comes with it.
@@ -162,9 +158,6 @@ pub(crate) struct Registration {
 }
 
 /// Reads the body of `catalog/register` or `catalog/deregister`.
-///
-/// # Errors
-/// [`ApiError::Body`]
 pub(crate) fn registration(body: &[u8]) -> Result<Registration, ApiError> {
     let mut r = Registration::default();
     registered("node", object(body)?, |name, field| {
@@ -274,17 +267,11 @@ fn status(name: &str) -> Result<CheckStatus, BodyError> {
 }
 
 /// Reads the body of `agent/check/register`.
-///
-/// # Errors
-/// [`ApiError::Body`]
 pub(crate) fn check(body: &[u8]) -> Result<CheckFields, ApiError> {
     Ok(check_fields(object(body)?)?)
 }
 
 /// Reads the body of `agent/check/update`.
-///
-/// # Errors
-/// [`ApiError::Body`]
 pub(crate) fn outcome(body: &[u8]) -> Result<Outcome, ApiError> {
     let (mut status, mut output) = (None, None);
     read(body, |name, field| {

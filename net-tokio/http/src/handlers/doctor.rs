@@ -48,7 +48,7 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     // `why` and the web UI ask by themselves. That is no reason for `acl suggest` to grant this.
     let (who, own) = (call.who().clone().unobserved(), server.info.name.as_str());
     check(&who, &server.view(), own)?;
-    let doctor = server.config().doctor.as_ref().ok_or(ApiError::Stopped)?;
+    let doctor = server.config.doctor.as_ref().ok_or(ApiError::Stopped)?;
     let survey = async {
         match (call.query.has("quick"), call.query.has("cached")) {
             (true, _) => doctor.quick_survey().await,
@@ -78,5 +78,5 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
         let cause = "this token may not read everything, so there may be more findings";
         diagnosis.findings.insert(0, Finding::fault("permission-denied", cause, ALL_RULES));
     }
-    Ok(Reply::json(&diagnosis, call.layout()))
+    Ok(call.reply(&diagnosis))
 }

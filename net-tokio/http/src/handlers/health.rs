@@ -51,7 +51,6 @@ impl Serialize for Tags<'_> {
     }
 }
 
-/// A check.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CheckJson<'a> {
@@ -195,9 +194,8 @@ fn all_checks<'a>(
     m: &'a Member,
     state: &str,
 ) -> Vec<CheckJson<'a>> {
-    let is_agent = m.external.is_none();
-    let mut all: Vec<_> =
-        is_agent.then(|| CheckJson::serf_health(view, call, m)).into_iter().collect();
+    let mut all =
+        Vec::from_iter(m.external.is_none().then(|| CheckJson::serf_health(view, call, m)));
     let node = match state {
         ANY | "passing" => view.services.of_node(m.record.id),
         _ => view.services.notable_of(m.record.id),
@@ -224,7 +222,7 @@ pub(crate) fn visible_checks<'a>(
 /// `GET /v1/health/node/NAME`. Returns `[]` for an unknown node.
 pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let checks = requested(view, call).map(|m| visible_checks(view, call, m)).unwrap_or_default();
-    Reply::json(&checks, call.layout())
+    call.reply(&checks)
 }
 
 /// `GET /v1/health/state/STATE`.

@@ -1,18 +1,16 @@
 //! `/v1/quorate/history`: what has changed.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use jiff::Timestamp;
 use quorate_agent::{
     catalog::history::{Change, Counts, EventState, Key, Log, NodeState, What, now},
     handle::AgentHandle,
 };
-use quorate_base::text::gist;
+use quorate_base::{clock::timestamp, text::gist};
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord},
     view::View,
@@ -37,8 +35,6 @@ const MAX_CHANGES: usize = 10_000;
 const TRUNCATED_HEADER: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
 /// The usual length of a timeline, in seconds.
 const DEFAULT_TIMELINE_SECONDS: u64 = 3600;
-/// The beginnings of the IDs of checks that mean maintenance.
-const MAINTENANCE_PREFIXES: [&str; 2] = ["_node_maintenance", "_service_maintenance:"];
 
 /// A change for clients.
 #[derive(Debug, Default, Serialize)]
@@ -61,10 +57,9 @@ pub(crate) struct ChangeJson {
     text: String,
 }
 
-/// The time in the usual form.
-pub(crate) fn time(second: u64) -> String {
-    let time = i64::try_from(second).ok().and_then(|s| Timestamp::from_second(s).ok());
-    time.map(|t| t.to_string()).unwrap_or_default()
+/// Whether a check with this ID stands for maintenance.
+pub(crate) fn means_maintenance(id: &str) -> bool {
+    id.starts_with("_node_maintenance") || id.starts_with("_service_maintenance:")
 }
 
 /// The names of nodes and services, also of those that are gone.
@@ -116,15 +111,19 @@ impl<'a> Names<'a> {
 }
 
 impl ChangeJson {
+    fn of(kind: &'static str, status: &'static str, text: String) -> Self {
+        Self { kind, status, text, ..Self::default() }
+    }
+
     /// `None`: it is of no interest.
     fn new(key: &Key, change: &Change, names: &Names<'_>) -> Option<Self> {
-        let (time, node) = (time(key.at), names.node(key.node));
+        let (time, node) = (timestamp(key.at), names.node(key.node));
         let shown = match &key.what {
             What::Event(_) => event(change.after.as_ref()?)?,
             What::Leader => {
                 let (name, _) = postcard::take_from_bytes::<String>(change.after.as_ref()?).ok()?;
                 let text = format!("{name} leads the servers");
-                Self { kind: "leader", status: "elected", node: name, text, ..Self::default() }
+                Self { node: name, ..Self::of("leader", "elected", text) }
             }
             What::Node => of_node(&node, change)?,
             What::Record(record) if record.kind == RecordKind::CHECK => {
@@ -152,15 +151,8 @@ fn event(body: &Body) -> Option<ChangeJson> {
     let event = EventState::decode(body)?;
     let output = String::from_utf8_lossy(&event.payload).into_owned();
     let more = if output.is_empty() { String::new() } else { format!(": {output}") };
-    let (text, service) = (format!("event {}{more}", event.title()), event.name);
-    Some(ChangeJson {
-        kind: "event",
-        status: "fired",
-        service,
-        output,
-        text,
-        ..ChangeJson::default()
-    })
+    let text = format!("event {}{more}", event.title());
+    Some(ChangeJson { service: event.name, output, ..ChangeJson::of("event", "fired", text) })
 }
 
 fn of_node(name: &str, change: &Change) -> Option<ChangeJson> {
@@ -188,7 +180,7 @@ fn of_node(name: &str, change: &Change) -> Option<ChangeJson> {
             }
         }
     };
-    Some(ChangeJson { kind: "node", status, text, ..ChangeJson::default() })
+    Some(ChangeJson::of("node", status, text))
 }
 
 fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<ChangeJson> {
@@ -200,18 +192,10 @@ fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<ChangeJson
         (_, None) => ("removed", "was removed from"),
         _ => ("changed", "has changed on"),
     };
-    let id = Cow::from(key.id());
+    let id = key.id().to_owned();
     let which = if id == name { String::new() } else { format!(" ({id})") };
     let text = format!("{name}{which} {verb} {node}");
-    let service_id = id.into_owned();
-    Some(ChangeJson {
-        kind: "service",
-        service: name,
-        service_id,
-        status,
-        text,
-        ..ChangeJson::default()
-    })
+    Some(ChangeJson { service: name, service_id: id, ..ChangeJson::of("service", status, text) })
 }
 
 fn of_check(
@@ -230,7 +214,7 @@ fn of_check(
         (name, id) if name == id => format!("{name} on {node}"),
         (name, id) => format!("{name} ({id}) on {node}"),
     };
-    let is_maintenance = MAINTENANCE_PREFIXES.iter().any(|start| key.id().starts_with(start));
+    let is_maintenance = means_maintenance(key.id());
     let first_line = |text: &str| match gist(text) {
         "" => String::new(),
         line => format!(": {line}"),
@@ -262,16 +246,8 @@ fn of_check(
     };
     let output = after.as_ref().map(|new| new.output.clone()).unwrap_or_default();
     let (service_id, check_id) = (record.service_id.clone(), key.id().to_owned());
-    Some(ChangeJson {
-        kind: "check",
-        service,
-        service_id,
-        check_id,
-        status,
-        output,
-        text,
-        ..ChangeJson::default()
-    })
+    let shown = ChangeJson::of("check", status, text);
+    Some(ChangeJson { service, service_id, check_id, output, ..shown })
 }
 
 /// `GET /v1/quorate/history`: the changes of a span, the oldest first.
@@ -306,8 +282,8 @@ pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     all.reverse();
     all.sort_by(|a, b| (&a.time, a.rank()).cmp(&(&b.time, b.rank())));
     // At first, it does not even know that.
-    let since = time(if log.since == 0 { now() } else { log.since });
-    let reply = Reply::json(&all, call.layout()).with_header("x-quorate-history-since", since);
+    let since = timestamp(if log.since == 0 { now() } else { log.since });
+    let reply = call.reply(&all).with_header("x-quorate-history-since", since);
     let flag = || HeaderMap::from_iter([(TRUNCATED_HEADER, HeaderValue::from_static("true"))]);
     Ok(Reply { headers: is_truncated.then(|| Arc::new(flag())), ..reply })
 }
@@ -334,16 +310,13 @@ struct TimelineJson {
 /// `GET /v1/quorate/timeline`.
 pub(crate) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let until = call.query.moment("until")?.unwrap_or_else(now);
-    let since = call
-        .query
-        .moment("since")?
-        .unwrap_or_else(|| until.saturating_sub(DEFAULT_TIMELINE_SECONDS));
+    let usual = until.saturating_sub(DEFAULT_TIMELINE_SECONDS);
+    let since = call.query.moment("since")?.unwrap_or(usual);
     let (history, view) = (Arc::clone(handle.history()), handle.view());
     let (same, who) = (Arc::clone(&view), call.who().clone());
     let sees = move |node: &str| who.may(Kind::Node, node, Access::Read);
     let compute = move || history.timeline(&same, (since, until + 1), &sees);
-    let computed = spawn_blocking(compute).await;
-    let (since, rows) = computed.map_err(|e| ApiError::Internal(e.to_string()))?;
+    let (since, rows) = spawn_blocking(compute).await.map_err(ApiError::internal)?;
     let rows = rows.into_iter().filter_map(|(key, steps)| {
         let name = view.services.listing(&key).map_or(key, |s| s.name().to_owned());
         call.sees_service(&name).then_some(RowJson { name, steps })
@@ -356,12 +329,13 @@ pub(crate) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         call.who().may(Kind::Event, &name, Access::Read).then_some((key.at, name, output))
     });
     let json = TimelineJson { since, until, services: rows.collect(), events: events.collect() };
-    Ok(Reply::json(&json, call.layout()))
+    Ok(call.reply(&json))
 }
 
 /// What the agent knew at some time, in seconds since 1970.
 pub(crate) fn view_at(handle: &AgentHandle, now: &View, at: u64) -> Result<View, ApiError> {
-    handle.history().view_at(now, at).map_err(|since| MomentError::Forgotten(time(since)).into())
+    let forgotten = |since| MomentError::Forgotten(timestamp(since)).into();
+    handle.history().view_at(now, at).map_err(forgotten)
 }
 
 #[cfg(test)]
@@ -390,7 +364,7 @@ mod tests {
             let text = String::from_utf8_lossy(&reply.body);
             assert_eq!(text.matches('{').count(), 10_000, "{text:.300}");
             assert!(reply.headers.is_some_and(|all| all.contains_key(TRUNCATED_HEADER)));
-            assert!(text.starts_with(&format!("[{{\"Time\":\"{}\"", time(2))), "{text:.300}");
+            assert!(text.starts_with(&format!("[{{\"Time\":\"{}\"", timestamp(2))), "{text:.300}");
         }
     }
 }

@@ -18,11 +18,11 @@ pub(crate) fn changed<T: Serialize>(
     mut all: Vec<T>,
     index: impl Fn(&T) -> u64,
 ) -> Reply {
-    let Some(after) = call.query.get("after") else { return Reply::json(&all, call.layout()) };
+    let Some(after) = call.query.get("after") else { return call.reply(&all) };
     let Ok(after) = after.parse::<u64>() else { return ApiError::Index(after.to_owned()).into() };
     let total = all.len().to_string();
     if is_own(after, view.index) {
         all.retain(|element| index(element) > after);
     }
-    Reply::json(&all, call.layout()).with_header(TOTAL_HEADER, total)
+    call.reply(&all).with_header(TOTAL_HEADER, total)
 }

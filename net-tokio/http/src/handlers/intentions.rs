@@ -19,7 +19,7 @@ use crate::{
     blocking,
     call::Call,
     error::ApiError,
-    reply::{Content, ReadMeta, Reply},
+    reply::{Content, Reply},
 };
 
 /// Waits until a rule changes, if the request wants that, and until the copy is as new as the
@@ -35,25 +35,32 @@ pub(crate) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64,
     blocking::wait_for_change(handle, call.query, &Topic::Intentions).await
 }
 
-fn may_read(call: &Call<'_>, name: &str) -> bool {
-    call.who().may(Kind::Intention, name, Access::Read)
+/// Like [`settle`], for any topic. Without a leader, the copy that this agent has counts, if any.
+pub(crate) async fn settle_if_led(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    topic: &Topic,
+) -> Result<u64, ApiError> {
+    if handle.view().lead().is_some() {
+        handle.access().catch_up().await;
+    }
+    blocking::wait_for_change(handle, call.query, topic).await
 }
 
 /// Whoever may read one side sees the rule.
 fn sees(call: &Call<'_>, rule: &Intention) -> bool {
-    let sees = may_read(call, &rule.destination) || may_read(call, &rule.source);
+    let may_read = |name: &str| call.who().may(Kind::Intention, name, Access::Read);
+    let sees = may_read(&rule.destination) || may_read(&rule.source);
     call.has_hidden.fetch_or(!sees, Ordering::Relaxed);
     sees
 }
 
 /// A parameter that the request needs.
 fn needed<'a>(call: &'a Call<'_>, name: &'static str) -> Result<&'a str, ApiError> {
-    let value = call.query.get(name).filter(|value| !value.is_empty());
+    let missing = || ApiError::Parameter(format!("required query parameter '{name}' not set"));
     // Newer clients also send the namespace and the partition.
     let plain = |value: &'a str| value.strip_prefix("default/").unwrap_or(value);
-    value
-        .map(|value| plain(plain(value)))
-        .ok_or_else(|| ApiError::Parameter(format!("required query parameter '{name}' not set")))
+    Ok(plain(plain(call.query.get(name).ok_or_else(missing)?)))
 }
 
 /// `GET /v1/connect/intentions`.
@@ -62,8 +69,7 @@ pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let all: Vec<Value> = handle.access().with_book(|acls| {
         acls.intentions().iter().filter(|rule| sees(call, rule)).map(Intention::json).collect()
     });
-    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
-    Ok(Reply { meta, ..Reply::json(&all, call.layout()) })
+    Ok(call.reply(&all).with_index(index, &handle.view()))
 }
 
 fn show(call: &Call<'_>, rule: Option<&Intention>) -> Result<Reply, ApiError> {
@@ -74,7 +80,7 @@ fn show(call: &Call<'_>, rule: Option<&Intention>) -> Result<Reply, ApiError> {
     if !sees(call, rule) {
         call.who().check(Kind::Intention, &rule.destination, Access::Read)?;
     }
-    Ok(Reply::json(&rule.json(), call.layout()))
+    Ok(call.reply(&rule.json()))
 }
 
 /// `GET /v1/connect/intentions/{id}`.
@@ -91,8 +97,7 @@ pub(crate) async fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
 pub(crate) async fn exact(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
     settle(handle, call).await?;
-    let gate = handle.access();
-    gate.with_book(|acls| show(call, acls.intentions().exact(source, destination)))
+    handle.access().with_book(|acls| show(call, acls.intentions().exact(source, destination)))
 }
 
 /// `GET /v1/connect/intentions/match`: the rules that can decide about connections of a service.
@@ -101,9 +106,8 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         "source" => Side::Source,
         "destination" => Side::Destination,
         _ => {
-            return Err(ApiError::Parameter(
-                "'by' parameter must be one of 'source' or 'destination'".into(),
-            ));
+            let why = "'by' parameter must be one of 'source' or 'destination'";
+            return Err(ApiError::Parameter(why.into()));
         }
     };
     needed(call, "name")?;
@@ -118,20 +122,19 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         let or_null = |all: Vec<Value>| if all.is_empty() { Value::Null } else { all.into() };
         names.into_iter().map(|name| (name, or_null(about(name)))).collect()
     });
-    Ok(Reply::json(&found, call.layout()))
+    Ok(call.reply(&found))
 }
 
 /// `GET /v1/connect/intentions/check`: whether a service may connect to another one.
 pub(crate) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
-    if let Some(kind) = call.query.get("source-type").filter(|kind| !matches!(*kind, "" | "consul"))
-    {
+    if let Some(kind) = call.query.get("source-type").filter(|kind| *kind != "consul") {
         return Err(ApiError::Parameter(format!("unsupported SourceType: {kind:?}")));
     }
     call.who().check(Kind::Service, destination, Access::Read)?;
     settle(handle, call).await?;
     let may = handle.access().with_book(|acls| acls.may_connect(source, destination));
-    Ok(Reply::json(&json!({ "Allowed": may }), call.layout()))
+    Ok(call.reply(&json!({ "Allowed": may })))
 }
 
 /// Number of services that a text names.
@@ -177,11 +180,8 @@ fn listed<T: AsRef<str>>(names: &[T]) -> String {
         [] => String::new(),
         [name] => (*name).to_owned(),
         all if all.len() > MAX_LISTED_SERVICES => {
-            format!(
-                "{} and {} more",
-                all[..MAX_LISTED_SERVICES].join(", "),
-                all.len() - MAX_LISTED_SERVICES
-            )
+            let (first, more) = all.split_at(MAX_LISTED_SERVICES);
+            format!("{} and {} more", first.join(", "), more.len())
         }
         [first @ .., last] => format!("{} and {last}", first.join(", ")),
     }
@@ -189,17 +189,12 @@ fn listed<T: AsRef<str>>(names: &[T]) -> String {
 
 /// `GET /v1/quorate/rules/{service}`: which services may not connect to this one, in a few words.
 pub(crate) async fn explain(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // Without a leader, the copy that this agent has counts, or there are no rules.
-    if handle.view().lead().is_some() {
-        handle.access().catch_up().await;
-    }
-    let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
+    let index = settle_if_led(handle, call, &Topic::Intentions).await?;
     let text = match call.sees(Kind::Intention, call.param) {
         true => handle.access().with_book(|acls| obstacle(acls, call.param)),
         false => String::new(),
     };
-    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
-    Ok(Reply { meta, ..Reply::json(&json!({ "Text": text }), call.layout()) })
+    Ok(call.reply(&json!({ "Text": text })).with_index(index, &handle.view()))
 }
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         servers.extend(live.take(Invitation::MAX_SERVERS).map(|addr| addr.to_string()));
     }
     let mut secret = [0; 16];
-    random::fill(&mut secret).map_err(|e| ApiError::Internal(e.to_string()))?;
+    random::fill(&mut secret).map_err(ApiError::internal)?;
     let invitation = Invitation::new(terms.is_server, servers, &info.cas, secret);
     let create = CreateInvitation::new(&invitation.secret(), terms);
     let mut created = match store.run(call.caller, create).await? {
@@ -88,5 +88,5 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         Err(e) => return Ok(e.into()),
     };
     created["Token"] = invitation.reveal().into();
-    Ok(Reply::json(&created, call.layout()))
+    Ok(call.reply(&created))
 }

@@ -1,6 +1,6 @@
 //! `PUT /v1/agent/join`, and what people read when a join fails.
 
-use std::{borrow::Cow, net::SocketAddr};
+use std::net::SocketAddr;
 
 use hyper::StatusCode;
 use quorate_agent::{
@@ -12,7 +12,7 @@ use quorate_agent::{
 };
 use quorate_base::connect::first;
 use quorate_catalog::view::ALL_DATACENTERS;
-use quorate_core::JoinError;
+use quorate_core::{JoinError, StreamError};
 
 use crate::{call::Call, error::ApiError, query::Query, reply::Reply};
 
@@ -65,10 +65,10 @@ pub fn join_failure(addr: SocketAddr, e: &RequestError, is_wan: bool) -> String 
         {
             format!("port {} is for the servers of all datacenters: use -wan", addr.port())
         }
-        RequestError::Join(JoinError::Stream(e)) => match e {
-            quorate_core::StreamError::TimedOut => format!("dial tcp {addr}: i/o timeout"),
-            _ => format!("dial tcp {addr}: connect: {}", JoinError::Stream(*e)),
-        },
+        RequestError::Join(JoinError::Stream(StreamError::TimedOut)) => {
+            format!("dial tcp {addr}: i/o timeout")
+        }
+        RequestError::Join(e @ JoinError::Stream(_)) => format!("dial tcp {addr}: connect: {e}"),
         other => other.to_string(),
     };
     format!("Failed to join {}: {cause}", addr.ip())
@@ -81,9 +81,7 @@ pub fn resolve_failure(text: &str, e: &AddressError) -> String {
 
 /// Combines the errors of one join, on one line.
 pub fn join_failures(failures: &[String]) -> String {
-    let count: Cow<'_, str> = match failures.len() {
-        1 => "1 error occurred:".into(),
-        n => format!("{n} errors occurred:").into(),
-    };
-    failures.iter().fold(count.into_owned(), |text, f| text + " * " + f)
+    let errors = if failures.len() == 1 { "error" } else { "errors" };
+    let count = format!("{} {errors} occurred:", failures.len());
+    failures.iter().fold(count, |text, f| text + " * " + f)
 }

@@ -12,7 +12,7 @@ use quorate_core::{
     wire::{Key, KeyOp},
 };
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use store::text::filter::parse_bool;
 
 use crate::{body, call::Call, error::ApiError, forward, reply::Reply};
@@ -145,7 +145,7 @@ pub(crate) async fn run(
             }
         }
         let place = if wan { 0 } else { pools.len() };
-        pools.insert(place, json(PoolJson::new(handle.info.label.as_str(), wan, &report))?);
+        pools.insert(place, json!(PoolJson::new(handle.info.label.as_str(), wan, &report)));
     }
     for datacenter in others {
         match pass(handle, verb, call, &datacenter).await {
@@ -153,13 +153,13 @@ pub(crate) async fn run(
             Err(e) => {
                 let messages = BTreeMap::from([(datacenter.clone(), e.clone())]);
                 let datacenter = &*datacenter;
-                pools.push(json(PoolJson { datacenter, messages, ..PoolJson::default() })?);
+                pools.push(json!(PoolJson { datacenter, messages, ..PoolJson::default() }));
                 problems.push(format!("{datacenter}: {e}"));
             }
         }
     }
     match (verb, problems.as_slice()) {
-        (Verb::List, _) => Ok(Reply::json(&pools, call.layout())),
+        (Verb::List, _) => Ok(call.reply(&pools)),
         (_, []) => Ok(Reply::empty(StatusCode::OK)),
         _ => Err(ApiError::Keyring(problems.join("; "))),
     }
@@ -197,10 +197,6 @@ async fn keep_together(
     )))
 }
 
-fn json(pool: PoolJson<'_>) -> Result<Value, ApiError> {
-    serde_json::to_value(pool).map_err(|e| ApiError::Internal(e.to_string()))
-}
-
 /// Lets a server of a datacenter run the operation.
 async fn ask(
     handle: &AgentHandle,
@@ -215,8 +211,7 @@ async fn ask(
         Verb::Use => Method::PUT,
         Verb::Remove => Method::DELETE,
     };
-    let uri = format!("/v1/operator/keyring{query}").parse::<Uri>();
-    let uri = uri.map_err(|e| ApiError::Internal(e.to_string()))?;
+    let uri = format!("/v1/operator/keyring{query}").parse::<Uri>().map_err(ApiError::internal)?;
     let request = (&method, &uri, &HeaderMap::new(), call.body);
     forward::pass(handle, call.caller, datacenter, request).await
 }

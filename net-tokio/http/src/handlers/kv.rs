@@ -8,6 +8,7 @@ use quorate_agent::{
     handle::AgentHandle,
     servers::{ReadOptions, StoreError},
 };
+use quorate_base::clock::timestamp;
 use serde::Serialize;
 use store::{
     state::{Answer, Command, Entry, Key, Op, Outcome, Query, Refused, SessionId, Verb},
@@ -18,8 +19,6 @@ use crate::{
     blocking::jitter,
     call::Call,
     error::ApiError,
-    handlers::history::time,
-    query::Blocking,
     reply::{Content, LazyList, ReadMeta, Reply},
 };
 
@@ -65,8 +64,7 @@ impl<'a> EntryJson<'a> {
 
 /// How the client wants to read.
 pub(crate) fn reading(call: &Call<'_>) -> Result<ReadOptions, ApiError> {
-    let blocking = call.query.blocking()?;
-    let blocking = blocking.map(|Blocking { index, wait }| (index, wait + jitter(wait)));
+    let blocking = call.query.blocking()?.map(|(index, wait)| (index, wait + jitter(wait)));
     Ok(ReadOptions { is_stale: call.query.has("stale"), blocking })
 }
 
@@ -79,8 +77,7 @@ pub(crate) async fn read(
     let (index, answer, is_filtered) =
         handle.store().query(call.caller, query, reading(call)?).await?;
     call.has_hidden.store(is_filtered, Ordering::Relaxed);
-    let known_leader = handle.view().leader().is_some();
-    Ok((answer, Some(ReadMeta { index, known_leader })))
+    Ok((answer, Some(ReadMeta::new(index, &handle.view()))))
 }
 
 /// `GET /v1/kv/KEY`.
@@ -107,7 +104,7 @@ pub(crate) async fn get(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
                 words.iter().all(|word| name.contains(word))
             };
             let names: Vec<&String> = names.iter().filter(has_all).collect();
-            Reply::json(&names, call.layout())
+            call.reply(&names)
         }
         Answer::Entries(entries) if !entries.is_empty() => match &entries[..] {
             [(_, entry)] if call.query.has("raw") && !is_list => {
@@ -116,7 +113,7 @@ pub(crate) async fn get(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
             [(key, entry)] if call.query.has("ttl") && !is_list => {
                 let expiration_time = expiration_time(handle, call, key).await?;
                 let entry = EntryJson { expiration_time, ..EntryJson::new(key, entry) };
-                Reply::json(&[entry], call.layout())
+                call.reply(&[entry])
             }
             _ => {
                 let entries = entries.iter().map(|(key, entry)| EntryJson::new(key, entry));
@@ -136,7 +133,7 @@ async fn expiration_time(
 ) -> Result<Option<String>, ApiError> {
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     match handle.store().query(call.caller, Query::Expiry(key.clone()), reading).await {
-        Ok((_, Answer::Expiry(end), _)) => Ok(end.map(|ms| time(ms / 1000))),
+        Ok((_, Answer::Expiry(end), _)) => Ok(end.map(|ms| timestamp(ms / 1000))),
         // A server that does not know the question has no such keys.
         Ok(_) | Err(StoreError::Upgrade(_)) => Ok(None),
         Err(e) => Err(e.into()),
@@ -218,14 +215,12 @@ async fn run(
     let done = match handle.store().write(call.caller, Command::Keys(ops)).await?.1 {
         Outcome::Refused(why) => match why.first() {
             Some((_, Refused::NoSession(id))) => return Err(ApiError::NoSession(id.to_string())),
-            Some((_, Refused::Denied(why))) => {
-                return Err(StoreError::Denied(why.clone()).into());
-            }
+            Some((_, Refused::Denied(why))) => return Err(StoreError::Denied(why.clone()).into()),
             _ => false,
         },
         _ => true,
     };
-    Ok(Reply::json(&done, call.layout()))
+    Ok(call.reply(&done))
 }
 
 /// `PUT /v1/kv/KEY`.

@@ -29,7 +29,7 @@ pub(crate) async fn answer(
     if (route.effect, route.subject) != (Effect::Shows, Subject::Rules) {
         return ask(handle, route, call).await;
     }
-    if call.query.get("filter").is_some_and(|filter| !filter.is_empty()) {
+    if call.query.get("filter").is_some() {
         return Err(ApiError::Parameter("config entries cannot be filtered; omit 'filter'".into()));
     }
     let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
@@ -43,17 +43,17 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
         return Err(ApiError::Access);
     }
     let mut random = [0; 32];
-    random::fill(&mut random).map_err(|e| ApiError::Internal(e.to_string()))?;
+    random::fill(&mut random).map_err(ApiError::internal)?;
     let request = Manage {
         item: call.param.to_owned(),
-        query: call.query.pairs().to_vec(),
+        query: call.query.pairs.clone(),
         body: call.body.to_vec(),
         ..route.request(random)
     };
     let caller = if route.right == Right::Public { &Caller::Anybody } else { call.caller };
     let (index, managed) = handle.store().manage(caller, request).await?;
     let status = StatusCode::from_u16(managed.status)
-        .map_err(|_| ApiError::Internal("the leader has sent an unknown status".into()))?;
+        .map_err(|_| ApiError::internal("the leader has sent an unknown status"))?;
     let is_used_here =
         matches!(route.subject, Subject::Rules | Subject::Queries | Subject::Replicated);
     if matches!(route.effect, Effect::Updates | Effect::Deletes)
@@ -63,7 +63,7 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
         handle.access().catch_up().await;
     }
     let reply = match serde_json::from_str::<Value>(&managed.body) {
-        Ok(value) if status.is_success() => Reply::json(&value, call.layout()),
+        Ok(value) if status.is_success() => call.reply(&value),
         _ if managed.body.is_empty() => Reply::empty(status),
         _ => Reply::text(Content::Text, managed.body),
     };

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) async fn leave(server: &ServerState, _: &Call<'_>) -> Result<Reply, ApiError> {
     server.leave().await?;
     // The agent now stops this server. After the answer, its ports are free.
-    let _ = timeout(LEAVE_TIMEOUT, until_stopped(&mut server.stopped())).await;
+    let _ = timeout(LEAVE_TIMEOUT, until_stopped(server.stop.clone())).await;
     Ok(Reply::empty(StatusCode::OK).closing())
 }
 
@@ -171,16 +171,12 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
              off the network, and repeat this command"
         )));
     }
-    let text = format!(
+    let mut text = format!(
         "Warning: {name} is alive, so it stays a member; to remove it, run 'quorate leave' there"
     );
-    let keeps_tokens = prune && handle.store().is_enrolled();
-    let text = text
-        + if keeps_tokens {
-            ", and repeat this: its tokens still work (-evict removes a live host)"
-        } else {
-            ""
-        };
+    if prune && handle.store().is_enrolled() {
+        text += ", and repeat this: its tokens still work (-evict removes a live host)";
+    }
     Ok(Reply::text(Content::Text, text))
 }
 

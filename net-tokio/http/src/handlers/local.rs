@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use hyper::{HeaderMap, StatusCode, body::Bytes};
+use hyper::{HeaderMap, StatusCode, body::Bytes, header::HeaderName};
 use quorate_agent::{
     handle::AgentHandle,
     services::{
@@ -135,24 +135,18 @@ pub(crate) async fn services(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let registry = handle.local().registry();
     let services = registry.services().iter().filter(|(_, s)| call.sees_service(&s.record.name));
     let services = services.map(|(id, s)| (id, ServiceJson::new(id, s)));
-    Ok(Reply::json(&services.collect::<BTreeMap<_, _>>(), call.layout()))
+    Ok(call.reply(&services.collect::<BTreeMap<_, _>>()))
 }
 
 /// The checks of this agent that the caller may see.
 pub(crate) async fn checks(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
-    let checks = registry.checks().iter().filter(|(_, c)| match service_of(&registry, c) {
-        "" => call.sees_node(node),
-        service => call.sees_service(service),
+    let checks = registry.checks().iter().filter(|(_, c)| {
+        let service = registry.services().get(&c.definition.service_id);
+        service.map_or_else(|| call.sees_node(node), |s| call.sees_service(&s.record.name))
     });
     let checks = checks.map(|(id, c)| (id, CheckJson::of_agent(&registry, node, c)));
-    Ok(Reply::json(&checks.collect::<BTreeMap<_, _>>(), call.layout()))
-}
-
-/// The name of the service to which a check belongs, or an empty text.
-fn service_of<'a>(registry: &'a Registry, check: &Check) -> &'a str {
-    let service = registry.services().get(&check.definition.service_id);
-    service.map_or("", |s| s.record.name.as_str())
+    Ok(call.reply(&checks.collect::<BTreeMap<_, _>>()))
 }
 
 /// As in Consul, it is an error to remove what does not exist, but only with access control.
@@ -196,7 +190,7 @@ pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     let known = call.query.get("hash");
     loop {
         changes.borrow_and_update();
-        let reply = {
+        let (reply, hash) = {
             let registry = local.registry();
             let Some(service) = registry.services().get(call.param) else {
                 return Err(ApiError::UnknownServiceId(call.param.to_owned()));
@@ -207,18 +201,11 @@ pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
             let hash = json.content_hash();
             json.content_hash = Some(&hash);
             let headers = json.proxy.is_some().then(|| grpc_header(&handle.info.grpc));
-            let reply = Reply { headers, ..Reply::json(&json, call.layout()) };
-            (known != Some(&hash))
-                .then(|| reply.clone().with_header("x-consul-contenthash", hash.clone()))
-                .ok_or_else(|| reply.with_header("x-consul-contenthash", hash.clone()))
+            (Reply { headers, ..call.reply(&json) }, hash)
         };
-        match reply {
-            Ok(reply) => return Ok(reply),
-            Err(same) => {
-                if !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
-                    return Ok(same);
-                }
-            }
+        let is_new = known != Some(&hash);
+        if is_new || !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
+            return Ok(reply.with_header("x-consul-contenthash", hash));
         }
     }
 }
@@ -232,11 +219,8 @@ fn grpc_header(grpc: &GrpcInfo) -> Arc<HeaderMap> {
     let urls = grpc.addrs.iter().map(|at| url("http", at));
     let urls = urls.chain(grpc.tls_addrs.iter().map(|at| url("https", at)));
     let urls = urls.chain(grpc.sockets.iter().map(|path| format!("unix://{}", path.display())));
-    let mut headers = HeaderMap::new();
-    if let Ok(urls) = urls.collect::<Vec<_>>().join(" ").parse() {
-        headers.insert(GRPC_ADDRESSES, urls);
-    }
-    Arc::new(headers)
+    let urls = urls.collect::<Vec<_>>().join(" ").parse().ok();
+    Arc::new(HeaderMap::from_iter(urls.map(|urls| (HeaderName::from_static(GRPC_ADDRESSES), urls))))
 }
 
 /// A service of this agent.
@@ -272,6 +256,7 @@ impl<'a> ServiceJson<'a> {
     fn new(id: &'a str, service: &'a Service) -> Self {
         let s: &ServiceRecord = &service.record;
         let addresses = s.tagged_addresses.iter();
+        let addresses = addresses.map(|t| (t.name.as_str(), AddressJson::new(&t.address, t.port)));
         Self {
             kind: s.extra("Kind"),
             socket_path: s.extra("SocketPath"),
@@ -282,11 +267,7 @@ impl<'a> ServiceJson<'a> {
             port: s.port,
             ports: s.extra("Ports"),
             address: &s.address,
-            tagged_addresses: addresses
-                .map(|t| {
-                    (t.name.as_str(), AddressJson { address: t.address.clone(), port: t.port })
-                })
-                .collect(),
+            tagged_addresses: addresses.collect(),
             weights: WeightsJson { passing: s.weights.passing, warning: s.weights.warning },
             enable_tag_override: s.enable_tag_override,
             content_hash: None,
@@ -294,9 +275,7 @@ impl<'a> ServiceJson<'a> {
             connect: s.extra("Connect"),
         }
     }
-}
 
-impl ServiceJson<'_> {
     /// A number that depends on the content of the service only. It is the one of Consul.
     fn content_hash(&self) -> String {
         let kind = self.kind.as_ref().and_then(Value::as_str).unwrap_or_default();
@@ -304,6 +283,7 @@ impl ServiceJson<'_> {
             let fields = [("Address", of_text(&a.address)), ("Port", of_number(a.port))];
             of_object("ServiceAddress", &fields)
         };
+        let addresses = self.tagged_addresses.iter().map(|(name, a)| (*name, address(a)));
         let (passing, warning) = (self.weights.passing, self.weights.warning);
         let weights = [("Passing", of_number(passing)), ("Warning", of_number(warning))];
         // Nobody compares these with what Consul's agents say.
@@ -319,10 +299,7 @@ impl ServiceJson<'_> {
             ("Meta", of_map(self.meta.iter().map(|(k, v)| (*k, of_text(v))))),
             ("Port", of_number(self.port)),
             ("Address", of_text(self.address)),
-            (
-                "TaggedAddresses",
-                of_map(self.tagged_addresses.iter().map(|(k, a)| (*k, address(a)))),
-            ),
+            ("TaggedAddresses", of_map(addresses)),
             ("Weights", of_object("AgentWeights", &weights)),
             ("EnableTagOverride", of_bool(self.enable_tag_override)),
             // Fields of Consul that are always empty here.
@@ -346,53 +323,26 @@ struct HealthJson<'a> {
     checks: Option<Vec<CheckJson<'a>>>,
 }
 
-/// The worst status of a service. The order is from good to bad.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Health {
-    Checks(CheckStatus),
-    Maintenance,
-}
-
-impl Health {
-    fn of<'a>(checks: impl Iterator<Item = &'a Check>) -> Self {
-        let each = checks.map(|check| {
-            let id = &check.definition.id;
-            if id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE) {
-                Self::Maintenance
-            } else {
-                Self::Checks(check.latest.status)
-            }
-        });
-        each.max().unwrap_or(Self::Checks(CheckStatus::Passing))
-    }
-
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Checks(status) => status.as_str(),
-            Self::Maintenance => "maintenance",
-        }
-    }
-
-    const fn code(self) -> StatusCode {
-        match self {
-            Self::Checks(CheckStatus::Passing) => StatusCode::OK,
-            Self::Checks(CheckStatus::Warning) => StatusCode::TOO_MANY_REQUESTS,
-            Self::Checks(CheckStatus::Critical) | Self::Maintenance => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-        }
+/// The worst status of these checks, with its status code. Maintenance is worse than all others.
+fn aggregate<'a>(checks: impl Iterator<Item = &'a Check>) -> (StatusCode, &'static str) {
+    let is_maintenance = |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
+    match checks.map(|check| (is_maintenance(&check.definition.id), check.latest.status)).max() {
+        Some((true, _)) => (StatusCode::SERVICE_UNAVAILABLE, "maintenance"),
+        Some((_, CheckStatus::Critical)) => (StatusCode::SERVICE_UNAVAILABLE, "critical"),
+        Some((_, CheckStatus::Warning)) => (StatusCode::TOO_MANY_REQUESTS, "warning"),
+        Some((_, CheckStatus::Passing)) | None => (StatusCode::OK, "passing"),
     }
 }
 
 /// Builds the reply of `agent/health`: JSON, or the reason alone for clients that ask for a text.
-fn health<T: Serialize>(status: StatusCode, reason: String, json: &T, call: &Call<'_>) -> Reply {
+fn health((status, reason): (StatusCode, &str), json: &impl Serialize, call: &Call<'_>) -> Reply {
     let first = call.accepted.split([',', ';']).next().unwrap_or_default().trim();
     let reply = if first == "text/plain" || call.query.get("format") == Some("text") {
-        Reply::text(Content::Text, reason.clone())
+        Reply::text(Content::Text, reason.to_owned())
     } else {
-        Reply::json(json, call.layout())
+        call.reply(json)
     };
-    Reply { status, ..reply }.with_header("x-consul-reason", reason)
+    Reply { status, ..reply }.with_header("x-consul-reason", reason.to_owned())
 }
 
 fn health_json<'a>(
@@ -400,16 +350,14 @@ fn health_json<'a>(
     node: &'a str,
     id: &'a str,
     service: &'a Service,
-) -> (Health, HealthJson<'a>) {
-    let health = Health::of(registry.checks_for(id));
+) -> HealthJson<'a> {
     let checks =
         registry.checks_for(id).map(|c| CheckJson::of_agent(registry, node, c).in_health());
-    let json = HealthJson {
-        aggregated_status: health.as_str(),
+    HealthJson {
+        aggregated_status: aggregate(registry.checks_for(id)).1,
         service: Some(ServiceJson::new(id, service)),
         checks: Some(checks.collect()),
-    };
-    (health, json)
+    }
 }
 
 /// `GET /v1/agent/health/service/name/NAME`.
@@ -419,32 +367,24 @@ pub(crate) async fn health_of_name(
 ) -> Result<Reply, ApiError> {
     let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
     let named = registry.services().iter().filter(|(_, s)| s.record.name == call.param);
-    let all: Vec<_> = named.map(|(id, s)| health_json(&registry, node, id, s)).collect();
-    let json: Vec<_> = all.iter().map(|(_, json)| json).collect();
-    Ok(match all.iter().map(|(health, _)| *health).max() {
-        Some(worst) => health(worst.code(), worst.as_str().to_owned(), &json, call),
-        None => {
-            let reason = format!("ServiceName {} Not Found", call.param);
-            health(StatusCode::NOT_FOUND, reason, &json, call)
-        }
-    })
+    let json: Vec<_> = named.clone().map(|(id, s)| health_json(&registry, node, id, s)).collect();
+    if json.is_empty() {
+        let reason = &format!("ServiceName {} Not Found", call.param);
+        return Ok(health((StatusCode::NOT_FOUND, reason), &json, call));
+    }
+    Ok(health(aggregate(named.flat_map(|(id, _)| registry.checks_for(id))), &json, call))
 }
 
 /// `GET /v1/agent/health/service/id/ID`.
 pub(crate) async fn health_of_id(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
-    let found = registry.services().get_key_value(call.param);
-    Ok(match found {
-        Some((id, service)) => {
-            let (status, json) = health_json(&registry, node, id, service);
-            health(status.code(), status.as_str().to_owned(), &json, call)
-        }
-        None => {
-            let reason = format!("ServiceId {} not found", call.param);
-            let json = HealthJson { aggregated_status: "critical", service: None, checks: None };
-            health(StatusCode::NOT_FOUND, reason, &json, call)
-        }
-    })
+    let Some(service) = registry.services().get(call.param) else {
+        let reason = &format!("ServiceId {} not found", call.param);
+        let json = HealthJson { aggregated_status: "critical", service: None, checks: None };
+        return Ok(health((StatusCode::NOT_FOUND, reason), &json, call));
+    };
+    let json = health_json(&registry, node, call.param, service);
+    Ok(health(aggregate(registry.checks_for(call.param)), &json, call))
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ const MAX_NOTES: usize = 200;
 
 fn consul<'a>(server: &'a ServerState, call: &Call<'a>) -> Result<ConsulApi<'a>, ApiError> {
     let missing = "this agent takes no part in a migration; start it with -consul-addr";
-    let bridge = server.config().bridge.as_ref().ok_or(ApiError::Parameter(missing.into()))?;
+    let bridge = server.config.bridge.as_ref().ok_or(ApiError::Parameter(missing.into()))?;
     Ok(ConsulApi(bridge, token_for_consul(server, call.caller)))
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
         shown["HasPorts"] = (behind == Some(true)).into();
         shown["IsFinished"] = true.into();
     }
-    Ok(Reply::json(&shown, call.layout()))
+    Ok(call.reply(&shown))
 }
 
 /// `PUT` says that it has moved, and `DELETE` that it is about to go back.
@@ -82,7 +82,7 @@ pub(crate) async fn host(
     } else {
         ask_leader(server, call.caller, |node| MoveHostBack { node }).await?
     };
-    Ok(Reply::json(&done, call.layout()))
+    Ok(call.reply(&done))
 }
 
 async fn has_other_default_token(server: &ServerState, bridge: &Bridge) -> Result<bool, ApiError> {
@@ -190,7 +190,7 @@ pub(crate) async fn differences(server: &ServerState, call: &Call<'_>) -> Result
         (Some(_), None) => Some(format!("{name}: missing or critical in quorate")),
         (None, _) => Some(format!("{name}: missing or critical in Consul")),
     });
-    Ok(Reply::json(&Vec::from_iter(lines), call.layout()))
+    Ok(call.reply(&Vec::from_iter(lines)))
 }
 
 /// `GET preview`: what a migration would leave out. It changes nothing.
@@ -200,7 +200,7 @@ pub(crate) async fn preview(server: &ServerState, call: &Call<'_>) -> Result<Rep
     let (parts, mut unpacked) = thread::channel(MAX_QUEUED_PARTS);
     let discarding = async { while unpacked.recv().await.is_some() {} };
     let (found, ()) = tokio::join!(read_snapshot(consul, None, parts, notes), discarding);
-    Ok(Reply::json(&found?.shown, call.layout()))
+    Ok(call.reply(&found?.shown))
 }
 
 /// What Consul has besides the parts of its snapshot.

@@ -10,7 +10,7 @@ use crate::{call::Call, config::LogRequest, error::ApiError, reply::Reply, state
 
 /// `GET /v1/agent/monitor`.
 pub(crate) async fn follow(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let log = server.config().log.as_deref();
+    let log = server.config.log.as_deref();
     let log = log.ok_or_else(|| ApiError::NotSupported("/v1/agent/monitor".into()))?;
     let name = call.query.get("loglevel").unwrap_or("info");
     let level = match name.to_ascii_lowercase().as_str() {

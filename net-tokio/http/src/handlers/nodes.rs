@@ -9,13 +9,7 @@ use crate::{call::Call, ownership::registered_by_name};
 
 /// The metadata of a member as a JSON object.
 #[derive(Debug)]
-pub(crate) struct MetaJson<'a>(&'a Member);
-
-impl<'a> MetaJson<'a> {
-    pub(crate) const fn new(m: &'a Member) -> Self {
-        Self(m)
-    }
-}
+pub(crate) struct MetaJson<'a>(pub(crate) &'a Member);
 
 impl Serialize for MetaJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
@@ -56,25 +50,21 @@ pub(crate) struct NodeJson<'a> {
 
 impl<'a> NodeJson<'a> {
     pub(crate) fn new(view: &'a View, m: &'a Member) -> Self {
-        let address = m.address();
-        let tagged_addresses: BTreeMap<_, _> = match &m.external {
+        let (id, tagged_addresses) = match &m.external {
             Some(node) => {
-                let given = node.tagged_addresses.iter();
-                given.map(|(k, v)| (k.as_str(), Cow::Borrowed(v.as_str()))).collect()
+                let given = node.tagged_addresses.iter().map(|(k, v)| (k.as_str(), Cow::from(v)));
+                let given = Some(BTreeMap::from_iter(given)).filter(|all| !all.is_empty());
+                (Cow::from(&node.id), given)
             }
-            None => agent_addresses(m),
+            None => (Cow::from(m.record.id.to_string()), Some(agent_addresses(m))),
         };
-        let is_agent = m.external.is_none();
         Self {
-            id: match &m.external {
-                Some(node) => Cow::Borrowed(&node.id),
-                None => Cow::Owned(m.record.id.to_string()),
-            },
+            id,
             node: m.record.name.as_str(),
-            address,
+            address: m.address(),
             datacenter: view.label.as_str(),
-            tagged_addresses: Some(tagged_addresses).filter(|all| is_agent || !all.is_empty()),
-            meta: (is_agent || !m.record.meta.is_empty()).then_some(MetaJson(m)),
+            tagged_addresses,
+            meta: (m.external.is_none() || !m.record.meta.is_empty()).then_some(MetaJson(m)),
             create_index: m.create_index,
             modify_index: m.modify_index,
         }

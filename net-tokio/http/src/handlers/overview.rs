@@ -47,10 +47,10 @@ struct ServiceOverview<'a> {
 }
 
 fn reply(all: &impl Serialize, call: &Call<'_>) -> Reply {
-    if call.query.get("filter").is_some_and(|filter| !filter.is_empty()) {
+    if call.query.get("filter").is_some() {
         return ApiError::Parameter("this list cannot be filtered; omit 'filter'".into()).into();
     }
-    Reply::json(all, call.layout())
+    call.reply(all)
 }
 
 /// `GET /v1/internal/ui/nodes`.

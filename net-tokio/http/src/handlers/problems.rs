@@ -20,7 +20,7 @@ use quorate_core::NodeId;
 use serde::Serialize;
 use store::access::{self, Access};
 
-use crate::{call::Call, reply::Reply};
+use crate::{call::Call, handlers::history::means_maintenance, reply::Reply};
 
 /// Longest reason, in characters.
 const MAX_REASON_CHARS: usize = 100;
@@ -110,16 +110,13 @@ struct Cause {
 
 impl Cause {
     fn of_check(check: &Check) -> Option<Self> {
-        let is_maintenance = check.id().starts_with("_node_maintenance")
-            || check.id().starts_with("_service_maintenance:");
+        if check.status == CheckStatus::Passing {
+            return None;
+        }
+        let is_maintenance = means_maintenance(check.id());
         let since = changed_at(check.modify_index).as_secs();
-        let text = || reason(&check.record(), check.id(), is_maintenance);
-        (check.status != CheckStatus::Passing).then(|| Self {
-            status: check.status,
-            since,
-            text: text(),
-            is_maintenance,
-        })
+        let text = reason(&check.record(), check.id(), is_maintenance);
+        Some(Self { status: check.status, since, text, is_maintenance })
     }
 
     /// Something that is wrong since this second, in seconds since 1970.
@@ -179,17 +176,14 @@ impl Cause {
 /// What a check says, in a few words.
 fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
     let text = if is_maintenance { &check.notes } else { &check.output };
-    let line = gist(text);
+    let mut line = gist(text);
     // Programs that report to a TTL check often write the same.
     let is_network = NETWORK_CHECK_TYPES.contains(&check.kind.as_str())
         || ["HTTP ", "GET ", "Get ", "dial "].iter().any(|start| line.starts_with(start));
-    let line = match is_network {
-        true => {
-            let line = line.split_once(" Output: ").map_or(line, |(head, _)| head);
-            line.rsplit_once(": ").map_or(line, |(_, reason)| reason)
-        }
-        false => line,
-    };
+    if is_network {
+        line = line.split_once(" Output: ").map_or(line, |(head, _)| head);
+        line = line.rsplit_once(": ").map_or(line, |(_, reason)| reason);
+    }
     match line {
         "" if is_maintenance => "in maintenance mode".to_owned(),
         "" if check.kind == "ttl" => format!("no report that check '{id}' passes"),
@@ -216,18 +210,13 @@ fn grouped(all: &[Vec<Cause>]) -> Vec<Reason> {
     reasons
 }
 
-/// When the last of them became bad.
-fn since(all: &[Vec<Cause>]) -> u64 {
-    let first = |causes: &Vec<Cause>| causes.iter().map(|cause| cause.since).min();
-    all.iter().filter_map(first).max().unwrap_or_default()
-}
-
 /// What is common to all problems. `all`: the causes for each instance.
 fn problem<'a>(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem<'a> {
     let worst = all.iter().flatten().map(|cause| cause.status).max().unwrap_or_default();
     // Other checks may fail meanwhile.
     let is_planned = |causes: &Vec<Cause>| causes.iter().any(|cause| cause.is_maintenance);
     let is_maintenance = all.iter().all(is_planned);
+    let first = |causes: &Vec<Cause>| causes.iter().map(|cause| cause.since).min();
     Problem {
         kind: if is_maintenance { Kind::Maintenance } else { kind },
         status: worst.as_str(),
@@ -235,7 +224,8 @@ fn problem<'a>(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem<'a> {
         service_id: "",
         node: "",
         name,
-        since: since(all),
+        // When the last of them became bad.
+        since: all.iter().filter_map(first).max().unwrap_or_default(),
         expires: None,
         instances: all.len(),
         services: BTreeSet::new(),
@@ -429,5 +419,5 @@ pub(crate) fn list(view: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
     let lists = lists.into_iter().chain([seen.certificates(&expiring)]);
     let mut all: Vec<Problem<'_>> = lists.flatten().chain(seen.hidden()).collect();
     all.sort_by_key(|p| (p.kind, p.status != "critical", Reverse(p.since)));
-    Reply::json(&all, call.layout())
+    call.reply(&all)
 }

@@ -7,8 +7,7 @@ use std::{net::Ipv4Addr, time::Duration};
 use hyper::body::Bytes;
 use quorate_agent::{
     handle::AgentHandle,
-    proxy_config as feed,
-    proxy_config::{News, Wanted},
+    proxy_config::{self as feed, News, Wanted},
 };
 use quorate_base::task;
 use quorate_proxy::{
@@ -23,11 +22,7 @@ use store::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
-use crate::{
-    call::Call,
-    error::ApiError,
-    reply::{ReadMeta, Reply},
-};
+use crate::{call::Call, error::ApiError, reply::Reply};
 
 fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
     let (parts, body) = mpsc::channel(1);
@@ -99,12 +94,10 @@ pub(crate) async fn instances(handle: &AgentHandle, call: &Call<'_>) -> Result<R
         let query = gate.prepared(call.param).await?;
         (who, wanted) = (gate.asker(&query, who)?, query.service);
     }
-    let waiting = call.query.blocking()?;
-    let (known, limit) = waiting.map_or((0, Duration::ZERO), |w| (w.index, w.wait));
+    let (known, limit) = call.query.blocking()?.unwrap_or((0, Duration::ZERO));
     let index = feed::wait_for_instances(handle, &wanted.service, known, limit).await;
     who.check(Kind::Service, &wanted.service, Access::Read)?;
     let found = feed::local(handle, &who, &wanted, call.query.has("outside"));
     let found = found.map_err(|_| ApiError::no_cluster(handle))?;
-    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
-    Ok(Reply { meta, ..Reply::json(&found, call.layout()) })
+    Ok(call.reply(&found).with_index(index, &handle.view()))
 }

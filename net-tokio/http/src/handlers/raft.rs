@@ -97,7 +97,7 @@ pub(crate) async fn configuration(
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let servers = servers(&handle.view(), answer);
-    Ok(Reply::json(&Configuration { servers, index: 0 }, call.layout()))
+    Ok(call.reply(&Configuration { servers, index: 0 }))
 }
 
 /// `DELETE /v1/operator/raft/peer`.
@@ -139,9 +139,8 @@ pub(crate) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     let end = Instant::now() + TRANSFER_TIMEOUT;
     while !is_done() {
         if Instant::now() >= end {
-            return Err(ApiError::Internal(
-                "the other server did not take the lead in time; see its log".into(),
-            ));
+            let why = "the other server did not take the lead in time; see its log";
+            return Err(ApiError::internal(why));
         }
         sleep(LEADER_POLL_INTERVAL).await;
     }
@@ -151,10 +150,9 @@ pub(crate) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 /// `PUT /v1/operator/raft/recover`: this server continues without the others.
 pub(crate) async fn recover(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     if handle.view().lead().is_some() {
-        return Err(ApiError::Body(
-            "the servers have a leader; if most were lost just now, try again in a few seconds"
-                .into(),
-        ));
+        let why =
+            "the servers have a leader; if most were lost just now, try again in a few seconds";
+        return Err(ApiError::Body(why.into()));
     }
     let newer = handle.store().newer_server().await;
     if let Some(newer) = newer.and_then(|id| handle.view().by_id(id).map(|m| m.record.name.clone()))
@@ -163,10 +161,9 @@ pub(crate) async fn recover(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
             "{newer} has newer data; run the command there, or stop its agent if it cannot be used"
         )));
     }
-    match handle.store().ask_self(Request::Recover).await {
-        Some(Response::Done) => Ok(Reply::json(&true, call.layout())),
-        _ => {
-            Err(ApiError::Body("this agent has no copy of the data; ask one of the servers".into()))
-        }
-    }
+    let Some(Response::Done) = handle.store().ask_self(Request::Recover).await else {
+        let why = "this agent has no copy of the data; ask one of the servers";
+        return Err(ApiError::Body(why.into()));
+    };
+    Ok(call.reply(&true))
 }

@@ -76,7 +76,7 @@ pub(crate) async fn rotate(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         return Err(ApiError::Parameter("a rotation concerns all datacenters".into()));
     }
     let mut new = [0; 32];
-    random::fill(&mut new).map_err(|e| ApiError::Internal(e.to_string()))?;
+    random::fill(&mut new).map_err(ApiError::internal)?;
     let new = STANDARD.encode(new);
     let pools = step(handle, call, Verb::List, "").await?;
     let (all, primary) = (keys(&pools, "Keys"), keys(&pools, "PrimaryKeys"));
@@ -87,5 +87,5 @@ pub(crate) async fn rotate(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         step(handle, call, verb, key).await?;
     }
     let answer = json!({ "Key": new, "Enrolled": handle.store().is_enrolled() });
-    Ok(Reply::json(&answer, call.layout()))
+    Ok(call.reply(&answer))
 }

@@ -1,12 +1,12 @@
 //! The services in `/v1/catalog` and `/v1/health`.
 
-use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use quorate_catalog::{
     record::{CheckStatus, NamedPort, ServiceRecord},
     view::{AgentInfo, Instance, Member, View},
 };
-use serde::{Serialize, Serializer};
+use serde::{Serialize, Serializer, ser::SerializeMap as _};
 use serde_json::{Value, json};
 use store::{shape, text::filter::parse_bool};
 
@@ -15,7 +15,7 @@ use crate::{
     error::ApiError,
     handlers::{
         health::{CheckJson, checks_of},
-        nodes::{MetaJson, NodeJson, NodeSelector},
+        nodes::{NodeJson, NodeSelector},
     },
     reply::{LazyList, Reply},
 };
@@ -32,6 +32,12 @@ pub(crate) struct WeightsJson {
 pub(crate) struct AddressJson {
     pub(crate) address: String,
     pub(crate) port: u16,
+}
+
+impl AddressJson {
+    pub(crate) fn new(address: &str, port: u16) -> Self {
+        Self { address: address.to_owned(), port }
+    }
 }
 
 /// Pairs as a JSON object.
@@ -130,70 +136,44 @@ fn tagged_addresses(record: &ServiceRecord) -> BTreeMap<String, AddressJson> {
         Ok(IpAddr::V6(_)) => &["lan_ipv6", "wan_ipv6"],
         Err(_) => &[],
     };
-    let own = own.iter().map(|name| (*name, &record.address, record.port));
-    let given = record.tagged_addresses.iter().map(|a| (a.name.as_str(), &a.address, a.port));
-    let json = |(name, address, port): (&str, &String, u16)| {
-        (name.to_owned(), AddressJson { address: address.clone(), port })
-    };
-    own.chain(given).map(json).collect()
+    let own =
+        own.iter().map(|name| (name.to_string(), AddressJson::new(&record.address, record.port)));
+    let given = record.tagged_addresses.iter();
+    own.chain(given.map(|a| (a.name.clone(), AddressJson::new(&a.address, a.port)))).collect()
 }
 
 /// A node with one of its services, in one object.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct CatalogService<'a> {
-    #[serde(rename = "ID")]
-    id: Cow<'a, str>,
-    node: &'a str,
-    address: String,
-    datacenter: &'a str,
-    tagged_addresses: Option<BTreeMap<&'a str, Cow<'a, str>>>,
-    node_meta: Option<MetaJson<'a>>,
-    service_kind: Value,
-    #[serde(rename = "ServiceID")]
-    service_id: &'a str,
-    service_name: String,
-    service_tags: Vec<String>,
-    service_address: String,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    service_tagged_addresses: BTreeMap<String, AddressJson>,
-    service_weights: WeightsJson,
-    service_meta: Pairs,
-    service_port: u16,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    service_ports: Vec<NamedPort>,
-    service_enable_tag_override: bool,
-    service_proxy: Value,
-    service_connect: Value,
-    create_index: u64,
-    modify_index: u64,
-}
+struct CatalogService<'a>(NodeJson<'a>, ServiceJson<'a>);
 
-impl<'a> CatalogService<'a> {
-    fn new(node: NodeJson<'a>, service: ServiceJson<'a>) -> Self {
-        Self {
-            id: node.id,
-            node: node.node,
-            address: node.address,
-            datacenter: node.datacenter,
-            tagged_addresses: node.tagged_addresses,
-            node_meta: node.meta,
-            service_kind: service.kind.unwrap_or_else(|| json!("")),
-            service_id: service.id,
-            service_name: service.service,
-            service_tags: service.tags,
-            service_address: service.address,
-            service_tagged_addresses: service.tagged_addresses,
-            service_weights: service.weights,
-            service_meta: service.meta.unwrap_or(Pairs(Vec::new())),
-            service_port: service.port,
-            service_ports: service.ports,
-            service_enable_tag_override: service.enable_tag_override,
-            service_proxy: service.proxy,
-            service_connect: service.connect,
-            create_index: service.create_index,
-            modify_index: service.modify_index,
+impl Serialize for CatalogService<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (Self(node, service), mut out) = (self, serializer.serialize_map(None)?);
+        out.serialize_entry("ID", &node.id)?;
+        out.serialize_entry("Node", node.node)?;
+        out.serialize_entry("Address", &node.address)?;
+        out.serialize_entry("Datacenter", node.datacenter)?;
+        out.serialize_entry("TaggedAddresses", &node.tagged_addresses)?;
+        out.serialize_entry("NodeMeta", &node.meta)?;
+        out.serialize_entry("ServiceKind", service.kind.as_ref().unwrap_or(&json!("")))?;
+        out.serialize_entry("ServiceID", service.id)?;
+        out.serialize_entry("ServiceName", &service.service)?;
+        out.serialize_entry("ServiceTags", &service.tags)?;
+        out.serialize_entry("ServiceAddress", &service.address)?;
+        if !service.tagged_addresses.is_empty() {
+            out.serialize_entry("ServiceTaggedAddresses", &service.tagged_addresses)?;
         }
+        out.serialize_entry("ServiceWeights", &service.weights)?;
+        out.serialize_entry("ServiceMeta", service.meta.as_ref().unwrap_or(&Pairs(Vec::new())))?;
+        out.serialize_entry("ServicePort", &service.port)?;
+        if !service.ports.is_empty() {
+            out.serialize_entry("ServicePorts", &service.ports)?;
+        }
+        out.serialize_entry("ServiceEnableTagOverride", &service.enable_tag_override)?;
+        out.serialize_entry("ServiceProxy", &service.proxy)?;
+        out.serialize_entry("ServiceConnect", &service.connect)?;
+        out.serialize_entry("CreateIndex", &service.create_index)?;
+        out.serialize_entry("ModifyIndex", &service.modify_index)?;
+        out.end()
     }
 }
 
@@ -251,13 +231,13 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     if nodes.are_all() && call.filter.is_none() {
         let all = view.services.listings().filter(|s| call.sees_service(s.name()));
         let all: BTreeMap<&str, Vec<&str>> = all.map(|s| (s.name(), s.tags())).collect();
-        return Reply::json(&all, call.layout());
+        return call.reply(&all);
     }
     let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for m in nodes.list(view) {
         let services = view.services.of_node(m.record.id);
         for instance in services.into_iter().flat_map(|s| s.instances.iter()) {
-            let json = || CatalogService::new(NodeJson::new(view, m), ServiceJson::new(instance));
+            let json = || CatalogService(NodeJson::new(view, m), ServiceJson::new(instance));
             if call.filter.is_some_and(|f| !f.accepts(&json())) {
                 continue;
             }
@@ -273,7 +253,7 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         tags.sort();
         tags.dedup();
     }
-    Reply::json(&all, call.layout())
+    call.reply(&all)
 }
 
 /// `GET /v1/catalog/service/NAME`. Returns `[]` for an unknown service.
@@ -288,8 +268,8 @@ pub(crate) fn secure_nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply
 
 fn catalog_reply(view: &View, call: &Call<'_>, found: &Found<'_>) -> Reply {
     let json =
-        found.iter().map(|(m, i)| CatalogService::new(NodeJson::new(view, m), ServiceJson::new(i)));
-    Reply::json(&LazyList(json), call.layout())
+        found.iter().map(|(m, i)| CatalogService(NodeJson::new(view, m), ServiceJson::new(i)));
+    call.reply(&LazyList(json))
 }
 
 /// `GET /v1/health/service/NAME`. With `?passing`, only healthy instances are returned.
@@ -310,7 +290,7 @@ fn health_reply(view: &View, call: &Call<'_>, mut found: Found<'_>) -> Reply {
     };
     found.retain(|(_, i)| !passing || view.health(i) == CheckStatus::Passing);
     let entries = found.iter().map(|(m, i)| ServiceEntry::new(view, call, m, i));
-    Reply::json(&LazyList(entries), call.layout())
+    call.reply(&LazyList(entries))
 }
 
 /// `GET /v1/health/checks/NAME`: the checks of all instances, without those of their nodes.
@@ -318,5 +298,5 @@ pub(crate) fn checks(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let found = instances(view, call);
     let checks =
         found.iter().flat_map(|(m, i)| i.checks().iter().map(|c| CheckJson::new(m, c, Some(&**i))));
-    Reply::json(&checks.collect::<Vec<_>>(), call.layout())
+    call.reply(&checks.collect::<Vec<_>>())
 }

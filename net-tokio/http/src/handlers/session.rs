@@ -9,7 +9,7 @@ use quorate_agent::{
 use quorate_catalog::{record::CheckStatus, view::Status};
 use quorate_host::random;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use store::{
     access::{Access, Kind},
     limits::{LimitError, MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_length},
@@ -34,7 +34,6 @@ const SECONDS_BELOW: u64 = 1000;
 const UUID_CHARS: usize = 36;
 /// Maximum number of health checks of a session. The leader watches each of them.
 const MAX_CHECKS: usize = 1024;
-/// Default lock delay.
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
 /// The shortest time to live, unless the leader has another one.
 pub const SHORTEST_TTL: Duration = Duration::from_secs(10);
@@ -99,7 +98,7 @@ fn nanoseconds(duration: Duration) -> u64 {
 /// Reads the body of `session/create`. Fields that are not known are ignored, as in Consul.
 fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
     let mut id = [0; 16];
-    random::fill(&mut id).map_err(|e| ApiError::Internal(e.to_string()))?;
+    random::fill(&mut id).map_err(ApiError::internal)?;
     let mut s = Session {
         id: SessionId::from_random(id),
         name: String::new(),
@@ -143,6 +142,7 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
         }
         Ok(true)
     })?;
+    let too_long = |e: LimitError| ApiError::Body(e.to_string());
     check_length("Name", &s.name, MAX_DESCRIPTION_BYTES).map_err(too_long)?;
     check_length("TTL", &s.ttl, MAX_NAME_BYTES).map_err(too_long)?;
     let checks = s.checks.len() + s.node_checks.len() + s.service_checks.len();
@@ -154,10 +154,6 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
     let shortest = view.lead().and_then(|(_, lead)| lead.shortest_ttl_ms);
     s.ttl_ms = ttl(&s.ttl, shortest.map_or(SHORTEST_TTL, Duration::from_millis))?;
     Ok(s)
-}
-
-fn too_long(error: LimitError) -> ApiError {
-    ApiError::Body(error.to_string())
 }
 
 fn behavior(name: Option<&str>) -> Result<Behavior, body::BodyError> {
@@ -229,9 +225,9 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     // First, so that nobody else learns which nodes and checks there are.
     call.who().check(Kind::Session, &session.node, Access::Write)?;
     check(handle, &session)?.attach(&mut session);
-    let reply = serde_json::json!({ "ID": session.id.to_string() });
+    let reply = json!({ "ID": session.id.to_string() });
     handle.store().write(call.caller, Command::CreateSession(Box::new(session))).await?;
-    Ok(Reply::json(&reply, call.layout()))
+    Ok(call.reply(&reply))
 }
 
 /// `PUT /v1/session/destroy/ID`.
@@ -244,7 +240,7 @@ pub(crate) async fn destroy(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     if handle.access().with_book(|acls| acls.queries().is_bound_to(call.param)) {
         handle.access().catch_up().await;
     }
-    Ok(Reply::json(&true, call.layout()))
+    Ok(call.reply(&true))
 }
 
 fn json(answer: &Answer, call: &Call<'_>) -> Reply {
@@ -252,7 +248,7 @@ fn json(answer: &Answer, call: &Call<'_>) -> Reply {
         Answer::Sessions(sessions) => &sessions[..],
         _ => &[],
     };
-    Reply::json(&sessions.iter().map(SessionJson::new).collect::<Vec<_>>(), call.layout())
+    call.reply(&sessions.iter().map(SessionJson::new).collect::<Vec<_>>())
 }
 
 /// `PUT /v1/session/renew/ID`.

@@ -24,7 +24,7 @@ use quorate_catalog::view::external;
 use quorate_host::thread::{self, spawn_blocking};
 use store::{
     access::{Caller, NOBODY},
-    archive::{self, ArchiveError, Extras, Joined},
+    archive::{self, Extras, Joined},
     consul::{self, Origin},
     state::{Answer, Command, KEEPS_ACLS, Outcome, Query, State},
 };
@@ -35,7 +35,7 @@ use crate::{
     error::ApiError,
     forward::{self, TOKEN_HEADER},
     handlers::{consul::consul_extras, kv::reading},
-    reply::{Content, ReadMeta, Reply},
+    reply::{Content, Reply},
     upload::{MAX_BUFFERED_SNAPSHOT_BYTES, Peer, Upload, collect},
 };
 
@@ -77,14 +77,14 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         Answer::Copy(state) => *state,
         // From a server of version 0.3.0.
         Answer::Snapshot(bytes) => State::from_bytes(&bytes)
-            .ok_or_else(|| ApiError::Internal("the leader has sent a damaged snapshot".into()))?,
+            .ok_or_else(|| ApiError::internal("the leader has sent a damaged snapshot"))?,
         _ => return Err(ApiError::Stopped),
     };
     let agent_cas = match handle.store().export_agent_cas().await {
         Some(cas) => cas,
         // Its servers are of version 0.3.0, and give it their state only.
         None if !handle.info.role.is_server() => Vec::new(),
-        None => return Err(ApiError::Internal("this server has no data yet; try again".into())),
+        None => return Err(ApiError::internal("this server has no data yet; try again")),
     };
     if !reading.is_stale {
         match reconcile(handle).await {
@@ -102,8 +102,7 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             thread::send(&sender, Bytes::new());
         }
     });
-    let meta = Some(ReadMeta { index, known_leader: handle.view().leader().is_some() });
-    Ok(Reply { meta, ..Reply::archive(parts) })
+    Ok(Reply::archive(parts).with_index(index, &handle.view()))
 }
 
 /// `PUT /v1/snapshot`. The reply has a line for what it has left out of a snapshot of Consul.
@@ -114,7 +113,7 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     };
     // It goes on if the client leaves after it has sent everything.
     let restored = replace(handle.clone(), call.caller.clone(), body, pause);
-    let notes = tokio::spawn(restored).await.map_err(|e| ApiError::Internal(e.to_string()))??;
+    let notes = tokio::spawn(restored).await.map_err(ApiError::internal)??;
     let mut text = String::new();
     for note in &notes {
         tracing::warn!(note, "snapshot of Consul: {note}");
@@ -126,26 +125,16 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     if text.lines().count() < notes.len() {
         text += "and more; 'quorate snapshot inspect' lists everything\n";
     }
-    Ok(if text.is_empty() {
-        Reply::empty(StatusCode::OK)
-    } else {
-        Reply::text(Content::Text, text)
-    })
+    Ok(Reply::text(if text.is_empty() { Content::Empty } else { Content::Text }, text))
 }
 
-/// What becomes of the parts of a snapshot.
-type RestoreResult = Result<Outcome, StoreError>;
-
 /// Replaces everything by the snapshot in a body. Returns what it has left out or changed.
-async fn replace<B>(
+async fn replace(
     handle: AgentHandle,
     caller: Caller,
-    body: B,
+    body: impl Body<Data = Bytes> + Unpin,
     pause: Duration,
-) -> Result<Vec<String>, ApiError>
-where
-    B: Body<Data = Bytes> + Unpin,
-{
+) -> Result<Vec<String>, ApiError> {
     let (sender, received) = thread::channel(MAX_QUEUED_PARTS);
     let (parts, unpacked) = thread::channel(MAX_QUEUED_PARTS);
     let extras = Arc::new(OnceLock::new());
@@ -165,8 +154,15 @@ where
     });
     let writing = write(&handle, &caller, unpacked, &extras);
     let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
-    let (read, notes) = unpacking.await.map_err(|e| ApiError::Internal(e.to_string()))?;
-    judge(fed, read, written)?;
+    let (read, notes) = unpacking.await.map_err(ApiError::internal)?;
+    // The first thing that went wrong.
+    match (written?, read) {
+        (Outcome::Done, Ok(_)) => {}
+        (Outcome::Done, Err(e)) => {
+            return fed.and(Err(ApiError::Body(format!("invalid snapshot: {e}"))));
+        }
+        _ => return Err(ApiError::Restoring),
+    }
     handle.access().catch_up().await;
     // A snapshot of version 0.4.0 or earlier says nothing about external nodes, so they stay.
     let Some(extras) = extras.get() else { return Ok(notes) };
@@ -179,32 +175,12 @@ where
     writer::replace(&handle, changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
 }
 
-/// The first thing that went wrong.
-fn judge(
-    fed: Result<(), ApiError>,
-    read: Result<u64, ArchiveError>,
-    written: RestoreResult,
-) -> Result<(), ApiError> {
-    match (written, read, fed) {
-        (Err(e), ..) => Err(e.into()),
-        (Ok(Outcome::Done), Ok(_), _) => Ok(()),
-        (Ok(Outcome::Done), Err(_), Err(e)) => Err(e),
-        (Ok(Outcome::Done), Err(e), Ok(())) => {
-            Err(ApiError::Body(format!("invalid snapshot: {e}")))
-        }
-        (Ok(_), ..) => Err(ApiError::Restoring),
-    }
-}
-
 /// Passes a body to the thread that reads the archive.
-pub(crate) async fn feed<B>(
-    mut body: B,
+pub(crate) async fn feed(
+    mut body: impl Body<Data = Bytes> + Unpin,
     to: mpsc::Sender<io::Result<Bytes>>,
     pause: Duration,
-) -> Result<(), ApiError>
-where
-    B: Body<Data = Bytes> + Unpin,
-{
+) -> Result<(), ApiError> {
     loop {
         let (sent, failed) = match timeout(pause, body.frame()).await {
             Ok(None) => return Ok(()),
@@ -236,7 +212,7 @@ async fn write(
     caller: &Caller,
     mut parts: mpsc::Receiver<(Bytes, bool)>,
     extras: &OnceLock<Extras>,
-) -> RestoreResult {
+) -> Result<Outcome, StoreError> {
     let (mut offset, mut written) = (0, Ok(Outcome::Done));
     let (store, (to_scan, scanned)) = (handle.store(), thread::channel(MAX_QUEUED_PARTS));
     let is_secondary = handle.access().is_secondary();
@@ -324,7 +300,7 @@ async fn ask(
     let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
     let request = Request::builder().method(method).uri(target).header("host", "localhost");
     let request = request.header("connection", "close").header(TOKEN_HEADER, token).body(body);
-    let request = request.map_err(|e| ApiError::Internal(e.to_string()))?;
+    let request = request.map_err(ApiError::internal)?;
     let (head, mut body) = sender.send_request(request).await.map_err(failed)?.into_parts();
     let headers = forward::read(forward::written(&head.headers)).collect();
     let headers = Some(Arc::new(headers));

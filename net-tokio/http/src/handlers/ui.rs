@@ -36,14 +36,13 @@ fn answer(method: &Method, path: &str) -> Option<Reply> {
     if method != Method::GET && method != Method::HEAD {
         return None;
     }
-    let moved = |to| Reply::empty(StatusCode::MOVED_PERMANENTLY).with_header("location", to);
     // Links in the page are relative.
     if path == "/" || path == "/ui" {
-        return Some(moved("/ui/".into()));
+        return Some(Reply::moved("/ui/".into()));
     }
     let name = path.strip_prefix("/ui/")?;
     if let Some((datacenter, view)) = name.split_once('/') {
-        return Some(moved(format!("/ui/?dc={datacenter}#/{}", own_view(view))));
+        return Some(Reply::moved(format!("/ui/?dc={datacenter}#/{}", own_view(view))));
     }
     let name = if name.is_empty() { "index.html" } else { name };
     let (name, text) = FILES.iter().find(|(known, _)| *known == name)?;
@@ -100,7 +99,7 @@ mod tests {
             assert!(is_named || !name.ends_with(".js"), "index.html does not name {name}");
         }
         assert_eq!(answer(&Method::GET, "/ui/").unwrap().status, StatusCode::OK);
-        assert_eq!(answer(&Method::GET, "/ui/missing.js"), None);
+        assert!(answer(&Method::GET, "/ui/missing.js").is_none());
         for (consuls, own) in [
             ("dc1/services", "services"),
             ("dc1/services/web/instances", "services/web"),
@@ -115,6 +114,6 @@ mod tests {
             let reply = answer(&Method::GET, &format!("/ui/{consuls}")).unwrap();
             assert_eq!(reply.header, Some(("location", format!("/ui/?dc=dc1#/{own}"))));
         }
-        assert_eq!(answer(&Method::GET, "/v1/agent/self"), None);
+        assert!(answer(&Method::GET, "/v1/agent/self").is_none());
     }
 }

@@ -371,13 +371,13 @@ impl<'a> Attempt<'a> {
         let own = view.members().filter(|m| m.status != Status::Left);
         let hosts = hosts | &own.map(|m| m.record.name.as_str().to_lowercase()).collect();
         let left = Vec::from_iter(hosts.iter().filter(|host| !is_ready(host)).take(10));
-        match left.is_empty() {
-            true => Ok(()),
-            false => Err(failed(format!(
-                "hosts have not moved or are down, such as {left:?}; run 'quorate migrate host' \
-                 there, or force-leave them in both clusters"
-            ))),
+        if left.is_empty() {
+            return Ok(());
         }
+        Err(failed(format!(
+            "hosts have not moved or are down, such as {left:?}; run 'quorate migrate host' \
+             there, or force-leave them in both clusters"
+        )))
     }
 
     /// Fails if quorate would end a session, which its holder takes for valid.
@@ -444,9 +444,8 @@ impl<'a> Attempt<'a> {
     async fn publish(&self, found: Inventory) -> Result<(), MigrationError> {
         let Inventory { has_tokens, extras, shown, .. } = found;
         if has_tokens && !self.handle.access().is_controlled() {
-            return Err(
-                failed("Consul has ACL tokens; set acl.enabled on quorate's servers").into()
-            );
+            let why = "Consul has ACL tokens; set acl.enabled on quorate's servers";
+            return Err(failed(why).into());
         }
         self.change(Vec::new(), [(REPORT.into(), shown.to_string().into())].into()).await?;
         let view = self.handle.view();

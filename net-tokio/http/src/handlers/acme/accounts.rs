@@ -56,18 +56,13 @@ impl AcmeContext<'_> {
     }
 
     /// `more`: fields that differ from those of a valid account.
-    fn show_account(
-        &self,
-        status: StatusCode,
-        id: &str,
-        more: Option<(&str, Value)>,
-    ) -> AcmeResponse {
+    fn show_account(&self, id: &str, more: Option<(&str, Value)>) -> AcmeResponse {
         let mut shown =
             json!({ "status": "valid", "orders": format!("{}/orders/{id}", self.base) });
         if let Some((name, value)) = more {
             shown[name] = value;
         }
-        AcmeResponse { location: Some(self.account_url(id)), ..AcmeResponse::json(status, shown) }
+        AcmeResponse { location: Some(self.account_url(id)), ..AcmeResponse::json(&shown) }
     }
 
     /// Creates an account, or finds it again. A binding to another token moves it to that token.
@@ -101,7 +96,7 @@ impl AcmeContext<'_> {
         };
         let id = match known {
             Some((id, known)) if known.accessor == accessor => {
-                return Ok(self.show_account(StatusCode::OK, &id, None));
+                return Ok(self.show_account(&id, None));
             }
             Some((id, _)) => id,
             None => {
@@ -114,7 +109,7 @@ impl AcmeContext<'_> {
         };
         self.save(&id, &Account { key: key.into(), accessor, created: 0 }, None).await?;
         let binding = binding.map(|binding| ("externalAccountBinding", binding.clone()));
-        Ok(self.show_account(StatusCode::CREATED, &id, binding))
+        Ok(AcmeResponse { status: StatusCode::CREATED, ..self.show_account(&id, binding) })
     }
 
     /// Writes an account. `signer`: its key until now, if that asks for the change.
@@ -159,12 +154,12 @@ impl AcmeContext<'_> {
             return Err(Problem::new("unauthorized", "this is the URL of another account"));
         }
         if payload["status"] != "deactivated" {
-            return Ok(self.show_account(StatusCode::OK, id, None));
+            return Ok(self.show_account(id, None));
         }
         let account =
             Account { key: by.key.clone().into(), accessor: by.accessor.clone(), created: 0 };
         self.save(id, &account.deactivated(), Some(&by.key)).await?;
-        Ok(self.show_account(StatusCode::OK, id, Some(("status", "deactivated".into()))))
+        Ok(self.show_account(id, Some(("status", "deactivated".into()))))
     }
 
     /// The orders of an account that this agent knows.
@@ -174,7 +169,7 @@ impl AcmeContext<'_> {
         }
         let all = self.orders.of_account(id).into_iter();
         let urls: Vec<_> = all.map(|order| format!("{}/order/{order}", self.base)).collect();
-        Ok(AcmeResponse::json(StatusCode::OK, json!({ "orders": urls })))
+        Ok(AcmeResponse::json(&json!({ "orders": urls })))
     }
 
     /// Gives an account another key. The payload is a request that the new key has signed.
@@ -199,6 +194,6 @@ impl AcmeContext<'_> {
         }
         let account = Account { key: key.into(), accessor: by.accessor.clone(), created: 0 };
         self.save(&by.id, &account, Some(&by.key)).await?;
-        Ok(self.show_account(StatusCode::OK, &by.id, None))
+        Ok(self.show_account(&by.id, None))
     }
 }

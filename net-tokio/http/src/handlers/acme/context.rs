@@ -15,19 +15,14 @@ use super::{
     message::{ALGORITHMS, Problem, malformed},
     orders::Orders,
 };
-
-/// A client.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Origin {
-    /// `None`: it uses a Unix socket.
-    pub(crate) ip: Option<IpAddr>,
-    pub(crate) is_tls: bool,
-}
+use crate::upload::Origin;
 
 /// What a handler answers.
+#[derive(Default)]
 pub(super) struct AcmeResponse {
     pub(super) status: StatusCode,
-    pub(super) body: AcmeBody,
+    pub(super) content_type: Option<&'static str>,
+    pub(super) body: String,
     pub(super) location: Option<String>,
     /// The URL of a challenge's authorization.
     pub(super) up: Option<String>,
@@ -35,19 +30,17 @@ pub(super) struct AcmeResponse {
     pub(super) retry_after: Option<u64>,
 }
 
-pub(super) enum AcmeBody {
-    Nothing,
-    Json(Value),
-    Certificate(String),
-}
-
 impl AcmeResponse {
-    pub(super) const fn new(status: StatusCode, body: AcmeBody) -> Self {
-        Self { status, body, location: None, up: None, retry_after: None }
+    pub(super) fn empty(status: StatusCode) -> Self {
+        Self { status, ..Self::default() }
     }
 
-    pub(super) const fn json(status: StatusCode, value: Value) -> Self {
-        Self::new(status, AcmeBody::Json(value))
+    pub(super) fn ok(content_type: &'static str, body: String) -> Self {
+        Self { content_type: Some(content_type), body, ..Self::empty(StatusCode::OK) }
+    }
+
+    pub(super) fn json(value: &Value) -> Self {
+        Self::ok("application/json", value.to_string())
     }
 }
 
@@ -62,7 +55,8 @@ impl From<Problem> for AcmeResponse {
             body["algorithms"] = json!(ALGORITHMS);
         }
         let retry_after = (problem.kind == "rateLimited").then_some(3600);
-        Self { location: problem.location, retry_after, ..Self::json(problem.status, body) }
+        let shown = Self::ok("application/problem+json", body.to_string());
+        Self { status: problem.status, location: problem.location, retry_after, ..shown }
     }
 }
 

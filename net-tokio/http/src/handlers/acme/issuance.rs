@@ -17,7 +17,7 @@ use store::{
 
 use super::{
     accounts::Requester,
-    context::{AcmeBody, AcmeContext, AcmeResponse, not_found},
+    context::{AcmeContext, AcmeResponse, not_found},
     csr,
     message::{Problem, decode, malformed},
     orders::{Order, Status},
@@ -198,10 +198,7 @@ impl AcmeContext<'_> {
         if let Status::Valid(_) = order.status {
             shown["certificate"] = format!("{base}/certificate/{id}").into();
         }
-        AcmeResponse {
-            location: Some(format!("{base}/order/{id}")),
-            ..AcmeResponse::json(StatusCode::OK, shown)
-        }
+        AcmeResponse { location: Some(format!("{base}/order/{id}")), ..AcmeResponse::json(&shown) }
     }
 
     /// Shows or deactivates the authorization `ORDER/PLACE`. The token has decided already, so
@@ -273,18 +270,15 @@ impl AcmeContext<'_> {
         }
         let leaf = AcmeLeaf { key, ..self.permit(by, names).await? };
         let answer = self.ask_leader(SignAcmeLeaf { leaf, account: Some(by.id.clone()) }).await?;
-        tracing::info!(
-            names = %names.join(", "),
-            "certificate for {}: given over ACME",
-            names.join(", ")
-        );
+        let names = names.join(", ");
+        tracing::info!(%names, "certificate for {names}: given over ACME");
         Ok(answer.pem)
     }
 
     pub(super) fn certificate(&self, by: &Requester, id: &str) -> Result<AcmeResponse, Problem> {
         self.with_order(by, id, |order| match &order.status {
             Status::Valid(pem) => {
-                Ok(AcmeResponse::new(StatusCode::OK, AcmeBody::Certificate(pem.clone())))
+                Ok(AcmeResponse::ok("application/pem-certificate-chain", pem.clone()))
             }
             _ => Err(Problem::new("orderNotReady", "the certificate is not there yet")),
         })

@@ -10,8 +10,6 @@ use ring::hmac;
 use serde_json::Value;
 use store::authority::AccountKey;
 
-use crate::error::ApiError;
-
 /// The algorithms with which clients can sign.
 pub(super) const ALGORITHMS: [&str; 10] =
     ["ES256", "ES384", "ES512", "EdDSA", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512"];
@@ -53,13 +51,6 @@ impl From<StoreError> for Problem {
     }
 }
 
-impl From<ApiError> for Problem {
-    fn from(e: ApiError) -> Self {
-        Self::new("serverInternal", &e.to_string())
-    }
-}
-
-/// A signed request.
 pub(super) struct SignedRequest {
     /// The whole text, in the form of a token.
     token: String,

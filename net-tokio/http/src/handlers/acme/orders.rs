@@ -29,7 +29,6 @@ pub(super) enum Status {
     Invalid,
 }
 
-/// An order.
 #[derive(Clone, Debug)]
 pub(super) struct Order {
     /// It has 128 random bits.

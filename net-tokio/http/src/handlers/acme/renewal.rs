@@ -18,7 +18,7 @@ use store::{
 use x509_parser::certificate::X509Certificate;
 
 use super::{
-    context::{AcmeBody, AcmeContext, AcmeResponse, not_found},
+    context::{AcmeContext, AcmeResponse, not_found},
     csr,
     message::{Problem, SignedRequest, decode, malformed},
 };
@@ -59,7 +59,7 @@ impl AcmeContext<'_> {
             }
         });
         let window = json!({ "start": timestamp(start), "end": timestamp(end) });
-        let done = AcmeResponse::json(StatusCode::OK, json!({ "suggestedWindow": window }));
+        let done = AcmeResponse::json(&json!({ "suggestedWindow": window }));
         Ok(AcmeResponse { retry_after: Some((life / 20).clamp(1, 21_600)), ..done })
     }
 
@@ -105,12 +105,9 @@ impl AcmeContext<'_> {
             answer => answer?,
         };
         self.handle.access().catch_up().await;
-        tracing::info!(
-            subject = %certificate.subject(),
-            "certificate for {}: revoked over ACME",
-            certificate.subject()
-        );
-        Ok(AcmeResponse::new(StatusCode::OK, AcmeBody::Nothing))
+        let subject = certificate.subject();
+        tracing::info!(%subject, "certificate for {subject}: revoked over ACME");
+        Ok(AcmeResponse::empty(StatusCode::OK))
     }
 }
 
