@@ -88,6 +88,7 @@ const GOODBYE_TIME: Duration = Duration::from_millis(100);
 /// A running agent. Dropping it stops it in the background, without leaving the cluster.
 pub struct Agent {
     handle: AgentHandle,
+    /// The first reason counts.
     stopped: watch::Receiver<Option<Stopped>>,
     tasks: Vec<Task>,
     /// Only on servers.
@@ -194,7 +195,7 @@ impl Agent {
         let may_move = config.pool.choose_addrs.is_some();
         tasks.extend(may_move.then(|| Task::start(report_lost(Arc::clone(&handle.info)))));
         let (reason, stopped) = watch::channel(None);
-        let pool = pool.start(move |stopped| set_first(&reason, stopped));
+        let pool = pool.start(move |why| reason.send_modify(|first| _ = first.get_or_insert(why)));
         ends.add(Some(pool), |pool| async { report_abort(pool.finish().await) });
         ends.add(wan.map(|wan| wan.start(&handle)), |wan| async { _ = wan.finish().await });
         until_back(&handle, others).await;
@@ -203,8 +204,8 @@ impl Agent {
         ends.add(dns, DnsServer::shutdown);
         let report = |to| Task::start(statsd::report(handle.clone(), metrics.clone(), to));
         tasks.extend(Some(config.telemetry).filter(Telemetry::is_on).map(report));
-        let http =
-            sockets.http.start(&handle, HttpConfig { data_dir: dir, metrics, ..config.http });
+        let http = HttpConfig { data_dir: dir, metrics, ..config.http };
+        let http = HttpServer::start_on(handle.clone(), sockets.http.listeners, http);
         tasks.extend(envoy::start(&handle, sockets.grpc.listeners, http.streams()));
         ends.add(Some(http), HttpServer::shutdown);
         Ok(Self { handle, stopped, tasks, store, ends })
@@ -352,17 +353,6 @@ async fn say_goodbye(handle: &AgentHandle) {
     {
         sleep(GOODBYE_TIME).await;
     }
-}
-
-/// Sets the reason, unless there is one already.
-fn set_first(reason: &watch::Sender<Option<Stopped>>, stopped: Stopped) {
-    reason.send_if_modified(|r| {
-        let first = r.is_none();
-        if first {
-            *r = Some(stopped);
-        }
-        first
-    });
 }
 
 /// Starts the tasks that look for other agents, answer those which do the same, and watch the clock

@@ -170,17 +170,11 @@ impl Resources {
     /// Adds what other services connect to.
     fn add_incoming(&mut self, own: ProxySetup<'_>, address: &plan::Address) {
         let Service { rules, most, patience_ms, .. } = own.service;
-        self.add(
-            LOCAL_CLUSTER,
-            &parts::local(LOCAL_CLUSTER, &own.sidecar.local, *patience_ms, *most),
-            false,
-        );
+        let local = parts::local(LOCAL_CLUSTER, &own.sidecar.local, *patience_ms, *most);
+        self.add(LOCAL_CLUSTER, &local, false);
         let typed_config = Some(parts::rules(rules).any());
-        self.add(
-            INTENTIONS_FILTER,
-            &Extension { name: INTENTIONS_FILTER.into(), typed_config },
-            false,
-        );
+        let filter = Extension { name: INTENTIONS_FILTER.into(), typed_config };
+        self.add(INTENTIONS_FILTER, &filter, false);
 
         let source =
             ExtensionSource { config_source: ads(), type_urls: vec![RbacFilter::URL.into()] };

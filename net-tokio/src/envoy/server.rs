@@ -14,7 +14,11 @@ use bytes::Bytes;
 use h2::{RecvStream, server::SendResponse};
 use hyper::Request;
 use quorate_agent::handle::AgentHandle;
-use quorate_base::{limit::ConnectionLimit, task::Task, transport::Duplex};
+use quorate_base::{
+    limit::{ConnectionLimit, Permit},
+    task::Task,
+    transport::Duplex,
+};
 use quorate_http::{Accepted, Acceptor, HttpStreams, READ_ONLY};
 use store::access::Caller;
 use tokio::{
@@ -78,38 +82,33 @@ async fn listen(listener: Acceptor, server: Arc<GrpcServer>) {
                 _ => continue,
             },
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => {
-                    let Some(permit) = server.limit.admit(from) else {
-                        let problem = format!("connection refused: {from} (too many are open)");
-                        warn(&mut warned, &problem);
+                Ok((stream, from)) => match server.limit.admit(from) {
+                    Some(permit) => {
+                        connections.spawn(serve(Arc::clone(&server), stream, from, permit));
                         continue;
-                    };
-                    let server = Arc::clone(&server);
-                    connections.spawn(async move {
-                        let _permit = permit;
-                        serve(&server, stream, from).await
-                    });
-                    continue;
-                }
+                    }
+                    None => format!("connection refused: {from} (too many are open)"),
+                },
                 Err(e) => {
                     sleep(ACCEPT_BACKOFF).await;
                     format!("cannot accept a connection: {e}")
                 }
             },
         };
-        warn(&mut warned, &problem);
-    }
-}
-
-fn warn(warned: &mut Option<Instant>, problem: &str) {
-    if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-        tracing::warn!(error = %problem, "grpc: {problem}");
-        *warned = Some(Instant::now());
+        if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            tracing::warn!(error = %problem, "grpc: {problem}");
+            warned = Some(Instant::now());
+        }
     }
 }
 
 /// Serves a connection. Returns what the operator has to know.
-async fn serve(server: &Arc<GrpcServer>, accepted: Accepted, from: IpAddr) -> Option<String> {
+async fn serve(
+    server: Arc<GrpcServer>,
+    accepted: Accepted,
+    from: IpAddr,
+    _permit: Permit,
+) -> Option<String> {
     let (mut stream, ip, is_tls): (Box<dyn Duplex>, _, _) = match accepted {
         Accepted::Unix(stream) => (Box::new(stream), None, false),
         Accepted::Tcp(stream, None) => (Box::new(stream), Some(from), false),
@@ -134,20 +133,17 @@ async fn serve(server: &Arc<GrpcServer>, accepted: Accepted, from: IpAddr) -> Op
     let stream = tokio::io::join(Cursor::new(first).chain(reader), writer);
     if first != HTTP2_PREFACE {
         server.http.serve_proxy(stream, ip, is_tls).await;
-    } else if let Err(e) = serve_http2(server, stream, ip).await {
+    } else if let Err(e) = serve_http2(&server, stream, ip).await {
         tracing::debug!(error = %e, "grpc: connection failed: {e}");
     }
     None
 }
 
-async fn serve_http2<S>(
+async fn serve_http2(
     server: &Arc<GrpcServer>,
-    stream: S,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     ip: Option<IpAddr>,
-) -> Result<(), h2::Error>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
+) -> Result<(), h2::Error> {
     let mut builder = h2::server::Builder::new();
     // The library refuses headers of exactly the size that it is given.
     builder.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEADER_BYTES + 1);
@@ -173,23 +169,20 @@ async fn answer(
     request: Request<RecvStream>,
     respond: SendResponse<Bytes>,
 ) {
-    let token = request.headers().get("x-consul-token").map(|token| token.as_bytes());
+    let (head, body) = request.into_parts();
+    let token = head.headers.get("x-consul-token").map(|token| token.as_bytes());
     let caller = Caller::new(String::from_utf8_lossy(token.unwrap_or_default()).trim());
-    let is_known = request.uri().path() == METHOD;
-    let asks_for_features = request.uri().path() == dataplane::METHOD;
-    let Ok(mut call) = GrpcCall::accept(request.into_body(), respond) else { return };
-    let end = match is_known {
+    let Ok(mut call) = GrpcCall::accept(body, respond) else { return };
+    let end = match head.uri.path() {
         // The stream has the private key of a service.
-        true if !server.http.may_write(ip) => {
-            Some(StreamEnd::Refused(PERMISSION_DENIED, READ_ONLY))
+        METHOD if !server.http.may_write(ip) => {
+            Err(StreamEnd::Refused(PERMISSION_DENIED, READ_ONLY))
         }
-        true => stream::serve(&server.handle, caller, &mut call).await.err(),
-        false if asks_for_features => {
-            dataplane::serve(&server.handle, &caller, &mut call).await.err()
-        }
-        false => Some(StreamEnd::Refused(UNIMPLEMENTED, OTHER_METHOD)),
+        METHOD => stream::serve(&server.handle, caller, &mut call).await,
+        dataplane::METHOD => dataplane::serve(&server.handle, &caller, &mut call).await,
+        _ => Err(StreamEnd::Refused(UNIMPLEMENTED, OTHER_METHOD)),
     };
-    call.finish(&end.unwrap_or(StreamEnd::Closed));
+    call.finish(&end.err().unwrap_or(StreamEnd::Closed));
 }
 
 #[cfg(test)]

@@ -15,8 +15,7 @@ use std::{
 
 use quorate_agent::{
     handle::AgentHandle,
-    proxy_config as feed,
-    proxy_config::{News, ProxyConfigError, Wanted},
+    proxy_config::{self as feed, News, ProxyConfigError, Wanted},
 };
 use quorate_proxy::plan::{Destination, Endpoints, Problem, Setup};
 use store::access::Caller;
@@ -29,7 +28,6 @@ use super::{
     resources::{Kind, ProxySetup, Resources, SetupError},
 };
 
-/// Time for the first request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until a listener is sent again whose port was taken.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -128,12 +126,11 @@ impl XdsStream<'_> {
             if kind == Kind::Listener && error.message.contains(BIND_ERROR) {
                 self.repeat_at.get_or_insert_with(|| Instant::now() + BIND_RETRY_INTERVAL);
             }
-            let why = shown(error.message.trim());
+            let (id, why) = (shown(&self.id), shown(error.message.trim()));
             if is_news(self.refusals.entry(kind).or_default(), &why) {
                 tracing::warn!(
-                    service_id = %shown(&self.id), error = %why,
-                    "envoy has refused its settings: {} ({why})",
-                    shown(&self.id)
+                    service_id = %id, error = %why,
+                    "envoy has refused its settings: {id} ({why})"
                 );
             }
         }
@@ -143,32 +140,20 @@ impl XdsStream<'_> {
     }
 
     fn on_setup(&mut self, setup: Update<Setup>) {
-        self.setup = None;
-        match setup
-            .map_err(|e| e.to_string())
-            .and_then(|setup| self.rebuild(&setup).map(|()| setup).map_err(|e| e.to_string()))
-        {
-            Ok(setup) => {
-                if !std::mem::take(&mut self.told).is_empty() {
-                    tracing::info!(
-                        service_id = %shown(&self.id),
-                        "envoy no longer waits: {}",
-                        shown(&self.id)
-                    );
-                }
-                self.setup = Some(setup);
+        let (id, setup) = (shown(&self.id), setup.map_err(|e| e.to_string()));
+        let built =
+            setup.and_then(|new| self.rebuild(&new).map(|()| new).map_err(|e| e.to_string()));
+        match &built {
+            Ok(_) if !std::mem::take(&mut self.told).is_empty() => {
+                tracing::info!(service_id = %id, "envoy no longer waits: {id}");
             }
-            Err(why) => {
-                if is_news(&mut self.told, &why) {
-                    tracing::warn!(
-                        service_id = %shown(&self.id), error = %shown(&why),
-                        "envoy waits: {} ({})",
-                        shown(&self.id),
-                        shown(&why)
-                    );
-                }
+            Err(why) if is_news(&mut self.told, why) => {
+                let why = shown(why);
+                tracing::warn!(service_id = %id, error = %why, "envoy waits: {id} ({why})");
             }
+            _ => {}
         }
+        self.setup = built.ok();
     }
 
     /// Computes all resources again, and follows the destinations of the upstreams.

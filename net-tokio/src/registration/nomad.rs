@@ -114,15 +114,13 @@ fn explain(e: FetchError) -> String {
 fn open(config: &NomadConfig, address: Address) -> Result<ApiEndpoint, String> {
     let token = match &config.token_file {
         Some(path) => {
-            let missing = || format!("nomad.token_file {} does not exist", path.display());
             let bytes = read_file(path, MAX_TOKEN_BYTES).map_err(|e| e.to_string())?;
-            if bytes.as_ref().is_some_and(|bytes| bytes.len() > MAX_TOKEN_BYTES) {
-                return Err(format!(
-                    "nomad.token_file {} is too large; the limit is {MAX_TOKEN_BYTES} bytes",
-                    path.display()
-                ));
+            let file = format!("nomad.token_file {}", path.display());
+            let bytes = bytes.ok_or_else(|| format!("{file} does not exist"))?;
+            if bytes.len() > MAX_TOKEN_BYTES {
+                return Err(format!("{file} is too large; the limit is {MAX_TOKEN_BYTES} bytes"));
             }
-            Some(bytes.ok_or_else(missing)?)
+            Some(bytes)
         }
         None => config.token.clone().map(String::into_bytes),
     };

@@ -292,13 +292,10 @@ fn load(path: &Path) -> Option<State> {
     let bytes = read_file(path, MAX_FILE_BYTES).map_err(|e| e.to_string()).transpose()?;
     let state = bytes.and_then(|bytes| checksum::from_json(&bytes).map_err(|e| e.to_string()));
     let path = path.display();
-    let tell = |e: &String| {
-        tracing::warn!(
-            %path, error = %e,
-            "cannot read {path}: {e} (its source is asked again)"
-        )
-    };
-    state.inspect_err(tell).ok()
+    if let Err(e) = &state {
+        tracing::warn!(%path, error = %e, "cannot read {path}: {e} (its source is asked again)");
+    }
+    state.ok()
 }
 
 /// Writes each new content to the file. Only its owner can read it: checks can contain passwords.
@@ -309,12 +306,8 @@ async fn save(dir: PathBuf, file: String, mut content: watch::Receiver<Vec<u8>>)
             let bytes = latest.borrow().clone();
             replace_file(&dir, &name, &bytes, true)
         };
-        write_until_saved(write, |e| {
-            tracing::error!(
-                path = %file, error = %e,
-                "{file} not saved: {e} (trying again)"
-            )
-        })
-        .await;
+        let report =
+            |e| tracing::error!(path = %file, error = %e, "{file} not saved: {e} (trying again)");
+        write_until_saved(write, report).await;
     }
 }

@@ -165,23 +165,18 @@ pub(super) async fn follow(
     let (mut current, mut lost) = (Current::new(addrs, &*choice), None);
     loop {
         sleep(ADDRESS_POLL_INTERVAL).await;
-        let addrs = current.addrs;
+        let (addrs, ip) = (current.addrs, current.addrs.source());
         match step(current, &*choice, host_has) {
             Step::Stay => {
                 if lost.take().is_some() {
                     // Binds nothing, so it cannot fail.
-                    let _ = sockets.move_to(None, addrs.source());
-                    tracing::info!(
-                        addr = %addrs.source(),
-                        "address available again: {}",
-                        addrs.source()
-                    );
+                    let _ = sockets.move_to(None, ip);
+                    tracing::info!(addr = %ip, "address available again: {ip}");
                 }
             }
             Step::Lost(why) => {
                 if lost.as_ref() != Some(&why) {
                     sockets.silence();
-                    let ip = addrs.source();
                     tracing::warn!(
                         addr = %ip, error = %why,
                         "address lost: {ip} (other members cannot reach it; {why})"
@@ -190,12 +185,12 @@ pub(super) async fn follow(
                 }
             }
             Step::Move(next) => {
-                let listen = (next.bind != addrs.bind).then_some(next.bind);
+                let addr = next.bind;
+                let listen = (addr != addrs.bind).then_some(addr);
                 if let Err(e) = sockets.move_to(listen, next.source()) {
                     tracing::warn!(
-                        addr = %next.bind, error = %e,
-                        "cannot listen on a new address: {} error={e}",
-                        next.bind
+                        %addr, error = %e,
+                        "cannot listen on a new address: {addr} error={e}"
                     );
                     continue;
                 }

@@ -145,9 +145,8 @@ pub(super) async fn services(
     let Some((consul, own)) = consul.zip(own) else { return Ok(()) };
     let Registrations { services, checks, reports, mut refused } = read(&consul)?;
     let results = reports.iter().filter_map(result).collect();
-    refused.extend(
-        handle.local().adopt(services, checks, results).await.map_err(StartError::Services)?,
-    );
+    let adopted = handle.local().adopt(services, checks, results).await;
+    refused.extend(adopted.map_err(StartError::Services)?);
     for error in refused {
         tracing::warn!(error, "not adopted from Consul: {error}");
     }

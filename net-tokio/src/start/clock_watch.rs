@@ -18,8 +18,7 @@ const MIN_CLOCK_JUMP: Duration = Duration::from_secs(1);
 /// Lets the node begin anew with random numbers and keys after each jump.
 pub(super) async fn follow(node: NodeHandle) {
     let start = Instant::now();
-    let since_epoch = || clock::since_epoch();
-    let offset = || since_epoch().saturating_sub(start.elapsed());
+    let offset = || clock::since_epoch().saturating_sub(start.elapsed());
     let mut last = offset();
     loop {
         sleep(CLOCK_POLL_INTERVAL).await;

@@ -40,22 +40,17 @@ impl Join for Joiner {
         if view.count(Status::Failed) == 0 {
             return BTreeSet::new();
         }
-        let addrs =
-            |status| view.members().filter(move |m| m.status == status).map(|m| m.record.addr);
-        let mut failed: BTreeSet<SocketAddr> = addrs(Status::Failed).collect();
-        for addr in addrs(Status::Alive) {
-            failed.remove(&addr);
-        }
-        failed
+        let with = |status| view.members().filter(move |m| m.status == status);
+        let addrs = |status| BTreeSet::from_iter(with(status).map(|m| m.record.addr));
+        &addrs(Status::Failed) - &addrs(Status::Alive)
     }
 
     fn lost_servers(&self) -> BTreeSet<SocketAddr> {
         let view = self.node.view();
-        let servers = || view.servers();
-        if servers().any(|m| !matches!(m.status, Status::Failed | Status::Left)) {
+        if view.servers().any(|m| !matches!(m.status, Status::Failed | Status::Left)) {
             return BTreeSet::new();
         }
-        servers().map(|m| m.record.addr).collect()
+        view.servers().map(|m| m.record.addr).collect()
     }
 
     fn lists_server(&self) -> bool {
@@ -97,9 +92,8 @@ impl Join for Joiner {
         if is_only_voter {
             self.found_only_itself();
         }
-        self.node
-            .history()
-            .looked(why.filter(|_| !is_only_voter && !is_whole(self.node.info.role)));
+        let why = why.filter(|_| !is_only_voter && !is_whole(self.node.info.role));
+        self.node.history().looked(why);
     }
 
     fn suffix(&self) -> &'static str {

@@ -148,26 +148,21 @@ impl StoredState {
             return given;
         };
         let file = dir.path().join(KEYRING);
+        let path = file.display();
         match &given {
             Some(given) if is_enrolled || given.primary() == stored.primary() => {}
             Some(_) if !self.durable.keys_proven => {
-                tracing::info!(
-                    path = %file.display(),
-                    "replacing the saved keyring, which never worked: {}",
-                    file.display()
-                );
+                tracing::info!(%path, "replacing the saved keyring, which never worked: {path}");
                 return given;
             }
             Some(_) => tracing::warn!(
-                path = %file.display(),
-                "-encrypt has no effect: the saved keyring has another primary key: {} (move the \
-                 file away to use -encrypt)",
-                file.display()
+                %path,
+                "-encrypt has no effect: the saved keyring has another primary key: {path} (move \
+                 the file away to use -encrypt)"
             ),
             None => tracing::info!(
-                path = %file.display(),
-                "using the saved keyring: {} (move the file away to run without encryption)",
-                file.display()
+                %path,
+                "using the saved keyring: {path} (move the file away to run without encryption)"
             ),
         }
         Some(stored.clone())
@@ -233,7 +228,9 @@ impl Pool {
         if let Err(e) = node.command(clock.now(), Command::SetRecords { changes, replace: false }) {
             tracing::warn!(error = %e, "node_meta is incomplete in the catalog: {e}");
         }
-        let publisher = Publisher::with_keys(&mut node, label, origin(&clock), keys.clone());
+        // The time since 1970 at which the clock was zero.
+        let origin = clock::since_epoch().saturating_sub(clock.now().since(Instant::ZERO));
+        let publisher = Publisher::with_keys(&mut node, label, origin, keys.clone());
         let (mut handle, requests) = NodeHandle::new(info, publisher.published().clone());
         (handle.join_port, handle.allowed) = (addrs.bind.port(), config.allowed[..].into());
         let driver = Parts {
@@ -250,16 +247,8 @@ impl Pool {
             events: Arc::clone(handle.events()),
         };
         let policy = RetryPolicy { interval: config.retry_interval, max: config.retry_max };
-        let choose_addrs = config.choose_addrs.clone();
-        Ok(Self {
-            joiner: Joiner { node: handle, keys },
-            driver,
-            start_join,
-            retry_join,
-            policy,
-            addrs,
-            choose_addrs,
-        })
+        let (joiner, choose_addrs) = (Joiner { node: handle, keys }, config.choose_addrs.clone());
+        Ok(Self { joiner, driver, start_join, retry_join, policy, addrs, choose_addrs })
     }
 
     /// Starts the node's task, joins others, and follows the address of this host. `tell` hears why
@@ -287,12 +276,6 @@ impl Pool {
         }));
         RunningPool { stop, driver, abort, tasks }
     }
-}
-
-/// The time since 1970 at which the clock was zero.
-fn origin(clock: &TokioClock) -> Duration {
-    let since_epoch = clock::since_epoch();
-    since_epoch.saturating_sub(clock.now().since(Instant::ZERO))
 }
 
 /// Saves the state for the first time, so that a full or read-only disk stops the start.

@@ -63,17 +63,16 @@ pub(super) async fn start(
     Ok(Some(store))
 }
 
-/// Starts scheduled snapshots, if this is a server that has them.
-fn schedule_snapshots(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
-    let wanted = config.role.is_server().then(|| config.server.snapshots.clone())?;
-    let dir = wanted.directory(config.data_dir.as_deref())?;
-    Some(Task::start(snapshots::run(handle.clone(), wanted, dir)))
-}
-
-/// The same, and the task that reconciles external nodes with the Raft log.
+/// Starts scheduled snapshots, and the task that reconciles external nodes with the Raft log.
 pub(super) fn start_tasks(handle: &AgentHandle, config: &AgentConfig) -> Vec<Task> {
-    let follow = config.role.is_server().then(|| Task::start(external::follow(handle.clone())));
-    schedule_snapshots(handle, config).into_iter().chain(follow).collect()
+    if !config.role.is_server() {
+        return Vec::new();
+    }
+    let follow = Task::start(external::follow(handle.clone()));
+    let wanted = config.server.snapshots.clone();
+    let dir = wanted.directory(config.data_dir.as_deref());
+    let save = dir.map(|dir| Task::start(snapshots::run(handle.clone(), wanted, dir)));
+    save.into_iter().chain([follow]).collect()
 }
 
 /// Answers clients of other datacenters.

@@ -1,6 +1,6 @@
 //! Binds all sockets of an agent, so that a busy port ends the start.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use quorate_agent::{
     dns::{DnsConfig, DnsError, DnsServer},
@@ -11,7 +11,7 @@ use quorate_catalog::view::{AgentInfo, GrpcInfo, OUTSIDE_TAG, version_tag};
 use quorate_certificates::tls::Certificates;
 use quorate_core::{BUILD_TAG, NodeId, Pairs, PairsError, Role};
 use quorate_host::net::{DatagramSocket, TcpListener};
-use quorate_http::{Acceptor, HttpConfig, HttpServer};
+use quorate_http::{Acceptor, HttpConfig};
 use tokio::sync::OnceCell;
 
 use super::{
@@ -45,8 +45,9 @@ pub(super) struct DnsSockets {
     busy: Vec<SocketAddr>,
 }
 
+/// There may be none, because the gRPC ports use the HTTP server, too.
 pub(super) struct HttpSockets {
-    listeners: Vec<Acceptor>,
+    pub(super) listeners: Vec<Acceptor>,
     addrs: Vec<SocketAddr>,
     https_addrs: Vec<SocketAddr>,
 }
@@ -62,7 +63,7 @@ pub(super) struct GrpcSockets {
 fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     let is_busy = |addr: &&SocketAddr| {
         reserved().contains(addr)
-            || TcpListener::bind(**addr).is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
+            || TcpListener::bind(**addr).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse)
     };
     let busy: Vec<_> = addrs.iter().filter(is_busy).copied().collect();
     if busy.len() == addrs.len() {
@@ -78,8 +79,15 @@ fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     busy
 }
 
-fn failed(service: Service, addr: SocketAddr) -> impl FnOnce(std::io::Error) -> StartError {
+fn failed(service: Service, addr: SocketAddr) -> impl FnOnce(io::Error) -> StartError {
     move |source| StartError::Bind { service, addr, source }
+}
+
+/// Also returns the address with the port that was chosen.
+fn listen(addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> io::Result<(Acceptor, SocketAddr)> {
+    let listener = TcpListener::bind(addr)?;
+    let bound = SocketAddr::new(addr.ip(), listener.local_addr()?.port());
+    Ok((Acceptor::Tcp(listener, tls.cloned()), bound))
 }
 
 impl DnsSockets {
@@ -125,11 +133,6 @@ impl HttpSockets {
         }
         Ok(Self { listeners, addrs, https_addrs })
     }
-
-    /// Starts the HTTP server. The gRPC ports use it, too, so it may have no sockets.
-    pub(super) fn start(self, handle: &AgentHandle, config: HttpConfig) -> HttpServer {
-        HttpServer::start_on(handle.clone(), self.listeners, config)
-    }
 }
 
 impl GrpcSockets {
@@ -159,30 +162,24 @@ impl GrpcSockets {
 
     /// Returns the address with the port that was chosen.
     fn add(&mut self, addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> Option<SocketAddr> {
-        if reserved().contains(&addr) {
-            self.listeners.push(Acceptor::Busy(addr, OnceCell::new(), tls.cloned()));
-            return Some(addr);
-        }
-        match TcpListener::bind(addr)
-            .and_then(|listener| Ok((listener.local_addr()?.port(), listener)))
-        {
-            Ok((port, listener)) => {
-                self.listeners.push(Acceptor::Tcp(listener, tls.cloned()));
-                Some(SocketAddr::new(addr.ip(), port))
-            }
-            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
+        let waiting = || (Acceptor::Busy(addr, OnceCell::new(), tls.cloned()), addr);
+        let bound = if reserved().contains(&addr) { Ok(waiting()) } else { listen(addr, tls) };
+        let (listener, bound) = match bound {
+            Ok(bound) => bound,
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse => {
                 tracing::warn!(%addr, "port in use: gRPC {addr} (waiting until it is free)");
-                self.listeners.push(Acceptor::Busy(addr, OnceCell::new(), tls.cloned()));
-                Some(addr)
+                waiting()
             }
             Err(e) => {
                 tracing::warn!(
                     %addr, error = %e,
                     "cannot listen for proxies: {addr} ({e}; check addresses.grpc)"
                 );
-                None
+                return None;
             }
-        }
+        };
+        self.listeners.push(listener);
+        Some(bound)
     }
 }
 
@@ -227,13 +224,8 @@ impl Sockets {
             let service = if is_udp { Service::GossipUdp } else { Service::GossipTcp };
             failed(service, config.pool.bind)(e)
         })?;
-        let addrs = pool.addrs;
-        tracing::debug!(
-            addr = %addrs.bind, advertise = %addrs.advertise,
-            "gossip socket bound: {} advertise={}",
-            addrs.bind,
-            addrs.advertise
-        );
+        let (addr, advertise) = (pool.addrs.bind, pool.addrs.advertise);
+        tracing::debug!(%addr, %advertise, "gossip socket bound: {addr} advertise={advertise}");
         let dns = DnsSockets::bind(&config.dns.addrs)?;
         let http = HttpSockets::bind(&config.http, tls.https.as_ref())?;
         let server = match config.role {
@@ -243,8 +235,8 @@ impl Sockets {
                 Some(TcpListener::bind(addr).map_err(failed(Service::Server, addr))?)
             }
         };
-        let listen = |addr| DatagramSocket::bind(addr).map_err(failed(Service::Rendezvous, addr));
-        let rendezvous = config.rendezvous.map(listen).transpose()?;
+        let bind = |addr| DatagramSocket::bind(addr).map_err(failed(Service::Rendezvous, addr));
+        let rendezvous = config.rendezvous.map(bind).transpose()?;
         let wan = wan::bind(config);
         let grpc = GrpcSockets::bind(&config.grpc, tls.grpc.as_ref());
         Ok(Self { pool, dns, http, grpc, server, rendezvous, wan })
@@ -257,14 +249,10 @@ fn bind_http(
     addrs: &[SocketAddr],
     tls: Option<&Arc<Certificates>>,
 ) -> Result<(Vec<Acceptor>, Vec<SocketAddr>), StartError> {
-    let (mut listeners, mut bound) = (Vec::new(), Vec::new());
     let busy = busy(service, addrs);
-    for &addr in addrs.iter().filter(|addr| !busy.contains(addr)) {
-        let l = TcpListener::bind(addr).map_err(failed(service, addr))?;
-        let port = l.local_addr().map_err(failed(service, addr))?.port();
-        bound.push(SocketAddr::new(addr.ip(), port));
-        listeners.push(Acceptor::Tcp(l, tls.cloned()));
-    }
+    let free = addrs.iter().filter(|addr| !busy.contains(addr));
+    let bound = free.map(|&addr| listen(addr, tls).map_err(failed(service, addr)));
+    let (mut listeners, bound): (Vec<_>, Vec<_>) = bound.collect::<Result<_, _>>()?;
     let wait = |addr| Acceptor::Busy(addr, OnceCell::new(), tls.cloned());
     listeners.extend(busy.into_iter().map(wait));
     Ok((listeners, bound))

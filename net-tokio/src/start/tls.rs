@@ -139,12 +139,10 @@ fn names(handle: &AgentHandle, more: &[String], host: Option<&dyn ChooseAddrs>) 
         names.push(ip.to_string());
     }
     for at in handle.info.https_addrs.iter().chain(&handle.info.grpc.tls_addrs) {
-        match host {
-            Some(host) if at.ip().is_unspecified() => {
-                names.extend(host.all().iter().map(IpAddr::to_string));
-            }
-            _ if at.ip().is_unspecified() => {}
-            _ => names.push(at.ip().to_string()),
+        if !at.ip().is_unspecified() {
+            names.push(at.ip().to_string());
+        } else if let Some(host) = host {
+            names.extend(host.all().iter().map(IpAddr::to_string));
         }
     }
     // An address can be written in several ways.

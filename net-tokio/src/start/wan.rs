@@ -111,12 +111,8 @@ impl Wan {
         };
         let keys = keys.with_own_ring();
         let pool = Pool::new(wan, own, info, stored, sockets, keys.clone()).await?;
-        let node = pool.joiner.node.clone();
-        let all = Arc::new(Datacenters::new(
-            node,
-            Arc::clone(&pool.driver.publisher.published().view),
-            keys,
-        ));
+        let view = Arc::clone(&pool.driver.publisher.published().view);
+        let all = Arc::new(Datacenters::new(pool.joiner.node.clone(), view, keys));
         Ok(Some(Self { all, pool }))
     }
 

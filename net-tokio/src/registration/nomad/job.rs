@@ -185,11 +185,7 @@ impl CheckBlock {
         input.extend(self.tls_skip_verify.to_string().bytes());
         match result.id.len() {
             32 => [&input[..], &input[..early]].iter().any(|input| md5::hex(input) == result.id),
-            _ => {
-                let digits: Vec<_> =
-                    Sha256::digest(&input).iter().map(|b| format!("{b:02x}")).collect();
-                digits.concat() == result.id
-            }
+            _ => store::hex(&Sha256::digest(&input)) == result.id,
         }
     }
 }
