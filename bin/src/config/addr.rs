@@ -53,31 +53,23 @@ pub(crate) struct HostAddr {
 /// Why no address can be determined.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AddrError {
-    /// Neither an IP address nor a template.
     #[error("'{0}' is not an IP address; use one, or a template such as {FORMS}")]
     NotAnIp(String),
-    /// An invalid template.
     #[error("the template '{text}' is not valid: {cause}")]
     Template { text: String, cause: template::AddrTemplateError },
-    /// A template without a result.
     #[error("no address of this host matches '{text}' (it has {})", list(found))]
     NoMatch { text: String, found: Vec<HostAddr> },
-    /// No matching address.
     #[error("this host has no {what} address (it has {}); set one with -bind", list(found))]
     Missing { what: &'static str, found: Vec<HostAddr> },
-    /// More than one matching address.
     #[error(
         "this host has several {what} addresses: {}; choose one with -bind or -advertise",
         list(found)
     )]
     Several { what: &'static str, found: Vec<HostAddr> },
-    /// More than one address, where only one is allowed.
     #[error("'{0}' contains several addresses; use one")]
     TooMany(String),
-    /// What follows the address is no port.
     #[error("'{0}' does not end with a port from 1 to 65535")]
     Port(String),
-    /// The text is empty.
     #[error("the address is empty; use an IP address, or a template such as {FORMS}")]
     Empty,
 }
@@ -163,12 +155,9 @@ impl Host {
             if !interfaces.contains(&name) {
                 interfaces.push(name.clone());
             }
-            addrs.extend(address.map(|(ip, prefix)| HostAddr {
-                interface: name,
-                flags,
-                ip,
-                prefix,
-            }));
+            if let Some((ip, prefix)) = address {
+                addrs.push(HostAddr { interface: name, flags, ip, prefix });
+            }
         }
         addrs.sort_by_key(|a: &HostAddr| interfaces.iter().position(|i| *i == a.interface));
         let outbound = outbound();
@@ -192,10 +181,11 @@ impl Host {
     pub(crate) fn first_on(&self, interface: &str) -> Result<IpAddr, AddrError> {
         let own = self.addrs.iter().filter(|a| a.interface == interface).map(|a| a.ip);
         let usable = own.filter(|ip| ip.is_ipv4() || ip.is_loopback() || is_routable_v6(*ip));
-        usable.min_by_key(IpAddr::is_ipv6).ok_or_else(|| AddrError::NoMatch {
-            text: interface.to_owned(),
-            found: self.addrs.clone(),
-        })
+        usable.min_by_key(IpAddr::is_ipv6).ok_or_else(|| self.no_match(interface))
+    }
+
+    fn no_match(&self, text: &str) -> AddrError {
+        AddrError::NoMatch { text: text.to_owned(), found: self.addrs.clone() }
     }
 
     /// Whether a program is installed.
@@ -278,10 +268,7 @@ impl Host {
         }
         match out.is_empty() {
             true if text.trim().is_empty() => Err(AddrError::Empty),
-            true => {
-                let text = text.trim().to_owned();
-                Err(AddrError::NoMatch { text, found: self.addrs.clone() })
-            }
+            true => Err(self.no_match(text.trim())),
             false => Ok(out),
         }
     }

@@ -40,13 +40,9 @@ pub(super) fn add_certificates(
 ) -> Result<(), ConfigError> {
     let source = found.source;
     for (at, fields) in found.each::<Fields>("certificate", (CERTIFICATE, |_| None))? {
-        let wrong = |what| {
-            let what = format!("certificate: {what}");
-            ConfigError::Syntax { place: source.place(at), what }
-        };
+        let wrong = |what| source.syntax(at, format!("certificate: {what}"));
         let watch = fields.watch().map_err(wrong)?;
-        let same = settings.watches.iter().find(|known| is_same(known, &watch));
-        match same {
+        match settings.watches.iter().find(|known| target(known) == target(&watch)) {
             // The same file may be read twice.
             Some(known) if *known == watch => {}
             Some(_) => {
@@ -60,14 +56,9 @@ pub(super) fn add_certificates(
     Ok(())
 }
 
-/// Whether both write the same files.
-fn is_same(a: &Watch, b: &Watch) -> bool {
-    match (&a.handler, &b.handler) {
-        (Handler::Certificate(a), Handler::Certificate(b)) => {
-            (&a.service, &a.dir) == (&b.service, &b.dir)
-        }
-        _ => false,
-    }
+/// What decides which files a watch writes.
+fn target(watch: &Watch) -> Option<(&String, &PathBuf)> {
+    watch.files().map(|files| (&files.service, &files.dir))
 }
 
 impl Fields {
@@ -78,11 +69,8 @@ impl Fields {
         files.owner = self.owner.unwrap_or_default();
         files.reload = self.reload.unwrap_or_default();
         files.password = self.password.unwrap_or(files.password);
-        Ok(Watch {
-            path: files.path(),
-            token: self.token,
-            handler: Handler::Certificate(Arc::new(files)),
-        })
+        let path = files.path();
+        Ok(Watch { path, token: self.token, handler: Handler::Certificate(Arc::new(files)) })
     }
 }
 

@@ -22,9 +22,7 @@ pub(super) fn add_entries(settings: &mut Settings, found: Found<'_>) -> Result<(
         let (kind, body) = (kind.unwrap_or_default(), entry.to_string().into_bytes());
         match check_entry(&body) {
             Ok(()) => settings.agent.server.entries.push(body),
-            Err(what) if kind == PROTECTS || kind.is_empty() => {
-                return Err(ConfigError::Syntax { place: source.place(at), what });
-            }
+            Err(what) if kind == PROTECTS || kind.is_empty() => return Err(source.syntax(at, what)),
             Err(what) if kind.ends_with("-defaults") => {
                 let place = source.place(at);
                 settings.warnings.push(format!("{place}: this config entry has no effect: {what}"));

@@ -36,13 +36,10 @@ fn read_advice(cause: &io::Error) -> String {
 /// What is wrong with a configuration.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfigError {
-    /// A file or directory cannot be read.
     #[error("{}: cannot be read: {cause}{}", path.display(), read_advice(cause))]
     Read { path: PathBuf, cause: io::Error },
-    /// A file exceeds the size limit.
     #[error("{}: the file is too large; the limit is {most} bytes", path.display())]
     TooLarge { path: PathBuf, most: u64 },
-    /// All files together exceed the size limit.
     #[error(
         "{}: the configuration is too large with this file; the limit is {limit} bytes for all \
          files, so move other files out of the directory",
@@ -52,7 +49,6 @@ pub(crate) enum ConfigError {
     /// Invalid JSON or HCL.
     #[error("{place}: {what}")]
     Syntax { place: Place, what: String },
-    /// A value of the wrong type.
     #[error("{place}: {key} must be {expected}, not {found}")]
     Type { place: Place, key: String, expected: &'static str, found: Cow<'static, str> },
     /// A key that neither quorate nor any version of Consul has.
@@ -61,7 +57,6 @@ pub(crate) enum ConfigError {
     /// An invalid definition of a service or check.
     #[error("{place}: {what}")]
     Definition { place: Place, what: DefinitionError },
-    /// Two definitions with the same ID.
     #[error(
         "{place}: the {what} '{id}' has the same ID as another one ({first}), and would replace \
          it; set a different 'id' in each"
@@ -80,82 +75,60 @@ pub(crate) enum ConfigError {
     /// The agent does not accept a service or check.
     #[error("services and checks: {0}")]
     Local(LocalError),
-    /// Settings that restrict access in Consul.
     #[error(
         "cannot start with these security settings: {}; quorate does not support them yet, and \
          would run without their protection; remove them or turn them off if you accept that",
         .0.join(", ")
     )]
     Protection(Vec<String>),
-    /// The value of a flag has the wrong type.
     #[error("-{name}: '{value}' is not {expected}")]
     Flag { name: &'static str, value: String, expected: &'static str },
-    /// Arguments that belong to no flag.
     #[error(
         "unexpected arguments: {0}; start flags with a dash, and write true or false as -flag=false"
     )]
     ExtraArguments(String),
-    /// An unknown `-config-format`.
     #[error("-config-format must be either 'hcl' or 'json'")]
     Format,
-    /// No data directory.
     #[error(
         "data_dir cannot be empty; set it in a file or with -data-dir, or use -dev to store \
          nothing on disk"
     )]
     NoDataDir,
-    /// `bootstrap_expect` on a client.
     #[error("'bootstrap_expect > 0' requires 'server = true'")]
     ExpectNeedsServer,
-    /// `bootstrap` on a client.
     #[error("'bootstrap = true' requires 'server = true'")]
     BootstrapNeedsServer,
-    /// Both `bootstrap` and `bootstrap_expect`.
     #[error("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive")]
     ExpectAndBootstrap,
-    /// `bootstrap_expect` with `-dev`.
     #[error("'bootstrap_expect > 0' not allowed in dev mode")]
     ExpectInDev,
-    /// The default of access control is neither `allow` nor `deny`.
     #[error("{0} cannot be '{1}'; use allow or deny")]
     DefaultPolicy(&'static str, String),
-    /// A negative number of servers.
     #[error("bootstrap_expect cannot be {0}. Must be greater than or equal to zero")]
     ExpectNegative(i64),
-    /// More initial voters than supported.
     #[error("bootstrap_expect cannot be {0}; the limit is {max} servers", max = MAX_VOTERS)]
     ExpectTooLarge(i64),
-    /// An invalid datacenter name.
     #[error("datacenter '{0}' is not valid; use 1 to 64 letters, digits, dashes and underscores")]
     Datacenter(String),
-    /// An invalid node name.
     #[error("node_name '{name}' is not valid: {cause}; choose one with -node")]
     NodeName { name: String, cause: NameError },
-    /// An invalid node ID.
     #[error("node_id '{0}' is not a UUID (8-4-4-4-12 hexadecimal digits)")]
     NodeId(String),
-    /// Invalid node metadata.
     #[error("node_meta is not valid: {0}")]
     NodeMeta(#[from] PairsError),
     /// An invalid address of another agent.
     #[error("{key}: {cause}")]
     Join { key: &'static str, cause: AddressError },
-    /// An invalid encryption key.
     #[error("encrypt has an invalid key: {0}; create one with 'quorate keygen'")]
     EncryptKey(String),
-    /// A number out of range.
     #[error("{key} cannot be {value}; use {allowed}")]
     Range { key: &'static str, value: i64, allowed: &'static str },
-    /// Two ports are the same.
     #[error("{first} and {second} are both {port}; change one of them")]
     SamePort { first: &'static str, second: &'static str, port: u16 },
-    /// An invalid text.
     #[error("{key} '{value}' is not valid; use {allowed}")]
     Value { key: &'static str, value: String, allowed: &'static str },
-    /// The own address is outside the networks of members.
     #[error("{key} does not contain {own}, the address of this agent; add its network")]
     NotAllowed { key: &'static str, own: IpAddr },
-    /// An unsupported protocol version.
     #[error("protocol cannot be {value}; this agent supports versions {min} to {max}")]
     Protocol { value: i64, min: u8, max: u8 },
     /// Certificates that the cluster cannot issue.
@@ -170,33 +143,25 @@ pub(crate) enum ConfigError {
     /// A certificate that cannot be used.
     #[error("{0}")]
     Tls(TlsError),
-    /// An invalid domain name.
     #[error("{key} '{value}' is not a valid domain name; use at most 128 characters")]
     Domain { key: &'static str, value: String },
-    /// An invalid address of a DNS server.
     #[error(
         "recursors: '{text}' is not the address of a DNS server: {cause}; use one such as 192.0.2.1"
     )]
-    Recursor { text: String, cause: String },
-    /// An unknown log level.
+    Recursor { text: String, cause: io::Error },
     #[error("log_level '{0}' is not valid; use trace, debug, info, warn or err")]
     LogLevel(String),
-    /// An unknown facility of syslog.
     #[error("syslog_facility '{0}' is not valid; use local0 to local7, daemon or user")]
     Facility(String),
-    /// An address that cannot be used.
     #[error("{key}: {cause}")]
     Addr { key: &'static str, cause: AddrError },
-    /// `0.0.0.0` or `::` as the address to advertise.
     #[error("{key} cannot be {ip}; other agents need an address at which they can reach this host")]
     AdvertiseAny { key: &'static str, ip: IpAddr },
     /// `atlas_join` without one of the settings that it needs.
     #[error("atlas_join needs {}", atlas_advice(.0))]
     Atlas(&'static str),
-    /// An invalid `atlas_endpoint`.
     #[error("atlas_endpoint: {0}")]
     Endpoint(String),
-    /// One address is IPv4 and the other IPv6.
     #[error(
         "bind_addr {bind} and advertise_addr {advertise} do not match; use IPv4 for both, or IPv6 \
          for both"

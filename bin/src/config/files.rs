@@ -4,12 +4,7 @@
 //! later value replaces an earlier one, and an empty string removes it. Lists are joined. The same
 //! rules apply to a key that a file contains more than once.
 
-use std::{
-    borrow::Cow,
-    collections::BTreeSet,
-    io::ErrorKind,
-    path::{Path, PathBuf},
-};
+use std::{borrow::Cow, collections::BTreeSet, io::ErrorKind, path::Path};
 
 use net_tokio::base::input::read_limited;
 use quorate_host::fs;
@@ -81,16 +76,13 @@ impl Settings {
         if !fs::metadata(path).map_err(unreadable)?.is_dir {
             return self.add_file(path, format);
         }
-        let mut files: Vec<PathBuf> = Vec::new();
-        for path in fs::read_dir(path).map_err(unreadable)? {
-            // Skip directories, and also pipes and devices, which may be endless. While Emacs edits
-            // a file, there is a link such as `.#agent.hcl` beside it, which leads nowhere.
+        let mut files = fs::read_dir(path).map_err(unreadable)?;
+        // Skip directories, and also pipes and devices, which may be endless. While Emacs edits a
+        // file, there is a link such as `.#agent.hcl` beside it, which leads nowhere.
+        files.retain(|path| {
             let is_mark = path.file_name().is_some_and(|n| n.as_encoded_bytes().starts_with(b".#"));
-            let is_other = is_mark || fs::metadata(&path).is_ok_and(|m| !m.is_file);
-            if !is_other {
-                files.push(path);
-            }
-        }
+            !(is_mark || fs::metadata(path).is_ok_and(|m| !m.is_file))
+        });
         files.sort();
         files.iter().try_for_each(|f| self.add_file(f, format))
     }
@@ -114,10 +106,7 @@ impl Settings {
         })?;
         self.file_bytes += bytes.len();
         if self.file_bytes > MAX_TOTAL_BYTES {
-            return Err(ConfigError::TotalTooLarge {
-                path: path.to_owned(),
-                limit: MAX_TOTAL_BYTES,
-            });
+            return Err(ConfigError::TotalTooLarge { path: path.into(), limit: MAX_TOTAL_BYTES });
         }
         self.add_text(path, format, &decode(path, &bytes)?)
     }
@@ -146,7 +135,7 @@ impl Settings {
             Ok(Tree::Object(entries)) => self.add_entries(&source, "", entries),
             Ok(Tree::Null) => Ok(()),
             Ok(other) => Err(source.wrong(0, "the whole file", "an object", other.kind())),
-            Err(e) => Err(ConfigError::Syntax { place: source.place(e.at), what: e.what }),
+            Err(e) => Err(source.syntax(e.at, e.what)),
         }
     }
 
@@ -161,7 +150,7 @@ impl Settings {
             // Consul 1.9 has telemetry.disable_compat_1.9.
             if name.contains('.') && section != "telemetry" {
                 let what = format!("'{name}' is not a key; write nested settings as an object");
-                return Err(ConfigError::Syntax { place: source.place(at), what });
+                return Err(source.syntax(at, what));
             }
             let path = if section.is_empty() { name } else { format!("{section}.{name}") };
             let Some(key) = keys::find(&path) else {
@@ -179,7 +168,7 @@ impl Settings {
                 // `null` means not set.
                 (_, Tree::Null) => {}
                 (KeyBinding::Protection, value) => {
-                    let shown = || format!("{} ({})", key.path, source.place(at));
+                    let shown = format!("{} ({})", key.path, source.place(at));
                     self.protect(key.path, &value, shown);
                 }
                 (KeyBinding::Idle(idle), value) => {
@@ -188,7 +177,7 @@ impl Settings {
                 }
                 (_, value) => {
                     if !matches!(key.target, KeyBinding::Section | KeyBinding::Objects(_)) {
-                        self.defined.set(key.path, Some(source.place(at)));
+                        self.defined.settings.insert(key.path, source.place(at));
                     }
                     self.add_value(key, Found { source, name: key.path, at, value })?;
                 }
@@ -228,9 +217,7 @@ impl Settings {
     fn check_variables(&mut self, key: &str, value: &Tree) {
         let value = match value {
             Tree::Text(text) => text,
-            Tree::List(items) => {
-                return items.iter().for_each(|item| self.check_variables(key, item));
-            }
+            Tree::List(all) => return all.iter().for_each(|item| self.check_variables(key, item)),
             _ => return,
         };
         let name = value.split_once('$').map_or("", |(_, rest)| rest.trim_start_matches('{'));
@@ -255,7 +242,7 @@ impl Settings {
         let Some(Key { target, path, .. }) = keys::find(key) else {
             return Err(ConfigError::Flag { name, value: value.into(), expected: "no such key" });
         };
-        self.defined.set(path, None);
+        self.defined.settings.remove(path);
         let expected = if matches!(target, KeyBinding::Map(_)) {
             "key:value, with letters, digits, dashes and underscores in the key"
         } else {
@@ -297,9 +284,8 @@ impl Settings {
 /// Decodes the bytes of a file.
 fn decode(path: &Path, bytes: &[u8]) -> Result<String, ConfigError> {
     net_tokio::base::text::decode(bytes).map(Cow::into_owned).map_err(|e| {
-        let place = Source::new(path, &e.before).place(e.before.len());
         let what = "the text is not valid UTF-8; save the file as UTF-8".to_owned();
-        ConfigError::Syntax { place, what }
+        Source::new(path, &e.before).syntax(e.before.len(), what)
     })
 }
 

@@ -23,6 +23,11 @@ const fn unless(would: &'static str, keys: &'static [&'static str]) -> Ignored {
     Ignored { would, is_same: Tree::is_on, keys }
 }
 
+/// Keys that need no warning, whatever their values are.
+const fn silent(would: &'static str, keys: &'static [&'static str]) -> Ignored {
+    Ignored { would, is_same: |_| true, keys }
+}
+
 /// Settings of the service mesh.
 #[rustfmt::skip]
 pub(crate) const CONNECT: Ignored = on("use a feature of its service mesh that quorate lacks", &[
@@ -52,19 +57,15 @@ pub(crate) const IGNORED: &[Ignored] = &[
     ]),
     // They are about the inside of Consul, and nobody misses them: every agent has its own copy of
     // the tokens, and needs none for its own requests.
-    Ignored {
-        would: "work in another way inside",
-        is_same: |_| true,
-        keys: &[
-            "acl.disabled_ttl", "acl.enable_token_replication", "acl.policy_ttl", "acl.role_ttl",
-            "acl.token_ttl", "acl.tokens.agent", "acl.tokens.config_file_service_registration",
-            "acl_agent_token", "acl_disabled_ttl", "acl_enforce_version_8", "acl_ttl",
-            "disable_anonymous_signature",
-            "disable_update_check", "enable_acl_replication", "performance", "raft_boltdb",
-            "raft_logstore", "raft_prevote_disabled", "raft_protocol", "raft_snapshot_interval",
-            "raft_snapshot_threshold", "raft_trailing_logs", "telemetry.disable_compat_1.9",
-        ],
-    },
+    silent("work in another way inside", &[
+        "acl.disabled_ttl", "acl.enable_token_replication", "acl.policy_ttl", "acl.role_ttl",
+        "acl.token_ttl", "acl.tokens.agent", "acl.tokens.config_file_service_registration",
+        "acl_agent_token", "acl_disabled_ttl", "acl_enforce_version_8", "acl_ttl",
+        "disable_anonymous_signature",
+        "disable_update_check", "enable_acl_replication", "performance", "raft_boltdb",
+        "raft_logstore", "raft_prevote_disabled", "raft_protocol", "raft_snapshot_interval",
+        "raft_snapshot_threshold", "raft_trailing_logs", "telemetry.disable_compat_1.9",
+    ]),
     // Without the servers, the copy of the tokens counts.
     Ignored {
         would: "decide in another way while no server answers",
@@ -81,11 +82,7 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "tls.https.use_auto_cert", "tls.internal_rpc.use_auto_cert",
     ]),
     // The order of the server counts.
-    Ignored {
-        would: "choose ciphers in another way",
-        is_same: |_| true,
-        keys: &["tls_prefer_server_cipher_suites"],
-    },
+    silent("choose ciphers in another way", &["tls_prefer_server_cipher_suites"]),
     on("connect several datacenters", &[
         "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6",
         "federation_state_anti_entropy_sync_interval", "peering",
@@ -155,17 +152,9 @@ pub(crate) const IGNORED: &[Ignored] = &[
     ]),
     unless("leave out metrics", &["telemetry.filter_default"]),
     // The metrics for Prometheus are always there.
-    Ignored {
-        would: "keep metrics for Prometheus",
-        is_same: |_| true,
-        keys: &["telemetry.prometheus_retention_time"],
-    },
+    silent("keep metrics for Prometheus", &["telemetry.prometheus_retention_time"]),
     // Every name of a key is valid.
-    Ignored {
-        would: "accept all names of keys",
-        is_same: |_| true,
-        keys: &["disable_kv_key_validation"],
-    },
+    silent("accept all names of keys", &["disable_kv_key_validation"]),
     on("let the Atlas service use its API", &["atlas_acl_token"]),
     on("write an audit log", &["audit"]),
     on("report another version", &[

@@ -116,6 +116,14 @@ pub(crate) struct Found<'a> {
     pub(super) value: Tree,
 }
 
+/// A string in a list or an object, as it is.
+fn text(source: &Source<'_>, at: usize, name: &str, value: Tree) -> Result<String, ConfigError> {
+    let Tree::Text(text) = value else {
+        return Err(source.wrong(at, name, "a string", value.kind()));
+    };
+    Ok(text)
+}
+
 impl Found<'_> {
     /// The objects in the value: one, or those of a list. Each comes with the offset of its first
     /// key.
@@ -232,13 +240,7 @@ impl Found<'_> {
             (KeyBinding::Objects(read), value) => return read(into, Found { value, ..self }),
             (KeyBinding::List(field), Tree::List(items)) => {
                 for (i, item) in items.into_iter().enumerate() {
-                    match item.single() {
-                        Tree::Text(text) => field(into).push(text),
-                        other => {
-                            let name = &format!("{name}[{i}]");
-                            return Err(source.wrong(at, name, "a string", other.kind()));
-                        }
-                    }
+                    field(into).push(text(source, at, &format!("{name}[{i}]"), item.single())?);
                 }
                 return Ok(());
             }
@@ -253,21 +255,16 @@ impl Found<'_> {
             (KeyBinding::One(field), value) => return field(into).set(value).or_else(wrong),
             (KeyBinding::Map(field), Tree::Object(entries)) => {
                 for Entry { key, at, value } in entries {
-                    match value.single() {
-                        Tree::Null => {}
-                        Tree::Text(value) if is_meta_key(&key) => set(field(into), key, value),
-                        Tree::Text(_) => {
-                            let what = format!(
-                                "{name} has an invalid key '{key}'; use letters, digits, dashes \
-                                 and underscores"
-                            );
-                            return Err(ConfigError::Syntax { place: source.place(at), what });
-                        }
-                        other => {
-                            let name = &format!("{name}.{key}");
-                            return Err(source.wrong(at, name, "a string", other.kind()));
-                        }
+                    let value = match value.single() {
+                        Tree::Null => continue,
+                        value => text(source, at, &format!("{name}.{key}"), value)?,
+                    };
+                    if !is_meta_key(&key) {
+                        let advice = "use letters, digits, dashes and underscores";
+                        let what = format!("{name} has an invalid key '{key}'; {advice}");
+                        return Err(source.syntax(at, what));
                     }
+                    set(field(into), key, value);
                 }
             }
             (KeyBinding::Durations(field), Tree::Object(entries)) => {

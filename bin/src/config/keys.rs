@@ -14,7 +14,7 @@ use super::{
 use crate::{flag::Flag, text};
 
 /// The settings that quorate uses.
-fn settings() -> impl Iterator<Item = &'static Key<Settings>> + Clone {
+fn settings() -> impl Iterator<Item = &'static Key<Settings>> {
     const CERTIFICATES: &[[Key<Settings>; 9]] = &TLS;
     SETTINGS.iter().chain(CERTIFICATES.iter().flatten())
 }
@@ -58,7 +58,7 @@ pub(crate) fn nearest(section: &str, path: &str) -> Option<&'static str> {
 
 /// The values of all settings that need a restart, to see which ones differ.
 pub(super) fn values_until_restart(s: &mut Settings) -> Vec<(&'static str, String)> {
-    let value = |key: &Key<Settings>| match key.target {
+    let mut value = |key: &Key<Settings>| match key.target {
         KeyBinding::One(at) => Some(format!("{:?}", at(s))),
         KeyBinding::List(at) => Some(format!("{:?}", at(s))),
         KeyBinding::Map(at) => Some(format!("{:?}", at(s))),
@@ -66,8 +66,7 @@ pub(super) fn values_until_restart(s: &mut Settings) -> Vec<(&'static str, Strin
         _ => None,
     };
     let late = settings().filter(|key| !key.is_at_once);
-    let values: Vec<_> = late.clone().map(value).collect();
-    late.zip(values).filter_map(|(key, value)| Some((key.path, value?))).collect()
+    late.filter_map(|key| Some((key.path, value(key)?))).collect()
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ use super::{
     addr::Host,
     error::ConfigError,
     keys,
-    settings::{Given, Handler, Settings, Watch},
+    settings::{Given, Settings, Watch},
     value::Secret,
 };
 use log::LogPlan;
@@ -80,9 +80,9 @@ impl Plan {
     /// # Errors
     /// The first [`ConfigError`]. It names skipped files, which may contain what is missing.
     pub(crate) fn new(mode: Mode, s: Settings, host: &Host) -> Result<Self> {
-        let (files, defined) = (s.skipped.clone(), s.defined.clone());
-        let placed = |cause: ConfigError| match cause.key().and_then(|key| defined.place(key)) {
-            Some(place) => ConfigError::Placed { cause: Box::new(cause), place },
+        let (files, places) = (s.skipped.clone(), s.defined.settings.clone());
+        let placed = |cause: ConfigError| match cause.key().and_then(|key| places.get(key)) {
+            Some(place) => ConfigError::Placed { cause: Box::new(cause), place: place.clone() },
             None => cause,
         };
         Self::of(mode, s, host).map_err(|cause| match placed(cause) {
@@ -130,7 +130,12 @@ impl Plan {
         let used = check_ports(&agent)?;
         grpc::plan(&s, &mut cx, &mut agent, used);
         cx.warnings.extend(exposure::warnings(&agent));
-        cx.warnings.extend(ignored(&s));
+        for (would, names) in &s.idle {
+            cx.warn(format!(
+                "settings without effect: {} (Consul would {would})",
+                names.join(", ")
+            ));
+        }
         rendezvous::plan(&s, &mut cx, &mut agent)?;
         let is_server = agent.role.is_server();
         let leave_on = LeaveOn {
@@ -138,26 +143,20 @@ impl Plan {
             terminate: s.leave_on_terminate.unwrap_or(!is_server),
         };
         (agent.services.services, agent.services.checks) = (s.services, s.checks);
-        let is_certificate = |w: &Watch| matches!(w.handler, Handler::Certificate(_));
-        if s.disable_watches && s.watches.iter().any(is_certificate) {
+        if s.disable_watches && s.watches.iter().any(|watch| watch.files().is_some()) {
             cx.warn("certificate has no effect: disable_watches is set");
         }
-        let watches = if s.disable_watches { Vec::new() } else { s.watches };
-        let followed = s.reloads_itself.then_some(s.paths);
-        let (pid_file, warnings) = (s.pid_file, cx.warnings);
-        let invitation = (s.invitation, s.invitation_file);
-        let service_tokens = s.service_tokens;
         Ok(Self {
             agent,
             leave_on,
             log,
-            pid_file,
-            watches,
-            service_tokens,
-            invitation,
-            followed,
+            pid_file: s.pid_file,
+            watches: if s.disable_watches { Vec::new() } else { s.watches },
+            service_tokens: s.service_tokens,
+            invitation: (s.invitation, s.invitation_file),
+            followed: s.reloads_itself.then_some(s.paths),
             late,
-            warnings,
+            warnings: cx.warnings,
         })
     }
 
@@ -178,14 +177,6 @@ impl Plan {
             && self.followed.is_some() == other.followed.is_some()
             && shown(self) == shown(other)
     }
-}
-
-/// A warning for each group of settings without effect.
-fn ignored(s: &Settings) -> Vec<String> {
-    let each = s.idle.iter().map(|(would, names)| {
-        format!("settings without effect: {} (Consul would {would})", names.join(", "))
-    });
-    each.collect()
 }
 
 fn check_settings(s: &Settings, checks: &mut CheckSettings) -> Result {
@@ -240,7 +231,7 @@ fn encrypt(key: Option<&str>) -> Result<Option<Keyring>> {
 fn check_platform(s: &Settings, mode: Mode) -> Result<()> {
     let server = lacks(Feature::Server).filter(|_| s.server && mode != Mode::Dev);
     let syslog = lacks(Feature::Syslog).filter(|_| s.enable_syslog);
-    let has_files = s.watches.iter().any(|w| matches!(w.handler, Handler::Certificate(_)));
+    let has_files = s.watches.iter().any(|watch| watch.files().is_some());
     let files = lacks(Feature::CertificateFiles).filter(|_| has_files);
     let addresses = [&s.http_addr, &s.https_addr, &s.grpc_addr, &s.grpc_tls_addr];
     let has_sockets = addresses.into_iter().flatten().any(|text| text.contains(http::UNIX));
@@ -249,15 +240,12 @@ fn check_platform(s: &Settings, mode: Mode) -> Result<()> {
 }
 
 fn data_dir(s: &Settings, cx: &mut Context<'_>) -> Result<Option<PathBuf>> {
-    match (cx.mode, &s.data_dir) {
-        (Mode::Normal, Some(dir)) => Ok(Some(dir.clone())),
-        (Mode::Normal, None) => Err(ConfigError::NoDataDir),
-        (Mode::Dev, None) => Ok(None),
-        (Mode::Dev, Some(_)) => {
-            cx.warn("data_dir has no effect: -dev stores nothing on disk");
-            Ok(None)
-        }
+    if cx.mode == Mode::Normal {
+        return s.data_dir.clone().map(Some).ok_or(ConfigError::NoDataDir);
+    } else if s.data_dir.is_some() {
+        cx.warn("data_dir has no effect: -dev stores nothing on disk");
     }
+    Ok(None)
 }
 
 fn node_name(s: &Settings, cx: &mut Context<'_>) -> Result<Name> {

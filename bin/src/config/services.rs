@@ -110,10 +110,8 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
             settings.warnings.push(format!("{place}: only the default port is used: {why}"));
             (usable.port, usable.ports) = (fields.default_port(), Vec::new());
         }
-        let definition = match ServiceDefinition::new(usable) {
-            Ok(definition) => definition,
-            Err(what) => return Err(ConfigError::Definition { place, what }),
-        };
+        let wrong = |what| ConfigError::Definition { place: place.clone(), what };
+        let definition = ServiceDefinition::new(usable).map_err(wrong)?;
         let (id, number) = (definition.id.clone(), settings.services.len());
         if let Some((first, index)) = settings.defined.services.get(&id) {
             // The same file may be read twice, or definitions copied.
@@ -178,10 +176,8 @@ pub(super) fn add_checks(settings: &mut Settings, found: Found<'_>) -> Result<()
     let source = found.source;
     for (at, fields) in found.each("check", CHECK)? {
         let place = source.place(at);
-        match CheckDefinition::new(fields) {
-            Ok(definition) => settings.checks.push(definition),
-            Err(what) => return Err(ConfigError::Definition { place, what }),
-        }
+        let wrong = |what| ConfigError::Definition { place: place.clone(), what };
+        settings.checks.push(CheckDefinition::new(fields).map_err(wrong)?);
         define_check(settings, place, (None, settings.checks.len() - 1))?;
     }
     Ok(())

@@ -193,6 +193,13 @@ pub(crate) struct Watch {
     pub(crate) handler: Handler,
 }
 
+impl Watch {
+    /// The files, if it keeps a certificate in some.
+    pub(super) fn files(&self) -> Option<&CertificateFiles> {
+        if let Handler::Certificate(files) = &self.handler { Some(files) } else { None }
+    }
+}
+
 /// What runs after each change.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Handler {
@@ -253,23 +260,8 @@ pub(crate) struct Defined {
     /// With the index of the service whose definition contains the check, and the index there.
     /// Without a service, it is the index in [`Settings::checks`].
     pub(super) checks: BTreeMap<String, (Place, (Option<usize>, usize))>,
-    /// Where files set other settings, by their keys.
+    /// Where files set other settings, by their keys. Those from flags are missing.
     pub(super) settings: BTreeMap<&'static str, Place>,
-}
-
-impl Defined {
-    /// Notes where a setting has its value from. `None`: from a flag.
-    pub(super) fn set(&mut self, key: &'static str, place: Option<Place>) {
-        match place {
-            Some(place) => drop(self.settings.insert(key, place)),
-            None => drop(self.settings.remove(key)),
-        }
-    }
-
-    /// Where a file sets this key.
-    pub(super) fn place(&self, key: &str) -> Option<Place> {
-        self.settings.get(key).cloned()
-    }
 }
 
 impl Settings {
@@ -319,19 +311,10 @@ impl Settings {
     }
 
     /// Records whether a setting restricts access in Consul. `shown` is its name for messages.
-    pub(super) fn protect(
-        &mut self,
-        key: &'static str,
-        value: &Tree,
-        shown: impl FnOnce() -> String,
-    ) {
+    pub(super) fn protect(&mut self, key: &'static str, value: &Tree, shown: String) {
         let is_default = key == "partition" && matches!(value, Tree::Text(t) if t == "default");
-        if !value.is_off() && !is_default {
-            let place = self.protections.entry(key).or_default();
-            place.get_or_insert_with(shown);
-        } else {
-            self.protections.insert(key, None);
-        }
+        let place = self.protections.entry(key).or_default();
+        *place = place.take().or(Some(shown)).filter(|_| !value.is_off() && !is_default);
     }
 
     /// Records a setting without effect, unless it is what quorate does anyway.

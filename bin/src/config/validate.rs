@@ -14,7 +14,7 @@ use super::{
     error::ConfigError,
     files::Format,
     plan::{Mode, Plan},
-    settings::{Handler, Settings},
+    settings::{Settings, Watch},
 };
 
 /// A problem of a valid configuration.
@@ -155,10 +155,8 @@ fn obstacles(plan: &Plan) -> Vec<Warning> {
     let files = [("data_dir", &plan.agent.data_dir), ("log_file", &plan.log.file)];
     let files = files.into_iter().chain([("pid_file", &plan.pid_file)]);
     let files = files.filter_map(|(key, path)| Some((key, path.as_deref()?)));
-    let certificates = plan.watches.iter().filter_map(|watch| match &watch.handler {
-        Handler::Certificate(files) => Some(("certificate.out", &*files.dir)),
-        _ => None,
-    });
+    let certificates = plan.watches.iter().filter_map(Watch::files);
+    let certificates = certificates.map(|files| ("certificate.out", &*files.dir));
     for (key, path) in files.chain(certificates) {
         if let Some((at, e)) = unwritable(path) {
             let why = format!("this user cannot write to {}: {e} ({key})", at.display());

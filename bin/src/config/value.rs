@@ -113,11 +113,9 @@ impl Kind for String {
     const EXPECTS: &'static str = "a string";
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
-        match value {
-            // The value of a heredoc ends with a line break.
-            Tree::Text(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
-            other => Err(other.kind().into()),
-        }
+        let Tree::Text(text) = value else { return Err(value.kind().into()) };
+        // The value of a heredoc ends with a line break.
+        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
     }
 }
 
@@ -187,17 +185,12 @@ impl Kind for Duration {
     const EXPECTS: &'static str = "a duration in a string, such as \"30s\"";
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
-        match value {
-            Tree::Text(value) => parse_duration(&value).map_err(|_| {
-                match value.split_once(['d', 'w']).map(|(count, _)| count.trim().parse::<f64>()) {
-                    Some(Ok(_)) => {
-                        "days or weeks; the largest unit is h, so a day is \"24h\"".into()
-                    }
-                    _ => "another string".into(),
-                }
-            }),
-            other => Err(other.kind().into()),
-        }
+        let Tree::Text(text) = value else { return Err(value.kind().into()) };
+        let count = text.split_once(['d', 'w']).map(|(count, _)| count.trim().parse::<f64>());
+        parse_duration(&text).map_err(|_| match count {
+            Some(Ok(_)) => "days or weeks; the largest unit is h, so a day is \"24h\"".into(),
+            _ => "another string".into(),
+        })
     }
 }
 
@@ -225,6 +218,10 @@ impl<'a> Source<'a> {
         Place { path: self.path.to_owned(), line, column }
     }
 
+    pub(super) fn syntax(&self, at: usize, what: String) -> ConfigError {
+        ConfigError::Syntax { place: self.place(at), what }
+    }
+
     /// An error for a value of the wrong type. `at`: its offset.
     pub(super) fn wrong(
         &self,
@@ -242,11 +239,10 @@ impl<'a> Source<'a> {
         &self,
         section: &str,
         entry: &Entry,
-        known: impl Iterator<Item = &'static str> + Clone,
+        mut known: impl Iterator<Item = &'static str> + Clone,
     ) -> ConfigError {
         let (place, name) = (self.place(entry.at), &entry.key);
         let near = text::closest(name, known.clone());
-        let mut known = known;
         if near.is_none()
             && matches!(entry.value, Tree::Object(_))
             && let Some(key) = known.find(|key| ["name", "service"].contains(key))

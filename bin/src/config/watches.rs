@@ -64,7 +64,7 @@ const HTTP: &[Key<CheckFields>] = &[
 pub(super) fn add_watches(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (at, fields) in found.each::<Fields>("watches", (WATCH, |_| None))? {
-        let wrong = |what| ConfigError::Syntax { place: source.place(at), what };
+        let wrong = |what| source.syntax(at, format!("watches: {what}"));
         settings.watches.push(fields.watch().map_err(wrong)?);
     }
     Ok(())
@@ -85,7 +85,7 @@ fn add_http(watch: &mut Fields, found: Found<'_>) -> Result<(), ConfigError> {
 
 impl Fields {
     fn watch(self) -> Result<Watch, String> {
-        let path = self.subject.path().map_err(|what| format!("watches: {what}"))?;
+        let path = self.subject.path().map_err(|e| e.to_string())?;
         Ok(Watch { path, token: self.token.clone(), handler: self.handler()? })
     }
 
@@ -94,29 +94,27 @@ impl Fields {
         match (kind.as_deref(), script, &*args) {
             (Some("http"), None, []) => {
                 let http = http.filter(|http| http.http.is_some());
-                http_handler(http.ok_or(
-                    "watches: the handler type 'http' needs http_handler_config with the URL in \
-                     its key path",
-                )?)
+                let why = "the handler type 'http' needs http_handler_config with the URL in its \
+                           key path";
+                http_handler(http.ok_or(why)?)
             }
             (Some("http"), _, _) | (_, Some(_), [_, ..]) => {
-                Err("watches: a watch has one handler; use args, or handler_type = \"http\"".into())
+                Err("a watch has one handler; use args, or handler_type = \"http\"".into())
             }
             (None | Some("script"), Some(text), []) => {
                 Ok(Handler::Program { words: vec![text], is_shell: true })
             }
             (None | Some("script"), None, []) => {
-                Err("watches: the handler is missing; set args to a program and its arguments"
-                    .into())
+                Err("the handler is missing; set args to a program and its arguments".into())
             }
             (None | Some("script"), None, _) if args[0].is_empty() => {
-                Err("watches: the first value of args is empty; set it to a program".into())
+                Err("the first value of args is empty; set it to a program".into())
             }
             (None | Some("script"), None, _) => {
                 Ok(Handler::Program { words: args, is_shell: false })
             }
             (Some(other), _, _) => {
-                Err(format!("watches: unknown handler type '{other}'; use script or http"))
+                Err(format!("unknown handler type '{other}'; use script or http"))
             }
         }
     }
@@ -128,7 +126,7 @@ fn http_handler(mut fields: CheckFields) -> Result<Handler, String> {
     fields.method.get_or_insert_with(|| "POST".to_owned());
     fields.interval = Some(Duration::from_secs(10));
     let check = CheckDefinition::new(fields);
-    check.map(|check| Handler::Http(Box::new(check))).map_err(|e| format!("watches: {e}"))
+    check.map(|check| Handler::Http(Box::new(check))).map_err(|e| e.to_string())
 }
 
 #[cfg(test)]

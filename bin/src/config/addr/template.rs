@@ -4,7 +4,7 @@
 //! A template is a pipeline. Its first function returns a list of addresses or a text. Each of the
 //! others gets the result of the one before it.
 
-use std::{cmp::Ordering, net::IpAddr};
+use std::{cmp::Ordering, iter, net::IpAddr};
 
 use quorate_host::net::InterfaceFlags as Flags;
 use regex::bytes::{Regex, RegexBuilder};
@@ -153,9 +153,7 @@ fn evaluate(host: &Host, pipeline: &str) -> Result<String, AddrTemplateError> {
         value = Some(match value {
             None => source(host, &args)?,
             Some(Value::Addrs(addrs)) => pipe(host, &args, addrs)?,
-            Some(Value::Text(_)) => {
-                return Err(AddrTemplateError::NeedsList(args[0].into()));
-            }
+            Some(Value::Text(_)) => return Err(AddrTemplateError::NeedsList(args[0].into())),
         });
     }
     match value {
@@ -177,13 +175,9 @@ fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, AddrTemplateError> {
             '|' => all.push(Vec::new()),
             '"' | '`' => words.push(quoted(&mut chars, c)?),
             _ => {
-                let mut word = String::from(c);
-                while let Some(next) =
-                    chars.next_if(|n| !n.is_whitespace() && !matches!(n, '|' | '"' | '`'))
-                {
-                    word.push(next);
-                }
-                words.push(word);
+                let is_plain = |n: &char| !n.is_whitespace() && !matches!(n, '|' | '"' | '`');
+                words
+                    .push(iter::once(c).chain(iter::from_fn(|| chars.next_if(is_plain))).collect());
             }
         }
     }
@@ -215,32 +209,30 @@ fn quoted(
 
 /// The first function of a pipeline.
 fn source(host: &Host, args: &[&str]) -> Result<Value, AddrTemplateError> {
-    let all = || host.addrs.clone();
+    let all = |fits: &dyn Fn(&HostAddr) -> bool| {
+        Vec::from_iter(host.addrs.iter().filter(|a| fits(a)).cloned())
+    };
     let text = |mut addrs: Vec<HostAddr>, only_first: bool| {
         addrs.truncate(if only_first { 1 } else { usize::MAX });
         Value::Text(join(&addrs, " ", |a| a.ip.to_string()))
     };
     // Reachable addresses: those of the default route first, and those for containers last.
     let reachable = |private| {
-        let mut addrs = all();
-        addrs.retain(|a| is_forwarded(a.ip) && a.flags.contains(Flags::IFF_UP));
+        let mut addrs = all(&|a| is_forwarded(a.ip) && a.is_up());
         addrs.sort_by(|a, b| by_default(host, a, b).then(by_type(a, b)).then(by_size(a, b)));
         addrs.sort_by_key(|a| host.is_for_guests(a));
         addrs.retain(|a| is_private(a.ip) == private);
         addrs
     };
     let anywhere = |fits: &dyn Fn(IpAddr) -> bool| {
-        let mut addrs = all();
+        let mut addrs = all(&|a| fits(a.ip));
         addrs.sort_by(|a, b| by_type(a, b).then(by_size(a, b)));
-        addrs.retain(|a| fits(a.ip));
         addrs
     };
     Ok(match args {
-        ["GetAllInterfaces" | "."] => Value::Addrs(all()),
+        ["GetAllInterfaces" | "."] => Value::Addrs(host.addrs.clone()),
         ["GetDefaultInterfaces"] => {
-            let mut addrs = all();
-            addrs.retain(|a| Some(&a.interface) == host.default_interface.as_ref());
-            Value::Addrs(addrs)
+            Value::Addrs(all(&|a| Some(&a.interface) == host.default_interface.as_ref()))
         }
         ["GetPrivateInterfaces"] => Value::Addrs(reachable(true)),
         ["GetPublicInterfaces"] => Value::Addrs(reachable(false)),
@@ -277,13 +269,9 @@ fn pipe(host: &Host, args: &[&str], mut addrs: Vec<HostAddr>) -> Result<Value, A
         }
         ["unique", "address"] => addrs.dedup_by_key(|a| a.ip),
         ["unique", "name"] => addrs.dedup_by(|a, b| a.interface == b.interface),
-        ["join", name, separator] => {
-            let value = attribute(name)?;
-            return Ok(Value::Text(join(&addrs, separator, value)));
-        }
+        ["join", name, between] => return Ok(Value::Text(join(&addrs, between, attribute(name)?))),
         ["attr", name] => {
-            let value = attribute(name)?;
-            return Ok(Value::Text(addrs.first().map(value).unwrap_or_default()));
+            return Ok(Value::Text(addrs.first().map(attribute(name)?).unwrap_or_default()));
         }
         _ => return Err(AddrTemplateError::Function(args.join(" "))),
     }
@@ -348,9 +336,8 @@ fn selected(selector: &str, value: &str) -> Result<Selector, AddrTemplateError> 
             Box::new(move |a| usize::from(a.prefix) == bits)
         }
         "type" => {
-            if let Some(other) =
-                alternatives.iter().find(|t| !matches!(t.as_str(), "ip" | "ipv4" | "ipv6"))
-            {
+            let is_known = |kind: &str| matches!(kind, "ip" | "ipv4" | "ipv6");
+            if let Some(other) = alternatives.iter().find(|kind| !is_known(kind)) {
                 return Err(AddrTemplateError::Type(other.clone()));
             }
             Box::new(move |a| {

@@ -41,10 +41,7 @@ fn recursors(given: &[String], cx: &mut Context<'_>) -> Result<Vec<SocketAddr>> 
     const PORT: u16 = 53;
     let mut out = Vec::new();
     for text in given {
-        let failed = |cause: std::io::Error| ConfigError::Recursor {
-            text: text.clone(),
-            cause: cause.to_string(),
-        };
+        let failed = |cause| ConfigError::Recursor { text: text.clone(), cause };
         if text.contains("{{") {
             let ips = cx.addrs("recursors", text)?;
             out.extend(ips.into_iter().map(|ip| SocketAddr::new(ip, PORT)));

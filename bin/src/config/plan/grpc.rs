@@ -37,11 +37,11 @@ pub(super) fn plan(
         || !agent.http.https_addrs.is_empty();
     let is_single = is_wanted && s.grpc_port.is_some() && s.grpc_tls_port.is_none();
     let has_certificate = agent.tls.grpc.cert_file.is_some() || agent.tls.grpc.issued.is_some();
-    for ((addr, port), is_tls) in [(secure, true), (plain, is_single)] {
+    let all = [(secure, true), (plain, is_single)];
+    for ((addr, port), is_tls) in all.into_iter().filter(|((_, port), _)| port.1 > 0) {
         let (key, mut found) = (port.0, GrpcConfig::default());
         let problem = match addresses(s, cx, addr, port, &mut found) {
             Err(e) => Some(e.to_string()),
-            Ok(()) if port.1 <= 0 => None,
             Ok(()) if is_tls && !has_certificate => {
                 Some("there is no certificate; set cert_file and key_file, or auto_encrypt".into())
             }
@@ -71,9 +71,6 @@ fn addresses(
     port: (&'static str, i64),
     found: &mut GrpcConfig,
 ) -> Result {
-    if port.1 <= 0 {
-        return Ok(());
-    }
     let words = given.as_deref().unwrap_or_default().split_whitespace();
     let (paths, ips): (Vec<_>, Vec<_>) = words.partition(|word| word.starts_with(UNIX));
     found.sockets = sockets(s, key, &paths)?;

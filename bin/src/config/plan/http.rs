@@ -1,15 +1,13 @@
 //! The settings of the HTTP server: Unix sockets, headers and limits.
 
-use std::path::PathBuf;
-
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING,
 };
 use net_tokio::http::{HttpConfig, UnixSocket};
 use quorate_host::{process::user_id, user::group_id};
 
-use super::values::{Mode, Result, networks};
-use crate::config::{error::ConfigError, settings::Settings};
+use super::values::{Mode, Result, invalid, networks};
+use crate::config::settings::Settings;
 
 /// The start of a Unix socket in `addresses.http`.
 pub(super) const UNIX: &str = "unix://";
@@ -21,7 +19,7 @@ const MAX_VALUE_BYTES: usize = 16 << 20;
 /// only IP addresses remain there.
 ///
 /// # Errors
-/// The first [`ConfigError`].
+/// The first setting that is wrong.
 pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Result {
     let all = s.http_addr.take().unwrap_or_default();
     let (paths, ips): (Vec<_>, Vec<_>) =
@@ -35,18 +33,12 @@ pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Resul
     http.sockets = sockets(s, "addresses.http", &paths)?;
     // The value of a key is the whole body.
     if !(1..=MAX_VALUE_BYTES).contains(&http.body_bytes) {
-        return Err(ConfigError::Value {
-            key: "limits.kv_max_value_size",
-            value: http.body_bytes.to_string(),
-            allowed: "1 to 16777216 bytes",
-        });
+        return invalid("limits.kv_max_value_size", http.body_bytes, "1 to 16777216 bytes");
     }
     if let Some(wrong) = http.allowed_hosts.iter().find(|host| !is_host_pattern(host)) {
-        return Err(ConfigError::Value {
-            key: "http_config.allowed_hosts",
-            value: wrong.escape_debug().to_string(),
-            allowed: "a host name without scheme and port, such as ui.example.com or *.example.com",
-        });
+        let allowed =
+            "a host name without scheme and port, such as ui.example.com or *.example.com";
+        return invalid("http_config.allowed_hosts", wrong.escape_debug(), allowed);
     }
     http.headers = headers(&s.response_headers)?;
     http.writers = networks("http_config.allow_write_http_from", &s.writers)?;
@@ -68,72 +60,41 @@ fn is_host_pattern(text: &str) -> bool {
 /// The Unix sockets for these words of a setting, which begin with [`UNIX`].
 pub(super) fn sockets(s: &Settings, key: &'static str, words: &[&str]) -> Result<Vec<UnixSocket>> {
     // The user of a file from elsewhere may not exist here, which matters only to a socket.
-    words.iter().map(|word| SocketOwner::new(s)?.of(key, &word[UNIX.len()..])).collect()
+    words.iter().map(|word| socket(s, key, &word[UNIX.len()..])).collect()
 }
 
-/// Owner and permissions of socket files.
-struct SocketOwner {
-    user: Option<u32>,
-    group: Option<u32>,
-    mode: Option<u32>,
-}
-
-impl SocketOwner {
-    fn new(s: &Settings) -> Result<Self> {
-        let wrong = |key, value: &str, allowed| ConfigError::Value {
-            key,
-            value: value.to_owned(),
-            allowed,
-        };
-        let id = |key, value: &Option<String>, find: fn(&str) -> Option<u32>| match value.as_deref()
-        {
-            None | Some("") => Ok(None),
-            Some(name) => match name.parse().ok().or_else(|| find(name)) {
-                Some(id) => Ok(Some(id)),
-                None => Err(wrong(key, name, "a name or an ID that exists on this host")),
-            },
-        };
-        let mode = match s.socket_mode.as_deref() {
-            None | Some("") => None,
-            Some(text) => match u32::from_str_radix(text, 8) {
-                Ok(mode) if mode <= 0o777 => Some(mode),
-                _ => {
-                    let allowed = "permissions such as \"0770\"";
-                    return Err(wrong("unix_sockets.mode", text, allowed));
-                }
-            },
-        };
-        Ok(Self {
-            user: id("unix_sockets.user", &s.socket_user, user_id)?,
-            group: id("unix_sockets.group", &s.socket_group, group_id)?,
-            mode,
-        })
-    }
-
-    fn of(&self, key: &'static str, path: &str) -> Result<UnixSocket> {
-        if path.is_empty() {
-            let value = UNIX.to_owned();
-            return Err(ConfigError::Value { key, value, allowed: "a path after unix://" });
+fn socket(s: &Settings, key: &'static str, path: &str) -> Result<UnixSocket> {
+    let given = |value: &Option<String>| value.clone().filter(|text| !text.is_empty());
+    let mode = given(&s.socket_mode).map(|text| match u32::from_str_radix(&text, 8) {
+        Ok(mode) if mode <= 0o777 => Ok(mode),
+        _ => invalid("unix_sockets.mode", text, "permissions such as \"0770\""),
+    });
+    let id = |key, value, find: fn(&str) -> Option<u32>| {
+        let Some(name) = given(value) else { return Ok(None) };
+        match name.parse().ok().or_else(|| find(&name)) {
+            None => invalid(key, name, "a name or an ID that exists on this host"),
+            id => Ok(id),
         }
-        let Self { user, group, mode } = *self;
-        Ok(UnixSocket { path: PathBuf::from(path), user, group, mode })
+    };
+    let mode = mode.transpose()?;
+    let user = id("unix_sockets.user", &s.socket_user, user_id)?;
+    let group = id("unix_sockets.group", &s.socket_group, group_id)?;
+    if path.is_empty() {
+        return invalid(key, UNIX, "a path after unix://");
     }
+    Ok(UnixSocket { path: path.into(), user, group, mode })
 }
 
 fn headers(given: &[(String, String)]) -> Result<HeaderMap> {
     let mut out = HeaderMap::new();
     for (name, value) in given {
-        let key = "http_config.response_headers";
-        let wrong = |allowed| ConfigError::Value {
-            key,
-            value: format!("{name}: {}", value.escape_debug()),
-            allowed,
-        };
-        let header = HeaderName::try_from(name).map_err(|_| wrong("a valid header name"))?;
+        let shown = format!("{name}: {}", value.escape_debug());
+        let wrong = |allowed| invalid("http_config.response_headers", &shown, allowed);
+        let Ok(header) = HeaderName::try_from(name) else { return wrong("a valid header name") };
         if [CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING].contains(&header) {
-            return Err(wrong("headers that do not describe the connection"));
+            return wrong("headers that do not describe the connection");
         }
-        let value = HeaderValue::try_from(value).map_err(|_| wrong("text on one line"))?;
+        let Ok(value) = HeaderValue::try_from(value) else { return wrong("text on one line") };
         out.insert(header, value);
     }
     Ok(out)

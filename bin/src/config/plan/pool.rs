@@ -79,24 +79,18 @@ fn join_addrs(key: &'static str, given: &[String], cx: &mut Context<'_>) -> Resu
 /// Why this host cannot ask a cloud for addresses. `None`: it can.
 fn without_cloud(text: &str, host: &Host) -> Option<String> {
     let provider = text.split_whitespace().find(|word| word.starts_with("provider="));
-    let why = match provider {
-        Some("provider=aws") if host.has_program("aws") => {
-            JoinTarget::parse(text, 0).err()?.to_string()
-        }
-        Some("provider=aws") => {
-            "install Amazon's program 'aws' for that, or list the addresses or \
-                                 a DNS name of other agents"
-                .into()
-        }
-        Some("provider=gce") if host.has_program("gcloud") => {
-            JoinTarget::parse(text, 0).err()?.to_string()
-        }
-        Some("provider=gce") => {
-            "install Google's CLI 'gcloud' for that, or list the addresses".into()
-        }
-        _ => "list the addresses or a DNS name of other agents instead".into(),
-    };
     let provider = provider.unwrap_or("provider");
+    let why = match provider {
+        "provider=aws" if !host.has_program("aws") => {
+            "install Amazon's program 'aws' for that, or list the addresses or a DNS name of other \
+             agents"
+        }
+        "provider=gce" if !host.has_program("gcloud") => {
+            "install Google's CLI 'gcloud' for that, or list the addresses"
+        }
+        "provider=aws" | "provider=gce" => &JoinTarget::parse(text, 0).err()?.to_string(),
+        _ => "list the addresses or a DNS name of other agents instead",
+    };
     Some(format!("{provider} (Consul would ask this cloud for addresses; {why})"))
 }
 
@@ -243,18 +237,12 @@ impl GossipAddrs {
         read(ISSUED).and_then(|pem| only(names_in(&pem))).or_else(|| only(vec![read(ADDRESS)?]))
     }
 
-    /// The address to listen on, and the one to advertise.
-    fn on(&self, host: &Host) -> Result<(IpAddr, IpAddr)> {
-        self.find(host).map(|(listen, advertise, _)| (listen, advertise))
-    }
-
-    /// The same, and the address for the server port and for other datacenters.
+    /// The address to listen on, the one to advertise, and the one for the server port and for
+    /// other datacenters.
     fn find(&self, host: &Host) -> Result<(IpAddr, IpAddr, IpAddr)> {
-        let ip = |key, text: &Option<String>| match text.as_deref() {
-            Some(text) => {
-                host.one(text).map(Some).map_err(|cause| ConfigError::Addr { key, cause })
-            }
-            None => Ok(None),
+        let ip = |key, text: &Option<String>| {
+            let found = text.as_deref().map(|text| host.one(text)).transpose();
+            found.map_err(|cause| ConfigError::Addr { key, cause })
         };
         let bind = ip("bind_addr", &self.bind)?;
         let listen = ip("serf_lan", &self.listen)?;
@@ -294,7 +282,8 @@ impl GossipAddrs {
 
 impl ChooseAddrs for GossipAddrs {
     fn choose(&self) -> Result<(IpAddr, IpAddr), String> {
-        self.on(&Host::current()).map_err(|e| e.to_string())
+        let (listen, advertise, _) = self.find(&Host::current()).map_err(|e| e.to_string())?;
+        Ok((listen, advertise))
     }
 
     fn all(&self) -> Vec<IpAddr> {

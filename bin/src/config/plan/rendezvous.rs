@@ -1,6 +1,6 @@
 //! Finding other agents by a name and a token, and helping others to do so.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use net_tokio::{
     pool::discover::{DEFAULT_RENDEZVOUS_PORT, MeetingPoint},
@@ -18,15 +18,11 @@ const NO_ATLAS: &str = "atlas_join without effect: it needs atlas_endpoint, beca
 /// Sets where the agent takes questions of others (`rendezvous`), and where it asks for others
 /// (`atlas_join`).
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
-    agent.rendezvous = rendezvous(s, agent.pool.bind.ip())?;
+    let port =
+        port("ports.rendezvous", s.rendezvous_port.unwrap_or(DEFAULT_RENDEZVOUS_PORT.into()))?;
+    agent.rendezvous = s.rendezvous.then(|| SocketAddr::new(agent.pool.bind.ip(), port));
     agent.meeting_point = meeting_point(s, agent.rendezvous, cx)?;
     Ok(())
-}
-
-fn rendezvous(s: &Settings, bind: IpAddr) -> Result<Option<SocketAddr>> {
-    let value = s.rendezvous_port.unwrap_or(DEFAULT_RENDEZVOUS_PORT.into());
-    let port = port("ports.rendezvous", value)?;
-    Ok(s.rendezvous.then(|| SocketAddr::new(bind, port)))
 }
 
 /// `own`: where this agent takes questions itself.

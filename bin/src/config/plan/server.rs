@@ -12,7 +12,7 @@ use store::{
     text::duration::go_duration,
 };
 
-use super::values::{Context, Mode, Result, port};
+use super::values::{Context, Mode, Result, invalid, port};
 use crate::config::{error::ConfigError, settings::Settings};
 
 /// Refuses limits with which no cluster works. 0 does not turn them off.
@@ -23,7 +23,7 @@ pub(super) fn check_limits(agent: &AgentConfig) -> Result {
         ("limits.rpc_max_conns", agent.server.max_connections, 64, "at least 64"),
     ] {
         if value < least {
-            return Err(ConfigError::Value { key, value: value.to_string(), allowed });
+            return invalid(key, value, allowed);
         }
     }
     Ok(())
@@ -72,11 +72,7 @@ pub(super) fn plan(server: &mut ServerConfig) -> Result {
     server.cluster_id =
         server.cluster_id.take().filter(|id| !id.is_empty()).map(|id| id.to_lowercase());
     if let Some(value) = server.cluster_id.clone().filter(|id| !is_uuid(id)) {
-        return Err(ConfigError::Value {
-            key: "connect.ca_config.cluster_id",
-            value,
-            allowed: "a UUID",
-        });
+        return invalid("connect.ca_config.cluster_id", value, "a UUID");
     }
     let usual = AgentConfig::default().server;
     let set = |value: &mut Duration, usual| *value = if value.is_zero() { usual } else { *value };
@@ -87,8 +83,7 @@ pub(super) fn plan(server: &mut ServerConfig) -> Result {
         given.max_trailing_logs = usual.autopilot.max_trailing_logs;
     }
     if server.session_ttl_min > LONGEST_TTL {
-        let (key, value) = ("session_ttl_min", go_duration(server.session_ttl_min));
-        return Err(ConfigError::Value { key, value, allowed: "at most 24h" });
+        return invalid("session_ttl_min", go_duration(server.session_ttl_min), "at most 24h");
     }
     Ok(())
 }
@@ -98,12 +93,11 @@ pub(super) fn check_snapshots(agent: &AgentConfig, cx: &mut Context<'_>) -> Resu
     let SnapshotConfig { enabled: Some(true), interval, retain, command, .. } = config else {
         return Ok(());
     };
-    let invalid = |key, value, allowed| Err(ConfigError::Value { key, value, allowed });
     if !(Duration::from_secs(1)..=Duration::from_hours(8760)).contains(interval) {
         return invalid("snapshots.interval", go_duration(*interval), "1s to 8760h");
     }
     if retain.get() > 10_000 {
-        return invalid("snapshots.retain", retain.to_string(), "1 to 10000");
+        return invalid("snapshots.retain", retain, "1 to 10000");
     }
     if let [program, args @ ..] = &command[..]
         && (program.is_empty() || !args.iter().any(|arg| arg.contains(FILE_PLACEHOLDER)))
@@ -114,11 +108,7 @@ pub(super) fn check_snapshots(agent: &AgentConfig, cx: &mut Context<'_>) -> Resu
         return invalid("snapshots.command", shown.unwrap_or_else(|| program.clone()), allowed);
     }
     if config.directory(agent.data_dir.as_deref()).is_none() {
-        return invalid(
-            "snapshots.dir",
-            String::new(),
-            "a path, because -dev has no data directory",
-        );
+        return invalid("snapshots.dir", "", "a path, because -dev has no data directory");
     }
     if !agent.role.is_server() {
         cx.warn("snapshots has no effect: only servers save snapshots");

@@ -13,7 +13,7 @@ use net_tokio::{
 };
 use quorate_host::fs;
 
-use super::values::{Context, Result};
+use super::values::{Context, Result, invalid};
 use crate::config::{
     error::ConfigError,
     settings::{CaSettings, Settings, TlsLayer},
@@ -35,7 +35,7 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
         agent.tls.https.issued.clone().filter(|_| s.grpc_has_issued != Some(false));
     // As in Consul, the old key `verify_incoming` does not concern proxies.
     if s.tls_grpc.verify_incoming.is_none()
-        && s.defined.place("tls.defaults.verify_incoming").is_none()
+        && !s.defined.settings.contains_key("tls.defaults.verify_incoming")
     {
         agent.tls.grpc.verify_incoming = false;
     }
@@ -126,13 +126,12 @@ fn issuer(s: &CaSettings) -> Result<IssuerSettings> {
     let defaults = IssuerSettings::default();
     let lifetime = s.leaf_ttl.unwrap_or(defaults.lifetime);
     let authority_lifetime = s.root_ttl.unwrap_or(defaults.authority_lifetime);
-    let wrong = |key, value, allowed| Err(ConfigError::Value { key, value, allowed });
     if lifetime < MIN_LIFETIME {
-        return wrong("connect.ca_config.leaf_cert_ttl", format!("{lifetime:?}"), "5s or more");
+        return invalid("connect.ca_config.leaf_cert_ttl", format!("{lifetime:?}"), "5s or more");
     }
     if authority_lifetime < 5 * lifetime {
         let value = format!("{authority_lifetime:?}");
-        return wrong("connect.ca_config.root_cert_ttl", value, "at least 5 times leaf_cert_ttl");
+        return invalid("connect.ca_config.root_cert_ttl", value, "at least 5 times leaf_cert_ttl");
     }
     let authority = match (&s.certificate, &s.key) {
         (None, None) => None,
@@ -155,13 +154,7 @@ fn settings(own: &TlsLayer, defaults: &TlsLayer) -> Result<TlsSettings> {
         "tls13" | "tlsv1_3" => true,
         // Older ones are not spoken in any case.
         "" | "tls10" | "tls11" | "tls12" | "tls_auto" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" => false,
-        other => {
-            return Err(ConfigError::Value {
-                key: "tls_min_version",
-                value: other.to_owned(),
-                allowed: "TLSv1_2 or TLSv1_3",
-            });
-        }
+        other => return invalid("tls_min_version", other, "TLSv1_2 or TLSv1_3"),
     };
     // As in Consul. Otherwise nothing would look at the name.
     let hostname = is_on(own.verify_server_hostname, defaults.verify_server_hostname);

@@ -21,6 +21,15 @@ pub(crate) enum Mode {
 
 pub(super) type Result<T = (), E = ConfigError> = std::result::Result<T, E>;
 
+/// Refuses the value of a setting. `allowed`: what to use instead.
+pub(super) fn invalid<T>(
+    key: &'static str,
+    value: impl ToString,
+    allowed: &'static str,
+) -> Result<T> {
+    Err(ConfigError::Value { key, value: value.to_string(), allowed })
+}
+
 pub(super) fn port(key: &'static str, value: i64) -> Result<u16> {
     match u16::try_from(value) {
         Ok(port) if port > 0 => Ok(port),
@@ -66,14 +75,8 @@ impl Context<'_> {
 
 /// The networks in a setting.
 pub(super) fn networks(key: &'static str, given: &[String]) -> Result<Vec<IpNet>> {
-    let one = |text: &String| {
-        network(text).ok_or_else(|| ConfigError::Value {
-            key,
-            value: text.escape_debug().to_string(),
-            allowed: "a network such as 10.0.0.0/8",
-        })
-    };
-    given.iter().map(one).collect()
+    let wrong = |text: &str| invalid(key, text.escape_debug(), "a network such as 10.0.0.0/8");
+    given.iter().map(|text| network(text).map_or_else(|| wrong(text), Ok)).collect()
 }
 
 /// Where a server for clients listens: at `client_addr`, or at its `own` addresses. A port below 1
