@@ -58,20 +58,15 @@ impl Signals {
     pub(crate) fn new() -> io::Result<Self> {
         let catch = process::Signals::catch;
         let hangup = (!process::ignores_hangup()).then(|| catch(Signal::Hangup)).transpose()?;
-        Ok(Self {
-            hangup,
-            interrupt: catch(Signal::Interrupt)?,
-            terminate: catch(Signal::Terminate)?,
-        })
+        let (interrupt, terminate) = (catch(Signal::Interrupt)?, catch(Signal::Terminate)?);
+        Ok(Self { hangup, interrupt, terminate })
     }
 
     /// The next one that arrives.
     pub(crate) async fn next(&mut self) -> Stop {
         let hangup = async {
-            match &mut self.hangup {
-                Some(hangup) => hangup.recv().await,
-                None => future::pending().await,
-            }
+            let Some(hangup) = &mut self.hangup else { return future::pending().await };
+            hangup.recv().await
         };
         tokio::select! {
             _ = hangup => Stop::Hangup,

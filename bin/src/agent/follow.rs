@@ -21,14 +21,10 @@ fn look(given: &[Given]) -> FileStamps {
     let files = |given: &Given| {
         // Other files in a directory do not count, such as a log.
         let counts = |path: &PathBuf| given.has_any_name || Format::of_file(path).is_some();
-        match fs::read_dir(&given.path) {
-            Ok(entries) => {
-                let mut files: Vec<_> = entries.into_iter().filter(counts).collect();
-                files.sort();
-                files
-            }
-            Err(_) => vec![given.path.clone()],
-        }
+        let Ok(mut files) = fs::read_dir(&given.path) else { return vec![given.path.clone()] };
+        files.retain(counts);
+        files.sort();
+        files
     };
     // Also of the target of a link, which tools exchange to change several files at once.
     given.iter().flat_map(files).map(|path| (path.clone(), fs::metadata(&path).ok())).collect()

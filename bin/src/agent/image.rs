@@ -54,7 +54,8 @@ pub(crate) fn start_other(words: &[String]) -> io::Result<()> {
 #[derive(Debug, Default)]
 pub(super) struct Image {
     config: Option<PathBuf>,
-    data: Option<PathBuf>,
+    /// The directory for data, if there is no setting for it.
+    pub(super) data: Option<PathBuf>,
     json: String,
     interfaces: [Option<String>; 2],
 }
@@ -107,11 +108,6 @@ impl Image {
         }
         Ok(())
     }
-
-    /// The directory for data, if there is no setting for it.
-    pub(super) fn data(self) -> Option<PathBuf> {
-        self.data
-    }
 }
 
 #[cfg(test)]
@@ -136,7 +132,7 @@ mod tests {
                 Settings { bind_addr: Some("10.0.0.7".to_owned()), ..Settings::default() };
             image.add_files(&mut settings).unwrap();
             image.add_interfaces(&mut settings, &Host::current()).unwrap();
-            settings.data_dir = image.data();
+            settings.data_dir = image.data;
             settings
         };
         let outside = settings("");
@@ -158,7 +154,7 @@ mod tests {
                 "CONSUL_DATA_DIR" => other.to_str().map(String::from),
                 _ => None,
             });
-            image.data().unwrap()
+            image.data.unwrap()
         };
         assert_eq!(data(), other.join("quorate"));
         // That version knew no other place.

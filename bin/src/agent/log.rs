@@ -9,15 +9,18 @@ use std::{
 
 use net_tokio::http::LogSource;
 use quorate_host::{clock, sync::Lock as _};
-use tracing::{level_filters::LevelFilter, warn};
+use tracing::{Event, Subscriber, level_filters::LevelFilter, warn};
 use tracing_subscriber::{
-    Layer, Registry, filter::Targets, fmt::MakeWriter, layer::SubscriberExt, reload,
+    Layer, Registry,
+    filter::Targets,
+    layer::{Context, SubscriberExt},
+    reload,
     util::SubscriberInitExt,
 };
 
 use super::{
     log_file::LogFile,
-    log_line::{Format, targets},
+    log_line::{line, targets},
     log_queue::Queue,
     monitor::Monitor,
     syslog::{DEV_LOG, Syslog},
@@ -66,29 +69,21 @@ impl Sink {
 /// not stop the agent.
 fn write(text: &[u8], file: Option<&Mutex<LogFile>>) {
     if let Some(file) = file {
-        let mut file = file.locked();
-        file.write(text, clock::now());
+        file.locked().write(text, clock::now());
     }
     let mut out = io::stdout().lock();
     let _ = out.write_all(text).and_then(|()| out.flush());
 }
 
-impl Write for Sink {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.queue.iter().for_each(|queue| queue.push(line));
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+/// Passes each event to the queue, as a line.
+struct Lines {
+    queue: Queue,
+    json: bool,
 }
 
-impl<'a> MakeWriter<'a> for Sink {
-    type Writer = Self;
-
-    fn make_writer(&'a self) -> Self {
-        self.clone()
+impl<S: Subscriber> Layer<S> for Lines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        self.queue.push(line(event, self.json).as_bytes());
     }
 }
 
@@ -104,12 +99,10 @@ pub(super) fn init(plan: &LogPlan) -> io::Result<Sink> {
     let queue = Queue::new(move |text| write(text, own_file.as_deref()))?;
     let (monitor_filter, monitor_handle) = reload::Layer::new(Targets::new());
     let monitor = Monitor::new(monitor_handle);
+    let lines = Lines { queue: queue.clone(), json: plan.json };
     let sink = Sink { file, queue: Some(queue), filter: handle, monitor: monitor.clone() };
     let syslog = plan.syslog.map(|facility| Syslog::new(DEV_LOG, facility));
     let is_missing = syslog.as_ref().is_some_and(|syslog| !syslog.is_connected());
-    let lines = tracing_subscriber::fmt::layer()
-        .event_format(Format { json: plan.json })
-        .with_writer(sink.clone());
     // In a list, each layer has a filter of its own. With `and_then`, a layer whose filter is off
     // silences the others.
     let layers = vec![

@@ -6,15 +6,11 @@
 use std::fmt::{self, Write as _};
 
 use tracing::{
-    Event, Level, Subscriber,
+    Event,
     field::{Field, Visit},
     level_filters::LevelFilter,
 };
-use tracing_subscriber::{
-    filter::Targets,
-    fmt::{FmtContext, FormatEvent, FormatFields, format::Writer},
-    registry::LookupSpan,
-};
+use tracing_subscriber::filter::Targets;
 
 use crate::text::printable;
 
@@ -34,39 +30,12 @@ pub(super) fn targets(level: LevelFilter) -> Targets {
     OWN.iter().fold(Targets::new().with_default(libraries), |t, own| t.with_target(*own, level))
 }
 
-/// The form of the log.
-pub(super) struct Format {
-    pub(super) json: bool,
-}
-
-impl<S, N> FormatEvent<S, N> for Format
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        _: &FmtContext<'_, S, N>,
-        mut w: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        w.write_str(&line(event, self.json))
-    }
-}
-
 /// An event as a line.
 pub(super) fn line(event: &Event<'_>, json: bool) -> String {
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S.%3fZ");
     let level = event.metadata().level();
     if !json {
-        let level = match *level {
-            Level::TRACE => "[TRACE]",
-            Level::DEBUG => "[DEBUG]",
-            Level::INFO => "[INFO] ",
-            Level::WARN => "[WARN] ",
-            Level::ERROR => "[ERROR]",
-        };
-        return format!("{now} {level} {}\n", text(event));
+        return format!("{now} {:<7} {}\n", format!("[{}]", level.as_str()), text(event));
     }
     let mut fields = Fields(serde_json::Map::new());
     fields.0.insert("@level".into(), level.as_str().to_ascii_lowercase().into());
@@ -134,6 +103,7 @@ fn source(target: &str) -> &str {
 mod tests {
     use std::sync::Mutex;
 
+    use tracing::Subscriber;
     use tracing_subscriber::{
         Layer,
         layer::{Context, SubscriberExt},

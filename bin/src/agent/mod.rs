@@ -54,7 +54,6 @@ use crate::{
         plan::{Mode, Plan, log::LogPlan},
         settings::Settings,
     },
-    flag::Takes,
     setup::{SetupError, enroll_agent},
 };
 use image::Image;
@@ -194,7 +193,7 @@ fn read(p: &Parsed, host: &Host, mut settings: Settings) -> Result<(Mode, Settin
     }
     let mode = if p.is_on("dev") { Mode::Dev } else { Mode::Normal };
     if mode == Mode::Normal {
-        settings.data_dir = settings.data_dir.take().or(image.data());
+        settings.data_dir = settings.data_dir.take().or(image.data);
     }
     if settings.atlas_join && settings.atlas_token.is_none() {
         settings.atlas_token = process::variable("ATLAS_TOKEN");
@@ -208,20 +207,10 @@ fn add_flags(
     wanted: fn(KeyBinding<Settings>) -> bool,
 ) -> Result<(), ConfigError> {
     for (key, flag) in keys::flags() {
-        if !keys::find(key).is_some_and(|k| wanted(k.target)) {
-            continue;
-        }
-        match flag.takes {
-            Takes::Switch => {
-                if let Some(on) = p.switch(flag.name) {
-                    settings.add_flag(flag.name, key, if on { "true" } else { "false" })?;
-                }
-            }
-            Takes::One(_) | Takes::Many(_) => {
-                for value in p.many(flag.name) {
-                    settings.add_flag(flag.name, key, value)?;
-                }
-            }
+        let Some(key) = keys::find(key).filter(|key| wanted(key.target)) else { continue };
+        let switch = p.switch(flag.name).map(|on| if on { "true" } else { "false" });
+        for value in switch.into_iter().chain(p.many(flag.name)) {
+            settings.add_flag(flag.name, key.path, value)?;
         }
     }
     Ok(())

@@ -40,11 +40,8 @@ impl PidFile {
     /// Writes the process ID, once this is the agent that runs.
     pub(super) fn write(&self) {
         if let Err(e) = fs::write(&self.0, process::id().to_string()) {
-            warn!(
-                path = %self.0.display(), error = %e,
-                "pid_file {} cannot be written: {e}",
-                self.0.display()
-            );
+            let path = self.0.display();
+            warn!(%path, error = %e, "pid_file {path} cannot be written: {e}");
         }
     }
 }

@@ -49,16 +49,16 @@ impl Reloader {
     /// The configuration is wrong, or the agent refuses it: the old one stays in effect.
     pub(super) async fn reload(&mut self) -> Result<String, ReloadError> {
         info!("Configuration reload triggered");
-        match run_blocking(&self.sink, Sink::reopen).await {
+        let (sink, replan) = (self.sink.clone(), Arc::clone(&self.replan));
+        match run_blocking(move || sink.reopen()).await {
             Ok(true) => info!("log file reopened"),
             Ok(false) => {}
-            Err(e) => warn!(
-                error = %e,
-                "cannot reopen the log file: {e} (the old one stays in use)"
-            ),
+            Err(error) => {
+                warn!(%error, "cannot reopen the log file: {error} (the old one stays in use)")
+            }
         }
         let Some(handle) = &self.handle else { return Ok(String::new()) };
-        let replan = run_blocking(&self.replan, |replan| {
+        let replan = run_blocking(move || {
             let new = replan()?;
             let told = check_certificates(&new, |e| Err(ConfigError::Tls(e)))?;
             Ok::<_, ConfigError>((new, told))
@@ -119,16 +119,7 @@ impl Reloader {
             info!(log_level = ?level, "log_level changed: {level:?}");
         }
     }
-}
 
-/// Logs why a reload has changed nothing.
-fn refused(why: impl ToString) -> ReloadError {
-    let why = why.to_string();
-    warn!(error = %why, "reload failed: {why} (the previous configuration stays in effect)");
-    ReloadError::Refused(why)
-}
-
-impl Reloader {
     /// Logs all counters that are not zero, on SIGUSR1.
     pub(super) async fn log_metrics(&self) {
         let Some(handle) = &self.handle else { return };
@@ -139,18 +130,18 @@ impl Reloader {
     }
 }
 
+/// Logs why a reload has changed nothing.
+fn refused(why: impl ToString) -> ReloadError {
+    let why = why.to_string();
+    warn!(error = %why, "reload failed: {why} (the previous configuration stays in effect)");
+    ReloadError::Refused(why)
+}
+
 /// Runs blocking disk access on another thread, so that the event loop can continue.
-async fn run_blocking<T, R, E>(
-    with: &T,
-    work: impl FnOnce(&T) -> Result<R, E> + Send + 'static,
-) -> Result<R, String>
-where
-    T: Clone + Send + 'static,
-    R: Send + 'static,
-    E: ToString + Send + 'static,
-{
-    let with = with.clone();
-    let done = spawn_blocking(move || work(&with).map_err(|e| e.to_string())).await;
+async fn run_blocking<T: Send + 'static, E: ToString>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, String> {
+    let done = spawn_blocking(move || work().map_err(|e| e.to_string())).await;
     done.unwrap_or_else(|e| Err(e.to_string()))
 }
 

@@ -38,9 +38,7 @@ pub(crate) fn notify(state: &[NotifyState<'_>]) {
 /// Tells systemd regularly that the event loop runs, if the unit has `WatchdogSec`. Without that,
 /// systemd would restart the agent.
 pub(super) async fn feed_watchdog() {
-    let Some(limit) = service::watchdog_timeout() else {
-        return;
-    };
+    let Some(limit) = service::watchdog_timeout() else { return };
     loop {
         notify(&[NotifyState::Watchdog]);
         sleep(limit / 2).await;

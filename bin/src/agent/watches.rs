@@ -44,16 +44,17 @@ const OUTPUT_BYTES: usize = 400;
 /// The running watches.
 #[derive(Default)]
 pub(super) struct Watches {
-    running: Vec<(Watch, RunningWatch)>,
+    running: Vec<RunningWatch>,
     /// Answers their requests.
     server: Option<Arc<HttpStreams>>,
     /// Whether they were set before.
     has_begun: bool,
 }
 
-/// A watch that follows its state until `ends` is dropped. A handler that runs then may finish.
+/// A watch that follows its state until `_ends` is dropped. A handler that runs then may finish.
 struct RunningWatch {
-    ends: oneshot::Sender<()>,
+    watch: Watch,
+    _ends: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
@@ -66,32 +67,23 @@ impl Watches {
         let has_begun = std::mem::replace(&mut self.has_begun, true);
         let events = if has_begun { handle.events().list(None) } else { Vec::new() };
         for watch in wanted {
-            let known = old.iter().position(|(known, _)| known == watch);
-            self.running.push(match known {
-                Some(at) => old.swap_remove(at),
-                None => {
-                    let server = self.server.get_or_insert_with(|| {
-                        Arc::new(HttpStreams::new(handle.clone(), HttpConfig::default()))
-                    });
-                    let (ends, ended) = oneshot::channel();
-                    let news =
-                        SeenEvents::after(events.iter().map(|e| e.id.to_string()), &watch.path);
-                    let agent = (handle.clone(), Arc::clone(server));
-                    let task = tokio::spawn(run(agent, watch.clone(), news, ended));
-                    (watch.clone(), RunningWatch { ends, task })
-                }
-            });
+            if let Some(at) = old.iter().position(|known| known.watch == *watch) {
+                self.running.push(old.swap_remove(at));
+                continue;
+            }
+            let new = || Arc::new(HttpStreams::new(handle.clone(), HttpConfig::default()));
+            let agent = (handle.clone(), Arc::clone(self.server.get_or_insert_with(new)));
+            let (ends, ended) = oneshot::channel();
+            let news = SeenEvents::after(events.iter().map(|e| e.id.to_string()), &watch.path);
+            let task = tokio::spawn(run(agent, watch.clone(), news, ended));
+            self.running.push(RunningWatch { watch: watch.clone(), _ends: ends, task });
         }
     }
 
     /// Ends all watches. The result waits until the handlers that run have finished, which takes
     /// at most [`SHUTDOWN_GRACE`] and the time that a program gets after a signal.
     pub(super) fn finish(self) -> impl Future<Output = ()> {
-        let end = |(_, RunningWatch { ends, task })| {
-            drop(ends);
-            task
-        };
-        let tasks: Vec<JoinHandle<()>> = self.running.into_iter().map(end).collect();
+        let tasks: Vec<_> = self.running.into_iter().map(|running| running.task).collect();
         async {
             for task in tasks {
                 // It fails if the watch has panicked, which is in the log.
@@ -283,13 +275,10 @@ async fn run_program(
         }
         () = last_chance => Err("ended, because its watch has ended".to_owned()),
     };
-    let ended = match ended {
-        Ok(ended) => ended,
-        Err(why) => {
-            group.0.stop(Stop::Terminate).await;
-            return Err(why);
-        }
-    };
+    if ended.is_err() {
+        group.0.stop(Stop::Terminate).await;
+    }
+    let ended = ended?;
     if group.0.is_running() && timeout(ORPHAN_GRACE, group.0.gone()).await.is_err() {
         warn!(%handler, "watch handler has left processes behind, which were ended: {handler}");
         group.0.stop(Stop::Terminate).await;
@@ -311,11 +300,8 @@ fn pipe(command: &mut tokio::process::Command) -> io::Result<OutputPipe> {
 async fn log_output(handler: String, mut output: OutputPipe) -> String {
     let (mut last, mut buffer) = (Vec::new(), [0; 4096]);
     while let Ok(n @ 1..) = output.read(&mut buffer).await {
-        debug!(
-            %handler,
-            "watch handler output: {handler}: {}",
-            String::from_utf8_lossy(&buffer[..n])
-        );
+        let text = String::from_utf8_lossy(&buffer[..n]);
+        debug!(%handler, "watch handler output: {handler}: {text}");
         last.extend_from_slice(&buffer[..n]);
         last.drain(..last.len().saturating_sub(OUTPUT_BYTES));
     }
