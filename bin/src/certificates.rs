@@ -9,7 +9,11 @@ use net_tokio::{
 };
 use rcgen::{ExtendedKeyUsagePurpose, GeneralSubtree, NameConstraints, PublicKeyData as _};
 
-use crate::{cli::parse::Parsed, output, pem::key_pem};
+use crate::{
+    cli::{parse::Parsed, table::Action},
+    output,
+    pem::key_pem,
+};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Largest number of days.
@@ -22,21 +26,10 @@ const SERVER_WARNING: &str = "\
     that are not server nodes. Store them as securely as CA keys.
 ";
 
-/// Creates a CA.
-pub(crate) fn create_ca(p: &Parsed) -> ExitCode {
-    finish(write_ca(p))
-}
-
-/// Creates a certificate.
-pub(crate) fn create_certificate(p: &Parsed) -> ExitCode {
-    finish(certificate(p))
-}
-
-fn finish(done: Result<String, String>) -> ExitCode {
-    match done {
-        Ok(text) => output::print(&text),
-        Err(e) => output::fail(&e),
-    }
+/// Runs one of the two commands.
+pub(crate) fn command(p: &Parsed) -> ExitCode {
+    let done = if p.spec.action == Action::CreateCa { write_ca(p) } else { certificate(p) };
+    done.map_or_else(|e| output::fail(&e), |text| output::print(&text))
 }
 
 fn write_ca(p: &Parsed) -> Result<String, String> {
@@ -126,10 +119,8 @@ fn read(file: &str) -> Result<String, String> {
 /// Writes the two files. Neither replaces another one, and only this user can read the key.
 fn save(files: &[String; 2], certificate: &str, key: &str) -> Result<String, String> {
     let mut said = String::new();
-    for file in files {
-        if Path::new(file).exists() {
-            return Err(format!("{file} already exists."));
-        }
+    if let Some(file) = files.iter().find(|file| Path::new(file).exists()) {
+        return Err(format!("{file} already exists."));
     }
     for (file, text, mode) in [(&files[0], certificate, 0o644), (&files[1], key, 0o600)] {
         let made = quorate_host::fs::create_new(file, mode);

@@ -1,6 +1,7 @@
 //! What commands print.
 
 use std::{
+    fmt,
     io::{self, IsTerminal as _, Write as _},
     process::ExitCode,
 };
@@ -53,6 +54,35 @@ pub(crate) fn fail(text: &str) -> ExitCode {
     // In one piece, because the log may go to the same place.
     note(&format!("{}\n", printable(text.trim_end(), &LAYOUT)));
     ExitCode::FAILURE
+}
+
+/// The exit code of a command. Prints its error.
+pub(crate) fn finish(done: Result<(), impl fmt::Display>) -> ExitCode {
+    done.map_or_else(|e| fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
+}
+
+/// What an agent prints about its process, beside its log. `doctor` finds it in the journal when no
+/// agent answers, so these lines are a format.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum RunState<'a> {
+    /// The start is complete.
+    Running,
+    /// Why the agent does not run.
+    Down(&'a str),
+}
+
+impl<'a> RunState<'a> {
+    const PREFIX: &'static str = "==> ";
+    const RUNNING: &'static str = "Log lines follow:";
+
+    pub(crate) fn encode(&self) -> String {
+        Self::PREFIX.to_owned() + if let Self::Down(why) = self { why } else { Self::RUNNING }
+    }
+
+    pub(crate) fn decode(line: &'a str) -> Option<Self> {
+        let text = line.strip_prefix(Self::PREFIX)?;
+        Some(if text == Self::RUNNING { Self::Running } else { Self::Down(text) })
+    }
 }
 
 /// Writes to the terminal. If this fails, it is gone, and a signal ends the command.

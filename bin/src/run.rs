@@ -130,8 +130,7 @@ fn dispatch(p: &Parsed) -> ExitCode {
     match p.spec.action {
         Action::Agent => agent::command(p),
         Action::Completion => complete::command(p),
-        Action::CreateCa => certificates::create_ca(p),
-        Action::CreateCertificate => certificates::create_certificate(p),
+        Action::CreateCa | Action::CreateCertificate => certificates::command(p),
         Action::Demo => block_on(demo::serve(p)),
         Action::Keygen => keygen(),
         Action::Man => print(&man::page()),

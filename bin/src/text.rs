@@ -60,6 +60,23 @@ pub(crate) fn printable<'a>(text: &'a str, keep: &[char]) -> Cow<'a, str> {
     Cow::Owned(out)
 }
 
+/// A line for each text, with its hidden characters escaped.
+pub(crate) fn lines(all: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    all.into_iter().map(|text| printable(text.as_ref(), &[]).into_owned() + "\n").collect()
+}
+
+/// Fills lines of up to `width` bytes. Each begins with `prefix`, and has a space before each word.
+pub(crate) fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, width: usize) -> String {
+    let (mut out, mut line) = (String::new(), prefix.to_owned());
+    for word in words {
+        if line.len() + 1 + word.len() > width {
+            out += &(std::mem::replace(&mut line, prefix.to_owned()) + "\n");
+        }
+        line.extend([" ", word]);
+    }
+    out + &line + "\n"
+}
+
 /// Escapes hidden characters in all texts of a value.
 pub(crate) fn escape_all(value: Value) -> Value {
     match value {

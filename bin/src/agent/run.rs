@@ -35,7 +35,7 @@ use crate::{
         plan::{LeaveOn, Plan},
         validate::check_certificates,
     },
-    output,
+    output::{self, RunState},
 };
 
 /// The commit from which this program was built. Empty: unknown.
@@ -46,7 +46,7 @@ pub(crate) const COMMIT: &str = match option_env!("QUORATE_COMMIT") {
 
 /// Prints why the agent cannot start or has stopped, and returns exit code 1.
 pub(super) fn refuse(why: &str) -> ExitCode {
-    output::fail(&format!("==> {why}"))
+    output::fail(&RunState::Down(why).encode())
 }
 
 /// Time to finish the start after a request to exit.
@@ -94,13 +94,9 @@ struct ExitRequests {
 impl ExitRequests {
     async fn next(&mut self) -> Request {
         let stdin = async {
-            match &mut self.stdin {
-                Some(ended) => {
-                    let _ = ended.await;
-                    self.stdin = None;
-                }
-                None => future::pending().await,
-            }
+            let Some(ended) = &mut self.stdin else { return future::pending().await };
+            let _ = ended.await;
+            self.stdin = None;
         };
         tokio::select! {
             _ = self.interrupt.recv() => Request::Interrupt,
@@ -305,22 +301,19 @@ async fn exit(
 ) -> ExitCode {
     notify(&[NotifyState::Stopping]);
     let handlers = std::mem::take(&mut reloader.watches).finish();
-    let request = match end {
+    let cause = match end {
         Ok(request) => request,
         Err(stopped) => return report_stop(agent, requests, handlers, &stopped).await,
     };
-    if !leaves(request, reloader.plan.leave_on) {
+    if !leaves(cause, reloader.plan.leave_on) {
         info!(
-            cause = ?request,
-            "exiting without a leave: cause={request:?} (other members will see a failure)"
+            ?cause,
+            "exiting without a leave: cause={cause:?} (other members will see a failure)"
         );
         close(agent, requests, handlers).await;
         return ExitCode::FAILURE;
     }
-    info!(
-        cause = ?request,
-        "leaving the cluster: cause={request:?} (a second signal exits at once)"
-    );
+    info!(?cause, "leaving the cluster: cause={cause:?} (a second signal exits at once)");
     leave(agent, requests, handlers, reloader).await
 }
 
@@ -344,17 +337,14 @@ async fn start(
         }
         request = requests.next_exit(reloader) => request,
     };
-    let begun = tokio::select! {
-        begun = timeout(START_TIMEOUT, begun) => begun.ok(),
-        _ = requests.next_exit(reloader) => None,
-    };
-    match begun {
-        Some(begun) => Ok((begun.map_err(refused)?, Some(request))),
-        None => {
-            warn!(cause = ?request, "exiting before the agent had started: cause={request:?}");
-            Err(ExitCode::FAILURE)
-        }
+    tokio::select! {
+        begun = timeout(START_TIMEOUT, begun) => if let Ok(begun) = begun {
+            return Ok((begun.map_err(refused)?, Some(request)));
+        },
+        _ = requests.next_exit(reloader) => {}
     }
+    warn!(cause = ?request, "exiting before the agent had started: cause={request:?}");
+    Err(ExitCode::FAILURE)
 }
 
 /// Whether the agent leaves the cluster before it exits.
@@ -388,17 +378,12 @@ async fn leave(
             return ExitCode::FAILURE;
         }
     };
-    match stopped {
-        Ok(stopped) => report_stop(agent, requests, handlers, &stopped).await,
-        Err(_) => {
-            error!(
-                timeout_s = %LEAVE_TIMEOUT.as_secs(),
-                "leave timed out: timeout_s={}",
-                LEAVE_TIMEOUT.as_secs()
-            );
-            ExitCode::FAILURE
-        }
-    }
+    let Ok(stopped) = stopped else {
+        let timeout_s = LEAVE_TIMEOUT.as_secs();
+        error!(%timeout_s, "leave timed out: timeout_s={timeout_s}");
+        return ExitCode::FAILURE;
+    };
+    report_stop(agent, requests, handlers, &stopped).await
 }
 
 /// Waits for the handlers of watches, which may ask the agent. Then it shuts the agent down, so
@@ -413,15 +398,10 @@ async fn close(agent: Agent, requests: &mut Requests, handlers: impl Future<Outp
     };
     tokio::select! {
         biased;
-        closed = work => {
-            if closed.is_err() {
-                warn!(
-                    timeout_s = %SHUTDOWN_TIMEOUT.as_secs(),
-                    "shutdown timed out: timeout_s={}",
-                    SHUTDOWN_TIMEOUT.as_secs()
-                );
-            }
-        }
+        closed = work => if closed.is_err() {
+            let timeout_s = SHUTDOWN_TIMEOUT.as_secs();
+            warn!(%timeout_s, "shutdown timed out: timeout_s={timeout_s}");
+        },
         () = cut_short => {}
     }
 }
@@ -473,8 +453,7 @@ fn banner(info: &AgentInfo) -> String {
     for (key, value) in rows.into_iter().chain(grpc) {
         out.push_str(&format!("{key:>13}: {value}\n"));
     }
-    out.push_str("\n==> Log lines follow:\n\n");
-    out
+    format!("{out}\n{}\n\n", RunState::Running.encode())
 }
 
 #[cfg(test)]

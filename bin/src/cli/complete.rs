@@ -1,7 +1,7 @@
 //! Shell completions. The scripts ask the program which words can follow, so they are never older
 //! than the program.
 
-use std::{env, fmt::Write as _, fs, io, path::Path, process::ExitCode};
+use std::{env, fs, io, path::Path, process::ExitCode};
 
 use super::{
     parse::Parsed,
@@ -111,10 +111,7 @@ fn next(words: &[&str]) -> String {
         None => commands(before),
     };
     found.retain(|(word, _)| word.starts_with(current));
-    found.iter().fold(String::new(), |mut out, (word, about)| {
-        let _ = writeln!(out, "{word}\t{about}");
-        out
-    })
+    found.iter().map(|(word, about)| format!("{word}\t{about}\n")).collect()
 }
 
 /// The next words of the commands that begin with some words.

@@ -6,6 +6,7 @@ use super::{
     table::{Operands, Spec},
     topics::{self, SECTIONS, Topic},
 };
+use crate::text::wrap;
 
 impl Spec {
     /// An error message followed by the usage line and a pointer to the help.
@@ -83,16 +84,7 @@ pub(crate) fn help(spec: &Spec) -> String {
     for flag in spec.flags().filter(|f| !f.help.is_empty()) {
         let value = flag.value().map(|v| format!("=<{v}>")).unwrap_or_default();
         let _ = write!(out, "\n  -{}{value}\n", flag.name);
-        let mut line = String::from("     ");
-        for word in flag.help.split_whitespace() {
-            if line.len() + 1 + word.len() > WIDTH {
-                let _ = writeln!(out, "{line}");
-                line = String::from("     ");
-            }
-            line.push(' ');
-            line.push_str(word);
-        }
-        let _ = writeln!(out, "{line}");
+        out += &wrap("     ", flag.help.split_whitespace(), WIDTH);
     }
     out
 }

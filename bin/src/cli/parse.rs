@@ -6,12 +6,13 @@
 
 use clap::{
     Arg, ArgAction, ArgMatches, Command,
+    builder::StringValueParser,
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use store::text::filter::parse_bool;
 
 use super::table::{Operands, Spec};
-use crate::flag::Takes;
+use crate::{flag::Takes, text::closest};
 
 const OPERANDS: &str = "operands";
 
@@ -61,6 +62,11 @@ impl Parsed {
         values.into_iter().flatten().map(String::as_str).collect()
     }
 
+    /// The values of a flag of the form `key=value`. A key alone has an empty value.
+    pub(crate) fn pairs(&self, name: &str) -> impl Iterator<Item = (&str, &str)> {
+        self.many(name).into_iter().map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+    }
+
     /// The names and values of several flags, in the order of the command line.
     pub(crate) fn interleaved(&self, names: &[&'static str]) -> Vec<(&'static str, &str)> {
         let mut all: Vec<(usize, &'static str, &str)> = Vec::new();
@@ -87,10 +93,8 @@ pub(crate) fn parse(spec: &'static Spec, words: &[String]) -> Result<Parsed, Par
     if words.iter().take_while(|w| *w != "--").any(|w| w == "--help") {
         return Err(ParseError::Help);
     }
-    match clap_command(spec).no_binary_name(true).try_get_matches_from(words) {
-        Ok(matches) => Ok(Parsed { spec, matches }),
-        Err(e) => Err(ParseError::Usage(explain(spec, &e))),
-    }
+    let matches = clap_command(spec).no_binary_name(true).try_get_matches_from(words);
+    Ok(Parsed { spec, matches: matches.map_err(|e| ParseError::Usage(explain(spec, &e)))? })
 }
 
 /// Rewrites each flag as `--name` or `--name=value`.
@@ -118,16 +122,10 @@ fn normalise(spec: &Spec, words: &[String]) -> Vec<String> {
             out.push("--help".into());
             continue;
         }
-        let name = bare.split('=').next().unwrap_or(bare);
-        let takes = spec.flag(name).map(|f| f.takes);
-        match takes {
-            Some(Takes::One(_) | Takes::Many(_)) if !bare.contains('=') => match rest.next() {
-                Some(value) => out.push(format!("--{bare}={value}")),
-                None => out.push(format!("--{bare}")),
-            },
-            // clap reports unknown flags.
-            _ => out.push(format!("--{bare}")),
-        }
+        // clap reports unknown flags, and missing values.
+        let takes_next = spec.flag(bare).is_some_and(|flag| flag.takes != Takes::Switch);
+        let value = if takes_next { rest.next() } else { None };
+        out.push(value.map_or_else(|| format!("--{bare}"), |value| format!("--{bare}={value}")));
     }
     out
 }
@@ -138,20 +136,15 @@ fn clap_command(spec: &Spec) -> Command {
         .disable_version_flag(true)
         .args_override_self(true);
     for flag in spec.flags() {
-        let arg = Arg::new(flag.name).long(flag.name);
-        let arg = match flag.takes {
+        let arg = Arg::new(flag.name).long(flag.name).require_equals(true);
+        cmd = cmd.arg(match flag.takes {
             Takes::Switch => arg
                 .num_args(0..=1)
-                .require_equals(true)
                 .default_missing_value("true")
                 .value_parser(|text: &str| parse_bool(text).ok_or("expected true or false")),
-            Takes::One(_) => arg.require_equals(true),
-            Takes::Many(_) => arg.require_equals(true).action(ArgAction::Append),
-        };
-        cmd = cmd.arg(match flag.takes {
-            Takes::Switch => arg,
             // `-flag=` is an empty value, not a missing one.
-            _ => arg.value_parser(clap::builder::StringValueParser::new()),
+            Takes::One(_) => arg.value_parser(StringValueParser::new()),
+            Takes::Many(_) => arg.value_parser(StringValueParser::new()).action(ArgAction::Append),
         });
     }
     cmd.arg(Arg::new(OPERANDS).num_args(0..))
@@ -172,11 +165,8 @@ fn explain(spec: &Spec, e: &clap::Error) -> String {
     match e.kind() {
         ErrorKind::UnknownArgument => {
             let names = spec.flags().filter(|f| !f.help.is_empty()).map(|f| f.name);
-            let hint = match crate::text::closest(name, names) {
-                Some(near) => format!(" (did you mean -{near}?)"),
-                None => String::new(),
-            };
-            format!("unknown flag -{name}{hint}")
+            let hint = closest(name, names).map(|near| format!(" (did you mean -{near}?)"));
+            format!("unknown flag -{name}{}", hint.unwrap_or_default())
         }
         ErrorKind::InvalidValue | ErrorKind::NoEquals | ErrorKind::ValueValidation => {
             match context(e, ContextKind::InvalidValue).filter(|v| !v.is_empty()) {

@@ -16,7 +16,7 @@ use crate::{
     flag::{Flag, many, switch},
 };
 use access::Acl;
-use client::CONFIG_FORMAT;
+use client::{CLIENT, CONFIG_FORMAT, READ};
 
 /// The arguments that a command takes after its flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,29 +33,19 @@ pub(crate) enum Operands {
 /// What a command does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Run an agent.
     Agent,
-    /// Print completions of a shell.
     Completion,
-    /// Start a cluster on this machine.
     Demo,
-    /// Create a cluster.
     Init,
-    /// Create an encryption key.
     Keygen,
-    /// Print the manual page.
     Man,
-    /// Show what a snapshot contains.
     SnapshotInspect,
-    /// Check configuration files.
     Validate,
     /// Run a proxy for a service.
     Proxy,
     /// Prepare the host for it.
     Prepare,
-    /// Print the version.
     Version,
-    /// Make the certificate of a CA.
     CreateCa,
     /// Make a certificate for an agent or a command.
     CreateCertificate,
@@ -63,102 +53,63 @@ pub(crate) enum Action {
     Ask(Ask),
 }
 
-/// What a command asks an agent.
+/// What a command asks an agent. `topics.txt` describes each command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ask {
     /// Tokens, policies and roles.
     Acl(Acl),
     /// Show how programs get certificates.
     Acme,
-    /// Show how servers replace each other.
     AutopilotShow,
-    /// Change it.
     AutopilotChange,
-    /// List the datacenters.
     CatalogDatacenters,
-    /// List the nodes.
     CatalogNodes,
-    /// List the services.
     CatalogServices,
-    /// Remove services from the agent.
     Deregister,
-    /// Start Envoy.
     Envoy,
-    /// Send an event to all members.
     Event,
-    /// Mark a failed member as left.
     ForceLeave,
-    /// Show what has changed.
     History,
-    /// List the enrolled hosts.
     Hosts,
-    /// Show the agent's internal state.
     Info,
     /// Work with config entries.
     Config(Document),
     /// Keep the certificate of a service in files.
     Certificate,
-    /// Show how certificates for services are signed.
     CaShow,
-    /// Change it.
     CaChange,
-    /// Who may connect to whom.
     Intention(Rule),
-    /// Create, list or revoke invitations.
     Invite,
-    /// Join a cluster.
     Join,
-    /// List or change the cluster's encryption keys.
     Keyring,
-    /// Delete keys.
     KvDelete,
-    /// Print keys and values as JSON.
     KvExport,
-    /// Read keys.
     KvGet,
-    /// Write the keys of an export.
     KvImport,
-    /// Write a key.
     KvPut,
-    /// Leave the cluster.
     Leave,
-    /// Run a program while it holds a lock.
     Lock,
-    /// Show or change the maintenance mode.
     Maint,
-    /// List the members.
     Members,
-    /// Migrate a running Consul cluster.
     Migrate(migrate::Step),
-    /// Show the agent's log.
     Monitor,
     /// Show the state of the bootstrap quorum.
     Operator,
-    /// List the servers that keep the data.
     RaftPeers,
     /// Continue after the loss of a majority.
     RaftRecover,
-    /// Remove a server.
     RaftRemove,
-    /// Let another server lead.
     RaftTransfer,
-    /// Register services with the agent.
     Register,
-    /// Reload the agent's configuration.
     Reload,
-    /// Estimate a round-trip time.
     Rtt,
-    /// Replace all data with a snapshot.
     SnapshotRestore,
-    /// Save a snapshot.
     SnapshotSave,
     /// Print definitions for what listens on this host.
     Suggest,
-    /// Wait for changes.
     Watch,
     /// Explain why a service is not in DNS.
     Why,
-    /// Find faults and unsafe settings.
     Doctor,
 }
 
@@ -171,8 +122,8 @@ pub(crate) struct Spec {
     pub(crate) action: Action,
     /// The arguments after the flags.
     pub(crate) operands: Operands,
-    /// The flags in groups, in the order of the help. Those for settings of `agent` are in the
-    /// table of settings.
+    /// The flags in groups, in the order of the help. [`Spec::flags`] adds those that follow
+    /// from the action.
     flags: &'static [&'static [Flag]],
 }
 
@@ -192,9 +143,14 @@ impl Spec {
     }
 
     pub(crate) fn flags(&self) -> impl Iterator<Item = &'static Flag> + use<> {
+        let implied: &[&[Flag]] = match self.action {
+            Action::Ask(Ask::Acl(_)) => &[READ, CLIENT],
+            Action::Ask(_) | Action::Proxy => &[CLIENT],
+            _ => &[],
+        };
         let is_agent = self.action == Action::Agent;
         let settings = keys::flags().filter(move |_| is_agent).map(|(_, flag)| flag);
-        self.flags.iter().flat_map(|group| group.iter()).chain(settings)
+        self.flags.iter().chain(implied).copied().flatten().chain(settings)
     }
 
     pub(crate) fn flag(&self, name: &str) -> Option<&'static Flag> {
@@ -204,6 +160,10 @@ impl Spec {
 
 /// Hidden flag: the agent exits when its standard input is closed. `demo` uses it.
 pub(crate) const UNTIL_STDIN_ENDS: &str = "until-stdin-ends";
+
+/// Hidden flag: the proxy writes to this file whether it has got the virtual addresses, as `true`
+/// or `false`. `demo` uses it.
+pub(crate) const VIRTUAL_STATUS_FILE: &str = "virtual-status-file";
 
 /// The flags of `agent` that are no settings.
 const AGENT: &[Flag] = &[

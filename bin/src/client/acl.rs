@@ -1,17 +1,15 @@
-//! `acl`: tokens, policies and roles. `login` has what gives tokens to others.
+//! `acl`: tokens, policies, roles, auth methods and binding rules.
 
-pub(crate) mod login;
+mod login;
 mod show;
 mod suggest;
 
-use hyper::{Method, body::Bytes};
 use serde_json::{Map, Value, json};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     kv,
-    request::{CHANGE_TIMEOUT, get_raw, with_query},
 };
 use crate::{
     cli::{
@@ -19,7 +17,7 @@ use crate::{
         table::access::{Acl, Thing},
     },
     output,
-    text::printable,
+    text::{escape, printable},
 };
 
 /// Length of a whole ID. A shorter one is the beginning of one.
@@ -33,31 +31,33 @@ impl Thing {
             Self::Policy => "policy",
             Self::Role => "role",
             Self::Token => "token",
+            Self::Method => "auth method",
+            Self::Rule => "binding rule",
         }
     }
 
-    const fn list(self) -> &'static str {
-        match self {
-            Self::Policy => "/v1/acl/policies",
-            Self::Role => "/v1/acl/roles",
-            Self::Token => "/v1/acl/tokens",
-        }
+    const fn is_for_logins(self) -> bool {
+        matches!(self, Self::Method | Self::Rule)
     }
 
-    /// The field with the ID.
-    const fn id(self) -> &'static str {
-        if matches!(self, Self::Token) { "AccessorID" } else { "ID" }
+    /// The path for new ones.
+    fn base(self) -> String {
+        format!("/v1/acl/{}", self.name().replace(' ', "-"))
+    }
+
+    fn list(self) -> String {
+        if self == Self::Policy { "/v1/acl/policies".into() } else { self.base() + "s" }
     }
 
     fn path(self, id: &str) -> String {
-        format!("/v1/acl/{}/{id}", self.name())
+        format!("{}/{}", self.base(), if self.is_for_logins() { escape(id) } else { id.into() })
     }
 }
 
 /// Runs a command.
 pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandResult {
     if let Some(format) = p.one("format").filter(|f| !matches!(*f, "pretty" | "json")) {
-        return Err(format!("Unknown format: {}", printable(format, &[])).into());
+        return refuse(format!("Unknown format: {}", printable(format, &[])));
     }
     let requests = Requests { p, client };
     let done = match what {
@@ -69,22 +69,12 @@ pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandRe
         Acl::Update(thing) => requests.update(thing).await,
         Acl::Clone => requests.copy().await,
         Acl::SetAgentToken => requests.set_agent_token().await,
-        Acl::Part(part, act) => requests.part(part, act).await,
         Acl::Suggest => requests.suggest().await,
         Acl::Translate => requests.translate().await,
         Acl::Login => requests.login().await,
         Acl::Logout => requests.logout().await,
     };
     Ok(output::print(&done?))
-}
-
-/// The only one of these IDs that begins like this.
-fn whole<'a>(id: &str, name: &str, ids: impl Iterator<Item = &'a str>) -> CommandResult<String> {
-    match &ids.filter(|known| known.starts_with(id)).collect::<Vec<_>>()[..] {
-        [id] => Ok((*id).to_owned()),
-        [] => Err(format!("No such {name} ID with prefix: {}", printable(id, &[])).into()),
-        _ => Err(format!("Partial {name} ID is not unique").into()),
-    }
 }
 
 /// The flags of a command, and the agent that it asks.
@@ -95,15 +85,13 @@ struct Requests<'a> {
 
 impl Requests<'_> {
     async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
-        get_raw(self.client, &with_query(path, self.p, &[])).await
+        self.client.get_raw(&self.p.with_query(path, &[])).await
     }
 
     /// Sends an object. Returns the one in the answer.
     async fn put(&self, path: &str, body: Object) -> CommandResult<Object> {
-        let body = Bytes::from(Value::Object(body).to_string());
-        let path = with_query(path, self.p, &[]);
-        let answer = self.client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await?;
-        Ok(serde_json::from_slice(&answer)?)
+        let (path, body) = (self.p.with_query(path, &[]), Value::Object(body).to_string());
+        Ok(serde_json::from_slice(&self.client.put(&path, body).await?)?)
     }
 
     fn shown(&self, thing: Thing, mut found: Object) -> String {
@@ -124,52 +112,62 @@ impl Requests<'_> {
         if id.len() == ID_CHARS {
             return Ok(id.to_owned());
         }
-        let name = thing.name();
-        let all: Vec<Object> = self.get(thing.list()).await?;
-        whole(id, name, all.iter().filter_map(|found| found.get(thing.id())?.as_str()))
+        let name = if thing == Thing::Rule { "rule" } else { thing.name() };
+        let field = if thing == Thing::Token { "AccessorID" } else { "ID" };
+        let all: Vec<Object> = self.get(&thing.list()).await?;
+        let ids = all.iter().filter_map(|found| found.get(field)?.as_str());
+        match ids.filter(|known| known.starts_with(id)).collect::<Vec<_>>()[..] {
+            [id] => Ok(id.to_owned()),
+            [] => refuse(format!("No such {name} ID with prefix: {}", printable(id, &[]))),
+            _ => refuse(format!("Partial {name} ID is not unique")),
+        }
     }
 
-    /// The ID that `-id` or `-name` means.
+    /// The ID that `-id` or `-name` means. An auth method has only its name.
     async fn id(&self, thing: Thing) -> CommandResult<String> {
         let step = format!("Error determining {} ID", thing.name());
         if let Some(id) = self.p.given("accessor-id").or(self.p.given("id")) {
             return self.whole_id(thing, id).await.context(&step);
         }
         let Some(name) = self.p.given("name") else {
-            return Err(match thing {
-                Thing::Token => "Must specify the -id parameter".into(),
-                _ => "Must specify either the -id or -name parameters".into(),
+            return refuse(match thing {
+                Thing::Token | Thing::Rule => "Must specify the -id parameter",
+                Thing::Method => "Must specify the -name parameter",
+                _ => "Must specify either the -id or -name parameters",
             });
         };
+        if thing == Thing::Method {
+            return Ok(name.to_owned());
+        }
         if thing == Thing::Policy && name == "builtin/global-read-only" {
             return Ok("00000000-0000-0000-0000-000000000002".to_owned());
         }
-        let all: Vec<Object> = self.get(thing.list()).await.context(&step)?;
+        let all: Vec<Object> = self.get(&thing.list()).await.context(&step)?;
         let found =
             all.iter().find(|found| found.get("Name").and_then(Value::as_str) == Some(name));
-        let id = found.and_then(|found| found.get(thing.id())?.as_str());
+        let id = found.and_then(|found| found.get("ID")?.as_str());
         let missing = || format!("No such {} with name {}", thing.name(), printable(name, &[]));
         id.map(str::to_owned).ok_or_else(missing).context(step)
     }
 
     async fn bootstrap(&self) -> CommandResult<String> {
         let mut wanted = Object::new();
-        match self.p.operands().as_slice() {
+        match self.p.operands()[..] {
             [] => {}
             [file] => {
-                let file = if *file == "-" { "-".to_owned() } else { format!("@{file}") };
+                let file = if file == "-" { "-".to_owned() } else { format!("@{file}") };
                 let text = kv::text(&file).context("Unable to read bootstrap token")?;
                 wanted.insert("BootstrapSecret".into(), text.trim().into());
             }
-            _ => return Err(self.p.spec.wrong_usage("Only one file can be specified.").into()),
+            _ => return self.p.wrong_usage("Only one file can be specified."),
         }
         let made = self.put("/v1/acl/bootstrap", wanted).await;
-        let made = made.context("Failed ACL bootstrapping")?;
-        Ok(self.shown(Thing::Token, made))
+        Ok(self.shown(Thing::Token, made.context("Failed ACL bootstrapping")?))
     }
 
     async fn list(&self, thing: Thing) -> CommandResult<String> {
-        let all = self.get::<Vec<Object>>(thing.list()).await;
+        let path = self.p.with_query(&thing.list(), &[("authmethod", self.p.given("method"))]);
+        let all = self.client.get_raw::<Vec<Object>>(&path).await;
         let mut all = all.context(format!("Failed to retrieve the {} list", thing.name()))?;
         if thing == Thing::Token {
             // Consul's command always shows it.
@@ -183,75 +181,72 @@ impl Requests<'_> {
         Ok(show::all(thing, &all, self.p.is_on("meta")))
     }
 
+    async fn find(&self, thing: Thing, id: &str) -> CommandResult<Object> {
+        match self.get(&thing.path(id)).await {
+            Err(HttpError::Status { code: 404, .. }) if thing.is_for_logins() => {
+                let field = if thing == Thing::Method { "name" } else { "ID" };
+                refuse(format!("{} not found with {field} {id:?}", capital(thing.name())))
+            }
+            found => found.context(format!("Error reading {} {id:?}", thing.name())),
+        }
+    }
+
     async fn read(&self, thing: Thing) -> CommandResult<String> {
-        let id = match self.p.switch("self") {
-            Some(true) => "self".to_owned(),
-            _ => self.id(thing).await?,
-        };
-        let found = self.get(&thing.path(&id)).await;
-        let found = found.context(format!("Error reading {} {id:?}", thing.name()))?;
-        Ok(self.shown(thing, found))
+        let id = if self.p.is_on("self") { "self".to_owned() } else { self.id(thing).await? };
+        Ok(self.shown(thing, self.find(thing, &id).await?))
     }
 
     async fn delete(&self, thing: Thing) -> CommandResult<String> {
         let (id, name) = (self.id(thing).await?, thing.name());
-        let path = with_query(&thing.path(&id), self.p, &[]);
-        let done = self.client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await;
+        let done = self.client.delete(&self.p.with_query(&thing.path(&id), &[])).await;
         done.context(format!("Error deleting {name} {id:?}"))?;
-        let kind = name[..1].to_uppercase() + &name[1..];
-        Ok(format!("{kind} {id:?} deleted successfully\n"))
+        Ok(format!("{} {id:?} deleted successfully\n", capital(name)))
     }
 
     async fn create(&self, thing: Thing) -> CommandResult<String> {
-        let mut new = Object::new();
-        if thing != Thing::Token && self.p.given("name").is_none() {
-            return Err(self.p.spec.wrong_usage("Missing require '-name' flag").into());
+        let (mut new, name) = (Object::new(), thing.name());
+        let (word, required): (_, &[&str]) = match thing {
+            Thing::Token => ("", &[]),
+            Thing::Policy | Thing::Role => ("require", &["name"]),
+            Thing::Method => ("required", &["type", "name"]),
+            Thing::Rule => ("required", &["method", "bind-name"]),
+        };
+        if let Some(flag) = required.iter().find(|flag| self.p.given(flag).is_none()) {
+            return self.p.wrong_usage(&format!("Missing {word} '-{flag}' flag"));
         }
-        self.fill(thing, &mut new, |_| false).await?;
-        let is_empty =
-            |name: &&str| new.get(*name).and_then(Value::as_array).is_none_or(Vec::is_empty);
-        if thing != Thing::Policy && LISTS.iter().all(is_empty) {
+        self.fill(thing, &mut new, true).await?;
+        let is_empty = |list| new.get(list).and_then(Value::as_array).is_none_or(Vec::is_empty);
+        if matches!(thing, Thing::Token | Thing::Role) && LISTS.iter().all(|l| is_empty(l.0)) {
             let roles = if thing == Thing::Token { "-role-name, -role-id, " } else { "" };
-            return Err(format!(
-                "Cannot create a {} without specifying -policy-name, -policy-id, {roles}\
-                 -service-identity, or -node-identity at least once",
-                thing.name()
-            )
-            .into());
+            return refuse(format!(
+                "Cannot create a {name} without specifying -policy-name, -policy-id, {roles}\
+                 -service-identity, or -node-identity at least once"
+            ));
         }
-        let made = self.put(&format!("/v1/acl/{}", thing.name()), new).await;
-        let made = made.context(format!("Failed to create new {}", thing.name()))?;
-        Ok(self.shown(thing, made))
+        let made = self.put(&thing.base(), new).await;
+        Ok(self.shown(thing, made.context(format!("Failed to create new {name}"))?))
     }
 
     async fn update(&self, thing: Thing) -> CommandResult<String> {
-        let (id, name) = (self.id(thing).await?, thing.name());
-        let replaces = self.p.is_on("no-merge");
-        let mut changed = match replaces {
-            true => Object::new(),
-            false => {
-                self.get(&thing.path(&id)).await.context(format!("Error reading {name} {id:?}"))?
-            }
-        };
-        // As in Consul, the flags add to the lists of a role, and replace those of a token.
-        let merges = |list: &str| {
-            let flag = match list {
-                "Policies" => "merge-policies",
-                "Roles" => "merge-roles",
-                "ServiceIdentities" => "merge-service-identities",
-                "TemplatedPolicies" => "merge-policies",
-                _ => "merge-node-identities",
-            };
-            let keeps = self.p.is_on(flag) || !self.sets(list, "");
-            !replaces && (thing != Thing::Token || keeps)
-        };
-        if self.p.is_on("upgrade-legacy") && changed.remove("Rules").is_none() {
-            return Err("Can't use -upgrade-legacy on a non-legacy token".into());
+        let (name, replaces) = (thing.name(), self.p.is_on("no-merge"));
+        let (a, flag) = if thing == Thing::Method { ("an", "name") } else { ("a", "id") };
+        if thing.is_for_logins() && self.p.given(flag).is_none() {
+            let what = format!("{a} {name} without specifying the -{flag} parameter");
+            return refuse(format!("Cannot update {what}"));
         }
-        self.fill(thing, &mut changed, merges).await?;
+        let id = self.id(thing).await?;
+        let starts_empty = replaces && !thing.is_for_logins();
+        let mut changed = if starts_empty { Object::new() } else { self.find(thing, &id).await? };
+        if replaces {
+            // These cannot change.
+            changed.retain(|field, _| ["ID", "AuthMethod", "Name", "Type"].contains(&&**field));
+        }
+        if self.p.is_on("upgrade-legacy") && changed.remove("Rules").is_none() {
+            return refuse("Can't use -upgrade-legacy on a non-legacy token");
+        }
+        self.fill(thing, &mut changed, false).await?;
         let made = self.put(&thing.path(&id), changed).await;
-        let made = made.context(format!("Error updating {name} {id:?}"))?;
-        Ok(self.shown(thing, made))
+        Ok(self.shown(thing, made.context(format!("Error updating {name} {id:?}"))?))
     }
 
     async fn copy(&self) -> CommandResult<String> {
@@ -264,58 +259,56 @@ impl Requests<'_> {
         Ok(self.shown(Thing::Token, made.context("Error cloning token")?))
     }
 
-    /// Sets the fields that have a flag. `merges`: whether a list keeps what it has.
-    async fn fill(
-        &self,
-        thing: Thing,
-        object: &mut Object,
-        merges: impl Fn(&str) -> bool,
-    ) -> CommandResult<()> {
+    /// Sets the fields that have a flag.
+    async fn fill(&self, thing: Thing, object: &mut Object, is_new: bool) -> CommandResult<()> {
         for (flag, name) in FIELDS {
-            if let Some(value) = self.p.one(flag) {
-                object.insert((*name).into(), value.into());
+            object.extend(self.p.one(flag).map(|value| ((*name).into(), value.into())));
+        }
+        match thing {
+            Thing::Token | Thing::Role => self.fill_lists(thing, object).await?,
+            Thing::Method => self.fill_config(object, is_new)?,
+            Thing::Rule => {
+                object.extend(self.variables("bind-vars")?.map(|all| ("BindVars".into(), all)));
+                object.entry("BindType").or_insert_with(|| "service".into());
             }
-        }
-        if self.p.given("var").is_some() && !self.sets("TemplatedPolicies", "") {
-            return Err("-var needs -templated-policy".into());
-        }
-        if self.p.is_on("local") {
-            object.insert("Local".into(), true.into());
-        }
-        if thing == Thing::Policy {
-            if let Some(argument) = self.p.one("rules") {
-                let rules = kv::text(argument).context("Error loading rules")?;
-                object.insert("Rules".into(), rules.into());
+            Thing::Policy => {
+                if let Some(argument) = self.p.one("rules") {
+                    let rules = kv::text(argument).context("Error loading rules")?;
+                    object.insert("Rules".into(), rules.into());
+                }
+                let datacenters = self.p.many("valid-datacenter");
+                if !datacenters.is_empty() {
+                    object.insert("Datacenters".into(), json!(datacenters));
+                }
             }
-            let datacenters = self.p.many("valid-datacenter");
-            if !datacenters.is_empty() {
-                object.insert("Datacenters".into(), json!(datacenters));
-            }
-            return Ok(());
-        }
-        for list in LISTS.into_iter().filter(|list| self.sets(list, "") || self.sets(list, APPEND))
-        {
-            let new = self.grants(list).await?;
-            let known = object.remove(list).filter(|_| merges(list));
-            let mut all = known.and_then(|v| v.as_array().cloned()).unwrap_or_default();
-            let is_known = |new: &Value| {
-                let same = |name| {
-                    new.get(name)
-                        .is_some_and(|v| !v.is_null() && all.iter().any(|a| a.get(name) == Some(v)))
-                };
-                ["ID", "Name", "ServiceName", "NodeName"].into_iter().any(same)
-            };
-            let new: Vec<Value> = new.into_iter().filter(|new| !is_known(new)).collect();
-            all.extend(new);
-            object.insert(list.into(), all.into());
         }
         Ok(())
     }
 
-    /// Whether a flag for this list is given. `start`: the beginning of its name.
-    fn sets(&self, list: &str, start: &str) -> bool {
-        let is_given = |flag| !self.p.many(&format!("{start}{flag}")).is_empty();
-        GRANTS.iter().any(|(flag, of)| *of == list && is_given(flag))
+    async fn fill_lists(&self, thing: Thing, object: &mut Object) -> CommandResult<()> {
+        if self.p.given("var").is_some() && self.p.many("templated-policy").is_empty() {
+            return refuse("-var needs -templated-policy");
+        }
+        if self.p.is_on("local") {
+            object.insert("Local".into(), true.into());
+        }
+        for (list, flags, merge) in LISTS {
+            let has = |start| flags.iter().any(|f| !self.p.many(&format!("{start}{f}")).is_empty());
+            if !has("") && !has(APPEND) {
+                continue;
+            }
+            let mut new = self.grants(list).await?;
+            // As in Consul, the flags add to the lists of a role, and replace those of a token.
+            let merges = thing != Thing::Token || self.p.is_on(merge) || !has("");
+            let known = object.remove(list).filter(|_| merges);
+            let all = known.and_then(|v| v.as_array().cloned()).unwrap_or_default();
+            new.retain(|new| {
+                let same = |name| !new[name].is_null() && all.iter().any(|a| a[name] == new[name]);
+                !["ID", "Name", "ServiceName", "NodeName"].into_iter().any(same)
+            });
+            object.insert(list.into(), [all, new].concat().into());
+        }
+        Ok(())
     }
 
     /// The values of a flag, and of the one that adds such values to a token. An empty one stands
@@ -371,42 +364,44 @@ impl Requests<'_> {
     }
 
     async fn set_agent_token(&self) -> CommandResult<String> {
-        let operands = self.p.operands();
-        let [kind, token] = operands.as_slice() else {
-            let what = "A kind of token and a token must be specified.";
-            return Err(self.p.spec.wrong_usage(what).into());
+        let [kind, token] = self.p.operands()[..] else {
+            return self.p.wrong_usage("A kind of token and a token must be specified.");
         };
-        let path =
-            with_query(&format!("/v1/agent/token/{}", crate::text::escape(kind)), self.p, &[]);
-        let body = Bytes::from(json!({ "Token": token }).to_string());
-        let done = self.client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
+        let path = self.p.with_query(&format!("/v1/agent/token/{}", escape(kind)), &[]);
+        let done = self.client.put(&path, json!({ "Token": token }).to_string()).await;
         done.context(format!("Failed to set ACL token {kind:?}"))?;
         Ok(format!("ACL token {kind:?} set successfully\n"))
     }
 }
 
-/// Flags with the fields that they set.
+fn capital(text: &str) -> String {
+    text[..1].to_uppercase() + &text[1..]
+}
+
+/// Flags with the fields that they set. Each command has some of them.
 const FIELDS: &[(&str, &str)] = &[
     ("name", "Name"),
+    ("type", "Type"),
+    ("display-name", "DisplayName"),
+    ("method", "AuthMethod"),
     ("description", "Description"),
     ("accessor", "AccessorID"),
     ("secret", "SecretID"),
     ("expires-ttl", "ExpirationTTL"),
+    ("max-token-ttl", "MaxTokenTTL"),
+    ("token-locality", "TokenLocality"),
+    ("bind-type", "BindType"),
+    ("bind-name", "BindName"),
+    ("selector", "Selector"),
 ];
 
-/// The flags for each list.
-const GRANTS: [(&str, &str); 7] = [
-    ("templated-policy", "TemplatedPolicies"),
-    ("policy-id", "Policies"),
-    ("policy-name", "Policies"),
-    ("role-id", "Roles"),
-    ("role-name", "Roles"),
-    ("service-identity", "ServiceIdentities"),
-    ("node-identity", "NodeIdentities"),
+/// What tokens and roles may do: each list, its flags, and the one that keeps what a token has.
+const LISTS: [(&str, &[&str], &str); 5] = [
+    ("Policies", &["policy-id", "policy-name"], "merge-policies"),
+    ("Roles", &["role-id", "role-name"], "merge-roles"),
+    ("ServiceIdentities", &["service-identity"], "merge-service-identities"),
+    ("NodeIdentities", &["node-identity"], "merge-node-identities"),
+    ("TemplatedPolicies", &["templated-policy"], "merge-policies"),
 ];
 /// Beginning of the flags that add to a list of a token.
 const APPEND: &str = "append-";
-
-/// What tokens and roles may do.
-const LISTS: [&str; 5] =
-    ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];

@@ -56,14 +56,10 @@ impl Endpoint {
         let (host, port) = match rest.strip_prefix('[') {
             Some(inner) => {
                 let (host, tail) = inner.split_once(']').ok_or_else(wrong)?;
-                (
-                    host,
-                    if tail.is_empty() {
-                        None
-                    } else {
-                        Some(tail.strip_prefix(':').ok_or_else(wrong)?)
-                    },
-                )
+                match tail {
+                    "" => (host, None),
+                    _ => (host, Some(tail.strip_prefix(':').ok_or_else(wrong)?)),
+                }
             }
             // More than one colon and no brackets: an IPv6 address without a port.
             None if rest.matches(':').count() > 1 => (rest, None),

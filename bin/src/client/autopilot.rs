@@ -1,12 +1,10 @@
 //! `operator autopilot`: how servers replace each other.
 
-use hyper::Method;
 use serde_json::{Map, Value};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
-    request::{CHANGE_TIMEOUT, get_raw, with_query},
 };
 use crate::{cli::parse::Parsed, output, text::printable};
 
@@ -24,12 +22,14 @@ const NAMES: [&str; 8] = [
     "UpgradeVersionTag",
 ];
 
+async fn settings(p: &Parsed, client: &Client) -> CommandResult<Map<String, Value>> {
+    let answer = client.get_raw(&p.with_query(CONFIGURATION, &[])).await;
+    answer.context("Error querying Autopilot configuration")
+}
+
 /// Prints the settings.
 pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
-    let path = with_query(CONFIGURATION, p, &[]);
-    let answer = get_raw::<Map<String, Value>>(client, &path).await;
-    let found = answer.context("Error querying Autopilot configuration")?;
-    Ok(output::print(&lines(&found)))
+    Ok(output::print(&lines(&settings(p, client).await?)))
 }
 
 fn lines(found: &Map<String, Value>) -> String {
@@ -47,16 +47,14 @@ fn lines(found: &Map<String, Value>) -> String {
 
 /// Changes the settings that have a flag, unless somebody else changes them at the same time.
 pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
-    let path = with_query(CONFIGURATION, p, &[]);
-    let answer = get_raw::<Map<String, Value>>(client, &path).await;
-    let mut settings = answer.context("Error querying Autopilot configuration")?;
+    let mut settings = settings(p, client).await?;
     if let Some(cleans_up) = p.switch("cleanup-dead-servers") {
         settings.insert("CleanupDeadServers".into(), cleans_up.into());
     }
     for (flag, name) in [("max-trailing-logs", "MaxTrailingLogs"), ("min-quorum", "MinQuorum")] {
         let Some(text) = p.one(flag) else { continue };
         let Ok(number) = text.parse::<u64>() else {
-            return Err(format!("-{flag} must be a number, not '{text}'").into());
+            return refuse(format!("-{flag} must be a number, not '{text}'"));
         };
         settings.insert(name.into(), number.into());
     }
@@ -69,12 +67,11 @@ pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
         }
     }
     let index = settings.get("ModifyIndex").map(Value::to_string).unwrap_or_default();
-    let path = with_query(CONFIGURATION, p, &[("cas", Some(index.as_str()))]);
-    let body = Value::Object(settings).to_string().into();
-    let answer = client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
+    let path = p.with_query(CONFIGURATION, &[("cas", Some(index.as_str()))]);
+    let answer = client.put(&path, Value::Object(settings).to_string()).await;
     match answer.context("Error setting Autopilot configuration")? {
         done if done.starts_with(b"true") => Ok(output::print("Configuration updated!\n")),
-        _ => Err("Configuration could not be atomically updated, please try again".into()),
+        _ => refuse("Configuration could not be atomically updated, please try again"),
     }
 }
 

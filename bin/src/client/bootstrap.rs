@@ -7,7 +7,6 @@ use net_tokio::http::responses::Bootstrap;
 use super::{
     error::{CommandResult, Context as _},
     http::Client,
-    request::get,
 };
 use crate::{output, text::table};
 
@@ -16,16 +15,9 @@ const EXIT_NO_QUORUM: u8 = 2;
 
 /// Prints the status. The exit code is 2 while there is no quorum.
 pub(super) async fn command(client: &Client) -> CommandResult {
-    match get::<Bootstrap>(client, "/v1/operator/bootstrap")
-        .await
-        .context("Error querying agent")?
-    {
-        s if s.cluster_id.is_empty() => {
-            output::print(&text(&s));
-            Ok(ExitCode::from(EXIT_NO_QUORUM))
-        }
-        s => Ok(output::print(&text(&s))),
-    }
+    let status = client.get("/v1/operator/bootstrap").await.context("Error querying agent")?;
+    let printed = output::print(&text(&status));
+    Ok(if status.cluster_id.is_empty() { ExitCode::from(EXIT_NO_QUORUM) } else { printed })
 }
 
 fn text(s: &Bootstrap) -> String {

@@ -1,14 +1,12 @@
 //! `connect ca`: how certificates for services are signed.
 
-use hyper::Method;
 use net_tokio::base::input::read_file;
 use serde_json::{Map, Value};
 
 use super::{
     ca_files,
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
-    request::{CHANGE_TIMEOUT, get_raw, with_query},
 };
 use crate::{
     cli::parse::Parsed,
@@ -20,7 +18,7 @@ const PATH: &str = "/v1/connect/ca/configuration";
 
 /// Prints the settings.
 pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
-    let answer = get_raw::<Value>(client, &with_query(PATH, p, &[])).await;
+    let answer = client.get_raw::<Value>(&p.with_query(PATH, &[])).await;
     let mut found = answer.context("Error querying CA configuration")?;
     // As in Consul, it is only in the answer of the agent.
     found.as_object_mut().and_then(|f| f.remove("ForceWithoutCrossSigning"));
@@ -34,7 +32,7 @@ async fn settings(p: &Parsed, client: &Client) -> CommandResult<Vec<u8>> {
     let (certificate, password) = (p.one("root-cert"), p.one("password-file"));
     let Some(key) = p.one("private-key") else {
         if certificate.or(password).is_some() {
-            return Err("-root-cert and -password-file need -private-key".into());
+            return refuse("-root-cert and -password-file need -private-key");
         }
         return file.ok_or_else(|| "The -config-file flag is required".into());
     };
@@ -42,7 +40,7 @@ async fn settings(p: &Parsed, client: &Client) -> CommandResult<Vec<u8>> {
         .context("Error reading the CA")?;
     let mut all: Map<String, Value> = match file {
         Some(file) => serde_json::from_slice(&file).context("Error parsing config file")?,
-        None => get_raw(client, PATH).await.context("Error querying CA configuration")?,
+        None => client.get_raw(PATH).await.context("Error querying CA configuration")?,
     };
     let name = all.keys().find(|name| name.eq_ignore_ascii_case("config")).cloned();
     let config = all.entry(name.unwrap_or_else(|| "Config".into())).or_insert(Map::new().into());
@@ -56,15 +54,13 @@ async fn settings(p: &Parsed, client: &Client) -> CommandResult<Vec<u8>> {
 
 /// Replaces the settings.
 pub(super) async fn change(p: &Parsed, client: &Client) -> CommandResult {
-    let body = settings(p, client).await?.into();
-    let answer = client.send_body(Method::PUT, PATH, body, CHANGE_TIMEOUT).await;
-    answer.context("Error setting CA configuration")?;
+    client.put(PATH, settings(p, client).await?).await.context("Error setting CA configuration")?;
     Ok(output::print("Configuration updated!\n"))
 }
 
 /// Prints what an ACME client has to set to use the token of this command.
 pub(super) async fn acme(client: &Client) -> CommandResult {
-    let key = get_raw::<Value>(client, "/v1/acme/key").await.context("Error")?;
+    let key = client.get_raw::<Value>("/v1/acme/key").await.context("Error")?;
     let row = |name: &str, value: &str| vec![format!("{name}:"), value.to_owned()];
     let mut rows = vec![row("Directory", &client.url("/acme/directory"))];
     let text = |name: &str| key[name].as_str().unwrap_or_default();

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
     process::ExitCode,
 };
 
@@ -12,12 +11,12 @@ use super::{
     error::{CommandResult, Context as _},
     http::{Client, HttpError},
     live::{self, Row, Table},
-    request::{get, warn_if_hidden, with_query},
+    request::{Parameters, warn_if_hidden},
 };
 use crate::{
     cli::parse::Parsed,
     output,
-    text::{escape, table},
+    text::{escape, lines, table},
 };
 
 /// A node, also as a part of a service instance.
@@ -51,15 +50,16 @@ struct Service {
 
 /// Prints the datacenters.
 pub(super) async fn datacenters(p: &Parsed, client: &Client) -> CommandResult {
-    let answer = get::<Vec<String>>(client, &with_query("/v1/catalog/datacenters", p, &[])).await;
+    let answer = client.get::<Vec<String>>(&p.with_query("/v1/catalog/datacenters", &[])).await;
     let names = answer.context("Error listing datacenters")?;
-    Ok(output::print(&names.iter().map(|name| format!("{name}\n")).collect::<String>()))
+    Ok(output::print(&lines(names)))
 }
 
-/// The `node-meta` parameters for `-node-meta=key=value`.
-fn node_meta(p: &Parsed) -> Vec<(&'static str, Option<String>)> {
-    let pairs = p.many("node-meta").into_iter();
-    pairs.map(|pair| ("node-meta", Some(pair.replacen('=', ":", 1)))).collect()
+/// Adds the parameters, and those for `-node-meta=key=value`.
+fn with_node_meta(p: &Parsed, path: &str, parameters: Parameters<'_>) -> String {
+    let pairs = Vec::from_iter(p.many("node-meta").iter().map(|pair| pair.replacen('=', ":", 1)));
+    let meta = pairs.iter().map(|pair| ("node-meta", Some(pair.as_str())));
+    p.with_query(path, &Vec::from_iter(parameters.iter().copied().chain(meta)))
 }
 
 /// Prints the nodes.
@@ -68,11 +68,8 @@ pub(super) async fn nodes(p: &Parsed, client: &Client) -> CommandResult {
         Some(service) => format!("/v1/catalog/service/{}", escape(service)),
         None => "/v1/catalog/nodes".to_owned(),
     };
-    let meta = node_meta(p);
-    let mut parameters = vec![("near", p.one("near")), ("filter", p.one("filter"))];
-    parameters.extend(meta.iter().map(|(name, pair)| (*name, pair.as_deref())));
-    let answer = get::<Vec<Node>>(client, &with_query(&path, p, &parameters)).await;
-    match answer.context("Error listing nodes")? {
+    let path = with_node_meta(p, &path, &[("near", p.one("near")), ("filter", p.one("filter"))]);
+    match client.get::<Vec<Node>>(&path).await.context("Error listing nodes")? {
         nodes if nodes.is_empty() => nothing(p, client, "nodes").await,
         nodes => Ok(output::print(&node_table(&nodes, p.is_on("detailed")))),
     }
@@ -111,30 +108,22 @@ const NO_SERVICES: &str = "Error listing services";
 
 /// Prints the services.
 pub(super) async fn services(p: &Parsed, client: &Client) -> CommandResult {
+    let is_tagged = p.is_on("tags");
     if p.is_on("watch") {
-        let meta = node_meta(p);
-        let meta: Vec<_> = meta.iter().map(|(name, pair)| (*name, pair.as_deref())).collect();
-        let path = with_query("/v1/prometheus/sd", p, &meta);
-        let node = p.given("node");
-        let is_tagged = p.is_on("tags");
-        let read = |body: &[u8]| health(body, node, is_tagged);
+        let path = with_node_meta(p, "/v1/prometheus/sd", &[]);
+        let read = |body: &[u8]| health(body, p.given("node"), is_tagged);
         return Ok(live::run(client, &path, NO_SERVICES, read).await);
     }
     let services = services_with_tags(p, client).await.context(NO_SERVICES)?;
     if services.is_empty() {
         return nothing(p, client, "services").await;
     }
-    let is_tagged = p.is_on("tags");
     let width = services.keys().map(|name| name.chars().count()).max().unwrap_or(0);
-    let mut out = String::new();
-    for (name, tags) in services {
-        // Writing to a string cannot fail.
-        let _ = match is_tagged {
-            true => writeln!(out, "{name:<width$}      {}", tags.join(",")),
-            false => writeln!(out, "{name}"),
-        };
-    }
-    Ok(output::print(&out))
+    let line = |(name, tags): (String, Vec<String>)| match is_tagged {
+        true => format!("{name:<width$}      {}\n", tags.join(",")),
+        false => name + "\n",
+    };
+    Ok(output::print(&services.into_iter().map(line).collect::<String>()))
 }
 
 /// An instance, as a target for Prometheus.
@@ -181,23 +170,19 @@ fn health(body: &[u8], node: Option<&str>, is_tagged: bool) -> Result<Table, Htt
     })
 }
 
-async fn services_with_tags(
-    p: &Parsed,
-    client: &Client,
-) -> Result<BTreeMap<String, Vec<String>>, HttpError> {
-    let meta = node_meta(p);
-    let parameters: Vec<_> = meta.iter().map(|(name, pair)| (*name, pair.as_deref())).collect();
-    let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    match p.given("node") {
-        Some(node) => {
-            let path = format!("/v1/catalog/node/{}", escape(node));
-            let node: Option<NodeServices> =
-                get(client, &with_query(&path, p, &parameters)).await?;
-            for service in node.into_iter().flat_map(|node| node.services.into_values()) {
-                all.entry(service.service).or_default().extend(service.tags);
-            }
+/// The tags of each service, by its name.
+type Tags = BTreeMap<String, Vec<String>>;
+
+async fn services_with_tags(p: &Parsed, client: &Client) -> Result<Tags, HttpError> {
+    let mut all = Tags::new();
+    if let Some(node) = p.given("node") {
+        let path = with_node_meta(p, &format!("/v1/catalog/node/{}", escape(node)), &[]);
+        let node: Option<NodeServices> = client.get(&path).await?;
+        for service in node.into_iter().flat_map(|node| node.services.into_values()) {
+            all.entry(service.service).or_default().extend(service.tags);
         }
-        None => all = get(client, &with_query("/v1/catalog/services", p, &parameters)).await?,
+    } else {
+        all = client.get(&with_node_meta(p, "/v1/catalog/services", &[])).await?;
     }
     for tags in all.values_mut() {
         tags.sort();

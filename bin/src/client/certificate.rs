@@ -24,7 +24,7 @@ use serde::Deserialize;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     request::READ_TIMEOUT,
     watch::{States, WAIT},
@@ -47,7 +47,7 @@ fn service_cas(list: &[u8]) -> CommandResult<String> {
     let roots = roots.filter(|root| root["ExternalTrustDomain"] != "");
     let all = roots.filter_map(|root| Some(format!("{}\n", root["RootCert"].as_str()?.trim())));
     let all: String = all.collect();
-    if all.is_empty() { Err("the agent knows no CA of services yet".into()) } else { Ok(all) }
+    if all.is_empty() { refuse("the agent knows no CA of services yet") } else { Ok(all) }
 }
 
 /// What is in a text with certificates or keys.
@@ -211,8 +211,11 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             sleep(WRITE_RETRY_INTERVAL).await;
         }
         output::print(&format!("new certificate for {files}\n"));
-        if !files.reload.is_empty() {
-            run(&files.reload).await;
+        let reload = &files.reload;
+        if !reload.is_empty()
+            && let Err(e) = run(reload).await
+        {
+            output::fail(&format!("Error: '{reload}' has failed: {e}"));
         }
         if p.is_on("once") {
             return Ok(ExitCode::SUCCESS);
@@ -223,11 +226,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
 
 /// What the flags say.
 fn wanted(p: &Parsed) -> CommandResult<CertificateFiles> {
-    let operands = p.operands();
-    let (&[service], Some(dir)) = (&operands[..], p.one("out").filter(|dir| !dir.is_empty()))
-    else {
-        let what = "Name one service, and the directory for its files with -out.";
-        return Err(p.spec.wrong_usage(what).into());
+    let (&[service], Some(dir)) = (&p.operands()[..], p.given("out")) else {
+        return p.wrong_usage("Name one service, and the directory for its files with -out.");
     };
     let files = CertificateFiles::new(service, dir.into()).context("Error")?;
     let owner = p.one("owner").unwrap_or_default().to_owned();
@@ -261,18 +261,8 @@ pub(crate) async fn renew(
 /// Time after which a program that is still running does not hold up the next certificate.
 const HANDLER_WAIT: Duration = Duration::from_secs(300);
 
-async fn run(command: &str) {
-    let mut started = program::command(&[command], true);
-    let ended = match started.stdin(Stdio::null()).spawn() {
-        Ok(mut child) => match tokio::time::timeout(HANDLER_WAIT, child.wait()).await {
-            Ok(status) => {
-                status.map_err(Into::into).and_then(program::success).map_err(|e| e.to_string())
-            }
-            Err(_) => Err(format!("it still runs after {} s", HANDLER_WAIT.as_secs())),
-        },
-        Err(e) => Err(e.to_string()),
-    };
-    if let Err(e) = ended {
-        output::fail(&format!("Error: '{command}' has failed: {e}"));
-    }
+async fn run(command: &str) -> Result<(), program::ExitError> {
+    let mut child = program::command(&[command], true).stdin(Stdio::null()).spawn()?;
+    let late = |_| io::Error::other(format!("it still runs after {} s", HANDLER_WAIT.as_secs()));
+    program::success(tokio::time::timeout(HANDLER_WAIT, child.wait()).await.map_err(late)??)
 }

@@ -16,33 +16,31 @@ use super::{
     error::CommandResult,
     http::{Client, HttpError, TransportError},
     refusal::Refusal,
-    request::{get_raw, with_query},
+    request::Parameters,
 };
 use crate::{
     cli::parse::Parsed,
     config::{
         addr::Host,
         error::ConfigError,
-        layout::{DATA_DIR, HOST_TOKEN, REMOVED, read_own},
+        layout::{CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, read_own},
         validate::{Warning, validate},
     },
-    output,
+    output::{self, RunState},
     text::printable,
 };
 
 /// Exit code if there is advice, and no fault.
 const EXIT_ADVICE: u8 = 2;
-/// Where the packages have the configuration.
-const CONFIG_DIR: &str = fs::CONFIG_DIR;
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the agent for the findings.
 pub(super) async fn examine(
     p: &Parsed,
     client: &Client,
-    parameters: &[(&str, Option<&str>)],
+    parameters: Parameters<'_>,
 ) -> Result<Diagnosis, HttpError> {
-    get_raw(client, &with_query("/v1/quorate/doctor", p, parameters)).await
+    client.get_raw(&p.with_query("/v1/quorate/doctor", parameters)).await
 }
 
 /// A finding in a line, and its repair in another one.
@@ -55,11 +53,10 @@ pub(super) fn describe(f: &Finding) -> String {
     format!("{}\n    fix: {}\n", printable(&line, &[]), printable(&f.fix, &[]))
 }
 
-/// Runs `doctor`.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let format = p.one("format").unwrap_or("pretty");
     if !["pretty", "json"].contains(&format) {
-        return Err(p.spec.wrong_usage(&format!("Unknown format: {format}")).into());
+        return p.wrong_usage(&format!("Unknown format: {format}"));
     }
     let diagnosis = match examine(p, client, &[]).await {
         Ok(diagnosis) => diagnosis,
@@ -161,6 +158,6 @@ async fn last_exit() -> Option<String> {
     command.args(["-u", "quorate", "-n", "30", "-o", "cat"]).stdin(Stdio::null());
     let output = timeout(JOURNAL_TIMEOUT, command.kill_on_drop(true).output()).await.ok()?.ok()?;
     let log = String::from_utf8_lossy(&output.stdout);
-    let last = log.lines().rev().find_map(|line| line.strip_prefix("==> "))?;
-    (last != "Log lines follow:").then(|| last.to_owned())
+    let RunState::Down(why) = log.lines().rev().find_map(RunState::decode)? else { return None };
+    Some(why.to_owned())
 }

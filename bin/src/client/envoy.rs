@@ -15,10 +15,10 @@ use quorate_host::{fs::in_memory, process::replace_with};
 use serde_json::{Map, Value};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     options::{ENVOY_TOKEN_VARIABLE, variable},
-    request::{READ_TIMEOUT, get_raw},
+    request::READ_TIMEOUT,
 };
 use crate::{cli::parse::Parsed, output, text::escape};
 
@@ -46,7 +46,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     });
     match file.context("Error")? {
         file if p.is_on("bootstrap") => Ok(output::print(&format!("{file:#}\n"))),
-        file => Err(start(p, file, client.token()).into()),
+        file => refuse(start(p, file, client.token())),
     }
 }
 
@@ -55,13 +55,13 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> CommandResult<
     let mesh = p.is_on("mesh-gateway").then_some("mesh");
     if let Some(kind) = p.given("gateway").or(mesh) {
         let kind = format!("{}-gateway", kind.trim_end_matches("-gateway"));
-        return Err(missing_feature(&kind, &Value::Null).unwrap_or_default().into());
+        return refuse(missing_feature(&kind, &Value::Null).unwrap_or_default());
     }
     let given = |flag, name| p.given(flag).map(String::from).or_else(|| env(name));
     let id = match (given("proxy-id", "PROXY_ID"), given("sidecar-for", "SIDECAR_FOR")) {
         (Some(id), _) => id,
         (None, Some(service)) => sidecar(client, &service).await?,
-        (None, None) => return Err("no proxy is named; set -sidecar-for or -proxy-id".into()),
+        (None, None) => return refuse("no proxy is named; set -sidecar-for or -proxy-id"),
     };
     if p.is_on("no-central-config") {
         return Ok(Proxy { service: id.clone(), id, ..Proxy::default() });
@@ -71,12 +71,12 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> CommandResult<
     let service: Value = serde_json::from_slice(&body).map_err(HttpError::Body)?;
     let (kind, settings) = (service["Kind"].as_str().unwrap_or_default(), &service["Proxy"]);
     if let Some(why) = missing_feature(kind, settings) {
-        return Err(why.into());
+        return refuse(why);
     }
     if kind != "connect-proxy" {
-        return Err(format!("the service {id} is not a proxy; use -sidecar-for={id}").into());
+        return refuse(format!("the service {id} is not a proxy; use -sidecar-for={id}"));
     }
-    let defaults = match get_raw(client, "/v1/config/proxy-defaults/global?stale").await {
+    let defaults = match client.get_raw("/v1/config/proxy-defaults/global?stale").await {
         Ok(defaults) => defaults,
         Err(HttpError::Status { code: 404, .. }) => Value::Null,
         Err(e) => {
@@ -98,7 +98,7 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> CommandResult<
 
 /// The ID of the proxy that is registered for the service with this ID.
 async fn sidecar(client: &Client, service: &str) -> CommandResult<String> {
-    let all = get_raw::<Map<String, Value>>(client, "/v1/agent/services").await;
+    let all = client.get_raw::<Map<String, Value>>("/v1/agent/services").await;
     let all = all.context("cannot read the services of the agent")?;
     let is_its = |one: &Value| {
         let destination = one["Proxy"]["DestinationServiceID"].as_str().unwrap_or_default();
@@ -107,16 +107,14 @@ async fn sidecar(client: &Client, service: &str) -> CommandResult<String> {
     let found: Vec<_> = all.iter().filter(|(_, one)| is_its(one)).map(|(id, _)| &**id).collect();
     match found[..] {
         [id] => Ok(id.to_owned()),
-        [] => Err(format!(
+        [] => refuse(format!(
             "No sidecar proxy registered for {service}; add connect {{ sidecar_service {{}} }} to \
              its definition, and check the token"
-        )
-        .into()),
-        _ => Err(format!(
+        )),
+        _ => refuse(format!(
             "More than one sidecar proxy registered for {service}; use -proxy-id with one of {}",
             found.join(", ")
-        )
-        .into()),
+        )),
     }
 }
 

@@ -1,8 +1,9 @@
 //! Why a command fails. It prints the error, and exits with 1.
 
-use std::{error::Error, process::ExitCode};
+use std::{error::Error, io, process::ExitCode};
 
 use super::http::HttpError;
+use crate::cli::parse::Parsed;
 
 /// The result of a command, or of one of its steps.
 pub(crate) type CommandResult<T = ExitCode> = Result<T, CommandError>;
@@ -18,6 +19,8 @@ pub(crate) enum CommandError {
     Http(#[from] HttpError),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
     #[error("{step}: {cause}")]
     Step { step: String, cause: Cause },
 }
@@ -31,6 +34,27 @@ impl From<String> for CommandError {
 impl From<&str> for CommandError {
     fn from(why: &str) -> Self {
         Self::Refused(why.into())
+    }
+}
+
+/// Fails with this message.
+pub(super) fn refuse<T>(why: impl Into<String>) -> CommandResult<T> {
+    Err(CommandError::Refused(why.into()))
+}
+
+impl Parsed {
+    /// Fails with this message and the usage of the command.
+    pub(super) fn wrong_usage<T>(&self, what: &str) -> CommandResult<T> {
+        refuse(self.spec.wrong_usage(what))
+    }
+
+    /// The only operand, if there is one.
+    pub(super) fn operand(&self) -> CommandResult<Option<&str>> {
+        let all = self.operands();
+        match all.len() {
+            0 | 1 => Ok(all.first().copied()),
+            count => refuse(format!("Too many arguments (expected 1, got {count})")),
+        }
     }
 }
 

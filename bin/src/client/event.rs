@@ -3,27 +3,24 @@
 use super::{
     error::{CommandResult, Context as _},
     http::Client,
-    request::{Created, put},
 };
-use crate::{cli::parse::Parsed, output, text::escape};
+use crate::{
+    cli::parse::Parsed,
+    output,
+    text::{escape, query},
+};
 
-/// Runs `event`.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let Some(name) = p.given("name") else {
-        return Err(p.spec.wrong_usage("Event name must be specified").into());
+        return p.wrong_usage("Event name must be specified");
     };
-    let operands = p.operands();
-    let payload = match operands.as_slice() {
+    let payload = match p.operands()[..] {
         [] => "",
         [payload] => payload,
-        _ => return Err(p.spec.wrong_usage("Too many command line arguments.").into()),
+        _ => return p.wrong_usage("Too many command line arguments."),
     };
-    let filters = ["node", "service", "tag"].into_iter().filter_map(|key| {
-        let pattern = p.given(key)?;
-        Some(format!("{key}={}", escape(pattern)))
-    });
-    let filters = filters.collect::<Vec<_>>().join("&");
-    let path = format!("/v1/event/fire/{}?{filters}", escape(name));
-    let Created { id } = put(client, &path, payload.into()).await.context("Error firing event")?;
+    let filters = ["node", "service", "tag"].map(|key| Some((key, p.given(key)?)));
+    let path = query(&format!("/v1/event/fire/{}", escape(name)), filters.into_iter().flatten());
+    let id = client.create(&path, payload.into()).await.context("Error firing event")?;
     Ok(output::print(&format!("Event ID: {id}\n")))
 }

@@ -4,9 +4,9 @@ use jiff::{SignedDuration, Timestamp, ToSpan, Zoned, civil::DateTime, civil::Tim
 use serde::Deserialize;
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
-    request::{READ_TIMEOUT, with_query},
+    request::READ_TIMEOUT,
 };
 use crate::{cli::parse::Parsed, output, text::printable};
 
@@ -23,17 +23,12 @@ struct Change {
 /// write it. Returns seconds since 1970.
 pub(super) fn moment(text: &str, now: &Zoned) -> Option<i64> {
     let text = text.trim();
-    let zone = now.time_zone();
-    let exact = || text.parse::<Timestamp>().ok();
-    let ago = || {
-        text.parse::<SignedDuration>()
-            .map(SignedDuration::abs)
-            .ok()
-            .and_then(|ago| now.timestamp().checked_sub(ago).ok())
-    };
+    let zoned = |time: DateTime| time.to_zoned(now.time_zone().clone()).ok();
+    let before = |ago: SignedDuration| now.timestamp().checked_sub(ago.abs()).ok();
+    let ago = || before(text.parse().ok()?);
     let days_ago = || {
         let days: i64 = text.strip_suffix('d')?.parse().ok()?;
-        now.timestamp().checked_sub(SignedDuration::from_hours(24 * days.abs())).ok()
+        before(SignedDuration::from_hours(24 * days.abs()))
     };
     let time_of_day = |text: &str| {
         // `5:06` is `05:06`.
@@ -46,78 +41,54 @@ pub(super) fn moment(text: &str, now: &Zoned) -> Option<i64> {
             None => (now.date(), text.strip_prefix("today")?.trim()),
         };
         let time = if rest.is_empty() { Time::midnight() } else { time_of_day(rest)? };
-        day.to_datetime(time).to_zoned(zone.clone()).ok().map(|t| t.timestamp())
+        zoned(day.to_datetime(time))
     };
     let of_day = || {
-        let time = time_of_day(text)?;
-        let today = now.date().to_datetime(time).to_zoned(zone.clone()).ok()?;
-        match today > *now {
-            true => today.checked_sub(1.day()).ok().map(|t| t.timestamp()),
-            false => Some(today.timestamp()),
-        }
+        let today = zoned(now.date().to_datetime(time_of_day(text)?))?;
+        if today > *now { today.checked_sub(1.day()).ok() } else { Some(today) }
     };
-    let local = || {
-        let time: DateTime = text.parse().ok()?;
-        time.to_zoned(zone.clone()).ok().map(|t| t.timestamp())
-    };
-    let second = match text {
-        "now" => Some(now.timestamp().as_second()),
-        text => text.parse::<i64>().ok(),
-    };
-    second.or_else(|| {
-        exact()
-            .or_else(local)
-            .or_else(of_day)
-            .or_else(of_named_day)
-            .or_else(ago)
-            .or_else(days_ago)
-            .map(Timestamp::as_second)
-    })
+    let local = || text.parse().ok().and_then(zoned).or_else(of_day).or_else(of_named_day);
+    let exact = if text == "now" { Some(now.timestamp()) } else { text.parse().ok() };
+    let time = || exact.or_else(|| Some(local()?.timestamp())).or_else(ago).or_else(days_ago);
+    text.parse().ok().or_else(|| time().map(Timestamp::as_second))
 }
 
-/// The time in a flag. `None`: it is not there.
-///
-/// # Errors
-/// What to print.
-pub(super) fn flag(p: &Parsed, name: &str) -> CommandResult<Option<String>> {
+/// The time in a flag, in seconds since 1970. `None`: it is not there.
+pub(super) fn flag(p: &Parsed, name: &str) -> CommandResult<Option<i64>> {
     let Some(text) = p.given(name) else { return Ok(None) };
     let now = Zoned::now();
-    let found = moment(text, &now);
-    // The clock of the agent may be a little ahead.
-    if name != "until" && found.is_some_and(|second| second > now.timestamp().as_second() + 60) {
-        return Err(format!("'{text}' in -{name} is in the future.").into());
-    }
-    found.map(|second| Some(second.to_string())).ok_or_else(|| {
-        format!(
+    match moment(text, &now) {
+        // The clock of the agent may be a little ahead.
+        Some(second) if name != "until" && second > now.timestamp().as_second() + 60 => {
+            refuse(format!("'{text}' in -{name} is in the future."))
+        }
+        None => refuse(format!(
             "Invalid time '{text}' in -{name}; write it like 1h (an hour ago), 03:12, or \
              '2026-12-24 18:00'."
-        )
-        .into()
-    })
+        )),
+        found => Ok(found),
+    }
+}
+
+/// The service in the operand, if there is one.
+pub(super) fn service(p: &Parsed) -> CommandResult<Option<&str>> {
+    p.operand().or_else(|_| p.wrong_usage("Only one service can be specified."))
 }
 
 /// Prints the changes, the oldest first.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let operands = p.operands();
-    let service = match operands.as_slice() {
-        [] => None,
-        [name] => Some(*name),
-        _ => return Err(p.spec.wrong_usage("Only one service can be specified.").into()),
-    };
-    let (since, until) = (flag(p, "since")?, flag(p, "until")?);
-    let second = |time: &Option<String>| time.as_ref().and_then(|time| time.parse::<i64>().ok());
-    if let (Some(from), Some(to)) = (second(&since), second(&until))
-        && from > to
-    {
-        return Err("-since is later than -until.".into());
+    let (service, from, to) = (service(p)?, flag(p, "since")?, flag(p, "until")?);
+    if from.zip(to).is_some_and(|(from, to)| from > to) {
+        return refuse("-since is later than -until.");
     }
+    let [since, until] = [from, to].map(|time| time.map(|second| second.to_string()));
     let parameters = [
         ("service", service),
         ("node", p.one("node")),
         ("since", since.as_deref()),
         ("until", until.as_deref()),
     ];
-    let path = with_query("/v1/quorate/history", p, &parameters);
+    let path = p.with_query("/v1/quorate/history", &parameters);
     let (headers, body) = client.read(&path, READ_TIMEOUT).await.context("Error querying agent")?;
     let all: Vec<Change> = serde_json::from_slice(&body).context("Error querying agent")?;
     if headers.contains_key("x-quorate-history-truncated") {
@@ -132,8 +103,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if let (true, Some(name)) = (all.is_empty(), p.one("node")) {
         eprintln!("No change of a node '{}' is known.", printable(name, &[]));
     }
-    let wanted = since.and_then(|since| since.parse().ok()).unwrap_or(i64::MIN);
-    if let Some(begin) = begin.filter(|begin| begin.as_second() > wanted) {
+    if let Some(begin) = begin.filter(|begin| from.is_none_or(|from| begin.as_second() > from)) {
         // Not part of the list, which programs may read.
         eprintln!("This agent knows nothing of the time before {}.", local(begin, &now));
     }

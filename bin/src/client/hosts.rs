@@ -7,11 +7,10 @@ use serde_json::json;
 use store::manage::ops::HostSummary;
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
     keyring::ROTATE_TIMEOUT,
     members::Member,
-    request::get,
 };
 use crate::{
     cli::parse::Parsed,
@@ -24,10 +23,10 @@ const PATH: &str = "/v1/quorate/hosts";
 pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
     let format = p.one("format").unwrap_or("pretty");
     if !["pretty", "json"].contains(&format) {
-        return Err(p.spec.wrong_usage("-format must be pretty or json.").into());
+        return p.wrong_usage("-format must be pretty or json.");
     }
-    let hosts: Vec<HostSummary> = get(client, PATH).await.context("Error")?;
-    let mut members: Vec<Member> = get(client, "/v1/agent/members").await.context("Error")?;
+    let hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
+    let mut members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     members.sort_by_key(|m| m.status() == "alive");
     let members: BTreeMap<_, _> = members.iter().map(|m| (m.name.to_lowercase(), m)).collect();
     let head = ["Node", "Role", "State", "Version", "Services", "ID"];
@@ -42,14 +41,8 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
         let role = if host.server { "server" } else { "client" };
         let state = host.lacks.iter().fold(status.to_owned(), |all, part| all + ", no " + part);
         let services = if host.services.is_empty() { "-".into() } else { host.services.join(",") };
-        rows.push(vec![
-            host.node,
-            role.into(),
-            state,
-            version.unwrap_or("-").into(),
-            services,
-            host.id,
-        ]);
+        let version = version.unwrap_or("-").into();
+        rows.push(vec![host.node, role.into(), state, version, services, host.id]);
     }
     let text = if format == "json" { format!("{:#}\n", json!(objects)) } else { table(&rows) };
     Ok(output::print(&text))
@@ -58,13 +51,13 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
 /// Removes a host, and then replaces the gossip key that it knows.
 pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     // An agent or a leader of version 0.5.0 would do only a part of it, and report success.
-    let known = get::<Vec<HostSummary>>(client, &format!("{PATH}?node={}", escape(name))).await;
+    let known = client.get::<Vec<HostSummary>>(&format!("{PATH}?node={}", escape(name))).await;
     let known = known.context("Error reading the host's record")?;
-    let members: Vec<Member> = get(client, "/v1/agent/members").await.context("Error")?;
+    let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
     let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await.context("Error")?;
     if !said.is_empty() {
-        return Err(format!("Error: {}", String::from_utf8_lossy(&said)).into());
+        return refuse(format!("Error: {}", String::from_utf8_lossy(&said)));
     }
     let rotated = client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await;
     rotated.context(format!(

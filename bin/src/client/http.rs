@@ -116,16 +116,6 @@ enum AgentRoute {
     Own(Arc<HttpStreams>),
 }
 
-impl AgentRoute {
-    /// The host in URLs and headers.
-    fn authority(&self) -> String {
-        match self {
-            Self::Endpoint(endpoint) => endpoint.authority(),
-            Self::Own(_) => "localhost".into(),
-        }
-    }
-}
-
 /// Sends requests to one agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
@@ -188,9 +178,6 @@ impl Client {
     }
 
     /// Sends a request with a body. Returns the body of the answer.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(crate) async fn send_body(
         &self,
         method: Method,
@@ -202,9 +189,6 @@ impl Client {
     }
 
     /// Sends a GET request. Returns the headers and the body of the answer.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(crate) async fn read(
         &self,
         path: &str,
@@ -216,9 +200,6 @@ impl Client {
     /// Sends a request, and calls `each` with every part of the answer as it arrives. Returns
     /// when the answer is complete, or when `each` breaks. `pause`: the longest time between two
     /// parts.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(crate) async fn follow(
         &self,
         (method, path): (&Method, &str),
@@ -242,19 +223,17 @@ impl Client {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Sends a file with a PUT request, however large it is. `pause`: the longest time without
-    /// progress.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
+    /// Sends the rest of a file with a PUT request, however large it is. `pause`: the longest time
+    /// without progress.
     pub(crate) async fn upload(
         &self,
         path: &str,
-        file: FileBody,
+        file: File,
         pause: Duration,
     ) -> Result<Bytes, HttpError> {
         let failed = |cause| self.transport_error(&Method::PUT, path, cause);
-        let sent = Arc::clone(&file.sent);
+        let sent = Arc::new(AtomicU64::new(0));
+        let file = FileBody { size: user_file::size(&file), file, sent: Arc::clone(&sent) };
         let mut answer = std::pin::pin!(async {
             let answer = self.open(&Method::PUT, path, Either::Right(file)).await?;
             Ok((answer.status(), collect(answer).await?))
@@ -279,16 +258,21 @@ impl Client {
         HttpError::Transport { verb, url: self.url(path), cause }
     }
 
+    /// The host in URLs and headers.
+    fn authority(&self) -> String {
+        match &self.way {
+            AgentRoute::Endpoint(endpoint) => endpoint.authority(),
+            AgentRoute::Own(_) => "localhost".into(),
+        }
+    }
+
     /// The whole URL of a path.
     pub(crate) fn url(&self, path: &str) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}{path}", self.way.authority())
+        format!("{scheme}://{}{path}", self.authority())
     }
 
     /// Like [`Client::read`]. `None`: there is nothing, but the answer says since when.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(crate) async fn read_if_any(
         &self,
         path: &str,
@@ -304,9 +288,6 @@ impl Client {
     }
 
     /// Sends a request. Returns the headers and the body of the answer.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(crate) async fn exchange(
         &self,
         method: Method,
@@ -354,7 +335,7 @@ impl Client {
         path: &str,
         body: Content,
     ) -> Result<Response<Incoming>, TransportError> {
-        let mut authority = self.way.authority();
+        let mut authority = self.authority();
         let stream: Box<dyn Duplex> = match &self.way {
             AgentRoute::Endpoint(Endpoint::Tcp { host, port }) => {
                 let stream = connect(host, *port).await?;
@@ -405,20 +386,12 @@ fn whole(body: Bytes) -> Content {
 
 /// A file as the body of a request.
 #[derive(Debug)]
-pub(crate) struct FileBody {
+struct FileBody {
     file: File,
     /// Its size in bytes. `None`: it is a pipe.
     size: Option<u64>,
     /// Number of bytes that were read.
     sent: Arc<AtomicU64>,
-}
-
-impl FileBody {
-    /// Begins at the current place.
-    pub(crate) fn new(file: File) -> Self {
-        let size = user_file::size(&file);
-        Self { file, size, sent: Arc::default() }
-    }
 }
 
 impl Body for FileBody {

@@ -3,18 +3,16 @@
 use std::{path::Path, process::ExitCode};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use hyper::Method;
 use net_tokio::base::text;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use store::text::fields::{take_field, unsigned};
 
 use super::{
-    error::{CommandError, CommandResult},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     keys::Keys,
     kv::{data_up_to, decode},
-    request::{CHANGE_TIMEOUT, with_query},
 };
 use crate::{cli::parse::Parsed, output};
 
@@ -36,27 +34,24 @@ pub(super) struct Import {
 
 /// Writes the keys of a file. Nothing is written if one of them is not valid.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let all = match p.operands().as_slice() {
-        [] => Err("Error! Missing DATA argument".into()),
-        [argument] => load(argument, p.one("prefix").unwrap_or_default(), MAX_EXPORT_BYTES),
-        more => Err(format!("Error! Too many arguments (expected 1, got {})", more.len()).into()),
-    }?;
+    let argument = p.operand().map_err(|e| format!("Error! {e}"))?;
+    let argument = argument.ok_or("Error! Missing DATA argument")?;
+    let all = load(argument, p.one("prefix").unwrap_or_default(), MAX_EXPORT_BYTES)?;
     let keys = Keys { client, flags: p };
     let mut rest = &all[..];
     while !rest.is_empty() {
         let (next, later) = rest.split_at(fitting(rest));
         let (done, failure) = write(keys, next).await;
-        output::print(
-            &next[..done].iter().map(|e| format!("Imported: {}\n", e.key)).collect::<String>(),
-        );
+        output::print(&String::from_iter(
+            next[..done].iter().map(|e| format!("Imported: {}\n", e.key)),
+        ));
         if let Some(why) = failure {
             let written = all.len() - rest.len() + done;
-            return Err(format!(
+            return refuse(format!(
                 "{why}\n{written} of {} keys were imported before it; to import the rest, solve \
                  this and run the same command again",
                 all.len()
-            )
-            .into());
+            ));
         }
         rest = later;
     }
@@ -84,23 +79,20 @@ fn file_hint(argument: &str) -> String {
 /// # Errors
 /// The text is not JSON, or a key or a value is not valid.
 pub(super) fn read(bytes: &[u8], prefix: &str) -> CommandResult<Vec<Import>> {
-    let wrong = |e: String| format!("Cannot unmarshal data: {e}");
-    let text = text::decode(bytes).map_err(|e| wrong(e.to_string()))?;
+    let step = "Cannot unmarshal data";
+    let text = text::decode(bytes).context(step)?;
     if !text.trim_start().starts_with(['[', '{']) && !matches!(text.trim(), "" | "null") {
-        return Err(wrong(
-            "this is not JSON; it should look like the output of 'kv export': [{\"key\": \"a\", \
-             \"value\": \"eA==\"}]"
-                .to_owned(),
-        )
-        .into());
+        let example = r#"[{"key": "a", "value": "eA=="}]"#;
+        let why = "this is not JSON; it should look like the output of 'kv export'";
+        return Err(format!("{why}: {example}")).context(step);
     }
     let mut items = Vec::new();
     // Some programs write an object on each line instead of a list.
     for value in serde_json::Deserializer::from_str(&text).into_iter() {
-        add_items(value.map_err(|e| wrong(e.to_string()))?, &mut items);
+        add_items(value.context(step)?, &mut items);
     }
     if text.trim().is_empty() {
-        return Err(wrong("the text is empty".to_owned()).into());
+        return Err("the text is empty").context(step);
     }
     items.into_iter().zip(1..).map(|(item, place)| import(item, place, prefix)).collect()
 }
@@ -122,11 +114,10 @@ fn add_items(mut value: Value, items: &mut Vec<Value>) {
 
 /// Reads the entry at a place, counted from 1.
 fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
-    let wrong =
-        |what: &str| CommandError::from(format!("Cannot unmarshal data: entry {place}: {what}"));
-    let Value::Object(mut fields) = item else { return Err(wrong("it is not an object")) };
+    let wrong = |what: &str| refuse(format!("Cannot unmarshal data: entry {place}: {what}"));
+    let Value::Object(mut fields) = item else { return wrong("it is not an object") };
     let Some(Value::String(key)) = take_field(&mut fields, "key") else {
-        return Err(wrong("'key' must be a string"));
+        return wrong("'key' must be a string");
     };
     let key = match prefix.trim_matches('/') {
         "" => key,
@@ -134,18 +125,15 @@ fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
     };
     // Unlike `kv put`, this accepts a slash in front: transactions can write such keys.
     if key.is_empty() {
-        return Err(format!("Error! Failed writing data: the key of entry {place} is empty").into());
+        return refuse(format!("Error! Failed writing data: the key of entry {place} is empty"));
     }
-    let flags = match take_field(&mut fields, "flags") {
-        None => Some(0),
-        Some(flags) => flags.as_number().and_then(unsigned),
-    };
-    let flags = flags.ok_or_else(|| {
-        wrong(&format!(
+    let flags = take_field(&mut fields, "flags");
+    let Some(flags) = flags.map_or(Some(0), |flags| flags.as_number().and_then(unsigned)) else {
+        return wrong(&format!(
             "'flags' of the key '{key}' must be a whole number of 0 or more; write large ones \
              without a decimal point"
-        ))
-    })?;
+        ));
+    };
     let value = match take_field(&mut fields, "value") {
         None => Vec::new(),
         Some(Value::String(text)) => decode(text.as_bytes()).map_err(|e| {
@@ -155,9 +143,7 @@ fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
                 shortened(&STANDARD.encode(&text))
             )
         })?,
-        Some(_) => {
-            return Err(wrong(&format!("'value' of the key '{key}' must be a string in Base64")));
-        }
+        Some(_) => return wrong(&format!("'value' of the key '{key}' must be a string in Base64")),
     };
     Ok(Import { key, flags, value })
 }
@@ -226,8 +212,7 @@ async fn write_together(keys: Keys<'_>, all: &[Import]) -> Result<(), (usize, Ht
         json!({"KV": {"Verb": "set", "Key": e.key, "Flags": e.flags, "Value": value}})
     });
     let body = Value::Array(ops.collect()).to_string();
-    let path = with_query("/v1/txn", keys.flags, &[]);
-    let sent = keys.client.send_body(Method::PUT, &path, body.into(), CHANGE_TIMEOUT).await;
+    let sent = keys.client.put(&keys.flags.with_query("/v1/txn", &[]), body).await;
     let Err(e) = sent else { return Ok(()) };
     if let HttpError::Status { code, body } = &e
         && let Ok(Refusal { errors }) = serde_json::from_str(body)

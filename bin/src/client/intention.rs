@@ -4,15 +4,13 @@ mod suggest;
 
 use std::{collections::BTreeMap, process::ExitCode};
 
-use hyper::Method;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
-    request::{CHANGE_TIMEOUT, get, get_raw, with_query},
 };
 use crate::{
     cli::{parse::Parsed, table::Rule},
@@ -51,7 +49,7 @@ pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> CommandR
         Rule::Check => check(p, client).await,
         Rule::Create => create(p, client).await,
         Rule::Delete => delete(p, client).await,
-        Rule::Get => show(p, client).await,
+        Rule::Get => Ok(output::print(&details(&needed(p, client).await?))),
         Rule::List => list(p, client).await,
         Rule::Match => matching(p, client).await,
         Rule::Suggest => suggest::command(p, client).await,
@@ -59,13 +57,12 @@ pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> CommandR
 }
 
 async fn check(p: &Parsed, client: &Client) -> CommandResult {
-    let operands = p.operands();
-    let [source, destination] = operands[..] else {
+    let [source, destination] = p.operands()[..] else {
         output::fail("Error: command requires exactly two arguments: src and dst");
         return Ok(ExitCode::from(2));
     };
     let names = [("source", Some(source)), ("destination", Some(destination))];
-    match get_raw::<Value>(client, &with_query(&format!("{PATH}/check"), p, &names)).await {
+    match client.get_raw::<Value>(&p.with_query(&format!("{PATH}/check"), &names)).await {
         Ok(found) if found["Allowed"] == true => Ok(output::print("Allowed\n")),
         Ok(_) => {
             output::print("Denied\n");
@@ -90,64 +87,54 @@ fn wanted(p: &Parsed) -> CommandResult<Vec<Intention>> {
         return operands.iter().map(read).collect();
     }
     let [source_name, destination_name] = operands[..] else {
-        return Err("Must specify two arguments: source and destination".into());
-    };
-    let pair = |text: &str| {
-        let (key, value) = text.split_once('=').unwrap_or((text, ""));
-        (key.to_owned(), value.to_owned())
+        return refuse("Must specify two arguments: source and destination");
     };
     Ok(vec![Intention {
         source_name: source_name.into(),
         destination_name: destination_name.into(),
         action: if p.is_on("deny") { "deny" } else { "allow" }.into(),
-        meta: p.many("meta").into_iter().map(pair).collect(),
+        meta: p.pairs("meta").map(|(key, value)| (key.into(), value.into())).collect(),
         ..Intention::default()
     }])
 }
 
 async fn create(p: &Parsed, client: &Client) -> CommandResult {
     if p.is_on("allow") && p.is_on("deny") {
-        return Err("Only one of -allow or -deny may be specified.".into());
+        return refuse("Only one of -allow or -deny may be specified.");
     }
-    let rules = wanted(p).context("Error")?;
-    for rule in rules {
-        let old = match p.switch("replace") {
-            Some(true) => find(p, client, &[&rule.source_name, &rule.destination_name]).await,
-            _ => Ok(None),
-        };
-        let (method, path) = match old? {
-            Some(old) => (Method::PUT, format!("{PATH}/{}", escape(&old.id))),
-            None => (Method::POST, PATH.to_owned()),
-        };
-        let is_new = method == Method::POST;
-        let body = serde_json::to_vec(&rule).unwrap_or_default().into();
-        let path = with_query(&path, p, &[]);
-        let answer = client.send_body(method, &path, body, CHANGE_TIMEOUT).await;
-        answer.context(format!("Error creating intention {:?}", rule.line()))?;
-        if is_new {
+    for rule in wanted(p).context("Error")? {
+        let names = [&*rule.source_name, &*rule.destination_name];
+        let old = if p.is_on("replace") { find(p, client, &names).await? } else { None };
+        let body = serde_json::to_string(&rule).unwrap_or_default();
+        let step = format!("Error creating intention {:?}", rule.line());
+        if let Some(old) = old {
+            client.put(&path(p, &old.id), body).await.context(step)?;
+        } else {
+            client.post(&p.with_query(PATH, &[]), body).await.context(step)?;
             output::print(&format!("Created: {}\n", rule.line()));
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
+fn path(p: &Parsed, id: &str) -> String {
+    p.with_query(&format!("{PATH}/{}", escape(id)), &[])
+}
+
 /// The intention with an ID, or with two names. `None`: there is none with these names.
 async fn find(p: &Parsed, client: &Client, operands: &[&str]) -> CommandResult<Option<Intention>> {
-    match operands {
-        [id] => {
-            let found =
-                get_raw(client, &with_query(&format!("{PATH}/{}", escape(id)), p, &[])).await;
-            found.map(Some).context("Error reading the intention")
-        }
+    let found = match *operands {
+        [id] => client.get_raw(&path(p, id)).await,
         [source, destination] => {
-            let names = [("source", Some(*source)), ("destination", Some(*destination))];
-            match get_raw(client, &with_query(&format!("{PATH}/exact"), p, &names)).await {
-                Err(HttpError::Status { code: 404, .. }) => Ok(None),
-                found => found.map(Some).context("Error reading the intention"),
+            let names = [("source", Some(source)), ("destination", Some(destination))];
+            match client.get_raw(&p.with_query(&format!("{PATH}/exact"), &names)).await {
+                Err(HttpError::Status { code: 404, .. }) => return Ok(None),
+                found => found,
             }
         }
-        _ => Err("Error: command requires exactly 1 or 2 arguments".into()),
-    }
+        _ => return refuse("Error: command requires exactly 1 or 2 arguments"),
+    };
+    found.map(Some).context("Error reading the intention")
 }
 
 /// The same, or an error that says which one is missing.
@@ -164,15 +151,8 @@ async fn needed(p: &Parsed, client: &Client) -> CommandResult<Intention> {
 
 async fn delete(p: &Parsed, client: &Client) -> CommandResult {
     let rule = needed(p, client).await?;
-    let path = with_query(&format!("{PATH}/{}", escape(&rule.id)), p, &[]);
-    let answer = client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await;
-    answer.context("Error deleting the intention")?;
+    client.delete(&path(p, &rule.id)).await.context("Error deleting the intention")?;
     Ok(output::print("Intention deleted.\n"))
-}
-
-async fn show(p: &Parsed, client: &Client) -> CommandResult {
-    let rule = needed(p, client).await?;
-    Ok(output::print(&details(&rule)))
 }
 
 fn details(rule: &Intention) -> String {
@@ -194,7 +174,7 @@ fn details(rule: &Intention) -> String {
 }
 
 async fn list(p: &Parsed, client: &Client) -> CommandResult {
-    let answer = get::<Vec<Intention>>(client, &with_query(PATH, p, &[])).await;
+    let answer = client.get::<Vec<Intention>>(&p.with_query(PATH, &[])).await;
     let all = answer.context("Error reading the intentions")?;
     if all.is_empty() {
         eprintln!("There are no intentions.");
@@ -210,19 +190,15 @@ async fn list(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 async fn matching(p: &Parsed, client: &Client) -> CommandResult {
-    let operands = p.operands();
-    let [name] = operands[..] else {
-        return Err("Error: command requires exactly one argument: src or dst".into());
+    let [name] = p.operands()[..] else {
+        return refuse("Error: command requires exactly one argument: src or dst");
     };
-    let by = match (p.switch("source"), p.switch("destination")) {
-        (Some(true), Some(true)) => {
-            return Err("Error: only one of -source or -destination may be specified".into());
-        }
-        (Some(true), _) => "source",
-        _ => "destination",
-    };
-    let path = with_query(&format!("{PATH}/match"), p, &[("by", Some(by)), ("name", Some(name))]);
-    let answer = get_raw::<BTreeMap<String, Option<Vec<Intention>>>>(client, &path).await;
+    if p.is_on("source") && p.is_on("destination") {
+        return refuse("Error: only one of -source or -destination may be specified");
+    }
+    let by = if p.is_on("source") { "source" } else { "destination" };
+    let path = p.with_query(&format!("{PATH}/match"), &[("by", Some(by)), ("name", Some(name))]);
+    let answer = client.get_raw::<BTreeMap<String, Option<Vec<Intention>>>>(&path).await;
     let mut found = answer.context("Error matching the connection")?;
     let rules = found.remove(name).flatten().unwrap_or_default();
     Ok(output::print(&rules.iter().map(|rule| rule.line() + "\n").collect::<String>()))

@@ -1,12 +1,10 @@
 //! `invite`: creates, lists and revokes invitations.
 
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
-    request::{CHANGE_TIMEOUT, get, put},
 };
 use crate::{
     cli::parse::Parsed,
@@ -17,19 +15,17 @@ use crate::{
 const PATH: &str = "/v1/quorate/invitation";
 
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let wrong = |what: &str| Err(p.spec.wrong_usage(what).into());
+    let wrong = |what: &str| p.wrong_usage(what);
     let format = p.one("format").unwrap_or("pretty");
     let has_terms = p.switch("server").is_some()
         || ["uses", "ttl", "service", "address"].iter().any(|flag| !p.many(flag).is_empty());
     let done = match (p.is_on("list"), p.one("revoke"), format) {
-        (false, None, "pretty" | "json" | "token") => match terms(p) {
-            Ok(terms) => create(client, &terms, format).await,
-            Err(what) => return wrong(&what.to_string()),
-        },
+        (false, None, "pretty" | "json" | "token") => {
+            create(client, &terms(p).or_else(|e| p.wrong_usage(&e.to_string()))?, format).await
+        }
         (true, None, "pretty" | "json") if !has_terms => list(client, format).await,
         (false, Some(id), "pretty") if !has_terms && !id.is_empty() => {
-            let path = format!("{PATH}/{}", escape(id));
-            let revoked = client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await;
+            let revoked = client.delete(&format!("{PATH}/{}", escape(id))).await;
             revoked.map(|_| format!("Revoked invitation {id}. Hosts that have joined stay.\n"))
         }
         (false, None, _) => return wrong("-format must be pretty, json or token."),
@@ -38,9 +34,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     match done {
         Ok(text) => Ok(output::print(&text)),
         Err(e @ HttpError::Status { code: 403, .. }) => {
-            Err(format!("Error: {e}; run this command with sudo on a server").into())
+            refuse(format!("Error: {e}; run this command with sudo on a server"))
         }
-        Err(e) => Err(format!("Error: {e}").into()),
+        Err(e) => refuse(format!("Error: {e}")),
     }
 }
 
@@ -71,7 +67,7 @@ fn row(invitation: &Value) -> [String; 6] {
 }
 
 async fn create(client: &Client, terms: &Value, format: &str) -> Result<String, HttpError> {
-    let new: Value = put(client, PATH, terms.to_string()).await?;
+    let new: Value = serde_json::from_slice(&client.put(PATH, terms.to_string()).await?)?;
     let ([id, role, _, uses, expiry, _], token) = (row(&new), new["Token"].as_str().unwrap_or(""));
     let (plural, each) = if uses == "1" { ("", "the") } else { ("s", "each") };
     Ok(match format {
@@ -85,7 +81,7 @@ async fn create(client: &Client, terms: &Value, format: &str) -> Result<String, 
 }
 
 async fn list(client: &Client, format: &str) -> Result<String, HttpError> {
-    let all: Vec<Value> = get(client, "/v1/quorate/invitations").await?;
+    let all: Vec<Value> = client.get("/v1/quorate/invitations").await?;
     if format == "json" {
         return Ok(format!("{:#}\n", json!(all)));
     }

@@ -6,7 +6,7 @@ use hyper::Method;
 use serde::Deserialize;
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     request::CHANGE_TIMEOUT,
 };
@@ -37,8 +37,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if let Some(n) = p.one("relay-factor")
         && n.parse::<u8>().ok().is_none_or(|n| n > RELAY_MAX)
     {
-        let what = format!("-relay-factor must be a number from 0 to {RELAY_MAX}.");
-        return Err(p.spec.wrong_usage(&what).into());
+        return p.wrong_usage(&format!("-relay-factor must be a number from 0 to {RELAY_MAX}."));
     }
     let changes = [
         ("install", Method::POST, "Installing new gossip encryption key..."),
@@ -62,7 +61,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         }
         _ => "Exactly one of -list, -list-primary, -install, -use and -remove must be specified.",
     };
-    Err(p.spec.wrong_usage(what).into())
+    p.wrong_usage(what)
 }
 
 async fn rotate(client: &Client) -> CommandResult {
@@ -70,7 +69,7 @@ async fn rotate(client: &Client) -> CommandResult {
     let answer = match client.send(Method::PUT, &format!("{PATH}/rotate"), ROTATE_TIMEOUT).await {
         Ok(body) => serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default(),
         Err(e @ HttpError::Status { code: ..500, .. }) => return Err(e).context("Error"),
-        Err(e) => return Err(format!("Error: {e}; it is safe to repeat this command").into()),
+        Err(e) => return refuse(format!("Error: {e}; it is safe to repeat this command")),
     };
     let advice = format!("Put it into the configuration files: encrypt = {}\n", answer["Key"]);
     let advice = if answer["Enrolled"] == true { "" } else { &advice };

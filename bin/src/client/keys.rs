@@ -3,13 +3,12 @@
 use std::{io, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use hyper::Method;
-use serde::{Deserialize, Deserializer, de::Error as _};
+use serde::{Deserialize, Deserializer, de::DeserializeOwned, de::Error as _};
 
 use super::{
     http::{Client, HttpError},
     refusal::Refusal,
-    request::{CHANGE_TIMEOUT, with_query},
+    request::{CHANGE_TIMEOUT, Parameters},
 };
 use crate::{cli::parse::Parsed, text::escape};
 
@@ -41,9 +40,6 @@ fn from_base64<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::Error>
     STANDARD.decode(text).map_err(D::Error::custom)
 }
 
-/// Parameters of a request. Those without a value are left out.
-pub(super) type Parameters<'a> = &'a [(&'a str, Option<&'a str>)];
-
 /// The value of parameters that only have to be there.
 pub(super) const ON: Option<&str> = Some("true");
 
@@ -58,21 +54,25 @@ pub(super) struct Keys<'a> {
 
 impl Keys<'_> {
     fn path(&self, key: &str, parameters: Parameters<'_>) -> String {
-        with_query(&format!("/v1/kv/{}", escape(key)), self.flags, parameters)
+        self.flags.with_query(&format!("/v1/kv/{}", escape(key)), parameters)
     }
 
     /// Reads one key, or those that the parameters select. Returns their index, too, which is 0 if
     /// there are none.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
-    pub(super) async fn read(
+    pub(super) async fn read<T: DeserializeOwned>(
         &self,
         key: &str,
         parameters: Parameters<'_>,
         limit: Duration,
-    ) -> Result<(u64, Vec<Entry>), HttpError> {
-        self.get(key, parameters, limit).await
+    ) -> Result<(u64, Vec<T>), HttpError> {
+        let (headers, body) = match self.client.read(&self.path(key, parameters), limit).await {
+            Err(HttpError::Status { code: 404, body }) if body.is_empty() => {
+                return Ok((0, vec![]));
+            }
+            answer => answer?,
+        };
+        let index = headers.get("x-consul-index").and_then(|i| i.to_str().ok()?.parse().ok());
+        Ok((index.unwrap_or(0), serde_json::from_slice(&body)?))
     }
 
     /// Whether there is this key, or any that begins with it if `is_tree`. What the token may not
@@ -83,7 +83,7 @@ impl Keys<'_> {
     pub(super) async fn exists(&self, key: &str, is_tree: bool) -> Result<bool, HttpError> {
         let found = match is_tree {
             true => self.names(key, "/").await.map(|names| !names.is_empty()),
-            false => self.read(key, &[], CHANGE_TIMEOUT).await.map(|(_, found)| !found.is_empty()),
+            false => self.read::<Entry>(key, &[], CHANGE_TIMEOUT).await.map(|r| !r.1.is_empty()),
         };
         match found {
             Err(HttpError::Status { code: 403, .. }) => Ok(false),
@@ -92,54 +92,26 @@ impl Keys<'_> {
     }
 
     /// Lists the keys that begin with a prefix, up to the separator.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(super) async fn names(
         &self,
         prefix: &str,
         separator: &str,
     ) -> Result<Vec<String>, HttpError> {
         let parameters = [("keys", ON), ("separator", Some(separator))];
-        self.get(prefix, &parameters, CHANGE_TIMEOUT).await.map(|(_, names)| names)
-    }
-
-    async fn get<T: for<'de> Deserialize<'de>>(
-        &self,
-        key: &str,
-        parameters: Parameters<'_>,
-        limit: Duration,
-    ) -> Result<(u64, Vec<T>), HttpError> {
-        match self.client.read(&self.path(key, parameters), limit).await {
-            Ok((headers, body)) => {
-                let index =
-                    headers.get("x-consul-index").and_then(|i| i.to_str().ok()?.parse().ok());
-                Ok((index.unwrap_or(0), serde_json::from_slice(&body)?))
-            }
-            Err(HttpError::Status { code: 404, body }) if body.is_empty() => Ok((0, Vec::new())),
-            Err(e) => Err(e),
-        }
+        self.read(prefix, &parameters, CHANGE_TIMEOUT).await.map(|(_, names)| names)
     }
 
     /// Writes a key. Returns whether the condition in the parameters was met.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(super) async fn put(
         &self,
         key: &str,
         parameters: Parameters<'_>,
         value: Vec<u8>,
     ) -> Result<bool, HttpError> {
-        let path = self.path(key, parameters);
-        let answer = self.client.send_body(Method::PUT, &path, value.into(), CHANGE_TIMEOUT).await;
-        Ok(serde_json::from_slice(&answer?)?)
+        Ok(serde_json::from_slice(&self.client.put(&self.path(key, parameters), value).await?)?)
     }
 
     /// Whether the agent lets keys expire. Others ignore `?ttl`, and would keep a key for ever.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(super) async fn can_expire(&self) -> Result<bool, HttpError> {
         // No agent writes a key without a name, and this is no valid time.
         match self.put("", &[("ttl", Some("0"))], Vec::new()).await {
@@ -151,16 +123,12 @@ impl Keys<'_> {
     }
 
     /// Deletes a key. Returns whether the condition in the parameters was met.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
     pub(super) async fn delete(
         &self,
         key: &str,
         parameters: Parameters<'_>,
     ) -> Result<bool, HttpError> {
-        let path = self.path(key, parameters);
-        Ok(serde_json::from_slice(&self.client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await?)?)
+        Ok(serde_json::from_slice(&self.client.delete(&self.path(key, parameters)).await?)?)
     }
 }
 

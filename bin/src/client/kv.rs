@@ -8,7 +8,7 @@ use serde::Serialize as _;
 use serde_json::{Serializer, Value, json, ser::PrettyFormatter};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
     keys::{Entry, Keys, ON, cannot_open},
     request::CHANGE_TIMEOUT,
@@ -17,6 +17,7 @@ use super::{
 use crate::{cli::parse::Parsed, output};
 
 const NO_KEY: &str = "Error! Missing KEY argument";
+const QUERY_FAILED: &str = "Error querying Consul agent";
 const NO_TTL: &str = "this agent would keep the key for ever; upgrade it, or leave out -ttl";
 
 /// Maximum size of the input of `kv put`: the largest value fits in Base64.
@@ -25,19 +26,10 @@ const MAX_VALUE_INPUT_BYTES: u64 = 2 * MAX_INPUT_BYTES;
 /// The only argument: a key, or a prefix if `is_tree`. As in Consul, it can have a slash in front
 /// of the key's name. The slash belongs to the name if there is such a key.
 async fn key(keys: Keys<'_>, is_tree: bool) -> CommandResult<String> {
-    let operands = keys.flags.operands();
-    let given = match operands.as_slice() {
-        [] => "",
-        [key] => *key,
-        more => return Err(format!("Too many arguments (expected 1, got {})", more.len()).into()),
-    };
-    let step = "Error querying Consul agent";
-    let name = match given.strip_prefix('/') {
-        Some(name) if !name.is_empty() && !keys.exists(given, is_tree).await.context(step)? => name,
-        Some("") => "",
-        _ => given,
-    };
-    Ok(name.to_owned())
+    let given = keys.flags.operand()?.unwrap_or_default();
+    let Some(name) = given.strip_prefix('/') else { return Ok(given.to_owned()) };
+    let has_slash = !name.is_empty() && keys.exists(given, is_tree).await.context(QUERY_FAILED)?;
+    Ok(if has_slash { given } else { name }.to_owned())
 }
 
 /// The data of an argument: a text, `@` and the name of a file, or `-` for the standard input.
@@ -48,8 +40,7 @@ pub(super) fn data(argument: &str) -> CommandResult<Vec<u8>> {
 /// The same with another limit, in bytes.
 pub(super) fn data_up_to(argument: &str, limit: u64) -> CommandResult<Vec<u8>> {
     if argument == "-" {
-        let read = read_limited(io::stdin(), limit);
-        return read.context("Error! Failed to read stdin");
+        return read_limited(io::stdin(), limit).context("Error! Failed to read stdin");
     }
     let Some(path) = argument.strip_prefix('@') else { return Ok(argument.into()) };
     let read = user_file::open(path).and_then(|file| read_limited(file, limit));
@@ -67,17 +58,6 @@ pub(super) fn decode(text: &[u8]) -> Result<Vec<u8>, base64::DecodeError> {
     STANDARD.decode(text)
 }
 
-/// As Go's client does, because `get` and `delete` take such a slash for a part of the path.
-fn check_key(key: &str) -> CommandResult<()> {
-    match key {
-        "" => Err("the key is empty".into()),
-        _ if key.starts_with('/') => {
-            Err(format!("Invalid key. Key must not begin with a '/': {key}").into())
-        }
-        _ => Ok(()),
-    }
-}
-
 /// The value of a flag that takes a number, also in hexadecimal digits after `0x`.
 fn number(p: &Parsed, name: &str) -> CommandResult<Option<u64>> {
     let parse = |text: &str| match text.strip_prefix("0x") {
@@ -88,30 +68,35 @@ fn number(p: &Parsed, name: &str) -> CommandResult<Option<u64>> {
     p.one(name).map(|text| parse(text).map_err(|_| wrong(text).into())).transpose()
 }
 
+/// Checks that `-cas` and the index for it come together.
+fn cas_index(p: &Parsed, index: Option<u64>) -> CommandResult<Option<u64>> {
+    match (p.is_on("cas"), index) {
+        (true, None) => refuse("Must specify -modify-index with -cas!"),
+        (false, Some(_)) => refuse("Cannot specify -modify-index without -cas!"),
+        _ => Ok(index),
+    }
+}
+
 /// Prints a value, or lists keys.
 pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     let keys = Keys { client, flags: p };
     let [is_list, is_tree] = ["keys", "recurse"].map(|name| p.is_on(name));
     let key = &key(keys, is_list || is_tree).await?;
     if key.is_empty() && !is_list && !is_tree {
-        return Err(NO_KEY.into());
+        return refuse(NO_KEY);
     }
-    let answer = if is_list {
+    if is_list {
         let names = keys.names(key, p.one("separator").unwrap_or("/")).await;
-        names.map(|names| names.iter().flat_map(|name| [name, "\n"]).collect::<String>().into())
-    } else {
-        let is_detailed = p.is_on("detailed");
-        let parameters = [("recurse", ON.filter(|_| is_tree)), ("ttl", ON.filter(|_| is_detailed))];
-        let found = keys.read(key, &parameters, CHANGE_TIMEOUT).await;
-        match found {
-            Ok((_, found)) if found.is_empty() && !is_tree => {
-                return Err(format!("Error! No key exists at: {key}").into());
-            }
-            found => found.map(|(_, found)| format(&found, is_tree, p)),
-        }
-    };
-    let text = answer.context("Error querying Consul agent")?;
-    Ok(output::print_data(&text))
+        let lines = names.context(QUERY_FAILED)?.into_iter().map(|name| name + "\n");
+        return Ok(output::print_data(String::from_iter(lines).as_bytes()));
+    }
+    let ttl = ON.filter(|_| p.is_on("detailed"));
+    let parameters = [("recurse", ON.filter(|_| is_tree)), ("ttl", ttl)];
+    let (_, found) = keys.read(key, &parameters, CHANGE_TIMEOUT).await.context(QUERY_FAILED)?;
+    if found.is_empty() && !is_tree {
+        return refuse(format!("Error! No key exists at: {key}"));
+    }
+    Ok(output::print_data(&format(&found, is_tree, p)))
 }
 
 fn format(entries: &[Entry], is_tree: bool, p: &Parsed) -> Vec<u8> {
@@ -166,56 +151,50 @@ struct Write<'a> {
 
 impl<'a> Write<'a> {
     fn new(p: &'a Parsed) -> CommandResult<Self> {
-        let operands = p.operands();
-        let (key, value) = match operands.as_slice() {
-            [] => return Err(NO_KEY.into()),
+        let (key, mut value) = match p.operands().as_slice() {
+            [] => return refuse(NO_KEY),
             [key] => (*key, Vec::new()),
             [key, argument] => (*key, data_up_to(argument, MAX_VALUE_INPUT_BYTES)?),
             more => {
                 let count = more.len();
-                return Err(
-                    format!("Error! Too many arguments (expected 1 or 2, got {count})").into()
-                );
+                return refuse(format!("Error! Too many arguments (expected 1 or 2, got {count})"));
             }
         };
-        let value = match p.switch("base64") {
-            Some(true) => decode(&value).context("Error! Cannot base 64 decode data")?,
-            _ => value,
-        };
+        if p.is_on("base64") {
+            value = decode(&value).context("Error! Cannot base 64 decode data")?;
+        }
         let [cas, acquire, release] = ["cas", "acquire", "release"].map(|name| p.is_on(name));
         if [cas, acquire, release].iter().filter(|is_on| **is_on).count() > 1 {
-            return Err("Error! Use only one of -cas, -acquire and -release".into());
+            return refuse("Error! Use only one of -cas, -acquire and -release");
         }
         let session = p.given("session").map(String::from);
         if (acquire || release) && session.is_none() {
-            return Err("Error! Missing -session (required with -acquire and -release)".into());
+            return refuse("Error! Missing -session (required with -acquire and -release)");
         }
-        let index = match (cas, number(p, "modify-index")?) {
-            (true, None) => return Err("Must specify -modify-index with -cas!".into()),
-            (false, Some(_)) => return Err("Cannot specify -modify-index without -cas!".into()),
-            (_, index) => index,
-        };
-        check_key(key).context("Error! Failed writing data")?;
+        let index = cas_index(p, number(p, "modify-index")?)?;
+        let mut failed = "Error! Failed writing data".to_owned();
+        if key.is_empty() {
+            return Err("the key is empty").context(failed);
+        } else if key.starts_with('/') {
+            // As Go's client does, because `get` and `delete` take it for a part of the path.
+            return refuse(format!("{failed}: Invalid key. Key must not begin with a '/': {key}"));
+        }
+        if cas {
+            failed = format!("Error! Did not write to {key}");
+        }
+        let (index, conflict) = (index.map(|i| i.to_string()), format!("{failed}: CAS failed"));
         let (condition, done, refused) = match (cas, acquire, release) {
-            (true, ..) => {
-                let refused = format!("Error! Did not write to {key}: CAS failed");
-                (("cas", index.map(|i| i.to_string())), "Data written to", refused)
-            }
+            (true, ..) => (("cas", index), "Data written to", &*conflict),
             (_, true, _) => {
-                (("acquire", session), "Lock acquired on", "Error! Did not acquire lock".to_owned())
+                (("acquire", session), "Lock acquired on", "Error! Did not acquire lock")
             }
-            (.., true) => {
-                (("release", session), "Lock released on", "Error! Did not release lock".to_owned())
-            }
-            _ => (("", None), "Data written to", "Error! The agent refused the write".to_owned()),
+            (.., true) => (("release", session), "Lock released on", "Error! Did not release lock"),
+            _ => (("", None), "Data written to", "Error! The agent refused the write"),
         };
-        let failed = match cas {
-            true => format!("Error! Did not write to {key}"),
-            false => "Error! Failed writing data".to_owned(),
-        };
+        let refused = refused.to_owned();
         let flags = ("flags", number(p, "flags")?.map(|flags| flags.to_string()));
         if p.one("ttl") == Some("") {
-            return Err("Error! -ttl is empty; use a time such as 30s".into());
+            return refuse("Error! -ttl is empty; use a time such as 30s");
         }
         let ttl = ("ttl", p.one("ttl").map(String::from));
         Ok(Self { key, value, parameters: vec![flags, condition, ttl], done, refused, failed })
@@ -232,32 +211,30 @@ pub(super) async fn put(p: &Parsed, client: &Client) -> CommandResult {
     let parameters: Vec<_> = write.parameters.iter().map(|(n, v)| (*n, v.as_deref())).collect();
     match keys.put(write.key, &parameters, write.value).await.context(&write.failed)? {
         true => Ok(output::print(&format!("Success! {}: {}\n", write.done, write.key))),
-        false => Err(write.refused.into()),
+        false => refuse(write.refused),
     }
 }
 
 /// Deletes a key, or all keys that begin with a prefix.
 pub(super) async fn delete(p: &Parsed, client: &Client) -> CommandResult {
-    let [is_tree, cas] = ["recurse", "cas"].map(|name| p.is_on(name));
+    let is_tree = p.is_on("recurse");
     let index = number(p, "modify-index")?.filter(|index| *index != 0);
     let keys = Keys { client, flags: p };
-    let key = match (key(keys, is_tree).await?, cas, index) {
-        (key, ..) if key.is_empty() && !is_tree => return Err(NO_KEY.into()),
-        (_, true, None) => return Err("Must specify -modify-index with -cas!".into()),
-        (_, false, Some(_)) => return Err("Cannot specify -modify-index without -cas!".into()),
-        (_, true, _) if is_tree => return Err("Cannot specify both -cas and -recurse!".into()),
-        (key, ..) => key,
-    };
-    let index = index.map(|index| index.to_string());
-    let parameters = [("recurse", ON.filter(|_| is_tree)), ("cas", index.as_deref())];
-    let answer = keys.delete(&key, &parameters).await;
-    match answer.context(format!("Error! Did not delete key {key}"))? {
-        true if is_tree => {
-            Ok(output::print(&format!("Success! Deleted keys with prefix: {key}\n")))
-        }
-        true => Ok(output::print(&format!("Success! Deleted key: {key}\n"))),
-        false => Err(format!("Error! Did not delete key {key}: CAS failed").into()),
+    let key = key(keys, is_tree).await?;
+    if key.is_empty() && !is_tree {
+        return refuse(NO_KEY);
     }
+    let index = cas_index(p, index)?.map(|index| index.to_string());
+    if index.is_some() && is_tree {
+        return refuse("Cannot specify both -cas and -recurse!");
+    }
+    let parameters = [("recurse", ON.filter(|_| is_tree)), ("cas", index.as_deref())];
+    let step = format!("Error! Did not delete key {key}");
+    if !keys.delete(&key, &parameters).await.context(&step)? {
+        return Err("CAS failed").context(step);
+    }
+    let what = if is_tree { "keys with prefix" } else { "key" };
+    Ok(output::print(&format!("Success! Deleted {what}: {key}\n")))
 }
 
 /// Prints all keys that begin with a prefix as JSON.
@@ -265,8 +242,7 @@ pub(super) async fn export(p: &Parsed, client: &Client) -> CommandResult {
     let keys = Keys { client, flags: p };
     let prefix = key(keys, true).await?;
     let answer = keys.read(&prefix, &[("recurse", ON)], CHANGE_TIMEOUT).await;
-    let (_, found) = answer.context("Error querying Consul agent")?;
-    Ok(output::print_data(&to_json(found)))
+    Ok(output::print_data(&to_json(answer.context(QUERY_FAILED)?.1)))
 }
 
 fn to_json(entries: Vec<Entry>) -> Vec<u8> {

@@ -77,7 +77,10 @@ pub(super) async fn run<E: ToString>(
     failure: &str,
     read: impl Fn(&[u8]) -> Result<Table, E>,
 ) -> ExitCode {
-    let live = RefCell::new(Live { output: Output::new(), answered: None, problem: None });
+    let screen = Screen::open();
+    let is_terminal = screen.is_some();
+    let output = screen.map_or(Output::Plain(None), |s| Output::Terminal(s, History::default()));
+    let live = RefCell::new(Live { output, answered: None, problem: None });
     let path = format!("{path}{}", WAIT.0);
     let mut states = States::new(client, &path, WAIT.1);
     let shown = async {
@@ -96,13 +99,11 @@ pub(super) async fn run<E: ToString>(
             sleep(if index == 0 { RETRY_INTERVAL } else { MIN_REQUEST_INTERVAL }).await;
         }
     };
-    let is_terminal = matches!(live.borrow().output, Output::Terminal(..));
     tokio::select! {
         code = shown => code,
-        result = signals(&live), if is_terminal => match result {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(e) => output::fail(&format!("Error: cannot receive signals: {e}")),
-        },
+        done = signals(&live), if is_terminal => {
+            output::finish(done.map_err(|e| format!("cannot receive signals: {e}")))
+        }
     }
 }
 
@@ -121,21 +122,11 @@ async fn signals(live: &RefCell<Live>) -> std::io::Result<()> {
     }
 }
 
-impl Output {
-    fn new() -> Self {
-        match Screen::open() {
-            Some(screen) => Self::Terminal(screen, History::default()),
-            None => Self::Plain(None),
-        }
-    }
-}
-
 impl Live {
     /// Shows an answer. Breaks if the command cannot go on.
     fn take(&mut self, answer: Result<Table, String>, failure: &str) -> ControlFlow<ExitCode> {
-        let is_first = self.answered.is_none();
         match answer {
-            Err(why) if is_first => {
+            Err(why) if self.answered.is_none() => {
                 self.output = Output::Plain(None);
                 return ControlFlow::Break(output::fail(&format!("{failure}: {why}")));
             }

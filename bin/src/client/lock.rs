@@ -6,17 +6,16 @@ mod semaphore;
 mod slot;
 
 use std::{
-    future::pending,
     pin::pin,
     process::{ExitCode, Stdio},
     time::Duration,
 };
 
 use quorate_host::{process::Stop, terminal::has_terminal};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep;
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
     keys::Keys,
 };
@@ -51,24 +50,24 @@ impl<'a> Options<'a> {
             }
         };
         let limit = match number("n", 1)? {
-            0 => return Err("Lock holder limit must be positive".into()),
+            0 => return refuse("Lock holder limit must be positive"),
             limit => limit,
         };
         let operands = p.operands();
         let Some((prefix, program @ [_, ..])) = operands.split_first() else {
-            return Err(wrong("Key prefix and child command must be specified").into());
+            return refuse(wrong("Key prefix and child command must be specified"));
         };
         let timeout = p.one("timeout").or(p.one("try"));
         if timeout.is_some_and(|text| text.starts_with('-')) {
-            return Err("Timeout must be positive".into());
+            return refuse("Timeout must be positive");
         }
         let timeout = timeout.map(|text| duration(text).map_err(|e| format!("'{text}': use {e}")));
         if p.one("monitor-retry").is_some_and(|text| text.starts_with('-')) {
-            return Err("Number for 'monitor-retry' must be >= 0".into());
+            return refuse("Number for 'monitor-retry' must be >= 0");
         }
         let prefix = clean(prefix);
         if prefix.is_empty() {
-            return Err(wrong("The key prefix is empty").into());
+            return refuse(wrong("The key prefix is empty"));
         }
         let name = p.given("name").map(String::from);
         let name = name
@@ -108,9 +107,8 @@ enum End {
 /// Runs the program with the lock.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let options = Options::new(p)?;
-    let is_verbose = p.is_on("verbose");
     let say = |text: &str| {
-        if is_verbose {
+        if p.is_on("verbose") {
             output::print(&format!("{text}\n"));
         }
     };
@@ -147,23 +145,17 @@ async fn acquire(
     signals: &mut Signals,
     expired: impl Future<Output = ()>,
 ) -> CommandResult<()> {
-    let end = timeout.and_then(|time| Instant::now().checked_add(time));
-    let timeout = async {
-        match end {
-            Some(end) => sleep_until(end).await,
-            None => pending().await,
-        }
-    };
+    let timeout = sleep(timeout.unwrap_or(Duration::MAX));
     let is_over = async {
         tokio::select! { () = timeout => {}, _ = signals.next() => {} }
     };
     let acquired = tokio::select! {
         acquired = slot.acquire(is_over) => acquired,
-        () = expired => Err("the session has expired".into()),
+        () = expired => refuse("the session has expired"),
     };
     match acquired.context("Lock acquisition failed")? {
         true => Ok(()),
-        false => Err("Shutdown triggered or timeout during lock acquisition".into()),
+        false => refuse("Shutdown triggered or timeout during lock acquisition"),
     }
 }
 
@@ -184,10 +176,9 @@ async fn run(
     signals: &mut Signals,
     say: &impl Fn(&str),
 ) -> End {
-    let [is_shell, has_input] = [p.switch("shell") != Some(false), p.is_on("pass-stdin")];
-    let mut command = program::command(program, is_shell);
+    let mut command = program::command(program, p.switch("shell") != Some(false));
     command.env("CONSUL_LOCK_HELD", "true");
-    if !has_input {
+    if !p.is_on("pass-stdin") {
         command.stdin(Stdio::null());
     }
     // With a terminal it has no group of its own: it could not read from the terminal then.

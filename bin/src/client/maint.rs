@@ -1,14 +1,13 @@
 //! `maint`: takes a node or a service instance out of DNS for a while.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::collections::BTreeMap;
 
-use hyper::Method;
 use serde::Deserialize;
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
-    request::{AgentSelf, CHANGE_TIMEOUT, get},
+    request::AgentSelf,
 };
 use crate::{cli::parse::Parsed, output, text::escape};
 
@@ -34,7 +33,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         (false, false) => return show(client).await,
         _ => return set(client, enable, service, reason.unwrap_or_default()).await,
     };
-    Err(what.into())
+    refuse(what)
 }
 
 async fn set(client: &Client, enable: bool, service: Option<&str>, reason: &str) -> CommandResult {
@@ -45,7 +44,7 @@ async fn set(client: &Client, enable: bool, service: Option<&str>, reason: &str)
     let path = format!("{path}?enable={enable}&reason={}", escape(reason));
     let (doing, done) = if enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
     let step = format!("Error {doing} {} maintenance", service.map_or("node", |_| "service"));
-    client.send(Method::PUT, &path, CHANGE_TIMEOUT).await.context(step)?;
+    client.put(&path, "").await.context(step)?;
     Ok(output::print(&match service {
         Some(id) => format!("Service maintenance is now {done} for \"{id}\"\n"),
         None => format!("Node maintenance is now {done}\n"),
@@ -53,25 +52,21 @@ async fn set(client: &Client, enable: bool, service: Option<&str>, reason: &str)
 }
 
 async fn show(client: &Client) -> CommandResult {
-    let agent = get::<AgentSelf>(client, "/v1/agent/self").await;
-    let checks = get::<BTreeMap<String, Check>>(client, "/v1/agent/checks").await;
+    let agent = client.get::<AgentSelf>("/v1/agent/self").await;
+    let checks = client.get::<BTreeMap<String, Check>>("/v1/agent/checks").await;
     let node = agent.context("Error querying Consul agent")?.config.node_name;
     Ok(output::print(&text(&node, &checks.context("Error getting checks")?)))
 }
 
 fn text(node: &str, checks: &BTreeMap<String, Check>) -> String {
-    let mut out = String::new();
-    for (id, check) in checks {
-        // Writing to a string cannot fail.
-        let _ = if id == "_node_maintenance" {
-            writeln!(out, "Node:\n  Name:   {node}\n  Reason: {}\n", check.notes)
-        } else if id.starts_with("_service_maintenance:") {
-            writeln!(out, "Service:\n  ID:     {}\n  Reason: {}\n", check.service_id, check.notes)
-        } else {
-            Ok(())
-        };
-    }
-    out
+    let describe = |(id, Check { service_id, notes }): (&String, &Check)| {
+        if id == "_node_maintenance" {
+            return Some(format!("Node:\n  Name:   {node}\n  Reason: {notes}\n\n"));
+        }
+        let is_service = id.starts_with("_service_maintenance:");
+        is_service.then(|| format!("Service:\n  ID:     {service_id}\n  Reason: {notes}\n\n"))
+    };
+    checks.iter().filter_map(describe).collect()
 }
 
 #[cfg(test)]

@@ -39,10 +39,8 @@ pub(crate) struct Member {
 /// Why the member list cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MembersError {
-    /// The request failed.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// The answer is not a member list.
     #[error(
         "the answer is not a member list: {0}; check that -http-addr is the address of an agent"
     )]
@@ -83,18 +81,9 @@ impl Member {
             _ => "unknown",
         };
         let build = self.tag("build").split(':').next().unwrap_or_default();
-        [
-            &self.name,
-            &self.address(),
-            self.status(),
-            kind,
-            build,
-            self.tag("vsn"),
-            self.tag("dc"),
-            self.segment(),
-        ]
-        .map(String::from)
-        .to_vec()
+        let (address, [protocol, dc]) = (self.address(), ["vsn", "dc"].map(|tag| self.tag(tag)));
+        let row = [&self.name, &address, self.status(), kind, build, protocol, dc, self.segment()];
+        row.map(String::from).to_vec()
     }
 
     fn detailed_row(&self) -> Vec<String> {
@@ -109,9 +98,6 @@ impl Member {
 
 impl Client {
     /// Reads the member list: servers first, then by name.
-    ///
-    /// # Errors
-    /// [`MembersError`].
     pub(crate) async fn members(&self) -> Result<Vec<Member>, MembersError> {
         self.members_at(MEMBERS).await
     }
@@ -152,7 +138,6 @@ fn table(members: &[Member], is_detailed: bool) -> Table {
     }
 }
 
-/// Runs `members`.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let wanted = regular_expression(p.one("status").unwrap_or(".*"))
         .context("Error: -status is not a regular expression")?;

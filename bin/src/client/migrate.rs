@@ -2,15 +2,15 @@
 
 mod redirect;
 
-use std::{collections::BTreeSet, fmt::Write as _, io, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
-use hyper::Method;
+use hyper::{Method, body::Bytes};
 use net_tokio::http::Redirect;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandError, CommandResult, Context as _, refuse},
     http::{Client, HttpError, TransportError},
     refusal::Refusal,
     request::CHANGE_TIMEOUT,
@@ -31,35 +31,6 @@ const START_PATIENCE: Duration = Duration::from_secs(15);
 /// A difference counts if this many comparisons show it, a second apart.
 const COMPARISONS: usize = 4;
 const MAX_DIFFERENCES_SHOWN: usize = 50;
-
-#[derive(Debug, thiserror::Error)]
-enum MigrateError {
-    #[error(transparent)]
-    Http(HttpError),
-    #[error(transparent)]
-    Host(#[from] io::Error),
-    #[error("{0}")]
-    Refused(String),
-}
-
-impl From<HttpError> for MigrateError {
-    fn from(e: HttpError) -> Self {
-        match e {
-            HttpError::Status { code: 404, .. } => Self::Refused(
-                "this is Consul, or quorate 0.4 or older; add 1000 to Consul's port, as in \
-                 -http-addr=127.0.0.1:9500"
-                    .into(),
-            ),
-            e => Self::Http(e),
-        }
-    }
-}
-
-type Result<T = String> = std::result::Result<T, MigrateError>;
-
-fn refuse<T>(why: impl Into<String>) -> Result<T> {
-    Err(MigrateError::Refused(why.into()))
-}
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -94,16 +65,14 @@ struct LastSnapshot {
 }
 
 pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> CommandResult {
-    let [undoes, cleans, is_forced] =
-        ["undo", "clean", "force"].map(|name| step == Step::Host && p.is_on(name));
+    let [undoes, cleans, is_forced] = ["undo", "clean", "force"].map(|name| p.is_on(name));
     let result = match step {
         Step::Status => status(client).await,
         Step::Start => change(client, step, &format!("{PATH}/start")).await,
         Step::Finish => {
             let time = p.one("timeout").map(|time| ("timeout", time));
-            let force = p.is_on("force").then_some(("force", "true"));
-            change(client, step, &query(&format!("{PATH}/finish"), time.into_iter().chain(force)))
-                .await
+            let parameters = time.into_iter().chain(is_forced.then_some(("force", "true")));
+            change(client, step, &query(&format!("{PATH}/finish"), parameters)).await
         }
         Step::Host if cleans && (undoes || is_forced) => refuse("-clean takes no -undo or -force"),
         Step::Host if cleans => clean(client).await,
@@ -113,15 +82,25 @@ pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> CommandR
     Ok(output::print(&result.context("Error")?))
 }
 
-async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {
+async fn send(client: &Client, method: Method, path: &str) -> CommandResult<Bytes> {
     let time = if path.ends_with("/preview") { SNAPSHOT_TIMEOUT } else { CHANGE_TIMEOUT };
-    let body = client.send(Method::GET, path, time).await?;
+    match client.send(method, path, time).await {
+        Err(HttpError::Status { code: 404, .. }) => refuse(
+            "this is Consul, or quorate 0.4 or older; add 1000 to Consul's port, as in \
+             -http-addr=127.0.0.1:9500",
+        ),
+        answer => Ok(answer?),
+    }
+}
+
+async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> CommandResult<T> {
+    let body = send(client, Method::GET, path).await?;
     let read = serde_json::from_slice(&body).map(text::escape_all).and_then(serde_json::from_value);
     read.map_err(|e| HttpError::Body(e).into())
 }
 
 /// The number of lasting differences between the catalogs, and a line for each.
-async fn differences(client: &Client) -> Result<(usize, String)> {
+async fn differences(client: &Client) -> CommandResult<(usize, String)> {
     let path = &format!("{HOST_PATH}/differences");
     let mut lasting: BTreeSet<String> = get(client, path).await?;
     for _ in 1..COMPARISONS {
@@ -134,7 +113,7 @@ async fn differences(client: &Client) -> Result<(usize, String)> {
     Ok((lasting.len(), lines.collect()))
 }
 
-async fn status(client: &Client) -> Result {
+async fn status(client: &Client) -> CommandResult<String> {
     let mut status: MigrationStatus = get(client, PATH).await?;
     match &*status.phase {
         "finished" => return Ok(describe(&status)),
@@ -152,7 +131,7 @@ async fn status(client: &Client) -> Result {
     Ok(out)
 }
 
-async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> Result<()> {
+async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> CommandResult<()> {
     if !host.has_copy {
         return refuse("quorate does not copy Consul's records; see 'quorate migrate status'");
     } else if let Some(why) = &host.obstacle {
@@ -169,7 +148,7 @@ async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> Resu
 }
 
 /// After the handover, it only restores the redirect.
-async fn move_host(client: &Client, p: &Parsed, is_forced: bool) -> Result {
+async fn move_host(client: &Client, p: &Parsed, is_forced: bool) -> CommandResult<String> {
     let sources = redirect::source_rules(p.many("allow-from").iter().map(|cidr| &**cidr))?;
     let mut host: HostStatus = get(client, HOST_PATH).await?;
     if !host.is_finished {
@@ -194,9 +173,9 @@ async fn move_host(client: &Client, p: &Parsed, is_forced: bool) -> Result {
             redirect::install(ports, &sources).await?;
         }
         if !host.is_finished {
-            client.send(Method::PUT, HOST_PATH, CHANGE_TIMEOUT).await?;
+            send(client, Method::PUT, HOST_PATH).await?;
         }
-        Result::Ok(())
+        CommandResult::Ok(())
     };
     moved.await.or_else(|e| refuse(format!("{e} (run this command again, or with -undo)")))?;
     if host.redirect.is_some() && !redirect::has_systemd() {
@@ -206,19 +185,19 @@ async fn move_host(client: &Client, p: &Parsed, is_forced: bool) -> Result {
 }
 
 /// The leader has to agree first, or the handover could leave these clients behind.
-async fn undo(client: &Client, is_forced: bool) -> Result {
+async fn undo(client: &Client, is_forced: bool) -> CommandResult<String> {
     match get::<HostStatus>(client, HOST_PATH).await {
         Ok(HostStatus { redirect: None, .. }) => {
-            client.send(Method::DELETE, HOST_PATH, CHANGE_TIMEOUT).await?;
+            send(client, Method::DELETE, HOST_PATH).await?;
             return Ok("Consul can get its ports back on this host.\n".into());
         }
         Ok(HostStatus { redirect: Some(ports), .. }) => {
             redirect::check().await?;
-            client.send(Method::DELETE, HOST_PATH, CHANGE_TIMEOUT).await?;
+            send(client, Method::DELETE, HOST_PATH).await?;
             redirect::remove(Some(&ports)).await?;
             redirect::reconnect(&ports, Redirect::target).await?;
         }
-        Err(MigrateError::Http(HttpError::Transport { cause, .. }))
+        Err(CommandError::Http(HttpError::Transport { cause, .. }))
             if is_forced && matches!(cause, TransportError::Refused(..)) =>
         {
             redirect::check().await?;
@@ -231,7 +210,7 @@ async fn undo(client: &Client, is_forced: bool) -> Result {
     Ok("This host uses Consul again.\n".into())
 }
 
-async fn clean(client: &Client) -> Result {
+async fn clean(client: &Client) -> CommandResult<String> {
     let host: HostStatus = get(client, HOST_PATH).await?;
     if !host.is_finished {
         return refuse("the migration has not finished; to go back, use -undo");
@@ -253,16 +232,16 @@ async fn clean(client: &Client) -> Result {
 }
 
 /// Starts or finishes, and waits for the result.
-async fn change(client: &Client, step: Step, path: &str) -> Result {
+async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String> {
     if step == Step::Start {
         // A cluster that cannot reach Consul would refuse KV requests from now on.
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
             // While copies stall, only a start makes a new token known.
-            Err(MigrateError::Http(e)) if Refusal::of(&e) == Refusal::UnknownToken => {}
+            Err(CommandError::Http(e)) if Refusal::of(&e) == Refusal::UnknownToken => {}
             other => drop(other?),
         }
     }
-    client.send(Method::PUT, path, CHANGE_TIMEOUT).await?;
+    send(client, Method::PUT, path).await?;
     let began = Instant::now();
     while began.elapsed() < SNAPSHOT_TIMEOUT {
         sleep(POLL_INTERVAL).await;

@@ -8,7 +8,7 @@
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
-//! - `ca_files` reads the files of a CA, and `consul_snapshot` reports on Consul's snapshots.
+//! - `ca_files` reads the files of a CA.
 //! - `watch` waits for changes.
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share, and `error` says why a command fails.
@@ -24,7 +24,6 @@ mod ca;
 mod ca_files;
 mod catalog;
 pub(crate) mod certificate;
-mod consul_snapshot;
 mod doctor;
 mod entries;
 mod envoy;
@@ -71,9 +70,9 @@ use crate::{
     output,
     text::{escape, printable},
 };
-use error::{CommandResult, Context as _};
+use error::{CommandResult, Context as _, refuse};
 use http::Client;
-use request::{AgentSelf, CHANGE_TIMEOUT, READ_TIMEOUT, get};
+use request::{AgentSelf, READ_TIMEOUT};
 
 /// Runs one of the commands.
 pub(crate) async fn serve(ask: Ask, p: &Parsed) -> ExitCode {
@@ -137,35 +136,32 @@ async fn dispatch(ask: Ask, p: &Parsed) -> CommandResult {
 async fn join(p: &Parsed, client: &Client) -> CommandResult {
     let addrs = p.operands();
     if addrs.is_empty() {
-        let what = "At least one address to join must be specified.";
-        return Err(p.spec.wrong_usage(what).into());
+        return p.wrong_usage("At least one address to join must be specified.");
     }
     let is_given = |flag: &&Flag| match flag.takes {
         Takes::Switch => p.switch(flag.name).is_some(),
         _ => p.one(flag.name).is_some(),
     };
     if let Some(flag) = setup::HOST.iter().chain(setup::ROTATE).find(is_given) {
-        return Err(p.spec.wrong_usage(&format!("-{} needs an invitation.", flag.name)).into());
+        return p.wrong_usage(&format!("-{} needs an invitation.", flag.name));
     }
     let mut joined = 0;
     for addr in addrs {
         let wan = if p.is_on("wan") { "?wan=1" } else { "" };
         let path = format!("/v1/agent/join/{}{wan}", escape(addr));
-        match client.send(Method::PUT, &path, CHANGE_TIMEOUT).await {
+        match client.put(&path, "").await {
             Ok(_) => joined += 1,
-            Err(e) => {
-                output::fail(&format!("Error joining address '{addr}': {e}"));
-            }
+            Err(e) => _ = output::fail(&format!("Error joining address '{addr}': {e}")),
         }
     }
     if joined == 0 {
-        return Err("Failed to join any nodes.".into());
+        return refuse("Failed to join any nodes.");
     }
     Ok(output::print(&format!("Successfully joined cluster by contacting {joined} nodes.\n")))
 }
 
 async fn leave(client: &Client) -> CommandResult {
-    client.send(Method::PUT, "/v1/agent/leave", CHANGE_TIMEOUT).await.context("Error leaving")?;
+    client.put("/v1/agent/leave", "").await.context("Error leaving")?;
     Ok(output::print("Graceful leave complete\n"))
 }
 
@@ -179,9 +175,8 @@ async fn reload(client: &Client) -> CommandResult {
 }
 
 async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
-    let operands = p.operands();
-    let [name] = operands.as_slice() else {
-        return Err(p.spec.wrong_usage("The name of one member must be specified.").into());
+    let [name] = p.operands()[..] else {
+        return p.wrong_usage("The name of one member must be specified.");
     };
     if p.is_on("evict") {
         return hosts::evict(client, name).await;
@@ -189,25 +184,21 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
     let prune = if p.is_on("prune") { "?prune" } else { "" };
     let path = format!("/v1/agent/force-leave/{}{prune}", escape(name));
     let still_votes = raft::stays_voter(client, name).await;
-    let said = client.send(Method::PUT, &path, CHANGE_TIMEOUT).await;
+    let said = client.put(&path, "").await;
     let said = said.context("Error force leaving")?;
+    let text = String::from_utf8_lossy(&said);
     match refusal::Refusal::of_force_leave(&said) {
         // Scripts remove a name before they use it again, so this is no error.
-        Some(refusal::Refusal::MemberAlive) => {
-            output::note(&format!("{}\n", String::from_utf8_lossy(&said)));
-            Ok(ExitCode::SUCCESS)
-        }
+        Some(refusal::Refusal::MemberAlive) => output::note(&format!("{text}\n")),
         // The agent was told to remove itself.
-        Some(_) => Err(format!("Error force leaving: {}", String::from_utf8_lossy(&said)).into()),
-        None => {
-            still_votes.inspect(|warning| output::note(&format!("{warning}\n")));
-            Ok(ExitCode::SUCCESS)
-        }
+        Some(_) => return refuse(format!("Error force leaving: {text}")),
+        None => still_votes.iter().for_each(|warning| output::note(&format!("{warning}\n"))),
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn info(client: &Client) -> CommandResult {
-    let agent = get::<AgentSelf>(client, "/v1/agent/self").await.context("Error querying agent")?;
+    let agent = client.get::<AgentSelf>("/v1/agent/self").await.context("Error querying agent")?;
     Ok(output::print(&sections(&agent.stats)))
 }
 

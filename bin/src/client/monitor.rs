@@ -3,7 +3,7 @@
 use std::{ops::ControlFlow, process::ExitCode, time::Duration};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
 };
 use crate::{cli::parse::Parsed, output, text::escape};
@@ -26,6 +26,6 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.follow((&hyper::Method::GET, &path), Duration::MAX, print).await;
     match answer.context("Error starting monitor")? {
         ControlFlow::Break(()) => Ok(ExitCode::SUCCESS),
-        ControlFlow::Continue(()) => Err("The log has ended: the agent has stopped.".into()),
+        ControlFlow::Continue(()) => refuse("The log has ended: the agent has stopped."),
     }
 }

@@ -26,31 +26,24 @@ pub(crate) const ENVOY_TOKEN_VARIABLE: &str = "QUORATE_ENVOY_TOKEN";
 /// Why the options cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OptionsError {
-    /// An invalid address.
     #[error(transparent)]
     Address(#[from] EndpointError),
-    /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A certificate without its key, or the other way round.
     #[error("-client-cert and -client-key belong together; set both")]
     Half,
-    /// The file with the token cannot be read.
     #[error("cannot read the token file {path}: {cause}")]
     TokenFile { path: String, cause: std::io::Error },
 }
 
 /// Creates a client from the flags and the environment.
-///
-/// # Errors
-/// [`OptionsError`].
 pub(crate) fn client(
     p: &Parsed,
     env: impl Fn(&str) -> Option<String>,
 ) -> Result<Client, OptionsError> {
     let any = |name: &str| variable(&env, name);
     let var = |name: &str| any(&format!("HTTP_{name}"));
-    let option = |flag, name| p.one(flag).map(String::from).or_else(|| var(name));
+    let option = |flag, name| p.one(flag).map(String::from).or_else(|| any(name));
     let flag = |name| var(name).as_deref().and_then(parse_bool);
     let filled = |flag, name| p.given(flag).map(String::from).or_else(|| var(name));
     let addr = filled("http-addr", "ADDR");
@@ -59,7 +52,7 @@ pub(crate) fn client(
     let (addr, login) = without_login(addr.as_deref().unwrap_or("127.0.0.1:8500"));
     let endpoint = Endpoint::parse(&addr)?;
     let is_socket = matches!(endpoint, Endpoint::Unix(_));
-    let mut token = option("token", "TOKEN");
+    let mut token = option("token", "HTTP_TOKEN");
     if let Some(path) = filled("token-file", "TOKEN_FILE") {
         let text = layout::read_text(path.as_ref());
         let text = text.map_err(|cause| OptionsError::TokenFile { path, cause })?;
@@ -68,13 +61,12 @@ pub(crate) fn client(
     let own = (token.is_none() && !is_tls).then(|| token_of_host(p, &endpoint, &env)).flatten();
     let token = token.or(own.clone());
     let basic = |login: Vec<u8>| format!("Basic {}", STANDARD.encode(login));
-    // The agent refuses a namespace that it does not have.
-    let place = |flag, name| p.one(flag).map(String::from).or_else(|| any(name));
     let headers = [
         ("x-consul-token", token),
         ("authorization", login.or_else(|| var("AUTH").map(String::into_bytes)).map(basic)),
-        ("x-consul-namespace", place("namespace", "NAMESPACE")),
-        ("x-consul-partition", place("partition", "PARTITION")),
+        // The agent refuses a namespace that it does not have.
+        ("x-consul-namespace", option("namespace", "NAMESPACE")),
+        ("x-consul-partition", option("partition", "PARTITION")),
     ];
     let headers = headers.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let client = Client::new(endpoint, headers.collect());
@@ -83,12 +75,12 @@ pub(crate) fn client(
     if !is_tls || is_socket {
         return Ok(client);
     }
-    let file = |flag, name| p.one(flag).map(String::from).or_else(|| any(name)).map(PathBuf::from);
-    let certificate = (file("client-cert", "CLIENT_CERT"), file("client-key", "CLIENT_KEY"));
-    let (cert_file, key_file) = match certificate {
-        (Some(_), None) | (None, Some(_)) => return Err(OptionsError::Half),
-        both => both,
-    };
+    let file = |flag, name| option(flag, name).map(PathBuf::from);
+    let (cert_file, key_file) =
+        (file("client-cert", "CLIENT_CERT"), file("client-key", "CLIENT_KEY"));
+    if cert_file.is_some() != key_file.is_some() {
+        return Err(OptionsError::Half);
+    }
     let certificates = Certificates::new(TlsSettings {
         ca_file: file("ca-file", "CACERT"),
         ca_path: file("ca-path", "CAPATH"),
@@ -99,8 +91,7 @@ pub(crate) fn client(
         skip_verify: flag("SSL_VERIFY") == Some(false),
         ..TlsSettings::default()
     })?;
-    let name = p.one("tls-server-name").map(String::from).or_else(|| any("TLS_SERVER_NAME"));
-    Ok(client.with_tls(certificates, name))
+    Ok(client.with_tls(certificates, option("tls-server-name", "TLS_SERVER_NAME")))
 }
 
 /// The token that `init` or `join` has left on this host, if this user can read it. Only the local

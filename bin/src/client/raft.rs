@@ -6,16 +6,14 @@ use std::{
     time::Duration,
 };
 
-use hyper::Method;
 use net_tokio::http::responses::{Configuration, Server};
 use tokio::time::sleep;
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
     members::Member,
     refusal::Refusal,
-    request::{CHANGE_TIMEOUT, get, with_query},
 };
 use crate::{cli::parse::Parsed, output, text::table};
 
@@ -23,7 +21,7 @@ const CONFIGURATION: &str = "/v1/operator/raft/configuration";
 
 /// Lists the servers.
 pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
-    let answer = get::<Configuration>(client, &with_query(CONFIGURATION, p, &[])).await;
+    let answer = client.get::<Configuration>(&p.with_query(CONFIGURATION, &[])).await;
     let found = answer.context("Error getting peers: Failed to retrieve raft configuration")?;
     Ok(output::print(&servers(&found.servers)))
 }
@@ -47,20 +45,19 @@ pub(super) async fn remove(p: &Parsed, client: &Client) -> CommandResult {
         (None, Some(id)) => ("id", id),
         (None, None) => {
             let what = "an address or id is required for the peer to remove";
-            return Err(format!("Error removing peer: {what}").into());
+            return refuse(format!("Error removing peer: {what}"));
         }
-        _ => return Err("Error removing peer: cannot give both an address and id".into()),
+        _ => return refuse("Error removing peer: cannot give both an address and id"),
     };
-    let path = with_query("/v1/operator/raft/peer", p, &[(name, Some(value))]);
-    client.send(Method::DELETE, &path, CHANGE_TIMEOUT).await.context("Error removing peer")?;
+    let path = p.with_query("/v1/operator/raft/peer", &[(name, Some(value))]);
+    client.delete(&path).await.context("Error removing peer")?;
     Ok(output::print(&format!("Removed peer with {name} \"{value}\"\n")))
 }
 
 /// Lets another server lead.
 pub(super) async fn transfer(p: &Parsed, client: &Client) -> CommandResult {
-    let path = with_query("/v1/operator/raft/transfer-leader", p, &[("id", p.one("id"))]);
-    let answer = client.send(Method::POST, &path, CHANGE_TIMEOUT).await;
-    answer.context("Error transferring leadership")?;
+    let path = p.with_query("/v1/operator/raft/transfer-leader", &[("id", p.one("id"))]);
+    client.post(&path, String::new()).await.context("Error transferring leadership")?;
     Ok(output::print("Success\n"))
 }
 
@@ -70,7 +67,7 @@ pub(super) async fn stays_voter(client: &Client, name: &str) -> Option<String> {
     if has_leader(client).await? {
         return None;
     }
-    let found = get::<Configuration>(client, &format!("{CONFIGURATION}?stale")).await.ok()?;
+    let found = client.get::<Configuration>(&format!("{CONFIGURATION}?stale")).await.ok()?;
     let server = found.servers.iter().find(|s| s.voter && s.node.eq_ignore_ascii_case(name))?;
     Some(format!(
         "Warning: {} still counts as a server that votes: only a leader can remove it, and there \
@@ -83,32 +80,24 @@ pub(super) async fn stays_voter(client: &Client, name: &str) -> Option<String> {
 /// Lets the server that is asked continue without the others.
 pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
     // This waits for an election that is in progress.
-    let reason = match get::<Configuration>(client, CONFIGURATION).await {
-        Ok(found) => match found.servers.iter().find(|s| s.leader) {
-            Some(leader) => {
-                let name = &leader.node;
-                return Err(format!(
-                    "Error: {name} leads the servers, so there is nothing to recover"
-                )
-                .into());
-            }
-            None => None,
-        },
-        // Servers without data are alive, so the member list does not show what is wrong.
-        Err(e) => match Refusal::of(&e) {
-            Refusal::LostData(servers) => Some(servers.to_owned()),
-            _ => None,
-        },
+    let current = client.get::<Configuration>(CONFIGURATION).await;
+    if let Some(leader) = current.iter().flat_map(|found| &found.servers).find(|s| s.leader) {
+        let name = &leader.node;
+        return refuse(format!("Error: {name} leads the servers, so there is nothing to recover"));
+    }
+    // Servers without data are alive, so the member list does not show what is wrong.
+    let reason = match current.as_ref().map_err(Refusal::of) {
+        Err(Refusal::LostData(servers)) => Some(servers),
+        _ => None,
     };
-    let found = get::<Configuration>(client, &format!("{CONFIGURATION}?stale")).await;
+    let found = client.get::<Configuration>(&format!("{CONFIGURATION}?stale")).await;
     let found = found.context("Error listing the servers")?;
     let members = client.members().await.context("Error retrieving members")?;
-    output::print(&plan(reason.as_deref(), &found.servers, &members));
+    output::print(&plan(reason, &found.servers, &members));
     if !p.is_on("yes") {
         confirm()?;
     }
-    let answer = client.send(Method::PUT, "/v1/operator/raft/recover", CHANGE_TIMEOUT).await;
-    answer.context("Error recovering")?;
+    client.put("/v1/operator/raft/recover", "").await.context("Error recovering")?;
     // Until it leads, the answers to other commands still say that data is lost.
     for _ in 0..50 {
         if has_leader(client).await != Some(false) {
@@ -121,7 +110,7 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
 
 /// Whether the servers have a leader. `None` if the agent does not answer.
 async fn has_leader(client: &Client) -> Option<bool> {
-    get::<String>(client, "/v1/status/leader").await.ok().map(|leader| !leader.is_empty())
+    client.get::<String>("/v1/status/leader").await.ok().map(|leader| !leader.is_empty())
 }
 
 /// Says which servers are lost, and what a recovery means. `reason`: what the agent says about
@@ -163,14 +152,14 @@ fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String 
 /// The answer is not yes, or nobody can answer.
 fn confirm() -> CommandResult<()> {
     if !io::stdin().is_terminal() {
-        return Err("Error: nobody can confirm this without a terminal; add -yes".into());
+        return refuse("Error: nobody can confirm this without a terminal; add -yes");
     }
     print!("Continue with the data of this server? Type 'yes': ");
     let mut answer = String::new();
     let read = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
     match read {
         Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err("Nothing was changed.".into()),
+        _ => refuse("Nothing was changed."),
     }
 }
 

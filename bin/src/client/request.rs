@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use hyper::Method;
+use hyper::{Method, body::Bytes};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::http::{Client, HttpError};
@@ -17,51 +17,61 @@ pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for requests that wait for other members, such as a join or a leave.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reads JSON from the agent, to print it. Hidden characters in names and other texts are escaped.
-pub(super) async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, HttpError> {
-    let value = text::escape_all(get_raw(client, path).await?);
-    serde_json::from_value(value).map_err(HttpError::Body)
-}
+/// Parameters of a request. Those without a value are left out.
+pub(super) type Parameters<'a> = &'a [(&'a str, Option<&'a str>)];
 
-/// Reads JSON from the agent as it is.
-pub(super) async fn get_raw<T: DeserializeOwned>(
-    client: &Client,
-    path: &str,
-) -> Result<T, HttpError> {
-    let body = client.send(Method::GET, path, READ_TIMEOUT).await?;
-    serde_json::from_slice(&body).map_err(HttpError::Body)
-}
+impl Client {
+    /// Reads JSON, to print it. Hidden characters in names and other texts are escaped.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
+        Ok(serde_json::from_value(text::escape_all(self.get_raw(path).await?))?)
+    }
 
-/// Sends a change with a PUT request, and reads the JSON in the answer.
-pub(super) async fn put<T: DeserializeOwned>(
-    client: &Client,
-    path: &str,
-    body: String,
-) -> Result<T, HttpError> {
-    let answer = client.send_body(Method::PUT, path, body.into(), CHANGE_TIMEOUT).await?;
-    Ok(serde_json::from_slice(&answer)?)
+    /// Reads JSON as it is.
+    pub(super) async fn get_raw<T: DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
+        Ok(serde_json::from_slice(&self.send(Method::GET, path, READ_TIMEOUT).await?)?)
+    }
+
+    pub(super) async fn put(&self, path: &str, body: impl Into<Bytes>) -> Result<Bytes, HttpError> {
+        self.send_body(Method::PUT, path, body.into(), CHANGE_TIMEOUT).await
+    }
+
+    pub(super) async fn post(&self, path: &str, body: String) -> Result<Bytes, HttpError> {
+        self.send_body(Method::POST, path, body.into(), CHANGE_TIMEOUT).await
+    }
+
+    pub(super) async fn delete(&self, path: &str) -> Result<Bytes, HttpError> {
+        self.send(Method::DELETE, path, CHANGE_TIMEOUT).await
+    }
+
+    /// Creates something with a PUT request. Returns its ID.
+    pub(super) async fn create(&self, path: &str, body: String) -> Result<String, HttpError> {
+        Ok(serde_json::from_slice::<Created>(&self.put(path, body).await?)?.id)
+    }
 }
 
 /// The answer to a request that creates something.
 #[derive(Deserialize)]
-pub(super) struct Created {
+struct Created {
     #[serde(rename = "ID")]
-    pub(super) id: String,
+    id: String,
 }
 
-/// Adds the parameters that have a value, and those of `-datacenter` and `-stale`.
-pub(super) fn with_query(path: &str, p: &Parsed, parameters: &[(&str, Option<&str>)]) -> String {
-    let common = [("dc", p.one("datacenter")), ("stale", p.switch("stale").and(Some("")))];
-    let all = parameters.iter().chain(&common).filter_map(|(name, value)| {
-        value.filter(|v| !v.is_empty() || *name == "stale").map(|value| (*name, value))
-    });
-    query(path, all)
+impl Parsed {
+    /// Adds the parameters that have a value, and those of `-datacenter` and `-stale`.
+    pub(super) fn with_query(&self, path: &str, parameters: Parameters<'_>) -> String {
+        let stale = self.switch("stale").and(Some(""));
+        let common = [("dc", self.one("datacenter")), ("stale", stale)];
+        let all = parameters.iter().chain(&common).filter_map(|(name, value)| {
+            value.filter(|v| !v.is_empty() || *name == "stale").map(|value| (*name, value))
+        });
+        query(path, all)
+    }
 }
 
 /// Says on standard error if ACLs may be why a list is empty. Returns whether they may.
 pub(super) async fn warn_if_hidden(p: &Parsed, client: &Client) -> bool {
-    let path = with_query("/v1/quorate/problems", p, &[]);
-    let all: Vec<serde_json::Value> = get(client, &path).await.unwrap_or_default();
+    let path = p.with_query("/v1/quorate/problems", &[]);
+    let all: Vec<serde_json::Value> = client.get(&path).await.unwrap_or_default();
     let hidden = all.iter().find(|problem| problem["Kind"] == "hidden");
     let seen = hidden.and_then(|problem| problem["Reasons"][0]["Text"].as_str());
     seen.inspect(|seen| eprintln!("ACLs hide entries: {seen}. Set -token or CONSUL_HTTP_TOKEN."))

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use super::{
     error::{CommandResult, Context as _},
     http::{Client, HttpError},
-    request::{AgentConfig, AgentSelf, get},
+    request::{AgentConfig, AgentSelf},
 };
 use crate::{cli::parse::Parsed, output};
 
@@ -47,9 +47,9 @@ struct Datacenter {
 /// All nodes of this datacenter, or the servers of all datacenters by their full names.
 async fn entries(client: &Client, is_wan: bool) -> Result<Vec<Entry>, HttpError> {
     if !is_wan {
-        return get(client, "/v1/coordinate/nodes").await;
+        return client.get("/v1/coordinate/nodes").await;
     }
-    let all: Vec<Datacenter> = get(client, "/v1/coordinate/datacenters").await?;
+    let all: Vec<Datacenter> = client.get("/v1/coordinate/datacenters").await?;
     let named = |Datacenter { datacenter, coordinates }| {
         let name = move |e: Entry| Entry { node: format!("{}.{datacenter}", e.node), ..e };
         coordinates.into_iter().map(name)
@@ -57,25 +57,20 @@ async fn entries(client: &Client, is_wan: bool) -> Result<Vec<Entry>, HttpError>
     Ok(all.into_iter().flat_map(named).collect())
 }
 
-/// Runs `rtt`.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let is_wan = p.is_on("wan");
     let (one, other) = match p.operands()[..] {
         [one] => {
-            let agent = get::<AgentSelf>(client, "/v1/agent/self").await;
+            let agent = client.get::<AgentSelf>("/v1/agent/self").await;
             let AgentConfig { node_name, datacenter } =
                 agent.context("Unable to look up agent info")?.config;
             (one.to_owned(), if is_wan { format!("{node_name}.{datacenter}") } else { node_name })
         }
         [one, other] => (one.to_owned(), other.to_owned()),
-        _ => {
-            let what = "One or two node names must be specified";
-            return Err(p.spec.wrong_usage(what).into());
-        }
+        _ => return p.wrong_usage("One or two node names must be specified"),
     };
     if is_wan && !(one.contains('.') && other.contains('.')) {
-        let what = "Node names must be specified as <node name>.<datacenter> with -wan";
-        return Err(p.spec.wrong_usage(what).into());
+        return p.wrong_usage("Node names must be specified as <node name>.<datacenter> with -wan");
     }
     let entries = entries(client, is_wan).await.context("Error getting coordinates")?;
     let text = estimate(&entries, &one, &other, if is_wan { "WAN" } else { "LAN" });

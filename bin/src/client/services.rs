@@ -3,14 +3,12 @@
 
 use std::{path::Path, process::ExitCode};
 
-use hyper::{Method, body::Bytes};
 use net_tokio::services::{AddressFields, Fields, ServiceFields, Slot};
 use serde_json::{Map, Value, json};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
-    request::{CHANGE_TIMEOUT, with_query},
 };
 use crate::{cli::parse::Parsed, config::settings::Settings, output, text::escape};
 
@@ -19,18 +17,15 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
     let files = p.operands();
     let has_flags = ["name", "id", "user", "unit"].iter().any(|flag| p.one(flag).is_some());
     let all = match (files.is_empty(), has_flags) {
-        (true, false) => {
-            Err("Service registration requires at least one argument or flags.".into())
-        }
-        (false, true) => Err("Service registration requires arguments or -id, not both.".into()),
+        (true, false) => refuse("Service registration requires at least one argument or flags."),
+        (false, true) => refuse("Service registration requires arguments or -id, not both."),
         (true, true) => from_flags(p).map(|service| vec![service]),
         (false, false) => from_files(&files).map(|settings| settings.given_services),
     }?;
-    let path = with_query("/v1/agent/service/register", p, &[]);
+    let path = p.with_query("/v1/agent/service/register", &[]);
     for service in all {
         let name = service.name.clone().unwrap_or_default();
-        let body = Bytes::from(body(service).to_string());
-        let answer = client.send_body(Method::PUT, &path, body, CHANGE_TIMEOUT).await;
+        let answer = client.put(&path, body(service).to_string()).await;
         answer.context(format!("Error registering service \"{name}\""))?;
         output::print(&format!("Registered service: {name}\n"));
     }
@@ -41,19 +36,16 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
 pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
     let (files, id) = (p.operands(), p.given("id"));
     let ids = match (files.is_empty(), id) {
-        (true, None) => Err("Service deregistration requires at least one argument or -id.".into()),
-        (false, Some(_)) => {
-            Err("Service deregistration requires arguments or -id, not both.".into())
-        }
+        (true, None) => refuse("Service deregistration requires at least one argument or -id."),
+        (false, Some(_)) => refuse("Service deregistration requires arguments or -id, not both."),
         (true, Some(id)) => Ok(vec![id.to_owned()]),
         (false, None) => from_files(&files)
             .map(|settings| settings.services.into_iter().map(|s| s.id).collect())
-            .map_err(|e| format!("{e}{}", advice(&files))),
+            .or_else(|e| refuse(format!("{e}{}", advice(&files)))),
     }?;
     for id in ids {
-        let path = with_query(&format!("/v1/agent/service/deregister/{}", escape(&id)), p, &[]);
-        let answer = client.send(Method::PUT, &path, CHANGE_TIMEOUT).await;
-        answer.context(format!("Error deregistering service \"{id}\""))?;
+        let path = p.with_query(&format!("/v1/agent/service/deregister/{}", escape(&id)), &[]);
+        client.put(&path, "").await.context(format!("Error deregistering service \"{id}\""))?;
         output::print(&format!("Deregistered service: {id}\n"));
     }
     Ok(ExitCode::SUCCESS)
@@ -66,7 +58,7 @@ fn from_files(files: &[&str]) -> CommandResult<Settings> {
         settings.add_path(Path::new(file), None).context("Error")?;
     }
     if settings.services.is_empty() {
-        return Err(format!("Error: no service is defined in {}", files.join(" ")).into());
+        return refuse(format!("Error: no service is defined in {}", files.join(" ")));
     }
     Ok(settings)
 }
@@ -92,7 +84,7 @@ fn from_flags(p: &Parsed) -> CommandResult<ServiceFields> {
     };
     let port = |text: &str| match text.parse::<u16>() {
         Ok(port) => Ok(Some(port.into())),
-        Err(_) => CommandResult::Err(format!("'{text}' is not a port; use 0 to 65535").into()),
+        Err(_) => refuse(format!("'{text}' is not a port; use 0 to 65535")),
     };
     let tagged = pairs("tagged-address")?.into_iter().map(|(key, address)| {
         // The port can be left out, and an IPv6 address has colons of its own.

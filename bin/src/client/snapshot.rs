@@ -22,14 +22,13 @@ use store::{
 };
 
 use super::{
-    consul_snapshot::differences,
-    error::{CommandResult, Context as _},
-    http::{Client, FileBody, HttpError},
+    error::{CommandResult, Context as _, refuse},
+    http::{Client, HttpError},
     keys::cannot_open,
-    request::{READ_TIMEOUT, with_query},
+    request::READ_TIMEOUT,
     user_file,
 };
-use crate::{cli::parse::Parsed, output};
+use crate::{cli::parse::Parsed, output, text};
 
 const PATH: &str = "/v1/snapshot";
 /// The longest time without progress while a snapshot is sent or received.
@@ -85,13 +84,17 @@ impl Inventory {
     }
 }
 
+/// The paragraph that names what is not taken over from Consul as it is. Empty: there is nothing.
+fn differences(notes: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    match text::lines(notes.into_iter().map(|note| format!("  {note}"))) {
+        lines if lines.is_empty() => lines,
+        lines => format!("\nThis snapshot is from Consul. Left out or changed:\n{lines}"),
+    }
+}
+
 /// The only argument.
 fn file(p: &Parsed) -> CommandResult<&str> {
-    match p.operands().as_slice() {
-        [] => Err("Missing FILE argument".into()),
-        [path] => Ok(path),
-        more => Err(format!("Too many arguments (expected 1, got {})", more.len()).into()),
-    }
+    Ok(p.operand()?.ok_or("Missing FILE argument")?)
 }
 
 /// Opens the file in the only argument.
@@ -128,22 +131,12 @@ fn verified(input: impl Read + Send) -> CommandResult<Inventory> {
     Ok(Inventory { index, contents, kinds, extras, notes })
 }
 
-/// Counts what is read.
-struct CountingReader<R>(R, u64);
-
-impl<R: Read> Read for CountingReader<R> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let count = self.0.read(out)?;
-        self.1 += count as u64;
-        Ok(count)
-    }
-}
-
 /// Shows what a file contains. No agent is needed.
 pub(crate) fn inspect(p: &Parsed) -> CommandResult {
-    let mut input = CountingReader(BufReader::new(open(p)?), 0);
+    // What is missing of this limit has been read.
+    let mut input = BufReader::new(open(p)?).take(u64::MAX);
     let found = verified(&mut input)?;
-    let size = input.1 + io::copy(&mut input.0, &mut io::sink()).unwrap_or(0);
+    let size = u64::MAX - input.limit() + io::copy(&mut input, &mut io::sink()).unwrap_or(0);
     let (index, Contents { keys, sessions }) = (found.index, found.contents);
     Ok(output::print(&format!(
         "Size          {size}\nIndex         {index}\nKeys          {keys}\n\
@@ -162,14 +155,14 @@ pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 async fn upload(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
-    let sent = client.upload(&with_query(PATH, p, &[]), FileBody::new(file), TIMEOUT).await;
+    let sent = client.upload(&p.with_query(PATH, &[]), file, TIMEOUT).await;
     let notes = sent.context("Error restoring snapshot")?;
     output::note(differences(String::from_utf8_lossy(&notes).lines()).trim_start());
     Ok(())
 }
 
 async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
-    let own = client.read(&with_query("/v1/acl/token/self", p, &[]), READ_TIMEOUT).await;
+    let own = client.read(&p.with_query("/v1/acl/token/self", &[]), READ_TIMEOUT).await;
     matches!(own, Err(HttpError::Status { code: 403, .. }))
 }
 
@@ -225,7 +218,7 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
 /// Creates the first token, and returns a client that sends it.
 async fn bootstrap(p: &Parsed, client: &Client) -> Result<Client, HttpError> {
     let (client, path) = (client.clone().with_token(NOBODY), "/v1/acl/bootstrap");
-    let created = client.send(Method::PUT, &with_query(path, p, &[]), READ_TIMEOUT).await?;
+    let created = client.send(Method::PUT, &p.with_query(path, &[]), READ_TIMEOUT).await?;
     let created: serde_json::Value = serde_json::from_slice(&created).unwrap_or_default();
     Ok(client.with_token(created["SecretID"].as_str().unwrap_or(NOBODY)))
 }
@@ -236,7 +229,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     let (parts, received) = sync_channel(MAX_QUEUED_CHUNKS);
     let checking = thread::spawn(move || verified(Joined::new(received.into_iter().map(Ok))));
     let (mut target, mut written) = (None, Ok(()));
-    let url = with_query(PATH, p, &[]);
+    let url = p.with_query(PATH, &[]);
     let saved = client.follow((&Method::GET, &url), TIMEOUT, |part| {
         // If it is damaged, the thread does not read the rest.
         let _ = parts.send(Bytes::copy_from_slice(part));
@@ -245,7 +238,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     });
     let saved = saved.await;
     drop(parts);
-    let checked = checking.join().unwrap_or_else(|_| Err("Error verifying snapshot".into()));
+    let checked = checking.join().unwrap_or_else(|_| refuse("Error verifying snapshot"));
     let cannot_write = |e| format!("Error writing snapshot file: {}", cannot_open(path, &e));
     let _ = saved.context("Error saving snapshot")?;
     written.map_err(cannot_write)?;

@@ -25,7 +25,7 @@ use quorate_host::{
 };
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::Client,
 };
 use crate::{cli::parse::Parsed, output, text::printable};
@@ -34,7 +34,7 @@ use registered::Registered;
 /// Prints the definitions. What it cannot see goes to standard error.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if let Some(why) = lacks(Feature::PortOwners) {
-        return Err(format!("Error: {why}").into());
+        return refuse(format!("Error: {why}"));
     }
     let mut warnings = Vec::new();
     let mut ports =

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::{io::AsyncWriteExt, process::Command, time::sleep};
 
 use super::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
     request::READ_TIMEOUT,
 };
@@ -36,7 +36,7 @@ const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// Prints the current state, or waits for changes if a program is given.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if p.one("type").is_none_or(str::is_empty) {
-        return Err(p.spec.wrong_usage("Watch type must be specified").into());
+        return p.wrong_usage("Watch type must be specified");
     }
     let path = subject(p)?.path().map_err(|e| e.to_string())?;
     let program = p.operands();
@@ -50,7 +50,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if let Err(e @ HttpError::Transport { .. }) =
         client.send(Method::GET, "/v1/agent/self", READ_TIMEOUT).await
     {
-        return Err(format!("Error querying Consul agent: {e}").into());
+        return refuse(format!("Error querying Consul agent: {e}"));
     }
     let mut signals = Signals::new().context("Error: cannot wait for signals")?;
     let is_shell = p.switch("shell") != Some(false);

@@ -23,12 +23,11 @@ use serde_json::Value;
 use self::dns_name::DnsName;
 use super::{
     doctor,
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     history,
     http::{Client, HttpError},
-    keys::Parameters,
     members::{MEMBERS, Member},
-    request::{get_raw, with_query},
+    request::Parameters,
 };
 use crate::{
     cli::parse::Parsed,
@@ -121,18 +120,13 @@ struct Reason {
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the
 /// agent does not know the service.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let operands = p.operands();
-    let name = match operands.as_slice() {
-        [] => "",
-        [name] => *name,
-        _ => return Err(p.spec.wrong_usage("Only one service can be specified.").into()),
-    };
-    let at = history::flag(p, "at")?;
+    let (name, second) = (history::service(p)?.unwrap_or_default(), history::flag(p, "at")?);
+    let at = second.map(|second| second.to_string());
     let parameters = Vec::from_iter(at.as_deref().map(|at| ("at", Some(at))));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = at.as_deref().and_then(|at| at.parse().ok()).map_or(now, Duration::from_secs);
+    let now = second.and_then(|at| at.try_into().ok()).map_or(now, Duration::from_secs);
     let shown = answer(Inquiry { p, client, parameters: &parameters, now }, name).await?;
-    if let Some(at) = at.as_deref().and_then(|at| Timestamp::from_second(at.parse().ok()?).ok()) {
+    if let Some(at) = second.and_then(|at| Timestamp::from_second(at).ok()) {
         // Not part of the answer, which programs may read.
         eprintln!("As it was at {}:", history::local(at, &Zoned::now()));
     }
@@ -150,8 +144,8 @@ struct Inquiry<'a> {
 
 impl Inquiry<'_> {
     async fn list<T: DeserializeOwned>(self, path: &str) -> CommandResult<Vec<T>> {
-        let path = with_query(path, self.p, self.parameters);
-        get_raw(self.client, &path).await.context("Error querying agent")
+        let path = self.p.with_query(path, self.parameters);
+        self.client.get_raw(&path).await.context("Error querying agent")
     }
 }
 
@@ -165,8 +159,7 @@ async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     if answer.is_ok() || !name.contains('.') {
         return answer;
     }
-    let known: Vec<String> =
-        get_raw(cx.client, "/v1/catalog/datacenters").await.unwrap_or_default();
+    let known: Vec<String> = cx.client.get_raw("/v1/catalog/datacenters").await.unwrap_or_default();
     let Some(wanted) = DnsName::parse(name, &known) else { return answer };
     let parameters = [cx.parameters, &[("dc", wanted.datacenter)]].concat();
     of_service(Inquiry { parameters: &parameters, ..cx }, &wanted).await
@@ -179,19 +172,15 @@ async fn findings(cx: Inquiry<'_>) -> Diagnosis {
         return Diagnosis::default();
     }
     let note = |why: &str| _ = output::fail(&format!("The cluster was not fully examined: {why}"));
-    let mut found = match doctor::examine(cx.p, cx.client, cx.parameters).await {
-        Ok(found) => found,
+    let found = doctor::examine(cx.p, cx.client, cx.parameters).await.inspect_err(|e| match e {
         // An older agent.
-        Err(HttpError::Status { code: 404, .. }) => Diagnosis::default(),
-        Err(HttpError::Status { code: 403, .. }) => {
+        HttpError::Status { code: 404, .. } => {}
+        HttpError::Status { code: 403, .. } => {
             note("that needs an operator's ACL token; 'quorate doctor' names the rules.");
-            Diagnosis::default()
         }
-        Err(e) => {
-            note(&e.to_string());
-            Diagnosis::default()
-        }
-    };
+        e => note(&e.to_string()),
+    });
+    let mut found = found.unwrap_or_default();
     found.findings.extract_if(.., |f| f.id == "permission-denied").for_each(|f| note(&f.fix));
     found.findings.retain(|f| f.id != CHECK_FAILING);
     found
@@ -226,7 +215,7 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
     if all.is_empty() {
         return match of_node(cx, name).await {
             Ok(shown) => Ok(shown + &more),
-            Err(e) => Err(format!("{e}\n{more}").trim_end().into()),
+            Err(e) => refuse(format!("{e}\n{more}").trim_end()),
         };
     }
     let Diagnosis { node, mut findings, .. } = quick_findings(cx).await;
@@ -285,7 +274,7 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     if checks.is_empty() {
         let hidden = all.iter().find(|problem| problem.kind == "hidden");
         if let Some(seen) = hidden.and_then(|problem| problem.reasons.first()) {
-            return Err(format!("No service '{name}' found, but {}.", seen.text).into());
+            return refuse(format!("No service '{name}' found, but {}.", seen.text));
         }
         let is_meant = |p: &&Problem| p.kind == "gone" && p.service.eq_ignore_ascii_case(name);
         return match all.iter().find(is_meant) {
@@ -322,9 +311,9 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
 /// typing error.
 async fn without_trace(client: &Client, name: &str) -> CommandResult<String> {
     // They only help to find out what was meant.
-    let members: Vec<Member> = get_raw(client, MEMBERS).await.unwrap_or_default();
+    let members: Vec<Member> = client.get_raw(MEMBERS).await.unwrap_or_default();
     let services: BTreeMap<String, Value> =
-        get_raw(client, "/v1/catalog/services").await.unwrap_or_default();
+        client.get_raw("/v1/catalog/services").await.unwrap_or_default();
     let left = members.iter().find(|m| m.name.eq_ignore_ascii_case(name));
     if let Some(m) = left.filter(|m| m.status() == "left") {
         let name = printable(&m.name, &[]);
@@ -335,12 +324,11 @@ async fn without_trace(client: &Client, name: &str) -> CommandResult<String> {
     let known = services.keys().chain(members.iter().map(|m| &m.name));
     let near = text::closest(name, known.map(String::as_str));
     let near = near.map(|near| format!(" Did you mean '{}'?", printable(near, &[])));
-    Err(format!(
+    refuse(format!(
         "No agent has a service '{name}'.{} 'quorate catalog services' lists all services, and \
          'quorate history {name}' shows what was before.",
         near.unwrap_or_default()
-    )
-    .into())
+    ))
 }
 
 /// A time span for people.
@@ -405,25 +393,19 @@ fn summary(p: &Problem, now: Duration) -> String {
         format!("    {before:#} before that: {}", event.text)
     });
     // Names and outputs come from other members.
-    let lines = std::iter::once(line).chain(event);
-    lines.map(|line| printable(&line, &[]).into_owned() + "\n").collect()
+    text::lines(std::iter::once(line).chain(event))
 }
 
 /// Describes an instance in a line, and each of its problems in another one.
 fn explain(i: &Instance, now: Duration) -> String {
-    // Names and outputs come from other members.
-    lines(i, now).iter().map(|line| printable(line, &[]).into_owned() + "\n").collect()
-}
-
-fn lines(i: &Instance, now: Duration) -> Vec<String> {
     let address = if i.service.address.is_empty() { &i.node.address } else { &i.service.address };
     let has = |status: &str| i.checks.iter().any(|c| c.status == status);
-    let state = match (has("critical"), has("warning")) {
-        (is_critical, _) if is_critical || address.is_empty() || i.left_out.is_some() => {
-            "not in DNS"
-        }
-        (_, true) => "in DNS, unless dns_config.only_passing is set",
-        _ => "in DNS",
+    let state = if has("critical") || address.is_empty() || i.left_out.is_some() {
+        "not in DNS"
+    } else if has("warning") {
+        "in DNS, unless dns_config.only_passing is set"
+    } else {
+        "in DNS"
     };
     let Service { id, port, .. } = &i.service;
     let place =
@@ -441,12 +423,8 @@ fn lines(i: &Instance, now: Duration) -> Vec<String> {
             id if id.starts_with("_service_maintenance:") => "it is under maintenance",
             id => &format!("check '{id}' is {}", c.status),
         };
-        let output = gist(&c.output);
-        let detail = if c.notes.is_empty() || !c.id.starts_with('_') && c.id != "serfHealth" {
-            output
-        } else {
-            &c.notes
-        };
+        let has_notes = !c.notes.is_empty() && (c.id.starts_with('_') || c.id == "serfHealth");
+        let detail = if has_notes { &c.notes } else { gist(&c.output) };
         let detail = match detail {
             "" if c.r#type == "ttl" => {
                 &format!(": waiting for a report to /v1/agent/check/pass/{}", c.id)
@@ -456,7 +434,8 @@ fn lines(i: &Instance, now: Duration) -> Vec<String> {
         };
         out.push(format!("    {what} for {age:#}{detail}"));
     }
-    out
+    // Names and outputs come from other members.
+    text::lines(out)
 }
 
 #[cfg(test)]

@@ -6,6 +6,9 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
 };
 
+use hyper::Method;
+
+use super::{DemoError, READY_TIMEOUT};
 use crate::client::{addr::Endpoint, http::Client};
 
 /// Number of agents.
@@ -23,11 +26,28 @@ pub(super) struct AgentAddrs {
     pub(super) dns: SocketAddr,
 }
 
+pub(super) type Cluster = [AgentAddrs; AGENTS as usize];
+
+pub(super) fn client(at: SocketAddr) -> Client {
+    Client::new(Endpoint::Tcp { host: at.ip().to_string(), port: at.port() }, Vec::new())
+}
+
 impl AgentAddrs {
     /// An HTTP client for this agent.
     pub(super) fn client(&self) -> Client {
-        let endpoint = Endpoint::Tcp { host: self.http.ip().to_string(), port: self.http.port() };
-        Client::new(endpoint, Vec::new())
+        client(self.http)
+    }
+
+    /// Sends a request about the web service.
+    pub(super) async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: &str,
+    ) -> Result<(), DemoError> {
+        let sent =
+            self.client().send_body(method, path, body.to_owned().into(), READY_TIMEOUT).await;
+        sent.map(drop).map_err(|cause| DemoError::Service(cause.to_string()))
     }
 }
 
@@ -35,34 +55,26 @@ impl AgentAddrs {
 ///
 /// # Errors
 /// The system has no free ports.
-pub(super) fn choose() -> io::Result<Vec<AgentAddrs>> {
-    let default: Vec<AgentAddrs> = (0..AGENTS).map(default_addrs).collect();
+pub(super) fn choose() -> io::Result<Cluster> {
+    let default = [0, 1, 2].map(default_addrs);
     if default.iter().all(is_free) && can_share_port(&default) {
         return Ok(default);
     }
     // Keep all sockets open until the end, so that no port is chosen twice.
     let mut held = Vec::new();
-    (0..AGENTS)
-        .map(|i| {
-            let mut free = || {
-                let pair = free_pair()?;
-                let addr = pair.0.local_addr()?;
-                held.push(pair);
-                Ok::<_, io::Error>(addr)
-            };
-            Ok(AgentAddrs { name: name(i), gossip: free()?, http: free()?, dns: free()? })
-        })
-        .collect()
-}
-
-fn name(i: u8) -> String {
-    format!("demo-{}", i + 1)
+    let mut all = default;
+    for addr in all.iter_mut().flat_map(|one| [&mut one.gossip, &mut one.http, &mut one.dns]) {
+        let pair = free_pair()?;
+        *addr = pair.0.local_addr()?;
+        held.push(pair);
+    }
+    Ok(all)
 }
 
 fn default_addrs(i: u8) -> AgentAddrs {
     let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 10 + i));
     let at = |port| SocketAddr::new(ip, port);
-    AgentAddrs { name: name(i), gossip: at(8301), http: at(8500), dns: at(8600) }
+    AgentAddrs { name: format!("demo-{}", i + 1), gossip: at(8301), http: at(8500), dns: at(8600) }
 }
 
 fn is_free(p: &AgentAddrs) -> bool {

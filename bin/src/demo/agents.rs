@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -13,7 +13,7 @@ use quorate_host::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{DemoError, addrs::AgentAddrs};
+use super::{AgentAddrs, Cluster, DemoError, system};
 use crate::cli::table::UNTIL_STDIN_ENDS;
 
 /// Children that still run after this time are killed.
@@ -21,8 +21,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running agents. Dropping this value kills them.
 pub(super) struct Agents {
-    program: PathBuf,
-    dir: PathBuf,
+    pub(super) program: PathBuf,
+    pub(super) dir: PathBuf,
     children: Vec<Child>,
 }
 
@@ -31,26 +31,20 @@ impl Agents {
     ///
     /// # Errors
     /// [`DemoError::System`]. Agents that were started already are killed.
-    pub(super) fn start(all: &[AgentAddrs]) -> Result<Self, DemoError> {
-        let system = |what| move |cause| DemoError::System { what, cause };
+    pub(super) fn start(all: &Cluster) -> Result<Self, DemoError> {
         let program =
             std::env::current_exe().map_err(system("cannot find the path of this program"))?;
         let dir = new_dir().map_err(system("cannot create a temporary directory"))?;
         let mut agents = Self { program, dir, children: Vec::new() };
         for (i, addrs) in all.iter().enumerate() {
-            let child = agents.spawn(addrs, i == 0).map_err(system("cannot start an agent"));
-            match child {
-                Ok(child) => agents.children.push(child),
-                Err(e) => {
-                    let _ = fs::remove_dir_all(&agents.dir);
-                    return Err(e);
-                }
-            }
+            let child = agents.spawn(addrs, i == 0);
+            let child = child.inspect_err(|_| _ = fs::remove_dir_all(&agents.dir))?;
+            agents.children.push(child);
         }
         Ok(agents)
     }
 
-    fn spawn(&self, addrs: &AgentAddrs, is_first: bool) -> std::io::Result<Child> {
+    fn spawn(&self, addrs: &AgentAddrs, is_first: bool) -> Result<Child, DemoError> {
         let mut command = Command::new(&self.program);
         command
             .args(["agent", "-ui"])
@@ -67,13 +61,10 @@ impl Agents {
         } else if is_first {
             command.args(["-server", "-bootstrap-expect=1"]);
         }
-        self.run(&addrs.name, command)
+        self.run(&addrs.name, command).map_err(system("cannot start an agent"))
     }
 
     /// Starts a proxy for an agent. It is stopped with the agents.
-    ///
-    /// # Errors
-    /// [`DemoError::System`]
     pub(super) fn start_proxy(
         &mut self,
         name: &str,
@@ -83,9 +74,7 @@ impl Agents {
         let mut command = Command::new(&self.program);
         command.args(["connect", "proxy"]).arg(format!("-http-addr={}", agent.http));
         command.arg(format!("-{UNTIL_STDIN_ENDS}")).args(flags);
-        let system = |cause| DemoError::System { what: "cannot start a proxy", cause };
-        let child = self.run(name, command).map_err(system)?;
-        self.children.push(child);
+        self.children.push(self.run(name, command).map_err(system("cannot start a proxy"))?);
         Ok(())
     }
 
@@ -98,21 +87,12 @@ impl Agents {
 
     /// Kills an agent, by index.
     pub(super) fn kill(&mut self, i: usize) {
-        if let Some(child) = self.children.get_mut(i) {
-            kill(std::slice::from_mut(child));
-        }
+        kill(&mut self.children[i..=i]);
     }
 
     /// Starts an agent again, by index.
-    ///
-    /// # Errors
-    /// [`DemoError::System`]
     pub(super) fn restart(&mut self, i: usize, addrs: &AgentAddrs) -> Result<(), DemoError> {
-        let system = |cause| DemoError::System { what: "cannot start an agent", cause };
-        let child = self.spawn(addrs, i == 0).map_err(system)?;
-        if let Some(old) = self.children.get_mut(i) {
-            *old = child;
-        }
+        self.children[i] = self.spawn(addrs, i == 0)?;
         Ok(())
     }
 
@@ -121,24 +101,14 @@ impl Agents {
         self.dir.join(format!("{name}.log"))
     }
 
-    /// The path of this program, for the printed commands.
-    pub(super) fn program(&self) -> String {
-        self.program.display().to_string()
-    }
-
     /// The directory with the logs and data of all agents.
     pub(super) fn dir(&self) -> String {
         self.dir.display().to_string()
     }
 
-    /// The path of an agent's log, by index.
-    pub(super) fn log(&self, i: usize) -> String {
-        self.log_path(&format!("demo-{}", i + 1)).display().to_string()
-    }
-
     /// The process ID of an agent, by index.
     pub(super) fn pid(&self, i: usize) -> u32 {
-        self.children.get(i).map_or(0, Child::id)
+        self.children[i].id()
     }
 
     /// Text with the exit status of an agent, by index. `None` while it runs.
@@ -186,10 +156,9 @@ fn kill(children: &mut [Child]) {
 
 /// Creates a temporary directory with a random name.
 fn new_dir() -> std::io::Result<PathBuf> {
-    let mut random = [0; 8];
-    quorate_host::random::fill(&mut random).map_err(std::io::Error::other)?;
-    let name = format!("quorate-demo-{:016x}", u64::from_le_bytes(random));
-    let dir = Path::new(&std::env::temp_dir()).join(name);
+    let random = quorate_host::random::u64().map_err(std::io::Error::other)?;
+    let name = format!("quorate-demo-{random:016x}");
+    let dir = std::env::temp_dir().join(name);
     fs::create_dir(&dir)?;
     Ok(dir)
 }

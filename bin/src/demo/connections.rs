@@ -3,7 +3,9 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     net::{IpAddr, SocketAddr, TcpListener},
+    path::Path,
     time::Instant,
 };
 
@@ -17,9 +19,10 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
-    AgentAddrs, Agents, DemoError, READY_TIMEOUT, Screen,
+    AgentAddrs, Agents, Cluster, DemoError, READY_TIMEOUT, Screen, system,
     web::{self, POLL_INTERVAL, Web},
 };
+use crate::cli::table::VIRTUAL_STATUS_FILE;
 
 const NAME: &str = "web.virtual.consul";
 /// Number of requests for each step.
@@ -28,31 +31,30 @@ const REQUESTS: usize = 6;
 /// Shows it. `last`: the instance on the last agent.
 pub(super) async fn tour(
     agents: &mut Agents,
-    all: &[AgentAddrs],
+    all: &Cluster,
     (screen, last): (&mut Screen, &mut Web),
 ) -> Result<(), DemoError> {
-    let [first, others @ ..] = all else { return Ok(()) };
+    let [first, others @ ..] = all;
     if let Some(why) = lacks(Feature::Proxy) {
         screen.print(&format!("The service mesh is left out: {why}.\n\n"));
         return Ok(());
     }
     let user = own_label();
     let shop = json!({ "Name": "shop", "Connect": { "User": user } });
-    send(first, Method::PUT, "/v1/agent/service/register", shop.to_string()).await?;
+    first.send(Method::PUT, "/v1/agent/service/register", &shop.to_string()).await?;
+    let status = agents.dir.join("virtual.json");
     for (i, agent) in all.iter().enumerate() {
-        let flags =
-            [format!("-listen={}", free(agent.gossip.ip())?), format!("-virtual={}", i == 0)];
+        let mut flags =
+            vec![format!("-listen={}", free(agent.gossip.ip())?), format!("-virtual={}", i == 0)];
+        flags.extend((i == 0).then(|| format!("-{VIRTUAL_STATUS_FILE}={}", status.display())));
         agents.start_proxy(&format!("proxy-{}", i + 1), agent, &flags)?;
     }
-    let (to, way) = match virtual_address(agents, first).await {
+    let (to, way) = match virtual_address(&status, first).await {
         Some(ip) => (SocketAddr::new(ip, 80), format!("{NAME} ({ip})")),
         None => {
             let at = free(first.http.ip())?;
-            agents.start_proxy(
-                "proxy-shop",
-                first,
-                &["-service=shop".into(), format!("-upstream=web:{at}")],
-            )?;
+            let flags = ["-service=shop".into(), format!("-upstream=web:{at}")];
+            agents.start_proxy("proxy-shop", first, &flags)?;
             (at, format!("web through the port {at} ({NAME} needs root on Linux)"))
         }
     };
@@ -65,9 +67,9 @@ pub(super) async fn tour(
         .await?;
     let (path, rule) =
         ("/v1/connect/intentions/exact?source=shop&destination=web", r#"{"Action":"deny"}"#);
-    send(first, Method::PUT, path, rule.into()).await?;
+    first.send(Method::PUT, path, rule).await?;
     show("A rule forbids that (quorate intention create -deny shop web):", 0).await?;
-    send(first, Method::DELETE, path, String::new()).await?;
+    first.send(Method::DELETE, path, "").await?;
     until(to, others.len()).await?;
     last.stop().await;
     show("The rule is deleted, and one instance dies. No request fails:", others.len() - 1).await?;
@@ -75,31 +77,22 @@ pub(super) async fn tour(
     last.start().await
 }
 
-async fn send(
-    agent: &AgentAddrs,
-    method: Method,
-    path: &str,
-    body: String,
-) -> Result<(), DemoError> {
-    let sent = agent.client().send_body(method, path, body.into(), READY_TIMEOUT).await;
-    sent.map(drop).map_err(|cause| DemoError::Service(cause.to_string()))
-}
-
 fn free(ip: IpAddr) -> Result<SocketAddr, DemoError> {
     let found = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
-    found.map_err(|cause| DemoError::System { what: "cannot find a free port", cause })
+    found.map_err(system("cannot find a free port"))
 }
 
-/// The virtual address of `web`, if the first proxy gets the connections to it.
-async fn virtual_address(agents: &Agents, first: &AgentAddrs) -> Option<IpAddr> {
+/// The virtual address of `web`, if the first proxy gets the connections to it. It says that in the
+/// file `status`.
+async fn virtual_address(status: &Path, first: &AgentAddrs) -> Option<IpAddr> {
     let started = Instant::now();
     while started.elapsed() < READY_TIMEOUT {
-        let log = std::fs::read_to_string(agents.log_path("proxy-1")).unwrap_or_default();
-        if log.contains("cannot listen on virtual") {
+        let is_virtual = fs::read(status).ok().and_then(|json| serde_json::from_slice(&json).ok());
+        if is_virtual == Some(false) {
             return None;
         }
         let answer = web::ask(first.dns, NAME, RecordType::A).await;
-        if log.contains("listening on virtual")
+        if is_virtual == Some(true)
             && let Some(RData::A(ip)) =
                 answer.iter().flat_map(|a| &a.answers).map(|r| &r.data).next()
         {
@@ -121,18 +114,13 @@ async fn until(to: SocketAddr, count: usize) -> Result<String, DemoError> {
         }
         let different = Vec::from_iter(BTreeSet::from_iter(answers.iter().map(String::as_str)));
         if different.len() == count && (count == 0 || answers.len() == REQUESTS) {
-            let text = format!(
-                "{} of {REQUESTS} requests are answered  {}",
-                answers.len(),
-                different.join("  ")
-            );
+            let (count, texts) = (answers.len(), different.join("  "));
+            let text = format!("{count} of {REQUESTS} requests are answered  {texts}");
             return Ok(text.trim_end().to_owned());
         }
         if started.elapsed() > READY_TIMEOUT {
-            return Err(DemoError::Service(format!(
-                "{} instances answer through the proxies",
-                different.len()
-            )));
+            let what = format!("{} instances answer through the proxies", different.len());
+            return Err(DemoError::Service(what));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -12,6 +12,7 @@ mod web;
 
 use std::{
     fmt::Write as _,
+    io,
     process::ExitCode,
     time::{Duration, Instant},
 };
@@ -30,7 +31,7 @@ use crate::{
     program::Signals,
     text,
 };
-use addrs::AgentAddrs;
+use addrs::{AgentAddrs, Cluster};
 use agents::Agents;
 use screen::Screen;
 
@@ -44,7 +45,7 @@ const REFRESH: Duration = Duration::from_millis(500);
 enum DemoError {
     /// A system call failed.
     #[error("{what}: {cause}")]
-    System { what: &'static str, cause: std::io::Error },
+    System { what: &'static str, cause: io::Error },
     /// An agent stopped or does not answer.
     #[error("{name} {what}; see its log: {log}")]
     Agent { name: String, what: String, log: String },
@@ -62,31 +63,26 @@ enum DemoError {
     Interrupted,
 }
 
+/// Names what has failed, in front of the system's error.
+fn system(what: &'static str) -> impl Fn(io::Error) -> DemoError + Copy {
+    move |cause| DemoError::System { what, cause }
+}
+
 /// Runs the demo.
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
-    let limit = match p.one("for").map(text::duration).transpose() {
-        Ok(limit) => limit,
-        Err(e) => return output::fail(&format!("Error: -for needs {e}")),
-    };
-    match run(limit).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(e) => output::fail(&format!("Error: {e}")),
+    match p.one("for").map_or(Ok(Duration::MAX), text::duration) {
+        Ok(limit) => output::finish(run(limit).await),
+        Err(e) => output::fail(&format!("Error: -for needs {e}")),
     }
 }
 
-async fn run(limit: Option<Duration>) -> Result<(), DemoError> {
+async fn run(limit: Duration) -> Result<(), DemoError> {
     let started = Instant::now();
-    let over = async {
-        match limit {
-            Some(limit) => sleep(limit).await,
-            None => std::future::pending().await,
-        }
-    };
-    let exit = async { std::io::Result::Ok(Signals::new()?.next().await) };
-    tokio::pin!(over, exit);
-    let no_ports = |cause| DemoError::System { what: "cannot find free ports", cause };
-    let all = addrs::choose().map_err(no_ports)?;
+    let all = addrs::choose().map_err(system("cannot find free ports"))?;
     let mut agents = Agents::start(&all)?;
+    let over = sleep(limit);
+    let exit = async { io::Result::Ok(Signals::new()?.next().await) };
+    tokio::pin!(over, exit);
     let mut screen = Screen::new();
     let dir = agents.dir();
     let formed = tokio::select! {
@@ -99,13 +95,12 @@ async fn run(limit: Option<Duration>) -> Result<(), DemoError> {
         } => formed,
     };
     let shown = async {
-        if let Some(mut last) = formed? {
-            tokio::select! {
-                biased;
-                _ = &mut exit => return Ok(()),
-                () = &mut over => return Ok(()),
-                done = connections::tour(&mut agents, &all, (&mut screen, &mut last)) => done?,
-            }
+        let mut last = formed?;
+        tokio::select! {
+            biased;
+            _ = &mut exit => return Ok(()),
+            () = &mut over => return Ok(()),
+            done = connections::tour(&mut agents, &all, (&mut screen, &mut last)) => done?,
         }
         screen.print(&instructions(&agents, &all));
         tokio::select! {
@@ -126,22 +121,20 @@ async fn run(limit: Option<Duration>) -> Result<(), DemoError> {
 }
 
 /// Waits until all agents answer, then joins the others to the first.
-async fn form(agents: &mut Agents, all: &[AgentAddrs]) -> Result<(), DemoError> {
+async fn form(agents: &mut Agents, all: &Cluster) -> Result<(), DemoError> {
     let deadline = Instant::now() + READY_TIMEOUT;
     for (i, agent) in all.iter().enumerate() {
         while agent.client().members().await.is_err() {
             let exited = agents.exited(i);
             if exited.is_some() || Instant::now() > deadline {
-                return Err(DemoError::Agent {
-                    name: agent.name.clone(),
-                    what: exited.unwrap_or_else(|| "does not answer".into()),
-                    log: agents.log(i),
-                });
+                let what = exited.unwrap_or_else(|| "does not answer".into());
+                let log = agents.log_path(&agent.name).display().to_string();
+                return Err(DemoError::Agent { name: agent.name.clone(), what, log });
             }
             sleep(Duration::from_millis(20)).await;
         }
     }
-    let Some((first, others)) = all.split_first() else { return Ok(()) };
+    let [first, others @ ..] = all;
     for agent in others {
         let path = format!("/v1/agent/join/{}", text::escape(&first.gossip.to_string()));
         agent.client().send(Method::PUT, &path, READY_TIMEOUT).await.map_err(|cause| {
@@ -152,20 +145,17 @@ async fn form(agents: &mut Agents, all: &[AgentAddrs]) -> Result<(), DemoError> 
 }
 
 /// The member list of the first agent that answers.
-async fn members(all: &[AgentAddrs]) -> Result<(String, Vec<Member>), MembersError> {
-    let mut last = None;
-    for agent in all {
-        match agent.client().members().await {
-            Ok(members) => return Ok((agent.name.clone(), members)),
-            Err(e) => last = Some(e),
+async fn members([first, second, last]: &Cluster) -> Result<(&str, Vec<Member>), MembersError> {
+    for agent in [first, second] {
+        if let Ok(members) = agent.client().members().await {
+            return Ok((&agent.name, members));
         }
     }
-    let none = || HttpError::Body(serde::de::Error::custom("there are no agents")).into();
-    Err(last.unwrap_or_else(none))
+    Ok((&last.name, last.client().members().await?))
 }
 
 /// Updates the table forever.
-async fn show(agents: &mut Agents, all: &[AgentAddrs], screen: &mut Screen, started: Instant) {
+async fn show(agents: &mut Agents, all: &Cluster, screen: &mut Screen, started: Instant) {
     let (mut ticks, mut all_alive) = (interval(REFRESH), None);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -194,33 +184,23 @@ async fn show(agents: &mut Agents, all: &[AgentAddrs], screen: &mut Screen, star
 }
 
 /// Lists the agents, and commands to try in another terminal.
-fn instructions(agents: &Agents, all: &[AgentAddrs]) -> String {
-    let program = agents.program();
+fn instructions(agents: &Agents, all: &Cluster) -> String {
+    let program = agents.program.display();
     let mut out = String::from("Three agents are running:\n");
-    for (i, p) in all.iter().enumerate() {
+    for (i, AgentAddrs { name, gossip, http, dns }) in all.iter().enumerate() {
         let pid = agents.pid(i);
-        let _ = writeln!(
-            out,
-            "  {}  pid {pid}  gossip {}  HTTP {}  DNS {}",
-            p.name, p.gossip, p.http, p.dns
-        );
+        let _ = writeln!(out, "  {name}  pid {pid}  gossip {gossip}  HTTP {http}  DNS {dns}");
     }
-    if let [first, .., last] = all {
-        let (ip, port) = (first.dns.ip(), first.dns.port());
-        let _ = write!(
-            out,
-            "\nOpen http://{http}/ui/ in a browser, or try these commands in another terminal:\n  \
-             {program} members -http-addr={http}\n  \
-             {program} why web -http-addr={http}\n  \
-             dig @{ip} -p {port} {name}.node.consul\n  \
-             curl http://{http}/v1/catalog/nodes?pretty\n  \
-             {KILL_COMMAND} {pid}    # {name} changes to failed\n\n\
-             The logs are in {dir} while the demo runs. Ctrl-C stops everything.\n\n",
-            http = first.http,
-            name = last.name,
-            pid = agents.pid(all.len() - 1),
-            dir = agents.dir(),
-        );
-    }
-    out
+    let [AgentAddrs { http, dns, .. }, .., AgentAddrs { name, .. }] = all;
+    let (ip, port, pid, dir) = (dns.ip(), dns.port(), agents.pid(all.len() - 1), agents.dir());
+    format!(
+        "{out}\nOpen http://{http}/ui/ in a browser, or try these commands in another \
+         terminal:\n  \
+         {program} members -http-addr={http}\n  \
+         {program} why web -http-addr={http}\n  \
+         dig @{ip} -p {port} {name}.node.consul\n  \
+         curl http://{http}/v1/catalog/nodes?pretty\n  \
+         {KILL_COMMAND} {pid}    # {name} changes to failed\n\n\
+         The logs are in {dir} while the demo runs. Ctrl-C stops everything.\n\n"
+    )
 }

@@ -23,11 +23,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{AgentAddrs, Agents, DemoError, READY_TIMEOUT, Screen};
-use crate::client::{
-    addr::Endpoint,
-    http::{Client, HttpError},
-};
+use super::{AgentAddrs, Agents, Cluster, DemoError, READY_TIMEOUT, Screen, addrs::client, system};
+use crate::client::http::HttpError;
 
 /// The name in DNS.
 const NAME: &str = "web.service.consul";
@@ -50,7 +47,7 @@ pub(super) struct Web {
 impl Web {
     /// Listens, on the same port as before.
     pub(super) async fn start(&mut self) -> Result<(), DemoError> {
-        let system = |cause| DemoError::System { what: "cannot start a web service", cause };
+        let system = system("cannot start a web service");
         let listener = TcpListener::bind(self.at).await.map_err(system)?;
         self.at = listener.local_addr().map_err(system)?;
         self.task = Some(tokio::spawn(serve(listener, self.text.clone())));
@@ -70,15 +67,13 @@ impl Web {
 /// again at the end. Returns the instance there.
 pub(super) async fn tour(
     agents: &mut Agents,
-    all: &[AgentAddrs],
+    all: &Cluster,
     screen: &mut Screen,
-) -> Result<Option<Web>, DemoError> {
-    let [first, others @ ..] = all else { return Ok(None) };
-    let [.., last] = others else { return Ok(None) };
-    let mut web = None;
-    for agent in others {
-        web = Some(offer(agent).await?);
-    }
+) -> Result<Web, DemoError> {
+    let [first, others @ ..] = all;
+    let [second, last] = others;
+    offer(second).await?;
+    let web = offer(last).await?;
     let found = until(first, others.len()).await?;
     screen.print(&format!(
         "{} agents offer a small web service. {} finds it in DNS:\n{}",
@@ -105,10 +100,7 @@ async fn offer(agent: &AgentAddrs) -> Result<Web, DemoError> {
     let mut web = Web { at, text, task: None };
     web.start().await?;
     let service = json!({"Name": "web", "Port": web.at.port()});
-    let body = Bytes::from(service.to_string());
-    let (client, path) = (agent.client(), "/v1/agent/service/register");
-    let sent = client.send_body(Method::PUT, path, body, READY_TIMEOUT);
-    sent.await.map(|_| web).map_err(|cause| DemoError::Service(cause.to_string()))
+    agent.send(Method::PUT, "/v1/agent/service/register", &service.to_string()).await.map(|()| web)
 }
 
 /// Answers each request with the same text.
@@ -175,8 +167,7 @@ async fn lookup(dns: SocketAddr) -> io::Result<Vec<(String, SocketAddr)>> {
 
 /// The answer at an address over HTTP.
 pub(super) async fn get(at: SocketAddr) -> Result<String, HttpError> {
-    let endpoint = Endpoint::Tcp { host: at.ip().to_string(), port: at.port() };
-    let answer = Client::new(endpoint, Vec::new()).send(Method::GET, "/", HTTP_TIMEOUT).await?;
+    let answer = client(at).send(Method::GET, "/", HTTP_TIMEOUT).await?;
     Ok(String::from_utf8_lossy(&answer).into())
 }
 

@@ -79,11 +79,8 @@ pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Cou
     while !waiting.is_empty() {
         let rest = waiting.len().saturating_sub(500);
         let body = serde_json::to_vec(&waiting[rest..]).unwrap_or_default().into();
-        if client
-            .send_body(Method::POST, "/v1/quorate/proxy/counts", body, REQUEST_TIMEOUT)
-            .await
-            .is_err()
-        {
+        let path = "/v1/quorate/proxy/counts";
+        if client.send_body(Method::POST, path, body, REQUEST_TIMEOUT).await.is_err() {
             return;
         }
         waiting.truncate(rest);

@@ -5,13 +5,13 @@
 use std::{env, path::PathBuf};
 
 use net_tokio::{
-    base::text::decode,
+    base::{input::read_file, text::decode},
     certificates::tls::{Certificates, TlsSettings},
 };
 use serde_json::Value;
 
 use super::{
-    error::ProxyError,
+    error::{Cause, ProxyError},
     purpose::{Options, Purpose},
 };
 use crate::client::{addr::Endpoint, http::Client, options::ENVOY_TOKEN_VARIABLE};
@@ -58,17 +58,14 @@ impl<'a> Arguments<'a> {
     /// It cannot be read, or lacks something.
     pub(super) fn options(&self) -> Result<Options, ProxyError> {
         let wrong = |cause| ProxyError::Bootstrap { file: self.file.into(), cause };
-        let bytes =
-            net_tokio::base::input::read_file(self.file).map_err(|e| wrong(e.to_string()))?;
-        let text = decode(&bytes).map_err(|e| wrong(e.to_string()))?;
-        let file: Value = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
-        let id = file["node"]["id"].as_str().ok_or_else(|| wrong("node.id is missing".into()))?;
-        let client = client(&file).map_err(wrong)?;
-        Ok(Options {
-            threads: self.threads,
-            ..Options::new(client, Purpose::Registered(id.into()))
-        })
+        Ok(Options { threads: self.threads, ..read(self.file).map_err(wrong)? })
     }
+}
+
+fn read(path: &str) -> Result<Options, Cause> {
+    let file: Value = serde_json::from_str(&decode(&read_file(path)?)?)?;
+    let id = file["node"]["id"].as_str().ok_or("node.id is missing")?;
+    Ok(Options::new(client(&file)?, Purpose::Registered(id.into())))
 }
 
 /// The first field with this name, at any depth.
@@ -82,7 +79,7 @@ fn find<'a>(within: &'a Value, name: &str) -> Option<&'a Value> {
     }
 }
 
-fn client(file: &Value) -> Result<Client, String> {
+fn client(file: &Value) -> Result<Client, Cause> {
     let text = |within, name, field| find(within, name)?.get(field)?.as_str().map(str::to_owned);
     let agent = &file["static_resources"]["clusters"][0];
     let port = find(agent, "port_value").and_then(|port| u16::try_from(port.as_u64()?).ok());
@@ -111,7 +108,7 @@ fn client(file: &Value) -> Result<Client, String> {
     if settings.ca_text.is_none() && settings.ca_file.is_none() {
         return Err("it names no authority for TLS with the agent".into());
     }
-    Ok(client.with_tls(Certificates::new(settings).map_err(|e| e.to_string())?, None))
+    Ok(client.with_tls(Certificates::new(settings)?, None))
 }
 
 /// Nomad writes a path that begins with `alloc`, which is right only for some of its drivers.

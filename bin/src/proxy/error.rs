@@ -4,6 +4,8 @@ use std::io;
 
 use crate::{agent::LogError, client::http::HttpError};
 
+pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
+
 /// Why a proxy does not start, or has stopped.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProxyError {
@@ -23,7 +25,7 @@ pub(super) enum ProxyError {
     #[error("-{flag}: '{text}' is not of the form address:port")]
     Address { flag: String, text: String },
     #[error("cannot use {file}: {cause} (it must come from 'connect envoy -bootstrap')")]
-    Bootstrap { file: String, cause: String },
+    Bootstrap { file: String, cause: Cause },
     #[error(transparent)]
     Log(LogError),
     #[error("cannot replace the proxy: {0}")]

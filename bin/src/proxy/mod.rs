@@ -42,11 +42,11 @@ pub(crate) fn command(p: &Parsed) -> ExitCode {
 
 /// The same on the current event loop, and with the caller's log.
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
-    match client(p).map(|client| Options::of(p, client)) {
-        Ok(Ok(options)) => exit_code(run::begin(options, Path::new("quorate"), Start::Fresh).await),
-        Ok(Err(e)) => exit_code(Err(e)),
-        Err(code) => code,
-    }
+    let options = match client(p) {
+        Ok(client) => Options::of(p, client),
+        Err(code) => return code,
+    };
+    output::finish(async { run::begin(options?, Path::new("quorate"), Start::Fresh).await }.await)
 }
 
 fn client(p: &Parsed) -> Result<Client, ExitCode> {
@@ -61,13 +61,8 @@ pub(crate) fn as_envoy(words: &[String]) -> Option<ExitCode> {
 }
 
 fn start(level: &str, is_json: bool, options: Result<Options, ProxyError>) -> ExitCode {
-    exit_code(
-        agent::log_for(level, is_json).map_err(ProxyError::Log).and(options).and_then(run::run),
-    )
-}
-
-fn exit_code(done: Result<(), ProxyError>) -> ExitCode {
-    done.map_or_else(|e| output::fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
+    let log = agent::log_for(level, is_json).map_err(ProxyError::Log);
+    output::finish(log.and(options).and_then(run::run))
 }
 
 /// `connect prepare`: does for virtual addresses what needs root.
@@ -93,8 +88,7 @@ pub(crate) fn prepare(p: &Parsed) -> ExitCode {
         )),
         Err(e) => output::fail(&format!(
             "Error: cannot change the virtual addresses of this host: {e} (this needs root, and \
-             Linux \
-             5.9 or later; without them, use upstreams)"
+             Linux 5.9 or later; without them, use upstreams)"
         )),
     }
 }

@@ -11,7 +11,10 @@ use serde_json::{Value, json};
 
 use super::error::{PrepareError, ProxyError};
 use crate::{
-    cli::{parse::Parsed, table::UNTIL_STDIN_ENDS},
+    cli::{
+        parse::Parsed,
+        table::{UNTIL_STDIN_ENDS, VIRTUAL_STATUS_FILE},
+    },
     client::http::Client,
     text::escape,
 };
@@ -48,20 +51,22 @@ pub(super) struct Options {
     pub(super) threads: Option<usize>,
     /// Whether it exits when its input is closed, as in the demo.
     pub(super) follows_input: bool,
+    /// Where it tells the demo whether it has got the virtual addresses.
+    pub(super) status_file: Option<String>,
 }
 
 impl Options {
     /// The defaults for a purpose.
     pub(super) const fn new(client: Client, purpose: Purpose) -> Self {
-        let containers = Vec::new();
         Self {
             client,
             purpose,
             is_virtual: false,
             allows_plain_text: false,
-            containers,
+            containers: Vec::new(),
             threads: None,
             follows_input: false,
+            status_file: None,
         }
     }
 
@@ -94,6 +99,7 @@ impl Options {
             allows_plain_text: p.is_on("plain-text"),
             containers: p.many("containers").iter().map(network).collect::<Result<_, _>>()?,
             follows_input: p.is_on(UNTIL_STDIN_ENDS),
+            status_file: p.given(VIRTUAL_STATUS_FILE).map(String::from),
             ..Self::new(client, purpose)
         })
     }
@@ -114,9 +120,7 @@ fn address_or(flag: &str, text: &str, default: &str) -> Result<Address, ProxyErr
 /// Reads the flags of a proxy without a registration.
 fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
     let local = match (p.given("listen"), p.given("service-addr")) {
-        (Some(_), None) => {
-            return Err(ProxyError::NoServiceAddress);
-        }
+        (Some(_), None) => return Err(ProxyError::NoServiceAddress),
         (_, Some(local)) => address_or("service-addr", local, "127.0.0.1")?,
         _ => Address::default(),
     };
@@ -197,12 +201,9 @@ async fn sidecar(client: &Client, service: &str) -> Result<String, PrepareError>
         service_of["Kind"] == "connect-proxy"
             && service_of["Proxy"]["DestinationServiceID"] == service
     };
-    let found: Vec<&String> = all.filter(|(_, s)| is_its(s)).map(|(id, _)| id).collect();
-    match found[..] {
-        [id] => Ok(id.clone()),
-        [] => Err(PrepareError::NoSidecar(service.into())),
-        _ => {
-            Err(PrepareError::SeveralSidecars(service.into(), found.into_iter().cloned().collect()))
-        }
+    let mut found: Vec<_> = all.filter(|(_, s)| is_its(s)).map(|(id, _)| id.clone()).collect();
+    if found.len() > 1 {
+        return Err(PrepareError::SeveralSidecars(service.into(), found));
     }
+    found.pop().ok_or_else(|| PrepareError::NoSidecar(service.into()))
 }

@@ -15,6 +15,7 @@ use net_tokio::proxy::{
     plan::{Address, Destination, FullSetup, Setup},
 };
 use quorate_host::{
+    fs,
     net::unix::UnixStream,
     process::{Signal, Signals},
     service::NotifyState,
@@ -26,6 +27,7 @@ use tokio::{
     sync::watch,
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
+use tracing::{error, info, warn};
 
 use super::{
     agent_client,
@@ -89,11 +91,9 @@ async fn serve(
     let destinations = Destinations::new(subscribe, Arc::clone(&proxy));
     let mut old = None;
     if let Start::Heir(legacy, sockets, line) = start {
-        legacy
-            .addresses
-            .into_iter()
-            .zip(sockets)
-            .try_for_each(|(at, one)| listeners.add(at, one))?;
+        for (address, socket) in legacy.addresses.into_iter().zip(sockets) {
+            listeners.add(address, socket)?;
+        }
         legacy.destinations.iter().for_each(|to| drop(destinations.get(to)));
         (callers.holders, listeners.has_prepared) = (legacy.holders, legacy.has_prepared);
         *proxy.port_owners().all() = legacy.port_owners;
@@ -117,7 +117,9 @@ async fn serve(
             agent_client::report(&client, &proxy, &mut waiting).await;
         }
     };
-    let mut running = RunningProxy { shared, listeners, changes, program, is_in_charge: false };
+    let (status_file, is_in_charge) = (options.status_file.as_deref(), false);
+    let mut running =
+        RunningProxy { shared, listeners, changes, program, status_file, is_in_charge };
     tokio::select! {
         () = agent_client::follow(&client, (request, "the settings of this proxy"), each) => {}
         () = reports => {}
@@ -139,20 +141,15 @@ async fn serve(
 /// Uses a new setup. Returns the listeners that it needs.
 fn take(mut setup: Setup, options: &Options, proxy: &Proxy) -> BTreeMap<Address, Role> {
     let old = proxy.setup();
-    for (name, why) in
-        setup.problems.iter().filter(|(name, why)| old.problems.get(*name) != Some(why))
-    {
-        tracing::warn!(service = %name, error = %why, "service left out: {name}: {why}");
+    for (name, why) in &setup.problems {
+        if old.problems.get(name) != Some(why) {
+            warn!(service = %name, error = %why, "service left out: {name}: {why}");
+        }
     }
-    for (id, _) in setup
-        .sidecars
-        .iter()
-        .filter(|(id, one)| exposes(&one.settings) && !old.sidecars.contains_key(*id))
-    {
-        tracing::warn!(
-            service_id = %id,
-            "expose has no effect: {id} (only Envoy exposes single paths)"
-        );
+    for (id, one) in &setup.sidecars {
+        if exposes(&one.settings) && !old.sidecars.contains_key(id) {
+            warn!(service_id = %id, "expose has no effect: {id} (only Envoy exposes single paths)");
+        }
     }
     let mut host = None;
     match &options.purpose {
@@ -179,6 +176,8 @@ struct RunningProxy<'a> {
     /// The listeners that are needed. `None`: the agent has not answered yet.
     changes: watch::Receiver<Option<BTreeMap<Address, Role>>>,
     program: &'a Path,
+    /// [`Options::status_file`], until it is written.
+    status_file: Option<&'a str>,
     /// Whether new connections come to this process, not to an older or a newer one.
     is_in_charge: bool,
 }
@@ -217,17 +216,14 @@ impl RunningProxy<'_> {
                 done = &mut heir => match done {
                     Ok(id) => break id,
                     Err(e) => {
-                        tracing::error!(error = %e, "reload failed: {e} (this process goes on)");
+                        error!(error = %e, "reload failed: {e} (this process goes on)");
                         heir = Box::pin(pending());
                     }
                 },
             }
         };
         notify(&[NotifyState::MainPid(id)]);
-        tracing::info!(
-            pid = %id,
-            "replaced: pid={id} (this process exits with its last connection)"
-        );
+        info!(pid = %id, "replaced: pid={id} (this process exits with its last connection)");
         (self.listeners, self.is_in_charge) = Default::default();
         self.drain().await;
         Ok(())
@@ -241,14 +237,15 @@ impl RunningProxy<'_> {
             self.shared.proxy.warn(line);
         }
         self.listeners.set(wanted, &self.shared);
+        if let Some(path) = self.status_file.take() {
+            // Without it, the demo does not use virtual addresses.
+            let _ = fs::write(path, self.listeners.has_virtual().to_string());
+        }
     }
 
     fn start_heir(&self) -> Handover {
-        tracing::info!(
-            path = %self.program.display(),
-            "reload: starting {}",
-            self.program.display()
-        );
+        let path = self.program.display();
+        info!(%path, "reload: starting {path}");
         let (addresses, sockets) = match self.listeners.copies() {
             Ok(copies) => copies,
             Err(e) => return Box::pin(async { Err(e) }),

@@ -44,6 +44,9 @@ pub(crate) fn is_meant(p: &Parsed) -> bool {
 
 /// Runs one of the two commands.
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
-    let done = if p.spec.action == Action::Init { init::run(p).await } else { join::run(p).await };
-    done.map_or_else(|e| output::fail(&format!("Error: {e}")), |()| ExitCode::SUCCESS)
+    output::finish(if p.spec.action == Action::Init {
+        init::run(p).await
+    } else {
+        join::run(p).await
+    })
 }

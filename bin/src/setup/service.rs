@@ -16,11 +16,7 @@ use super::{
 };
 use crate::{
     cli::parse::Parsed,
-    client::{
-        addr::Endpoint,
-        http::{Client, FileBody},
-        user_file,
-    },
+    client::{addr::Endpoint, http::Client, user_file},
     config::{
         layout::{self, CONFIG_DIR, DIR_VARIABLE, MANAGEMENT_TOKEN},
         settings::Settings,
@@ -142,7 +138,7 @@ impl Service {
     pub(super) async fn restore(&self, snapshot: &Path) -> Result {
         let client = self.management.as_ref().unwrap_or(&self.host);
         let file = user_file::open(snapshot).map_err(file_error(snapshot))?;
-        let sent = client.upload("/v1/snapshot", FileBody::new(file), UPLOAD_TIMEOUT).await;
+        let sent = client.upload("/v1/snapshot", file, UPLOAD_TIMEOUT).await;
         let failed =
             |e| format!("the snapshot is not restored: {e}; run 'quorate snapshot restore'");
         sent.map(drop).map_err(|e| SetupError::Invalid(failed(e)))

@@ -1,7 +1,7 @@
 //! The configuration directory of the host that is set up.
 
 use std::{
-    io,
+    io::{self, ErrorKind::NotFound},
     net::SocketAddr,
     path::{Path, PathBuf, absolute},
 };
@@ -71,11 +71,8 @@ impl Site {
         let dir = p.given("config-dir").or(variable.as_deref()).map_or(usual, PathBuf::from);
         let mut site = Self::new(&dir, Settings::default())?;
         match site.settings.add_path(&dir, None) {
-            Err(ConfigError::Read { path, cause }) => {
-                if path != dir || cause.kind() != io::ErrorKind::NotFound {
-                    return Err(SetupError::File(path, cause));
-                }
-            }
+            Err(ConfigError::Read { path, cause }) if path == dir && cause.kind() == NotFound => {}
+            Err(ConfigError::Read { path, cause }) => return Err(SetupError::File(path, cause)),
             read => read?,
         }
         if p.given("data-dir").is_some() || site.settings.data_dir.is_none() {
@@ -160,7 +157,7 @@ impl Site {
             s.data_dir.iter().flat_map(|dir| ["node-id", "store.redb"].map(|f| dir.join(f)));
         state.try_for_each(|path| match fs::metadata(&path) {
             Ok(_) => Err(self.in_use("an agent has run on this host before")),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(e) if e.kind() == NotFound => Ok(()),
             Err(e) => Err(SetupError::File(path, e)),
         })
     }
@@ -226,7 +223,7 @@ impl Site {
         let secret = match layout::read_own(&path) {
             Ok(secret) if is_uuid(&secret) => secret,
             Ok(_) => return Err(SetupError::File(path, io::Error::other("it has no UUID"))),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            Err(e) if e.kind() == NotFound => {
                 self.created.push(path);
                 random_id()?.to_string()
             }

@@ -246,6 +246,12 @@ impl Listeners {
         Ok(())
     }
 
+    /// Whether connections to virtual addresses come here.
+    #[doc(hidden)]
+    pub fn has_virtual(&self) -> bool {
+        self.open.contains_key(&(VIRTUAL.to_owned(), 0))
+    }
+
     /// The sockets with their addresses, for another process.
     pub fn copies(&self) -> io::Result<(Vec<Address>, Vec<OwnedSocket>)> {
         let copy = |(address, open): (&Address, &OpenListener)| {

@@ -1,11 +1,6 @@
 //! The commands for tokens, policies and roles.
 
-use super::{
-    Ask,
-    Operands::Any,
-    Spec, ask,
-    client::{CLIENT, READ},
-};
+use super::{Ask, Operands::Any, Spec, ask, client::FORMAT};
 use crate::flag::{Flag, many, one, switch};
 
 /// What a command works with.
@@ -17,29 +12,23 @@ pub(crate) enum Thing {
     Role,
     /// What clients send.
     Token,
+    /// An auth method: it says whose tokens count.
+    Method,
+    /// A binding rule: it says what their owners may do.
+    Rule,
 }
 
 /// What a command does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Acl {
-    /// Create the first token.
     Bootstrap,
-    /// Create something.
     Create(Thing),
-    /// Delete it.
     Delete(Thing),
-    /// List all.
     List(Thing),
-    /// Show one.
     Read(Thing),
-    /// Change one.
     Update(Thing),
-    /// Create a token like another one.
     Clone,
-    /// Change a token of the agent.
     SetAgentToken,
-    /// Work with login methods or binding rules.
-    Part(Part, Act),
     /// Show policies that allow what programs do.
     Suggest,
     /// Rewrite old rules.
@@ -50,32 +39,6 @@ pub(crate) enum Acl {
     Logout,
 }
 
-/// A login method or a binding rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
-    /// Says whose tokens count.
-    Method,
-    /// Says what their owners may do.
-    Rule,
-}
-
-/// What a command does with a login method or a binding rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
-    /// Create one.
-    Create,
-    /// Delete it.
-    Delete,
-    /// List all.
-    List,
-    /// Show one.
-    Read,
-    /// Change one.
-    Update,
-}
-
-pub(super) const FORMAT: &[Flag] =
-    &[one("format", "format", "Output format: pretty or json. Default pretty.")];
 const META: &[Flag] = &[switch("meta", "Also show the hash and the Raft indexes.")];
 const ID: &[Flag] = &[one("id", "id", "The ID, or a unique prefix of it.")];
 const ACCESSOR: &[Flag] = &[
@@ -214,95 +177,66 @@ const OWN_TOKEN: &[Flag] = &[switch("self", "Show the token that this command us
 pub(super) const ROWS: &[Spec] = &[
     acl(
         "acl auth-method create",
-        Acl::Part(Part::Method, Act::Create),
-        &[METHOD_TYPE, METHOD, DESCRIPTION, META, FORMAT, READ, CLIENT],
+        Acl::Create(Thing::Method),
+        &[METHOD_TYPE, METHOD, DESCRIPTION, META, FORMAT],
     ),
-    acl(
-        "acl auth-method delete",
-        Acl::Part(Part::Method, Act::Delete),
-        &[METHOD_NAME, READ, CLIENT],
-    ),
-    acl("acl auth-method list", Acl::Part(Part::Method, Act::List), &[META, FORMAT, READ, CLIENT]),
-    acl(
-        "acl auth-method read",
-        Acl::Part(Part::Method, Act::Read),
-        &[METHOD_NAME, META, FORMAT, READ, CLIENT],
-    ),
+    acl("acl auth-method delete", Acl::Delete(Thing::Method), &[METHOD_NAME]),
+    acl("acl auth-method list", Acl::List(Thing::Method), &[META, FORMAT]),
+    acl("acl auth-method read", Acl::Read(Thing::Method), &[METHOD_NAME, META, FORMAT]),
     acl(
         "acl auth-method update",
-        Acl::Part(Part::Method, Act::Update),
-        &[METHOD, DESCRIPTION, NO_MERGE, META, FORMAT, READ, CLIENT],
+        Acl::Update(Thing::Method),
+        &[METHOD, DESCRIPTION, NO_MERGE, META, FORMAT],
     ),
     acl(
         "acl binding-rule create",
-        Acl::Part(Part::Rule, Act::Create),
-        &[RULE_METHOD, RULE, DESCRIPTION, META, FORMAT, READ, CLIENT],
+        Acl::Create(Thing::Rule),
+        &[RULE_METHOD, RULE, DESCRIPTION, META, FORMAT],
     ),
-    acl("acl binding-rule delete", Acl::Part(Part::Rule, Act::Delete), &[ID, READ, CLIENT]),
-    acl(
-        "acl binding-rule list",
-        Acl::Part(Part::Rule, Act::List),
-        &[RULE_METHOD, META, FORMAT, READ, CLIENT],
-    ),
-    acl(
-        "acl binding-rule read",
-        Acl::Part(Part::Rule, Act::Read),
-        &[ID, META, FORMAT, READ, CLIENT],
-    ),
+    acl("acl binding-rule delete", Acl::Delete(Thing::Rule), &[ID]),
+    acl("acl binding-rule list", Acl::List(Thing::Rule), &[RULE_METHOD, META, FORMAT]),
+    acl("acl binding-rule read", Acl::Read(Thing::Rule), &[ID, META, FORMAT]),
     acl(
         "acl binding-rule update",
-        Acl::Part(Part::Rule, Act::Update),
-        &[ID, RULE, DESCRIPTION, NO_MERGE, META, FORMAT, READ, CLIENT],
+        Acl::Update(Thing::Rule),
+        &[ID, RULE, DESCRIPTION, NO_MERGE, META, FORMAT],
     ),
-    acl("acl bootstrap", Acl::Bootstrap, &[FORMAT, READ, CLIENT]).takes(Any("[file|-]")),
-    acl(
-        "acl policy create",
-        Acl::Create(Thing::Policy),
-        &[NAME, DESCRIPTION, RULES, META, FORMAT, READ, CLIENT],
-    ),
-    acl("acl policy delete", Acl::Delete(Thing::Policy), &[ID, NAME, READ, CLIENT]),
-    acl("acl policy list", Acl::List(Thing::Policy), &[META, FORMAT, READ, CLIENT]),
-    acl("acl policy read", Acl::Read(Thing::Policy), &[ID, NAME, META, FORMAT, READ, CLIENT]),
+    acl("acl bootstrap", Acl::Bootstrap, &[FORMAT]).takes(Any("[file|-]")),
+    acl("acl policy create", Acl::Create(Thing::Policy), &[NAME, DESCRIPTION, RULES, META, FORMAT]),
+    acl("acl policy delete", Acl::Delete(Thing::Policy), &[ID, NAME]),
+    acl("acl policy list", Acl::List(Thing::Policy), &[META, FORMAT]),
+    acl("acl policy read", Acl::Read(Thing::Policy), &[ID, NAME, META, FORMAT]),
     acl(
         "acl policy update",
         Acl::Update(Thing::Policy),
-        &[ID, NAME, DESCRIPTION, RULES, NO_MERGE, META, FORMAT, READ, CLIENT],
+        &[ID, NAME, DESCRIPTION, RULES, NO_MERGE, META, FORMAT],
     ),
-    acl(
-        "acl role create",
-        Acl::Create(Thing::Role),
-        &[NAME, DESCRIPTION, GRANTS, META, FORMAT, READ, CLIENT],
-    ),
-    acl("acl role delete", Acl::Delete(Thing::Role), &[ID, NAME, READ, CLIENT]),
-    acl("acl role list", Acl::List(Thing::Role), &[META, FORMAT, READ, CLIENT]),
-    acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME, META, FORMAT, READ, CLIENT]),
+    acl("acl role create", Acl::Create(Thing::Role), &[NAME, DESCRIPTION, GRANTS, META, FORMAT]),
+    acl("acl role delete", Acl::Delete(Thing::Role), &[ID, NAME]),
+    acl("acl role list", Acl::List(Thing::Role), &[META, FORMAT]),
+    acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME, META, FORMAT]),
     acl(
         "acl role update",
         Acl::Update(Thing::Role),
-        &[ID, NAME, DESCRIPTION, GRANTS, NO_MERGE, META, FORMAT, READ, CLIENT],
+        &[ID, NAME, DESCRIPTION, GRANTS, NO_MERGE, META, FORMAT],
     ),
-    acl("acl set-agent-token", Acl::SetAgentToken, &[READ, CLIENT]).takes(Any("<kind> <token>")),
-    acl("acl suggest", Acl::Suggest, &[SUGGEST_DIR, FORMAT, READ, CLIENT]),
-    acl("acl token clone", Acl::Clone, &[ACCESSOR, DESCRIPTION, FORMAT, READ, CLIENT]),
+    acl("acl set-agent-token", Acl::SetAgentToken, &[]).takes(Any("<kind> <token>")),
+    acl("acl suggest", Acl::Suggest, &[SUGGEST_DIR, FORMAT]),
+    acl("acl token clone", Acl::Clone, &[ACCESSOR, DESCRIPTION, FORMAT]),
     acl(
         "acl token create",
         Acl::Create(Thing::Token),
-        &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN, META, FORMAT, READ, CLIENT],
+        &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN, META, FORMAT],
     ),
-    acl("acl token delete", Acl::Delete(Thing::Token), &[ACCESSOR, READ, CLIENT]),
-    acl("acl token list", Acl::List(Thing::Token), &[META, FORMAT, READ, CLIENT]),
-    acl(
-        "acl token read",
-        Acl::Read(Thing::Token),
-        &[ACCESSOR, OWN_TOKEN, META, FORMAT, READ, CLIENT],
-    ),
+    acl("acl token delete", Acl::Delete(Thing::Token), &[ACCESSOR]),
+    acl("acl token list", Acl::List(Thing::Token), &[META, FORMAT]),
+    acl("acl token read", Acl::Read(Thing::Token), &[ACCESSOR, OWN_TOKEN, META, FORMAT]),
     acl(
         "acl token update",
         Acl::Update(Thing::Token),
-        &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE, META, FORMAT, READ, CLIENT],
+        &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE, META, FORMAT],
     ),
-    acl("acl translate-rules", Acl::Translate, &[TRANSLATE, READ, CLIENT])
-        .takes(Any("<rules|@file|->")),
-    acl("login", Acl::Login, &[LOGIN, READ, CLIENT]),
-    acl("logout", Acl::Logout, &[READ, CLIENT]),
+    acl("acl translate-rules", Acl::Translate, &[TRANSLATE]).takes(Any("<rules|@file|->")),
+    acl("login", Acl::Login, &[LOGIN]),
+    acl("logout", Acl::Logout, &[]),
 ];

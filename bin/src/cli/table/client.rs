@@ -7,6 +7,7 @@ use super::{
 };
 use crate::flag::{Flag, many, one, switch};
 
+/// Flags of all commands that talk to an agent.
 pub(super) const CLIENT: &[Flag] = &[
     one(
         "http-addr",
@@ -44,6 +45,9 @@ pub(super) const READ: &[Flag] = &[
     one("namespace", "name", ""),
     one("partition", "name", ""),
 ];
+
+pub(super) const FORMAT: &[Flag] =
+    &[one("format", "format", "Output format: pretty or json. Default pretty.")];
 
 const CATALOG_NODES: &[Flag] = &[
     switch("detailed", "Show full node IDs, tagged addresses and node metadata."),
@@ -162,10 +166,11 @@ const HISTORY: &[Flag] = &[
     one("node", "name", "Show only the changes on this node."),
 ];
 
-const DOCTOR: &[Flag] = &[
-    one("config-dir", "path", "Configuration to check if no agent runs. Default /etc/quorate.d."),
-    one("format", "format", "Output format: pretty or json. Default pretty."),
-];
+const DOCTOR: &[Flag] = &[one(
+    "config-dir",
+    "path",
+    "Configuration to check if no agent runs. Default /etc/quorate.d.",
+)];
 
 const WHY: &[Flag] = &[one(
     "at",
@@ -197,9 +202,6 @@ const KEYRING: &[Flag] = &[
     one("relay-factor", "count", "No effect: the agent contacts each member directly."),
     switch("local-only", "With -list or -list-primary: show only the keys of this datacenter."),
 ];
-
-const VERSION: &[Flag] =
-    &[one("format", "format", "Output format: pretty or json. Default pretty.")];
 
 const KV_DELETE: &[Flag] = &[
     switch("recurse", "Delete all keys with this prefix."),
@@ -331,49 +333,48 @@ const RESTORE: &[Flag] =
     &[switch("bootstrap", "Restore onto new servers with ACLs that have no token yet.")];
 
 pub(super) const ROWS: &[Spec] = &[
-    ask("catalog datacenters", Ask::CatalogDatacenters, &[READ, CLIENT]),
-    ask("catalog nodes", Ask::CatalogNodes, &[CATALOG_NODES, READ, CLIENT]),
-    ask("catalog services", Ask::CatalogServices, &[CATALOG_SERVICES, READ, CLIENT]),
+    ask("catalog datacenters", Ask::CatalogDatacenters, &[READ]),
+    ask("catalog nodes", Ask::CatalogNodes, &[CATALOG_NODES, READ]),
+    ask("catalog services", Ask::CatalogServices, &[CATALOG_SERVICES, READ]),
     run("completion", Action::Completion, &[]).takes(Verbatim("<bash|zsh|fish>")),
     run("demo", Action::Demo, &[DEMO]),
-    ask("doctor", Ask::Doctor, &[DOCTOR, READ, CLIENT]),
-    ask("event", Ask::Event, &[EVENT, CLIENT]).takes(Any("[payload]")),
-    ask("force-leave", Ask::ForceLeave, &[PRUNE, CLIENT]).takes(Any("<name>")),
-    ask("history", Ask::History, &[HISTORY, READ, CLIENT]).takes(Any("[service]")),
-    ask("info", Ask::Info, &[CLIENT]),
+    ask("doctor", Ask::Doctor, &[DOCTOR, FORMAT, READ]),
+    ask("event", Ask::Event, &[EVENT]).takes(Any("[payload]")),
+    ask("force-leave", Ask::ForceLeave, &[PRUNE]).takes(Any("<name>")),
+    ask("history", Ask::History, &[HISTORY, READ]).takes(Any("[service]")),
+    ask("info", Ask::Info, &[]),
     run("keygen", Action::Keygen, &[]),
-    ask("keyring", Ask::Keyring, &[KEYRING, CLIENT]),
-    ask("kv delete", Ask::KvDelete, &[KV_DELETE, READ, CLIENT]).takes(Any("<key>")),
-    ask("kv export", Ask::KvExport, &[READ, CLIENT]).takes(Any("[prefix]")),
-    ask("kv get", Ask::KvGet, &[KV_GET, READ, CLIENT]).takes(Any("[key]")),
-    ask("kv import", Ask::KvImport, &[KV_IMPORT, READ, CLIENT]).takes(Verbatim("<json|@file|->")),
-    ask("kv put", Ask::KvPut, &[KV_PUT, READ, CLIENT]).takes(Verbatim("<key> [data|@file|-]")),
-    ask("leave", Ask::Leave, &[CLIENT]),
-    ask("lock", Ask::Lock, &[LOCK, READ, CLIENT]).takes(Verbatim("<prefix> <program...>")),
-    ask("maint", Ask::Maint, &[MAINT, CLIENT]),
+    ask("keyring", Ask::Keyring, &[KEYRING]),
+    ask("kv delete", Ask::KvDelete, &[KV_DELETE, READ]).takes(Any("<key>")),
+    ask("kv export", Ask::KvExport, &[READ]).takes(Any("[prefix]")),
+    ask("kv get", Ask::KvGet, &[KV_GET, READ]).takes(Any("[key]")),
+    ask("kv import", Ask::KvImport, &[KV_IMPORT, READ]).takes(Verbatim("<json|@file|->")),
+    ask("kv put", Ask::KvPut, &[KV_PUT, READ]).takes(Verbatim("<key> [data|@file|-]")),
+    ask("leave", Ask::Leave, &[]),
+    ask("lock", Ask::Lock, &[LOCK, READ]).takes(Verbatim("<prefix> <program...>")),
+    ask("maint", Ask::Maint, &[MAINT]),
     run("man", Action::Man, &[]),
-    ask("members", Ask::Members, &[MEMBERS, CLIENT]),
-    ask("monitor", Ask::Monitor, &[MONITOR, CLIENT]),
-    ask("operator autopilot get-config", Ask::AutopilotShow, &[READ, CLIENT]),
-    ask("operator autopilot set-config", Ask::AutopilotChange, &[AUTOPILOT, READ, CLIENT]),
-    ask("operator bootstrap status", Ask::Operator, &[CLIENT]),
-    ask("operator raft list-peers", Ask::RaftPeers, &[READ, CLIENT]),
-    ask("operator raft recover", Ask::RaftRecover, &[RECOVER, CLIENT]),
-    ask("operator raft remove-peer", Ask::RaftRemove, &[REMOVE_PEER, READ, CLIENT]),
-    ask("operator raft transfer-leader", Ask::RaftTransfer, &[TRANSFER, READ, CLIENT]),
-    ask("reload", Ask::Reload, &[CLIENT]),
-    ask("rtt", Ask::Rtt, &[&[WAN], CLIENT]).takes(Any("<node1> [node2]")),
-    ask("services deregister", Ask::Deregister, &[DEREGISTER, READ, CLIENT])
-        .takes(Any("[file...]")),
-    ask("services register", Ask::Register, &[REGISTER, READ, CLIENT]).takes(Any("[file...]")),
-    ask("services suggest", Ask::Suggest, &[SUGGEST, CLIENT]),
+    ask("members", Ask::Members, &[MEMBERS]),
+    ask("monitor", Ask::Monitor, &[MONITOR]),
+    ask("operator autopilot get-config", Ask::AutopilotShow, &[READ]),
+    ask("operator autopilot set-config", Ask::AutopilotChange, &[AUTOPILOT, READ]),
+    ask("operator bootstrap status", Ask::Operator, &[]),
+    ask("operator raft list-peers", Ask::RaftPeers, &[READ]),
+    ask("operator raft recover", Ask::RaftRecover, &[RECOVER]),
+    ask("operator raft remove-peer", Ask::RaftRemove, &[REMOVE_PEER, READ]),
+    ask("operator raft transfer-leader", Ask::RaftTransfer, &[TRANSFER, READ]),
+    ask("reload", Ask::Reload, &[]),
+    ask("rtt", Ask::Rtt, &[&[WAN]]).takes(Any("<node1> [node2]")),
+    ask("services deregister", Ask::Deregister, &[DEREGISTER, READ]).takes(Any("[file...]")),
+    ask("services register", Ask::Register, &[REGISTER, READ]).takes(Any("[file...]")),
+    ask("services suggest", Ask::Suggest, &[SUGGEST]),
     run("snapshot inspect", Action::SnapshotInspect, &[]).takes(Any("<file>")),
-    ask("snapshot restore", Ask::SnapshotRestore, &[RESTORE, READ, CLIENT]).takes(Any("<file>")),
-    ask("snapshot save", Ask::SnapshotSave, &[READ, CLIENT]).takes(Any("<file>")),
+    ask("snapshot restore", Ask::SnapshotRestore, &[RESTORE, READ]).takes(Any("<file>")),
+    ask("snapshot save", Ask::SnapshotSave, &[READ]).takes(Any("<file>")),
     run("tls ca create", Action::CreateCa, &[CA]),
     run("tls cert create", Action::CreateCertificate, &[CERTIFICATE]),
     run("validate", Action::Validate, &[VALIDATE]).takes(Any("<path...>")),
-    run("version", Action::Version, &[VERSION]),
-    ask("watch", Ask::Watch, &[WATCH, READ, CLIENT]).takes(Verbatim("[program...]")),
-    ask("why", Ask::Why, &[WHY, READ, CLIENT]).takes(Any("[service]")),
+    run("version", Action::Version, &[FORMAT]),
+    ask("watch", Ask::Watch, &[WATCH, READ]).takes(Verbatim("[program...]")),
+    ask("why", Ask::Why, &[WHY, READ]).takes(Any("[service]")),
 ];

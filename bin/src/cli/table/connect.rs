@@ -3,10 +3,8 @@
 use super::{
     Action, Ask,
     Operands::Any,
-    Spec,
-    access::FORMAT,
-    ask,
-    client::{CLIENT, READ},
+    Spec, ask,
+    client::{FORMAT, READ},
     run,
 };
 use crate::flag::{Flag, many, one, switch};
@@ -16,13 +14,9 @@ use crate::flag::{Flag, many, one, switch};
 pub(crate) enum Rule {
     /// Say whether a service may connect to another one.
     Check,
-    /// Create some.
     Create,
-    /// Delete one.
     Delete,
-    /// Show one.
     Get,
-    /// List all.
     List,
     /// List those about a service.
     Match,
@@ -46,13 +40,9 @@ const MATCH: &[Flag] = &[
 /// What a command does with config entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Document {
-    /// Delete one.
     Delete,
-    /// List the names of a kind.
     List,
-    /// Show one.
     Read,
-    /// Create or change one.
     Write,
 }
 
@@ -108,6 +98,7 @@ const PROXY_FLAGS: &[Flag] = &[
         "Connect without mTLS to hosts that have no proxy, if intentions allow every source.",
     ),
     switch(super::UNTIL_STDIN_ENDS, ""),
+    one(super::VIRTUAL_STATUS_FILE, "file", ""),
     one("log-level", "level", "Log level: trace, debug, info, warn or err. Default info."),
     switch("log-json", "Write each log line as a JSON object."),
 ];
@@ -125,26 +116,24 @@ const PREPARE: &[Flag] = &[
 ];
 
 pub(super) const ROWS: &[Spec] = &[
-    ask("acme", Ask::Acme, &[CLIENT]),
-    ask("certificate", Ask::Certificate, &[FILES, CLIENT]).takes(Any("<service>")),
-    ask("config delete", Ask::Config(Document::Delete), &[KIND, NAME, CAS, READ, CLIENT]),
-    ask("config list", Ask::Config(Document::List), &[KIND, READ, CLIENT]),
-    ask("config read", Ask::Config(Document::Read), &[KIND, NAME, READ, CLIENT]),
-    ask("config write", Ask::Config(Document::Write), &[CAS, READ, CLIENT]).takes(Any("<file|->")),
-    ask("connect ca get-config", Ask::CaShow, &[READ, CLIENT]),
-    ask("connect ca set-config", Ask::CaChange, &[CA_FLAGS, CLIENT]),
+    ask("acme", Ask::Acme, &[]),
+    ask("certificate", Ask::Certificate, &[FILES]).takes(Any("<service>")),
+    ask("config delete", Ask::Config(Document::Delete), &[KIND, NAME, CAS, READ]),
+    ask("config list", Ask::Config(Document::List), &[KIND, READ]),
+    ask("config read", Ask::Config(Document::Read), &[KIND, NAME, READ]),
+    ask("config write", Ask::Config(Document::Write), &[CAS, READ]).takes(Any("<file|->")),
+    ask("connect ca get-config", Ask::CaShow, &[READ]),
+    ask("connect ca set-config", Ask::CaChange, &[CA_FLAGS]),
     run("connect prepare", Action::Prepare, &[PREPARE]),
-    run("connect proxy", Action::Proxy, &[PROXY_FLAGS, CLIENT]),
-    ask("intention check", Ask::Intention(Rule::Check), &[READ, CLIENT])
+    run("connect proxy", Action::Proxy, &[PROXY_FLAGS]),
+    ask("intention check", Ask::Intention(Rule::Check), &[READ])
         .takes(Any("<source> <destination>")),
-    ask("intention create", Ask::Intention(Rule::Create), &[CREATE, READ, CLIENT])
+    ask("intention create", Ask::Intention(Rule::Create), &[CREATE, READ])
         .takes(Any("<source> <destination>")),
-    ask("intention delete", Ask::Intention(Rule::Delete), &[READ, CLIENT])
+    ask("intention delete", Ask::Intention(Rule::Delete), &[READ])
         .takes(Any("<source> <destination>")),
-    ask("intention get", Ask::Intention(Rule::Get), &[READ, CLIENT])
-        .takes(Any("<source> <destination>")),
-    ask("intention list", Ask::Intention(Rule::List), &[READ, CLIENT]),
-    ask("intention match", Ask::Intention(Rule::Match), &[MATCH, READ, CLIENT])
-        .takes(Any("<service>")),
-    ask("intention suggest", Ask::Intention(Rule::Suggest), &[FORMAT, READ, CLIENT]),
+    ask("intention get", Ask::Intention(Rule::Get), &[READ]).takes(Any("<source> <destination>")),
+    ask("intention list", Ask::Intention(Rule::List), &[READ]),
+    ask("intention match", Ask::Intention(Rule::Match), &[MATCH, READ]).takes(Any("<service>")),
+    ask("intention suggest", Ask::Intention(Rule::Suggest), &[FORMAT, READ]),
 ];

@@ -1,6 +1,6 @@
 //! The command that starts Envoy.
 
-use super::{Ask, Operands::Any, Spec, ask, client::CLIENT};
+use super::{Ask, Operands::Any, Spec, ask};
 use crate::flag::{Flag, many, one, switch};
 
 const FLAGS: &[Flag] = &[
@@ -64,4 +64,4 @@ const FLAGS: &[Flag] = &[
 ];
 
 pub(super) const ROWS: &[Spec] =
-    &[ask("connect envoy", Ask::Envoy, &[FLAGS, CLIENT]).takes(Any("[-- arguments of Envoy]"))];
+    &[ask("connect envoy", Ask::Envoy, &[FLAGS]).takes(Any("[-- arguments of Envoy]"))];

@@ -1,6 +1,6 @@
 //! The commands of a live migration from Consul.
 
-use super::{Ask, Spec, ask, client::CLIENT};
+use super::{Ask, Spec, ask};
 use crate::flag::{Flag, many, one, switch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,8 +22,8 @@ const TIMEOUT: Flag =
     one("timeout", "duration", "Abort if writes have waited this long. Default 20s.");
 
 pub(super) const ROWS: &[Spec] = &[
-    ask("migrate finish", Ask::Migrate(Step::Finish), &[&[ACCEPT_LOSSES, TIMEOUT], CLIENT]),
-    ask("migrate host", Ask::Migrate(Step::Host), &[&[ALLOW_FROM, CLEAN, FORCE, UNDO], CLIENT]),
-    ask("migrate start", Ask::Migrate(Step::Start), &[CLIENT]),
-    ask("migrate status", Ask::Migrate(Step::Status), &[CLIENT]),
+    ask("migrate finish", Ask::Migrate(Step::Finish), &[&[ACCEPT_LOSSES, TIMEOUT]]),
+    ask("migrate host", Ask::Migrate(Step::Host), &[&[ALLOW_FROM, CLEAN, FORCE, UNDO]]),
+    ask("migrate start", Ask::Migrate(Step::Start), &[]),
+    ask("migrate status", Ask::Migrate(Step::Status), &[]),
 ];

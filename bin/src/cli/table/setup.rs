@@ -4,7 +4,7 @@ use super::{
     Action, Ask,
     Operands::Any,
     Spec, ask,
-    client::{CLIENT, WAN},
+    client::{FORMAT, WAN},
     run,
 };
 use crate::flag::{Flag, many, one, switch};
@@ -42,13 +42,9 @@ const INVITE_FLAGS: &[Flag] = &[
 pub(crate) const ROTATE: &[Flag] =
     &[switch("rotate", "Replace the tokens of this host, and revoke the old ones.")];
 
-const HOSTS_FLAGS: &[Flag] =
-    &[one("format", "format", "Output format: pretty or json. Default pretty.")];
-
 pub(super) const ROWS: &[Spec] = &[
-    ask("hosts", Ask::Hosts, &[HOSTS_FLAGS, CLIENT]),
+    ask("hosts", Ask::Hosts, &[FORMAT]),
     run("init", Action::Init, &[HOST, INIT_FLAGS]),
-    ask("invite", Ask::Invite, &[INVITE_FLAGS, CLIENT]),
-    ask("join", Ask::Join, &[&[WAN], HOST, ROTATE, CLIENT])
-        .takes(Any("<address...|invitation|@file|->")),
+    ask("invite", Ask::Invite, &[INVITE_FLAGS]),
+    ask("join", Ask::Join, &[&[WAN], HOST, ROTATE]).takes(Any("<address...|invitation|@file|->")),
 ];

@@ -35,7 +35,7 @@ fn the_documented_flags() {
     let specs = COMMANDS.iter().filter(|spec| spec.action != Action::Agent);
     let names = |spec: &'static Spec| spec.flags().map(|f| format!("{} -{}", spec.name, f.name));
     let mut rest: BTreeSet<String> = specs.flat_map(names).collect();
-    rest.retain(|name| !name.ends_with(UNTIL_STDIN_ENDS));
+    rest.retain(|name| !name.ends_with(UNTIL_STDIN_ENDS) && !name.ends_with(VIRTUAL_STATUS_FILE));
     for row in compatibility::rows("CLI flags") {
         for name in row.names {
             // A flag without a command belongs to all commands that ask an agent.

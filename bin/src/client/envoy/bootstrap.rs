@@ -11,7 +11,7 @@ use crate::{
     cli::parse::Parsed,
     client::{
         addr::Endpoint,
-        error::{CommandResult, Context as _},
+        error::{CommandResult, Context as _, refuse},
         options::ENVOY_TOKEN_VARIABLE,
     },
 };
@@ -40,9 +40,10 @@ pub(super) fn file(
     token: &str,
 ) -> CommandResult<Value> {
     if proxy.text("envoy_bootstrap_json_tpl").is_some() {
-        return Err("quorate has no templates for the bootstrap file; remove \
-                    envoy_bootstrap_json_tpl, or change the output of -bootstrap"
-            .into());
+        return refuse(
+            "quorate has no templates for the bootstrap file; remove \
+                    envoy_bootstrap_json_tpl, or change the output of -bootstrap",
+        );
     }
     let (admin, to_admin) = admin_addresses(p.given("admin-bind").unwrap_or("localhost:19000"))?;
     let mut listeners = admin_listeners(p, proxy)?;
@@ -259,9 +260,9 @@ fn sinks(proxy: &Proxy) -> CommandResult<Vec<Value>> {
             Some(("udp", address)) => socket(resolve(name, address)?),
             Some(("unix", path)) => json!({ "pipe": { "path": path } }),
             _ => {
-                return Err(
-                    format!("{name} is '{url}'; use udp://address:port or unix:///path").into()
-                );
+                return refuse(format!(
+                    "{name} is '{url}'; use udp://address:port or unix:///path"
+                ));
             }
         };
         let sink = typed(&format!("config.metrics.v3.{kind}"), json!({ "address": address }));

@@ -7,7 +7,7 @@ use crate::{
     cli::parse::Parsed,
     client::{
         addr::Endpoint,
-        error::{CommandResult, Context as _},
+        error::{CommandResult, Context as _, refuse},
     },
 };
 use net_tokio::base::input::{read_file, read_text};
@@ -42,9 +42,10 @@ impl XdsEndpoint {
         let (secure, plain): (Vec<_>, Vec<_>) =
             ports.unwrap_or_default().iter().partition(|url| url.starts_with(HTTPS));
         if ports.is_some_and(<[_]>::is_empty) {
-            return Err("the agent has no port for proxies; set ports { grpc = 8502 } in its \
-                        configuration, and restart it"
-                .into());
+            return refuse(
+                "the agent has no port for proxies; set ports { grpc = 8502 } in its \
+                        configuration, and restart it",
+            );
         }
         let address = given("grpc-addr", "GRPC_ADDR").unwrap_or_else(|| {
             let first = if of_grpc.is_some() { secure.first() } else { plain.first() };
@@ -71,7 +72,7 @@ impl XdsEndpoint {
         let own = match (p.given("grpc-client-cert"), p.given("grpc-client-key")) {
             (Some(certificate), Some(key)) => Some((pem(certificate)?, pem(key)?)),
             (None, None) => None,
-            _ => return Err("-grpc-client-cert and -grpc-client-key belong together".into()),
+            _ => return refuse("-grpc-client-cert and -grpc-client-key belong together"),
         };
         Ok(Self { endpoint, cas: Some(cas(&path)?), own })
     }
@@ -96,7 +97,7 @@ fn cas(path: &str) -> CommandResult<String> {
     let all = files.iter().flat_map(|bytes| ::pem::parse_many(bytes).unwrap_or_default());
     let all: Vec<_> = all.filter(|one| one.tag() == "CERTIFICATE").collect();
     if all.is_empty() {
-        return Err(format!("{path} contains no certificate in PEM").into());
+        return refuse(format!("{path} contains no certificate in PEM"));
     }
     let lines = ::pem::EncodeConfig::new().set_line_ending(::pem::LineEnding::LF);
     Ok(::pem::encode_many_config(&all, lines))

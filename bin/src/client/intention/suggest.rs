@@ -7,27 +7,23 @@ use serde_json::Value;
 use crate::{
     cli::parse::Parsed,
     client::{
-        error::{CommandResult, Context as _},
+        error::{CommandResult, Context as _, refuse},
         http::Client,
-        request::{get_raw, with_query},
     },
     output,
-    text::{escape_all, printable},
+    text::{self, escape_all},
 };
 
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let step = "Error reading what proxies have seen";
     let found: Value =
-        get_raw(client, &with_query("/v1/quorate/suggestions", p, &[])).await.context(step)?;
+        client.get_raw(&p.with_query("/v1/quorate/suggestions", &[])).await.context(step)?;
     match p.given("format") {
         Some("json") => return Ok(output::print(&format!("{:#}\n", escape_all(found)))),
         None | Some("pretty") => {}
-        Some(other) => {
-            return Err(format!("Unknown format {other:?}; use pretty or json").into());
-        }
+        Some(other) => return refuse(format!("Unknown format {other:?}; use pretty or json")),
     }
-    let datacenters: Vec<String> =
-        get_raw(client, "/v1/catalog/datacenters").await.context(step)?;
+    let datacenters: Vec<String> = client.get_raw("/v1/catalog/datacenters").await.context(step)?;
     let found = Suggestion::deserialize(found).context(step)?;
     Ok(output::print(&script(&found, p.given("datacenter"), datacenters.len() > 1)))
 }
@@ -99,7 +95,7 @@ fn script(found: &Suggestion, datacenter: Option<&str>, has_others: bool) -> Str
         lines.extend(all.iter().map(|text| format!("#   {text}")));
     }
     // Names come from other members. A new line in one of them would end a comment.
-    lines.iter().map(|line| printable(line, &[]).into_owned() + "\n").collect()
+    text::lines(lines)
 }
 
 #[cfg(test)]

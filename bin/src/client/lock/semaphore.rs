@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::slot::{Attempt, Slot};
 use crate::client::{
-    error::{CommandResult, Context as _},
+    error::{CommandResult, Context as _, refuse},
     http::HttpError,
     keys::Entry,
 };
@@ -36,7 +36,7 @@ impl Holders {
             return Ok((Self { limit: slot.settings.limit, holders: BTreeMap::new() }, 0));
         };
         if entry.flags != SEMAPHORE_FLAGS {
-            return Err("Existing key does not match semaphore use".into());
+            return refuse("Existing key does not match semaphore use");
         }
         let mut found: Self =
             serde_json::from_slice(&entry.value).context("lock decoding failed")?;
@@ -55,10 +55,8 @@ impl Slot<'_> {
         let flags = SEMAPHORE_FLAGS.to_string();
         let parameters = [("acquire", Some(&*self.session)), ("flags", Some(&*flags))];
         let answer = self.keys.put(&self.own_key(), &parameters, Vec::new()).await;
-        match answer.context("failed to make contender entry")? {
-            true => Ok(()),
-            false => Err("failed to make contender entry".into()),
-        }
+        let step = "failed to make contender entry";
+        if answer.context(step)? { Ok(()) } else { refuse(step) }
     }
 
     /// Takes a slot if one is free.
@@ -66,18 +64,15 @@ impl Slot<'_> {
         let (mut list, index) = Holders::find(self, entries)?;
         let limit = self.settings.limit;
         if list.limit != limit {
-            return Err(
-                format!("semaphore limit conflict (lock: {}, local: {limit})", list.limit).into()
-            );
+            let theirs = list.limit;
+            return refuse(format!("semaphore limit conflict (lock: {theirs}, local: {limit})"));
         }
         if list.holders.len() >= limit as usize {
             return Ok(Attempt::Busy);
         }
         list.holders.insert(self.session.clone(), true);
-        match self.write(&list, index).await.context("failed to update lock")? {
-            true => Ok(Attempt::Held),
-            false => Ok(Attempt::Raced),
-        }
+        let is_held = self.write(&list, index).await.context("failed to update lock")?;
+        Ok(if is_held { Attempt::Held } else { Attempt::Raced })
     }
 
     /// Writes the list if it has not changed since the index.

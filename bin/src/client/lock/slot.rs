@@ -12,10 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     client::{
-        error::{CommandResult, Context as _},
+        error::{CommandResult, Context as _, refuse},
         http::HttpError,
         keys::{Entry, Keys, ON},
-        request::{Created, put, with_query},
         watch::WAIT,
     },
     text::escape,
@@ -74,33 +73,6 @@ pub(super) struct Slot<'a> {
     pub(super) session: String,
 }
 
-/// Reads the keys of a lock whenever they change.
-struct Watch<'a> {
-    slot: &'a Slot<'a>,
-    index: u64,
-}
-
-impl Watch<'_> {
-    async fn next(&mut self) -> Result<Vec<Entry>, HttpError> {
-        let mut failures = 0;
-        loop {
-            match self.slot.read(self.index).await {
-                Ok((index, entries)) => {
-                    // An index that falls is that of another cluster.
-                    self.index = if index < self.index { 0 } else { index };
-                    return Ok(entries);
-                }
-                Err(e) if failures >= self.slot.settings.retries => return Err(e),
-                Err(_) => {
-                    failures += 1;
-                    self.index = 0;
-                    sleep(RETRY_INTERVAL).await;
-                }
-            }
-        }
-    }
-}
-
 impl<'a> Slot<'a> {
     /// Creates a session.
     ///
@@ -110,15 +82,14 @@ impl<'a> Slot<'a> {
         let behavior = if settings.limit == 1 { "release" } else { "delete" };
         let ttl = format!("{}s", SESSION_TTL.as_secs());
         let body = json!({"Name": settings.name, "TTL": ttl, "Behavior": behavior});
-        let path = with_query("/v1/session/create", keys.flags, &[]);
-        let created: Created =
-            put(keys.client, &path, body.to_string()).await.context("failed to create session")?;
-        Ok(Self { keys, settings, session: created.id })
+        let path = keys.flags.with_query("/v1/session/create", &[]);
+        let created = keys.client.create(&path, body.to_string()).await;
+        Ok(Self { keys, settings, session: created.context("failed to create session")? })
     }
 
     async fn change_session(&self, what: &str, limit: Duration) -> Result<(), HttpError> {
         let path = format!("/v1/session/{what}/{}", escape(&self.session));
-        let path = with_query(&path, self.keys.flags, &[]);
+        let path = self.keys.flags.with_query(&path, &[]);
         self.keys.client.send(Method::PUT, &path, limit).await.map(drop)
     }
 
@@ -165,6 +136,23 @@ impl<'a> Slot<'a> {
         }
     }
 
+    /// The keys after the change that follows the `known` index, which it updates.
+    async fn changed(&self, known: &mut u64) -> Result<Vec<Entry>, HttpError> {
+        let mut failures = 0;
+        loop {
+            match self.read(*known).await {
+                Ok((index, entries)) => {
+                    // An index that falls is that of another cluster.
+                    *known = if index < *known { 0 } else { index };
+                    return Ok(entries);
+                }
+                Err(e) if failures >= self.settings.retries => return Err(e),
+                Err(_) => (failures, *known) = (failures + 1, 0),
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Waits for the lock. Returns `false` if `is_over` is first.
     ///
     /// # Errors
@@ -174,13 +162,12 @@ impl<'a> Slot<'a> {
         if self.is_semaphore() {
             self.enter().await?;
         }
-        let mut watch = Watch { slot: self, index: 0 };
+        let mut index = 0;
         loop {
             let entries = tokio::select! {
                 () = &mut is_over => return Ok(false),
-                entries = watch.next() => entries,
+                entries = self.changed(&mut index) => entries.context("failed to read lock")?,
             };
-            let entries = entries.context("failed to read lock")?;
             let attempt = match self.is_semaphore() {
                 true => self.take_slot(&entries).await?,
                 false => self.take_lock(entries.first()).await?,
@@ -194,13 +181,13 @@ impl<'a> Slot<'a> {
                     () = sleep(LOCK_DELAY_POLL_INTERVAL) => {}
                 },
             }
-            watch.index = 0;
+            index = 0;
         }
     }
 
     async fn take_lock(&self, entry: Option<&Entry>) -> CommandResult<Attempt> {
         if entry.is_some_and(|e| e.flags != LOCK_FLAGS) {
-            return Err("Existing key does not match lock use".into());
+            return refuse("Existing key does not match lock use");
         }
         match entry.and_then(|e| e.session.as_ref()) {
             Some(session) if *session == self.session => return Ok(Attempt::Held),
@@ -224,8 +211,8 @@ impl<'a> Slot<'a> {
 
     /// Waits until this process does not have the lock any more, or cannot be sure of it.
     pub(super) async fn lost(&self) {
-        let mut watch = Watch { slot: self, index: 0 };
-        while let Ok(entries) = watch.next().await {
+        let mut index = 0;
+        while let Ok(entries) = self.changed(&mut index).await {
             let is_held = match self.is_semaphore() {
                 true => self.has_slot(&entries),
                 false => entries.iter().any(|e| e.session.as_ref() == Some(&self.session)),
@@ -237,9 +224,6 @@ impl<'a> Slot<'a> {
     }
 
     /// Releases the lock.
-    ///
-    /// # Errors
-    /// As [`crate::client::Client::send`].
     pub(super) async fn release(&self) -> Result<(), HttpError> {
         match self.is_semaphore() {
             true => self.leave().await,

@@ -207,9 +207,8 @@ pub(super) async fn remove(redirect: Option<&Redirect>) -> io::Result<()> {
     let files = [UNIT_FILE, RULES_FILE].into_iter();
     files.filter(|file| fs::exists(file)).try_for_each(fs::remove_file)?;
     let none = format!("add {TABLE}\ndelete {TABLE}");
-    run("nft", &[&redirect.map_or(none, |redirect| rules(redirect, "", Stage::Off))])
-        .await
-        .map(drop)
+    let rules = redirect.map_or(none, |redirect| rules(redirect, "", Stage::Off));
+    run("nft", &[&rules]).await.map(drop)
 }
 
 /// Ends the connections to Consul's ports that have arrived at the `old` place.

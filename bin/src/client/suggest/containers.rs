@@ -19,7 +19,7 @@ use super::{
     programs,
 };
 use crate::{
-    client::{addr::Endpoint, http::Client, request::get_raw},
+    client::{addr::Endpoint, http::Client},
     text::escape,
 };
 
@@ -54,7 +54,7 @@ pub(super) async fn add(ports: &mut Vec<Port>, warnings: &mut Vec<String>) {
     let mut published = BTreeMap::new();
     for path in engines(warnings) {
         let client = Client::new(Endpoint::Unix(path.clone()), Vec::new());
-        match get_raw::<Vec<Container>>(&client, "/containers/json").await {
+        match client.get_raw::<Vec<Container>>("/containers/json").await {
             Ok(all) => {
                 for mut container in all {
                     container.add_variables(&client).await;
@@ -104,7 +104,7 @@ impl Container {
     async fn add_variables(&mut self, client: &Client) {
         let path = format!("/containers/{}/json", escape(&self.id));
         // It may have ended in the meantime.
-        let Ok(details) = get_raw::<serde_json::Value>(client, &path).await else { return };
+        let Ok(details) = client.get_raw::<serde_json::Value>(&path).await else { return };
         let all = details["Config"]["Env"].as_array().into_iter().flatten();
         self.env = all.filter_map(|pair| Some(pair.as_str()?.to_owned())).collect();
     }

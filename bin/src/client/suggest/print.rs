@@ -9,7 +9,7 @@ use super::{
     plan::{Plan, Service, SuggestedPort},
     probe::Check,
 };
-use crate::text::printable;
+use crate::text::{printable, wrap};
 
 /// The width at which comments are wrapped, in bytes.
 const COLUMNS: usize = 100;
@@ -39,15 +39,7 @@ pub(super) fn file(plan: &Plan) -> String {
 /// Writes a comment. Other users choose the names of their programs, so no line break in them may
 /// end it.
 fn comment(out: &mut String, indent: &str, text: &str) {
-    let mut line = format!("{indent}#");
-    for word in printable(text, &[]).split(' ') {
-        if line.len() + 1 + word.len() > COLUMNS {
-            let _ = writeln!(out, "{line}");
-            line = format!("{indent}#");
-        }
-        let _ = write!(line, " {word}");
-    }
-    let _ = writeln!(out, "{line}");
+    *out += &wrap(&format!("{indent}#"), printable(text, &[]).split(' '), COLUMNS);
 }
 
 /// A string in HCL. The author of an image chooses its labels, so nothing in them may end it.
@@ -101,11 +93,8 @@ fn check(out: &mut String, SuggestedPort { port, finding, .. }: &SuggestedPort) 
     let mut fields = match &finding.check {
         None => return,
         Some(Check::Http(url)) if url.starts_with("https") => {
-            comment(
-                out,
-                "  ",
-                "To verify the certificate, replace tls_skip_verify with tls_server_name.",
-            );
+            let advice = "To verify the certificate, replace tls_skip_verify with tls_server_name.";
+            comment(out, "  ", advice);
             format!("http = \"{url}\"\n    tls_skip_verify = true")
         }
         Some(Check::Http(url)) => format!("http = \"{url}\""),

@@ -17,12 +17,10 @@ use crate::{
         http::{Client, HttpError},
         request::READ_TIMEOUT,
     },
-    config::{error::ConfigError, settings::Settings},
+    config::{error::ConfigError, layout::CONFIG_DIR, settings::Settings},
     text::{escape, query},
 };
 
-/// The directory of the packages.
-const CONFIG_DIR: &str = quorate_host::fs::CONFIG_DIR;
 /// The ports of an agent that has not said which ones it has.
 const USUAL_PORTS: [u16; 5] = [8300, 8301, 8302, 8500, 8600];
 

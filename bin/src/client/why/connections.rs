@@ -13,11 +13,8 @@ use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 use super::{Instance, MAX_LISTED_SERVICES};
 use crate::{
     cli::parse::Parsed,
-    client::{
-        http::Client,
-        request::{get_raw, with_query},
-    },
-    text::{escape, printable},
+    client::http::Client,
+    text::{self, escape},
 };
 
 /// Most instances whose ports are tried.
@@ -37,8 +34,8 @@ pub(super) async fn explain(
     instances: &[Instance],
     now: Duration,
 ) -> String {
-    let path = with_query(&format!("/v1/quorate/connections/{}", escape(name)), p, &[]);
-    let found: Connections = get_raw(client, &path).await.unwrap_or_default();
+    let path = p.with_query(&format!("/v1/quorate/connections/{}", escape(name)), &[]);
+    let found: Connections = client.get_raw(&path).await.unwrap_or_default();
     let mut lines = Vec::new();
     let is_down = |i: &Instance| i.checks.iter().any(|check| check.status == "critical");
     if instances.iter().all(is_down) && !found.dependents.is_empty() {
@@ -63,7 +60,7 @@ pub(super) async fn explain(
         }
     }
     // Names come from other members.
-    lines.iter().map(|line| printable(line, &[]).into_owned() + "\n").collect()
+    text::lines(lines)
 }
 
 /// The first of these texts, and how many more there are.
