@@ -243,7 +243,10 @@ fn follow_servers(
         site.write(CA, &format!("{own}\n{}", pem::bundle(&new)))?;
     }
     let current = addresses(invitation, grant);
-    if current.iter().any(|(_, rpc)| site.settings.agent.enrollment.servers.contains(rpc)) {
+    // A server that has lost its data learns nothing from itself.
+    let own = site.plan()?.agent.pool.advertise.to_string();
+    let mut others = current.iter().filter(|(gossip, _)| *gossip != own || current.len() == 1);
+    if others.any(|(_, rpc)| site.settings.agent.enrollment.servers.contains(rpc)) {
         return Ok(false);
     }
     site.write(SERVERS, &template::servers(&current)).map(|()| true)
