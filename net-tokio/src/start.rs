@@ -247,7 +247,7 @@ impl Agent {
         self.shutdown_boxed().await;
     }
 
-    /// As [`Agent::begin_boxed`].
+    /// The box keeps this from being compiled again in the calling package.
     #[inline(never)]
     fn shutdown_boxed(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop_parts())

@@ -84,7 +84,8 @@ fn read(file: &str) -> CommandResult<Map<String, Value>> {
         file => read_text(file),
     }
     .context(format!("Failed to read file: {file}"))?;
-    let tree = hcl::parse(text.trim_start_matches('\u{feff}')).map_err(|e| {
+    let text = text.trim_start_matches('\u{feff}');
+    let tree = hcl::parse(text).map_err(|e| {
         let line = 1 + text[..e.at.min(text.len())].matches('\n').count();
         format!("{file}, line {line}: {}", e.what)
     })?;

@@ -28,7 +28,7 @@ pub(super) fn moment(text: &str, now: &Zoned) -> Option<i64> {
     let ago = || before(text.parse().ok()?);
     let days_ago = || {
         let days: i64 = text.strip_suffix('d')?.parse().ok()?;
-        before(SignedDuration::from_hours(24 * days.abs()))
+        before(SignedDuration::from_secs(days.checked_abs()?.checked_mul(24 * 3600)?))
     };
     let time_of_day = |text: &str| {
         // `5:06` is `05:06`.
@@ -155,7 +155,7 @@ mod tests {
         ] {
             assert_eq!(shown(text).as_deref(), Some(time), "{text}");
         }
-        assert_eq!(shown("yesterday evening"), None);
+        assert_eq!((shown("yesterday evening"), shown("9999999999999999d")), (None, None));
     }
 
     #[test]

@@ -59,7 +59,7 @@ struct Created {
 impl Parsed {
     /// Adds the parameters that have a value, and those of `-datacenter` and `-stale`.
     pub(super) fn with_query(&self, path: &str, parameters: Parameters<'_>) -> String {
-        let stale = self.switch("stale").and(Some(""));
+        let stale = self.is_on("stale").then_some("");
         let common = [("dc", self.one("datacenter")), ("stale", stale)];
         let all = parameters.iter().chain(&common).filter_map(|(name, value)| {
             value.filter(|v| !v.is_empty() || *name == "stale").map(|value| (*name, value))

@@ -88,7 +88,7 @@ impl Subject {
         };
         parameters.extend(self.filter.as_deref().map(|filter| ("filter", filter)));
         parameters.extend(self.datacenter.as_deref().map(|dc| ("dc", dc)));
-        parameters.extend(self.is_stale.map(|_| ("stale", "")));
+        parameters.extend((self.is_stale == Some(true)).then_some(("stale", "")));
         Ok(query(&path, parameters))
     }
 }

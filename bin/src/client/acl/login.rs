@@ -31,9 +31,9 @@ impl Requests<'_> {
     pub(super) fn fill_config(&self, object: &mut Object, is_new: bool) -> CommandResult<()> {
         if let Some(argument) = self.p.given("config") {
             let text = kv::text(argument).context("Error loading configuration file")?;
-            let config: Value =
+            let config: Object =
                 serde_json::from_str(&text).context("Error parsing JSON for auth method config")?;
-            object.insert("Config".into(), config);
+            object.insert("Config".into(), config.into());
         }
         let is_kubernetes = object.get("Type").and_then(Value::as_str) == Some("kubernetes");
         for (flag, name) in KUBERNETES {
