@@ -79,7 +79,7 @@ pub enum ArchiveError {
     Hash(&'static str),
 }
 
-fn broken(e: &io::Error) -> ArchiveError {
+fn broken(e: io::Error) -> ArchiveError {
     ArchiveError::Broken(e.to_string())
 }
 
@@ -212,21 +212,21 @@ pub(crate) fn unpack_converting(
     convert: &mut Converter<'_>,
 ) -> Result<u64, ArchiveError> {
     let mut start = Vec::new();
-    input.by_ref().take(16).read_to_end(&mut start).map_err(|e| broken(&e))?;
+    input.by_ref().take(16).read_to_end(&mut start).map_err(broken)?;
     if is_converted(&start) {
         return Err(ArchiveError::Text);
     }
     let mut archive = Archive::new(GzDecoder::new(start.as_slice().chain(input)));
     let (mut meta, mut sums, mut state) = (Vec::new(), Vec::new(), None);
     // Unless it is raw, the library reads long names and PAX headers into memory, without a limit.
-    for file in archive.entries().map_err(|e| broken(&e))?.raw(true) {
-        let mut file = file.map_err(|e| broken(&e))?;
+    for file in archive.entries().map_err(broken)?.raw(true) {
+        let mut file = file.map_err(broken)?;
         let name = file.path_bytes().into_owned();
         let (target, limit) = match &name[..] {
             b"meta.json" => (&mut meta, MAX_META_BYTES),
             b"SHA256SUMS" => (&mut sums, MAX_SUMS_BYTES),
             b"state.bin" if state.is_none() => {
-                state = Some(read_state(&mut file, &mut take, convert).map_err(|e| broken(&e))?);
+                state = Some(read_state(&mut file, &mut take, convert).map_err(broken)?);
                 continue;
             }
             _ => continue,
@@ -235,10 +235,10 @@ pub(crate) fn unpack_converting(
             let name = String::from_utf8_lossy(&name);
             return Err(ArchiveError::Broken(format!("{name} has more than {} MiB", limit >> 20)));
         }
-        file.take(limit).read_to_end(target).map_err(|e| broken(&e))?;
+        file.take(limit).read_to_end(target).map_err(broken)?;
     }
     // Its end has a checksum, too.
-    io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(|e| broken(&e))?;
+    io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(broken)?;
     let (hash, last) = state.unwrap_or_default();
     let sums = String::from_utf8_lossy(&sums);
     for (name, hash) in [(META, Sha256::new_with_prefix(&meta)), (STATE, hash)] {
@@ -292,10 +292,8 @@ impl<I> Joined<I> {
 impl<I: Iterator<Item = io::Result<Bytes>>> Read for Joined<I> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.part.is_empty() {
-            match self.parts.next() {
-                Some(next) => self.part = next?,
-                None => return Ok(0),
-            }
+            let Some(next) = self.parts.next() else { return Ok(0) };
+            self.part = next?;
         }
         let part = self.part.split_to(out.len().min(self.part.len()));
         out[..part.len()].copy_from_slice(&part);
@@ -303,7 +301,6 @@ impl<I: Iterator<Item = io::Result<Bytes>>> Read for Joined<I> {
     }
 }
 
-/// Hashes what is read.
 struct HashingReader<R>(R, Sha256);
 
 impl<R: Read> Read for HashingReader<R> {

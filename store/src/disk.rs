@@ -215,10 +215,9 @@ impl Disk {
             let entry: LogEntry = decode(bytes.value()).ok_or(DiskError::Unknown("an entry"))?;
             entries.insert(index.value(), entry);
         }
-        let snapshot = match fact::<Position>(&facts, "snapshot")? {
-            Some(at) => Some((at, load_snapshot(&txn)?)),
-            None => None,
-        };
+        let snapshot = fact::<Position>(&facts, "snapshot")?;
+        let snapshot =
+            snapshot.map(|at| load_snapshot(&txn).map(|state| (at, state))).transpose()?;
         let mut image = Image {
             identity: fact(&facts, "identity")?.ok_or_else(|| missing("identity"))?,
             seen: fact(&facts, "starts")?.unwrap_or_default(),
@@ -243,12 +242,8 @@ impl Disk {
     /// # Errors
     /// [`DiskError`].
     pub fn write(&mut self, writes: &[Write]) -> Result<(), DiskError> {
-        let written = self.try_write(writes);
-        if written.is_err() {
-            // The library refuses everything after an error.
-            self.parts = None;
-        }
-        written
+        // The library refuses everything after an error.
+        self.try_write(writes).inspect_err(|_| self.parts = None)
     }
 
     fn try_write(&mut self, writes: &[Write]) -> Result<(), DiskError> {
@@ -267,11 +262,8 @@ impl Disk {
         if has_snapshot {
             self.copy = None;
         }
-        self.transact(|txn, mut last| {
-            for write in writes {
-                last = write_one(txn, write, last)?;
-            }
-            Ok(())
+        self.transact(|txn, last| {
+            writes.iter().try_fold(last, |last, w| write_one(txn, w, last)).map(drop)
         })
     }
 
@@ -287,12 +279,9 @@ impl Disk {
         txn.set_durability(Durability::Immediate).map_err(failed)?;
         let number: u64 =
             fact(&txn.open_table(FACTS).map_err(failed)?, "journal")?.unwrap_or_default();
-        let mut last = None;
         let bytes = journal::read(&**blocks, journal.as_ref())?;
-        for write in (Records { number, rest: &bytes }).joined() {
-            last = write_one(&txn, &write, last)?;
-        }
-        change(&txn, last)?;
+        let writes = Records { number, rest: &bytes }.joined();
+        change(&txn, writes.iter().try_fold(None, |last, write| write_one(&txn, write, last))?)?;
         let number = number + 1;
         set(&mut txn.open_table(FACTS).map_err(failed)?, "journal", Some(&number))?;
         txn.commit().map_err(failed)?;
@@ -305,14 +294,8 @@ fn load_snapshot(txn: &ReadTransaction) -> Result<State, DiskError> {
     let mut problem = None;
     let table = txn.open_table(SNAPSHOT).map_err(failed)?;
     let rows = table.iter().map_err(failed)?;
-    let parts = rows.map_while(|row| match row {
-        Ok((_, part)) => Some(Bytes::copy_from_slice(part.value())),
-        Err(e) => {
-            problem = Some(failed(e));
-            None
-        }
-    });
-    let state = State::from_parts(parts);
+    let rows = rows.map_while(|row| row.map_err(|e| problem = Some(failed(e))).ok());
+    let state = State::from_parts(rows.map(|(_, part)| Bytes::copy_from_slice(part.value())));
     problem.map_or_else(|| state.ok_or(DiskError::Unknown("the snapshot")), Err)
 }
 
@@ -324,10 +307,8 @@ fn fact<T: DeserializeOwned>(
     facts: &impl ReadableTable<&'static str, &'static [u8]>,
     name: &'static str,
 ) -> Result<Option<T>, DiskError> {
-    match facts.get(name).map_err(failed)? {
-        Some(bytes) => decode(bytes.value()).map(Some).ok_or(DiskError::Unknown(name)),
-        None => Ok(None),
-    }
+    let bytes = facts.get(name).map_err(failed)?;
+    bytes.map(|bytes| decode(bytes.value()).ok_or(DiskError::Unknown(name))).transpose()
 }
 
 fn set<T: Serialize>(

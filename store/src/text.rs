@@ -202,17 +202,13 @@ impl<'a> Scanner<'a> {
         &rest[..len]
     }
 
-    /// Skips spaces and line breaks.
     pub(crate) fn skip_space(&mut self) {
         self.take(|c| matches!(c, ' ' | '\t' | '\r' | '\n'));
     }
 
     /// An error at the next character, which is not `wanted`.
     pub(crate) fn expected<T>(&self, wanted: &str) -> Result<T, SyntaxError> {
-        let found = match self.peek() {
-            Some(c) => format!("{c:?}"),
-            None => "the end of the file".into(),
-        };
+        let found = self.peek().map_or("the end of the file".into(), |c| format!("{c:?}"));
         error(self.at, format!("expected {wanted}, found {found}"))
     }
 }

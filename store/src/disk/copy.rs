@@ -72,16 +72,10 @@ impl Disk {
     /// [`DiskError`]. The snapshot is given up then: the file still has everything without it.
     pub fn step(&mut self) -> Result<bool, DiskError> {
         let Some(mut copy) = self.copy.take() else { return Ok(false) };
-        match self.try_step(&mut copy) {
-            Ok(true) => self.copy = Some(copy),
-            Ok(false) => return Ok(false),
-            Err(e) => {
-                // The library refuses everything after an error.
-                self.parts = None;
-                return Err(e);
-            }
-        }
-        Ok(true)
+        // The library refuses everything after an error.
+        let is_left = self.try_step(&mut copy).inspect_err(|_| self.parts = None)?;
+        self.copy = is_left.then_some(copy);
+        Ok(is_left)
     }
 
     fn try_step(&mut self, copy: &mut Unfinished) -> Result<bool, DiskError> {

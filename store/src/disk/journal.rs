@@ -19,7 +19,6 @@ use crate::{
     replica::Write,
 };
 
-/// Size of the journal in bytes.
 pub(super) const BYTES: u64 = 1 << 20;
 /// The largest part of it that is used, in bytes. Moving this much takes about a millisecond.
 const USED_BYTES: u64 = 16 << 10;
@@ -74,7 +73,6 @@ pub(super) fn read(blocks: &dyn Blocks, open: Option<&Journal>) -> io::Result<Ve
 #[derive(Clone, Copy)]
 pub(super) struct Records<'a> {
     pub(super) number: u64,
-    /// What was not read yet.
     pub(super) rest: &'a [u8],
 }
 
@@ -88,10 +86,7 @@ impl Iterator for Records<'_> {
         if content.is_empty() || checksum(content) != *sum {
             return None;
         }
-        let (number, writes) = decode::<(u64, _)>(content)?;
-        if number != self.number {
-            return None;
-        }
+        let (_, writes) = decode::<(u64, _)>(content).filter(|(n, _)| *n == self.number)?;
         self.rest = rest;
         Some(writes)
     }

@@ -45,7 +45,6 @@ impl Blocks for File {
     }
 }
 
-/// That of the operating system.
 struct SystemFiles;
 
 impl Files for SystemFiles {

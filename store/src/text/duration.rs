@@ -36,12 +36,9 @@ pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     }
     let mut total_ns: u64 = 0;
     while !rest.is_empty() {
-        let number =
-            rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
-        let (digits, tail) = rest.split_at(number);
-        let unit =
-            tail.len() - tail.trim_start_matches(|c: char| !c.is_ascii_digit() && c != '.').len();
-        let (unit, tail) = tail.split_at(unit);
+        let is_number = |c: char| c.is_ascii_digit() || c == '.';
+        let (digits, tail) = rest.split_at(rest.find(|c| !is_number(c)).unwrap_or(rest.len()));
+        let (unit, tail) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
         let term = term_ns(digits, unit)?;
         total_ns = total_ns.checked_add(term).ok_or(DurationError::TooLong)?;
         rest = tail;

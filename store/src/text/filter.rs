@@ -338,10 +338,9 @@ impl Parser<'_> {
         }
         if self.takes_word("matches") {
             let value = self.operand()?;
-            let regex = self
-                .budget
-                .compile(&value.text)
-                .map_err(|e| self.error_at(value.at, format!("invalid regular expression: {e}")))?;
+            let wrong = |e| format!("invalid regular expression: {e}");
+            let regex = self.budget.compile(&value.text);
+            let regex = regex.map_err(|e| self.error_at(value.at, wrong(e)))?;
             return self.matching(left, Test::Matches(regex), negated);
         }
         Err(self.expected("'==', '!=', 'is', 'in', 'contains' or 'matches'"))
@@ -380,30 +379,22 @@ impl Parser<'_> {
 
     /// The type of the field that an operand names.
     fn kind(&self, operand: &Operand) -> Result<Kind, FilterError> {
-        let mut kind = Kind::Object(self.fields);
-        let names = |fields: &[Field]| fields.iter().map(|f| f.0).collect::<Vec<_>>().join(", ");
-        for part in operand.path.iter().flatten() {
-            kind = match kind {
-                Kind::Map => Kind::Text,
-                Kind::Lists => Kind::Texts,
-                Kind::MapOf(fields) => Kind::Object(fields),
-                Kind::Object(fields) | Kind::List(fields) => {
-                    let Some(field) = fields.iter().find(|f| f.0 == part) else {
-                        let reason = format!("no field '{part}'; use one of {}", names(fields));
-                        return Err(self.error_at(operand.at, reason));
-                    };
-                    field.1
-                }
-                Kind::Text | Kind::Number | Kind::Bool | Kind::Texts => {
-                    let reason = format!("{} has no field '{part}'", operand.text);
-                    return Err(self.error_at(operand.at, reason));
-                }
-            };
-        }
-        if operand.path.is_none() {
-            return Err(self.error_at(operand.at, format!("'{}' is no field", operand.text)));
-        }
-        Ok(kind)
+        let wrong = |reason| self.error_at(operand.at, reason);
+        let text = &operand.text;
+        let path = operand.path.as_ref().ok_or_else(|| wrong(format!("'{text}' is no field")))?;
+        path.iter().try_fold(Kind::Object(self.fields), |kind, part| match kind {
+            Kind::Map => Ok(Kind::Text),
+            Kind::Lists => Ok(Kind::Texts),
+            Kind::MapOf(fields) => Ok(Kind::Object(fields)),
+            Kind::Object(fields) | Kind::List(fields) => {
+                let names = || fields.iter().map(|f| f.0).collect::<Vec<_>>().join(", ");
+                let missing = || wrong(format!("no field '{part}'; use one of {}", names()));
+                fields.iter().find(|f| f.0 == part).map(|f| f.1).ok_or_else(missing)
+            }
+            Kind::Text | Kind::Number | Kind::Bool | Kind::Texts => {
+                Err(wrong(format!("{text} has no field '{part}'")))
+            }
+        })
     }
 
     fn operand(&mut self) -> Result<Operand, FilterError> {

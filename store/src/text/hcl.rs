@@ -64,10 +64,7 @@ impl<'a> Reader<'a> {
             match (self.scan.peek(), open) {
                 (None, None) => return Ok(entries),
                 (None, Some(open)) => return error(open, "this '{' has no matching '}'"),
-                (Some('}'), Some(_)) => {
-                    self.scan.next();
-                    return Ok(entries);
-                }
+                (_, Some(_)) if self.scan.eat("}") => return Ok(entries),
                 _ => entries.push(self.entry(depth)?),
             }
             self.skip()?;
@@ -83,8 +80,7 @@ impl<'a> Reader<'a> {
         let value = loop {
             self.skip()?;
             match self.scan.peek() {
-                Some('=') if labels.is_empty() => {
-                    self.scan.next();
+                _ if labels.is_empty() && self.scan.eat("=") => {
                     self.skip()?;
                     break self.value(depth + 1)?;
                 }
@@ -119,23 +115,17 @@ impl<'a> Reader<'a> {
         match self.scan.peek() {
             Some('"') => self.string().map(Tree::Text),
             Some('<') => self.heredoc().map(Tree::Text),
-            Some('{') => {
-                self.scan.next();
-                self.entries(Some(start), depth).map(Tree::Object)
-            }
+            _ if self.scan.eat("{") => self.entries(Some(start), depth).map(Tree::Object),
             Some('[') => self.list(depth),
             Some('0'..='9' | '-') => self.number(),
             Some(c) if starts_name(c) => match self.name() {
                 "true" => Ok(Tree::Bool(true)),
                 "false" => Ok(Tree::Bool(false)),
                 "null" => error(start, "HCL has no null; remove the setting instead"),
-                word @ ("yes" | "no" | "on" | "off") => error(
-                    start,
-                    format!(
-                        "write strings in double quotes: \"{word}\"; or, to turn something on or \
-                         off, write true or false"
-                    ),
-                ),
+                word @ ("yes" | "no" | "on" | "off") => {
+                    let hint = "or, to turn something on or off, write true or false";
+                    error(start, format!("write strings in double quotes: \"{word}\"; {hint}"))
+                }
                 word => {
                     error(start, format!("write strings in double quotes: \"{}\"", shown(word)))
                 }
@@ -153,14 +143,8 @@ impl<'a> Reader<'a> {
             self.skip()?;
             match self.scan.peek() {
                 None => return error(open, "this '[' has no matching ']'"),
-                Some(']') => {
-                    self.scan.next();
-                    return Ok(Tree::List(items));
-                }
-                Some(',') => {
-                    self.scan.next();
-                    needs_comma = false;
-                }
+                _ if self.scan.eat("]") => return Ok(Tree::List(items)),
+                _ if self.scan.eat(",") => needs_comma = false,
                 Some(_) if needs_comma => return self.scan.expected("',' or ']'"),
                 Some(_) => {
                     items.push(self.value(depth + 1)?);

@@ -38,62 +38,46 @@ impl Reader<'_> {
         self.scan.skip_space();
         check_depth(self.scan.at, depth)?;
         match self.scan.peek() {
-            Some('{') => {
-                let mut entries = Vec::new();
-                self.items('}', |reader| {
-                    let at = reader.scan.at;
-                    let key = reader.string("a key in double quotes")?;
-                    reader.scan.skip_space();
-                    if !reader.scan.eat(":") {
-                        return reader.scan.expected("':'");
-                    }
-                    entries.push(Entry { key, at, value: reader.value(depth + 1)? });
-                    Ok(())
-                })?;
-                Ok(Tree::Object(entries))
-            }
-            Some('[') => {
-                let mut items = Vec::new();
-                self.items(']', |reader| {
-                    items.push(reader.value(depth + 1)?);
-                    Ok(())
-                })?;
-                Ok(Tree::List(items))
-            }
+            Some('{') => self.items("}", |reader| reader.entry(depth)).map(Tree::Object),
+            Some('[') => self.items("]", |reader| reader.value(depth + 1)).map(Tree::List),
             Some('"') => self.string("a string").map(Tree::Text),
             _ => self.word(),
         }
     }
 
+    fn entry(&mut self, depth: usize) -> Result<Entry, SyntaxError> {
+        let at = self.scan.at;
+        let key = self.string("a key in double quotes")?;
+        self.scan.skip_space();
+        if !self.scan.eat(":") {
+            return self.scan.expected("':'");
+        }
+        Ok(Entry { key, at, value: self.value(depth + 1)? })
+    }
+
     /// Reads the items of a list or an object, from its opening to its closing bracket.
-    fn items(
+    fn items<T>(
         &mut self,
-        close: char,
-        mut item: impl FnMut(&mut Self) -> Result<(), SyntaxError>,
-    ) -> Result<(), SyntaxError> {
+        close: &str,
+        item: impl Fn(&mut Self) -> Result<T, SyntaxError>,
+    ) -> Result<Vec<T>, SyntaxError> {
         self.scan.next();
         self.scan.skip_space();
-        if self.scan.peek() == Some(close) {
-            self.scan.next();
-            return Ok(());
-        }
-        loop {
-            item(self)?;
+        let mut items = Vec::new();
+        while !self.scan.eat(close) {
+            items.push(item(self)?);
             self.scan.skip_space();
             let has_comma = self.scan.eat(",");
             self.scan.skip_space();
-            let is_end = self.scan.peek() == Some(close);
+            let is_end = self.scan.rest().starts_with(close);
             if is_end && has_comma && self.last_comma == LastComma::Refused {
                 return error(self.scan.at, format!("remove the comma before '{close}'"));
             }
-            if is_end {
-                self.scan.next();
-                return Ok(());
-            }
-            if !has_comma {
+            if !is_end && !has_comma {
                 return self.scan.expected(&format!("',' or '{close}'"));
             }
         }
+        Ok(items)
     }
 
     fn string(&mut self, wanted: &str) -> Result<String, SyntaxError> {

@@ -41,7 +41,6 @@ impl Budget {
         self.used
     }
 
-    /// Takes some bytes.
     pub(super) fn take(&mut self, bytes: usize) -> Result<(), PatternError> {
         if bytes > self.limit - self.used {
             return Err(self.exceeded());
@@ -80,9 +79,7 @@ impl Budget {
                 Err(e) => {
                     let why = e.to_string();
                     let last = why.lines().last().unwrap_or_default();
-                    return Err(PatternError::Syntax(
-                        last.trim_start_matches("error: ").to_owned(),
-                    ));
+                    return Err(PatternError::Syntax(last.trim_start_matches("error: ").into()));
                 }
             }
         }
